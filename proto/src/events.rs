@@ -8,9 +8,9 @@ use crate::cluster::v1::{
 };
 
 /// Key of the text that the message shows.
-pub const MAIN_KEY: &str = "main";
+pub const MAIN_EVENT_KEY: &str = "main";
 /// Key of `stream.finish`.
-pub const FINISH_KEY: &str = "__finish__";
+pub const FINISH_EVENT_KEY: &str = "__finish__";
 /// Prefix of the id of the event with which the node ends an idle stream.
 pub const TIMEOUT_EVENT_PREFIX: &str = "wk.timeout.";
 
@@ -70,7 +70,7 @@ impl EventKey {
     }
 
     fn ends_message(&self) -> bool {
-        matches!(&*self.key, MAIN_KEY | FINISH_KEY) && self.status().is_terminal()
+        matches!(&*self.key, MAIN_EVENT_KEY | FINISH_EVENT_KEY) && self.status().is_terminal()
     }
 
     fn clear_value(&mut self) {
@@ -97,8 +97,8 @@ impl Events {
         self.keys.iter().map(|key| (key.text.len() + key.payload.len() + key.snapshot.len()) as u64).sum()
     }
 
-    /// Whether the message has ended: with its key [`MAIN_KEY`], or with `stream.finish`. Other keys, such as those of
-    /// tool calls, may stay open for ever.
+    /// Whether the message has ended: with its key [`MAIN_EVENT_KEY`], or with `stream.finish`. Other keys, such as
+    /// those of tool calls, may stay open for ever.
     pub fn has_ended(&self) -> bool {
         self.keys.iter().any(EventKey::ends_message)
     }

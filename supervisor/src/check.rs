@@ -11,12 +11,12 @@ use std::path::Path;
 use wk_backup::RestoreMarker;
 use wk_config::{DiskSpace, Env};
 use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, Unit};
-use wk_ctl::unit_sets::{self, UnitSet};
+use wk_ctl::systemd_mode::{self, SystemdMode};
 use wk_types::{Daemon, Exit};
 
 use crate::config::{Config, ConfigSource};
 use crate::engine::sys;
-use crate::limits::{CLOSE_DEADLINE, FAST_DEADLINE, NOFILE_SOFT_LIMIT, QUIESCE_DEADLINE};
+use crate::limits::{CLOSE_DEADLINE, FAST_STOP_DEADLINE, NOFILE_SOFT_LIMIT, QUIESCE_DEADLINE};
 
 mod certificate;
 mod config_file;
@@ -60,20 +60,20 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
         ];
         findings.extend(folders.into_iter().map(|(label, path)| check_folder(&run_as, label, path)));
         findings.extend(check_runtime_owner(&run_as, &config.runtime_dir));
-        findings.extend(check_protections(config));
+        findings.extend(check_security_settings(config));
         findings.extend(ports::check(config, &run_as));
         findings.extend(certificate::check(config, &run_as));
         findings.extend(check_disk_space(config));
         findings.push(check_stop_deadlines(config, unit.as_ref()));
         findings.extend(resource_limits::check_cgroups(config, &run_as));
-        findings.extend(resource_limits::check_files_max(config, &run_as));
+        findings.extend(resource_limits::check_nofile_limit(config, &run_as));
     }
-    let enabled = UnitSet::enabled(unit_dirs);
-    if let Some((text, advice)) = unit_sets::boot_conflict(&enabled, None) {
+    let enabled_modes = SystemdMode::enabled_at_boot(unit_dirs);
+    if let Some((text, advice)) = systemd_mode::boot_conflict(&enabled_modes, None) {
         findings.push(warning("units", text, advice));
     }
     if run_as.unit.is_some()
-        && (enabled.contains(&UnitSet::Target) || installation::last_ran_as_units())
+        && (enabled_modes.contains(&SystemdMode::UnitPerDaemon) || installation::last_ran_as_units())
         && installation::are_units_stale()
     {
         let text = format!("{TARGET_UNIT} and its sockets were generated from an older configuration");
@@ -86,7 +86,7 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
 }
 
 fn check_graph(config: &Config) -> Finding {
-    match config.spec.check() {
+    match config.spec.validate() {
         Ok(()) => passed("graph", format!("{} daemons, no cycle", config.spec.daemons.len())),
         Err(err) => error("graph", err.to_string(), "remove one of these edges"),
     }
@@ -117,14 +117,14 @@ fn check_binary(run_as: &RunAs, daemon: Daemon, path: &Path) -> Finding {
 }
 
 fn check_user(run_as: &RunAs) -> Finding {
-    let origin = run_as.unit.as_ref().map_or_else(String::new, |unit| format!(", by {}", unit.path.display()));
+    let unit_note = run_as.unit.as_ref().map_or_else(String::new, |unit| format!(", by {}", unit.path.display()));
     match run_as.account.uid {
         0 => warning(
             "user",
-            format!("would run as root{origin}"),
+            format!("would run as root{unit_note}"),
             "run it as a user of its own (User=wukongim in the unit)",
         ),
-        _ => passed("user", format!("{}{origin}", run_as.account.name)),
+        _ => passed("user", format!("{}{unit_note}", run_as.account.name)),
     }
 }
 
@@ -208,8 +208,9 @@ fn check_runtime_owner(run_as: &RunAs, dir: &Path) -> Option<Finding> {
 }
 
 /// Reports security settings that restored data had, but this configuration lacks. The node would refuse to start.
-fn check_protections(config: &Config) -> Option<Finding> {
-    let missing = RestoreMarker::read(&config.data_dir).ok()??.missing_protections(&config.settings.protections());
+fn check_security_settings(config: &Config) -> Option<Finding> {
+    let missing =
+        RestoreMarker::read(&config.data_dir).ok()??.missing_security_settings(&config.settings.security_settings());
     let text = format!("the restored data were protected by settings that are missing: {}", missing.join(", "));
     let advice = "set them as in wukongim.restored.yaml, or restore with --other-settings";
     (!missing.is_empty()).then(|| error("data", text, advice))
@@ -232,11 +233,15 @@ fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
     let (uncapped, timeout) = (quiesce + daemons_total, config.spec.stop_timeout);
     let chain = format!("quiesce {} s, then {}", quiesce.as_secs(), names.join(" → "));
     // After the stop timeout, the current step (the quiesce or one daemon) and all remaining ones get at most
-    // [`FAST_DEADLINE`] each.
-    let capped = timeout + FAST_DEADLINE * u32::try_from(stop_path.len() + 1).unwrap_or(u32::MAX);
+    // [`FAST_STOP_DEADLINE`] each.
+    let capped = timeout + FAST_STOP_DEADLINE * u32::try_from(stop_path.len() + 1).unwrap_or(u32::MAX);
     let worst_case = uncapped.min(capped);
     let cap_note = if capped < uncapped {
-        format!("; deadlines of {} s after supervisor.stopTimeout, {} s", FAST_DEADLINE.as_secs(), timeout.as_secs())
+        format!(
+            "; deadlines of {} s after supervisor.stopTimeout, {} s",
+            FAST_STOP_DEADLINE.as_secs(),
+            timeout.as_secs()
+        )
     } else {
         String::new()
     };
@@ -248,13 +253,15 @@ fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
         worst_case.as_secs(),
         flush_notes.collect::<String>()
     );
-    let (origin, limit) = stop_timeout::for_unit(unit);
-    let Some(limit) = limit else { return passed("deadlines", format!("{text}; no TimeoutStopSec ({origin})")) };
+    let (limit_source, limit) = stop_timeout::for_unit(unit);
+    let Some(limit) = limit else { return passed("deadlines", format!("{text}; no TimeoutStopSec ({limit_source})")) };
     if worst_case <= limit {
-        return passed("deadlines", format!("{text}; TimeoutStopSec is {} s ({origin})", limit.as_secs()));
+        return passed("deadlines", format!("{text}; TimeoutStopSec is {} s ({limit_source})", limit.as_secs()));
     }
-    let text =
-        format!("{text}; TimeoutStopSec is {} s ({origin}), a longer stop asks systemd for more time", limit.as_secs());
+    let text = format!(
+        "{text}; TimeoutStopSec is {} s ({limit_source}), a longer stop asks systemd for more time",
+        limit.as_secs()
+    );
     warning(
         "deadlines",
         text,
@@ -266,7 +273,7 @@ fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
 fn check_open_files(run_as: &RunAs) -> Finding {
     let caller_limit =
         || rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum.unwrap_or(NOFILE_SOFT_LIMIT);
-    let limit = run_as.files_max().unwrap_or_else(caller_limit);
+    let limit = run_as.nofile_limit().unwrap_or_else(caller_limit);
     if limit >= OPEN_FILES_WARN_BELOW {
         return passed(
             "limits",
@@ -384,13 +391,13 @@ mod tests {
     }
 
     #[test]
-    fn row_51_warns_about_parent_writable_by_others() {
+    fn fault_51_warns_about_parent_writable_by_others() {
         let dir = tempfile::tempdir().unwrap();
         let (parent, child) = (dir.path().join("open"), dir.path().join("open/below"));
         fs::create_dir_all(&child).unwrap();
         let run_as = RunAs { account: run_as::Account::caller(), unit: None };
         let check = || check_folder(&run_as, "runtime folder", &child.join("run"));
-        let set_mode = |path: &Path, set_mode| fs::set_permissions(path, fs::Permissions::from_mode(set_mode)).unwrap();
+        let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         set_mode(&parent, 0o755);
         set_mode(&child, 0o755);
         assert_eq!(check().level, Level::Ok);
@@ -410,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn row_73_warns_if_stop_may_exceed_unit_timeout() {
+    fn fault_73_warns_if_stop_may_exceed_unit_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("wukongim.yaml");
         let check_with = |yaml: &str, unit: &str, drop_in: &str| {
@@ -425,8 +432,8 @@ mod tests {
                 runtime: Some(dir.path().join("r")),
                 ..ConfigSource::default()
             };
-            let (check_with, _) = run(&config_source, &Env::default(), &[dir.path()]);
-            expect_finding(&check_with, "deadlines", "a stop takes").clone()
+            let (findings, _) = run(&config_source, &Env::default(), &[dir.path()]);
+            expect_finding(&findings, "deadlines", "a stop takes").clone()
         };
         let shipped = check_with("", include_str!("../../systemd/wukongim.service"), "");
         assert_eq!(shipped.level, Level::Ok, "{shipped:?}");
@@ -496,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn row_79_probes_kernel_features() {
+    fn fault_79_probes_kernel_features() {
         let findings = check_kernel();
         assert!(
             ["pidfd_open", "PIDFD_GET_INFO", "close_range"]
@@ -507,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_runtime_dir_and_missing_protection_are_errors() {
+    fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
         let dir = tempfile::tempdir().unwrap();
         let (base, file) = (dir.path().join("run"), dir.path().join("wukongim.yaml"));
         fs::create_dir_all(base.join("1001")).unwrap();
@@ -523,17 +530,17 @@ mod tests {
             id_time_max_ms: 1,
             cluster: "c".into(),
             salvage: false,
-            protections: vec!["tokenAuthOn: true".into()],
+            security_settings: vec!["tokenAuthOn: true".into()],
         };
         marker.write(&dir.path().join("data")).unwrap();
         let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(base), ..ConfigSource::default() };
-        let found = |extra: &str| {
+        let data_finding = |extra: &str| {
             fs::write(&file, format!("rootDir: {}\n{extra}", dir.path().display())).unwrap();
-            run(&config_source, &Env::default(), &[]).0.into_iter().find(|found| found.subject == "data")
+            run(&config_source, &Env::default(), &[]).0.into_iter().find(|finding| finding.subject == "data")
         };
-        let finding = found("").unwrap();
+        let finding = data_finding("").unwrap();
         assert!(finding.level == Level::Error && finding.text.ends_with("missing: tokenAuthOn: true"), "{finding:?}");
-        assert_eq!(found("tokenAuthOn: true\n"), None);
+        assert_eq!(data_finding("tokenAuthOn: true\n"), None);
     }
 
     #[test]

@@ -71,14 +71,15 @@ pub struct Config {
     pub pending_keys: Vec<String>,
     /// Source of each key that was set ([`wk_config::LoadedConfig::sources`]). Empty if the file was invalid and an
     /// older configuration is in use.
-    pub sources: BTreeMap<String, Source>,
+    pub key_sources: BTreeMap<String, Source>,
     /// Values of keys from sources of lower priority ([`wk_config::LoadedConfig::overridden`]).
-    pub overruled: BTreeMap<String, String>,
+    pub overridden: BTreeMap<String, String>,
     /// First hexadecimal digits of the configuration's hash, shown in status.
     pub hash: String,
     /// Fingerprint of all keys that a daemon reads, for each daemon.
     pub fingerprints: BTreeMap<Daemon, u64>,
-    /// One-byte hashes of the settings that must be equal on all nodes of a cluster ([`wk_config::Config::marks`]).
+    /// One-byte hashes of the settings that must be equal on all nodes of a cluster
+    /// ([`wk_config::Config::fingerprints`]).
     pub shared_settings_hash: Vec<u8>,
     pub data_dir: PathBuf,
     pub logs_dir: PathBuf,
@@ -107,7 +108,7 @@ pub struct Config {
     /// Invalid values in the file that the node ignores.
     pub ignored_problems: Vec<Problem>,
     /// Actions that each user may do on the control socket.
-    pub roles: AccessPolicy,
+    pub access_policy: AccessPolicy,
     /// Sources of this configuration, for a reload.
     pub source: ConfigSource,
     /// Environment at the time of loading.
@@ -214,7 +215,7 @@ impl Config {
         uid: u32,
         is_usable: impl Fn(&Path) -> bool,
     ) -> Result<Self, LoadError> {
-        let LoadedConfig { config, warnings, sources, ignored_values: left_out, overridden: overruled } = loaded_config;
+        let LoadedConfig { config, warnings, sources, ignored_values, overridden } = loaded_config;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
             // Resolve the path against the working folder of this process, because daemons run in another one.
@@ -232,7 +233,7 @@ impl Config {
             runtime_dir,
             programs,
             public_addrs: public_addrs(&config),
-            spec: spec(&config),
+            spec: node_spec(&config),
             slots: slots(&config),
             cgroup: CgroupMode::parse(&config.supervisor.cgroup),
             raft_dir: config.raft_path(),
@@ -244,12 +245,12 @@ impl Config {
                 .map(|(k, v)| (k.to_owned(), v.to_owned()))
                 .collect(),
             warnings,
-            ignored_problems: left_out,
+            ignored_problems: ignored_values,
             pending_keys: Vec::new(),
-            sources,
-            overruled,
+            key_sources: sources,
+            overridden,
             refusal_reason: None,
-            roles: roles(&config.supervisor, uid)?,
+            access_policy: access_policy(&config.supervisor, uid)?,
             source: source.clone(),
             env: env.clone(),
             json,
@@ -265,7 +266,7 @@ impl Config {
         if config.ignored_problems.iter().any(|problem| !matches!(problem.source, Source::Env(_))) {
             return Err(ConfigError { problems: config.ignored_problems }.into());
         }
-        config.warnings.extend(config.certificate_notice());
+        config.warnings.extend(config.certificate_warning());
         Ok(config)
     }
 
@@ -273,7 +274,7 @@ impl Config {
     pub fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
         let is_from_file = |source: &Source| matches!(source, Source::File(_));
         match &self.source.file {
-            Some(file) if !self.sources.values().any(is_from_file) && self.settings != *previous => {
+            Some(file) if !self.key_sources.values().any(is_from_file) && self.settings != *previous => {
                 Err(LoadError::EmptyFile(file.clone()))
             }
             _ => Ok(self),
@@ -281,7 +282,7 @@ impl Config {
     }
 
     /// Notice about the certificate that the daemons will read at a reload.
-    fn certificate_notice(&self) -> Option<String> {
+    fn certificate_warning(&self) -> Option<String> {
         let (certificate, key) = self.settings.tls_files();
         self.public_addrs.iter().find(|addr| addr.has_tls())?;
         let cert_problem = CertProblem::check_files(&CertFiles { certificate, key }, wk_base::clock::unix_s())?;
@@ -313,9 +314,9 @@ impl Config {
         let loaded_config = LoadedConfig {
             config,
             warnings: self.warnings,
-            sources: self.sources,
+            sources: self.key_sources,
             ignored_values: self.ignored_problems,
-            overridden: self.overruled,
+            overridden: self.overridden,
         };
         Ok(Self { pending_keys, ..Self::build(&self.source, &self.env, loaded_config, uid, is_usable_base)? })
     }
@@ -427,7 +428,7 @@ fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
     list
 }
 
-fn roles(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolicy, LoadError> {
+fn access_policy(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolicy, LoadError> {
     let keys = [
         (Role::Admin, "supervisor.adminGroup", &config.admin_group),
         (Role::Operator, "supervisor.operatorGroup", &config.operator_group),
@@ -443,20 +444,20 @@ fn roles(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolicy, LoadE
     Ok(AccessPolicy { uid, groups: groups.collect::<Result<_, _>>()? })
 }
 
-fn spec(config: &wk_config::Config) -> NodeSpec {
+fn node_spec(config: &wk_config::Config) -> NodeSpec {
     let mut spec = NodeSpec::standard(config.supervisor.start_timeout);
     spec.start_parallelism = NonZeroU16::new(config.supervisor.start_parallelism);
     if config.workers.one_process {
         spec = spec.with_single_worker_process();
     }
     spec.stop_timeout = config.supervisor.stop_timeout;
-    for (daemon, spec) in &mut spec.daemons {
+    for (daemon, daemon_spec) in &mut spec.daemons {
         let policy = config.supervisor.daemons.policy(*daemon);
-        spec.start_timeout = policy.start_timeout.unwrap_or(spec.start_timeout);
-        spec.term_deadline = policy.stop_timeout.unwrap_or(spec.term_deadline);
-        spec.start_timeout_max = policy.start_timeout_max.unwrap_or(spec.start_timeout_max);
-        spec.hard_stop_timeout = policy.hard_stop_timeout.or(spec.hard_stop_timeout);
-        spec.policy = policy.clone();
+        daemon_spec.start_timeout = policy.start_timeout.unwrap_or(daemon_spec.start_timeout);
+        daemon_spec.term_deadline = policy.stop_timeout.unwrap_or(daemon_spec.term_deadline);
+        daemon_spec.start_timeout_max = policy.start_timeout_max.unwrap_or(daemon_spec.start_timeout_max);
+        daemon_spec.hard_stop_timeout = policy.hard_stop_timeout.or(daemon_spec.hard_stop_timeout);
+        daemon_spec.policy = policy.clone();
     }
     if let Some(cluster) =
         spec.daemons.get_mut(&Daemon::Cluster).filter(|_| wk_ctl::awaits_first_start(&config.data_path()))
@@ -484,7 +485,7 @@ fn short_hash(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use wk_config::Exact;
+    use wk_config::KeepZero;
 
     use super::*;
 
@@ -493,9 +494,9 @@ mod tests {
         let text = "supervisor: {daemons: {api: {backoff: {base: 1s, factor: 3, cap: 2s, jitter: 0, resetAfter: 5s}, \
                     liveness: {period: 4s, timeout: 1s, failures: 7}}}}";
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap();
-        let (spec, secs) = (spec(&loaded.config), std::time::Duration::from_secs);
+        let (spec, secs) = (node_spec(&loaded.config), std::time::Duration::from_secs);
         let api = spec.policy(Daemon::Api);
-        assert_eq!((api.backoff.cap, api.liveness.failures), (Exact(secs(2)), Exact(7)));
+        assert_eq!((api.backoff.cap, api.liveness.failures), (KeepZero(secs(2)), KeepZero(7)));
         assert_eq!(spec.policy(Daemon::Gateway), wk_config::DaemonPolicy::default());
     }
 
@@ -504,7 +505,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let text = format!("dataDir: {}", dir.path().display());
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", &text)), ..Inputs::default() }).unwrap();
-        let max = || spec(&loaded.config).daemons[&Daemon::Cluster].start_timeout_max;
+        let max = || node_spec(&loaded.config).daemons[&Daemon::Cluster].start_timeout_max;
         assert_eq!(max(), crate::limits::START_TIMEOUT_MAX);
         std::fs::create_dir(dir.path().join("cluster")).unwrap();
         std::fs::write(dir.path().join("cluster/restored"), "{}").unwrap();

@@ -59,7 +59,7 @@ const CLUSTER_AND_WORKERS: [Daemon; 4] =
     [Daemon::Cluster, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
 
 /// Daemons that read a key, by its first part. Keys that are not listed are read by all.
-const READERS: &[(&str, &[Daemon])] = &[
+const SECTION_READERS: &[(&str, &[Daemon])] = &[
     ("addr", &CLIENT_FACING),
     ("wsAddr", &CLIENT_FACING),
     ("wssAddr", &CLIENT_FACING),
@@ -154,7 +154,8 @@ fn classify_key(key: &str) -> (Effect, Vec<Daemon>) {
         "supervisor" | "workers" => (Effect::Live, Vec::new()),
         "storage" | "membership" | "retention" => (Effect::Restart, vec![Daemon::Cluster]),
         _ => {
-            let readers = READERS.iter().find(|(name, _)| *name == section).map_or(&Daemon::ALL[..], |(_, list)| list);
+            let readers =
+                SECTION_READERS.iter().find(|(name, _)| *name == section).map_or(&Daemon::ALL[..], |(_, list)| list);
             (Effect::Restart, readers.to_vec())
         }
     }
@@ -301,7 +302,7 @@ mod tests {
     fn key_tables_match_the_schema() {
         let known = parse_values(&wk_config::Config::default().to_json());
         let is_known_section = |name: &str| known.keys().any(|k| k == name || k.starts_with(&format!("{name}.")));
-        for (name, _) in READERS {
+        for (name, _) in SECTION_READERS {
             assert!(is_known_section(name), "{name}");
         }
         for key in PINNED_KEYS {

@@ -9,7 +9,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use crate::output_queue::OutputQueue;
-use crate::table::LineKind;
+use crate::process_table::LineKind;
 use wk_ctl::paint::Paint;
 use wk_ctl::report;
 
@@ -23,16 +23,16 @@ pub struct Console {
     is_terminal: bool,
     out: OutputQueue<String>,
     dropped_lines: u64,
-    waiter: Option<File>,
+    detach_pipe: Option<File>,
     /// Thread that creates the operator's first password.
     password_thread: Option<JoinHandle<io::Result<Option<String>>>>,
 }
 
 impl Console {
-    /// `waiter` gets a copy of the lines, then `exit <code>`. It is closed when the first start is over.
-    pub fn new(no_color: bool, waiter: Option<File>) -> Self {
+    /// `detach_pipe` gets a copy of the lines, then `exit <code>`. It is closed when the first start is over.
+    pub fn new(no_color: bool, detach_pipe: Option<File>) -> Self {
         let is_terminal = io::stdout().is_terminal();
-        if let Some(Err(err)) = waiter.as_ref().map(|w| rustix::io::ioctl_fionbio(w, true)) {
+        if let Some(Err(err)) = detach_pipe.as_ref().map(|w| rustix::io::ioctl_fionbio(w, true)) {
             tracing::debug!(%err, "a caller that does not read can block the supervisor");
         }
         Self {
@@ -40,7 +40,7 @@ impl Console {
             is_terminal,
             out: line_writer(io::stdout()),
             dropped_lines: 0,
-            waiter,
+            detach_pipe,
             password_thread: None,
         }
     }
@@ -83,7 +83,7 @@ impl Console {
             self.dropped_lines = 0;
         }
         self.dropped_lines += u64::from(!self.out.push(text.to_owned()));
-        self.write_to_waiter(text);
+        self.write_to_detach_pipe(text);
     }
 
     /// Waits a moment until all lines are written. Needed before an exec, which ends the writing thread.
@@ -92,10 +92,10 @@ impl Console {
     }
 
     /// Writes only to the waiting caller. Text that does not fit into a full pipe is left out.
-    pub fn write_to_waiter(&mut self, text: &str) {
-        if let Some(waiter) = &mut self.waiter {
+    pub fn write_to_detach_pipe(&mut self, text: &str) {
+        if let Some(detach_pipe) = &mut self.detach_pipe {
             // The error is ignored: the pipe is full, or the caller is gone.
-            writeln!(waiter, "{text}").ok();
+            writeln!(detach_pipe, "{text}").ok();
         }
     }
 
@@ -144,10 +144,10 @@ impl Console {
     }
 
     /// Tells the waiting caller that the first start is over.
-    pub fn release_waiter(&mut self, code: u8) {
-        if let Some(mut waiter) = self.waiter.take() {
+    pub fn close_detach_pipe(&mut self, code: u8) {
+        if let Some(mut detach_pipe) = self.detach_pipe.take() {
             // The error is ignored: the caller may be gone.
-            writeln!(waiter, "exit {code}").ok();
+            writeln!(detach_pipe, "exit {code}").ok();
         }
     }
 }
@@ -173,7 +173,7 @@ mod tests {
             is_terminal: false,
             out: line_writer(out),
             dropped_lines: 0,
-            waiter: None,
+            detach_pipe: None,
             password_thread: None,
         };
         let text = "x".repeat(1_000);

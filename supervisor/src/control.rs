@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request as Rq, Response, Status};
+use tonic::{Request, Response, Status};
 use wk_base::error::error_chain;
 use wk_ctl::event_format::state_name;
 use wk_ctl::names;
@@ -20,9 +20,9 @@ use wk_types::{Daemon, Exit, InstanceName};
 use crate::config::LoadError;
 use crate::control::roles::Actor;
 use crate::engine::{InstanceCommand, Snapshot};
-use crate::limits::{METRICS_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
-use crate::table::{InstanceView, NodeState, OpKind, Refusal, Request, State, severity};
-use shared::BoxStream;
+use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
+use crate::process_table::{self, InstanceView, NodeState, OpKind, Refusal, State, severity};
+use state::BoxStream;
 
 mod ancestry;
 mod metrics_page;
@@ -31,14 +31,14 @@ mod peer;
 mod responses;
 pub mod roles;
 mod settings;
-mod shared;
+mod state;
 mod streams;
 mod upgrade_check;
 
 pub use node_service::NodeService;
 pub use peer::{AuthGuard, Conn, identify_peers};
-pub(crate) use responses::{graph, plan_response as plan_reply};
-pub use shared::ControlState;
+pub(crate) use responses::{graph, plan_response};
+pub use state::ControlState;
 
 impl ControlState {
     /// Status, marked as degraded if a component of a ready daemon does not work. With `deep`, it lists the components
@@ -68,22 +68,22 @@ impl ControlState {
     async fn check_components(&self, instances: &mut [pb::InstanceStatus], deep: bool) -> bool {
         // Only ask ready daemons that may have something to report. The cluster reports a full disk, the api reports
         // closed channels, and daemons with TLS report problems with their certificate.
-        let addresses = self.snapshot.borrow().node.addresses.clone();
+        let addresses = self.snapshot.borrow().node_status.addresses.clone();
         let has_listener =
             |labels: &[&str]| addresses.iter().any(|a| labels.iter().any(|l| a.split(' ').next() == Some(l)));
-        let should_query =
+        let reporters =
             [(Daemon::Cluster, true), (Daemon::Gateway, has_listener(&["wss", "tls"])), (Daemon::Api, true)];
         let should_query = |i: &pb::InstanceStatus| {
             i.state() == node::State::Ready
-                && should_query.iter().any(|(daemon, should_query)| *should_query && i.name.starts_with(daemon.name()))
+                && reporters.iter().any(|(daemon, can_report)| *can_report && i.name.starts_with(daemon.name()))
         };
         // Ask all daemons in parallel, so that several that do not answer cost only one timeout.
         let queries = instances.iter_mut().filter(|i| i.pid != 0 && (deep || should_query(i))).map(|instance| async {
             let Ok(name) = instance.name.parse() else { return false };
-            let (health, _) = self.config.socket_paths(name, instance.generation);
-            let mut client = AdminClient::new(wk_rpc::dial_lazy(health));
+            let (health_socket, _) = self.config.socket_paths(name, instance.generation);
+            let mut client = AdminClient::new(wk_rpc::dial_lazy(health_socket));
             // Without a response there are no components to show. The state of the daemon gives the reason.
-            let response = tokio::time::timeout(METRICS_TIMEOUT, client.components(ComponentsRequest {})).await;
+            let response = tokio::time::timeout(ADMIN_CALL_TIMEOUT, client.components(ComponentsRequest {})).await;
             let Ok(Ok(reply)) = response else { return false };
             let list = reply.into_inner().components.into_iter();
             instance.components =
@@ -100,10 +100,10 @@ impl ControlState {
     async fn begin_op(
         &self,
         kind: OpKind,
-        request: Rq<pb::OpRequest>,
+        request: Request<pb::OpRequest>,
     ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         let actor = peer::actor(&request);
-        let request = Request { kind, params: request.into_inner() };
+        let request = process_table::Request { kind, params: request.into_inner() };
         if let Err(refusal) = self.check_data_compat(kind, &request.params.names).await {
             return Ok(op_stream(Err(refusal)));
         }
@@ -144,13 +144,13 @@ pub struct ControlService(pub ControlState);
 
 #[tonic::async_trait]
 impl Supervisor for ControlService {
-    async fn hello(&self, _: Rq<pb::HelloRequest>) -> Result<Response<pb::HelloReply>, Status> {
+    async fn hello(&self, _: Request<pb::HelloRequest>) -> Result<Response<pb::HelloReply>, Status> {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let node_id = self.0.config.node_id.into();
         Ok(Response::new(pb::HelloReply { version, pid: std::process::id(), node_id, exec: self.0.exec_id }))
     }
 
-    async fn status(&self, request: Rq<pb::StatusRequest>) -> Result<Response<pb::Snapshot>, Status> {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::Snapshot>, Status> {
         let snapshot = self.0.snapshot.borrow().clone();
         let request = request.into_inner();
         Ok(Response::new(self.0.full_status(&snapshot, &request.names, request.deep).await))
@@ -158,50 +158,53 @@ impl Supervisor for ControlService {
 
     type WatchStatusStream = BoxStream<pb::Snapshot>;
 
-    async fn watch_status(&self, request: Rq<pb::StatusRequest>) -> Result<Response<Self::WatchStatusStream>, Status> {
-        let (shared, names) = (self.0.clone(), request.into_inner().names);
+    async fn watch_status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<Self::WatchStatusStream>, Status> {
+        let (state, names) = (self.0.clone(), request.into_inner().names);
         let stream = streams::watch_snapshots(self.0.snapshot.clone()).then(move |snapshot| {
-            let (shared, names) = (shared.clone(), names.clone());
-            async move { Ok(shared.full_status(&snapshot, &names, false).await) }
+            let (state, names) = (state.clone(), names.clone());
+            async move { Ok(state.full_status(&snapshot, &names, false).await) }
         });
         Ok(Response::new(Box::pin(stream)))
     }
 
     type StartStream = BoxStream<pb::OpEvent>;
 
-    async fn start(&self, request: Rq<pb::OpRequest>) -> Result<Response<Self::StartStream>, Status> {
+    async fn start(&self, request: Request<pb::OpRequest>) -> Result<Response<Self::StartStream>, Status> {
         self.0.begin_op(OpKind::Start, request).await
     }
 
     type StopStream = BoxStream<pb::OpEvent>;
 
-    async fn stop(&self, request: Rq<pb::OpRequest>) -> Result<Response<Self::StopStream>, Status> {
+    async fn stop(&self, request: Request<pb::OpRequest>) -> Result<Response<Self::StopStream>, Status> {
         self.0.begin_op(OpKind::Stop, request).await
     }
 
     type RestartStream = BoxStream<pb::OpEvent>;
 
-    async fn restart(&self, request: Rq<pb::OpRequest>) -> Result<Response<Self::RestartStream>, Status> {
+    async fn restart(&self, request: Request<pb::OpRequest>) -> Result<Response<Self::RestartStream>, Status> {
         self.0.begin_op(OpKind::Restart, request).await
     }
 
     type RollStream = BoxStream<pb::OpEvent>;
 
-    async fn roll(&self, request: Rq<pb::OpRequest>) -> Result<Response<Self::RollStream>, Status> {
+    async fn roll(&self, request: Request<pb::OpRequest>) -> Result<Response<Self::RollStream>, Status> {
         self.0.begin_op(OpKind::Roll, request).await
     }
 
     type ScaleStream = BoxStream<pb::OpEvent>;
 
-    async fn scale(&self, request: Rq<pb::ScaleRequest>) -> Result<Response<Self::ScaleStream>, Status> {
+    async fn scale(&self, request: Request<pb::ScaleRequest>) -> Result<Response<Self::ScaleStream>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         match scale_request(request) {
             Err(refusal) => Ok(op_stream(Err(refusal))),
-            Ok((kind, request)) => self.0.begin_op(kind, Rq::from_parts(metadata, extensions, request)).await,
+            Ok((kind, request)) => self.0.begin_op(kind, Request::from_parts(metadata, extensions, request)).await,
         }
     }
 
-    async fn plan(&self, request: Rq<pb::PlanRequest>) -> Result<Response<pb::PlanReply>, Status> {
+    async fn plan(&self, request: Request<pb::PlanRequest>) -> Result<Response<pb::PlanReply>, Status> {
         let pb::PlanRequest { kind, op, scale } = request.into_inner();
         let op = op.unwrap_or_default();
         let request = match kind.as_str() {
@@ -216,30 +219,32 @@ impl Supervisor for ControlService {
             Err(refusal) => Err(refusal),
             Ok((kind, params)) => match self.0.check_data_compat(kind, &params.names).await {
                 Err(refusal) => Err(refusal),
-                Ok(()) => self.0.call_engine(move |engine| engine.plan(&Request { kind, params })).await?,
+                Ok(()) => {
+                    self.0.call_engine(move |engine| engine.plan(&process_table::Request { kind, params })).await?
+                }
             },
         };
         Ok(Response::new(responses::plan_response(planned)))
     }
 
-    async fn ops(&self, _: Rq<pb::OpsRequest>) -> Result<Response<pb::OpsReply>, Status> {
-        Ok(Response::new(pb::OpsReply { ops: self.0.snapshot.borrow().node.ops.clone() }))
+    async fn ops(&self, _: Request<pb::OpsRequest>) -> Result<Response<pb::OpsReply>, Status> {
+        Ok(Response::new(pb::OpsReply { ops: self.0.snapshot.borrow().node_status.ops.clone() }))
     }
 
     type WaitOpStream = BoxStream<pb::OpEvent>;
 
-    async fn wait_op(&self, request: Rq<pb::OpId>) -> Result<Response<Self::WaitOpStream>, Status> {
+    async fn wait_op(&self, request: Request<pb::OpId>) -> Result<Response<Self::WaitOpStream>, Status> {
         let op = request.into_inner().op;
         self.0.call_engine(move |engine| engine.subscribe_op(op, false)).await.map(op_stream)
     }
 
-    async fn cancel_op(&self, request: Rq<pb::OpId>) -> Result<Response<pb::CommandReply>, Status> {
+    async fn cancel_op(&self, request: Request<pb::OpId>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         let op = request.into_inner().op;
         self.0.call_engine(move |engine| engine.cancel(op, &actor)).await.map(responses::command_response)
     }
 
-    async fn why(&self, request: Rq<pb::WhyRequest>) -> Result<Response<pb::WhyReply>, Status> {
+    async fn why(&self, request: Request<pb::WhyRequest>) -> Result<Response<pb::WhyReply>, Status> {
         let pattern = request.into_inner().name;
         let snapshot = self.0.snapshot.borrow().clone();
         // If a daemon is named, explain the slot with the most serious state.
@@ -260,7 +265,7 @@ impl Supervisor for ControlService {
         Ok(Response::new(reply))
     }
 
-    async fn hold(&self, request: Rq<pb::HoldRequest>) -> Result<Response<pb::CommandReply>, Status> {
+    async fn hold(&self, request: Request<pb::HoldRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         let request = request.into_inner();
         self.0
@@ -272,12 +277,12 @@ impl Supervisor for ControlService {
             .await
     }
 
-    async fn reset(&self, request: Rq<pb::NamesRequest>) -> Result<Response<pb::CommandReply>, Status> {
+    async fn reset(&self, request: Request<pb::NamesRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         self.0.run_instance_command(InstanceCommand::Reset, request.into_inner().names, actor).await
     }
 
-    async fn signal(&self, request: Rq<pb::SignalRequest>) -> Result<Response<pb::CommandReply>, Status> {
+    async fn signal(&self, request: Request<pb::SignalRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         let request = request.into_inner();
         let is_worker =
@@ -289,7 +294,7 @@ impl Supervisor for ControlService {
         self.0.run_instance_command(InstanceCommand::Signal(request.signal, restart_delay), request.names, actor).await
     }
 
-    async fn reload(&self, request: Rq<pb::ReloadRequest>) -> Result<Response<pb::ReloadReply>, Status> {
+    async fn reload(&self, request: Request<pb::ReloadRequest>) -> Result<Response<pb::ReloadReply>, Status> {
         let actor = peer::actor(&request);
         let pb::ReloadRequest { apply, dry_run } = request.into_inner();
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
@@ -306,7 +311,7 @@ impl Supervisor for ControlService {
 
     type EventsStream = BoxStream<pb::Event>;
 
-    async fn events(&self, request: Rq<pb::EventsRequest>) -> Result<Response<Self::EventsStream>, Status> {
+    async fn events(&self, request: Request<pb::EventsRequest>) -> Result<Response<Self::EventsStream>, Status> {
         let (out, events) = mpsc::channel(STREAM_QUEUE_MAX);
         tokio::spawn(streams::stream_events(self.0.events.clone(), request.into_inner(), out));
         Ok(Response::new(Box::pin(ReceiverStream::new(events))))
@@ -314,7 +319,7 @@ impl Supervisor for ControlService {
 
     type LogsStream = BoxStream<pb::LogLine>;
 
-    async fn logs(&self, request: Rq<pb::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(&self, request: Request<pb::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
         let snapshot = self.0.snapshot.borrow().clone();
         let matches_name = |name: &String, v: &InstanceView| names::matches_instance(name, &v.name.to_string());
@@ -340,16 +345,16 @@ impl Supervisor for ControlService {
         Ok(Response::new(Box::pin(ReceiverStream::new(lines))))
     }
 
-    async fn graph(&self, _: Rq<pb::GraphRequest>) -> Result<Response<pb::GraphReply>, Status> {
+    async fn graph(&self, _: Request<pb::GraphRequest>) -> Result<Response<pb::GraphReply>, Status> {
         Ok(Response::new(responses::graph(&self.0.config.spec, &self.0.snapshot.borrow().instances)))
     }
 
-    async fn analyze(&self, _: Rq<pb::AnalyzeRequest>) -> Result<Response<pb::AnalyzeReply>, Status> {
+    async fn analyze(&self, _: Request<pb::AnalyzeRequest>) -> Result<Response<pb::AnalyzeReply>, Status> {
         let snapshot = self.0.snapshot.borrow().clone();
         Ok(Response::new(pb::AnalyzeReply { starts: responses::start_timings(&snapshot) }))
     }
 
-    async fn reexec(&self, request: Rq<pb::ReexecRequest>) -> Result<Response<pb::ReexecReply>, Status> {
+    async fn reexec(&self, request: Request<pb::ReexecRequest>) -> Result<Response<pb::ReexecReply>, Status> {
         let actor = peer::actor(&request);
         // Programs are installed together. Refuse if the new cluster program cannot read the data, because the upgrade
         // could not be completed.
@@ -362,17 +367,17 @@ impl Supervisor for ControlService {
         Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }))
     }
 
-    async fn settings(&self, _: Rq<pb::SettingsRequest>) -> Result<Response<pb::SettingsReply>, Status> {
+    async fn settings(&self, _: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsReply>, Status> {
         let config = self.0.call_engine(|engine| engine.config()).await?;
         Ok(Response::new(settings::list_settings(&config)))
     }
 
-    async fn log_level(&self, request: Rq<pb::LogLevelRequest>) -> Result<Response<pb::CommandReply>, Status> {
+    async fn log_level(&self, request: Request<pb::LogLevelRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         Ok(responses::command_response(self.0.set_log_level(request.into_inner(), &actor).await))
     }
 
-    async fn metrics(&self, _: Rq<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
+    async fn metrics(&self, _: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
         Ok(Response::new(pb::MetricsReply { text: self.0.metrics_page().await }))
     }
 }

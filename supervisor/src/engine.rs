@@ -1,5 +1,5 @@
-//! The engine passes process events to the [`Table`], which makes all decisions, and carries out the actions that it
-//! returns. The engine owns every child process and runs on the main thread.
+//! The engine passes process events to the [`ProcessTable`], which makes all decisions, and carries out the actions
+//! that it returns. The engine owns every child process and runs on the main thread.
 
 mod actions;
 mod adoption;
@@ -57,9 +57,9 @@ use crate::limits::ENGINE_MESSAGES_MAX;
 use crate::metrics::Counters;
 use crate::node_dirs::NodeDirs;
 use crate::observe::start_history::StartHistory;
+use crate::process_table::backoff::Time;
+use crate::process_table::{InFlightCounts, ProcessEvent, ProcessTable, Refusal, State};
 use crate::systemd::notify::{Notifier, PassedFds};
-use crate::table::backoff::Time;
-use crate::table::{InFlightCounts, ProcessEvent, ProcessTable, Refusal, State};
 use crate::takeover::predecessor::{InheritedState, InitialState};
 use crate::takeover::reexec::ReexecContext;
 use children::Children;
@@ -111,7 +111,7 @@ pub struct EngineParts {
     /// Folders and locks of the node.
     pub node_dirs: NodeDirs,
     /// State left by an earlier supervisor. Its epoch is already on disk.
-    pub predecessor: InitialState,
+    pub initial_state: InitialState,
     /// Commands of clients.
     pub commands: mpsc::Receiver<Command>,
     /// Events for the control thread.
@@ -128,11 +128,12 @@ pub struct EngineParts {
     pub cgroups: Option<Cgroups>,
 }
 
-/// Runs the [`Table`] and carries out its actions. Each part has private fields, so only its own functions change them.
+/// Runs the [`ProcessTable`] and carries out its actions. Each part has private fields, so only its own functions
+/// change them.
 #[derive(Debug)]
 pub struct Engine {
     config: Arc<Config>,
-    table: ProcessTable,
+    process_table: ProcessTable,
     /// Zero point of the table's clock.
     clock_origin: Instant,
     children: Children,
@@ -147,7 +148,7 @@ pub struct Engine {
     state_files: StateFiles,
     events: mpsc::Sender<pb::Event>,
     inherited: InheritedState,
-    pending_reexec: ReexecState,
+    reexec_state: ReexecState,
     spare_fds: SpareFds,
     counters: Arc<Counters>,
     console: Console,
@@ -164,7 +165,7 @@ impl Engine {
         let EngineParts {
             config,
             node_dirs,
-            predecessor,
+            initial_state,
             commands,
             events,
             counters,
@@ -174,22 +175,22 @@ impl Engine {
             reexec_context,
             cgroups,
         } = parts;
-        let InitialState { table, clock_origin, epoch, listeners, saved, inherited, .. } = predecessor;
+        let InitialState { table, clock_origin, epoch, listeners, saved_registry, inherited, .. } = initial_state;
         let (messages_tx, messages) = mpsc::channel(ENGINE_MESSAGES_MAX);
         let engine = Self {
             children: Children::new(&config, messages_tx.clone(), clock_origin, cgroups, counters.clone()),
             tasks: Tasks::new(messages_tx),
             ports: Ports::new(listeners, passed_fds),
             start_history: StartHistory::open(config.start_history_path()),
-            state_files: StateFiles::new(&config, node_dirs, saved, epoch, clock_origin),
+            state_files: StateFiles::new(&config, node_dirs, saved_registry, epoch, clock_origin),
             operations: OperationLog::default(),
             published: PublishedState::new(),
-            pending_reexec: ReexecState::new(reexec_context),
+            reexec_state: ReexecState::new(reexec_context),
             spare_fds: SpareFds::new(),
             first_start: None,
             shutdown: Shutdown::default(),
             config,
-            table,
+            process_table: table,
             clock_origin,
             messages,
             commands,
@@ -205,7 +206,7 @@ impl Engine {
 
     /// Status and node table, updated on each change.
     #[must_use]
-    pub fn published(&self) -> (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Arc<node::Table>>) {
+    pub fn subscribe_state(&self) -> (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Arc<node::Table>>) {
         self.published.subscribe()
     }
 
@@ -227,7 +228,7 @@ impl Engine {
                     self.state_files.remove_registry();
                 }
                 self.terminate_orphans();
-                self.console.release_waiter(code.code());
+                self.console.close_detach_pipe(code.code());
                 return Ok((code, self.state_files.into_node_dirs()));
             }
             self.wait_for_input(&mut signals).await;
@@ -265,13 +266,13 @@ impl Engine {
         if self.first_start.as_ref().and_then(FirstStart::retry_at).is_some_and(|at| at <= Instant::now()) {
             self.begin_first_start();
         }
-        let actions = self.table.tick(self.now());
+        let actions = self.process_table.tick(self.now());
         self.run_actions(actions);
-        if self.table.is_down() {
+        if self.process_table.is_down() {
             self.ports.close(&mut self.notifier);
         }
         self.publish();
-        self.notifier.update(&self.published.snapshot(), self.table.next_deadline().is_some());
+        self.notifier.update(&self.published.snapshot(), self.process_table.next_deadline().is_some());
         self.save_registry();
     }
 
@@ -279,14 +280,14 @@ impl Engine {
         let is_steady = |s: State| matches!(s, State::Ready | State::Down | State::Failed | State::Exited);
         // If the epoch could not be written to disk, the node table was not published. Try again soon, even if nothing
         // else happens.
-        let unpublished = !self.state_files.has_epoch(self.table.epoch());
+        let unpublished = !self.state_files.is_epoch_saved(self.process_table.epoch());
         let is_changing = unpublished
             || self.published.snapshot().instances.iter().any(|i| !is_steady(i.state))
-            || !self.table.ops().is_empty();
+            || !self.process_table.ops().is_empty();
         let refresh = is_changing.then(|| Instant::now() + STATUS_REFRESH_INTERVAL);
-        let due = self.table.next_deadline().map(|at| self.clock_origin + at);
+        let due = self.process_table.next_deadline().map(|at| self.clock_origin + at);
         let retry_at = self.first_start.as_ref().and_then(FirstStart::retry_at);
-        [refresh, due, retry_at, self.published.hold_until(), self.notifier.next_due()].into_iter().flatten().min()
+        [refresh, due, retry_at, self.published.frozen_until(), self.notifier.next_due()].into_iter().flatten().min()
     }
 
     /// Handles all messages that have arrived.
@@ -300,9 +301,11 @@ impl Engine {
 
     fn on_message(&mut self, msg: Msg) {
         match msg {
-            Msg::ProcessEvent(name, generation, event) => self.table.apply_event(self.now(), name, generation, event),
+            Msg::ProcessEvent(name, generation, event) => {
+                self.process_table.apply_event(self.now(), name, generation, event)
+            }
             Msg::TrialFinished(outcome) => self.on_trial_finished(outcome),
-            Msg::QuiesceReport(op, report, done) => self.table.on_quiesce_report(self.now(), op, report, done),
+            Msg::QuiesceReport(op, report, done) => self.process_table.on_quiesce_report(self.now(), op, report, done),
             Msg::ProcessExited(name, generation) => self.on_process_exit(name, generation),
             Msg::ConfigLoaded(loaded) => self.on_config_loaded(loaded),
             Msg::CallerDisconnected(op) => self.on_caller_disconnect(op),

@@ -1,11 +1,11 @@
 //! Starts, watches, restarts and stops the daemons of one node.
 //!
-//! Threads: the *engine* (main thread, current-thread runtime) owns the [`table::Table`] and every fork, pidfd, timer
-//! and health watch. The *control* thread serves `control.sock` and `node.sock` from published snapshots. It sends
-//! commands to the engine through one bounded queue, so that no client can block the engine.
+//! Threads: the *engine* (main thread, current-thread runtime) owns the [`process_table::ProcessTable`] and every fork,
+//! pidfd, timer and health watch. The *control* thread serves `control.sock` and `node.sock` from published snapshots.
+//! It sends commands to the engine through one bounded queue, so that no client can block the engine.
 //!
-//! Invariants: [`table`] makes all decisions, and other modules carry them out. Each instance has at most one live
-//! process. Signals are sent through a pidfd, so that they never reach another process. The only exception is the
+//! Invariants: [`process_table`] makes all decisions, and other modules carry them out. Each instance has at most one
+//! live process. Signals are sent through a pidfd, so that they never reach another process. The only exception is the
 //! process group of a child that is not reaped yet, which is signalled by its id. Children do not write their output
 //! into a pipe to the supervisor, so neither can block the other.
 //!
@@ -25,10 +25,10 @@ pub mod node_dirs;
 pub mod observe;
 mod output_queue;
 pub mod panic;
+pub mod process_table;
 pub mod programs;
 pub mod service;
 pub mod spec;
 mod state_file;
 pub mod systemd;
-pub mod table;
 pub mod takeover;

@@ -26,30 +26,30 @@ pub const RESTART_WINDOW: Duration = Duration::from_secs(10);
 pub const START_ATTEMPTS: u32 = 3;
 /// After the first failure, a start waits at most this long for daemons that are still starting, so that it can report
 /// their failures too.
-pub const FAILURE_GRACE: Duration = Duration::from_secs(3);
+pub const START_FAILURE_GRACE: Duration = Duration::from_secs(3);
 /// When the required daemons are ready, a start waits this long for optional daemons before it reports its result.
-pub const OPTIONAL_GRACE: Duration = Duration::from_secs(2);
+pub const OPTIONAL_DAEMON_GRACE: Duration = Duration::from_secs(2);
 /// Time to write a core file between SIGABRT and SIGKILL.
 pub const ABORT_GRACE: Duration = Duration::from_secs(5);
 /// A process that still exists this long after SIGKILL is Stuck.
 pub const KILL_GRACE: Duration = Duration::from_secs(10);
 /// Deadline of every step after a second signal or `--fast`.
-pub const FAST_DEADLINE: Duration = Duration::from_secs(1);
+pub const FAST_STOP_DEADLINE: Duration = Duration::from_secs(1);
 /// Deadline of a drain, from SIGTERM to exit.
 pub const TERM_DEADLINE: Duration = Duration::from_secs(10);
 /// Drain deadline of the cluster daemon, which flushes memory to disk.
 pub const TERM_DEADLINE_CLUSTER: Duration = Duration::from_secs(30);
 /// Drain deadline of the gateway, which waits for its clients. Source: config schema, `stopTimeout`.
 pub const TERM_DEADLINE_GATEWAY: Duration = Duration::from_secs(45);
-/// Time limit for a stop of the whole node. After it, each step gets only [`FAST_DEADLINE`]. Source: config schema,
-/// `supervisor.stopTimeout`.
+/// Time limit for a stop of the whole node. After it, each step gets only [`FAST_STOP_DEADLINE`]. Source: config
+/// schema, `supervisor.stopTimeout`.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(75);
 /// A lost health connection is retried for this long before it counts as a hang.
 pub const HEALTH_GRACE: Duration = Duration::from_secs(5);
 /// Delay before a lost health stream is opened again.
 pub const HEALTH_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Deadline for one daemon's metrics page.
-pub const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a call to a daemon's admin service: metrics, components, log filter.
+pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Log lines shown of a daemon that failed.
 pub const LOG_TAIL_LINES: usize = 20;
 /// Bytes read from the end of a log to find the last [`LOG_TAIL_LINES`] lines. Unit: bytes.
@@ -113,7 +113,7 @@ pub const LEFTOVER_DEADLINE: Duration = Duration::from_secs(5);
 /// Time from SIGTERM to SIGKILL for a cluster daemon that a killed supervisor left.
 pub const LEFTOVER_DEADLINE_CLUSTER: Duration = Duration::from_secs(15);
 
-const _: () = assert!(FAST_DEADLINE.as_millis() < TERM_DEADLINE.as_millis(), "fast shortens");
+const _: () = assert!(FAST_STOP_DEADLINE.as_millis() < TERM_DEADLINE.as_millis(), "fast shortens");
 const _: () =
     assert!(TERM_DEADLINE.as_millis() <= TERM_DEADLINE_CLUSTER.as_millis(), "the store gets the longest time");
 /// Longest wait until the processes that a dead daemon left in its control group have ended. The kernel needs 2 ms.

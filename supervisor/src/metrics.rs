@@ -8,8 +8,8 @@ use wk_telemetry::{
 use wk_types::{Daemon, Exit};
 
 use crate::observe::timing::{PHASES, phases};
-use crate::table::cause::Cause;
-use crate::table::{Measurement, OpKind, TerminationStep};
+use crate::process_table::cause::FailureCause;
+use crate::process_table::{Measurement, OpKind, TerminationStep};
 
 const CAUSES: [&str; 10] =
     ["exit", "signal", "unknown", "spawn", "start-timeout", "hang", "identity", "oom", "daemonised", "unready"];
@@ -156,12 +156,12 @@ fn daemon_index(daemon: Daemon) -> usize {
     Daemon::ALL.iter().position(|d| *d == daemon).expect("every daemon is in the list of all")
 }
 
-fn cause_index(cause: &Cause) -> usize {
+fn cause_index(cause: &FailureCause) -> usize {
     CAUSES.iter().position(|c| *c == cause.label()).expect("every label is in the list of causes")
 }
 
 impl Counters {
-    pub fn record_crash(&self, cause: &Cause) {
+    pub fn record_crash(&self, cause: &FailureCause) {
         self.crashes.at(cause_index(cause)).inc();
     }
 
@@ -207,13 +207,15 @@ impl Counters {
 
 /// Merges several metrics pages. Samples of a family stay together, and each gets the label `instance` of its process.
 pub fn merge(pages: &[(String, String)]) -> String {
-    wk_telemetry::merge(pages.iter().map(|(instance, page)| (format!("instance=\"{instance}\""), page.as_str())))
+    wk_telemetry::merge_metrics(
+        pages.iter().map(|(instance, page)| (format!("instance=\"{instance}\""), page.as_str())),
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::cause::Exit;
+    use crate::process_table::cause::ProcessExit;
 
     #[test]
     fn every_label_value_has_a_series() {
@@ -225,16 +227,16 @@ mod tests {
             counters.record_op(op_kind, wk_types::Exit::Cancelled, Duration::from_secs(1));
         }
         let causes = [
-            Cause::Exit(Exit::Code(1)),
-            Cause::Exit(Exit::Signal { signal: 9, core: false }),
-            Cause::Exit(Exit::OutOfMemory),
-            Cause::Exit(Exit::Unknown),
-            Cause::Spawn { text: String::new(), permanent: false },
-            Cause::StartTimeout,
-            Cause::Hang("".into()),
-            Cause::Identity(String::new()),
-            Cause::Daemonised,
-            Cause::Unready,
+            FailureCause::Exit(ProcessExit::Code(1)),
+            FailureCause::Exit(ProcessExit::Signal { signal: 9, core: false }),
+            FailureCause::Exit(ProcessExit::OutOfMemory),
+            FailureCause::Exit(ProcessExit::Unknown),
+            FailureCause::Spawn { text: String::new(), permanent: false },
+            FailureCause::StartTimeout,
+            FailureCause::Hang("".into()),
+            FailureCause::Identity(String::new()),
+            FailureCause::Daemonised,
+            FailureCause::Unready,
         ];
         for cause in causes {
             counters.record_crash(&cause);

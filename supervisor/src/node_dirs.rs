@@ -53,8 +53,8 @@ fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NodeDi
 /// Folders and locks of the node. The supervisor holds them while it lives.
 #[derive(Debug)]
 pub struct NodeDirs {
-    dir: PathBuf,
-    epoch: EpochFile,
+    runtime_dir: PathBuf,
+    epoch_file: EpochFile,
     /// Dropped last, because the next owner of the locks may unlink and bind the sockets.
     locks: [File; 2],
 }
@@ -64,31 +64,33 @@ impl NodeDirs {
     ///
     /// # Errors
     /// [`NodeDirsError::Locked`] names the other supervisor.
-    pub fn open(dir: &Path, data: &Path, logs: &Path) -> Result<Self, NodeDirsError> {
+    pub fn open(runtime_dir: &Path, data: &Path, logs: &Path) -> Result<Self, NodeDirsError> {
         let supervisor_dir = data.join("supervisor");
-        Self::create_folders(dir)?;
+        Self::create_folders(runtime_dir)?;
         for path in [&supervisor_dir, logs] {
             DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error("create", path))?;
         }
-        let (owner, uid) =
-            (fs::metadata(dir).map_err(io_error("look at", dir))?.uid(), rustix::process::geteuid().as_raw());
+        let (owner, uid) = (
+            fs::metadata(runtime_dir).map_err(io_error("look at", runtime_dir))?.uid(),
+            rustix::process::geteuid().as_raw(),
+        );
         if owner != uid {
-            return Err(NodeDirsError::WrongOwner(dir.to_path_buf()));
+            return Err(NodeDirsError::WrongOwner(runtime_dir.to_path_buf()));
         }
-        if let Some(base) = dir.parent() {
+        if let Some(base) = runtime_dir.parent() {
             if !wk_config::is_trusted_base(base, uid) {
                 return Err(NodeDirsError::WrongOwner(base.to_path_buf()));
             }
             Self::set_sticky_bit(base, uid)?;
         }
-        let sockets_lock = take_lock(&dir.join("lock")).map_err(|err| match err {
+        let sockets_lock = take_lock(&runtime_dir.join("lock")).map_err(|err| match err {
             NodeDirsError::Locked { path, holder, .. } if !Self::is_locked(&supervisor_dir) => {
                 NodeDirsError::Locked { path, holder, hint: OTHER_NODE_HINT }
             }
             err => err,
         })?;
         let locks = [sockets_lock, take_lock(&supervisor_dir.join("lock"))?];
-        Ok(Self { dir: dir.to_path_buf(), epoch: EpochFile::in_data_dir(data), locks })
+        Ok(Self { runtime_dir: runtime_dir.to_path_buf(), epoch_file: EpochFile::in_data_dir(data), locks })
     }
 
     /// Sets the sticky bit on the base folder if we own it and other users may write to it. As in `/tmp`, they can
@@ -119,8 +121,8 @@ impl NodeDirs {
     }
 
     /// Uses the folders again after an exec, with the locks that stayed held.
-    pub fn from_inherited(dir: &Path, data: &Path, locks: [File; 2]) -> Self {
-        Self { dir: dir.to_path_buf(), epoch: EpochFile::in_data_dir(data), locks }
+    pub fn from_inherited(runtime_dir: &Path, data: &Path, locks: [File; 2]) -> Self {
+        Self { runtime_dir: runtime_dir.to_path_buf(), epoch_file: EpochFile::in_data_dir(data), locks }
     }
 
     pub fn locks(&self) -> [BorrowedFd<'_>; 2] {
@@ -130,7 +132,7 @@ impl NodeDirs {
     /// Removes the sockets of earlier processes, except those in `keep`. These processes must have ended.
     pub fn remove_stale_sockets(&self, keep: &[PathBuf]) -> Result<(), NodeDirsError> {
         for folder in ["h", "s"] {
-            let path = self.dir.join(folder);
+            let path = self.runtime_dir.join(folder);
             for entry in fs::read_dir(&path).map_err(io_error("read", &path))?.flatten() {
                 if !keep.contains(&entry.path()) {
                     fs::remove_file(entry.path()).map_err(io_error("remove", &entry.path()))?;
@@ -140,13 +142,13 @@ impl NodeDirs {
         Ok(())
     }
 
-    pub fn dir(&self) -> &Path {
-        &self.dir
+    pub fn runtime_dir(&self) -> &Path {
+        &self.runtime_dir
     }
 
     /// Path of the file that records the child processes.
     pub fn registry_path(&self) -> PathBuf {
-        self.dir.join(REGISTRY_FILE)
+        self.runtime_dir.join(REGISTRY_FILE)
     }
 
     /// Whether a process registry is in this folder.
@@ -159,7 +161,7 @@ impl NodeDirs {
     #[must_use]
     pub fn is_locked(dir: &Path) -> bool {
         let Ok(mut lock) = OpenOptions::new().read(true).write(true).open(dir.join("lock")) else { return false };
-        matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) && holder(&mut lock).is_none_or(is_alive)
+        matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) && holder_pid(&mut lock).is_none_or(is_alive)
     }
 
     /// Last published epoch. 0: none.
@@ -167,7 +169,7 @@ impl NodeDirs {
     /// # Errors
     /// The file exists but is not a number. It is not guessed, because the cluster refuses a lower epoch.
     pub fn epoch(&self) -> Result<u64, NodeDirsError> {
-        self.epoch.last().map_err(io_error("read", self.epoch.path()))
+        self.epoch_file.read_last().map_err(io_error("read", self.epoch_file.path()))
     }
 
     /// First epoch of this supervisor, higher than every published one. It is on disk when this returns.
@@ -179,7 +181,7 @@ impl NodeDirs {
 
     /// Writes an epoch to disk. Must be called before the epoch is published.
     pub fn save_epoch(&self, epoch: u64) -> Result<(), NodeDirsError> {
-        self.epoch.save(epoch).map_err(io_error("replace", self.epoch.path()))
+        self.epoch_file.save(epoch).map_err(io_error("replace", self.epoch_file.path()))
     }
 }
 
@@ -195,7 +197,7 @@ fn take_lock(path: &Path) -> Result<File, NodeDirsError> {
     loop {
         let holder = match file.try_lock() {
             Ok(()) => break,
-            Err(TryLockError::WouldBlock) => holder(&mut file),
+            Err(TryLockError::WouldBlock) => holder_pid(&mut file),
             Err(TryLockError::Error(e)) => return Err(io_error("lock", path)(e)),
         };
         // A supervisor that is killed between fork and exec leaves its lock to the child, which releases it in a
@@ -214,7 +216,7 @@ fn take_lock(path: &Path) -> Result<File, NodeDirsError> {
 }
 
 /// Pid in a lock file: the process that holds the lock.
-fn holder(file: &mut File) -> Option<u32> {
+fn holder_pid(file: &mut File) -> Option<u32> {
     let mut text = String::new();
     file.rewind().and_then(|()| file.read_to_string(&mut text)).ok()?;
     text.trim().strip_prefix("pid ")?.parse().ok()

@@ -24,7 +24,7 @@ mod tests {
 
     /// Runs this test program again, which then panics in a thread that is never joined.
     #[test]
-    fn row_33_a_panic_in_any_thread_ends_the_process() {
+    fn fault_33_a_panic_in_any_thread_ends_the_process() {
         if Env::from_process().get(PANIC_ENV_VAR).is_some() {
             super::abort_on_panic();
             std::thread::spawn(|| assert!(Env::from_process().get(PANIC_ENV_VAR).is_none(), "as told"));
@@ -32,7 +32,7 @@ mod tests {
                 std::thread::park();
             }
         }
-        let name = "panic::tests::row_33_a_panic_in_any_thread_ends_the_process";
+        let name = "panic::tests::fault_33_a_panic_in_any_thread_ends_the_process";
         let mut command = Command::new(std::env::current_exe().unwrap());
         let status = command
             .args(["--exact", name])

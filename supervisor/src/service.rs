@@ -35,9 +35,9 @@ use crate::metrics::Counters;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::observe::events::{EventHub, Journal};
 use crate::observe::logs;
+use crate::process_table::plan::StartEstimates;
+use crate::process_table::{OpKind, ProcessTable, Request};
 use crate::systemd::notify::{self, Notifier, PassedFds};
-use crate::table::plan::StartEstimates;
-use crate::table::{OpKind, ProcessTable, Request};
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::{self, InitialState};
 use crate::takeover::reexec::{self, InheritedResources, Invocation, ReexecContext};
@@ -66,7 +66,7 @@ pub enum ServiceError {
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
-    Runtime(#[from] NodeDirsError),
+    NodeDirs(#[from] NodeDirsError),
     /// One of the supervisor's sockets, or another system resource, failed.
     #[error("{context}")]
     Io {
@@ -80,12 +80,12 @@ impl ServiceError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Load(_) => Exit::BadConfig,
-            Self::Runtime(NodeDirsError::Locked { .. }) => Exit::Temporary,
-            Self::Runtime(NodeDirsError::WrongOwner(_)) => Exit::Denied,
-            Self::Runtime(NodeDirsError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+            Self::NodeDirs(NodeDirsError::Locked { .. }) => Exit::Temporary,
+            Self::NodeDirs(NodeDirsError::WrongOwner(_)) => Exit::Denied,
+            Self::NodeDirs(NodeDirsError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
                 Exit::Denied
             }
-            Self::Runtime(NodeDirsError::Io { .. }) | Self::Io { .. } => Exit::Bug,
+            Self::NodeDirs(NodeDirsError::Io { .. }) | Self::Io { .. } => Exit::Bug,
         }
     }
 }
@@ -113,7 +113,7 @@ pub fn plan(source: &ConfigSource, env: &Env) -> Result<pb::PlanReply, ServiceEr
     table.preset_slots(&Overrides::open(&config).effective(&config.slots));
     let request = Request::new(OpKind::Start, Vec::new());
     let starts = crate::observe::start_history::load(&config.start_history_path());
-    Ok(crate::control::plan_reply(table.plan(&request, &StartEstimates::from_history(&starts))))
+    Ok(crate::control::plan_response(table.plan(&request, &StartEstimates::from_history(&starts))))
 }
 
 /// Folders that the node writes. A script uses them to set their owner.
@@ -144,12 +144,12 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     let handover = reexec::take_inherited(env, &mut passed_fds).map_err(io_error("state of the previous binary"))?;
     // After an exec, the caller that waited for the first start is gone.
     let notify_fd = options.detach_notify_fd.filter(|_| handover.is_none());
-    let waiter = notify_fd.map(sys::take_inherited_fd).transpose().map_err(io_error("--detach-notify-fd"))?;
-    let mut console = Console::new(env.get("NO_COLOR").is_some_and(|v| !v.is_empty()), waiter.map(File::from));
+    let detach_pipe = notify_fd.map(sys::take_inherited_fd).transpose().map_err(io_error("--detach-notify-fd"))?;
+    let mut console = Console::new(env.get("NO_COLOR").is_some_and(|v| !v.is_empty()), detach_pipe.map(File::from));
     let prepared = prepare(&options, env, handover, &mut passed_fds, &mut console);
-    let (config, (node_dirs, predecessor), sockets, log) = prepared.inspect_err(|error| {
-        console.write_to_waiter(&error_chain(error));
-        console.release_waiter(error.exit().code());
+    let (config, (node_dirs, initial_state), sockets, log) = prepared.inspect_err(|error| {
+        console.write_to_detach_pipe(&error_chain(error));
+        console.close_detach_pipe(error.exit().code());
     })?;
     if config.settings.needs_initial_password() {
         console.generate_password(PasswordFile::in_data_dir(&config.data_dir));
@@ -157,7 +157,7 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     serve(
         Arc::new(config),
         node_dirs,
-        predecessor,
+        initial_state,
         console,
         ProcessResources { env, passed_fds, invocation, sockets, log },
     )
@@ -167,7 +167,7 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
 /// configuration.
 pub fn reexec_trial(source: &ConfigSource, env: &Env) -> Result<Exit, ServiceError> {
     let config = reexec::run_trial(source, env).map_err(io_error("state of the running supervisor"))??;
-    config.spec.check().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
+    config.spec.validate().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
     Ok(Exit::Success)
 }
 
@@ -196,7 +196,7 @@ fn prepare(
         Some(handover) => handover.load_config(&options.source, env)?,
         None => last_config::load(&options.source, env)?,
     };
-    config.spec.check().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
+    config.spec.validate().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
     let (node_dirs, sockets) = match handover {
         Some(handover) => {
             console.print_line(&format!(
@@ -210,16 +210,16 @@ fn prepare(
     };
     let log =
         logs::open_supervisor_log(&config).map_err(io_error(config.supervisor_log_path().display().to_string()))?;
-    let predecessor = predecessor::find(&config, &node_dirs, passed_fds, sockets.is_some())?;
-    if !predecessor.terminated.is_empty() {
-        console.print_line(&format!("ended stray processes: {}", predecessor.terminated.join(", ")));
+    let initial_state = predecessor::recover_state(&config, &node_dirs, passed_fds, sockets.is_some())?;
+    if !initial_state.terminated.is_empty() {
+        console.print_line(&format!("ended stray processes: {}", initial_state.terminated.join(", ")));
     }
     let bind = |kind: SocketKind| kind.bind(&config).map_err(io_error(kind.path(&config).display().to_string()));
     let sockets = match sockets {
         Some(sockets) => sockets,
         None => [bind(SocketKind::Control)?, bind(SocketKind::NodeTable)?],
     };
-    Ok((config, (node_dirs, predecessor), sockets, log))
+    Ok((config, (node_dirs, initial_state), sockets, log))
 }
 
 /// Opens the folders of a node that no other supervisor runs. With `replace`, first ends a supervisor whose daemons are
@@ -259,14 +259,14 @@ fn raise_nofile() {
 fn serve(
     config: Arc<Config>,
     node_dirs: NodeDirs,
-    predecessor: InitialState,
+    initial_state: InitialState,
     console: Console,
     resources: ProcessResources<'_>,
 ) -> Result<Exit, ServiceError> {
     let ProcessResources { env, passed_fds, invocation, sockets: [control, node_socket], log } = resources;
     rustix::stdio::dup2_stderr(log).map_err(|e| io_error("log")(e.into()))?;
     let filter = env.get("WK_LOG").unwrap_or_else(|| config.settings.log_filter());
-    let log = wk_telemetry::init(filter, wk_telemetry::Format::Text)
+    let log_guard = wk_telemetry::init_logging(filter, wk_telemetry::LogFormat::Text)
         .map_err(|e| io_error("log filter")(io::Error::other(e)))?;
     let dup_socket = |socket: &UnixListener| socket.as_fd().try_clone_to_owned().map_err(io_error("copy a socket"));
     let reexec_context =
@@ -280,7 +280,7 @@ fn serve(
     let journal = Journal::open(&config.settings.supervisor.journal, env, counters.clone())
         .map_err(io_error("a socket for the journal"))?;
     let hub = EventHub::open(&config.logs_dir, counters.clone()).with_journal(journal);
-    let executor =
+    let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io_error("start the engine"))?;
     orphans::become_subreaper().map_err(io_error("become the parent of orphans"))?;
     let cgroups = Cgroups::open(&config.cgroup);
@@ -292,7 +292,7 @@ fn serve(
     let parts = EngineParts {
         config: config.clone(),
         node_dirs,
-        predecessor,
+        initial_state,
         commands,
         events: events_tx,
         counters: counters.clone(),
@@ -303,7 +303,7 @@ fn serve(
         cgroups: cgroups.ok(),
     };
     let engine = Engine::new(parts);
-    let (snapshot, node_table_rx) = engine.published();
+    let (snapshot, node_table_rx) = engine.subscribe_state();
     let state = ControlState {
         containment,
         config: config.clone(),
@@ -319,7 +319,7 @@ fn serve(
     let (shutdown_tx, shutdown_rx) = oneshot::channel();
     let thread =
         spawn_control_thread([control, node_socket], state, events, shutdown_rx, notify::watchdog_interval(env))?;
-    let (code, locks) = executor.block_on(engine.run()).map_err(io_error("install signal handlers"))?;
+    let (code, node_dirs) = runtime.block_on(engine.run()).map_err(io_error("install signal handlers"))?;
     // The engine has ended, and with it every stream of the control thread. Give the thread a moment to send what is
     // queued.
     drop(shutdown_tx);
@@ -332,7 +332,7 @@ fn serve(
             tracing::warn!(%err, path = %path.display(), "socket not removed");
         }
     }
-    drop((log, locks));
+    drop((log_guard, node_dirs));
     Ok(code)
 }
 
@@ -343,7 +343,7 @@ fn spawn_control_thread(
     mut shutdown_rx: oneshot::Receiver<()>,
     watchdog: Option<Duration>,
 ) -> Result<JoinHandle<()>, ServiceError> {
-    let executor = tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(io_error("start the control thread"))?;
@@ -355,7 +355,8 @@ fn spawn_control_thread(
         };
         let hub = state.events.clone();
         let inner = SupervisorServer::new(ControlService(state.clone()));
-        let service = AuthGuard::new(inner, Arc::new(state.config.roles.clone()), hub.clone(), state.snapshot.clone());
+        let service =
+            AuthGuard::new(inner, Arc::new(state.config.access_policy.clone()), hub.clone(), state.snapshot.clone());
         let incoming = |kind, listener| connections(kind, listener, state.config.clone(), state.commands.clone());
         let mut snapshot_rx = state.snapshot.clone();
         let control = async {
@@ -398,6 +399,6 @@ fn spawn_control_thread(
     };
     std::thread::Builder::new()
         .name("control".into())
-        .spawn(move || executor.block_on(serve))
+        .spawn(move || runtime.block_on(serve))
         .map_err(io_error("start the control thread"))
 }

@@ -11,14 +11,14 @@ use wk_types::{Daemon, Pool};
 use crate::limits::{
     HARD_STOP_TIMEOUT, START_TIMEOUT_MAX, STOP_TIMEOUT, TERM_DEADLINE, TERM_DEADLINE_CLUSTER, TERM_DEADLINE_GATEWAY,
 };
-use crate::table::cause::{Cause, Exit};
+use crate::process_table::cause::{FailureCause, ProcessExit};
 
 /// One kind of daemon.
 #[derive(Debug, Clone)]
 pub struct DaemonSpec {
     /// Daemons that must be Ready before this one is activated, and that stop after it.
     pub requires: Vec<Daemon>,
-    /// False: the start of the node and the admission of clients do not wait for it.
+    /// False: the node finishes its start and accepts clients without waiting for it.
     pub required: bool,
     /// File name of the binary.
     pub binary: &'static str,
@@ -28,7 +28,7 @@ pub struct DaemonSpec {
     /// process of their own.
     pub hosted: Vec<Daemon>,
     /// Whether it accepts clients. It then receives `Admit` after a start, and `Quiesce` as the first step of a stop.
-    pub accepts_clients: bool,
+    pub is_client_facing: bool,
     /// Longest time from SIGTERM to exit.
     pub term_deadline: Duration,
     /// Longest time from spawn to the first health response, and also from activation to Ready.
@@ -51,8 +51,8 @@ impl DaemonSpec {
     }
 
     /// Whether this is a regular end, after which the policy does not start the daemon again.
-    pub fn is_final_clean_exit(&self, cause: &Cause) -> bool {
-        self.policy.restart != Restart::Always && *cause == Cause::Exit(Exit::Code(0))
+    pub fn is_final_clean_exit(&self, cause: &FailureCause) -> bool {
+        self.policy.restart != Restart::Always && *cause == FailureCause::Exit(ProcessExit::Code(0))
     }
 }
 
@@ -62,7 +62,7 @@ pub struct NodeSpec {
     /// Daemons in the order of [`Daemon::ALL`], which is the order of a start.
     pub daemons: BTreeMap<Daemon, DaemonSpec>,
     /// Time limit for a stop of the whole node. After it, each step gets only
-    /// [`crate::limits::FAST_DEADLINE`].
+    /// [`crate::limits::FAST_STOP_DEADLINE`].
     pub stop_timeout: Duration,
     /// Number of processes that may start at the same time. Not set: no limit.
     pub start_parallelism: Option<NonZeroU16>,
@@ -107,7 +107,7 @@ impl NodeSpec {
             binary,
             args: Vec::new(),
             hosted: Vec::new(),
-            accepts_clients: dependencies::accepts_clients(daemon),
+            is_client_facing: dependencies::is_client_facing(daemon),
             term_deadline: TERM_DEADLINE,
             start_timeout,
             start_timeout_max: start_timeout.max(START_TIMEOUT_MAX),
@@ -185,7 +185,7 @@ impl NodeSpec {
     ///
     /// # Errors
     /// The first problem found, with the whole cycle.
-    pub fn check(&self) -> Result<(), SpecError> {
+    pub fn validate(&self) -> Result<(), SpecError> {
         let mut visited = Vec::new();
         for daemon in self.daemons.keys() {
             self.visit(*daemon, &mut Vec::new(), &mut visited)?;
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn standard_graph_is_valid() {
         let spec = NodeSpec::standard(Duration::from_secs(60));
-        spec.check().unwrap();
+        spec.validate().unwrap();
         assert_eq!(spec.daemons.len(), Daemon::ALL.len());
         assert!(spec.depends_on(Daemon::PluginHost, Daemon::Cluster));
         assert!(!spec.depends_on(Daemon::Cluster, Daemon::PluginHost));
@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn single_worker_process_keeps_graph_valid() {
         let spec = NodeSpec::standard(Duration::from_secs(60)).with_single_worker_process();
-        spec.check().unwrap();
+        spec.validate().unwrap();
         let (user, push) = (Daemon::Worker(Pool::User), Daemon::Worker(Pool::Push));
         assert!(!spec.daemons.contains_key(&push));
         assert_eq!((spec.host_for(push), spec.host_for(user), spec.host_for(Daemon::Api)), (user, user, Daemon::Api));
@@ -249,17 +249,17 @@ mod tests {
     }
 
     #[test]
-    fn row_72_cycle_is_refused_and_printed() {
+    fn fault_72_cycle_is_refused_and_printed() {
         let mut spec = NodeSpec::standard(Duration::from_secs(60));
         spec.daemons.get_mut(&Daemon::Cluster).unwrap().requires.push(Daemon::Api);
-        let error = spec.check().unwrap_err();
+        let error = spec.validate().unwrap_err();
         assert_eq!(error.to_string(), "daemons have a dependency cycle: cluster → api → cluster");
     }
 
     #[test]
-    fn row_72_unknown_dependency_is_refused() {
+    fn fault_72_unknown_dependency_is_refused() {
         let mut spec = NodeSpec::standard(Duration::from_secs(60));
         spec.daemons.remove(&Daemon::Cluster);
-        assert!(matches!(spec.check(), Err(SpecError::Unknown(_, Daemon::Cluster))));
+        assert!(matches!(spec.validate(), Err(SpecError::Unknown(_, Daemon::Cluster))));
     }
 }

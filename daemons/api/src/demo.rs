@@ -32,7 +32,7 @@ use tokio_util::task::TaskTracker;
 use wk_base::clock::unix_ms;
 use wk_business::config;
 use wk_business::infra::text::constant_time_eq;
-use wk_manager::pages::control::Control;
+use wk_manager::pages::supervisor_client::SupervisorConnection;
 use wk_types::demo::make_id;
 
 use crate::http::routes::Api;
@@ -45,7 +45,7 @@ use users::CLIENT_ROLES;
 pub(crate) struct Demo {
     api: Api,
     config: config::DemoConfig,
-    supervisor: Control,
+    supervisor: SupervisorConnection,
     sessions: Arc<Sessions>,
     /// Permits for WebSockets that report the daemons' states.
     stream_permits: Arc<Semaphore>,
@@ -64,7 +64,7 @@ impl Demo {
         Self {
             api,
             config,
-            supervisor: Control::new(runtime_dir),
+            supervisor: SupervisorConnection::new(runtime_dir),
             sessions: Arc::new(Sessions::open(&data_dir.join("api"))),
             stream_permits: Arc::new(Semaphore::new(DEMO_STREAMS_MAX)),
             relay_permits: Arc::new(Semaphore::new(DEMO_STREAMS_MAX)),
@@ -108,8 +108,8 @@ impl Demo {
     }
 
     /// Returns the key that authorizes the requests of a session.
-    fn session_key(&self, session: &str) -> String {
-        format!("{session}.{}", self.api.sign_in.csrf_token(&format!("demo {session}")))
+    fn session_key(&self, session_id: &str) -> String {
+        format!("{session_id}.{}", self.api.authenticator.csrf_token(&format!("demo {session_id}")))
     }
 
     /// All routes on the demo's port.
@@ -130,7 +130,7 @@ impl Demo {
             .route("/chatdemo/assistant/read", post(routes::mark_read_by_assistant))
             .route("/chatdemo/kill", post(daemons::kill))
             .route("/chatdemo/revive", post(daemons::revive))
-            .route("/chatdemo/parts", get(daemons::watch))
+            .route("/chatdemo/parts", get(daemons::watch_statuses))
             .route("/chatdemo/phone", get(qr_code::render))
             .route("/chatdemo/ws", get(relay::open))
             .fallback(page::not_found)
@@ -143,13 +143,13 @@ impl Demo {
 /// Adds security headers to every answer. The page sets its own content security policy.
 async fn security_headers(request: axum::extract::Request, next: middleware::Next) -> Response {
     let mut response = next.run(request).await;
-    for (name, query_value) in [
+    for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
         (header::CACHE_CONTROL, "no-store"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "same-origin"),
     ] {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(query_value));
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
 }
@@ -157,7 +157,7 @@ async fn security_headers(request: axum::extract::Request, next: middleware::Nex
 /// One of the two users of a session, authenticated by the key. The key is in the header `Authorization`, or in the
 /// query where browsers cannot send headers.
 struct DemoUser {
-    session: String,
+    session_id: String,
     /// `ann` or `ben`.
     role: &'static str,
     query: Vec<(String, String)>,
@@ -165,7 +165,7 @@ struct DemoUser {
 
 impl DemoUser {
     fn uid(&self) -> String {
-        make_id(self.role, &self.session)
+        make_id(self.role, &self.session_id)
     }
 
     fn param(&self, field: &str) -> &str {
@@ -186,16 +186,16 @@ impl FromRequestParts<Demo> for DemoUser {
         let header =
             parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let key = header.unwrap_or_else(|| query_value(&query, "key"));
-        let session = key.split('.').next().unwrap_or_default().to_owned();
-        if !constant_time_eq(demo.session_key(&session).as_bytes(), key.as_bytes()) {
+        let session_id = key.split('.').next().unwrap_or_default().to_owned();
+        if !constant_time_eq(demo.session_key(&session_id).as_bytes(), key.as_bytes()) {
             return Err(StatusCode::UNAUTHORIZED.into_response());
         }
-        match demo.sessions.count_request(&session, Instant::now()) {
+        match demo.sessions.count_request(&session_id, Instant::now()) {
             None => return Err(StatusCode::UNAUTHORIZED.into_response()),
             Some(false) => return Err(StatusCode::TOO_MANY_REQUESTS.into_response()),
             Some(true) => {}
         }
         let role = CLIENT_ROLES.into_iter().find(|role| *role == query_value(&query, "who")).unwrap_or("ann");
-        Ok(Self { session, role, query })
+        Ok(Self { session_id, role, query })
     }
 }

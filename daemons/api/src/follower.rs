@@ -12,7 +12,7 @@ use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::owners::Owners;
 use wk_lifecycle::{Context, Exit, Failure, OrExit};
-use wk_manager::alerts::{Alerts, Source};
+use wk_manager::alerts::{Alerts, ProblemSource};
 
 use crate::http::auth::AuthConfig;
 use crate::http::routes::follower::{FollowerState, router};
@@ -26,7 +26,7 @@ use crate::{demo, listen, service};
 pub async fn run(context: Context) -> Result<(), Failure> {
     let metrics = ApiMetrics::new(context.metrics());
     spawn_isolation_alerts(&context, &metrics);
-    if context.standby_lease().await.is_some() && !forward_requests(&context, &metrics).await? {
+    if context.check_standby().await.is_some() && !forward_requests(&context, &metrics).await? {
         return Ok(());
     }
     Box::pin(service::run(context, metrics)).await
@@ -40,7 +40,8 @@ fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
     };
     let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
     if alerts.is_enabled() {
-        let source = Source::Isolated(Owners::new(context.table(), metrics.owner_retries.clone()), config.node);
+        let source =
+            ProblemSource::Isolated(Owners::new(context.node_table(), metrics.owner_retries.clone()), config.node);
         context.tasks().spawn(
             context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())),
         );
@@ -49,7 +50,7 @@ fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
 
 /// Forwards requests. Returns true when this node becomes the serving node, or false when the process has to exit.
 async fn forward_requests(context: &Context, metrics: &ApiMetrics) -> Result<bool, Failure> {
-    let (proxy, table) = (Proxy::new(metrics.clone()), context.table());
+    let (proxy, table) = (Proxy::new(metrics.clone()), context.node_table());
     let state = FollowerState {
         proxy: proxy.clone(),
         auth: AuthConfig {
@@ -68,7 +69,7 @@ async fn forward_requests(context: &Context, metrics: &ApiMetrics) -> Result<boo
         state,
         tls_config: None,
         stop: CancellationToken::new(),
-        accept_waiters: JoinSet::new(),
+        accept_stop_tasks: JoinSet::new(),
     };
     for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
         if let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? {
@@ -76,9 +77,11 @@ async fn forward_requests(context: &Context, metrics: &ApiMetrics) -> Result<boo
         }
     }
     // Errors of the configuration are reported when this node serves.
-    let demo = Config::new(context.config()).ok().and_then(|config| config.demo);
-    let (mut promotion, mut track_upstream) = (pin!(context.stand_by()), pin!(proxy.track_upstream(table.clone())));
-    let (mut demo_port, mut demo_is_open) = (pin!(demo::port::open(demo.map(|demo| demo.addr))), false);
+    let demo_config = Config::new(context.config()).ok().and_then(|config| config.demo);
+    let (mut promotion, mut track_upstream) =
+        (pin!(context.wait_in_standby()), pin!(proxy.track_upstream(table.clone())));
+    let (mut demo_port, mut demo_is_open) =
+        (pin!(demo::port::bind_with_retry(demo_config.map(|demo| demo.addr))), false);
     // Cancel-safe: all branches only wait.
     let is_serving = loop {
         tokio::select! {
@@ -106,12 +109,12 @@ struct FollowerPorts<'a> {
     tls_config: Option<Arc<ServerConfig>>,
     stop: CancellationToken,
     /// Tasks that end when their port has stopped accepting connections.
-    accept_waiters: JoinSet<()>,
+    accept_stop_tasks: JoinSet<()>,
 }
 
 impl FollowerPorts<'_> {
     fn serve(&mut self, port: Port, listener: &TcpListener) -> Result<(), Failure> {
-        let new_tls_config = || self.context.certificates(service::TLS).server_config(&["http/1.1"]);
+        let new_tls_config = || self.context.certificates(service::TLS_COMPONENT).server_config(&["http/1.1"]);
         let tls_config =
             port.has_tls(self.context.config()).then(|| Arc::clone(self.tls_config.get_or_insert_with(new_tls_config)));
         let (router, connections) = (router(port, self.state.clone()), self.state.metrics.connections.clone());
@@ -136,13 +139,13 @@ impl FollowerPorts<'_> {
             // Requests in flight are finished, also when this node begins to serve meanwhile.
             self.context.tasks().spawn(server);
         }
-        self.accept_waiters.spawn(async move { shutdown.accept_stopped().await });
+        self.accept_stop_tasks.spawn(async move { shutdown.wait_accept_stopped().await });
         Ok(())
     }
 
     /// Returns when no connection is accepted any more. Until then a new request might still be forwarded.
     async fn close(self) {
         self.stop.cancel();
-        self.accept_waiters.join_all().await;
+        self.accept_stop_tasks.join_all().await;
     }
 }

@@ -5,7 +5,7 @@
 //! | [`http`] | routes for programs: decode a request, make one call, encode the answer |
 //! | [`listen`] | ports and their connections |
 //! | [`proxy`], [`follower`] | a follower forwards requests to the serving node |
-//! | [`incoming`] | items that workers send to the api |
+//! | [`item_dispatcher`] | items that workers send to the api |
 //! | `demo` | a chat for visitors, on a port of its own |
 //!
 //! The rest is in separate crates, so that the compiler enforces the dependencies between them:
@@ -23,8 +23,8 @@
 //! - Rows are written through the worker that owns their key. Only an import bypasses this worker
 //!   (`docs/links-and-moves.md` §7). Reads go directly to the cluster. Read positions in conversations are also written
 //!   directly, because the larger position always wins.
-//! - The business API takes requests only while the node is admitted and not quiescing. Otherwise it answers 503. The
-//!   pages for operators are available before admission.
+//! - The business API takes requests only while the node accepts clients and is not quiescing. Otherwise it
+//!   answers 503. The pages for operators are available earlier.
 //! - A webhook cursor moves only past messages that the backend has accepted, or that are stored as dead letters.
 //!
 //! Deliberately absent: caches of rows (the owners have them) and a queue of webhooks (the journal is the queue).
@@ -32,7 +32,7 @@
 mod demo;
 pub mod follower;
 pub mod http;
-pub mod incoming;
+pub mod item_dispatcher;
 pub mod limits;
 pub mod listen;
 pub mod proxy;

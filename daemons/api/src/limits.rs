@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Bodies up to this announced size do not count towards `BODIES_BYTES_MAX`. Only `REQUESTS_MAX` limits them. Unit:
+/// Bodies up to this announced size do not count towards `BODY_BUDGET_BYTES`. Only `REQUESTS_MAX` limits them. Unit:
 /// bytes.
 pub const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of connections of one listener. Beyond it, a new connection replaces the connection that has been
@@ -39,12 +39,12 @@ pub const CLIENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 pub const CLIENT_PAGE_SIZE_MAX: u32 = 100;
 /// With `datasource.pull`, the members of a channel are read from the backend again when a user opens it after this
 /// time.
-pub const CLIENT_PULL_TTL: Duration = Duration::from_secs(60);
-/// Like [`CLIENT_PULL_TTL`], for the channels in a list of conversations.
-pub const CLIENT_LIST_PULL_TTL: Duration = Duration::from_secs(600);
+pub const MEMBER_CACHE_TTL: Duration = Duration::from_secs(60);
+/// Like [`MEMBER_CACHE_TTL`], for the channels in a list of conversations.
+pub const LIST_MEMBER_CACHE_TTL: Duration = Duration::from_secs(600);
 /// Newest messages of each conversation in a list on the port for clients.
 pub const CLIENT_RECENT_MESSAGES_MAX: i64 = 20;
-/// Rate limit of a client: one request in this interval, with bursts of `CLIENT_REQUESTS_AT_ONCE`. Above the limit, the
+/// Rate limit of a client: one request in this interval, with bursts of `CLIENT_REQUEST_BURST`. Above the limit, the
 /// answer is 503.
 pub const CLIENT_REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of counters for the rate limit, 8 bytes each. Users whose names have the same hash share one.
@@ -66,9 +66,9 @@ pub const OFFLOADED_PARSES_MAX: usize = 2;
 /// they have sent everything. Unit: bytes.
 pub const BODY_DRAIN_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of unacknowledged items that the api keeps for one channel worker.
-pub const LINK_RING_ITEMS: usize = 16 << 10;
-/// Bytes of these items, see [`LINK_RING_ITEMS`]. Unit: bytes.
-pub const LINK_RING_BYTES: usize = 64 << 20;
+pub const LINK_OUTBOX_ITEMS_MAX: usize = 16 << 10;
+/// Bytes of these items, see [`LINK_OUTBOX_ITEMS_MAX`]. Unit: bytes.
+pub const LINK_OUTBOX_BYTES_MAX: usize = 64 << 20;
 /// Time for workers to read the results of their last items before the links close.
 pub const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 

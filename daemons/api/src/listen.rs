@@ -136,7 +136,7 @@ impl PortContext {
         let router = self.router;
         let state = Arc::clone(conn.state());
         let is_tls = self.tls_config.is_some();
-        let response = move |request: hyper::Request<Incoming>| {
+        let handle_request = move |request: hyper::Request<Incoming>| {
             let router = router.clone();
             let state = Arc::clone(&state);
             let mut request = request.map(Body::new);
@@ -154,7 +154,7 @@ impl PortContext {
         let io = TokioIo::new(MaybeTlsStream::new(conn, self.tls_config.as_ref()));
         let mut http = http1::Builder::new();
         let mut connection =
-            pin!(http.max_header_size(HEAD_BYTES_MAX).serve_connection(io, service_fn(response)).with_upgrades());
+            pin!(http.max_header_size(HEAD_BYTES_MAX).serve_connection(io, service_fn(handle_request)).with_upgrades());
         // Cancel-safe: `connection` continues below.
         let result = tokio::select! {
             result = &mut connection => result,
@@ -182,7 +182,7 @@ impl ShutdownWatch {
     ///
     /// # Cancel safety
     /// It only waits.
-    pub async fn accept_stopped(&mut self) {
+    pub async fn wait_accept_stopped(&mut self) {
         // An error means that the listener is already dropped. The same applies in `wait_first_bytes`.
         drop(self.accept_stopped.wait_for(|done| *done).await);
     }
@@ -193,7 +193,7 @@ impl ShutdownWatch {
     /// # Cancel safety
     /// It only waits.
     pub async fn wait_first_bytes(&mut self) {
-        self.accept_stopped().await;
+        self.wait_accept_stopped().await;
         drop(timeout(FIRST_BYTE_TIMEOUT, self.silent_conns.wait_for(|count| *count == 0)).await);
     }
 }
@@ -286,7 +286,7 @@ mod tests {
     async fn connection_accepted_before_stop_is_served() {
         let (mut client, stop, mut shutdown, server) = serve_with_idle_client().await;
         stop.cancel();
-        shutdown.accept_stopped().await;
+        shutdown.wait_accept_stopped().await;
         for _ in 0..100 {
             yield_now().await;
         }

@@ -1,8 +1,8 @@
 //! Creates the components of the daemon, and defines the order of start, drain and stop.
 //!
 //! Start: descriptors → link socket, links, ids, cluster stream → (activated) alerts → cluster answers → webhook
-//! cursors → manager port → ready → (admitted) business port, webhooks. Stop: new requests are refused → listeners
-//! accept no more connections → requests in flight end → webhooks stop at their cursors → links.
+//! cursors → manager port → ready → (clients allowed) business port, webhooks. Stop: new requests are refused →
+//! listeners accept no more connections → requests in flight end → webhooks stop at their cursors → links.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -35,15 +35,15 @@ use wk_business::operators::Authenticator;
 use wk_business::operators::access_service::AccessService;
 use wk_business::plugins::PluginHost;
 use wk_import::{ConversationReader, ImportService};
-use wk_journal::Consumers;
+use wk_journal::ConsumerRegistry;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _, ReplicatedFiles};
 use wk_link::hook_responses::HookResponder;
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_link::{LinkHooks, LinkServer, LinkSet, LinkSetConfig, Quarantine};
-use wk_manager::alerts::{Alerts, Source};
+use wk_manager::alerts::{Alerts, ProblemSource};
 use wk_manager::history::{History, Recorder};
 use wk_manager::pages::action_text;
-use wk_manager::pages::control::Control;
+use wk_manager::pages::supervisor_client::SupervisorConnection;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{ClusterDataClient, IdAllocator, IdSource};
@@ -51,11 +51,11 @@ use wk_types::{Daemon, Pool};
 
 use crate::demo::{self, Demo};
 use crate::http::internal_api::InternalApi;
+use crate::http::readiness::RequestGate;
 use crate::http::routes::layers::RequestLimits;
-use crate::http::routes::{self, Api, Shared};
-use crate::http::status::AdmissionGate;
-use crate::incoming::ItemDispatcher;
-use crate::limits::{LINK_CLOSE_TIMEOUT, LINK_RING_BYTES, LINK_RING_ITEMS};
+use crate::http::routes::{self, Api, ApiState};
+use crate::item_dispatcher::ItemDispatcher;
+use crate::limits::{LINK_CLOSE_TIMEOUT, LINK_OUTBOX_BYTES_MAX, LINK_OUTBOX_ITEMS_MAX};
 use crate::listen;
 use crate::proxy::{self, ProxyServer};
 
@@ -64,18 +64,21 @@ mod port;
 use port::{PublicListener, RunningPort};
 
 /// Health name of the business port.
-const HTTP: &str = "wk.api.http";
+const HTTP_COMPONENT: &str = "wk.api.http";
 /// Health name of imports from another server.
-const IMPORT: &str = "wk.api.import";
+const IMPORT_COMPONENT: &str = "wk.api.import";
 /// Health name of the manager port.
-const MANAGER: &str = "wk.api.manager";
+const MANAGER_COMPONENT: &str = "wk.api.manager";
 /// Health name of the business port with TLS.
-pub(crate) const TLS: &str = "wk.api.tls";
+pub(crate) const TLS_COMPONENT: &str = "wk.api.tls";
 /// Health name of the webhooks.
-const WEBHOOK: &str = "wk.api.webhook";
+const WEBHOOK_COMPONENT: &str = "wk.api.webhook";
 
 /// Name and health components of this program.
-pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::Api, components: &[HTTP, IMPORT, MANAGER, TLS, WEBHOOK] };
+pub const SPEC: DaemonSpec = DaemonSpec {
+    daemon: Daemon::Api,
+    components: &[HTTP_COMPONENT, IMPORT_COMPONENT, MANAGER_COMPONENT, TLS_COMPONENT, WEBHOOK_COMPONENT],
+};
 
 /// Runs the daemon until it has drained.
 ///
@@ -87,7 +90,7 @@ pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
     // Workers connect as soon as this process appears in the node table.
     let admin_services = (
         components.api.webhooks.clone(),
-        AccessService(components.api.sign_in.clone()),
+        AccessService(components.api.authenticator.clone()),
         components.alerts.clone(),
         components.imports.clone(),
     );
@@ -99,8 +102,8 @@ pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
     );
     let mut running = RunningTasks::default();
     // Start the hook before the cluster is available, because messages wait for it, and it does not need the cluster.
-    if let Some(hook_worker) = components.hook_worker.lock().take() {
-        running.notices_tasks.spawn(hook_worker.run(running.notices_stop.clone()));
+    if let Some(hook_dispatcher) = components.hook_dispatcher.lock().take() {
+        running.backends_tasks.spawn(hook_dispatcher.run(running.backends_stop.clone()));
     }
     // Cancel-safe: components that were started before the shutdown are stopped below.
     let started = tokio::select! {
@@ -132,7 +135,7 @@ pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
 struct Components {
     config: Arc<Config>,
     metrics: ApiMetrics,
-    gate: AdmissionGate,
+    request_gate: RequestGate,
     request_limits: RequestLimits,
     cluster: ClusterDataClient,
     /// Links from the workers to the api.
@@ -151,12 +154,12 @@ struct Components {
     /// Sends alerts to operators.
     alerts: Alerts,
     /// Sends the requests to the hook. Taken when it is started.
-    hook_worker: Mutex<Option<HookDispatcher>>,
+    hook_dispatcher: Mutex<Option<HookDispatcher>>,
     /// Reads rows of channels from the datasource. Taken when it is started.
     pull_worker: Mutex<Option<pull::PullWorker>>,
     /// Queues of notices for the backend. Taken when they are started.
     notice_queues: Mutex<NoticeQueues>,
-    /// Listeners that are served once the node admits traffic.
+    /// Listeners that are served once the node accepts clients.
     public_listeners: Vec<PublicListener>,
     manager_listener: Option<TcpListener>,
     /// Stops the links, the lease of message ids, and other background tasks. Cancelled last.
@@ -171,78 +174,84 @@ impl Components {
             (port::take_public_listeners(context)?, context.take_listener("manager").map(TcpListener::from));
         let background_stop = CancellationToken::new();
         let tasks = TaskTracker::new();
-        let table = context.table();
-        let cluster = context.cluster();
-        let gate = AdmissionGate::default();
+        let node_table = context.node_table();
+        let cluster = context.cluster_client();
+        let request_gate = RequestGate::default();
         let request_limits = RequestLimits::default();
         let pending_sends = PendingSends::default();
-        let verdicts = HookResponder::default();
-        let links = open_links(context, &verdicts, &tasks, &background_stop);
+        let hook_responder = HookResponder::default();
+        let links = open_links(context, &hook_responder, &tasks, &background_stop);
         let pending_events = PendingEvents::new(context.incarnation());
         let (notices, notice_queues) = notices::open(&config.webhook);
-        let reply_link = Responder { links: links.clone(), verdicts };
-        let (hooks, hook_worker) =
-            hooks::open(&context.config().hooks.before_send, reply_link.clone(), &metrics).or_exit(Exit::BadConfig)?;
-        let (pulls, pull_worker) =
-            pull::open(&context.config().datasource, reply_link, metrics.datasource_last_response.clone())
+        let responder = Responder { links: links.clone(), hook_responder };
+        let (hooks, hook_dispatcher) =
+            hooks::open(&context.config().hooks.before_send, responder.clone(), &metrics).or_exit(Exit::BadConfig)?;
+        let (datasource, pull_worker) =
+            pull::open(&context.config().datasource, responder, metrics.datasource_last_response.clone())
                 .or_exit(Exit::BadConfig)?;
-        let inbound = ItemDispatcher {
+        let dispatcher = ItemDispatcher {
             pending_sends: pending_sends.clone(),
             pending_events: pending_events.clone(),
             notices,
             hooks,
-            pulls,
+            datasource,
         };
-        let inbound = LinkServer::new(context.instance(), context.incarnation(), Arc::new(inbound));
-        report_in_flight(context, links.clone(), inbound.clone(), request_limits.clone(), &metrics);
-        let (owners, ids) = (
-            Owners::new(table.clone(), metrics.owner_retries.clone()),
-            open_ids(context, &cluster, &tasks, &background_stop),
+        let link_server = LinkServer::new(context.instance(), context.incarnation(), Arc::new(dispatcher));
+        register_in_flight_source(context, links.clone(), link_server.clone(), request_limits.clone(), &metrics);
+        let (owners, id_allocator) = (
+            Owners::new(node_table.clone(), metrics.owner_retries.clone()),
+            start_id_allocator(context, &cluster, &tasks, &background_stop),
         );
-        let (instance, registry, failures) =
+        let (instance, registry, gather_failures) =
             (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
         let monitor = Arc::new(LiveMonitor {
-            data: cluster.clone(),
+            cluster_client: cluster.clone(),
             owners: owners.clone(),
             local_name: instance,
             registry,
-            failures,
+            gather_failures,
         });
-        let node: Arc<dyn Node> =
-            Arc::new(LiveNode { data: cluster.clone(), owners, ids, links, pending_sends, pending_events });
-        let api = Api::from(Shared {
-            reader_pulls: pull_worker.as_ref().map(|pull_worker| pull_worker.for_readers(Arc::clone(&node))),
+        let node: Arc<dyn Node> = Arc::new(LiveNode {
+            cluster_client: cluster.clone(),
+            owners,
+            id_allocator,
+            links,
+            pending_sends,
+            pending_events,
+        });
+        let api = Api::from(ApiState {
+            member_puller: pull_worker.as_ref().map(|pull_worker| pull_worker.on_read_puller(Arc::clone(&node))),
             node,
             monitor,
             config: Arc::clone(&config),
-            gate: gate.clone(),
-            table,
+            request_gate: request_gate.clone(),
+            node_table,
             metrics: metrics.clone(),
             registry: context.metrics().clone(),
             instance: context.instance(),
             request_limits: request_limits.clone(),
-            threads: ThreadPool::for_requests()?,
+            thread_pool: ThreadPool::for_requests()?,
             read_permits: ReadPermits::new(metrics.conversations_truncated.clone()),
-            plugins: PluginHost::new(context.table()),
+            plugins: PluginHost::new(context.node_table()),
             webhooks: EndpointService::default(),
-            sign_in: Arc::new(Authenticator::open(context.config(), action_text::in_english)),
-            history: History::default(),
+            authenticator: Arc::new(Authenticator::open(context.config(), action_text::in_english)),
+            metrics_history: History::default(),
             erasures: Erasures::open(&context.config().data_path()),
         });
         let business_router = routes::business_router(api.clone());
-        let threads = context.config().clients_addr().map(|_| ThreadPool::for_clients()).transpose()?;
-        let client_router = threads.map(|threads| routes::clients::router(&api, threads));
+        let client_threads = context.config().clients_addr().map(|_| ThreadPool::for_clients()).transpose()?;
+        let client_router = client_threads.map(|client_threads| routes::clients::router(&api, client_threads));
         let (internal_api, imports) =
             (InternalApi::new(business_router.clone()), open_imports(context, &api, &cluster));
         let (proxy_server, alerts) =
-            (ProxyServer::new(gate.clone()), Alerts::new(&config, &context.config().data_path()));
+            (ProxyServer::new(request_gate.clone()), Alerts::new(&config, &context.config().data_path()));
         Ok(Self {
             config,
             metrics,
-            gate,
+            request_gate,
             request_limits,
             cluster,
-            link_server: inbound,
+            link_server,
             api,
             business_router,
             client_router,
@@ -250,7 +259,7 @@ impl Components {
             proxy_server,
             imports,
             alerts,
-            hook_worker: Mutex::new(hook_worker),
+            hook_dispatcher: Mutex::new(hook_dispatcher),
             pull_worker: Mutex::new(pull_worker),
             notice_queues: Mutex::new(notice_queues),
             public_listeners,
@@ -262,7 +271,7 @@ impl Components {
 }
 
 /// Tells the supervisor on request how much work is unfinished, so that it can wait for it.
-fn report_in_flight(
+fn register_in_flight_source(
     context: &Context,
     links: LinkSet,
     link_server: LinkServer,
@@ -271,53 +280,56 @@ fn report_in_flight(
 ) {
     let pending = metrics.webhook_pending.clone();
     context.set_in_flight_source(move || InFlight {
-        unsettled: links.unsettled() + link_server.unsettled() + u64::try_from(request_limits.in_flight()).unwrap_or(0),
+        unsettled: links.unsettled_count()
+            + link_server.unsettled_count()
+            + u64::try_from(request_limits.in_flight()).unwrap_or(0),
         pending_webhooks: u64::try_from(pending.get()).unwrap_or(0),
         ..InFlight::default()
     });
 }
 
 /// Message ids of the api, whose lease is renewed until the links end.
-fn open_ids(
+fn start_id_allocator(
     context: &Context,
     cluster: &ClusterDataClient,
     tasks: &TaskTracker,
     background_stop: &CancellationToken,
 ) -> IdAllocator {
     let ids = IdAllocator::new(context.incarnation(), IdSource::Api);
-    let supply = ids.clone();
+    let allocator = ids.clone();
     let cluster = cluster.clone();
     let background_stop = background_stop.clone();
-    tasks.spawn(async move { background_stop.run_until_cancelled(supply.run_lease_renewal(&cluster, |_| {})).await });
+    tasks
+        .spawn(async move { background_stop.run_until_cancelled(allocator.run_lease_renewal(&cluster, |_| {})).await });
     ids
 }
 
 /// Creates the parts for imports from another server.
 fn open_imports(context: &Context, api: &Api, cluster: &ClusterDataClient) -> ImportService {
-    let visibility = ConversationReader {
+    let conversation_reader = ConversationReader {
         node: Arc::clone(&api.node),
         permits: api.read_permits.clone(),
         conversations_max: api.config.conversations_max,
     };
-    let owners = Owners::new(api.table.clone(), api.metrics.owner_retries.clone());
+    let owners = Owners::new(api.node_table.clone(), api.metrics.owner_retries.clone());
     let node_id = api.config.node;
     let retention = context.config().retention.clone();
-    let threads = api.threads.clone();
-    let is_api_local = context.config().local_api_warning();
-    context.component(IMPORT).set_serving();
+    let threads = api.thread_pool.clone();
+    let advice = context.config().local_api_warning();
+    context.component(IMPORT_COMPONENT).set_serving();
     let notice_context = context.clone();
-    let set_notice = Arc::new(move |text| notice_context.set_component_status(IMPORT, true, text));
-    let parts = wk_import::ImportDeps {
+    let set_status_text = Arc::new(move |text| notice_context.set_component_status(IMPORT_COMPONENT, true, text));
+    let deps = wk_import::ImportDeps {
         cluster: cluster.clone(),
         owners,
-        conversation_reader: visibility,
+        conversation_reader,
         node_id,
-        advice: is_api_local,
+        advice,
         retention,
-        pool: threads,
-        set_notice,
+        thread_pool: threads,
+        set_status_text,
     };
-    ImportService::new(parts, &context.config().data_path())
+    ImportService::new(deps, &context.config().data_path())
 }
 
 /// Links to the channel workers.
@@ -327,23 +339,23 @@ fn open_links(
     tasks: &TaskTracker,
     background_stop: &CancellationToken,
 ) -> LinkSet {
-    let mut links = LinkSetConfig::new(Daemon::Worker(Pool::Channel), context.instance(), context.incarnation());
-    (links.ring_items_max, links.ring_bytes_max) = (LINK_RING_ITEMS, LINK_RING_BYTES);
-    links.window = Window::new(context.config().links.batches, context.config().links.batch_items);
-    let (on_done, on_poison) = (hook_responder.clone(), hook_responder.clone());
+    let mut config = LinkSetConfig::new(Daemon::Worker(Pool::Channel), context.instance(), context.incarnation());
+    (config.outbox_items_max, config.outbox_bytes_max) = (LINK_OUTBOX_ITEMS_MAX, LINK_OUTBOX_BYTES_MAX);
+    config.window = Window::new(context.config().links.batches, context.config().links.batch_items);
+    let (done_responder, poison_responder) = (hook_responder.clone(), hook_responder.clone());
     let handle_poison = move |item: wk_link::sender::PoisonedItem| {
         tracing::error!(slot = item.slot, kind = ?item.kind, bytes = item.body.len(), "a message was dropped");
-        on_poison.on_done(&[item.token]);
+        poison_responder.on_done(&[item.token]);
     };
     let quarantine = Quarantine::new(&context.config().data_path(), context.instance());
     let hooks = LinkHooks {
         preamble: None,
-        on_done: Arc::new(move |tokens| on_done.on_done(tokens)),
+        on_done: Arc::new(move |tokens| done_responder.on_done(tokens)),
         on_lost: None,
         quarantine: Some(quarantine),
         on_poison: Arc::new(handle_poison),
     };
-    LinkSet::start(links, context.table(), hooks, tasks, background_stop.clone())
+    LinkSet::start(config, context.node_table(), hooks, tasks, background_stop.clone())
 }
 
 /// Serves the socket on which the other processes of the node reach the api.
@@ -351,13 +363,13 @@ fn serve_links(
     context: &Context,
     (server, proxy_server): (LinkServer, &ProxyServer),
     internal_api: InternalApi,
-    (admin_services, access_service, alerts, import_service): (EndpointService, AccessService, Alerts, ImportService),
+    (endpoint_service, access_service, alerts, import_service): (EndpointService, AccessService, Alerts, ImportService),
 ) -> JoinHandle<()> {
     let (context, socket_handlers) = (context.clone(), [server.raw_handler(), proxy_server.socket_handler()]);
     let files = replicated_files(&context);
     tokio::spawn(async move {
-        let admin_services = admin_services.into_service(access_service.0.audit_log.clone());
-        let routes = Routes::new(internal_api.into_service()).add_service(admin_services);
+        let endpoint_service = endpoint_service.into_service(access_service.0.audit_log.clone());
+        let routes = Routes::new(internal_api.into_service()).add_service(endpoint_service);
         let routes = routes
             .add_service(access_service.into_service())
             .add_service(alerts.into_service())
@@ -375,62 +387,62 @@ struct RunningTasks {
     ports: Vec<RunningPort>,
     /// The chat demo, once its port is open.
     demo: Option<Demo>,
-    /// Prepared at the start, started at admission.
+    /// Prepared at the start, started when clients are allowed.
     webhooks: Option<PreparedWebhooks>,
     webhooks_stop: CancellationToken,
     webhooks_tasks: TaskTracker,
-    /// Stops the notices for backends. Cancelled after the workers have drained.
-    notices_stop: CancellationToken,
-    notices_tasks: TaskTracker,
+    /// Stops the calls to backends: notices, the hook and the datasource. Cancelled after the workers have drained.
+    backends_stop: CancellationToken,
+    backends_tasks: TaskTracker,
 }
 
 async fn start(context: &Context, components: &Components, running: &mut RunningTasks) -> Result<(), Failure> {
-    context.activated().await;
+    context.wait_activated().await;
     // Start alerts first: a cluster that does not answer is worth an alert.
     if components.alerts.is_enabled() {
-        let source = Source::Serving(Box::new(components.api.pages(context.runtime_dir())));
+        let source = ProblemSource::Serving(Box::new(components.api.pages(context.runtime_dir())));
         let alerts_task = Box::pin(components.alerts.clone().run(source, components.metrics.alert_failures.clone()));
-        let (threads, background_stop) = (components.api.threads.clone(), components.background_stop.clone());
+        let (threads, background_stop) = (components.api.thread_pool.clone(), components.background_stop.clone());
         components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(alerts_task)).await });
     }
     wait_for_cluster(&components.cluster).await;
-    let erasures_task = components.api.erasures.clone();
-    let threads = components.api.threads.clone();
+    let erasures = components.api.erasures.clone();
+    let threads = components.api.thread_pool.clone();
     let background_stop = components.background_stop.clone();
-    let erasures_task = Box::pin(erasures_task.run(components.api.erasure_context()));
+    let erasures_task = Box::pin(erasures.run(components.api.erasure_services()));
     components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(erasures_task)).await });
     let (idle_streams_task, background_stop) = (
         end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout),
         components.background_stop.clone(),
     );
     components.tasks.spawn(async move { background_stop.run_until_cancelled(idle_streams_task).await });
-    let webhook = &components.config.webhook;
-    let endpoints = webhook.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
+    let webhook_config = &components.config.webhook;
+    let endpoints = webhook_config.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;
     if let Some(url) = &components.config.datasource {
-        let (datasource, stop) = (
+        let (account_sync, stop) = (
             SystemAccountSync::new(url, Arc::clone(&components.api.node), components.metrics.datasource_down.clone())
                 .or_exit(Exit::BadConfig)?,
-            running.notices_stop.clone(),
+            running.backends_stop.clone(),
         );
-        running.notices_tasks.spawn(async move { stop.run_until_cancelled(datasource.run()).await });
+        running.backends_tasks.spawn(async move { stop.run_until_cancelled(account_sync.run()).await });
     }
     if let Some(pull_worker) = components.pull_worker.lock().take() {
-        let (node, stop) = (Arc::clone(&components.api.node), running.notices_stop.clone());
-        running.notices_tasks.spawn(async move { stop.run_until_cancelled(pull_worker.run(node)).await });
+        let (node, stop) = (Arc::clone(&components.api.node), running.backends_stop.clone());
+        running.backends_tasks.spawn(async move { stop.run_until_cancelled(pull_worker.run(node)).await });
     }
     let identity = ProcessIdentity { node: components.config.node, incarnation: context.incarnation() };
     running.webhooks = Some(prepare_webhooks(context, components, running, &endpoints, identity).await);
     let mut notice_queues = std::mem::take(&mut *components.notice_queues.lock());
-    notice_queues.bug = InjectedBug::from_env(context.config());
+    notice_queues.injected_bug = InjectedBug::from_env(context.config());
     notice_queues.start(
         &endpoints,
         (&components.cluster, identity),
-        webhook,
+        webhook_config,
         &components.metrics,
-        (&running.notices_tasks, &running.notices_stop),
+        (&running.backends_tasks, &running.backends_stop),
     );
-    context.component(WEBHOOK).set_serving();
+    context.component(WEBHOOK_COMPONENT).set_serving();
     if let Some(listener) = &components.manager_listener {
         let router = routes::manager_router(components.api.clone(), context.runtime_dir());
         components.proxy_server.set_router(proxy::Port::Manager, router.clone());
@@ -443,17 +455,18 @@ async fn start(context: &Context, components: &Components, running: &mut Running
         )?);
     }
     if components.manager_listener.is_some() || components.alerts.is_enabled() {
-        let Shared { history, monitor, table, .. } = Shared::clone(&components.api);
-        let (folder, control) = (context.config().data_path().join("api"), Control::new(context.runtime_dir()));
-        let data_folders = components.config.monitoring.data_dirs.clone();
+        let ApiState { metrics_history: history, monitor, node_table, .. } = ApiState::clone(&components.api);
+        let (folder, supervisor) =
+            (context.config().data_path().join("api"), SupervisorConnection::new(context.runtime_dir()));
+        let disk_folders = components.config.monitoring.data_dirs.clone();
         let (recorder, background_stop) = (
-            Recorder { history, folder, monitor, table, control, disk_folders: data_folders },
+            Recorder { history, folder, monitor, node_table, supervisor, disk_folders },
             components.background_stop.clone(),
         );
         components.tasks.spawn(async move { background_stop.run_until_cancelled(recorder.run()).await });
     }
-    context.component(MANAGER).set_serving();
-    context.component(HTTP).set_serving();
+    context.component(MANAGER_COMPONENT).set_serving();
+    context.component(HTTP_COMPONENT).set_serving();
     context.set_ready();
     Ok(())
 }
@@ -482,14 +495,14 @@ async fn prepare_webhooks(
     identity: ProcessIdentity,
 ) -> PreparedWebhooks {
     let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name()).collect();
-    let shared = webhook::WebhookContext {
+    let webhook_context = webhook::WebhookContext {
         cluster: components.cluster.clone(),
         owners: context
             .config()
             .cluster
             .is_multi_node()
-            .then(|| Owners::new(context.table(), components.metrics.owner_retries.clone())),
-        followers: Consumers::new(
+            .then(|| Owners::new(context.node_table(), components.metrics.owner_retries.clone())),
+        consumers: ConsumerRegistry::new(
             Arc::new(components.cluster.clone()),
             &running.webhooks_tasks,
             &running.webhooks_stop,
@@ -502,7 +515,7 @@ async fn prepare_webhooks(
     };
     let mut backoff = RECONNECT_BACKOFF;
     loop {
-        match webhook::prepare(&shared, endpoints).await {
+        match webhook::prepare(&webhook_context, endpoints).await {
             Ok(webhooks) => return webhooks,
             Err(err) => tracing::warn!(%err, "cannot prepare the webhook cursors"),
         }
@@ -513,14 +526,15 @@ async fn prepare_webhooks(
 /// Follows the supervisor's requests until the drain begins.
 async fn serve(context: &Context, components: &Components, running: &mut RunningTasks) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
-    let (mut admit, mut quiesce) = (context.on_admit(), context.on_quiesce());
-    let mut demo_port = std::pin::pin!(demo::port::open(components.config.demo.as_ref().map(|demo| demo.addr)));
+    let (mut allow_clients, mut quiesce) = (context.on_allow_clients(), context.on_quiesce());
+    let mut demo_port =
+        std::pin::pin!(demo::port::bind_with_retry(components.config.demo.as_ref().map(|demo| demo.addr)));
     loop {
         // Cancel-safe: all branches only wait.
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            _ = quiesce.requested() => {
-                components.gate.quiesce();
+            _ = quiesce.wait_requested() => {
+                components.request_gate.quiesce();
                 quiesce.done();
             }
             listener = &mut demo_port, if running.demo.is_none() => {
@@ -534,8 +548,8 @@ async fn serve(context: &Context, components: &Components, running: &mut Running
                 running.ports.push(RunningPort::serve(listen::Timeouts::default(), &listener, None, router,
                     components.metrics.connections.clone())?);
             }
-            _ = admit.requested() => {
-                components.gate.open();
+            _ = allow_clients.wait_requested() => {
+                components.request_gate.open();
                 if let Some(webhooks) = running.webhooks.take() {
                     let webhooks = webhooks.start(&running.webhooks_tasks, &running.webhooks_stop);
                     components.api.webhooks.init(webhooks, Arc::new(components.cluster.clone()));
@@ -545,7 +559,7 @@ async fn serve(context: &Context, components: &Components, running: &mut Running
                 for (port, router) in business_ports.into_iter()
                     .chain(components.client_router.iter().map(|client_router| (proxy::Port::Clients, client_router))) {
                     if let Some((_, listener, tls_config)) = components.public_listeners.iter()
-                        .find(|(name, ..)| *name == port) {
+                        .find(|(listener_port, ..)| *listener_port == port) {
                         let connections = components.metrics.connections.clone();
                         running.ports.push(RunningPort::serve(port.timeouts(context.config()), listener,
                             tls_config.as_ref(), router.clone(), connections)?);
@@ -553,7 +567,7 @@ async fn serve(context: &Context, components: &Components, running: &mut Running
                     components.proxy_server.set_router(port, router.clone());
                 }
                 components.imports.resume();
-                admit.done();
+                allow_clients.done();
                 tracing::info!("admitted");
             }
         }
@@ -576,7 +590,7 @@ async fn stop(components: &Components, mut running: RunningTasks) {
     for port in &mut running.ports {
         port.shutdown.wait_first_bytes().await;
     }
-    components.gate.quiesce();
+    components.request_gate.quiesce();
     if let Some(demo) = running.demo {
         demo.shutdown().await;
     }
@@ -587,9 +601,9 @@ async fn stop(components: &Components, mut running: RunningTasks) {
     components.internal_api.drain().await;
     running.webhooks_tasks.close();
     running.webhooks_tasks.wait().await;
-    running.notices_stop.cancel();
-    running.notices_tasks.close();
-    running.notices_tasks.wait().await;
+    running.backends_stop.cancel();
+    running.backends_tasks.close();
+    running.backends_tasks.wait().await;
     tracing::debug!(requests = components.request_limits.in_flight(), "requests are finished");
     components.link_server.close(LINK_CLOSE_TIMEOUT).await;
     components.background_stop.cancel();

@@ -138,8 +138,8 @@ impl Backups {
         let permit = Arc::clone(&self.semaphore)
             .try_acquire_owned()
             .map_err(|_| Status::resource_exhausted("another backup is under way"))?;
-        let cluster = &*dispatcher.shards.layout().cluster_id;
-        if !request.have_cluster.is_empty() && request.have_cluster != cluster {
+        let cluster_id = &*dispatcher.shards.layout().cluster_id;
+        if !request.have_cluster.is_empty() && request.have_cluster != cluster_id {
             return Err(Status::failed_precondition(
                 "the full backup is of another cluster: make a full backup of this cluster",
             ));
@@ -147,19 +147,19 @@ impl Backups {
         let manifest = Manifest {
             format: FORMAT_VERSION,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster: cluster.to_owned(),
+            cluster: cluster_id.to_owned(),
             node: dispatcher.shards.groups().node().0,
-            features: dispatcher.shards.features(),
-            protections: self.extra_files.protections.clone(),
+            features: dispatcher.shards.feature_level(),
+            security_settings: self.extra_files.security_settings.clone(),
             ..Manifest::default()
         };
         let disk_guard = DiskGuard { folder: self.folder.clone(), reserve_bytes: self.reserve_bytes };
-        let (db, ids) = (dispatcher.shards.db().clone(), dispatcher.ids.clone());
+        let (db, id_service) = (dispatcher.shards.db().clone(), dispatcher.id_service.clone());
         let job = BackupJob {
             folder: self.folder.clone(),
             extra_files: self.extra_files.clone(),
             db,
-            ids,
+            id_service,
             manifest,
             request,
             disk_guard,
@@ -167,15 +167,15 @@ impl Backups {
         };
         let (parts_tx, parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let (done_tx, done_rx) = oneshot::channel::<()>();
-        let thread =
+        let pool =
             ReadPool::start(1, Priority::Low).map_err(|err| Status::unavailable(format!("start a thread: {err}")))?;
         // The job holds the last handle of its thread, so the thread ends with it.
-        let keep_alive = thread.clone();
+        let keep_alive = pool.clone();
         let run = move || {
             job.run(&PartSink { tx: parts_tx, stop });
             drop((keep_alive, done_tx));
         };
-        thread.submit(run).map_err(|refusal| refusal.to_status())?;
+        pool.submit(run).map_err(|refusal| refusal.to_status())?;
         Ok((parts_rx, done_rx))
     }
 }
@@ -184,7 +184,7 @@ struct BackupJob {
     folder: PathBuf,
     extra_files: ExtraFiles,
     db: DataDb,
-    ids: IdService,
+    id_service: IdService,
     /// Manifest, still without times and files.
     manifest: Manifest,
     request: pb::BackupRequest,
@@ -217,18 +217,18 @@ impl BackupJob {
         let mut manifest = std::mem::take(&mut self.manifest);
         manifest.created_at_ms = unix_ms_u64();
         self.db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
-        manifest.id_time_max_ms = self.ids.ceiling_ms();
+        manifest.id_time_max_ms = self.id_service.ceiling_ms();
         let base_names: BTreeSet<&str> = self.request.have.iter().map(String::as_str).collect();
-        let (in_base, tables) = files::list_db_files(&checkpoint)?
+        let (in_base, db_files) = files::list_db_files(&checkpoint)?
             .into_iter()
-            .partition::<Vec<_>, _>(|source| base_names.contains(source.file.name.as_str()));
+            .partition::<Vec<_>, _>(|source| base_names.contains(source.entry.name.as_str()));
         // Small files come first, so that a read error is reported early.
         let sources: Vec<_> =
-            self.extra_files.list(!self.request.no_plugins)?.into_iter().chain(audit_files).chain(tables).collect();
-        manifest.files = sources.iter().map(|source| source.file.clone()).collect();
+            self.extra_files.list(!self.request.no_plugins)?.into_iter().chain(audit_files).chain(db_files).collect();
+        manifest.files = sources.iter().map(|source| source.entry.clone()).collect();
         let base = BaseBackup {
             created_at_ms: self.request.since_ms,
-            files: in_base.into_iter().map(|source| source.file).collect(),
+            files: in_base.into_iter().map(|source| source.entry).collect(),
         };
         manifest.base = Some(base).filter(|base| base.created_at_ms > 0);
         let total_bytes = total_size(&manifest).map_err(file_error("list", &self.folder))?;

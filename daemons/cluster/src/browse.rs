@@ -1,17 +1,17 @@
 //! Searches and lists that read many rows, for operators and backends. They never delay messages.
 //!
-//! [`find()`] finds single messages of one channel, [`edited()`] lists edited messages, and [`search()`] filters the
-//! messages of all channels. [`list_channels()`] and [`list_rows()`] list the rows of a bucket, and [`AgeCache`] lists
-//! the newest rows of all buckets.
+//! [`find_messages()`] finds single messages of one channel, [`list_edited()`] lists edited messages, and
+//! [`search_messages()`] filters the messages of all channels. [`list_channels()`] and [`list_rows()`] list the rows of
+//! a bucket, and [`AgeCache`] lists the newest rows of all buckets.
 
 mod age_cache;
 mod by_activity;
 mod by_age;
 mod by_id;
-mod claimed;
 mod edited;
 mod find;
 mod id_lookup;
+mod import_claims;
 mod list;
 mod message_log;
 mod msg_no_lookup;
@@ -22,7 +22,7 @@ mod sorted_scan;
 pub use age_cache::AgeCache;
 pub use by_activity::list_by_activity;
 pub use edited::list_edited;
-pub use find::{channel_bytes, find_messages, try_find_quickly};
+pub use find::{channel_size_bytes, find_messages, try_find_quickly};
 pub use list::{list_channels, list_rows};
 pub(crate) use message_log::{MessageLog, decode_message, id_time_s};
 pub use revalidate::revalidate;

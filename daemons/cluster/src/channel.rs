@@ -1,6 +1,6 @@
 //! Channel groups: the message log.
 //!
-//! [`ChannelMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`]
+//! [`ChannelStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`]
 //! defines the format of commands in the raft log, and [`rows`] defines the format of the database rows. Nothing here
 //! uses sockets or clocks.
 
@@ -19,4 +19,4 @@ pub mod state_machine;
 pub mod tombstones;
 mod writer;
 
-pub use state_machine::ChannelMachine;
+pub use state_machine::ChannelStateMachine;

@@ -30,11 +30,11 @@ use crate::metrics::Metrics;
 use crate::node::reconciler::LocalNode;
 use crate::node::shards::{GroupContext, OpenGroupError, open_group};
 use crate::node::{
-    ClusterState, DataLock, Failover, Identity, Layout, Members, NODE_GROUP, NodeStateMachine, Reconciler, Shards,
-    channel_group, empty_folder, reconciler, restore,
+    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Reconciler,
+    Shards, channel_group_id, empty_folder, reconciler, restore,
 };
 use crate::peer::join::{self, JoinError};
-use crate::peer::{LinkSettings, Links};
+use crate::peer::{LinkSettings, PeerLinks};
 use crate::read_pool::{Priority, ReadPool};
 use crate::retention::{Remover, Sweeper};
 use crate::rpc::admin::AdminService;
@@ -48,7 +48,7 @@ mod error;
 /// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for
 /// message ids needs only the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Stage {
+pub enum StartupStage {
     /// The start waits for other nodes of the cluster, for this reason. May be reported several times.
     Waiting(String),
     /// The port for other nodes is open, or this node needs none.
@@ -68,16 +68,16 @@ pub enum Stage {
 /// A running node.
 #[derive(Debug)]
 pub struct Engine {
-    dispatch: Arc<Dispatcher>,
+    dispatcher: Arc<Dispatcher>,
     backups: Arc<Backups>,
     groups: Groups,
     db: DataDb,
     log_writer: LogWriter,
-    log: RaftDb,
+    raft_db: RaftDb,
     /// Streams and other work that has to end before the groups close.
-    streams: TaskTracker,
+    stream_tasks: TaskTracker,
     streams_stop: CancellationToken,
-    /// Channel group tasks and upkeep.
+    /// Channel group tasks and maintenance.
     tasks: TaskTracker,
     stop: CancellationToken,
     nodes: NodesService,
@@ -90,7 +90,7 @@ struct OpenedStorage {
     lock: DataLock,
     identity: Identity,
     db: DataDb,
-    log: RaftDb,
+    raft_db: RaftDb,
     /// Groups that have been written to.
     groups: Vec<GroupId>,
     loss_accepted: bool,
@@ -99,17 +99,17 @@ struct OpenedStorage {
 }
 
 /// Builds the parts that carry out requests, with their threads.
-fn build_dispatch(
+fn build_dispatcher(
     config: &Config,
     metrics: &Metrics,
     shards: Shards,
-    ids: IdService,
+    id_service: IdService,
     write_gate: &Arc<WriteGate>,
 ) -> io::Result<Dispatcher> {
     let slow_read_pool = ReadPool::start(SLOW_READER_THREADS, Priority::Low)?;
     Ok(Dispatcher {
         appender: Appender::new(shards.clone(), Arc::clone(write_gate), metrics.clone()),
-        ids,
+        id_service,
         read_pool: ReadPool::start(READER_THREADS, Priority::Normal)?,
         search_pool: ReadPool::start(SEARCH_THREADS, Priority::Low)?,
         list_pool: ReadPool::start(1, Priority::Low)?,
@@ -124,120 +124,122 @@ fn build_dispatch(
 }
 
 impl Engine {
-    /// Opens a node (`docs/cluster-internals.md` §4) and calls `on_stage` at each [`Stage`].
+    /// Opens a node (`docs/cluster-internals.md` §4) and calls `on_stage` at each [`StartupStage`].
     ///
     /// # Errors
     /// [`OpenError`]. No part of the node keeps running then.
-    pub async fn open(config: &Config, metrics: &Metrics, on_stage: impl Fn(Stage)) -> Result<Self, OpenError> {
-        let on_waiting = |reason: String| on_stage(Stage::Waiting(reason));
-        let (opened, links) = open_storage_and_links(config, &on_stage).await?;
-        let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default())
+    pub async fn open(config: &Config, metrics: &Metrics, on_stage: impl Fn(StartupStage)) -> Result<Self, OpenError> {
+        let on_waiting = |reason: String| on_stage(StartupStage::Waiting(reason));
+        let (storage, links) = open_storage_and_links(config, &on_stage).await?;
+        let log_writer = LogWriter::start(Arc::new(storage.raft_db.clone()), WriterOptions::default())
             .map_err(OpenError::SpawnThreads)?;
-        on_stage(Stage::Store);
+        on_stage(StartupStage::Store);
 
-        let groups = start_consensus(config, &opened, &writer, links.as_ref())?;
+        let groups = start_consensus(config, &storage, &log_writer, links.as_ref())?;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let cluster_state = ClusterState::default();
-        let parts = GroupContext {
+        let group_context = GroupContext {
             groups: groups.clone(),
-            db: opened.db.clone(),
-            members: if opened.identity.joined { Vec::new() } else { vec![config.node] },
+            db: storage.db.clone(),
+            initial_members: if storage.identity.joined { Vec::new() } else { vec![config.node] },
             metrics: metrics.clone(),
             cluster_state: cluster_state.clone(),
             cache_rows_max: (config.channel_cache_rows / usize::from(config.slot_groups.max(1))).max(64),
             tasks: tasks.clone(),
             stop: stop.clone(),
         };
-        let ids = IdService::open(config.node, writer.clone(), &opened.log).map_err(OpenError::Read)?;
+        let ids = IdService::open(config.node, log_writer.clone(), &storage.raft_db).map_err(OpenError::Read)?;
         let open_groups = async {
-            let node_group = open_node_group(config, &parts, opened.identity.joined, &on_waiting).await?;
-            let layout = agree_on_layout(config, &parts, &node_group, &opened.identity).await?;
-            on_stage(Stage::NodeRaft);
-            let is_multi_node = opened.identity.joined || cluster_state.members().serving_node().is_some();
+            let node_group = open_node_group(config, &group_context, storage.identity.joined, &on_waiting).await?;
+            let layout = agree_on_layout(config, &group_context, &node_group, &storage.identity).await?;
+            on_stage(StartupStage::NodeRaft);
+            let is_multi_node = storage.identity.joined || cluster_state.members().serving_node().is_some();
             let channel_groups = if is_multi_node {
-                (0..layout.shard_count).map(channel_group).collect()
+                (0..layout.shard_count).map(channel_group_id).collect()
             } else {
-                opened.groups.clone()
+                storage.groups.clone()
             };
-            let shards = Shards::new(parts, layout);
+            let shards = Shards::new(group_context, layout);
             // Slot and channel groups are independent, so they open concurrently and share their log syncs.
-            let slots = async { shards.open_slot_groups().await.map(|()| on_stage(Stage::SlotRaft)) };
-            let channels =
-                async { shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(Stage::ChannelRaft)) };
+            let slots = async { shards.open_slot_groups().await.map(|()| on_stage(StartupStage::SlotRaft)) };
+            let channels = async {
+                shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(StartupStage::ChannelRaft))
+            };
             tokio::try_join!(slots, channels)?;
             shards.refresh_content_epoch().map_err(OpenError::Read)?;
             Ok::<_, OpenError>((shards, node_group))
         };
-        let (shards, node_group) = open_groups.await.map_err(|error| explain_loss(error, &config.raft_folder))?;
-        on_stage(Stage::MessageIds);
+        let (shards, node_group) = open_groups.await.map_err(|error| explain_log_loss(error, &config.raft_folder))?;
+        on_stage(StartupStage::MessageIds);
 
-        let gate = Arc::new(WriteGate::default());
-        let dispatch = Arc::new(build_dispatch(config, metrics, shards, ids, &gate).map_err(OpenError::SpawnThreads)?);
-        tasks.spawn(dispatch.shards.reclaimer().clone().run(opened.db.clone(), stop.clone()));
+        let write_gate = Arc::new(WriteGate::default());
+        let dispatcher =
+            Arc::new(build_dispatcher(config, metrics, shards, ids, &write_gate).map_err(OpenError::SpawnThreads)?);
+        tasks.spawn(dispatcher.shards.reclaimer().clone().run(storage.db.clone(), stop.clone()));
         let maintenance = Maintenance {
-            dispatcher: Arc::clone(&dispatch),
-            writer: writer.clone(),
-            log: opened.log.clone(),
+            dispatcher: Arc::clone(&dispatcher),
+            log_writer: log_writer.clone(),
+            raft_db: storage.raft_db.clone(),
             folders: [config.folder.clone(), config.raft_folder.clone()],
             disk_reserve_bytes: config.disk_reserve_bytes,
-            gate: Arc::clone(&gate),
+            write_gate: Arc::clone(&write_gate),
         };
         tasks.spawn(maintenance.run(stop.clone()));
-        let nodes = LocalNode {
+        let local_node = LocalNode {
             node: config.node,
-            shards: dispatch.shards.clone(),
+            shards: dispatcher.shards.clone(),
             node_group: node_group.clone(),
             cluster_state: cluster_state.clone(),
-            gate,
+            write_gate,
         };
-        let nodes = NodesService::start(nodes, links, &config.peers, &tasks, &stop);
+        let nodes = NodesService::start(local_node, links, &config.peers, &tasks, &stop);
         let clock_suspect_gauge = metrics.retention.clock_suspect.clone();
         tasks.spawn(
             Sweeper::new(
-                dispatch.remover.clone(),
+                dispatcher.remover.clone(),
                 config.retention.clone(),
                 nodes.reconciler().cloned(),
                 clock_suspect_gauge,
             )
             .run(stop.clone()),
         );
-        let failover = start_failover(&nodes, &dispatch.ids, &tasks, &stop);
+        let failover = start_failover(&nodes, &dispatcher.id_service, &tasks, &stop);
         tasks.spawn(maintenance::raise_features(
             node_group,
             cluster_state,
-            opened.db.clone(),
+            storage.db.clone(),
             config.feature_raise_delay,
             stop.clone(),
         ));
         tasks.spawn(maintenance::flush_loop(
             groups.clone(),
-            opened.db.clone(),
+            storage.db.clone(),
             config.flush_interval,
             metrics.clone(),
             stop.clone(),
         ));
-        tracing::info!(node = %config.node, cluster = opened.identity.cluster_id, slot_groups = config.slot_groups,
-            groups = opened.groups.len(), "node is open");
+        tracing::info!(node = %config.node, cluster = storage.identity.cluster_id, slot_groups = config.slot_groups,
+            groups = storage.groups.len(), "node is open");
         Ok(Self {
-            dispatch,
+            dispatcher,
             backups: Arc::new(Backups::new(config, metrics.last_backup_time.clone())),
             groups,
-            db: opened.db,
-            log_writer: writer,
-            log: opened.log,
-            streams: TaskTracker::new(),
+            db: storage.db,
+            log_writer,
+            raft_db: storage.raft_db,
+            stream_tasks: TaskTracker::new(),
             streams_stop: CancellationToken::new(),
             tasks,
             stop,
             nodes,
             failover,
-            _lock: opened.lock,
+            _lock: storage.lock,
         })
     }
 
     /// Carries out requests.
-    pub fn dispatch(&self) -> &Arc<Dispatcher> {
-        &self.dispatch
+    pub fn dispatcher(&self) -> &Arc<Dispatcher> {
+        &self.dispatcher
     }
 
     /// Service that reports and manages the nodes of the cluster.
@@ -256,8 +258,8 @@ impl Engine {
     }
 
     /// Connects the other daemons of this node with those of other nodes.
-    pub fn connect_processes(&self, runtime: PathBuf) {
-        self.streams.spawn(self.nodes.clone().connect_processes(runtime));
+    pub fn connect_processes(&self, runtime_dir: PathBuf) {
+        self.stream_tasks.spawn(self.nodes.clone().connect_processes(runtime_dir));
     }
 
     pub fn db(&self) -> &DataDb {
@@ -266,13 +268,13 @@ impl Engine {
 
     /// gRPC services for the other daemons of this node.
     pub fn routes(&self) -> Routes {
-        let data = DataService::new(Arc::clone(&self.dispatch), self.streams.clone(), self.streams_stop.clone());
+        let data = DataService::new(Arc::clone(&self.dispatcher), self.stream_tasks.clone(), self.streams_stop.clone());
         let data = DataServer::new(data)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let stream_tasks = (self.streams.clone(), self.streams_stop.clone());
+        let stream_tasks = (self.stream_tasks.clone(), self.streams_stop.clone());
         let admin = AdminService::new(
-            Arc::clone(&self.dispatch),
+            Arc::clone(&self.dispatcher),
             Arc::clone(&self.backups),
             self.reconciler().cloned(),
             stream_tasks,
@@ -287,8 +289,8 @@ impl Engine {
     pub async fn stop_streams(&self) {
         self.streams_stop.cancel();
         self.nodes.end_streams();
-        self.streams.close();
-        self.streams.wait().await;
+        self.stream_tasks.close();
+        self.stream_tasks.wait().await;
     }
 
     /// Closes in order: streams, queued appends, groups, log, flush. Everything acknowledged is in files afterwards, so
@@ -310,8 +312,8 @@ impl Engine {
         }
         flushed?;
         // Flushing the rest of the log costs far less than replaying it at the next start.
-        let log = self.log;
-        spawn_blocking(move || log.flush()).await.unwrap_or(Err(StoreError::Stopped))
+        let raft_db = self.raft_db;
+        spawn_blocking(move || raft_db.flush()).await.unwrap_or(Err(StoreError::Stopped))
     }
 }
 
@@ -331,13 +333,14 @@ fn start_failover(
 /// Starts consensus and lets other nodes reach it.
 fn start_consensus(
     config: &Config,
-    opened: &OpenedStorage,
-    writer: &LogWriter,
-    links: Option<&Links>,
+    storage: &OpenedStorage,
+    log_writer: &LogWriter,
+    links: Option<&PeerLinks>,
 ) -> Result<Groups, OpenError> {
-    let raft = RaftOptions { accept_log_loss: opened.loss_accepted, log_lost: opened.log_lost, ..config.raft.clone() };
-    let network = links.map_or_else(|| Arc::new(NoNetwork) as Arc<dyn Network>, Links::network);
-    let groups = Groups::new(config.node, Arc::new(opened.log.clone()), writer.clone(), network, &raft)
+    let raft =
+        RaftOptions { accept_log_loss: storage.loss_accepted, log_lost: storage.log_lost, ..config.raft.clone() };
+    let network = links.map_or_else(|| Arc::new(NoNetwork) as Arc<dyn Network>, PeerLinks::network);
+    let groups = Groups::new(config.node, Arc::new(storage.raft_db.clone()), log_writer.clone(), network, &raft)
         .map_err(OpenError::Raft)?;
     if let Some(links) = links {
         links.set_groups(groups.clone());
@@ -347,7 +350,7 @@ fn start_consensus(
 
 /// Converts the error for a raft log that ends before the applied index of the state, which means that acknowledged
 /// data are missing. Like the other loss errors, the new error names the folder and tells the operator what to do.
-fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
+fn explain_log_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     match error {
         OpenError::Groups(OpenGroupError::Open {
             source: source @ wk_raft::OpenError::LogBehindState { .. }, ..
@@ -359,18 +362,18 @@ fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
 /// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
 async fn open_storage_and_links(
     config: &Config,
-    on_stage: &impl Fn(Stage),
-) -> Result<(OpenedStorage, Option<Links>), OpenError> {
+    on_stage: &impl Fn(StartupStage),
+) -> Result<(OpenedStorage, Option<PeerLinks>), OpenError> {
     let (links, cluster_id) = find_cluster(config, on_stage).await?;
-    let settings = config.clone();
-    let opened = spawn_blocking(move || open_databases(&settings, cluster_id.as_deref()))
+    let owned_config = config.clone();
+    let storage = spawn_blocking(move || open_databases(&owned_config, cluster_id.as_deref()))
         .await
         .map_err(OpenError::BlockingTask)??;
-    let members = Members::load(&opened.db).map_err(OpenError::Read)?;
+    let members = Members::load(&storage.db).map_err(OpenError::Read)?;
     if members.is_removed(config.node) {
         return Err(OpenError::NodeRemoved { node: config.node });
     }
-    let (identity, has_peers) = (&opened.identity, members.serving_node().is_some());
+    let (identity, has_peers) = (&storage.identity, members.serving_node().is_some());
     if (has_peers || identity.joined) && !config.peers.is_multi_node(config.node) {
         return Err(OpenError::MissingPeerConfig);
     }
@@ -378,8 +381,8 @@ async fn open_storage_and_links(
         Some(links) => links,
         None if config.peers.is_multi_node(config.node) => open_links(config, &identity.cluster_id, on_stage)?,
         None => {
-            on_stage(Stage::PeerPort);
-            return Ok((opened, None));
+            on_stage(StartupStage::PeerPort);
+            return Ok((storage, None));
         }
     };
     links.set_cluster_id(&identity.cluster_id);
@@ -390,12 +393,12 @@ async fn open_storage_and_links(
         // The groups need the votes of these nodes to start.
         links.set_peers(reconciler::peer_addresses(&members, config.node));
     }
-    Ok((opened, Some(links)))
+    Ok((storage, Some(links)))
 }
 
 /// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a
 /// seed belongs to another cluster.
-async fn check_seed_clusters(config: &Config, links: &Links, local_cluster: &str) -> Result<(), OpenError> {
+async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: &str) -> Result<(), OpenError> {
     let seeds = config.peers.seeds.iter().filter(|seed| seed.id != config.node.0).map(|seed| seed.addr.to_string());
     let queries = seeds.map(async |seed| (links.cluster_id_at(&seed).await, seed));
     for (response, seed) in join_all(queries).await {
@@ -413,22 +416,22 @@ async fn check_seed_clusters(config: &Config, links: &Links, local_cluster: &str
 }
 
 /// Opens the port for other nodes.
-fn open_links(config: &Config, cluster: &str, on_stage: &impl Fn(Stage)) -> Result<Links, OpenError> {
+fn open_links(config: &Config, cluster_id: &str, on_stage: &impl Fn(StartupStage)) -> Result<PeerLinks, OpenError> {
     let peers = &config.peers;
     let link_settings = LinkSettings {
         node: config.node,
         listen: peers.listen.0,
         token: peers.token.clone(),
         insecure: peers.insecure,
-        lease: config.raft.election_timeout_max,
+        raft_lease: config.raft.election_timeout_max,
         init_nodes: peers.init_nodes.clone(),
         seeds: peers.seeds.clone(),
         server_addr: peers.server_addr.clone(),
         address_file: Some(config.folder.join("places")),
     };
-    let links = Links::open(link_settings, cluster)
+    let links = PeerLinks::open(link_settings, cluster_id)
         .map_err(|source| OpenError::PeerPort { address: peers.listen.0, source })?;
-    on_stage(Stage::PeerPort);
+    on_stage(StartupStage::PeerPort);
     Ok(links)
 }
 
@@ -436,8 +439,8 @@ fn open_links(config: &Config, cluster: &str, on_stage: &impl Fn(Stage)) -> Resu
 /// other nodes, and the id of the joined cluster, if any.
 async fn find_cluster(
     config: &Config,
-    on_stage: &impl Fn(Stage),
-) -> Result<(Option<Links>, Option<String>), OpenError> {
+    on_stage: &impl Fn(StartupStage),
+) -> Result<(Option<PeerLinks>, Option<String>), OpenError> {
     let is_empty = empty_folder::is_fresh(config);
     if is_empty {
         empty_folder::check_no_other_data(&config.backup_files)?;
@@ -447,8 +450,8 @@ async fn find_cluster(
         return if is_own_seed { Err(JoinError::SeedIsSelf { node: config.node }.into()) } else { Ok((None, None)) };
     }
     let links = open_links(config, "", on_stage)?;
-    let cluster = join::find_cluster(&links, config, &|reason| on_stage(Stage::Waiting(reason))).await?;
-    Ok((Some(links), cluster))
+    let cluster_id = join::find_cluster(&links, config, &|reason| on_stage(StartupStage::Waiting(reason))).await?;
+    Ok((Some(links), cluster_id))
 }
 
 /// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this
@@ -480,29 +483,29 @@ fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSto
             log_lost = true;
         }
     }
-    let (log, db) = std::thread::scope(|scope| {
-        let log = scope.spawn(|| RaftDb::open(&config.raft_folder, &options));
+    let (raft_db, db) = std::thread::scope(|scope| {
+        let raft_db = scope.spawn(|| RaftDb::open(&config.raft_folder, &options));
         let db = DataDb::open(&data_folder, &options);
-        (log.join(), db)
+        (raft_db.join(), db)
     });
-    let log =
-        log.map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
+    let raft_db = raft_db
+        .map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
     let db = db.map_err(OpenError::Store)?;
-    let log = match log {
+    let raft_db = match raft_db {
         Err(error @ wk_store::OpenError::LogLoss { .. }) => {
             options.accepted_loss = accept_loss_if_replicated(&db, config.node, error)?;
             log_lost = true;
             RaftDb::open(&config.raft_folder, &options)
         }
-        opened => opened,
+        result => result,
     };
-    let log = log.map_err(OpenError::Store)?;
-    if !identity.joined && wk_raft::is_abandoned(&log, NODE_GROUP).map_err(OpenError::Read)? {
+    let raft_db = raft_db.map_err(OpenError::Store)?;
+    if !identity.joined && wk_raft::needs_reset(&raft_db, NODE_GROUP).map_err(OpenError::Read)? {
         // This node has discarded its replica of the node group, including the list of members. Without this step the
         // node would believe that it is alone.
         identity = Identity::create_joined(&config.folder, config.node, &identity.cluster_id)?;
     }
-    let mut groups = log.groups().map_err(OpenError::Read)?;
+    let mut groups = raft_db.groups().map_err(OpenError::Read)?;
     let loss_accepted = !log_lost && RaftDb::is_loss_accepted(&config.raft_folder, &options);
     if loss_accepted || log_lost {
         // The groups are taken from the state, because a lost log does not list them.
@@ -511,14 +514,14 @@ fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSto
         groups.dedup();
         // The lost log also recorded which message ids were in use.
         recovery::raise_ceiling(
-            &log,
+            &raft_db,
             0,
             recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::Read)?,
             unix_ms(),
         )
         .map_err(OpenError::Read)?;
     }
-    Ok(OpenedStorage { lock, identity, db, log, groups, loss_accepted, log_lost })
+    Ok(OpenedStorage { lock, identity, db, raft_db, groups, loss_accepted, log_lost })
 }
 
 /// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If
@@ -538,17 +541,18 @@ fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenErr
 /// Opens the node group. A node that joins waits here for a snapshot of the group, without a time limit.
 async fn open_node_group(
     config: &Config,
-    parts: &GroupContext,
+    group_context: &GroupContext,
     joined: bool,
     on_waiting: &impl Fn(String),
 ) -> Result<Group, OpenError> {
-    let machine = Box::new(NodeStateMachine::new(parts.db.clone(), parts.cluster_state.clone()));
-    if !joined && Members::load(&parts.db).map_err(OpenError::Read)?.serving_node().is_none() {
-        return Ok(open_group(parts, NODE_GROUP, machine).await?);
+    let machine = Box::new(NodeStateMachine::new(group_context.db.clone(), group_context.cluster_state.clone()));
+    if !joined && Members::load(&group_context.db).map_err(OpenError::Read)?.serving_node().is_none() {
+        return Ok(open_group(group_context, NODE_GROUP, machine).await?);
     }
-    let group = open_group(&GroupContext { members: Vec::new(), ..parts.clone() }, NODE_GROUP, machine).await?;
+    let group =
+        open_group(&GroupContext { initial_members: Vec::new(), ..group_context.clone() }, NODE_GROUP, machine).await?;
     // The leader adds a new node and sends it the state.
-    while timeout(WAIT_REPORT_INTERVAL, parts.cluster_state.wait_for_member(config.node)).await.is_err() {
+    while timeout(WAIT_REPORT_INTERVAL, group_context.cluster_state.wait_for_member(config.node)).await.is_err() {
         on_waiting(
             "waits for a snapshot of the data from the serving node: run `wkctl nodes` on that node to see why it is \
              delayed"
@@ -561,25 +565,25 @@ async fn open_node_group(
 /// Reads the layout of the cluster, or proposes one for a new cluster, and checks that this node fits it.
 async fn agree_on_layout(
     config: &Config,
-    parts: &GroupContext,
+    group_context: &GroupContext,
     group: &Group,
     identity: &Identity,
-) -> Result<Layout, OpenError> {
-    if parts.cluster_state.layout().is_none() {
-        let initial = Layout::new(&identity.cluster_id, config.slot_groups);
+) -> Result<ClusterLayout, OpenError> {
+    if group_context.cluster_state.layout().is_none() {
+        let initial = ClusterLayout::new(&identity.cluster_id, config.slot_groups);
         group.propose(initial.bootstrap_command()).await.map_err(OpenError::Bootstrap)?;
     }
-    let layout = parts.cluster_state.layout().ok_or(OpenError::Bootstrap(ProposeError::UnknownOutcome))?;
+    let layout = group_context.cluster_state.layout().ok_or(OpenError::Bootstrap(ProposeError::UnknownOutcome))?;
     if *layout.cluster_id != *identity.cluster_id {
         return Err(OpenError::ClusterIdMismatch {
             in_identity: identity.cluster_id.clone(),
             in_database: layout.cluster_id.into(),
         });
     }
-    if layout.features > crate::node::state_machine::FEATURE_VERSION {
+    if layout.features > crate::node::state_machine::FEATURE_LEVEL_MAX {
         return Err(OpenError::UnsupportedFeatures {
             found: layout.features,
-            supported: crate::node::state_machine::FEATURE_VERSION,
+            supported: crate::node::state_machine::FEATURE_LEVEL_MAX,
         });
     }
     if layout.shard_count != config.slot_groups {

@@ -107,7 +107,7 @@ impl From<ReadError> for Refusal {
 impl From<StoreError> for Refusal {
     fn from(error: StoreError) -> Self {
         if matches!(error, StoreError::Malformed { .. }) {
-            Damaged::Row.count();
+            Damaged::Row.increment();
         }
         if !matches!(error, StoreError::NotInMemory) {
             tracing::error!(err = %error, "read of the data database failed");
@@ -126,6 +126,6 @@ mod tests {
             assert_eq!(Refusal::from(error).code, Code::UnknownOutcome);
         }
         assert!(Refusal::from(ProposeError::Overloaded).retry_after_ms > 0);
-        assert_eq!(wk_rpc::status::code_of(&Refusal::fenced("x").to_status()), Some(Code::Fenced));
+        assert_eq!(wk_rpc::status::code_from_status(&Refusal::fenced("x").to_status()), Some(Code::Fenced));
     }
 }

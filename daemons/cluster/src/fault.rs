@@ -14,7 +14,7 @@ pub const WRITE_DELAY_ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
 pub const FEATURE_RAISE_DELAY_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
 /// Environment variable: replaces the one hour during which new messages are safe from retention limits. The interval
 /// between retention runs changes in proportion. Unit: ms.
-pub const RETENTION_HOUR_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
+pub const RETENTION_MIN_AGE_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
 
@@ -32,9 +32,9 @@ pub fn feature_raise_delay(mode: Mode, env: &Env) -> Option<Duration> {
         .map(Duration::from_millis)
 }
 
-/// The value of [`RETENTION_HOUR_ENV`]. `None` outside of mode `test`.
-pub fn retention_hour(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(RETENTION_HOUR_ENV)
+/// The value of [`RETENTION_MIN_AGE_ENV`]. `None` outside of mode `test`.
+pub fn retention_min_age(mode: Mode, env: &Env) -> Option<Duration> {
+    env.get(RETENTION_MIN_AGE_ENV)
         .filter(|_| mode == Mode::Test)
         .and_then(|text| text.parse().ok())
         .map(Duration::from_millis)
@@ -77,9 +77,9 @@ mod tests {
             (feature_raise_delay(Mode::Test, &env), feature_raise_delay(Mode::Release, &env)),
             (Some(Duration::ZERO), None)
         );
-        let env = Env::from_pairs([(RETENTION_HOUR_ENV, "600")]);
+        let env = Env::from_pairs([(RETENTION_MIN_AGE_ENV, "600")]);
         assert_eq!(
-            (retention_hour(Mode::Test, &env), retention_hour(Mode::Release, &env)),
+            (retention_min_age(Mode::Test, &env), retention_min_age(Mode::Release, &env)),
             (Some(Duration::from_millis(600)), None)
         );
     }

@@ -25,23 +25,23 @@ struct ComponentHealth {
 pub(crate) async fn report_loop(
     context: Context,
     nodes: NodesService,
-    mut refusal: watch::Receiver<Option<Refusal>>,
+    mut refusal_rx: watch::Receiver<Option<Refusal>>,
     metrics: ClusterMetrics,
 ) {
     let shutdown = context.shutdown_token();
     loop {
-        let disk_full = refusal.borrow_and_update().clone().filter(|refusal| refusal.code == Code::DiskFull);
+        let disk_full = refusal_rx.borrow_and_update().clone().filter(|refusal| refusal.code == Code::DiskFull);
         let reply = nodes.cluster_status();
         metrics.update(&reply);
         for (component, ComponentHealth { is_healthy, text }) in [
-            (DISK_SPACE_COMPONENT, disk_space_health(&reply, disk_full.map(|disk_full| disk_full.detail.into_owned()))),
+            (DISK_SPACE_COMPONENT, disk_space_health(&reply, disk_full.map(|refusal| refusal.detail.into_owned()))),
             (MAJORITY_COMPONENT, majority_health(&reply)),
         ] {
             context.set_component_status(component, is_healthy, text);
         }
         // Cancel-safe: all branches only wait.
         tokio::select! {
-            changed = refusal.changed() => if changed.is_err() { return },
+            changed = refusal_rx.changed() => if changed.is_err() { return },
             () = sleep(STATS_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
@@ -62,9 +62,9 @@ fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> Component
 /// Whether clients of this node can send and receive messages.
 fn majority_health(reply: &NodesReply) -> ComponentHealth {
     let no_majority_text = reply.no_majority.then(|| format!("nothing is stored: {}", reply.nothing_stored));
-    let unserved_local = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
+    let local_without_clients = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
     let text = no_majority_text.or_else(|| {
-        unserved_local
+        local_without_clients
             .map(|_| format!("this node takes no clients, because node {} does not deliver to them", reply.home))
     });
     ComponentHealth { is_healthy: text.is_none(), text }
@@ -99,8 +99,8 @@ mod tests {
 
     #[test]
     fn unhealthy_only_without_majority_or_deliveries() {
-        let reply = |no_majority, unserved_node| {
-            let nodes = vec![NodeState { id: unserved_node, no_clients: true, ..NodeState::default() }];
+        let reply = |no_majority, node_without_clients| {
+            let nodes = vec![NodeState { id: node_without_clients, no_clients: true, ..NodeState::default() }];
             NodesReply {
                 node: 2,
                 home: 1,

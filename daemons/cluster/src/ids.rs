@@ -1,13 +1,13 @@
 //! Leases for message ids: they decide which process may create which ids (`docs/cluster-internals.md` §6).
 //!
-//! [`Lanes`] assigns the leases and does no I/O. [`IdService`] stores each lease on disk before a process gets it.
+//! [`LaneTable`] assigns the leases and does no I/O. [`IdService`] stores each lease on disk before a process gets it.
 
 mod lanes;
 mod newest_id;
 pub mod recovery;
 mod service;
 
-pub use lanes::{Lanes, LeaseRequest};
-pub use newest_id::NewestId;
+pub use lanes::{LaneTable, LeaseRequest};
+pub use newest_id::NewestIdTracker;
 pub use service::IdService;
 pub use wk_types::message_ids::EPOCH_MS;

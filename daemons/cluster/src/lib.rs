@@ -4,7 +4,7 @@
 //! - requests: `rpc` (streams of requests), `append` (messages into the log), `ids` (message ids);
 //! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and
 //!   lists);
-//! - upkeep: `retention` (removes messages over a limit, and frees their disk space), `backup`;
+//! - maintenance: `retention` (removes messages over a limit, and frees their disk space), `backup`;
 //! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore),
 //!   `peer` (other nodes);
 //! - process: `engine` (all parts together), `service` (start and stop), `table_host` (the node table under native

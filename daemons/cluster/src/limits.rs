@@ -33,17 +33,17 @@ pub const QUEUE_MESSAGES_MAX: usize = 4_096;
 pub const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of commands in one metadata request. It bounds the time of one apply.
-pub const COMMANDS_MAX: usize = 2_048;
+pub const COMMANDS_PER_REQUEST_MAX: usize = 2_048;
 /// Maximum number of commands in one metadata request that a program of the first release can apply.
 pub const LEGACY_COMMANDS_MAX: usize = 1_024;
 /// Maximum number of members in all list changes of one metadata request. The same limit applies separately to the
 /// pending conversation changes in the request.
-pub const MEMBERS_MAX: usize = 10_000;
+pub const MEMBERS_PER_REQUEST_MAX: usize = 10_000;
 /// Maximum number of channels in one response with offline commands.
-pub const SYNC_CHANNELS_MAX: usize = 1_000;
+pub const COMMAND_SYNC_CHANNELS_MAX: usize = 1_000;
 /// Number of responses with offline commands that a user may still acknowledge. Older ones are forgotten, and their
 /// commands are sent again.
-pub const UNACKED_SYNCS_MAX: usize = 4;
+pub const UNACKED_COMMAND_SYNCS_MAX: usize = 4;
 /// Maximum size of the value of one metadata row. Unit: bytes.
 pub const ROW_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of one row with events for a backend: a message of maximum size plus some of its receivers. Unit:
@@ -57,16 +57,16 @@ pub const DEAD_LETTERS_MAX: u64 = 10_000;
 pub const DEAD_LETTER_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of event keys and text pieces in one save of a stream. The two keys that end a message are always
 /// accepted.
-pub const EVENT_KEYS_MAX: usize = STREAM_KEYS_MAX + 2;
+pub const STREAM_SAVE_KEYS_MAX: usize = STREAM_KEYS_MAX + 2;
 /// Maximum size of one save of a stream: its texts and the names in it. Unit: bytes.
-pub const EVENTS_BYTES_MAX: usize = STREAM_BYTES_MAX + EVENT_KEYS_MAX * 5 * ID_BYTES_MAX;
+pub const STREAM_SAVE_BYTES_MAX: usize = STREAM_BYTES_MAX + STREAM_SAVE_KEYS_MAX * 5 * ID_BYTES_MAX;
 /// Maximum length of the name of a queue in the spool. Unit: bytes.
 pub const SPOOL_NAME_BYTES_MAX: usize = 128;
 
 /// Maximum number of unanswered requests of one stream. At this number no further requests are read from the stream.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 /// Maximum number of queries in one lookup.
-pub const QUERIES_MAX: usize = 4_096;
+pub const QUERIES_PER_LOOKUP_MAX: usize = 4_096;
 /// Maximum number of queries in a lookup that runs on the runtime thread. Larger lookups run on the reader threads.
 pub const INLINE_QUERIES_MAX: usize = 32;
 /// Maximum number of rows that one request may read on the runtime thread, if they are in memory. Moving the request to
@@ -78,25 +78,25 @@ pub const LAST_SEQ_CACHE_SLOTS: usize = 1 << 20;
 pub const READ_COUNT_MESSAGES_MAX: usize = 100;
 /// Shortest and longest time for which the read positions of a channel's members are cached. So many requests for one
 /// large group cost little.
-pub const POSITIONS_TTL_RANGE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// Positions are cached this many times as long as it took to read them, within [`POSITIONS_TTL_RANGE`]. So one channel
-/// uses at most 1% of a core.
-pub const POSITIONS_TTL_FACTOR: u32 = 100;
+pub const READ_POSITIONS_TTL_RANGE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+/// Positions are cached this many times as long as it took to read them, within [`READ_POSITIONS_TTL_RANGE`]. So one
+/// channel uses at most 1% of a core.
+pub const READ_POSITIONS_TTL_FACTOR: u32 = 100;
 /// Smallest number of members whose read positions are cached. Smaller channels are read for each request.
-pub const POSITIONS_MEMBERS_MIN: usize = 32;
+pub const READ_POSITIONS_MEMBERS_MIN: usize = 32;
 /// Maximum number of channels whose read positions are cached. Above it, the smallest are dropped.
-pub const POSITIONS_CHANNELS_MAX: usize = 64;
+pub const READ_POSITIONS_CHANNELS_MAX: usize = 64;
 /// Maximum number of members whose read positions are cached, in all channels. Each takes 24 bytes. Above it, the
 /// oldest channels are dropped.
-pub const POSITIONS_MEMBERS_MAX: usize = 1_000_000;
+pub const READ_POSITIONS_MEMBERS_MAX: usize = 1_000_000;
 /// Maximum number of rows in one read or scan.
-pub const ROWS_MAX: u32 = 10_000;
+pub const ROWS_PER_READ_MAX: u32 = 10_000;
 /// Maximum number of deletions that are subtracted from an unread count, the newest ones first. Messages of older
 /// deletions still count as unread.
 pub const UNREAD_TOMBSTONES_MAX: usize = 1_000;
 /// Maximum number of messages that a search by sender and client number reads, if it does not know the payload. These
 /// messages have the same client number, but different payloads. An append knows the payload, so it has no such limit.
-pub const SAME_MSG_NO_MAX: usize = 64;
+pub const SAME_MSG_NO_ROWS_MAX: usize = 64;
 /// Maximum number of messages that are compared to find one by its id, or by the client number of an unknown sender.
 pub const LOOKUP_ROWS_MAX: usize = 100_000;
 /// Maximum number of messages that a search by id or client number compares on a slow-reader thread, which takes a few
@@ -136,7 +136,7 @@ pub const RESPONSE_BYTES_MAX: usize = 6 << 20;
 /// Longest wait of a long poll. Unit: ms.
 pub const JOURNAL_WAIT_MS_MAX: u64 = 60_000;
 /// Maximum number of cursors in one save request.
-pub const CURSORS_MAX: usize = 4_096;
+pub const CURSORS_PER_SAVE_MAX: usize = 4_096;
 /// Maximum number of cursors of one channel group. Further ones are refused.
 pub const CURSORS_PER_GROUP_MAX: usize = 8_192;
 /// Maximum length of a consumer's name. Unit: bytes.
@@ -147,7 +147,7 @@ pub const JOURNAL_TRUNCATE_STEP: u64 = 256;
 pub const JOURNAL_SUMMARY_STEP: u64 = 1_024;
 
 /// Maximum number of channels that one raft entry trims. It bounds the time of one apply.
-pub const TRIMS_MAX: usize = 256;
+pub const TRIMS_PER_ENTRY_MAX: usize = 256;
 /// Approximate size of an index row of a message. Unit: bytes.
 pub const INDEX_ROW_BYTES: u64 = 40;
 /// A range of buckets is rewritten when this many of its bytes were removed. Neighbouring buckets are joined into
@@ -189,12 +189,12 @@ pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a node may take to connect to this one after a start, if this one has reached it: a pause between two
 /// attempts, and a handshake.
-pub const FIRST_STATE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const FIRST_PEER_STATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
 /// confirm a message.
-pub const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+pub const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// Delay before the next address of a node is dialled in parallel.
-pub const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
+pub const PARALLEL_DIAL_DELAY: Duration = Duration::from_millis(300);
 /// Time limit of the response to a node that asks to join.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a node discards data that the other nodes have lost. The delay lets it find further groups with such
@@ -258,7 +258,7 @@ pub const FORCED_RECONNECT_COOLDOWN: Duration = Duration::from_secs(60);
 /// A node that was silent for longer counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Logins are not passed on to a serving node that was silent for longer, because a failover may soon follow.
-pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+pub const SERVING_NODE_SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.
 pub const CLOCK_SKEW_MS_MAX: i64 = 2_000;
 /// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this.
@@ -288,10 +288,10 @@ pub const TUNNEL_HANDSHAKES_MAX: usize = 32;
 pub const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
 /// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A failover takes
 /// only a few such periods.
-pub const NO_SERVING_NODE_LEASES: u32 = 24;
+pub const NO_SERVING_NODE_GRACE_LEASES: u32 = 24;
 /// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing
 /// is stored then, so clients should connect to another node.
-pub const NO_QUORUM_LEASES: u32 = 4;
+pub const NO_QUORUM_GRACE_LEASES: u32 = 4;
 /// Maximum number of frames that wait for one connection. At this number their senders wait.
 pub const PEER_QUEUE_FRAMES_MAX: usize = 1_024;
 /// Maximum body of a consensus frame: several entries of the largest size. Unit: bytes.
@@ -305,7 +305,7 @@ const _: () = assert!(
 );
 const _: () = assert!(
     wk_rpc::limits::RECONNECT_DELAY_MAX.as_millis() + PEER_HANDSHAKE_TIMEOUT.as_millis()
-        < FIRST_STATE_TIMEOUT.as_millis(),
+        < FIRST_PEER_STATE_TIMEOUT.as_millis(),
     "a node that is alive connects in time"
 );
 const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");

@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| {
         if cli.features {
             // The error is ignored: it means that stdout is closed.
-            writeln!(std::io::stdout(), "{}", wk_types::features::NEWEST).ok();
+            writeln!(std::io::stdout(), "{}", wk_types::features::LEVEL_NEWEST).ok();
             return ExitCode::SUCCESS;
         }
         let config_file = cli.args.config.clone();

@@ -14,13 +14,13 @@ use wk_raft::{Group, Groups};
 use wk_store::limits::FLUSH_THRESHOLD_BYTES;
 use wk_store::{DataDb, LogWriter, RaftDb, StoreError, WriterStats, abort_process};
 use wk_telemetry::{IntCounter, IntGauge};
-use wk_types::features::SINGLE_NODE_AUTO;
+use wk_types::features::LEVEL_SINGLE_NODE_AUTO;
 
 use crate::append::WriteGate;
 use crate::error::Refusal;
 use crate::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STATS_INTERVAL, STORAGE_STALL_TIMEOUT};
 use crate::metrics::Metrics;
-use crate::node::{ClusterState, Layout};
+use crate::node::{ClusterLayout, ClusterState};
 use crate::rpc::{Dispatcher, admin};
 
 /// Interval at which the size of the unflushed state is checked.
@@ -32,28 +32,28 @@ const RAISE_RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Maintenance {
     pub dispatcher: Arc<Dispatcher>,
-    pub writer: LogWriter,
-    pub log: RaftDb,
+    pub log_writer: LogWriter,
+    pub raft_db: RaftDb,
     /// Folders of the state and of the log.
     pub folders: [PathBuf; 2],
     /// Writes are refused when less space is free on the disk of one of these folders. Unit: bytes.
     pub disk_reserve_bytes: u64,
     /// Passes the decision to writers.
-    pub gate: Arc<WriteGate>,
+    pub write_gate: Arc<WriteGate>,
 }
 
 impl Maintenance {
     pub async fn run(self, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(STATS_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let (mut last_stats, mut syncs) = (WriterStats::default(), SlowSyncs::default());
+        let (mut last_stats, mut slow_syncs) = (WriterStats::default(), SlowSyncDetector::default());
         loop {
             // Cancel-safe: both only wait.
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = stop.cancelled() => return,
             }
-            self.update_write_gate(&mut syncs);
+            self.update_write_gate(&mut slow_syncs);
             self.abort_if_group_failed();
             if let Err(err) = self.dispatcher.shards.refresh_content_epoch() {
                 tracing::warn!(%err, "cannot read the record of restores");
@@ -71,7 +71,7 @@ impl Maintenance {
     }
 
     /// Decides whether writes are accepted.
-    fn update_write_gate(&self, syncs: &mut SlowSyncs) {
+    fn update_write_gate(&self, slow_syncs: &mut SlowSyncDetector) {
         let refusal = self.check_disk_space().or_else(|| self.check_write_stall());
         let grace = if refusal.as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull) {
             Duration::ZERO
@@ -79,16 +79,16 @@ impl Maintenance {
             STORAGE_STALL_TIMEOUT
         };
         let outage = refusal.as_ref().map(|refusal| (refusal.detail.clone().into_owned(), grace));
-        let slow_reason = self.check_slow_log(syncs);
-        if self.gate.set_log_slow(slow_reason.is_some()) {
+        let slow_reason = self.check_slow_log(slow_syncs);
+        if self.write_gate.set_log_slow(slow_reason.is_some()) {
             match &slow_reason {
                 Some(reason) => tracing::error!(%reason, "the log is too slow"),
                 None => tracing::info!("the log is fast enough again"),
             }
         }
-        self.gate.set_outage(outage.or(slow_reason.map(|reason| (reason, Duration::ZERO))));
+        self.write_gate.set_outage(outage.or(slow_reason.map(|reason| (reason, Duration::ZERO))));
         let detail = refusal.as_ref().map(|refusal| refusal.detail.clone());
-        if self.gate.set_refusal(refusal) {
+        if self.write_gate.set_refusal(refusal) {
             match detail {
                 Some(reason) => tracing::error!(%reason, "writes are refused"),
                 None => tracing::info!("writes are accepted again"),
@@ -102,8 +102,8 @@ impl Maintenance {
         };
         let disk_space = self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)?;
         set_gauge(&self.dispatcher.metrics.store.disk_free_bytes, disk_space.free_bytes);
-        let is_low = disk_space.is_full(self.disk_reserve_bytes.saturating_mul(2), self.gate.is_disk_low());
-        if self.gate.set_disk_low(is_low) {
+        let is_low = disk_space.is_full(self.disk_reserve_bytes.saturating_mul(2), self.write_gate.is_disk_low());
+        if self.write_gate.set_disk_low(is_low) {
             match is_low {
                 true => tracing::warn!(
                     free = disk_space.free_bytes,
@@ -112,7 +112,7 @@ impl Maintenance {
                 false => tracing::info!("the disk has enough free space again"),
             }
         }
-        let is_full = disk_space.is_full(self.disk_reserve_bytes, self.gate.is_disk_full());
+        let is_full = disk_space.is_full(self.disk_reserve_bytes, self.write_gate.is_disk_full());
         is_full.then(|| Refusal::disk_full(disk_space.full_message(self.disk_reserve_bytes)))
     }
 
@@ -125,9 +125,9 @@ impl Maintenance {
     }
 
     /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
-    fn check_slow_log(&self, syncs: &mut SlowSyncs) -> Option<String> {
-        let (stats, [_, folder]) = (self.writer.stats(), &self.folders);
-        let problem = match syncs.record(stats.syncs, stats.sync_micros) {
+    fn check_slow_log(&self, slow_syncs: &mut SlowSyncDetector) -> Option<String> {
+        let (stats, [_, folder]) = (self.log_writer.stats(), &self.folders);
+        let problem = match slow_syncs.record(stats.syncs, stats.sync_micros) {
             _ if stats.current_write_time > STORAGE_STALL_TIMEOUT => {
                 format!("has not finished a write for {} s", stats.current_write_time.as_secs())
             }
@@ -140,7 +140,7 @@ impl Maintenance {
     fn update_metrics(&self, previous: &WriterStats) -> WriterStats {
         let metrics = &self.dispatcher.metrics;
         let store = &metrics.store;
-        let current = self.writer.stats();
+        let current = self.log_writer.stats();
         let add_delta = |counter: &IntCounter, new: u64, old: u64| counter.inc_by(new.saturating_sub(old));
         add_delta(&store.syncs, current.syncs, previous.syncs);
         add_delta(&store.sync_items, current.items, previous.items);
@@ -150,18 +150,18 @@ impl Maintenance {
         set_gauge(&store.sync_micros_max, current.sync_micros_max);
         set_gauge(&store.queue_items, current.queue_items);
         set_gauge(&store.queue_bytes, current.queue_bytes);
-        let (data, log) = (self.dispatcher.shards.db().stats(), self.log.stats());
-        set_gauge(&store.memtable_bytes, data.memtables_bytes + log.memtables_bytes);
-        set_gauge(&store.disk_bytes, data.files_bytes + log.files_bytes);
-        set_gauge(&store.unflushed_bytes, data.unflushed_bytes);
+        let (data_stats, log_stats) = (self.dispatcher.shards.db().stats(), self.raft_db.stats());
+        set_gauge(&store.memtable_bytes, data_stats.memtables_bytes + log_stats.memtables_bytes);
+        set_gauge(&store.disk_bytes, data_stats.files_bytes + log_stats.files_bytes);
+        set_gauge(&store.unflushed_bytes, data_stats.unflushed_bytes);
         let mut leaders = [0, 0, 0];
         for group in self.dispatcher.shards.groups().list().iter().filter(|group| group.is_leader()) {
-            let kind = match admin::group_kind_name(group.id().0) {
+            let count = match admin::group_kind_name(group.id().0) {
                 "node" => &mut leaders[0],
                 "slot" => &mut leaders[1],
                 _ => &mut leaders[2],
             };
-            *kind += 1;
+            *count += 1;
         }
         leaders.into_iter().enumerate().for_each(|(kind, count)| metrics.leaders.at(kind).set(count));
         current
@@ -170,18 +170,18 @@ impl Maintenance {
 
 /// Counts the slow syncs of the log since the last fast one.
 #[derive(Debug, Default)]
-struct SlowSyncs {
+struct SlowSyncDetector {
     /// Number and total duration of all syncs at the last check. Unit of the duration: µs.
     totals: (u64, u64),
     count: u64,
     latest: Duration,
 }
 
-impl SlowSyncs {
+impl SlowSyncDetector {
     /// Records the new totals. Returns the duration of the latest syncs if too many in a row were slow.
-    fn record(&mut self, syncs: u64, micros: u64) -> Option<Duration> {
-        let previous = std::mem::replace(&mut self.totals, (syncs, micros));
-        let new_syncs = syncs.saturating_sub(previous.0);
+    fn record(&mut self, sync_count: u64, micros: u64) -> Option<Duration> {
+        let previous = std::mem::replace(&mut self.totals, (sync_count, micros));
+        let new_syncs = sync_count.saturating_sub(previous.0);
         if let Some(average) = micros.saturating_sub(previous.1).checked_div(new_syncs) {
             self.latest = Duration::from_micros(average);
             self.count = if self.latest > SLOW_SYNC_THRESHOLD { self.count + new_syncs } else { 0 };
@@ -205,17 +205,17 @@ pub async fn raise_features(
 ) {
     let mut delay = initial_delay;
     while cluster_state.members().serving_node().is_none()
-        && cluster_state.layout().is_some_and(|layout| layout.features < SINGLE_NODE_AUTO)
+        && cluster_state.layout().is_some_and(|layout| layout.features < LEVEL_SINGLE_NODE_AUTO)
     {
         // Cancel-safe: both only wait.
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = stop.cancelled() => return,
         }
-        match group.propose(Layout::raise_features_command(SINGLE_NODE_AUTO)).await {
+        match group.propose(ClusterLayout::raise_features_command(LEVEL_SINGLE_NODE_AUTO)).await {
             Ok(_) => {
                 tracing::info!(
-                    features = SINGLE_NODE_AUTO,
+                    features = LEVEL_SINGLE_NODE_AUTO,
                     "new features are in use: older programs refuse these data from now on"
                 );
                 // Writes the features to the state now. An older program then refuses the data with a clear error,
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn disk_is_slow_after_several_slow_syncs_until_a_fast_one() {
-        let mut syncs = SlowSyncs::default();
+        let mut detector = SlowSyncDetector::default();
         let totals = [
             (1, 9_000),
             (50, 9_100),
@@ -276,7 +276,7 @@ mod tests {
             (53, 15_100),
             (54, 15_101),
         ];
-        let slow = totals.map(|(count, ms)| syncs.record(count, ms * 1_000).map(|average| average.as_secs()));
+        let slow = totals.map(|(count, ms)| detector.record(count, ms * 1_000).map(|average| average.as_secs()));
         assert_eq!(slow, [None, None, None, None, None, Some(2), Some(2), None]);
     }
 }

@@ -163,7 +163,7 @@ pub struct ClusterMetrics {
     problems: GaugeVec,
 }
 
-/// Kinds of trouble, in the order of `TroubleKind`.
+/// Kinds of problems, in the order of `TroubleKind`.
 const PROBLEM_LABELS: [&str; 7] = ["away", "lacks", "cannot_store", "no_clients", "process", "waits", "cut"];
 
 impl ClusterMetrics {
@@ -186,11 +186,11 @@ impl ClusterMetrics {
     pub fn update(&self, reply: &NodesReply) {
         self.spare_nodes.set(if reply.nothing_stored.is_empty() { reply.may_fail.into() } else { -1 });
         for (index, _) in PROBLEM_LABELS.iter().enumerate() {
-            let of_kind = reply
+            let matching = reply
                 .troubles
                 .iter()
                 .filter(|problem| usize::try_from(problem.kind).is_ok_and(|kind| kind == index + 1));
-            self.problems.at(index).set(i64::try_from(of_kind.count()).unwrap_or(i64::MAX));
+            self.problems.at(index).set(i64::try_from(matching.count()).unwrap_or(i64::MAX));
         }
     }
 }
@@ -207,7 +207,7 @@ pub struct Metrics {
     /// Applied entries of channel groups.
     pub channel_apply: ApplyMetrics,
     /// Open channel groups.
-    pub channel_active: IntGauge,
+    pub open_channel_groups: IntGauge,
     /// Messages that were stored.
     pub messages_stored: IntCounter,
     /// Messages that were not stored again, because they were duplicates.
@@ -296,10 +296,11 @@ impl Metrics {
                 ),
                 slow_and_fast: None,
             },
-            channel_propose: Self::channel_propose(registry),
+            channel_propose: Self::register_channel_propose(registry),
             slot_apply: ApplyMetrics::for_slot_groups(registry),
             channel_apply: ApplyMetrics::for_channel_groups(registry),
-            channel_active: registry.gauge("cluster_channel_active_count", "Raft groups for messages that are open."),
+            open_channel_groups: registry
+                .gauge("cluster_channel_active_count", "Raft groups for messages that are open."),
             messages_stored: registry.counter("wk_cluster_messages_stored_total", "Messages that were stored."),
             duplicates: registry.counter(
                 "wk_cluster_messages_duplicate_total",
@@ -358,12 +359,12 @@ impl Metrics {
                 "wk_cluster_backup_seconds",
                 "Time of the last completed backup since 1970; 0: there is none. Unit: s.",
             ),
-            store: Self::store(registry),
+            store: Self::register_store(registry),
             cluster: ClusterMetrics::new(registry),
         }
     }
 
-    fn channel_propose(registry: &Registry) -> ProposeMetrics {
+    fn register_channel_propose(registry: &Registry) -> ProposeMetrics {
         ProposeMetrics {
             count: registry.counter("cluster_channel_propose_count_total", "Entries with messages that were proposed."),
             failed: registry
@@ -386,7 +387,7 @@ impl Metrics {
         }
     }
 
-    fn store(registry: &Registry) -> StoreMetrics {
+    fn register_store(registry: &Registry) -> StoreMetrics {
         StoreMetrics {
             syncs: registry.counter("wk_cluster_log_syncs_total", "Syncs of the raft log."),
             sync_items: registry.counter("wk_cluster_log_items_total", "Items written to the raft log."),

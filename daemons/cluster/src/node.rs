@@ -23,7 +23,7 @@ pub use identity::{DataLock, Identity, IdentityError};
 pub use members::{Member, Members};
 pub use reconciler::Reconciler;
 pub use shards::Shards;
-pub use state_machine::{ClusterState, Layout, NodeStateMachine, describe_command};
+pub use state_machine::{ClusterLayout, ClusterState, NodeStateMachine, describe_command};
 
 use wk_store::GroupId;
 use wk_types::Bucket;
@@ -48,11 +48,11 @@ impl GroupPlacement {
 pub const NODE_GROUP: GroupId = GroupId(0);
 
 /// Slot group of a shard. Source: `docs/cluster-internals.md` §2.
-pub fn slot_group(shard: u16) -> GroupId {
+pub fn slot_group_id(shard: u16) -> GroupId {
     GroupId(1 + 2 * u32::from(shard))
 }
 
 /// Channel group of a shard. Source: `docs/cluster-internals.md` §2.
-pub fn channel_group(shard: u16) -> GroupId {
+pub fn channel_group_id(shard: u16) -> GroupId {
     GroupId(2 + 2 * u32::from(shard))
 }

@@ -1,7 +1,7 @@
 //! Connections to other nodes of the cluster, and the traffic on them (`docs/cluster-internals.md` §13).
 //!
 //! Parts:
-//! - [`frame`]: frames as bytes; [`tls`]: encryption; [`handshake`]: admits only nodes of this cluster;
+//! - [`frame`]: frames as bytes; [`tls`]: encryption; [`handshake`]: accepts only nodes of this cluster;
 //! - [`client`]: client side of consensus; [`server`]: server side; [`snapshot`]: snapshots of groups;
 //! - [`tunnel`]: connections to processes on other nodes; [`processes`]: lists of these processes;
 //! - [`links`]: the thread and the shared state; [`dialer`]: outgoing connections; [`acceptor`]: incoming connections;
@@ -37,7 +37,7 @@ mod tls;
 pub mod tracker;
 pub mod tunnel;
 
-pub use links::{LinkSettings, Links, PeerAddress, PeerHandler};
+pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
 pub use processes::ProcessDirectory;
 pub use shared_settings::ReportedMismatches;
 pub use tracker::{PeerStatus, PeerTracker};

@@ -169,10 +169,10 @@ mod tests {
     async fn runs_reads_and_refuses_when_queue_is_full() {
         let pool = ReadPool::start(1, Priority::Low).unwrap();
         assert_eq!(pool.read(|| Ok(7)).await, Ok(7));
-        let gate = Arc::new(Mutex::new(()));
-        let guard = gate.lock();
-        let job_gate = Arc::clone(&gate);
-        pool.submit(move || drop(job_gate.lock())).unwrap();
+        let blocker = Arc::new(Mutex::new(()));
+        let guard = blocker.lock();
+        let job_blocker = Arc::clone(&blocker);
+        pool.submit(move || drop(job_blocker.lock())).unwrap();
         let mut refused = false;
         for _ in 0..=READER_QUEUE_MAX {
             refused |= pool.submit(|| {}).is_err();

@@ -5,9 +5,9 @@ use tonic::Status;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_telemetry::IntGauge;
-use wk_types::features::to_reply;
+use wk_types::features::to_wire_level;
 
-use crate::channel::changes::LastChange;
+use crate::channel::changes::LastChangeTime;
 use crate::error::Refusal;
 
 /// Item in a stream of responses.
@@ -26,13 +26,13 @@ pub struct PendingResponse {
 /// State of the node that is sent with every response.
 #[derive(Debug, Clone, Default)]
 pub struct NodeStatus {
-    pub features: u32,
+    pub feature_level: u32,
     /// Less than twice the reserve is free on a disk.
     pub disk_low: bool,
-    /// See [`crate::channel::restore_gap::Restores::content_epoch`].
+    /// See [`crate::channel::restore_gap::RestoreHistory::content_epoch`].
     pub content_epoch: u64,
     /// Read when the response is sent, so that the response to an edit includes that edit.
-    pub last_change: LastChange,
+    pub last_change: LastChangeTime,
 }
 
 impl PendingResponse {
@@ -61,12 +61,12 @@ impl PendingResponse {
     }
 
     fn build_reply(&self, error: Option<pb::Error>, result: Option<ReplyResult>) -> pb::Reply {
-        let NodeStatus { features, disk_low, content_epoch, ref last_change } = self.node_status;
+        let NodeStatus { feature_level, disk_low, content_epoch, ref last_change } = self.node_status;
         pb::Reply {
             id: self.id,
             error,
             result,
-            features: to_reply(features),
+            features: to_wire_level(feature_level),
             disk_short: disk_low,
             content_epoch,
             changed_ms: last_change.get(),

@@ -18,9 +18,9 @@ use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_store::DataDb;
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 
-pub use limits::{Limits, RetentionSettings};
+pub use limits::{RetentionLimits, RetentionSettings};
 pub use reclaim::Reclaimer;
 pub use removal::Remover;
 pub use sweeper::Sweeper;
@@ -28,7 +28,7 @@ pub use sweeper::Sweeper;
 use crate::browse;
 use crate::channel::read::channel_type;
 use crate::error::Refusal;
-use crate::shard::read as metadata;
+use crate::shard::read as shard_read;
 
 /// Size of a channel, and the limits that apply to it.
 pub fn channel_usage(
@@ -37,11 +37,14 @@ pub fn channel_usage(
     request: &pb::ExtentRequest,
 ) -> Result<pb::ExtentReply, Refusal> {
     let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
-    let key =
-        pb::RowKey { table: pb::Table::Retention.into(), id: base_id(&channel.id).to_owned(), sub: channel.r#type };
-    let overrides = metadata::row(db, &key)?
+    let key = pb::RowKey {
+        table: pb::Table::Retention.into(),
+        id: strip_cmd_suffix(&channel.id).to_owned(),
+        sub: channel.r#type,
+    };
+    let overrides = shard_read::row(db, &key)?
         .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &key.id))
-        .map(Limits::from);
+        .map(RetentionLimits::from);
     let limits = retention_settings.limits_for(channel_type(channel)?, overrides);
-    Ok(pb::ExtentReply { bytes: browse::channel_bytes(db, channel)?, limits: Some(limits.into()) })
+    Ok(pb::ExtentReply { bytes: browse::channel_size_bytes(db, channel)?, limits: Some(limits.into()) })
 }

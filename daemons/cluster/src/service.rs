@@ -7,12 +7,12 @@ use tokio::time::sleep;
 use wk_base::clock::unix_ms;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
 use wk_raft::Groups;
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_rpc::table::{NODE_SOCKET, Table};
 use wk_types::Daemon;
 
 use crate::config::Config;
-use crate::engine::{Engine, OpenError, Stage};
+use crate::engine::{Engine, OpenError, StartupStage};
 use crate::health_report::report_loop;
 use crate::limits::{DIVERGENCE_RESET_DELAY, PEER_STATE_INTERVAL};
 use crate::metrics::Metrics;
@@ -24,16 +24,22 @@ use crate::serving_node;
 use crate::table_host::TableServer;
 
 /// Names of the health components.
-pub(crate) const COMPONENTS: [&str; 8] = [
-    "wk.cluster.store",
-    "wk.cluster.node_raft",
-    "wk.cluster.slot_raft",
-    "wk.cluster.channel_raft",
-    "wk.cluster.ids",
-    "wk.cluster.ingress",
+const COMPONENTS: [&str; 8] = [
+    STORE_COMPONENT,
+    NODE_RAFT_COMPONENT,
+    SLOT_RAFT_COMPONENT,
+    CHANNEL_RAFT_COMPONENT,
+    MESSAGE_IDS_COMPONENT,
+    PEER_PORT_COMPONENT,
     DISK_SPACE_COMPONENT,
     MAJORITY_COMPONENT,
 ];
+const STORE_COMPONENT: &str = "wk.cluster.store";
+pub(crate) const NODE_RAFT_COMPONENT: &str = "wk.cluster.node_raft";
+const SLOT_RAFT_COMPONENT: &str = "wk.cluster.slot_raft";
+const CHANNEL_RAFT_COMPONENT: &str = "wk.cluster.channel_raft";
+const MESSAGE_IDS_COMPONENT: &str = "wk.cluster.ids";
+const PEER_PORT_COMPONENT: &str = "wk.cluster.ingress";
 /// Health component: whether there is disk space for messages.
 pub(crate) const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
 /// Health component: whether clients of this node are served. `/readyz` asks for it by this name.
@@ -55,7 +61,7 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
     let (mode, env) = (context.config().mode, wk_config::Env::from_process());
     let config = Config::from_file(context.config());
     let feature_raise_delay = crate::fault::feature_raise_delay(mode, &env).unwrap_or(config.feature_raise_delay);
-    let min_age = crate::fault::retention_hour(mode, &env).unwrap_or(config.retention.min_age);
+    let min_age = crate::fault::retention_min_age(mode, &env).unwrap_or(config.retention.min_age);
     let config = Config { retention: RetentionSettings { min_age, ..config.retention }, ..config };
     let mut config = Config { write_delay: crate::fault::write_delay(mode, &env), feature_raise_delay, ..config };
     config.backup_files.config_file = config_file.or_else(|| env.get(CONFIG_FILE_ENV).map(PathBuf::from));
@@ -65,15 +71,15 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
     }
     let metrics = Metrics::register(context.metrics());
     let wait_status = startup::WaitStatus::new(&context);
-    let on_stage = |stage: Stage| {
+    let on_stage = |stage: StartupStage| {
         let name = match stage {
-            Stage::Waiting(reason) => return wait_status.set_reason(reason),
-            Stage::PeerPort => COMPONENTS[5],
-            Stage::Store => COMPONENTS[0],
-            Stage::NodeRaft => COMPONENTS[1],
-            Stage::SlotRaft => COMPONENTS[2],
-            Stage::ChannelRaft => COMPONENTS[3],
-            Stage::MessageIds => COMPONENTS[4],
+            StartupStage::Waiting(reason) => return wait_status.set_reason(reason),
+            StartupStage::PeerPort => PEER_PORT_COMPONENT,
+            StartupStage::Store => STORE_COMPONENT,
+            StartupStage::NodeRaft => NODE_RAFT_COMPONENT,
+            StartupStage::SlotRaft => SLOT_RAFT_COMPONENT,
+            StartupStage::ChannelRaft => CHANNEL_RAFT_COMPONENT,
+            StartupStage::MessageIds => MESSAGE_IDS_COMPONENT,
         };
         wait_status.set_reason(String::new());
         context.component(name).set_serving();
@@ -83,7 +89,7 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
             Ok(engine) => Arc::new(engine),
             Err(error) => return map_open_error(error),
         };
-    let diverged = discard_diverged_replicas(engine.dispatch().shards.groups().clone());
+    let diverged = discard_diverged_replicas(engine.dispatcher().shards.groups().clone());
     // Cancel-safe: in both cases the process ends.
     tokio::select! {
         result = Box::pin(serve(&context, engine, &metrics, &wait_status)) => result,
@@ -99,7 +105,7 @@ async fn discard_diverged_replicas(groups: Groups) -> String {
     }
     // Give the other groups time to detect the same problem, so that all affected groups are discarded together.
     sleep(DIVERGENCE_RESET_DELAY).await;
-    match groups.abandon_diverged(unix_ms()).await {
+    match groups.mark_diverged_for_reset(unix_ms()).await {
         Ok(()) => {
             "this node has data that the others have lost: it restarts, and replaces its replicas with snapshots of \
              theirs"
@@ -117,14 +123,14 @@ async fn serve(
     wait_status: &startup::WaitStatus,
 ) -> Result<(), Failure> {
     register_liveness_probe(context, &engine);
-    let open_writes = metrics.writes_in_flight().clone();
+    let writes_in_flight = metrics.writes_in_flight().clone();
     context.set_in_flight_source(move || InFlight {
-        unsettled: u64::try_from(open_writes.get()).unwrap_or(0),
+        unsettled: u64::try_from(writes_in_flight.get()).unwrap_or(0),
         ..InFlight::default()
     });
 
     let shutdown = context.shutdown_token();
-    let table = wk_rpc::table::watch(context.runtime_dir().join(NODE_SOCKET), &context.instance().to_string(), 0);
+    let node_table = wk_rpc::table::watch(context.runtime_dir().join(NODE_SOCKET), &context.instance().to_string(), 0);
     engine.connect_processes(context.runtime_dir().to_owned());
     serving_node::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason))
         .await
@@ -132,7 +138,7 @@ async fn serve(
     if let Some(failover) = engine.failover().cloned() {
         context
             .tasks()
-            .spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(table.clone(), failover)));
+            .spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(node_table.clone(), failover)));
     }
     let routes = engine.routes();
     let on_shutdown = {
@@ -142,7 +148,7 @@ async fn serve(
         async move {
             shutdown.cancelled().await;
             if let Some(failover) = engine.failover() {
-                serving_node::announce_stop(&context, failover, is_node_stopping(&table.get())).await;
+                serving_node::announce_stop(&context, failover, is_node_stopping(&node_table.get())).await;
             }
             engine.stop_streams().await;
         }
@@ -158,8 +164,13 @@ async fn serve(
         }
     };
     context.set_ready();
-    let refusal = engine.dispatch().appender.gate().subscribe();
-    context.tasks().spawn(report_loop(context.clone(), engine.nodes().clone(), refusal, metrics.cluster.clone()));
+    let write_refusal_rx = engine.dispatcher().appender.write_gate().subscribe();
+    context.tasks().spawn(report_loop(
+        context.clone(),
+        engine.nodes().clone(),
+        write_refusal_rx,
+        metrics.cluster.clone(),
+    ));
     let serve_link = async { context.serve_link(routes, on_shutdown).await.or_exit(Exit::Failed) };
     tokio::try_join!(serve_link, serve_table)?;
     tracing::info!("the local daemons have disconnected, closing the node");
@@ -173,7 +184,7 @@ async fn serve(
 }
 
 /// Lets another node take over as soon as the whole node begins to stop.
-async fn fail_over_on_node_stop(mut table: TableWatch, failover: Failover) {
+async fn fail_over_on_node_stop(mut table: NodeTableWatch, failover: Failover) {
     table.wait_for(|table| table.quiescing.then_some(())).await;
     failover.begin_leaving();
 }
@@ -186,7 +197,7 @@ fn is_node_stopping(table: &Table) -> bool {
 
 /// Reports this daemon as alive only while the threads of its groups respond.
 fn register_liveness_probe(context: &Context, engine: &Engine) {
-    let probe = engine.dispatch().shards.groups().thread_probe();
+    let probe = engine.dispatcher().shards.groups().thread_probe();
     context.set_liveness_check(move || {
         let probe = probe.clone();
         async move { probe.ping().await }
@@ -222,7 +233,7 @@ fn exit_code_for(error: &OpenError) -> Exit {
         | OpenError::NodeRemoved { .. }
         | OpenError::Store(wk_store::OpenError::FormatMismatch { .. })
         | OpenError::Restore(
-            RestoreError::MissingSettings { .. } | RestoreError::ForeignLog { .. } | RestoreError::MissingLayout { .. },
+            RestoreError::MissingSettings { .. } | RestoreError::ForeignRaftLog { .. } | RestoreError::MissingLayout { .. },
         )
         // A restart does not bring the lost data back.
         | OpenError::Store(wk_store::OpenError::LogLoss { .. }) => Exit::BadConfig,

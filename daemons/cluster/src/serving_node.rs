@@ -9,12 +9,12 @@ use wk_lifecycle::{Context, ServingLease};
 use wk_types::{Incarnation, NodeId};
 
 use crate::limits::{
-    NO_QUORUM_LEASES, NO_SERVING_NODE_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, UNREACHABLE_AFTER,
+    NO_QUORUM_GRACE_LEASES, NO_SERVING_NODE_GRACE_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, UNREACHABLE_AFTER,
     WAIT_REPORT_INTERVAL,
 };
 use crate::node::members::removed_message;
 use crate::node::{Failover, Reconciler};
-use crate::service::COMPONENTS;
+use crate::service::NODE_RAFT_COMPONENT;
 
 /// Writes the file for the other daemons.
 struct LeaseWriter {
@@ -40,8 +40,8 @@ pub async fn maintain_lease_file(
     // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
     // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
     let previous_expiry_ms = ServingLease::read(context.runtime_dir()).map_or(0, |lease| lease.expires_at_ms);
-    let expires_at_ms =
-        previous_expiry_ms.min(monotonic_ms_after(failover.reconciler().links().lease() * NO_SERVING_NODE_LEASES));
+    let expires_at_ms = previous_expiry_ms
+        .min(monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES));
     let initial = ServingLease { expires_at_ms, ..ServingLease::default() };
     let mut writer = LeaseWriter {
         context: context.clone(),
@@ -81,7 +81,7 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
     let mut lease = ServingLease::read(context.runtime_dir()).unwrap_or_default();
     if lease.serving_node == context.config().cluster.node_id
         && lease.expires_at_ms > monotonic_ms()
-        && !failover.leaving()
+        && !failover.is_leaving()
     {
         lease.expires_at_ms = lease.expires_at_ms.max(monotonic_ms_after(RESTART_GRACE));
         if let Err(err) = ServingLease::write(Some(&lease), context.runtime_dir()) {
@@ -98,11 +98,11 @@ fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
 impl LeaseWriter {
     /// Whether the serving node delivers messages to the local gateway. A short interruption is ignored, because the
     /// cluster daemon of the serving node may be restarting.
-    fn is_served(&mut self, reconciler: &Reconciler) -> bool {
+    fn is_gateway_served(&mut self, reconciler: &Reconciler) -> bool {
         if let Some(gateway) = reconciler.served_gateway() {
             self.served_gateway = Some((gateway, Instant::now()));
         }
-        let gateway = reconciler.links().processes().gateway();
+        let gateway = reconciler.links().processes().gateway_incarnation();
         self.served_gateway.is_some_and(|(served_gateway, last_seen)| {
             Some(served_gateway) == gateway && last_seen.elapsed() < UNREACHABLE_AFTER
         })
@@ -111,15 +111,15 @@ impl LeaseWriter {
     /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let reconciler = self.failover.reconciler().clone();
-        let (local_id, raft_lease) = (NodeId(self.context.config().cluster.node_id), reconciler.links().lease());
+        let (local_id, raft_lease) = (NodeId(self.context.config().cluster.node_id), reconciler.links().raft_lease());
         let lease = ServingLease {
-            can_deliver: self.is_served(&reconciler) && !reconciler.is_log_slow(),
+            can_deliver: self.is_gateway_served(&reconciler) && !reconciler.is_raft_log_slow(),
             ..reconciler.serving_lease()
         };
         let lease = match self.failover.confirm_serving().await {
             Ok(serving_term) => ServingLease {
                 serving_term,
-                expires_at_ms: self.failover.lease_duration().map_or(u64::MAX, monotonic_ms_after),
+                expires_at_ms: self.failover.serving_lease_duration().map_or(u64::MAX, monotonic_ms_after),
                 can_deliver: true,
                 ..lease
             },
@@ -128,12 +128,12 @@ impl LeaseWriter {
             // The node was removed from the cluster, so its clients must connect to another node.
             Err(_) if reconciler.is_removed() => ServingLease { expires_at_ms: 0, ..lease },
             // The node is cut off from the majority, so its clients must connect to another node.
-            Err(_) if !reconciler.reaches_majority(raft_lease * NO_QUORUM_LEASES, self.started.elapsed()) => {
+            Err(_) if !reconciler.reaches_majority(raft_lease * NO_QUORUM_GRACE_LEASES, self.started.elapsed()) => {
                 ServingLease { expires_at_ms: 0, ..lease }
             }
             // The local gateway keeps its clients and works for the serving node.
             Err(_) if reconciler.is_serving_node_ready() => {
-                ServingLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_LEASES), ..lease }
+                ServingLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_GRACE_LEASES), ..lease }
             }
             Err(_) => ServingLease { expires_at_ms: self.last_written.expires_at_ms, ..lease },
         };
@@ -141,7 +141,7 @@ impl LeaseWriter {
             ServingLease::write(Some(&lease), self.context.runtime_dir())?;
             reconciler.links().processes().record_lease(&lease, local_id);
             if reconciler.is_removed() {
-                self.context.set_problem(COMPONENTS[1], Some(removed_message(local_id)));
+                self.context.set_problem(NODE_RAFT_COMPONENT, Some(removed_message(local_id)));
             }
             self.last_written = lease;
         }

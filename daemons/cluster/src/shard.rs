@@ -4,6 +4,7 @@
 //! defines the format of commands in the raft log, and [`keys`] defines the format of the database keys.
 
 pub mod command;
+pub mod command_syncs;
 pub mod conversation;
 pub mod conversation_sync;
 pub mod dead_letters;
@@ -15,6 +16,5 @@ pub mod rows;
 pub mod spool;
 pub mod state_machine;
 pub mod stream_events;
-pub mod unacked_syncs;
 
 pub use state_machine::SlotStateMachine;

@@ -134,12 +134,12 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Text for `systemctl status`. `missing`: configured instances that are not present.
-fn status_text(missing: &[InstanceName], admitted: bool) -> String {
+fn status_text(missing: &[InstanceName], accepts_clients: bool) -> String {
     // Clients wait only for required daemons.
-    let is_reported = |name: &InstanceName| admitted || wk_node::dependencies::is_required(name.daemon);
-    let units: Vec<String> = missing.iter().copied().filter(is_reported).map(unit).collect();
+    let is_reported = |name: &InstanceName| accepts_clients || wk_node::dependencies::is_required(name.daemon);
+    let units: Vec<String> = missing.iter().copied().filter(is_reported).map(unit_name).collect();
     let list = units.join(" ");
-    match (units.is_empty(), admitted) {
+    match (units.is_empty(), accepts_clients) {
         (true, _) => unit_status::READY.to_owned(),
         (false, true) => format!("ready without {list}: systemctl start {list}"),
         (false, false) => format!("ready, clients wait for {list}: systemctl start {list}"),
@@ -147,7 +147,7 @@ fn status_text(missing: &[InstanceName], admitted: bool) -> String {
 }
 
 /// Name of the systemd unit of an instance (`systemd/`).
-fn unit(name: InstanceName) -> String {
+fn unit_name(name: InstanceName) -> String {
     match name.daemon {
         Daemon::Worker(_) => format!("wk-{}@{}", name.daemon.file_name(), name.slot),
         daemon => format!("wk-{}", daemon.file_name()),
@@ -160,7 +160,7 @@ async fn run_timers(host: &Arc<TableHost>, context: &Context) {
     loop {
         let (next_deadline, text) = {
             let state = host.lock();
-            (state.next_deadline(), status_text(&state.members.missing(), state.members.admitted()))
+            (state.next_deadline(), status_text(&state.members.missing_instances(), state.members.accepts_clients()))
         };
         if text != last_status {
             context.set_status(&text);
@@ -179,7 +179,7 @@ async fn run_timers(host: &Arc<TableHost>, context: &Context) {
 }
 
 struct TableHost {
-    state: Mutex<State>,
+    state: Mutex<HostState>,
     changed: Notify,
 }
 
@@ -207,10 +207,10 @@ impl TableHost {
             },
         );
         tracing::info!(epoch = first_epoch, restored, "hosting the node table");
-        let (fingerprints, table_tx) = (context.config().fingerprints(), watch::channel(Arc::default()).0);
-        let state = State {
+        let (config_fingerprints, table_tx) = (context.config().fingerprints(), watch::channel(Arc::default()).0);
+        let state = HostState {
             members,
-            fingerprints,
+            config_fingerprints,
             epoch_file,
             saved_epoch: first_epoch,
             table_file,
@@ -221,15 +221,15 @@ impl TableHost {
         Arc::new(Self { state: Mutex::new(state), changed: Notify::new() })
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, State> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HostState> {
         self.state.lock()
     }
 
     /// Records a state report of the process that `member_id` identifies.
-    fn report(&self, member_id: MemberId, report: &pb::JoinReport) {
+    fn record_report(&self, member_id: MemberId, report: &pb::JoinReport) {
         let mut state = self.lock();
         let now = state.started.elapsed();
-        if state.members.report(now, member_id, report) {
+        if state.members.record_report(now, member_id, report) {
             state.save_and_publish();
         }
         drop(state);
@@ -272,10 +272,10 @@ fn is_listening(socket: &str) -> bool {
     UnixStream::connect(socket).is_ok()
 }
 
-struct State {
+struct HostState {
     members: LocalMembers,
     /// Settings of the configuration that are published with the table.
-    fingerprints: Vec<u8>,
+    config_fingerprints: Vec<u8>,
     epoch_file: EpochFile,
     /// Last epoch that was saved.
     saved_epoch: u64,
@@ -284,7 +284,7 @@ struct State {
     table_tx: watch::Sender<Arc<pb::Table>>,
 }
 
-impl State {
+impl HostState {
     fn next_deadline(&self) -> Option<Instant> {
         self.members.next_deadline().map(|deadline| self.started + deadline)
     }
@@ -310,7 +310,7 @@ impl State {
     }
 
     fn publish(&self) {
-        let table = pb::Table { settings: self.fingerprints.clone(), ..self.members.table() };
+        let table = pb::Table { settings: self.config_fingerprints.clone(), ..self.members.table() };
         let changed = self.table_tx.send_if_modified(|old| {
             let changed = **old != table;
             if changed {
@@ -366,9 +366,9 @@ impl NodeTable for TableService {
     async fn join(&self, request: Request<Streaming<pb::JoinReport>>) -> Result<Response<TableStream>, Status> {
         let mut reports = request.into_inner();
         let first_report = reports.message().await?.ok_or_else(|| Status::invalid_argument("no report"))?;
-        let member_id = self.host.join(&first_report).map_err(|join_refusal| match join_refusal {
-            JoinRefusal::AlreadyRunning { .. } => Status::already_exists(join_refusal.to_string()),
-            JoinRefusal::InvalidName(_) => Status::invalid_argument(join_refusal.to_string()),
+        let member_id = self.host.join(&first_report).map_err(|refusal| match refusal {
+            JoinRefusal::AlreadyRunning { .. } => Status::already_exists(refusal.to_string()),
+            JoinRefusal::InvalidName(_) => Status::invalid_argument(refusal.to_string()),
         })?;
         let (host, stop) = (Arc::clone(&self.host), self.stop.clone());
         self.tasks.spawn(async move {
@@ -376,7 +376,7 @@ impl NodeTable for TableService {
             loop {
                 tokio::select! {
                     report = reports.message() => match report {
-                        Ok(Some(report)) => host.report(member_id, &report),
+                        Ok(Some(report)) => host.record_report(member_id, &report),
                         _ => return host.mark_exited(member_id),
                     },
                     // The other daemons keep running when this process stops, so they are not marked as gone.

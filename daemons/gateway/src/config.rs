@@ -15,11 +15,11 @@ use crate::limits;
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Whether io_uring or epoll serves the sockets.
-    pub reactor: Reactor,
+    pub driver: Reactor,
     /// This node. Part of connection ids, and sent in CONNACK.
     pub node: NodeId,
     /// Instance number of this gateway on its node. Part of connection ids.
-    pub slot: u16,
+    pub instance_slot: u16,
     /// Random id of this run of the gateway. The counter in connection ids starts at a value derived from it, so that
     /// ids of an earlier run are not reused.
     pub incarnation: Incarnation,
@@ -48,7 +48,7 @@ pub struct Settings {
     /// A connection is closed if output is waiting and the client reads nothing for this time. Unit: ms.
     pub stall_timeout_ms: u64,
     /// Longest time from accept to the first received byte, while the gateway is stopping. Unit: ms.
-    pub quiesce_silence_ms: u64,
+    pub quiesce_silence_timeout_ms: u64,
     /// Longest time for which input is read and discarded after the gateway has half-closed a connection. Unit: ms.
     pub linger_ms: u64,
     /// Largest frame body. Unit: bytes.
@@ -67,7 +67,7 @@ pub struct Settings {
     /// Maximum number of connections from one address; 0: no limit.
     pub conns_per_address_max: u32,
     /// If there is not enough locked memory for the io_uring rings, their creation is retried for this time. Unit: ms.
-    pub ring_retry_timeout_ms: u64,
+    pub io_uring_retry_timeout_ms: u64,
 }
 
 impl Settings {
@@ -77,16 +77,16 @@ impl Settings {
     /// An entry of `proxyProtocol.trusted` is neither an address nor a network.
     pub fn from_config(
         config: &wk_config::Config,
-        slot: u16,
+        instance_slot: u16,
         incarnation: Incarnation,
     ) -> Result<Self, ParseNetworkError> {
         let limits = &config.limits;
         let trusted_proxies =
             config.proxy_protocol.trusted.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
         Ok(Self {
-            reactor: config.gateway.reactor,
+            driver: config.gateway.reactor,
             node: NodeId(config.cluster.node_id),
-            slot,
+            instance_slot,
             incarnation,
             proxy_mode: match config.proxy_protocol.mode {
                 wk_config::ProxyMode::Auto => ProxyMode::Auto,
@@ -119,9 +119,9 @@ impl Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            reactor: Reactor::Auto,
+            driver: Reactor::Auto,
             node: NodeId(1),
-            slot: 0,
+            instance_slot: 0,
             incarnation: 1,
             proxy_mode: ProxyMode::Auto,
             trusted_proxies: Arc::from([]),
@@ -132,9 +132,9 @@ impl Default for Settings {
             handshake_timeout_ms: millis(limits::HANDSHAKE_TIMEOUT),
             no_worker_timeout_ms: millis(limits::NO_WORKER_TIMEOUT),
             idle_timeout_ms: 180_000,
-            ping_after_ms: millis(limits::PING_AFTER),
+            ping_after_ms: millis(limits::WS_PING_AFTER),
             stall_timeout_ms: millis(limits::OUTPUT_STALL_TIMEOUT),
-            quiesce_silence_ms: millis(limits::QUIESCE_SILENCE_TIMEOUT),
+            quiesce_silence_timeout_ms: millis(limits::QUIESCE_SILENCE_TIMEOUT),
             linger_ms: millis(limits::LINGER_TIMEOUT),
             frame_bytes_max: wk_types::limits::FRAME_BODY_BYTES_MAX,
             pending_sends_max: limits::PENDING_SENDS_MAX,
@@ -143,7 +143,7 @@ impl Default for Settings {
             output_bytes_max: limits::OUTPUT_BYTES_MAX,
             output_total_bytes_max: limits::OUTPUT_TOTAL_BYTES_MAX,
             conns_per_address_max: 0,
-            ring_retry_timeout_ms: 0,
+            io_uring_retry_timeout_ms: 0,
         }
     }
 }
@@ -164,7 +164,7 @@ mod tests {
             (defaults.handshake_timeout_ms, defaults.idle_timeout_ms),
             (from_config.handshake_timeout_ms, from_config.idle_timeout_ms)
         );
-        assert_eq!((defaults.reactor, defaults.ping_after_ms), (from_config.reactor, from_config.ping_after_ms));
+        assert_eq!((defaults.driver, defaults.ping_after_ms), (from_config.driver, from_config.ping_after_ms));
         assert_eq!(
             (defaults.parked_bytes_max, defaults.output_bytes_max),
             (from_config.parked_bytes_max, from_config.output_bytes_max)

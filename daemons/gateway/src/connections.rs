@@ -20,7 +20,7 @@ use wk_rpc::status::with_code;
 use wk_types::Incarnation;
 
 use crate::hubs::Hubs;
-use crate::limits::{INSPECT_BATCH_SLOTS, LIST_SPARE_CONNS, LISTED_CONNS_MAX};
+use crate::limits::{LISTED_CONNS_HEADROOM, LISTED_CONNS_MAX, STATS_BATCH_SLOTS};
 use crate::messages::{Command, Mailbox, MailboxMessage, SharedState};
 use crate::metrics::Metrics;
 use crate::session::Session;
@@ -44,14 +44,14 @@ impl ConnectionsService {
     /// Scans all connections of a reactor in batches, and passes those that match the request to `top`.
     async fn scan_reactor(
         &self,
-        reactor: &Mailbox<MailboxMessage>,
+        mailbox: &Mailbox<MailboxMessage>,
         request: &ConnectionsRequest,
         top: &Mutex<TopConns>,
     ) -> Result<(), Status> {
         let mut next_slot = Some(0);
         while let Some(slot) = next_slot {
             let (tx, rx) = oneshot::channel();
-            reactor.post_one(Command::Inspect(slot, tx));
+            mailbox.post_one(Command::CollectStats(slot, tx));
             let batch = rx.await.map_err(|_| with_code(Code::NotReady, "the gateway is stopping"))?;
             next_slot = batch.next_slot;
             {
@@ -59,7 +59,7 @@ impl ConnectionsService {
                 for stats in batch.stats {
                     if let Some(session) = self
                         .hubs
-                        .for_conn(stats.conn)
+                        .hub_for_conn(stats.conn)
                         .session(stats.conn)
                         .filter(|session| matches_filter(&session.uid, request))
                     {
@@ -72,16 +72,16 @@ impl ConnectionsService {
         Ok(())
     }
 
-    /// Builds at most `limit` rows from `found`. Connections that have ended since the scan are skipped.
-    async fn build_rows(&self, found: Vec<(u64, ConnStats)>, limit: usize) -> Vec<Connection> {
-        let mut rows = Vec::with_capacity(limit.min(found.len()));
-        for chunk in found.chunks(INSPECT_BATCH_SLOTS) {
+    /// Builds at most `limit` rows from `candidates`. Connections that have ended since the scan are skipped.
+    async fn build_rows(&self, candidates: Vec<(u64, ConnStats)>, limit: usize) -> Vec<Connection> {
+        let mut rows = Vec::with_capacity(limit.min(candidates.len()));
+        for chunk in candidates.chunks(STATS_BATCH_SLOTS) {
             {
                 let now_ms = monotonic_ms();
-                let row = |(rank, stats): &(u64, ConnStats)| {
-                    Some(row(*rank, self.hubs.for_conn(stats.conn).session(stats.conn)?, stats, now_ms))
+                let to_row = |(rank, stats): &(u64, ConnStats)| {
+                    Some(connection_row(*rank, self.hubs.hub_for_conn(stats.conn).session(stats.conn)?, stats, now_ms))
                 };
-                rows.extend(chunk.iter().filter_map(row).take(limit - rows.len()));
+                rows.extend(chunk.iter().filter_map(to_row).take(limit - rows.len()));
             }
             yield_now().await;
         }
@@ -94,7 +94,7 @@ impl GatewayAdmin for ConnectionsService {
     async fn connections(&self, request: Request<ConnectionsRequest>) -> Result<Response<ConnectionsReply>, Status> {
         let request = request.into_inner();
         let limit = request.limit.min(LISTED_CONNS_MAX) as usize;
-        let top = Mutex::new(TopConns::new(request.sort(), request.descending, limit + LIST_SPARE_CONNS));
+        let top = Mutex::new(TopConns::new(request.sort(), request.descending, limit + LISTED_CONNS_HEADROOM));
         // With a limit of 0 only the total is requested, so no scan is needed.
         if limit > 0 {
             try_join_all(self.reactors.iter().map(|reactor| self.scan_reactor(reactor, &request, &top))).await?;
@@ -103,7 +103,7 @@ impl GatewayAdmin for ConnectionsService {
         let (sends, deliveries) = (self.metrics.send.count.get(), self.metrics.recv.count.get());
         let traffic = Some(Traffic { incarnation: self.incarnation, sends, deliveries });
         Ok(Response::new(ConnectionsReply {
-            total: u32::try_from(self.shared.clients()).unwrap_or(u32::MAX),
+            total: u32::try_from(self.shared.client_count()).unwrap_or(u32::MAX),
             connections,
             traffic,
         }))
@@ -174,7 +174,7 @@ fn rank(sort: SortBy, session: &Session, stats: &ConnStats) -> u64 {
     }
 }
 
-fn row(rank: u64, session: &Session, stats: &ConnStats, now_ms: u64) -> Connection {
+fn connection_row(rank: u64, session: &Session, stats: &ConnStats, now_ms: u64) -> Connection {
     let (received, sent) = (stats.traffic.received, stats.traffic.sent);
     Connection {
         conn: session.location.conn.0,

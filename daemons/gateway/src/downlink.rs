@@ -17,7 +17,7 @@ pub struct SessionSnapshot {
     /// Pool of the worker.
     pub pool: Pool,
     /// Node table, which says which buckets the worker owns.
-    pub table: wk_rpc::TableWatch,
+    pub table: wk_rpc::NodeTableWatch,
 }
 
 impl std::fmt::Debug for SessionSnapshot {
@@ -30,17 +30,16 @@ impl Preamble for SessionSnapshot {
     fn items(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
         let is_owner = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(worker);
-        // A held bucket is one that is moving to another worker. Its sessions do not change during the move, so the
-        // next owner also gets them.
+        // The sessions of a migrating bucket do not change during the move, so the next owner also gets them.
         let is_next_owner =
-            |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
-        self.hubs.snapshot(self.pool, &|bucket| is_owner(bucket) || is_next_owner(bucket))
+            |bucket| table.is_bucket_draining(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
+        self.hubs.session_snapshot(self.pool, &|bucket| is_owner(bucket) || is_next_owner(bucket))
     }
 
     fn items_for_move(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
         let is_next_owner =
-            |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
+            |bucket| table.is_bucket_draining(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
         self.hubs.session_items(self.pool, &is_next_owner)
     }
 }
@@ -97,7 +96,7 @@ mod tests {
 
     fn table(user: State, push: State) -> Table {
         let workers = [(Daemon::Worker(Pool::User), user), (Daemon::Worker(Pool::Push), push)];
-        let instance = |(daemon, state): &(Daemon, State)| pb::Instance {
+        let to_instance = |(daemon, state): &(Daemon, State)| pb::Instance {
             name: wk_types::InstanceName { daemon: *daemon, slot: 0 }.to_string(),
             state: (*state).into(),
             ..pb::Instance::default()
@@ -107,7 +106,7 @@ mod tests {
             slots: vec![0],
             ..Default::default()
         };
-        let (instances, pools) = (workers.iter().map(instance).collect(), workers.iter().map(pool).collect());
+        let (instances, pools) = (workers.iter().map(to_instance).collect(), workers.iter().map(pool).collect());
         Table::from(pb::Table { epoch: 1, node_id: 1, instances, pools, ..pb::Table::default() })
     }
 

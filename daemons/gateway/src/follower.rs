@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &Context) -> Result<bool, Failure> {
             close_tasks.spawn(accept_and_close(into_tokio_listener(listener).or_exit(Exit::Failed)?));
         }
     }
-    let may_serve = context.stand_by().await;
+    let may_serve = context.wait_in_standby().await;
     close_tasks.shutdown().await;
     Ok(may_serve)
 }

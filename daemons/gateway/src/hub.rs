@@ -8,13 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use wk_link::item::{self, Body, Encoder, Receipt};
 use wk_link::sender::{PoisonedItem, Ticket};
-use wk_link::{Keep, Kind};
+use wk_link::{Kind, RetainUntil};
 use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, ConnId, Pool, ProcessAddr, Reason};
 
 use crate::config::Settings;
-use crate::inflight::{InFlight, InFlightEntry};
+use crate::inflight::{InFlightEntry, InFlightSends};
 use crate::messages::{
     CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage,
 };
@@ -47,7 +47,7 @@ pub struct Hub {
     metrics: Metrics,
     uplink: Option<Arc<dyn Uplink>>,
     sessions: SessionMap,
-    in_flight: InFlight,
+    in_flight: InFlightSends,
     /// Commands for the reactor.
     commands: Vec<Command>,
     encoder: Encoder,
@@ -57,7 +57,7 @@ pub struct Hub {
     scratch: Vec<u8>,
     /// RECVACKs collected since the last [`Hub::finish_round`], each with the push worker to send it to and the bucket
     /// of the uid.
-    receipts: Vec<(Option<ProcessAddr>, Bucket, Receipt)>,
+    pending_recvacks: Vec<(Option<ProcessAddr>, Bucket, Receipt)>,
     /// Responses to SUBs, by token. They wait until the push worker has received the subscription.
     pending_subacks: HashMap<u64, (ConnLocation, Bytes)>,
     /// Items were given to the links, so the links must be flushed.
@@ -85,12 +85,12 @@ impl Hub {
             metrics,
             uplink: None,
             sessions: SessionMap::default(),
-            in_flight: InFlight::default(),
+            in_flight: InFlightSends::default(),
             commands: Vec::new(),
             encoder: Encoder::default(),
             frame_encoder: Encoder::default(),
             scratch: Vec::new(),
-            receipts: Vec::new(),
+            pending_recvacks: Vec::new(),
             pending_subacks: HashMap::new(),
             needs_flush: false,
             reported_in_flight: 0,
@@ -110,7 +110,7 @@ impl Hub {
             Event::Sub(sub) => self.on_sub(*sub),
             Event::Recvack(bucket, receipt) => {
                 let owner = self.uplink.as_ref().and_then(|uplink| uplink.push_owner(bucket));
-                self.receipts.push((owner, bucket, receipt));
+                self.pending_recvacks.push((owner, bucket, receipt));
             }
             Event::Closed(location, _) => self.on_closed(location.conn),
             // These concern the reactor, not its connections.
@@ -134,7 +134,7 @@ impl Hub {
             WorkerMessage::UnroutedSendack(body) => match item::Sendack::decode(&body) {
                 Ok(ack) if self.in_flight.contains(ack.message_id) => self.on_sendack(&ack),
                 Ok(_) => {}
-                Err(err) => Damaged::Item.report("SENDACK", err),
+                Err(err) => Damaged::LinkItem.report("SENDACK", err),
             },
             WorkerMessage::ItemReceived(token) => self.on_item_received(token),
             WorkerMessage::SendSettled(id) => self.in_flight.mark_settled(id),
@@ -157,7 +157,7 @@ impl Hub {
         };
         if let Err(err) = result {
             self.metrics.item_errors.inc();
-            Damaged::Item.count();
+            Damaged::LinkItem.increment();
             tracing::error!(?kind, %err, "item of a worker cannot be read");
         }
     }
@@ -198,7 +198,7 @@ impl Hub {
             let items = if with_pending_sends.contains(&session.location.conn) { urgent } else { others };
             items.push((Kind::SessionUp, session.bucket, self.encoder.encode(&session.to_item())));
             for channel_id in
-                session.channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter())
+                session.subscribed_channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter())
             {
                 let body = self.encoder.encode(&item::Subscription { conn: session.location.conn, channel_id });
                 items.push((Kind::Subscribe, session.bucket, body));
@@ -225,7 +225,7 @@ impl Hub {
     /// if the links must be flushed.
     pub fn finish_round(&mut self, commands: &mut Vec<Command>) -> bool {
         debug_assert!(commands.is_empty(), "what came before has been taken");
-        self.flush_receipts();
+        self.flush_recvacks();
         if !self.commands.is_empty() {
             std::mem::swap(commands, &mut self.commands);
         }
@@ -254,7 +254,7 @@ impl Hub {
     }
 
     /// Number of sessions, including those whose login is not complete.
-    pub fn sessions(&self) -> usize {
+    pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
@@ -299,7 +299,7 @@ impl Hub {
         let Some(session) = self.sessions.remove(&conn) else { return };
         // Send pending RECVACKs first. Otherwise the push worker would treat the acknowledged messages as not
         // delivered.
-        self.flush_receipts();
+        self.flush_recvacks();
         if session.is_authenticated() {
             self.metrics.sessions.dec();
             let body =
@@ -315,8 +315,8 @@ impl Hub {
     }
 
     /// Sends the collected RECVACKs, with one item for each push worker.
-    fn flush_receipts(&mut self) {
-        let mut receipts = std::mem::take(&mut self.receipts);
+    fn flush_recvacks(&mut self) {
+        let mut receipts = std::mem::take(&mut self.pending_recvacks);
         receipts.sort_unstable_by_key(|(owner, ..)| *owner);
         for group in receipts.chunk_by(|a, b| a.0 == b.0) {
             match group {
@@ -346,14 +346,14 @@ impl Hub {
             }
         }
         receipts.clear();
-        self.receipts = receipts;
+        self.pending_recvacks = receipts;
     }
 
     fn send_to_user_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) -> Option<Ticket> {
         self.needs_flush = true;
         self.uplink
             .as_ref()
-            .and_then(|uplink| uplink.send_to_user_worker(bucket, kind, body, Keep::UntilSettled, token))
+            .and_then(|uplink| uplink.send_to_user_worker(bucket, kind, body, RetainUntil::Settled, token))
     }
 
     fn send_to_push_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
@@ -361,8 +361,8 @@ impl Hub {
         if let Some(uplink) = &self.uplink {
             // If the item has a token, the response to the client waits until the worker confirms that it has received
             // the item.
-            let keep = if token == 0 { Keep::UntilReceived } else { Keep::UntilConfirmed };
-            uplink.send_to_push_worker(bucket, kind, body, keep, token);
+            let retain_until = if token == 0 { RetainUntil::Received } else { RetainUntil::Confirmed };
+            uplink.send_to_push_worker(bucket, kind, body, retain_until, token);
         }
     }
 }

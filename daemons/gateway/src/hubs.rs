@@ -53,7 +53,7 @@ pub struct Hubs {
     router: ReactorRouter,
     hubs: Vec<Mutex<Hub>>,
     /// Mailboxes of the reactors. Set when the reactors have started.
-    reactors: OnceLock<Vec<Arc<Mailbox<MailboxMessage>>>>,
+    mailboxes: OnceLock<Vec<Arc<Mailbox<MailboxMessage>>>>,
     /// Links to the workers, once they exist.
     uplink: OnceLock<Arc<dyn Uplink>>,
     /// Reused buffers that group a batch of worker messages by reactor. They are empty between two batches.
@@ -75,14 +75,14 @@ impl std::fmt::Debug for Hubs {
 
 impl Hubs {
     /// Creates a hub for each reactor. Reactors and links must be attached before the first client comes.
-    pub fn new(deps: &HubDeps, reactors: u16, wake: impl Fn() + Send + Sync + 'static) -> Self {
-        let count = usize::from(reactors.max(1));
+    pub fn new(deps: &HubDeps, reactor_count: u16, wake: impl Fn() + Send + Sync + 'static) -> Self {
+        let count = usize::from(reactor_count.max(1));
         Self {
             shared: Arc::clone(&deps.shared),
             metrics: deps.metrics.clone(),
             router: ReactorRouter::new(count),
             hubs: (0..count).map(|_| Mutex::new(Hub::new(deps.clone()))).collect(),
-            reactors: OnceLock::new(),
+            mailboxes: OnceLock::new(),
             uplink: OnceLock::new(),
             batches: Mutex::new((0..count).map(|_| Vec::new()).collect()),
             mailbox_budget: MemoryBudget::default(),
@@ -95,7 +95,7 @@ impl Hubs {
     /// Attaches the reactors that hold connections, in the order of their index.
     pub fn attach_reactors(&self, mailboxes: &[Arc<Mailbox<MailboxMessage>>]) {
         debug_assert_eq!(mailboxes.len(), self.hubs.len(), "each has its hub");
-        self.reactors.get_or_init(|| mailboxes.to_vec());
+        self.mailboxes.get_or_init(|| mailboxes.to_vec());
     }
 
     /// Attaches the links to the workers.
@@ -105,7 +105,7 @@ impl Hubs {
     }
 
     /// Hub of the reactor to which a connection belongs.
-    pub fn for_conn(&self, conn: ConnId) -> MutexGuard<'_, Hub> {
+    pub fn hub_for_conn(&self, conn: ConnId) -> MutexGuard<'_, Hub> {
         self.hubs[self.router.route_conn(conn)].lock()
     }
 
@@ -128,7 +128,7 @@ impl Hubs {
         let mut routed = RoutedMessages::new();
         let Ok(out) = item::FrameOut::decode(body) else {
             self.metrics.item_errors.inc();
-            Damaged::Item.count();
+            Damaged::LinkItem.increment();
             tracing::error!("frame of a push worker cannot be read");
             return routed;
         };
@@ -146,18 +146,18 @@ impl Hubs {
     /// This cannot deadlock, because reactors never wait for a worker.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
-        self.mailbox_budget.get() < MAILBOX_BYTES_MAX
+        self.mailbox_budget.used_bytes() < MAILBOX_BYTES_MAX
     }
 
     /// Handles tokens of items that a push worker has received.
-    pub fn on_push_done(&self, tokens: &[u64]) {
+    pub fn on_items_received(&self, tokens: &[u64]) {
         // Tokens of SUBs go to all hubs. They are rare, so a table that maps them to reactors is not worth it.
         let route = |token: u64| (token > self.shared.last_sub_token()).then(|| self.router.route_conn(ConnId(token)));
         self.dispatch(tokens.iter().map(|token| (route(*token), WorkerMessage::ItemReceived(*token))));
     }
 
     /// Handles the tokens of SENDs that a user worker has finished (settled).
-    pub fn on_user_done(&self, tokens: &[u64]) {
+    pub fn on_sends_settled(&self, tokens: &[u64]) {
         let ids = tokens.iter().map(|token| token.cast_signed());
         self.dispatch(ids.map(|id| (self.router.route_send(id), WorkerMessage::SendSettled(id))));
     }
@@ -182,37 +182,37 @@ impl Hubs {
         }
         self.shared.output_budget.add(bytes);
         self.mailbox_budget.add(bytes);
-        for (reactor, batch) in self.mailboxes().iter().zip(batches.iter_mut()) {
-            reactor.post(batch);
+        for (mailbox, batch) in self.mailboxes().iter().zip(batches.iter_mut()) {
+            mailbox.post(batch);
         }
     }
 
     fn mailboxes(&self) -> &[Arc<Mailbox<MailboxMessage>>] {
-        self.reactors.get().map_or(&[], Vec::as_slice)
+        self.mailboxes.get().map_or(&[], Vec::as_slice)
     }
 
     /// Runs `f` on each hub on this thread, and posts the resulting commands to its reactor.
     fn for_each_hub(&self, f: impl Fn(&mut Hub)) {
-        for (hub, reactor) in self.hubs.iter().zip(self.mailboxes()) {
+        for (hub, mailbox) in self.hubs.iter().zip(self.mailboxes()) {
             let mut commands = Vec::new();
             {
                 let mut hub = hub.lock();
                 f(&mut hub);
                 hub.finish_round(&mut commands);
             }
-            reactor.post_all(commands);
+            mailbox.post_all(commands);
         }
         self.flush();
     }
 
     /// Posts a command to every reactor that holds connections.
     pub fn broadcast(&self, command: impl Fn() -> Command) {
-        self.mailboxes().iter().for_each(|reactor| reactor.post_one(command()));
+        self.mailboxes().iter().for_each(|mailbox| mailbox.post_one(command()));
     }
 
     /// Returns the snapshot for a worker that has just started: the sessions in the buckets that it owns. Sessions with
     /// unanswered SENDs come first.
-    pub fn snapshot(&self, pool: Pool, is_owned: &dyn Fn(Bucket) -> bool) -> Vec<SessionItem> {
+    pub fn session_snapshot(&self, pool: Pool, is_owned: &dyn Fn(Bucket) -> bool) -> Vec<SessionItem> {
         let marker = |kind| std::iter::once((kind, Bucket::default(), Bytes::new()));
         marker(Kind::SnapshotBegin).chain(self.session_items(pool, is_owned)).chain(marker(Kind::SnapshotEnd)).collect()
     }
@@ -242,14 +242,14 @@ impl Hubs {
     }
 
     /// True while SENDs are held back because a link is full. [`Hubs::maintain`] must then be called soon.
-    pub fn is_holding(&self) -> bool {
+    pub fn is_holding_sends(&self) -> bool {
         self.shared.hold_sends.load(Ordering::Relaxed)
     }
 
     /// Does the work of the main thread: resumes SENDs when the links have capacity again, and handles the messages for
     /// reactors that have ended.
     pub fn maintain(&self, now_ms: u64) {
-        if self.is_holding() && !self.uplink.get().is_some_and(|uplink| uplink.is_congested()) {
+        if self.is_holding_sends() && !self.uplink.get().is_some_and(|uplink| uplink.is_congested()) {
             self.shared.hold_sends.store(false, Ordering::Relaxed);
             self.metrics.sends_held.set(0);
             self.broadcast(|| Command::Resume);
@@ -290,7 +290,7 @@ impl Hubs {
     /// Number of sessions, including those whose login is not complete.
     #[must_use]
     pub fn session_count(&self) -> usize {
-        self.hubs.iter().map(|hub| hub.lock().sessions()).sum()
+        self.hubs.iter().map(|hub| hub.lock().session_count()).sum()
     }
 
     fn report(&self, event: Event) {
@@ -312,20 +312,20 @@ impl EventHandler for Hubs {
         &self,
         reactor: u16,
         now_ms: u64,
-        event_batch_len: &mut Vec<Event>,
+        events: &mut Vec<Event>,
         messages: &mut Vec<MailboxMessage>,
         commands: &mut Vec<Command>,
     ) -> Option<u64> {
         let index = usize::from(reactor);
         let Some(hub) = self.hubs.get(index) else {
             // This reactor only accepts connections for the others.
-            event_batch_len.drain(..).for_each(|event| self.report(event));
+            events.drain(..).for_each(|event| self.report(event));
             commands.extend(messages.drain(..).filter_map(MailboxMessage::into_command));
             return None;
         };
-        self.metrics.event_batch_len.set(i64::try_from(event_batch_len.len()).unwrap_or(i64::MAX));
+        self.metrics.event_batch_len.set(i64::try_from(events.len()).unwrap_or(i64::MAX));
         let (mut hub, mut bytes) = (hub.lock(), 0);
-        for event in event_batch_len.drain(..) {
+        for event in events.drain(..) {
             match event {
                 Event::AcceptStopped(_) | Event::Drained(_) | Event::Failed(..) => self.report(event),
                 _ => {
@@ -336,18 +336,18 @@ impl EventHandler for Hubs {
                 }
             }
         }
-        for messages in messages.drain(..) {
-            if let MailboxMessage::Worker(message) = &messages {
+        for entry in messages.drain(..) {
+            if let MailboxMessage::Worker(message) = &entry {
                 bytes += message.len();
             }
-            hub.on_mailbox_message(messages);
+            hub.on_mailbox_message(entry);
         }
         hub.expire(now_ms);
         let (needs_flush, due_ms) = (hub.finish_round(commands), hub.next_due_ms());
         drop(hub);
         self.shared.output_budget.sub(bytes);
         self.mailbox_budget.sub(bytes);
-        self.metrics.output_bytes.set(i64::try_from(self.shared.output_budget.get()).unwrap_or(i64::MAX));
+        self.metrics.output_bytes.set(i64::try_from(self.shared.output_budget.used_bytes()).unwrap_or(i64::MAX));
         if needs_flush {
             self.flush();
         }

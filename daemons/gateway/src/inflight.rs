@@ -1,7 +1,7 @@
 //! Table of the SENDs that were passed to a worker and are not answered yet, by message id. Does no I/O: the caller
 //! passes the time.
 //!
-//! The link to the worker keeps each SEND in its *ring* (a replay buffer) until the SEND is *settled*, which means that
+//! The link to the worker keeps each SEND in its outbox until the SEND is *settled*, which means that
 //! it need not be sent again.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -23,10 +23,10 @@ use crate::session::IdHasher;
 pub struct InFlightEntry {
     /// The fields `id` and `body` are emptied when the SEND is answered.
     pub pending: PendingSend,
-    /// Position of the SEND in the link's ring. `None` if its bucket was moving to another worker, or if the ring has
-    /// already dropped it.
+    /// Position of the SEND in the link's outbox. `None` if its bucket was moving to another worker, or if the outbox
+    /// has already dropped it.
     pub ticket: Option<Ticket>,
-    /// True if the client already has a response. The entry then stays only until the ring drops the SEND.
+    /// True if the client already has a response. The entry then stays only until the outbox drops the SEND.
     pub responded: bool,
 }
 
@@ -96,7 +96,7 @@ pub enum AckOutcome {
 
 /// Table of SENDs in flight.
 #[derive(Debug, Default)]
-pub struct InFlight {
+pub struct InFlightSends {
     entries: HashMap<MessageId, InFlightEntry, BuildHasherDefault<IdHasher>>,
     /// Deadlines, in the order in which the SENDs were accepted. It may still contain answered SENDs, which are
     /// skipped.
@@ -104,7 +104,7 @@ pub struct InFlight {
     pending_count: u64,
 }
 
-impl InFlight {
+impl InFlightSends {
     /// Adds a SEND that was passed to a worker. Its deadline counts from `accepted_ms`.
     pub fn insert(&mut self, id: MessageId, entry: InFlightEntry, accepted_ms: u64) {
         let due_ms = accepted_ms + millis(SEND_DEADLINE);
@@ -138,7 +138,7 @@ impl InFlight {
         self.entries.keys().copied()
     }
 
-    /// Records that the worker has settled the SEND, so the ring has dropped it.
+    /// Records that the worker has settled the SEND, so the outbox has dropped it.
     pub fn mark_settled(&mut self, id: MessageId) {
         match self.entries.get_mut(&id) {
             Some(entry) if entry.responded => drop(self.entries.remove(&id)),
@@ -177,7 +177,7 @@ impl InFlight {
         Some(pending)
     }
 
-    /// Next time when [`InFlight::expire`] has something to do. Unit: monotonic ms.
+    /// Next time when [`InFlightSends::expire`] has something to do. Unit: monotonic ms.
     pub fn next_due_ms(&self) -> Option<u64> {
         self.deadlines.front().map(|(due, _)| *due)
     }
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn only_the_first_sendack_counts() {
-        let mut table = InFlight::default();
+        let mut table = InFlightSends::default();
         table.insert(1, entry(1), 1_000);
         assert!(matches!(table.on_sendack(1), AckOutcome::First(..)));
         assert!(matches!(table.on_sendack(1), AckOutcome::Unknown));
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn sendack_after_expiry_only_settles() {
-        let mut table = InFlight::default();
+        let mut table = InFlightSends::default();
         table.insert(1, entry(1), 1_000);
         table.insert(2, entry(2), 1_000);
         assert!(table.expire(5_999).is_none());
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn settled_send_without_sendack_expires_at_deadline() {
-        let mut table = InFlight::default();
+        let mut table = InFlightSends::default();
         table.insert(1, entry(1), 0);
         table.mark_settled(1);
         assert_eq!(table.pending_count(), 1);
@@ -291,7 +291,7 @@ mod tests {
         /// For any order of events, each SEND is answered exactly once, and no entry is left at the end.
         #[test]
         fn each_send_gets_exactly_one_response(events in prop::collection::vec((0u8..5, 1i64..20), 0..200)) {
-            let mut table = InFlight::default();
+            let mut table = InFlightSends::default();
             let mut now = 0u64;
             let mut sent = std::collections::HashSet::new();
             let mut responded = std::collections::HashMap::new();
@@ -302,7 +302,7 @@ mod tests {
                     2 => table.mark_settled(id),
                     3 => {
                         let before = table;
-                        table = InFlight::unpack(before.pack(), |conn| ConnLocation { conn, slot: 0, reactor: 0 })
+                        table = InFlightSends::unpack(before.pack(), |conn| ConnLocation { conn, slot: 0, reactor: 0 })
                             .unwrap();
                         prop_assert_eq!(table.len(), before.len());
                     }

@@ -4,7 +4,7 @@
 //! SENDs to the user worker that owns the uid, and RECVACKs to the push worker. It writes the responses and messages
 //! from workers to the clients, and encrypts the payloads of RECVs. It contains no business rules.
 //!
-//! Parts: [`reactor`] (threads with sockets, each with its own ring or epoll set), the [`hub`] of each reactor
+//! Parts: [`reactor`] (threads with sockets, each with its own io_uring or epoll set), the [`hub`] of each reactor
 //! (sessions, unanswered SENDs), and the main thread (links to the workers, life cycle). They communicate through
 //! [`messages`] and [`hubs`]. [`connections`] lists clients for operators.
 //!

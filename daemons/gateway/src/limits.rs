@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_types::limits::{FRAME_BODY_BYTES_MAX, RING_LOCKED_BYTES_MAX};
+use wk_types::limits::{FRAME_BODY_BYTES_MAX, IO_URING_LOCKED_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 
 /// Maximum number of unanswered SENDs of one connection. Why: `docs/links-and-moves.md` §6.
@@ -40,7 +40,7 @@ pub const INPUT_EVICT_THRESHOLD_BYTES: usize = 4 << 10;
 pub const TLS_INPUT_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of TLS handshake steps in one round of a reactor. With an RSA key, a step blocks the reactor for up
 /// to a millisecond.
-pub const HANDSHAKES_PER_ROUND: u32 = 8;
+pub const TLS_HANDSHAKES_PER_ROUND: u32 = 8;
 /// Maximum size of the headers of a WebSocket upgrade. Unit: bytes. Source: client.md §2.3.
 pub const UPGRADE_BYTES_MAX: usize = 8 << 10;
 /// Maximum number of headers of a WebSocket upgrade.
@@ -75,9 +75,9 @@ pub const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
 pub const POOLED_BUFFERS_MAX: usize = 1024;
 
 /// Size of the submission queue of an io_uring. Unit: entries.
-pub const RING_ENTRIES: u32 = 4096;
+pub const IO_URING_SQ_ENTRIES: u32 = 4096;
 /// Size of the completion queue of an io_uring. If it is full, the kernel buffers further completions. Unit: entries.
-pub const RING_COMPLETIONS: u32 = 16_384;
+pub const IO_URING_CQ_ENTRIES: u32 = 16_384;
 /// Number of receive buffers of a reactor. All its connections share them.
 pub const RECEIVE_BUFFERS: u16 = 2048;
 /// Size of a receive buffer. Unit: bytes.
@@ -85,10 +85,12 @@ pub const RECEIVE_BUFFER_BYTES: usize = 2048;
 const _: () = assert!(RECEIVE_BUFFERS as usize * RECEIVE_BUFFER_BYTES == 4 << 20, "the pool is 4 MiB");
 /// Memory of one io_uring. A submission entry needs 64 bytes and an index of 4 bytes. A completion entry and an entry
 /// of the buffer ring need 16 bytes each. Each of these three rings needs one more page for its header.
-const RING_BYTES: u64 =
-    RING_ENTRIES as u64 * (64 + 4) + RING_COMPLETIONS as u64 * 16 + RECEIVE_BUFFERS as u64 * 16 + (3 << 12);
-const _: () =
-    assert!(RING_BYTES <= RING_LOCKED_BYTES_MAX, "`wksupervisor check` compares the limit with what rings lock");
+const IO_URING_BYTES: u64 =
+    IO_URING_SQ_ENTRIES as u64 * (64 + 4) + IO_URING_CQ_ENTRIES as u64 * 16 + RECEIVE_BUFFERS as u64 * 16 + (3 << 12);
+const _: () = assert!(
+    IO_URING_BYTES <= IO_URING_LOCKED_BYTES_MAX,
+    "`wksupervisor check` compares the limit with what rings lock"
+);
 
 /// Until its CONNECT is complete, a connection is closed if the client sends nothing for this time. Source:
 /// client.md §8.1.
@@ -108,7 +110,7 @@ pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// A WebSocket client gets a PING after it has sent nothing for this time. Proxies close connections that are idle for
 /// 50 s (the usual HAProxy settings) or 60 s (nginx, cloud load balancers). The PING and its PONG cause traffic in both
 /// directions. Must not be longer than one revolution of the timing wheel.
-pub const PING_AFTER: Duration = Duration::from_secs(30);
+pub const WS_PING_AFTER: Duration = Duration::from_secs(30);
 /// Resolution of a reactor's timers.
 pub const TIMER_TICK: Duration = Duration::from_millis(64);
 /// A reactor that wakes up later than planned by more than this was paused. Unit: ms.
@@ -117,13 +119,13 @@ pub const PROCESS_PAUSE_MS_MIN: u64 = 1_000;
 pub const CONGESTION_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the
 /// response to it.
-pub const QUIESCE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const QUIESCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// When the gateway stops, it closes connections that have sent nothing within this time after accept. The time allows
 /// for one round trip.
 pub const QUIESCE_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// When the gateway stops, it closes its connections once every SEND is answered and the workers have sent nothing for
 /// this time.
-pub const QUIET_BEFORE_CLOSE: Duration = Duration::from_millis(100);
+pub const QUIET_PERIOD_BEFORE_CLOSE: Duration = Duration::from_millis(100);
 /// Longest time that a drain waits for the workers to acknowledge the reports of closed connections.
 pub const DRAIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -132,7 +134,7 @@ pub const DRAIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that TLS handshakes in progress get to finish before a reexec. Clients that need longer must reconnect. New
 /// handshakes are delayed during this time, so it must be shorter than [`FIRST_BYTES_TIMEOUT`].
-pub const REEXEC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+pub const REEXEC_TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A reexec is retried for this time after temporary failures, such as buckets that are moving or an overloaded
 /// machine.
 pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,23 +147,23 @@ pub const HANDOVER_BYTES_MAX: usize = 64 << 20;
 /// bytes.
 pub const HANDOVER_SESSION_BYTES: usize = 512;
 /// After a reexec, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
-pub const RING_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
+pub const IO_URING_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of unacknowledged items on the link to one worker. Above it, the gateway holds SENDs back.
-pub const LINK_ITEMS_MAX: usize = 65_536;
+pub const LINK_OUTBOX_ITEMS_MAX: usize = 65_536;
 /// Maximum size of the unacknowledged items on the link to one worker. Unit: bytes.
-pub const LINK_BYTES_MAX: usize = 64 << 20;
+pub const LINK_OUTBOX_BYTES_MAX: usize = 64 << 20;
 
 /// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay
 /// clients.
-pub const INSPECT_BATCH_SLOTS: usize = 1000;
+pub const STATS_BATCH_SLOTS: usize = 1000;
 /// Number of extra connections that a scan collects, to replace those that end before the list is complete.
-pub const LIST_SPARE_CONNS: usize = 1000;
+pub const LISTED_CONNS_HEADROOM: usize = 1000;
 /// Maximum number of connections in one list. Even with the longest uids, the list fits into one gRPC message.
 pub const LISTED_CONNS_MAX: u32 = 10_000;
 
 const _: () = assert!(
-    REEXEC_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(),
+    REEXEC_TLS_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(),
     "a client that waits is not taken for a silent one"
 );
 const _: () = assert!(PARKED_BYTES_MAX >= FRAME_BODY_BYTES_MAX, "one frame of the largest size can wait");

@@ -20,11 +20,11 @@ use wk_wire::{Connect, Flags, Sub, Version};
 use crate::reactor::{FreezeRequest, RestoredConns};
 use crate::traffic::StatsBatch;
 
-mod handshakes;
 mod mailbox;
+mod tls_handshakes;
 
-pub use handshakes::{HandshakeGuard, HandshakeTracker};
 pub use mailbox::Mailbox;
+pub use tls_handshakes::{HandshakeGuard, HandshakeTracker};
 
 /// Location of a connection. A slot can be reused by a later connection, which then has another connection id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -325,7 +325,7 @@ pub enum Command {
     /// Stop accepting. Answered by [`Event::AcceptStopped`].
     StopAccept,
     /// Take over an accepted socket from the main reactor.
-    Adopt(OwnedFd, Transport),
+    AdoptSocket(OwnedFd, Transport),
     /// Response to a login. If the flag is true, the client is logged in once these bytes are written. If it is false,
     /// the connection is closed after them.
     Connack(ConnLocation, Bytes, bool),
@@ -335,7 +335,7 @@ pub enum Command {
     /// Response to a SUB: the bytes to write (may be empty).
     Suback(ConnLocation, Bytes),
     /// A RECV for the client.
-    Write(ConnLocation, Bytes),
+    WriteRecv(ConnLocation, Bytes),
     /// Send a frame (may be empty), then close the connection after this delay. Unit: ms.
     Kick(ConnLocation, Bytes, u32),
     /// Close at once.
@@ -348,8 +348,8 @@ pub enum Command {
     Quiesce,
     /// Reply on this channel, to show that the reactor's loop is still running.
     HealthCheck(oneshot::Sender<()>),
-    /// Report the connections in the next [`crate::limits::INSPECT_BATCH_SLOTS`] slots, starting at this slot.
-    Inspect(usize, oneshot::Sender<StatsBatch>),
+    /// Report the connections in the next [`crate::limits::STATS_BATCH_SLOTS`] slots, starting at this slot.
+    CollectStats(usize, oneshot::Sender<StatsBatch>),
     /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them
     /// over in this process.
     Freeze(FreezeRequest),
@@ -371,20 +371,20 @@ pub struct SharedState {
     /// Input from clients that is incomplete or held back.
     pub input_budget: MemoryBudget,
     /// TLS handshakes in progress.
-    pub handshakes: HandshakeTracker,
+    pub tls_handshakes: HandshakeTracker,
     pre_login_conns: AtomicU64,
-    clients: AtomicU64,
+    client_count: AtomicU64,
     /// Last token that was assigned to a SUB.
     last_sub_token: AtomicU64,
-    unavailable: AtomicBucketSet,
+    unavailable_buckets: AtomicBucketSet,
     /// Last time when a bucket had no available worker. Unit: monotonic ms.
     last_unavailable_ms: AtomicU64,
 }
 
 impl SharedState {
     /// True when a worker that is needed for logins in this bucket is unavailable. Login timeouts are then extended.
-    pub fn is_unavailable(&self, bucket: Bucket) -> bool {
-        self.unavailable.contains(bucket)
+    pub fn is_bucket_unavailable(&self, bucket: Bucket) -> bool {
+        self.unavailable_buckets.contains(bucket)
     }
 
     /// Number of accepted connections whose CONNECT has not reached the hub.
@@ -404,18 +404,18 @@ impl SharedState {
     }
 
     /// Number of connections that are logged in and not ending.
-    pub fn clients(&self) -> u64 {
-        self.clients.load(Ordering::Relaxed)
+    pub fn client_count(&self) -> u64 {
+        self.client_count.load(Ordering::Relaxed)
     }
 
     /// Counts a successful login.
     pub fn inc_clients(&self) {
-        self.clients.fetch_add(1, Ordering::Relaxed);
+        self.client_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Removes a client from the count, because its connection is ending.
     pub fn dec_clients(&self) {
-        self.clients.fetch_sub(1, Ordering::Relaxed);
+        self.client_count.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Returns a new token for a SUB. Sessions use their connection id as token. The two cannot collide: SUB tokens are
@@ -436,11 +436,11 @@ impl SharedState {
     }
 
     /// Sets the buckets that have no available worker.
-    pub fn set_unavailable(&self, now_ms: u64, is_unavailable: impl Fn(Bucket) -> bool) {
-        if self.unavailable.any() {
+    pub fn set_unavailable_buckets(&self, now_ms: u64, is_unavailable: impl Fn(Bucket) -> bool) {
+        if self.unavailable_buckets.any() {
             self.last_unavailable_ms.store(now_ms, Ordering::Relaxed);
         }
-        self.unavailable.set(is_unavailable);
+        self.unavailable_buckets.set(is_unavailable);
     }
 
     /// Last time when a bucket had no available worker; 0: never. Unit: monotonic ms.
@@ -494,7 +494,7 @@ impl MemoryBudget {
     }
 
     /// Bytes in use.
-    pub fn get(&self) -> u64 {
+    pub fn used_bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -512,13 +512,13 @@ mod tests {
     #[test]
     fn tracks_unavailable_buckets_and_last_outage() {
         let shared = SharedState::default();
-        shared.set_unavailable(5, |b| b.index() % 3 == 0);
+        shared.set_unavailable_buckets(5, |b| b.index() % 3 == 0);
         for bucket in Bucket::all() {
-            assert_eq!(shared.is_unavailable(bucket), bucket.index() % 3 == 0);
+            assert_eq!(shared.is_bucket_unavailable(bucket), bucket.index() % 3 == 0);
         }
         assert_eq!(shared.last_unavailable_ms(), 0);
-        shared.set_unavailable(9, |_| false);
-        shared.set_unavailable(12, |_| false);
+        shared.set_unavailable_buckets(9, |_| false);
+        shared.set_unavailable_buckets(12, |_| false);
         assert_eq!(shared.last_unavailable_ms(), 9);
     }
 
@@ -528,6 +528,6 @@ mod tests {
         budget.add(10);
         budget.add(1);
         budget.sub(4);
-        assert_eq!(budget.get(), 7);
+        assert_eq!(budget.used_bytes(), 7);
     }
 }

@@ -4,11 +4,11 @@
 //! reactors. A single reactor accepts its own connections, which saves a thread and a transfer.
 //!
 //! Modules:
-//! - `driver` is the interface to the kernel. [`sys`] implements it with io_uring (the only unsafe code), and `epoll`
+//! - `driver` is the interface to the kernel. [`uring`] implements it with io_uring (the only unsafe code), and `epoll`
 //!   with epoll. `driver_selection` selects one of them for all reactors.
 //! - `event_loop` is the loop, `command` carries out commands, and `slot` is the state of one socket.
-//! - `conn`, with `stream`, `frames`, `json_rpc` and `deadlines`, is the state machine of one connection. It does no
-//!   I/O.
+//! - `conn`, with `transport_layers`, `binary_frames`, `json_rpc` and `deadlines`, is the state machine of one
+//!   connection. It does no I/O.
 //! - [`tls`], [`ws`], [`ws_upgrade`], [`timer_wheel`] and [`buffer_pool`] also do no I/O.
 //! - `fd_limit` limits the number of clients by the available file descriptors.
 //! - `handover` passes connections to a new gateway program in the same process.
@@ -20,6 +20,7 @@
 //!   open, so the peer would not see the end of the stream.
 
 mod accept;
+mod binary_frames;
 mod command;
 mod conn;
 mod deadlines;
@@ -28,18 +29,17 @@ mod driver_selection;
 mod epoll;
 mod event_loop;
 mod fd_limit;
-mod frames;
 mod handover;
 mod json_rpc;
 mod liveness;
 mod message_ids;
 mod slot;
 mod socket_io;
-mod stream;
 mod subscriptions;
-mod sys;
 mod tls;
 mod tls_record;
+mod transport_layers;
+mod uring;
 
 pub mod buffer_pool;
 pub mod timer_wheel;
@@ -64,15 +64,15 @@ pub use driver_selection::{DriverSelection, probe_driver};
 pub use handover::{ConnsHandover, FreezeRequest, FrozenReactors, RestoredConns};
 pub use liveness::Liveness;
 use liveness::ReactorProbe;
-pub use sys::RingError;
 pub use tls::TlsConfigs;
+pub use uring::UringError;
 
 use crate::config::Settings;
 use crate::messages::{Command, EventHandler, Mailbox, MailboxMessage, SharedState, Transport};
 use crate::metrics::Metrics;
 
 /// Delay before the creation of io_uring rings is retried after a lack of memory.
-const RING_RETRY_DELAY: Duration = Duration::from_millis(5);
+const IO_URING_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Reactors could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +96,7 @@ pub enum StartError {
         cause: String,
         /// Failed step.
         #[source]
-        source: RingError,
+        source: UringError,
     },
     /// A thread ended before it reported whether its driver works.
     #[error("reactor thread ended at its start")]
@@ -116,7 +116,7 @@ pub struct ReactorDeps {
     /// Receives the events of all reactors.
     pub hub: Arc<dyn EventHandler>,
     /// Message ids for SENDs.
-    pub ids: IdAllocator,
+    pub id_allocator: IdAllocator,
     /// Certificates of the TLS listeners; `None`: there are no TLS listeners.
     pub tls_configs: Option<TlsConfigs>,
 }
@@ -149,16 +149,16 @@ impl Reactors {
             socket2::SockRef::from(listener).set_tcp_nodelay(true).map_err(StartError::Listener)?;
             listener.set_nonblocking(true).map_err(StartError::Listener)?;
         }
-        let deadline = Instant::now() + Duration::from_millis(deps.settings.ring_retry_timeout_ms);
+        let deadline = Instant::now() + Duration::from_millis(deps.settings.io_uring_retry_timeout_ms);
         let start = |kind| loop {
             match spawn_all(kind, count.max(1), deps) {
                 Err(err) if err.is_out_of_memory() && Instant::now() < deadline => {
-                    std::thread::park_timeout(RING_RETRY_DELAY)
+                    std::thread::park_timeout(IO_URING_RETRY_DELAY)
                 }
                 result => break result,
             }
         };
-        let (threads, driver_selection) = driver_selection::select_driver(deps.settings.reactor, start)?;
+        let (threads, driver_selection) = driver_selection::select_driver(deps.settings.driver, start)?;
         Ok(Self::launch(threads, listeners, driver_selection))
     }
 
@@ -239,8 +239,8 @@ fn spawn_all(driver_kind: DriverKind, count: u16, deps: &ReactorDeps) -> Result<
     let address_limiter = Arc::new(AddressLimiter::new(deps.settings.conns_per_address_max));
     let mut threads: Vec<SpawnedReactor> = Vec::new();
     for index in 0..count + u16::from(count > 1) {
-        let targets = threads.iter().filter(|_| index == count).map(|t| Arc::clone(&t.probe.mailbox)).collect();
-        match spawn(driver_kind, index, count, targets, deps, &address_limiter) {
+        let sub_reactors = threads.iter().filter(|_| index == count).map(|t| Arc::clone(&t.probe.mailbox)).collect();
+        match spawn(driver_kind, index, count, sub_reactors, deps, &address_limiter) {
             Ok(thread) => threads.push(thread),
             Err(err) => {
                 join(threads.into_iter().map(|thread| thread.handle));
@@ -256,7 +256,7 @@ fn spawn(
     driver_kind: DriverKind,
     index: u16,
     reactor_count: u16,
-    targets: Vec<Arc<Mailbox<MailboxMessage>>>,
+    sub_reactors: Vec<Arc<Mailbox<MailboxMessage>>>,
     deps: &ReactorDeps,
     address_limiter: &Arc<AddressLimiter>,
 ) -> Result<SpawnedReactor, StartError> {
@@ -271,7 +271,7 @@ fn spawn(
     let probe = ReactorProbe { mailbox, ended: Arc::default() };
     let deps = deps.clone();
     let address_limiter = Arc::clone(address_limiter);
-    let thread_check = probe.clone();
+    let thread_probe = probe.clone();
     let (ready_tx, ready_rx) = sync_channel(1);
     let (start_tx, start_rx) = sync_channel(1);
     let handle = std::thread::Builder::new()
@@ -279,7 +279,7 @@ fn spawn(
         .spawn(move || {
             // Create the driver on the thread that uses it, because only one thread may submit to a ring
             // (`IORING_SETUP_SINGLE_ISSUER`).
-            let driver = match driver_kind.create_driver(DriverOptions::new(targets.is_empty())) {
+            let driver = match driver_kind.create_driver(DriverOptions::new(sub_reactors.is_empty())) {
                 Ok(driver) => driver,
                 // Ignore a send error: it means that `spawn` no longer waits for the result.
                 Err(err) => return drop(ready_tx.send(Err(err))),
@@ -287,16 +287,16 @@ fn spawn(
             drop(ready_tx.send(Ok(())));
             // The channel closes if another reactor thread has failed to start. Then this thread exits, too.
             let Ok(listeners) = start_rx.recv() else { return };
-            let wiring = event_loop::Wiring {
+            let params = event_loop::ReactorParams {
                 index,
                 reactor_count,
-                mailbox: thread_check.mailbox,
+                mailbox: thread_probe.mailbox,
                 wake_fd,
-                targets,
+                sub_reactors,
                 address_limiter,
-                ended: thread_check.ended,
+                ended: thread_probe.ended,
             };
-            event_loop::Reactor::new(driver, wiring, listeners, deps).run();
+            event_loop::Reactor::new(driver, params, listeners, deps).run();
         })
         .map_err(StartError::Thread)?;
     ready_rx.recv().map_err(|_| StartError::ThreadDied)??;

@@ -9,7 +9,7 @@ use crate::config::Settings;
 use crate::session::Session;
 
 /// Appends the response to an accepted CONNECT. Appends nothing if the CONNECT was a JSON-RPC notification.
-pub fn connack(
+pub fn append_connack(
     out: &mut Vec<u8>,
     session: &Session,
     id: Option<&Id>,
@@ -36,7 +36,7 @@ pub fn connack(
 }
 
 /// Encodes the response to a refused CONNECT: a CONNACK in the client's protocol version, or a JSON-RPC error.
-pub fn refusal(
+pub fn encode_login_refusal(
     json: bool,
     version: Version,
     id: Option<&Id>,
@@ -65,7 +65,7 @@ pub fn refusal(
 }
 
 /// Appends the response to a SEND. Appends nothing if the SEND was a JSON-RPC notification.
-pub fn sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &Sendack<'_>) {
+pub fn append_sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &Sendack<'_>) {
     match (session.json, id) {
         (true, Some(id)) => results::send(out, id, sendack, session.dialect),
         (true, None) => {}
@@ -82,7 +82,14 @@ pub fn sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &
 }
 
 /// Appends the response to a SUB. Appends nothing if the SUB was a JSON-RPC notification.
-pub fn suback(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect, id: Option<&Id>, suback: &Suback) {
+pub fn append_suback(
+    out: &mut Vec<u8>,
+    json: bool,
+    version: Version,
+    dialect: Dialect,
+    id: Option<&Id>,
+    suback: &Suback,
+) {
     match (json, id) {
         (true, Some(id)) => results::subscription(out, id, suback, dialect),
         (true, None) => {}
@@ -96,7 +103,7 @@ pub fn suback(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect,
 }
 
 /// Appends the EVENT that tells a client that it will get updates of edited messages.
-pub fn edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect) {
+pub fn append_edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect) {
     let timestamp = wk_base::clock::unix_ms();
     let event = Event { id: "message_updates", kind: "message_updates.ready", timestamp, data: br#"{"enabled":true}"# };
     if json {
@@ -107,7 +114,7 @@ pub fn edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dia
 }
 
 /// Appends a DISCONNECT.
-pub fn disconnect(out: &mut Vec<u8>, session: &Session, reason: Reason, text: &str) {
+pub fn append_disconnect(out: &mut Vec<u8>, session: &Session, reason: Reason, text: &str) {
     let disconnect = Disconnect { reason, text: text.to_owned() };
     if session.json {
         notices::disconnect(out, &disconnect, session.dialect);

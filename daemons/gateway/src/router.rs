@@ -15,23 +15,23 @@ const SEND_TABLE_BITS: u32 = 16;
 
 /// Returns the counter part of the connection id for a reactor's nth connection. The counter modulo the number of
 /// reactors is the index of the reactor, so two reactors never create the same counter.
-pub fn conn_counter(incarnation: Incarnation, nth: u64, reactor: u16, reactors: u16) -> u64 {
-    let reactors = u64::from(reactors.max(1));
+pub fn conn_counter(incarnation: Incarnation, nth: u64, reactor: u16, reactor_count: u16) -> u64 {
+    let reactor_count = u64::from(reactor_count.max(1));
     // Start in the lower half of the range, so that the counter never wraps. After a wrap, the modulo could give the
     // wrong reactor.
-    let first = (incarnation & (ConnId::COUNTER_MAX / 2)).next_multiple_of(reactors);
-    first + nth * reactors + u64::from(reactor)
+    let first = (incarnation & (ConnId::COUNTER_MAX / 2)).next_multiple_of(reactor_count);
+    first + nth * reactor_count + u64::from(reactor)
 }
 
 /// Returns the reactor of a connection. Connections that were taken over from an earlier gateway program are assigned
 /// by the same rule, even if that program had another number of reactors.
-pub fn reactor_for_conn(conn: ConnId, reactors: usize) -> usize {
-    usize::try_from(conn.counter() % reactors.max(1) as u64).unwrap_or(0)
+pub fn reactor_for_conn(conn: ConnId, reactor_count: usize) -> usize {
+    usize::try_from(conn.counter() % reactor_count.max(1) as u64).unwrap_or(0)
 }
 
 /// Maps connections and SENDs to their reactors. Shared by all threads, without a lock.
 pub struct ReactorRouter {
-    reactors: usize,
+    reactor_count: usize,
     /// The high bits of an entry are the second value from [`hash_id`], which identifies the message. The low bits are
     /// the index of the reactor plus 1.
     send_table: Box<[AtomicU64]>,
@@ -39,25 +39,25 @@ pub struct ReactorRouter {
 
 impl std::fmt::Debug for ReactorRouter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReactorRouter").field("reactors", &self.reactors).finish_non_exhaustive()
+        f.debug_struct("ReactorRouter").field("reactor_count", &self.reactor_count).finish_non_exhaustive()
     }
 }
 
 impl ReactorRouter {
     /// Creates a router for this number of reactors.
     #[must_use]
-    pub fn new(reactors: usize) -> Self {
+    pub fn new(reactor_count: usize) -> Self {
         // With one reactor there is nothing to find.
-        let table_len = if reactors > 1 { SEND_TABLE_LEN } else { 0 };
+        let table_len = if reactor_count > 1 { SEND_TABLE_LEN } else { 0 };
         Self {
-            reactors: reactors.max(1),
+            reactor_count: reactor_count.max(1),
             send_table: std::iter::repeat_with(AtomicU64::default).take(table_len).collect(),
         }
     }
 
     /// The reactor of a connection.
     pub fn route_conn(&self, conn: ConnId) -> usize {
-        reactor_for_conn(conn, self.reactors)
+        reactor_for_conn(conn, self.reactor_count)
     }
 
     /// Returns the reactor for an item; `None`: it is unknown.
@@ -82,12 +82,12 @@ impl ReactorRouter {
 
     /// Returns the reactor that has passed this SEND to a worker; `None`: it is unknown.
     pub fn route_send(&self, id: MessageId) -> Option<usize> {
-        if self.reactors == 1 {
+        if self.reactor_count == 1 {
             return Some(0);
         }
         let (index, fingerprint) = hash_id(id);
         let reactor = self.send_table.get(index)?.load(Ordering::Relaxed).checked_sub(fingerprint)?;
-        usize::try_from(reactor.checked_sub(1)?).ok().filter(|reactor| *reactor < self.reactors)
+        usize::try_from(reactor.checked_sub(1)?).ok().filter(|reactor| *reactor < self.reactor_count)
     }
 }
 
@@ -110,13 +110,13 @@ mod tests {
     #[test]
     fn conn_counters_are_unique_and_encode_their_reactor() {
         for incarnation in [0, 5, u64::MAX, (1 << 60) | (ConnId::COUNTER_MAX / 2)] {
-            for reactors in 1..5 {
+            for reactor_count in 1..5 {
                 let mut seen = std::collections::HashSet::new();
-                for (nth, reactor) in (0..9).flat_map(|nth| (0..reactors).map(move |reactor| (nth, reactor))) {
-                    let conn = ConnId::new(NodeId(7), 1, conn_counter(incarnation, nth, reactor, reactors));
+                for (nth, reactor) in (0..9).flat_map(|nth| (0..reactor_count).map(move |reactor| (nth, reactor))) {
+                    let conn = ConnId::new(NodeId(7), 1, conn_counter(incarnation, nth, reactor, reactor_count));
                     assert!(
-                        seen.insert(conn) && reactor_for_conn(conn, reactors.into()) == usize::from(reactor),
-                        "{incarnation}, {reactors}"
+                        seen.insert(conn) && reactor_for_conn(conn, reactor_count.into()) == usize::from(reactor),
+                        "{incarnation}, {reactor_count}"
                     );
                 }
             }

@@ -28,12 +28,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use wk_base::clock::{millis, monotonic_ms, monotonic_us};
-use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, Hook, InFlight, Mechanism, OrExit, ReexecStep};
-use wk_link::ring::Window;
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, Hook, InFlight, IoBackend, OrExit, ReexecStep};
+use wk_link::outbox::Window;
 use wk_link::{LinkHooks, LinkServer, LinkSet, LinkSetConfig, Quarantine, sender};
 use wk_proto::gateway::v1::gateway_admin_server::GatewayAdminServer;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::{ClusterDataClient, IdAllocator, IdSource, Table, TableWatch};
+use wk_rpc::{ClusterDataClient, IdAllocator, IdSource, NodeTableWatch, Table};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{Daemon, Pool};
 
@@ -43,8 +43,8 @@ use crate::downlink::{Downlink, SessionSnapshot, can_serve_logins};
 use crate::hub::HubDeps;
 use crate::hubs::Hubs;
 use crate::limits::{
-    CONGESTION_CHECK_INTERVAL, DRAIN_SETTLE_TIMEOUT, HANDSHAKE_TIMEOUT, LINGER_TIMEOUT, LINK_BYTES_MAX, LINK_ITEMS_MAX,
-    QUIESCE_HANDSHAKE_TIMEOUT, QUIET_BEFORE_CLOSE, RING_RETRY_TIMEOUT,
+    CONGESTION_CHECK_INTERVAL, DRAIN_SETTLE_TIMEOUT, HANDSHAKE_TIMEOUT, IO_URING_RETRY_TIMEOUT, LINGER_TIMEOUT,
+    LINK_OUTBOX_BYTES_MAX, LINK_OUTBOX_ITEMS_MAX, QUIESCE_CONNECT_TIMEOUT, QUIET_PERIOD_BEFORE_CLOSE,
 };
 use crate::messages::{Command, SharedState, Transport};
 use crate::metrics::Metrics;
@@ -74,18 +74,18 @@ struct Gateway {
     hubs: Arc<Hubs>,
     /// Wakes the main loop when a reactor has a report, or when a link is full.
     wake: Arc<Notify>,
-    ids: IdAllocator,
+    id_allocator: IdAllocator,
     shared: Arc<SharedState>,
     metrics: Metrics,
     reactors: Reactors,
-    table: TableWatch,
+    node_table: NodeTableWatch,
     stop_links: CancellationToken,
     /// Link state from the previous gateway program, kept until the links are started. `None` if this program was not
     /// started by a reexec.
     handover: Mutex<Option<LinksHandover>>,
     /// Links to the workers, once they exist.
     links: OnceLock<Links>,
-    server: OnceLock<LinkServer>,
+    link_server: OnceLock<LinkServer>,
 }
 
 /// Runs the gateway until it has drained.
@@ -98,7 +98,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let mut activate = context.on_activate();
     if let Some(state) = &handover_state {
         context.resume_after_reexec(state.began_in());
-    } else if context.standby_lease().await.is_some() {
+    } else if context.check_standby().await.is_some() {
         drop(activate);
         if !crate::follower::run(&context).await? {
             return Ok(());
@@ -109,10 +109,10 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let mut settings =
         Settings::from_config(&config, context.instance().slot, context.incarnation()).or_exit(Exit::BadConfig)?;
     if handover_state.is_some() {
-        settings.ring_retry_timeout_ms = millis(RING_RETRY_TIMEOUT);
+        settings.io_uring_retry_timeout_ms = millis(IO_URING_RETRY_TIMEOUT);
     }
     let settings = Arc::new(settings);
-    let listeners = listeners(&context)?;
+    let listeners = take_listeners(&context)?;
     let metrics = Metrics::new(context.metrics());
     let shared = Arc::new(SharedState::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -126,17 +126,17 @@ pub async fn run(context: Context) -> Result<(), Failure> {
         .any(|(transport, _)| transport.has_tls())
         .then(|| TlsConfigs::new(&context.certificates(TLS_COMPONENT)));
     let last_id = handover_state.as_ref().map_or(0, |state| state.last_message_id);
-    let ids = IdAllocator::starting_after(last_id, context.incarnation(), IdSource::Gateway);
+    let id_allocator = IdAllocator::starting_after(last_id, context.incarnation(), IdSource::Gateway);
     let reactor_deps = ReactorDeps {
         settings,
         shared: Arc::clone(&shared),
         metrics: metrics.clone(),
         hub: hubs.clone(),
-        ids: ids.clone(),
+        id_allocator: id_allocator.clone(),
         tls_configs,
     };
     let reactors =
-        Reactors::start(reactor_count, listeners, &reactor_deps).map_err(|err| Failure::new(err.exit(), err))?;
+        Reactors::start(reactor_count, listeners, &reactor_deps).map_err(|err| Failure::new(err.exit_code(), err))?;
     hubs.attach_reactors(&reactors.sub_reactors);
     let handover = handover_state
         .map(|state| ParsedHandover::unpack(state, exec_us, &context, reactors.sub_reactors.len()))
@@ -151,13 +151,13 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     context.fail_point(ReexecStep::Resume)?;
     let handover = handover.map(|handover| handover.commit(&context));
     let gateway = Gateway {
-        table: context.table(),
+        node_table: context.node_table(),
         hubs,
-        ids,
+        id_allocator,
         stop_links: CancellationToken::new(),
         handover: Mutex::new(handover),
         links: OnceLock::new(),
-        server: OnceLock::new(),
+        link_server: OnceLock::new(),
         context,
         wake,
         shared,
@@ -173,14 +173,14 @@ fn report_driver(context: &Context, selection: &DriverSelection) {
         Some(reason) => tracing::warn!(reactor = %selection.kind, reason, "clients are served without io_uring"),
         None => tracing::info!(reactor = %selection.kind, "clients are served as configured"),
     }
-    context.set_mechanism(Mechanism {
+    context.set_io_backend(IoBackend {
         name: selection.kind.to_string(),
         fallback_reason: selection.fallback_reason.clone().unwrap_or_default(),
     });
 }
 
 /// Listeners that the supervisor has passed.
-fn listeners(context: &Context) -> Result<Vec<(Transport, TcpListener)>, Failure> {
+fn take_listeners(context: &Context) -> Result<Vec<(Transport, TcpListener)>, Failure> {
     let mut listeners = Vec::new();
     for (name, transport) in [("tcp", Transport::Tcp), ("ws", Transport::Ws)] {
         let fd = context
@@ -203,34 +203,35 @@ impl Gateway {
             self.start_links();
             self.context.set_ready();
         }
-        let link_server = self.serve_links();
+        let link_server_task = self.serve_links();
         // Cancel safe: both futures only wait.
         tokio::select! {
-            _ = activate.requested() => {}
-            () = wait_for_shutdown(&self.context) => return self.shut_down(link_server),
+            _ = activate.wait_requested() => {}
+            () = wait_for_shutdown(&self.context) => return self.shut_down(link_server_task),
         }
-        let cluster = self.context.cluster();
+        let cluster = self.context.cluster_client();
         if !is_reexec {
             self.start_links();
         }
         let hubs = Arc::clone(&self.hubs);
         let context = self.context.clone();
         let metrics = self.metrics.clone();
-        let source = move || in_flight(&hubs, &context, u64::try_from(metrics.conns.get()).unwrap_or(0));
-        self.context.set_in_flight_source(source);
-        let lease_task = self.lease_ids(cluster);
+        let in_flight_source =
+            move || count_in_flight(&hubs, &context, u64::try_from(metrics.conns.get()).unwrap_or(0));
+        self.context.set_in_flight_source(in_flight_source);
+        let lease_task = self.spawn_id_lease_renewal(cluster);
         let availability_task =
-            self.context.tasks().spawn(track_unavailable_buckets(self.table.clone(), Arc::clone(&self.shared)));
+            self.context.tasks().spawn(track_unavailable_buckets(self.node_table.clone(), Arc::clone(&self.shared)));
         activate.done();
         self.context.set_ready();
         let outcome = self.serve().await;
         lease_task.abort();
         availability_task.abort();
         match outcome {
-            Ok(()) => self.shut_down(link_server),
+            Ok(()) => self.shut_down(link_server_task),
             Err(failure) => {
                 self.stop_links.cancel();
-                link_server.abort();
+                link_server_task.abort();
                 Err(failure)
             }
         }
@@ -242,7 +243,7 @@ impl Gateway {
         let handler = Arc::new(Downlink { hubs: Arc::clone(&self.hubs) });
         let peers = self.handover.lock().take().unwrap_or_default().peers;
         let server = LinkServer::new(self.context.instance(), self.context.incarnation(), handler).with_peers(peers);
-        let server = self.server.get_or_init(|| server).clone();
+        let server = self.link_server.get_or_init(|| server).clone();
         let connections_service = ConnectionsService {
             hubs: Arc::clone(&self.hubs),
             shared: Arc::clone(&self.shared),
@@ -264,9 +265,9 @@ impl Gateway {
 
     fn start_links(&self) {
         let hubs = Arc::clone(&self.hubs);
-        let push_done = Arc::new(move |tokens: &[u64]| hubs.on_push_done(tokens));
+        let on_received = Arc::new(move |tokens: &[u64]| hubs.on_items_received(tokens));
         let hubs = Arc::clone(&self.hubs);
-        let user_done = Arc::new(move |tokens: &[u64]| hubs.on_user_done(tokens));
+        let on_settled = Arc::new(move |tokens: &[u64]| hubs.on_sends_settled(tokens));
         let handover = self
             .handover
             .lock()
@@ -274,8 +275,8 @@ impl Gateway {
             .map(|handover| (take(&mut handover.user), take(&mut handover.push), handover.clients.take()));
         let (user, push, clients) = handover.unwrap_or_default();
         let links = Links {
-            user: self.start_link_set(USER_WORKER, user, user_done),
-            push: self.start_link_set(PUSH_WORKER, push, push_done),
+            user: self.start_link_set(USER_WORKER, user, on_settled),
+            push: self.start_link_set(PUSH_WORKER, push, on_received),
         };
         let uplink: Arc<dyn Uplink> = Arc::new(self.links.get_or_init(|| links).clone());
         self.hubs.attach_uplink(&uplink);
@@ -290,12 +291,12 @@ impl Gateway {
         let pool = if target == USER_WORKER { Pool::User } else { Pool::Push };
         let links = &self.context.config().links;
         let config = LinkSetConfig {
-            ring_items_max: LINK_ITEMS_MAX,
-            ring_bytes_max: LINK_BYTES_MAX,
+            outbox_items_max: LINK_OUTBOX_ITEMS_MAX,
+            outbox_bytes_max: LINK_OUTBOX_BYTES_MAX,
             window: Window::new(links.batches, links.batch_items),
             ..LinkSetConfig::new(target, self.context.instance(), self.context.incarnation())
         };
-        let session_snapshot = SessionSnapshot { hubs: Arc::clone(&self.hubs), pool, table: self.table.clone() };
+        let session_snapshot = SessionSnapshot { hubs: Arc::clone(&self.hubs), pool, table: self.node_table.clone() };
         let hubs = Arc::clone(&self.hubs);
         let on_poison = Arc::new(move |item| hubs.on_poison(&item));
         let (tasks, stop) = (self.context.tasks(), self.stop_links.clone());
@@ -307,12 +308,12 @@ impl Gateway {
             quarantine: Some(quarantine),
             on_poison,
         };
-        LinkSet::resume(sender_state, config, self.table.clone(), hooks, tasks, stop)
+        LinkSet::resume(sender_state, config, self.node_table.clone(), hooks, tasks, stop)
     }
 
     /// Keeps the lease for message ids valid, until the task is aborted.
-    fn lease_ids(&self, cluster: ClusterDataClient) -> tokio::task::JoinHandle<()> {
-        let ids = self.ids.clone();
+    fn spawn_id_lease_renewal(&self, cluster: ClusterDataClient) -> tokio::task::JoinHandle<()> {
+        let ids = self.id_allocator.clone();
         let hubs = Arc::clone(&self.hubs);
         let metrics = self.metrics.clone();
         let component = self.context.component("wk.gateway.ids");
@@ -334,8 +335,8 @@ impl Gateway {
 
     /// Serves until SIGTERM, then drains.
     async fn serve(&self) -> Result<(), Failure> {
-        let (mut admit, mut quiesce) = (self.context.on_admit(), self.context.on_quiesce());
-        let mut reexec_commands = self.context.on_reexec(reexec::formats(&self.context));
+        let (mut allow_clients, mut quiesce) = (self.context.on_allow_clients(), self.context.on_quiesce());
+        let mut reexec_commands = self.context.on_reexec(reexec::supported_formats(&self.context));
         let mut state = ServeState::default();
         let shutdown = self.context.shutdown_token();
         while !shutdown.is_cancelled() {
@@ -345,15 +346,15 @@ impl Gateway {
             tokio::select! {
                 () = self.wait_for_wakeup(), if !state.awaits_quiet() => {}
                 () = self.wait_briefly(), if state.awaits_quiet() => {}
-                _ = admit.requested() => {
+                _ = allow_clients.wait_requested() => {
                     self.reactors.main.post_one(Command::StartAccept);
                     self.context.component("wk.gateway.accept").set_serving();
                     tracing::info!("accepting clients");
-                    state.admitted = true;
-                    admit.done();
+                    state.accepts_clients = true;
+                    allow_clients.done();
                 }
                 Some(command) = reexec_commands.recv() => self.reexec(&mut state, command).await?,
-                _ = quiesce.requested() => {
+                _ = quiesce.wait_requested() => {
                     self.quiesce(&mut state);
                     quiesce.done();
                 }
@@ -377,7 +378,7 @@ impl Gateway {
         // Cancel safe: `Notify` stores a wake-up that nobody is waiting for.
         tokio::select! {
             () = self.wake.notified() => {}
-            () = sleep(CONGESTION_CHECK_INTERVAL), if self.hubs.is_holding() => {}
+            () = sleep(CONGESTION_CHECK_INTERVAL), if self.hubs.is_holding_sends() => {}
         }
     }
 
@@ -385,7 +386,7 @@ impl Gateway {
         if state.connect_deadline.is_some() {
             return;
         }
-        state.connect_deadline = Some(Instant::now() + QUIESCE_HANDSHAKE_TIMEOUT);
+        state.connect_deadline = Some(Instant::now() + QUIESCE_CONNECT_TIMEOUT);
         tracing::info!("quiescing: no new connections, no new sends");
         self.context.component("wk.gateway.accept").set_not_serving();
         // The reactor reports `AcceptStopped` only after it has counted its last accepted connection, so
@@ -400,7 +401,7 @@ impl Gateway {
     /// After a quiesce, closes the connections as soon as the workers have nothing more to send. The workers are still
     /// running at that time, so they learn that the connections have ended.
     fn close_when_quiet(&self, state: &mut ServeState) {
-        let quiet_ms = millis(QUIET_BEFORE_CLOSE);
+        let quiet_ms = millis(QUIET_PERIOD_BEFORE_CLOSE);
         if state.awaits_quiet()
             && all_connects_received(&self.hubs, state.connect_deadline)
             && self.hubs.is_quiet(monotonic_ms(), quiet_ms)
@@ -425,8 +426,10 @@ impl Gateway {
         self.tick_until(deadline.min(close_deadline), || self.hubs.reports().drained.len() >= self.reactors.len())
             .await?;
         let settle_deadline = deadline.min(Instant::now() + DRAIN_SETTLE_TIMEOUT);
-        self.tick_until(settle_deadline, || !any_alive(&self.table.get(), USER_WORKER) || self.hubs.unsettled() == 0)
-            .await?;
+        self.tick_until(settle_deadline, || {
+            !any_alive(&self.node_table.get(), USER_WORKER) || self.hubs.unsettled() == 0
+        })
+        .await?;
         let hubs = &self.hubs;
         tracing::info!(
             connections = hubs.session_count(),
@@ -456,9 +459,9 @@ impl Gateway {
         }
     }
 
-    fn shut_down(self, link_server: tokio::task::JoinHandle<()>) -> Result<(), Failure> {
+    fn shut_down(self, link_server_task: tokio::task::JoinHandle<()>) -> Result<(), Failure> {
         self.stop_links.cancel();
-        link_server.abort();
+        link_server_task.abort();
         if self.hubs.reports().drained.is_empty() {
             self.reactors.drain();
         }
@@ -471,7 +474,7 @@ impl Gateway {
 #[derive(Debug, Default)]
 struct ServeState {
     /// True once the supervisor has told the gateway to accept clients.
-    admitted: bool,
+    accepts_clients: bool,
     /// Deadline until which accepted clients may still send their CONNECT. Set when the quiesce begins.
     connect_deadline: Option<Instant>,
     /// The reactors were told to end their connections.
@@ -485,7 +488,7 @@ impl ServeState {
     }
 }
 
-/// True when every accepted client has sent its CONNECT, or when the deadline `deadline` has passed. Clients that
+/// True when every accepted client has sent its CONNECT, or when `deadline` has passed. Clients that
 /// connect later are served by the next gateway. Call this before checking for logins in progress. In the other order,
 /// a CONNECT that arrives between the two checks would be missed.
 fn all_connects_received(hubs: &Hubs, deadline: Option<Instant>) -> bool {
@@ -500,7 +503,7 @@ async fn wait_for_shutdown(context: &Context) {
 /// Reports the work in progress to the supervisor. `open_sockets` is the number of client sockets. After a quiesce, the
 /// gateway counts as busy until these sockets are closed and the workers have acknowledged that. During the final drain
 /// only unanswered SENDs and CONNECTs count, because workers that are stopping may no longer acknowledge anything.
-fn in_flight(hubs: &Hubs, context: &Context, open_sockets: u64) -> InFlight {
+fn count_in_flight(hubs: &Hubs, context: &Context, open_sockets: u64) -> InFlight {
     let draining = context.drain_deadline().is_some();
     let connections = u64::try_from(hubs.session_count()).unwrap_or(u64::MAX);
     let closing = if context.is_quiescing() { (connections + hubs.pre_login_conns()).max(open_sockets) } else { 0 };
@@ -510,14 +513,14 @@ fn in_flight(hubs: &Hubs, context: &Context, open_sockets: u64) -> InFlight {
 }
 
 fn any_alive(table: &Table, daemon: Daemon) -> bool {
-    table.instances_of(daemon).any(|row| row.is_dialable())
+    table.local_instances(daemon).any(|row| row.is_dialable())
 }
 
 /// Updates the set of buckets without an available worker whenever the node table changes.
-async fn track_unavailable_buckets(mut table: TableWatch, shared_state: Arc<SharedState>) {
+async fn track_unavailable_buckets(mut table: NodeTableWatch, shared: Arc<SharedState>) {
     loop {
         let current = table.get();
-        shared_state.set_unavailable(monotonic_ms(), |bucket| !can_serve_logins(&current, bucket));
+        shared.set_unavailable_buckets(monotonic_ms(), |bucket| !can_serve_logins(&current, bucket));
         table.changed().await;
     }
 }

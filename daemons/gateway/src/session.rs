@@ -63,7 +63,7 @@ pub struct Session {
     /// Time of the login. Unit: monotonic ms.
     pub login_ms: u64,
     /// Data channels to which the connection has subscribed.
-    pub channels: Option<Box<HashSet<Box<str>>>>,
+    pub subscribed_channels: Option<Box<HashSet<Box<str>>>>,
 }
 
 impl Session {
@@ -86,7 +86,7 @@ impl Session {
             aes_iv: [0; 16],
             has_valid_token: false,
             login_ms: 0,
-            channels: None,
+            subscribed_channels: None,
         }
     }
 
@@ -141,7 +141,7 @@ impl Session {
             aes_iv,
             has_valid_token,
             login_ms,
-            channels,
+            subscribed_channels,
         } = self;
         let (state, id, connack) = match state {
             LoginState::Authenticating { id } => (0, id.as_ref(), Bytes::new()),
@@ -166,7 +166,7 @@ impl Session {
             aes_iv: Bytes::copy_from_slice(aes_iv),
             proven: *has_valid_token,
             since_ms: *login_ms,
-            channels: channels.iter().flat_map(|all| all.iter()).map(ToString::to_string).collect(),
+            channels: subscribed_channels.iter().flat_map(|all| all.iter()).map(ToString::to_string).collect(),
         }
     }
 
@@ -216,7 +216,7 @@ impl Session {
             aes_iv: aes_iv.as_ref().try_into().ok()?,
             has_valid_token,
             login_ms,
-            channels: (!channels.is_empty()).then(|| Box::new(channels)),
+            subscribed_channels: (!channels.is_empty()).then(|| Box::new(channels)),
         })
     }
 }

@@ -2,16 +2,23 @@
 
 use bytes::Bytes;
 use wk_link::sender::Ticket;
-use wk_link::{Keep, Kind, LinkSet, ResponseValidity};
+use wk_link::{Kind, LinkSet, ResponseValidity, RetainUntil};
 use wk_types::{Bucket, ProcessAddr};
 
 /// Sends items (messages on a link) to the workers, from any thread. Implemented by [`Links`], and by mocks in tests.
 pub trait Uplink: Send + Sync {
     /// Sends an item to the user worker that owns the bucket. Returns a ticket for [`Uplink::settle_user_item`], or
     /// `None` while the bucket is moving to another worker.
-    fn send_to_user_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket>;
+    fn send_to_user_worker(
+        &self,
+        bucket: Bucket,
+        kind: Kind,
+        body: Bytes,
+        retain_until: RetainUntil,
+        token: u64,
+    ) -> Option<Ticket>;
     /// Sends an item to the push worker that owns the bucket.
-    fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64);
+    fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, retain_until: RetainUntil, token: u64);
     /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the
     /// bucket is moving. UNTIL 0.4: it is also `None` if a push worker does not support [`Kind::Receipts`].
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr>;
@@ -37,12 +44,19 @@ pub struct Links {
 }
 
 impl Uplink for Links {
-    fn send_to_user_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
-        self.user.push_buffered(bucket, kind, body, keep, token)
+    fn send_to_user_worker(
+        &self,
+        bucket: Bucket,
+        kind: Kind,
+        body: Bytes,
+        retain_until: RetainUntil,
+        token: u64,
+    ) -> Option<Ticket> {
+        self.user.push_buffered(bucket, kind, body, retain_until, token)
     }
 
-    fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) {
-        self.push.push_buffered(bucket, kind, body, keep, token);
+    fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, retain_until: RetainUntil, token: u64) {
+        self.push.push_buffered(bucket, kind, body, retain_until, token);
     }
 
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
@@ -67,6 +81,6 @@ impl Uplink for Links {
     }
 
     fn unsettled(&self) -> u64 {
-        self.user.unsettled() + self.push.unsettled()
+        self.user.unsettled_count() + self.push.unsettled_count()
     }
 }

@@ -41,7 +41,7 @@ impl Host {
             .map(|(plugin_no, subscription)| (plugin_no.clone(), Arc::clone(subscription)))
             .collect();
         let lags = join_all(
-            subscriptions.iter().map(|(_, subscription)| timeout(BACKLOG_COUNT_TIMEOUT, subscription.live.lag())),
+            subscriptions.iter().map(|(_, subscription)| timeout(BACKLOG_COUNT_TIMEOUT, subscription.live_feeds.lag())),
         )
         .await;
         for ((plugin_no, _), lag) in subscriptions.iter().zip(lags) {
@@ -86,7 +86,7 @@ impl Resender for DeadLetterResender<'_> {
         };
         let request =
             cluster::FindRequest { channel: position.channel.clone(), seqs: vec![position.seq], ..Default::default() };
-        let records = self.cluster.find(request).await?.records;
+        let records = self.cluster.find_messages(request).await?.records;
         let entry = cluster::JournalEntry { channel: position.channel.clone(), records, ..Default::default() };
         let messages = self.subscription.consumer.decode_entry(&entry).unwrap_or_else(|| {
             Damaged::Row.report("message row", "it cannot be decoded");
@@ -121,7 +121,7 @@ impl Webhooks for BacklogService {
 
     async fn dead(&self, request: Request<cluster::DeadRequest>) -> Result<Response<cluster::DeadReply>, Status> {
         let cluster::DeadRequest { endpoint, after, limit } = request.into_inner();
-        let reply = self.cluster().dead_letters(&endpoint, after, limit).await.map_err(to_status)?;
+        let reply = self.cluster().list_dead_letters(&endpoint, after, limit).await.map_err(to_status)?;
         if reply.count == 0 {
             self.find_subscription(&endpoint)?;
         }
@@ -150,7 +150,7 @@ impl Webhooks for BacklogService {
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Result<Response<pb::SkipReply>, Status> {
         let name = request.into_inner().name;
         let Lag { messages, oldest_timestamp_s } =
-            self.find_subscription(&name)?.live.skip_backlog().await.map_err(to_status)?;
+            self.find_subscription(&name)?.live_feeds.skip_backlog().await.map_err(to_status)?;
         tracing::info!(plugin = name, messages, "the backlog of the plugin was skipped");
         Ok(Response::new(pb::SkipReply { waiting: messages, oldest_ms: secs_to_ms(oldest_timestamp_s), notices: 0 }))
     }

@@ -15,12 +15,12 @@ use crate::registry::{Method, Unavailable};
 /// Number of durations that are kept for the median and the 99th percentile.
 const LATENCY_SAMPLES: usize = 200;
 /// A failed call is shown to operators for this time, unless a later call succeeds.
-const ERROR_SHOWN_FOR: Duration = Duration::from_secs(60);
+const ERROR_DISPLAY_TIME: Duration = Duration::from_secs(60);
 
 /// A plugin that can be called now.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ReadyPlugin {
-    /// `plugin_no`, such as `wk.plugin.search`.
+    /// Id of the plugin, such as `wk.plugin.search`.
     pub(crate) plugin_no: String,
     pub(crate) conn: Conn,
 }
@@ -59,8 +59,10 @@ impl CallStats {
 
     /// Returns the error of the last call, if it is recent or messages are still waiting.
     pub(crate) fn recent_error(&self, now: Instant) -> Option<String> {
-        let (_, err) =
-            self.last_error.as_ref().filter(|(failed_at, _)| self.waiting > 0 || now < *failed_at + ERROR_SHOWN_FOR)?;
+        let (_, err) = self
+            .last_error
+            .as_ref()
+            .filter(|(failed_at, _)| self.waiting > 0 || now < *failed_at + ERROR_DISPLAY_TIME)?;
         Some(match self.waiting {
             0 => err.to_string(),
             1 => format!("{err}; 1 message waits"),
@@ -159,7 +161,7 @@ mod tests {
         assert_eq!(stats.recent_error(now), None);
         stats.set_last_error(Some(CallError::Timeout));
         assert_eq!(stats.recent_error(now).unwrap(), "plugin does not answer in time");
-        let later = now + 2 * ERROR_SHOWN_FOR;
+        let later = now + 2 * ERROR_DISPLAY_TIME;
         assert_eq!(stats.recent_error(later), None, "nothing has been asked since");
         stats.waiting = 2;
         assert_eq!(stats.recent_error(later).unwrap(), "plugin does not answer in time; 2 messages wait");

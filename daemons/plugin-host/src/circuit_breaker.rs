@@ -42,7 +42,7 @@ impl Cooldown {
 impl CircuitBreaker {
     /// True when the plugin may be called now. After a cooldown only one trial call is allowed, until its result is
     /// known.
-    pub(crate) fn try_admit(&mut self, now: Instant) -> bool {
+    pub(crate) fn allow_call(&mut self, now: Instant) -> bool {
         match &mut self.cooldown {
             None => true,
             Some(cooldown) if cooldown.trial_in_flight || now < cooldown.until => false,
@@ -87,15 +87,15 @@ mod tests {
         for _ in 0..9 {
             breaker.record(true, now);
         }
-        assert!(breaker.try_admit(now), "too few to judge");
+        assert!(breaker.allow_call(now), "too few to judge");
         breaker.record(false, now);
-        assert!(!breaker.try_admit(now) && breaker.is_open());
+        assert!(!breaker.allow_call(now) && breaker.is_open());
         let later = now + COOLDOWN_MIN;
-        assert!(breaker.try_admit(later) && !breaker.try_admit(later), "one trial");
+        assert!(breaker.allow_call(later) && !breaker.allow_call(later), "one trial");
         breaker.record(true, later);
-        assert!(!breaker.try_admit(later + COOLDOWN_MIN) && breaker.try_admit(later + 2 * COOLDOWN_MIN));
+        assert!(!breaker.allow_call(later + COOLDOWN_MIN) && breaker.allow_call(later + 2 * COOLDOWN_MIN));
         breaker.record(false, later + 2 * COOLDOWN_MIN);
-        assert!(breaker.try_admit(later + 2 * COOLDOWN_MIN) && !breaker.is_open());
+        assert!(breaker.allow_call(later + 2 * COOLDOWN_MIN) && !breaker.is_open());
     }
 
     #[test]
@@ -104,6 +104,6 @@ mod tests {
         for call in 0..100 {
             breaker.record(call % 5 > 2, now);
         }
-        assert!(breaker.try_admit(now));
+        assert!(breaker.allow_call(now));
     }
 }

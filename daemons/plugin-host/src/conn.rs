@@ -126,14 +126,14 @@ impl Conn {
     /// # Cancel safety
     /// After a cancelled call the response is ignored. The plugin may still carry out the request.
     pub(crate) async fn call(&self, path: &str, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        let (response, response_rx) = oneshot::channel();
+        let (response_tx, response_rx) = oneshot::channel();
         let guard = CallGuard { conn: self, id: self.inner.ids.next() };
         {
             let mut in_flight = self.inner.in_flight.lock();
             if in_flight.len() >= CALLS_IN_FLIGHT_MAX {
                 return Err(CallError::Busy);
             }
-            in_flight.insert(guard.id, response);
+            in_flight.insert(guard.id, response_tx);
         }
         self.send(&Envelope::Request { id: guard.id, path: path.to_owned(), body })?;
         match timeout_at(deadline, response_rx).await {

@@ -13,7 +13,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use wk_base::clock::unix_ms;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 use wk_telemetry::LogRateLimiter;
 
 use crate::conn::Conn;
@@ -130,14 +130,14 @@ impl ConnReader {
         }
     }
 
-    async fn read_loop(&mut self, mut read: OwnedReadHalf, content_bytes_max: usize) -> CloseReason {
+    async fn read_loop(&mut self, mut read_half: OwnedReadHalf, content_bytes_max: usize) -> CloseReason {
         let mut bytes = BytesMut::new();
         loop {
             bytes.reserve(READ_BUFFER_BYTES);
             // Cancel-safe: bytes are in the buffer or still in the socket.
             tokio::select! {
                 biased;
-                read = read.read_buf(&mut bytes) => match read {
+                result = read_half.read_buf(&mut bytes) => match result {
                     Ok(0) => return CloseReason::PeerClosed,
                     Ok(_) => (self.last_read_at, self.probe_sent) = (Instant::now(), false),
                     Err(err) => return err.into(),
@@ -166,7 +166,7 @@ impl ConnReader {
     fn check_timeouts(&mut self) -> Option<CloseReason> {
         let now = Instant::now();
         if !self.registered && now >= self.register_wait_start + REGISTER_TIMEOUT {
-            if self.plugin_no.as_ref().is_none_or(|plugin_no| self.host.try_count_close(plugin_no)) {
+            if self.plugin_no.as_ref().is_none_or(|plugin_no| self.host.allow_forced_close(plugin_no)) {
                 return Some(CloseReason::Unregistered);
             }
             self.register_wait_start = now;
@@ -178,7 +178,11 @@ impl ConnReader {
             return Some(CloseReason::Unresponsive);
         }
         self.probe_sent = true;
-        let probe = kit::HttpRequest { method: "GET".into(), path: PROBE_PATH.into(), ..kit::HttpRequest::default() };
+        let probe = plugin_pb::HttpRequest {
+            method: "GET".into(),
+            path: PROBE_PATH.into(),
+            ..plugin_pb::HttpRequest::default()
+        };
         // The error is ignored: if the queue is full, the probe is not sent, but the plugin must still send something
         // in time.
         self.conn.send_request("/plugin/route", probe.encode_to_vec().into()).ok();
@@ -221,7 +225,7 @@ impl ConnReader {
         if path == "/plugin/start" {
             // Handle the registration here and not in a separate task, because the plugin does nothing until it gets
             // the response.
-            let info = kit::PluginInfo::decode(body).map_err(|err| RequestError::new(err.to_string()));
+            let info = plugin_pb::PluginInfo::decode(body).map_err(|err| RequestError::new(err.to_string()));
             let result = info.and_then(|info| {
                 self.host.register(&self.conn, &plugin_no, info).map_err(|err| RequestError::new(err.to_string()))
             });

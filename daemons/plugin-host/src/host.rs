@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_base::clock::unix_ms;
-use wk_config::Plugin;
+use wk_config::Plugin as PluginConfig;
 use wk_proto::plugin::v1 as pb;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 use wk_rpc::ClusterDataClient;
 use wk_types::NodeId;
 
@@ -27,8 +27,8 @@ use crate::limits::{
 use crate::metrics::PluginMetrics;
 use crate::node_api::NodeApi;
 use crate::persist_hook::PersistSubscription;
+use crate::plugin_record::{PluginRecord, RecordStore, Settings, plugin_no_error};
 use crate::programs::{Programs, group_leader};
-use crate::record::{PluginRecord, RecordStore, Settings, plugin_no_error};
 use crate::registry::{Registry, RegistryConfig};
 use crate::requests::Streams;
 use crate::settings;
@@ -65,11 +65,11 @@ pub(crate) struct HostParams {
     /// Address to which plugins connect.
     pub(crate) address: SocketAddress,
     /// Settings of the operator.
-    pub(crate) config: Plugin,
+    pub(crate) config: PluginConfig,
     /// Folder that contains a data folder for each plugin.
-    pub(crate) data_dir: PathBuf,
+    pub(crate) data_root: PathBuf,
     /// Records of the known plugins.
-    pub(crate) records: Arc<RecordStore>,
+    pub(crate) record_store: Arc<RecordStore>,
     /// Files and processes of the plugins.
     pub(crate) programs: Arc<dyn Programs>,
     /// HTTP API of this node.
@@ -97,7 +97,7 @@ impl Host {
     /// The records cannot be read.
     pub(crate) fn new(params: HostParams) -> io::Result<Self> {
         let config = RegistryConfig { warmup: params.config.warmup, order: params.config.order };
-        let registry = Mutex::new(Registry::new(params.records.load()?, config));
+        let registry = Mutex::new(Registry::new(params.record_store.load()?, config));
         let (request_ids, changes) = (Arc::new(RequestIds::new(unix_ms())), watch::channel(1).0);
         let (streams, bindings, subscriptions, save_lock, tasks, shutdown) = Default::default();
         Ok(Self {
@@ -129,7 +129,7 @@ impl Host {
         &self.inner.params.address
     }
 
-    pub(crate) fn config(&self) -> &Plugin {
+    pub(crate) fn config(&self) -> &PluginConfig {
         &self.inner.params.config
     }
 
@@ -195,7 +195,12 @@ impl Host {
 
     /// Registers a plugin. Plugins request this on each new connection. It must be fast, because the Go kit does not
     /// retry after a timeout.
-    pub(crate) fn register(&self, conn: &Conn, caller: &str, mut info: kit::PluginInfo) -> Result<Bytes, HostError> {
+    pub(crate) fn register(
+        &self,
+        conn: &Conn,
+        caller: &str,
+        mut info: plugin_pb::PluginInfo,
+    ) -> Result<Bytes, HostError> {
         info.no = info.no.trim().to_owned();
         if let Some(reason) = plugin_no_error(&info.no) {
             return Err(HostError::Invalid(reason.into()));
@@ -216,17 +221,17 @@ impl Host {
         }
         self.notify_changed();
         self.inner.params.programs.on_registered(&plugin_no, conn.pid());
-        let data_dir = self.inner.params.data_dir.join(&plugin_no);
+        let data_dir = self.inner.params.data_root.join(&plugin_no);
         if let Err(err) = std::fs::create_dir_all(&data_dir) {
             tracing::warn!(plugin_no, folder = %data_dir.display(), %err,
                 "folder for the plugin's data cannot be made");
         }
-        let response = kit::StartupResp {
+        let response = plugin_pb::StartupResp {
             node_id: self.inner.params.node.0.into(),
             success: true,
             sandbox_dir: data_dir.display().to_string(),
             config: config.map(|config| to_json(&config)).unwrap_or_default(),
-            ..kit::StartupResp::default()
+            ..plugin_pb::StartupResp::default()
         };
         Ok(response.encode_to_vec().into())
     }
@@ -238,12 +243,12 @@ impl Host {
     }
 
     /// Marks a process as ready for calls. The Go kit reports this by printing `auth success`.
-    pub(crate) fn mark_warm(&self, pid: u32) {
-        self.registry().mark_warm(pid, Instant::now());
+    pub(crate) fn mark_warmed_up(&self, pid: u32) {
+        self.registry().mark_warmed_up(pid, Instant::now());
         self.notify_changed();
     }
 
-    /// False if the operator has disabled the plugin of this program. `plugin_no` is its `plugin_no`, if known.
+    /// False if the operator has disabled the plugin of this program. `plugin_no` is its id, if known.
     /// Otherwise the plugin is found by `file_name`, the name of the program's file.
     pub(crate) fn can_run(&self, plugin_no: Option<&str>, file_name: &str) -> bool {
         let is_match =
@@ -276,8 +281,8 @@ impl Host {
     }
 
     /// Whether to close a connection that did not register in time.
-    pub(crate) fn try_count_close(&self, plugin_no: &str) -> bool {
-        self.registry().try_count_close(plugin_no, Instant::now(), FORCED_CLOSES_MAX, FORCED_CLOSE_WINDOW)
+    pub(crate) fn allow_forced_close(&self, plugin_no: &str) -> bool {
+        self.registry().allow_forced_close(plugin_no, Instant::now(), FORCED_CLOSES_MAX, FORCED_CLOSE_WINDOW)
     }
 
     /// Changes a record and waits until it is stored.
@@ -298,10 +303,10 @@ impl Host {
 
     /// Replaces the configuration of a plugin. Returns whether the plugin has received it. A plugin without a
     /// connection gets it when it registers.
-    pub(crate) async fn configure(&self, plugin_no: &str, new: Settings) -> Result<bool, HostError> {
+    pub(crate) async fn configure(&self, plugin_no: &str, new_settings: Settings) -> Result<bool, HostError> {
         let mut to_push = Settings::new();
         self.update_record(plugin_no, |record| {
-            let stored = settings::restore_secrets(record.config.as_ref(), new, &record.template);
+            let stored = settings::restore_secrets(record.config.as_ref(), new_settings, &record.template);
             let (values, mismatches) = settings::coerce_to_template(&stored, &record.template);
             if let Some(mismatch) = mismatches.first() {
                 return Err(HostError::Invalid(mismatch.to_string()));
@@ -349,14 +354,14 @@ impl Host {
 
     /// Returns the removed plugins (`plugin_no`) that may still have cursors in the cluster.
     pub(crate) async fn pending_removals(&self) -> io::Result<Vec<String>> {
-        let records = Arc::clone(&self.inner.params.records);
-        tokio::task::spawn_blocking(move || records.pending_removals()).await.map_err(io::Error::other)?
+        let store = Arc::clone(&self.inner.params.record_store);
+        tokio::task::spawn_blocking(move || store.pending_removals()).await.map_err(io::Error::other)?
     }
 
     /// Records that the cluster no longer has cursors of a removed plugin.
     pub(crate) async fn finish_removal(&self, plugin_no: String) -> io::Result<()> {
-        let records = Arc::clone(&self.inner.params.records);
-        tokio::task::spawn_blocking(move || records.finish_removal(&plugin_no)).await.map_err(io::Error::other)?
+        let store = Arc::clone(&self.inner.params.record_store);
+        tokio::task::spawn_blocking(move || store.finish_removal(&plugin_no)).await.map_err(io::Error::other)?
     }
 
     fn spawn_save(&self, plugin_no: &str) {
@@ -372,10 +377,10 @@ impl Host {
     async fn save(&self, plugin_no: &str) -> io::Result<()> {
         let _guard = self.inner.save_lock.lock().await;
         let record = self.registry().get(plugin_no).map(|plugin| plugin.record.clone());
-        let (records, plugin_no) = (Arc::clone(&self.inner.params.records), plugin_no.to_owned());
+        let (store, plugin_no) = (Arc::clone(&self.inner.params.record_store), plugin_no.to_owned());
         let write = move || match record {
-            Some(record) => records.save(&record),
-            None => records.remove(&plugin_no),
+            Some(record) => store.save(&record),
+            None => store.remove(&plugin_no),
         };
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
     }

@@ -5,13 +5,14 @@
 //! - *The protocol of plugins*, without I/O, as in the original WuKongIM server: [`frames`], [`envelope`].
 //! - *Connections*: [`socket`] has the address for plugins, [`conn_task`] handles a connection. [`conn`] makes calls
 //!   and receives their responses, and [`outbox`] has the frames to be sent.
-//! - *Plugins*: [`registry`] decides which connection gets calls, [`record`] stores data across restarts, [`settings`]
-//!   is the configuration of plugins, [`host`] is the shared state. [`programs`] manages files and processes.
+//! - *Plugins*: [`registry`] decides which connection gets calls, [`plugin_record`] stores data across restarts,
+//!   [`settings`] is the configuration of plugins, [`host`] is the shared state. [`programs`] manages files and
+//!   processes.
 //! - *Calls*: [`send_hook`] passes messages to plugins before they are stored, and [`persist_hook`] afterwards.
 //!   [`bindings`] lists the users for whom plugins answer, and [`receive_hook`] passes the messages for these users to
 //!   their plugins. [`route`] forwards HTTP requests. [`calls`] finds the plugin and keeps statistics,
-//!   [`circuit_breaker`] pauses failing plugins, [`lanes`] keeps calls in order, and [`receive_limiter`] limits the
-//!   rate.
+//!   [`circuit_breaker`] pauses failing plugins, [`keyed_queues`] keeps calls in order, and [`receive_limiter`] limits
+//!   the rate.
 //! - *Interfaces*: [`links`] connects to the workers, and [`rpc`] serves the api and operators. [`backlog_service`]
 //!   lets operators manage messages that plugins have not accepted. [`requests`] handles requests from plugins, mostly
 //!   by calling the HTTP API through [`node_api`].
@@ -32,17 +33,17 @@ mod conn_task;
 mod envelope;
 mod frames;
 mod host;
-mod lanes;
+mod keyed_queues;
 mod limits;
 mod links;
 mod metrics;
 mod node_api;
 mod outbox;
 mod persist_hook;
+mod plugin_record;
 pub mod programs;
 mod receive_hook;
 mod receive_limiter;
-mod record;
 mod registry;
 mod requests;
 mod route;

@@ -11,10 +11,10 @@ use tokio_util::task::TaskTracker;
 use wk_lifecycle::Context;
 use wk_link::hook_responses::HookResponder;
 use wk_link::item::{Encoder, Receivers, SendHook, UserBindings};
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_link::sender::Preamble;
 use wk_link::{
-    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent,
+    Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, RetainUntil,
 };
 use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
@@ -72,9 +72,9 @@ impl Preamble for SendHookFlag {
 
 /// Tells push workers which users are bound to plugins. It is the first item that a restarted push worker gets.
 #[derive(Debug)]
-struct BoundUsers(Host);
+struct BoundUsersPreamble(Host);
 
-impl BoundUsers {
+impl BoundUsersPreamble {
     fn encode_items(&self) -> Vec<Bytes> {
         let bindings = self.0.bindings().get();
         let uids: Vec<&str> = bindings.keys().map(String::as_str).collect();
@@ -82,15 +82,15 @@ impl BoundUsers {
         if chunks.is_empty() {
             chunks.push(&[]);
         }
-        let item = |(index, uids): (usize, &[&str])| {
+        let to_item = |(index, uids): (usize, &[&str])| {
             let (count, list) = Receivers::encode_list(uids.iter().copied());
             Encoder::default().encode(&UserBindings { reset: index == 0, uids: Receivers::new(count, &list) })
         };
-        chunks.into_iter().enumerate().map(item).collect()
+        chunks.into_iter().enumerate().map(to_item).collect()
     }
 }
 
-impl Preamble for BoundUsers {
+impl Preamble for BoundUsersPreamble {
     fn items(&self, _target: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         // Send nothing until the bindings are loaded. Meanwhile a push worker keeps the list from the previous run of
         // the host, or waits for one.
@@ -103,15 +103,15 @@ impl Preamble for BoundUsers {
 
 /// Links to all workers.
 #[derive(Debug, Clone)]
-pub(crate) struct Links {
+pub(crate) struct WorkerLinks {
     user_links: LinkSet,
     channel_links: LinkSet,
     push_links: LinkSet,
     send_hook_flag: Arc<SendHookFlag>,
-    bound_users: Arc<BoundUsers>,
+    bound_users: Arc<BoundUsersPreamble>,
 }
 
-impl Links {
+impl WorkerLinks {
     /// Starts the links and the link server. They end with `stop`.
     pub(crate) fn start(
         context: &Context,
@@ -120,19 +120,19 @@ impl Links {
         stop: &CancellationToken,
     ) -> (Self, LinkServer) {
         let (send_hook_flag, hook_responder) = (Arc::<SendHookFlag>::default(), HookResponder::default());
-        let bound_users = Arc::new(BoundUsers(host.clone()));
+        let bound_users = Arc::new(BoundUsersPreamble(host.clone()));
         let start_links = |pool, preamble: Arc<dyn Preamble>| {
             let mut config = LinkSetConfig::new(Daemon::Worker(pool), context.instance(), context.incarnation());
             config.window = Window::new(context.config().links.batches, context.config().links.batch_items);
-            let (verdicts_done, verdicts_poisoned) = (hook_responder.clone(), hook_responder.clone());
+            let (done_responder, poison_responder) = (hook_responder.clone(), hook_responder.clone());
             let hooks = LinkHooks {
                 preamble: Some(preamble),
-                on_done: Arc::new(move |tokens| verdicts_done.on_done(tokens)),
+                on_done: Arc::new(move |tokens| done_responder.on_done(tokens)),
                 on_lost: None,
                 quarantine: None,
-                on_poison: Arc::new(move |item| verdicts_poisoned.on_done(&[item.token])),
+                on_poison: Arc::new(move |item| poison_responder.on_done(&[item.token])),
             };
-            LinkSet::start(config, context.table(), hooks, tasks, stop.clone())
+            LinkSet::start(config, context.node_table(), hooks, tasks, stop.clone())
         };
         let user_links = start_links(Pool::User, Arc::clone(&send_hook_flag) as Arc<dyn Preamble>);
         let channel_links = start_links(Pool::Channel, Arc::clone(&send_hook_flag) as Arc<dyn Preamble>);
@@ -172,7 +172,7 @@ impl Links {
                     bucket: Bucket::default(),
                     kind: Kind::SendHook,
                     body: body.clone(),
-                    keep: Keep::UntilReceived,
+                    retain_until: RetainUntil::Received,
                 };
                 links.push_to_slot(slot, item, 0);
             }
@@ -196,7 +196,12 @@ impl Links {
                 .into_iter()
                 .flat_map(|slot| self.bound_users.encode_items().into_iter().map(move |body| (slot, body)))
             {
-                let item = Outgoing { bucket: Bucket::default(), kind: Kind::Bound, body, keep: Keep::UntilReceived };
+                let item = Outgoing {
+                    bucket: Bucket::default(),
+                    kind: Kind::Bound,
+                    body,
+                    retain_until: RetainUntil::Received,
+                };
                 sends.push(self.push_links.push_to_acked(ProcessAddr::local(slot), item));
             }
             // Cancel-safe: the sends are cancelled only when there is a newer version, which is sent next.
@@ -214,6 +219,6 @@ impl Links {
 
     /// Number of items that workers have not acknowledged (settled) yet.
     pub(crate) fn unsettled(&self) -> u64 {
-        self.user_links.unsettled() + self.channel_links.unsettled() + self.push_links.unsettled()
+        self.user_links.unsettled_count() + self.channel_links.unsettled_count() + self.push_links.unsettled_count()
     }
 }

@@ -26,7 +26,7 @@ enum InternalCommand {
 
 fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| match cli.other {
-        Some(InternalCommand::Plugin(plugin)) => plugin.run(),
+        Some(InternalCommand::Plugin(exec_args)) => exec_args.run(),
         None => wk_lifecycle::run(service::SPEC, &cli.args, service::run_when_serving),
     })
 }

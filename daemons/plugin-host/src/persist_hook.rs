@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_journal::{
-    Batch, BatchLimits, Consumer, ConsumerConfig, Consumers, DeadLetterPolicy, Failure, FailureKind, FeedMetrics,
-    Message, Registration, Replay, Subscription, TaskScope,
+    Batch, BatchLimits, Consumer, ConsumerConfig, ConsumerRegistry, DeadLetterPolicy, Failure, FailureKind,
+    FeedMetrics, Message, Registration, Replay, Subscription, TaskScope,
 };
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 use wk_rpc::ClusterDataClient;
 use wk_rpc::limits::RECONNECT_BACKOFF;
 
@@ -53,20 +53,24 @@ fn replay_consumer_name(plugin_no: &str) -> String {
     wk_journal::replay::consumer_name(&consumer_name(plugin_no))
 }
 
-/// Runs feeds for each plugin with `PersistAfter`, from its first registration until it is removed. `replay_for` is how
-/// long delivered messages are kept for replays.
+/// Runs feeds for each plugin with `PersistAfter`, from its first registration until it is removed. `replay_retention`
+/// is how long delivered messages are kept for replays.
 pub(crate) async fn manage_subscriptions(
     host: Host,
     cluster: ClusterDataClient,
-    replay_for: Duration,
+    replay_retention: Duration,
     stop: CancellationToken,
 ) {
     let scope = TaskScope { tasks: TaskTracker::new(), stop: stop.clone() };
-    let consumers = Consumers::new(Arc::new(cluster), &scope.tasks, &stop);
+    let consumers = ConsumerRegistry::new(Arc::new(cluster), &scope.tasks, &stop);
     let mut changes = host.watch_changes();
     let mut backoff = RECONNECT_BACKOFF;
-    let mut retention =
-        ReplayRetention { consumers: consumers.clone(), duration: replay_for, task: None, cursors_removed: false };
+    let mut retention = ReplayRetention {
+        consumers: consumers.clone(),
+        duration: replay_retention,
+        task: None,
+        cursors_removed: false,
+    };
     while !stop.is_cancelled() {
         changes.mark_unchanged();
         let subscribers: Vec<String> = host
@@ -120,7 +124,7 @@ pub(crate) async fn manage_subscriptions(
 
 /// Removes the cursors of removed plugins, so that the journal keeps no messages for them. Also completes removals that
 /// a crash has interrupted. Returns false if it must be retried.
-async fn finish_removals(host: &Host, consumers: &Consumers, subscribers: &[String]) -> bool {
+async fn finish_removals(host: &Host, consumers: &ConsumerRegistry, subscribers: &[String]) -> bool {
     let pending = host.pending_removals().await.unwrap_or_else(|err| {
         tracing::warn!(%err, "records of plugins cannot be read");
         Vec::new()
@@ -142,14 +146,14 @@ async fn finish_removals(host: &Host, consumers: &Consumers, subscribers: &[Stri
     all_done
 }
 
-async fn remove_cursors(consumers: &Consumers, plugin_no: &str) -> Result<(), wk_rpc::CallError> {
+async fn remove_cursors(consumers: &ConsumerRegistry, plugin_no: &str) -> Result<(), wk_rpc::CallError> {
     consumers.remove(&replay_consumer_name(plugin_no)).await?;
     consumers.remove(&consumer_name(plugin_no)).await.map(drop)
 }
 
 /// Keeps accepted messages in the journal for replays, as long as any plugin gets stored messages.
 struct ReplayRetention {
-    consumers: Consumers,
+    consumers: ConsumerRegistry,
     duration: Duration,
     task: Option<(CancellationToken, JoinHandle<()>)>,
     /// True once the cursors for replays are removed, including those from an earlier run of the host.
@@ -194,7 +198,7 @@ impl ReplayRetention {
 pub(crate) struct PersistSubscription {
     pub(crate) consumer: Arc<PersistConsumer>,
     /// Feeds for new messages.
-    pub(crate) live: Subscription,
+    pub(crate) live_feeds: Subscription,
     /// Feeds for old messages that are sent again.
     replay: Replay,
     config: ConsumerConfig,
@@ -230,7 +234,7 @@ fn start_replay_feeds(
 
 async fn subscribe(
     host: &Host,
-    consumers: &Consumers,
+    consumers: &ConsumerRegistry,
     plugin_no: &str,
     stop: &CancellationToken,
 ) -> Result<PersistSubscription, wk_rpc::CallError> {
@@ -253,10 +257,10 @@ async fn subscribe(
         event,
     };
     let config = ConsumerConfig { batch_limits, dead_letter_policy, metrics };
-    let live = registration.start(Arc::clone(&consumer) as Arc<dyn Consumer>, config.clone(), &scope);
+    let live_feeds = registration.start(Arc::clone(&consumer) as Arc<dyn Consumer>, config.clone(), &scope);
     let unfinished = unfinished.map(|resumed| start_replay_feeds(resumed, &consumer, config.clone(), &scope));
-    let replay_state = Replay::new(consumers.clone(), &consumer_name(plugin_no), unfinished);
-    Ok(PersistSubscription { consumer, live, replay: replay_state, config, scope })
+    let replay = Replay::new(consumers.clone(), &consumer_name(plugin_no), unfinished);
+    Ok(PersistSubscription { consumer, live_feeds, replay, config, scope })
 }
 
 /// A plugin as a consumer of the journal.
@@ -301,16 +305,10 @@ impl PersistConsumer {
 impl Consumer for PersistConsumer {
     fn decode_entry(&self, entry: &cluster::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone()?);
-        let message = |stored_message: &StoredMessage<'_>| {
-            Message::new(
-                entry,
-                &channel,
-                stored_message,
-                0,
-                to_plugin_message(&channel, stored_message).encode_to_vec().into(),
-            )
+        let to_message = |stored: &StoredMessage<'_>| {
+            Message::new(entry, &channel, stored, 0, to_plugin_message(&channel, stored).encode_to_vec().into())
         };
-        Some(StoredMessage::read_all(&entry.records).ok()?.iter().map(message).collect())
+        Some(StoredMessage::read_all(&entry.records).ok()?.iter().map(to_message).collect())
     }
 
     /// Returns an error if the plugin stays unavailable, instead of waiting forever. The feed can then skip messages
@@ -339,15 +337,15 @@ fn to_failure(err: &CallError) -> Failure {
 }
 
 /// Converts a stored message for plugins.
-fn to_plugin_message(channel: &cluster::ChannelRef, stored_message: &StoredMessage<'_>) -> kit::Message {
-    let message = &stored_message.message;
-    kit::Message {
+fn to_plugin_message(channel: &cluster::ChannelRef, stored: &StoredMessage<'_>) -> plugin_pb::Message {
+    let message = &stored.message;
+    plugin_pb::Message {
         message_id: message.message_id,
-        message_seq: stored_message.message_seq,
+        message_seq: stored.message_seq,
         client_msg_no: message.client_msg_no.to_owned(),
         stream_no: message.stream_no.to_owned(),
         stream_id: 0,
-        timestamp: u32::try_from(stored_message.timestamp_s).unwrap_or(0),
+        timestamp: u32::try_from(stored.timestamp_s).unwrap_or(0),
         from: message.from_uid.to_owned(),
         channel_id: channel.id.clone(),
         channel_type: channel.r#type,
@@ -356,7 +354,7 @@ fn to_plugin_message(channel: &cluster::ChannelRef, stored_message: &StoredMessa
     }
 }
 
-/// Encodes a [`kit::MessageBatch`] from encoded messages.
+/// Encodes a [`plugin_pb::MessageBatch`] from encoded messages.
 fn encode_batch(messages: &[&Message]) -> Bytes {
     let mut out = BytesMut::with_capacity(messages.iter().map(|message| message.body.len() + 8).sum());
     for message in messages {
@@ -372,7 +370,7 @@ mod tests {
     use tokio::sync::watch;
     use wk_config::{ByteSize, Env, Plugin};
     use wk_rpc::http::ApiHttpClient;
-    use wk_rpc::{Table, TableWatch};
+    use wk_rpc::{NodeTableWatch, Table};
     use wk_types::NodeId;
 
     use super::*;
@@ -382,13 +380,14 @@ mod tests {
     use crate::host::HostParams;
     use crate::metrics::PluginMetrics;
     use crate::node_api::NodeApi;
+    use crate::plugin_record::RecordStore;
     use crate::programs::{ProgramManager, ProgramsConfig};
-    use crate::record::RecordStore;
     use crate::socket::SocketAddress;
 
     fn message(channel: &Arc<cluster::ChannelRef>, seq: u64) -> Message {
-        let body =
-            kit::Message { message_seq: seq, payload: "hi".into(), ..kit::Message::default() }.encode_to_vec().into();
+        let body = plugin_pb::Message { message_seq: seq, payload: "hi".into(), ..plugin_pb::Message::default() }
+            .encode_to_vec()
+            .into();
         Message {
             channel: Arc::clone(channel),
             seq,
@@ -405,13 +404,13 @@ mod tests {
     fn encoded_batch_decodes_as_message_batch() {
         let channel = Arc::new(cluster::ChannelRef { id: "u2@u1".into(), r#type: 1 });
         let messages = [message(&channel, 1), message(&channel, 2)];
-        let decoded = kit::MessageBatch::decode(encode_batch(&messages.iter().collect::<Vec<_>>())).unwrap();
+        let decoded = plugin_pb::MessageBatch::decode(encode_batch(&messages.iter().collect::<Vec<_>>())).unwrap();
         assert_eq!(decoded.messages.iter().map(|message| message.message_seq).collect::<Vec<_>>(), [1, 2]);
     }
 
     /// Creates a host without a node.
     fn host(root: &std::path::Path) -> Host {
-        let table = || TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1);
+        let table = || NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1);
         let config = ProgramsConfig {
             programs_dir: root.join("plugins"),
             data_root: root.join("data"),
@@ -425,8 +424,8 @@ mod tests {
             node: NodeId(1),
             address: SocketAddress::for_path(&root.join("plugin.sock")),
             config: Plugin { warmup: Duration::ZERO, ..Plugin::default() },
-            data_dir: root.join("data"),
-            records: Arc::new(RecordStore::open(&root.join("records")).unwrap()),
+            data_root: root.join("data"),
+            record_store: Arc::new(RecordStore::open(&root.join("records")).unwrap()),
             programs: Arc::new(ProgramManager::new(config)),
             node_api: NodeApi(ApiHttpClient::new(table())),
             metrics: PluginMetrics::register(&wk_telemetry::Metrics::new()),
@@ -456,8 +455,11 @@ mod tests {
         let batch = Batch::new(&messages);
         assert_eq!(consumer.consume(&batch).await.unwrap_err().kind, FailureKind::Unavailable);
         let conn = Conn::new(None, Arc::clone(host.request_ids()));
-        let info =
-            kit::PluginInfo { no: "a".into(), methods: vec!["PersistAfter".into()], ..kit::PluginInfo::default() };
+        let info = plugin_pb::PluginInfo {
+            no: "a".into(),
+            methods: vec!["PersistAfter".into()],
+            ..plugin_pb::PluginInfo::default()
+        };
         host.register(&conn, "a", info).unwrap();
         for _ in 0..2 * PERSIST_REFUSALS_MAX {
             let (refused, ()) = tokio::join!(consumer.consume(&batch), respond(&conn, Status::ERROR));

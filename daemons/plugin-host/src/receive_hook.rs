@@ -15,19 +15,19 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_link::item::{Body as _, OfflineNotice};
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 use wk_telemetry::{Damaged, LogRateLimiter, OkOrReport as _};
 
 use crate::calls::ReadyPlugin;
 use crate::envelope::Envelope;
 use crate::host::Host;
-use crate::lanes::Lanes;
+use crate::keyed_queues::KeyedQueues;
 use crate::limits::{
     RECEIVE_DEDUP_CAPACITY, RECEIVE_INTERVAL_MIN, RECEIVE_QUEUED_MAX, RECEIVE_READY_TIMEOUT, RECEIVE_REPLY_TIMEOUT,
 };
 use crate::registry::Method;
 
-/// Type of a message frame that contains a [`kit::RecvPacket`] and needs no answer.
+/// Type of a message frame that contains a [`plugin_pb::RecvPacket`] and needs no answer.
 const RECEIVE_MESSAGE_KIND: u32 = 3;
 
 static DROP_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
@@ -45,7 +45,7 @@ struct QueuedMessage {
 pub(crate) struct ReceiveHookHandler {
     host: Host,
     /// Waiting messages for each user, so that the plugin gets them in order.
-    lanes: Arc<Lanes<String, QueuedMessage>>,
+    user_queues: Arc<KeyedQueues<String, QueuedMessage>>,
     queued: Arc<AtomicUsize>,
     /// Recent messages. A push worker may report them again after a crash, and they are then ignored.
     recent: Arc<Mutex<RecentMessages>>,
@@ -84,50 +84,50 @@ enum PluginLookup {
 
 impl ReceiveHookHandler {
     pub(crate) fn new(host: Host) -> Self {
-        Self { host, lanes: Arc::default(), queued: Arc::default(), recent: Arc::default() }
+        Self { host, user_queues: Arc::default(), queued: Arc::default(), recent: Arc::default() }
     }
 
     /// Handles a message. Returns false when it cannot be decoded.
     pub(crate) fn handle_item(&self, body: &[u8]) -> bool {
-        let Some(offline) = OfflineNotice::decode(body).ok_or_report(Damaged::Item, "offline notice") else {
+        let Some(notice) = OfflineNotice::decode(body).ok_or_report(Damaged::LinkItem, "offline notice") else {
             return false;
         };
         let bindings = self.host.bindings().get();
         // Ignore messages from users who are themselves bound to a plugin, because two plugins could answer each other
         // forever.
-        if bindings.contains_key(offline.message.from_uid) && !self.host.config().bot_to_bot {
+        if bindings.contains_key(notice.message.from_uid) && !self.host.config().bot_to_bot {
             return true;
         }
-        let age = Duration::from_secs(u64::try_from(unix_ms() / 1000 - offline.timestamp_s).unwrap_or(0));
+        let age = Duration::from_secs(u64::try_from(unix_ms() / 1000 - notice.timestamp_s).unwrap_or(0));
         let deadline = Instant::now() + RECEIVE_READY_TIMEOUT.saturating_sub(age);
-        for uid in offline.receivers.iter().filter(|uid| bindings.contains_key(*uid)) {
-            if !self.recent.lock().insert(offline.message.message_id, uid) {
+        for uid in notice.receivers.iter().filter(|uid| bindings.contains_key(*uid)) {
+            if !self.recent.lock().insert(notice.message.message_id, uid) {
                 continue;
             }
             if self.queued.load(Ordering::Relaxed) >= RECEIVE_QUEUED_MAX {
                 log_drop("the queue is full");
                 continue;
             }
-            let packet = kit::RecvPacket {
-                from_uid: offline.message.from_uid.to_owned(),
+            let packet = plugin_pb::RecvPacket {
+                from_uid: notice.message.from_uid.to_owned(),
                 to_uid: uid.to_owned(),
-                channel_id: offline.channel_id.to_owned(),
-                channel_type: offline.channel_type.0.into(),
-                payload: Bytes::copy_from_slice(offline.message.payload),
+                channel_id: notice.channel_id.to_owned(),
+                channel_type: notice.channel_type.0.into(),
+                payload: Bytes::copy_from_slice(notice.message.payload),
             };
             self.queued.fetch_add(1, Ordering::Relaxed);
             if let Some(first) = self
-                .lanes
+                .user_queues
                 .start_or_enqueue(uid.to_owned(), QueuedMessage { packet: packet.encode_to_vec().into(), deadline })
             {
                 let (handler, uid) = (self.clone(), uid.to_owned());
-                self.host.tasks().spawn(async move { handler.drain_lane(uid, first).await });
+                self.host.tasks().spawn(async move { handler.drain_queue(uid, first).await });
             }
         }
         true
     }
 
-    async fn drain_lane(self, uid: String, first: QueuedMessage) {
+    async fn drain_queue(self, uid: String, first: QueuedMessage) {
         let mut next = Some(first);
         while let Some(message) = next {
             // Cancel-safe: when the host ends, remaining messages are dropped.
@@ -137,7 +137,7 @@ impl ReceiveHookHandler {
             }
             self.queued.fetch_sub(1, Ordering::Relaxed);
             sleep(RECEIVE_INTERVAL_MIN).await;
-            next = self.lanes.next(&uid);
+            next = self.user_queues.next(&uid);
         }
     }
 
@@ -179,13 +179,13 @@ impl ReceiveHookHandler {
     /// [`PluginLookup::Ready`] is true if the host must wait for the plugin's response.
     fn find_plugin(&self, uid: &str) -> PluginLookup {
         let bindings = self.host.bindings().get();
-        let Some(plugins) = bindings.get(uid) else { return PluginLookup::NotBound };
+        let Some(bound_plugin_nos) = bindings.get(uid) else { return PluginLookup::NotBound };
         let registry = self.host.registry();
         let mut is_bound = false;
         let mut best: Option<(i32, ReadyPlugin, bool)> = None;
         for plugin in registry.iter().filter(|plugin| plugin.record.enabled && plugin.implements(Method::Receive)) {
             let record = &plugin.record;
-            if !plugins.contains(&record.no) {
+            if !bound_plugin_nos.contains(&record.no) {
                 continue;
             }
             is_bound = true;

@@ -14,13 +14,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wk_config::PluginOrder;
 use wk_proto::plugin::v1 as pb;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 
 use crate::calls::{CallStats, ReadyPlugin};
 use crate::circuit_breaker::CircuitBreaker;
 use crate::conn::Conn;
+use crate::plugin_record::PluginRecord;
 use crate::receive_limiter::ReceiveLimiter;
-use crate::record::PluginRecord;
 
 /// Methods that a plugin can implement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,13 +113,13 @@ pub(crate) struct Plugin<C> {
 struct Registration<C> {
     conn: C,
     pid: Option<u32>,
-    warm_at: Instant,
+    ready_at: Instant,
     connected_at_ms: i64,
 }
 
 impl<C> Plugin<C> {
     fn new(record: PluginRecord) -> Self {
-        let (stats, breaker, limiter) = Default::default();
+        let (stats, breaker, receive_limiter) = Default::default();
         Self {
             record,
             registrations: Vec::new(),
@@ -129,7 +129,7 @@ impl<C> Plugin<C> {
             stats,
             breaker,
             is_subscribed: false,
-            receive_limiter: limiter,
+            receive_limiter,
         }
     }
 
@@ -167,7 +167,7 @@ impl<C> Plugin<C> {
     }
 
     /// False while a plugin with `PersistAfter` has no cursor in the journal yet, and so could miss stored messages.
-    pub(crate) fn is_set_up(&self) -> bool {
+    pub(crate) fn is_subscription_ready(&self) -> bool {
         self.is_subscribed || !self.implements(Method::PersistAfter)
     }
 
@@ -188,7 +188,7 @@ impl<C> Plugin<C> {
         match self.registrations.last() {
             _ if !self.record.enabled => Err(Unavailable::Disabled),
             None => Err(Unavailable::Offline),
-            Some(entry) if entry.warm_at > now => Err(Unavailable::WarmingUp(entry.warm_at)),
+            Some(entry) if entry.ready_at > now => Err(Unavailable::WarmingUp(entry.ready_at)),
             Some(entry) => Ok(&entry.conn),
         }
     }
@@ -227,7 +227,7 @@ impl<C: Clone + PartialEq> Registry<C> {
         &mut self,
         conn: &C,
         pid: Option<u32>,
-        info: kit::PluginInfo,
+        info: plugin_pb::PluginInfo,
         now: Instant,
         now_ms: i64,
     ) -> bool {
@@ -237,12 +237,12 @@ impl<C: Clone + PartialEq> Registry<C> {
             Plugin::new(PluginRecord { no: plugin_no, created_at_ms: now_ms, ..PluginRecord::default() })
         });
         let same_process = |other_pid: Option<u32>| pid.is_some() && other_pid == pid;
-        let same_process_warm_at =
-            plugin.registrations.iter().find(|entry| same_process(entry.pid)).map(|entry| entry.warm_at);
-        let warm_at = same_process_warm_at.or_else(|| {
-            plugin.last_process.filter(|(other_pid, _)| same_process(*other_pid)).map(|(_, warm_at)| warm_at)
+        let same_process_ready_at =
+            plugin.registrations.iter().find(|entry| same_process(entry.pid)).map(|entry| entry.ready_at);
+        let ready_at = same_process_ready_at.or_else(|| {
+            plugin.last_process.filter(|(other_pid, _)| same_process(*other_pid)).map(|(_, ready_at)| ready_at)
         });
-        if warm_at.is_none() {
+        if ready_at.is_none() {
             // This is a new process, so clear the call errors of the previous one.
             plugin.stats.iter_mut().for_each(|stats| stats.set_last_error(None));
         }
@@ -252,7 +252,7 @@ impl<C: Clone + PartialEq> Registry<C> {
         plugin.registrations.push(Registration {
             conn: conn.clone(),
             pid,
-            warm_at: warm_at.unwrap_or(now + self.config.warmup),
+            ready_at: ready_at.unwrap_or(now + self.config.warmup),
             connected_at_ms,
         });
         plugin.last_seen_ms = now_ms;
@@ -265,7 +265,7 @@ impl<C: Clone + PartialEq> Registry<C> {
             && let Some(index) = plugin.registrations.iter().position(|entry| entry.conn == *conn)
         {
             let entry = plugin.registrations.remove(index);
-            plugin.last_process = Some((entry.pid, entry.warm_at));
+            plugin.last_process = Some((entry.pid, entry.ready_at));
             plugin.last_seen_ms = now_ms;
         }
     }
@@ -285,10 +285,10 @@ impl<C: Clone + PartialEq> Registry<C> {
     }
 
     /// Marks a process as ready for calls.
-    pub(crate) fn mark_warm(&mut self, pid: u32, now: Instant) {
+    pub(crate) fn mark_warmed_up(&mut self, pid: u32, now: Instant) {
         let registrations = self.plugins.values_mut().flat_map(|plugin| &mut plugin.registrations);
         for entry in registrations.filter(|entry| entry.pid == Some(pid)) {
-            entry.warm_at = entry.warm_at.min(now);
+            entry.ready_at = entry.ready_at.min(now);
         }
     }
 
@@ -304,7 +304,7 @@ impl<C: Clone + PartialEq> Registry<C> {
 
     /// True if a connection that has not registered may be closed, which makes the plugin reconnect. At most `max`
     /// connections of a plugin are closed within `window`.
-    pub(crate) fn try_count_close(&mut self, plugin_no: &str, now: Instant, max: usize, window: Duration) -> bool {
+    pub(crate) fn allow_forced_close(&mut self, plugin_no: &str, now: Instant, max: usize, window: Duration) -> bool {
         let Some(plugin) = self.plugins.get_mut(plugin_no) else { return true };
         plugin.forced_closes.retain(|closed_at| now < *closed_at + window);
         let is_allowed = plugin.forced_closes.len() < max;
@@ -355,8 +355,13 @@ mod tests {
 
     const WARMUP: Duration = Duration::from_secs(3);
 
-    fn info(plugin_no: &str, priority: i32) -> kit::PluginInfo {
-        kit::PluginInfo { no: plugin_no.into(), priority, methods: vec!["Send".into()], ..kit::PluginInfo::default() }
+    fn info(plugin_no: &str, priority: i32) -> plugin_pb::PluginInfo {
+        plugin_pb::PluginInfo {
+            no: plugin_no.into(),
+            priority,
+            methods: vec!["Send".into()],
+            ..plugin_pb::PluginInfo::default()
+        }
     }
 
     fn registry() -> (Registry<u32>, Instant) {
@@ -394,7 +399,7 @@ mod tests {
         registry.register(&1, Some(10), info("a", 0), now, 5);
         let ready_conn = |registry: &Registry<u32>, at| registry.get("a").unwrap().ready_conn(at).copied();
         assert_eq!(ready_conn(&registry, now), Err(Unavailable::WarmingUp(now + WARMUP)));
-        registry.mark_warm(10, now + Duration::from_secs(1));
+        registry.mark_warmed_up(10, now + Duration::from_secs(1));
         assert_eq!(ready_conn(&registry, now + Duration::from_secs(1)), Ok(1));
         registry.unregister("a", &1, 6);
         registry.register(&2, Some(10), info("a", 0), now + WARMUP, 7);
@@ -430,7 +435,7 @@ mod tests {
         let (mut registry, now) = registry();
         registry.register(&1, None, info("a", 0), now, 5);
         let window = Duration::from_secs(60);
-        let mut try_close = |now| registry.try_count_close("a", now, 2, window);
+        let mut try_close = |now| registry.allow_forced_close("a", now, 2, window);
         assert!(try_close(now) && try_close(now) && !try_close(now));
         assert!(try_close(now + window));
     }

@@ -38,7 +38,7 @@ pub(crate) async fn dispatch(
     match path {
         "/message/send" => encode(messages::send(host, decode(body)?).await?),
         "/channel/messages" => encode(messages::channel_messages(host, decode(body)?).await?),
-        "/conversation/channels" => encode(messages::conversations(host, decode(body)?).await?),
+        "/conversation/channels" => encode(messages::conversation_channels(host, decode(body)?).await?),
         "/cluster/config" => encode(cluster::config(host).await?),
         "/cluster/channels/belongNode" => encode(cluster::channel_nodes(host, decode(body)?)?),
         "/plugin/httpForward" => encode(forward::forward_http(host, caller, decode(body)?).await?),

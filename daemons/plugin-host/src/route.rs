@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use tokio::time::Instant;
 use wk_proto::plugin::v1 as pb;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 
 use crate::calls::ReadyPlugin;
 use crate::conn::CallError;
@@ -29,13 +29,13 @@ const HOP_BY_HOP: [&str; 8] = [
 pub(crate) async fn call_route(
     host: &Host,
     plugin: &ReadyPlugin,
-    mut request: kit::HttpRequest,
+    mut request: plugin_pb::HttpRequest,
     deadline: Instant,
-) -> Result<kit::HttpResponse, CallError> {
+) -> Result<plugin_pb::HttpResponse, CallError> {
     request.headers =
         strip_hop_by_hop(request.headers).map(|(name, value)| (canonical_header_name(&name), value)).collect();
     let response = host.call(plugin, Method::Route, request.encode_to_vec().into(), deadline).await?;
-    let mut response = kit::HttpResponse::decode(response).map_err(|_| CallError::BadResponse)?;
+    let mut response = plugin_pb::HttpResponse::decode(response).map_err(|_| CallError::BadResponse)?;
     response.headers = strip_hop_by_hop(response.headers).collect();
     Ok(response)
 }
@@ -53,15 +53,15 @@ fn strip_hop_by_hop(headers: BTreeMap<String, String>) -> impl Iterator<Item = (
 }
 
 /// Converts a request for plugins. If a header or query parameter has several values, the first one is used.
-pub(crate) fn to_plugin_request(request: pb::RouteRequest) -> kit::HttpRequest {
+pub(crate) fn to_plugin_request(request: pb::RouteRequest) -> plugin_pb::HttpRequest {
     let first_values = |pairs: Vec<pb::Pair>| pairs.into_iter().rev().map(|pair| (pair.name, pair.value)).collect();
     let pb::RouteRequest { method, path, headers, query, body, .. } = request;
-    kit::HttpRequest { method, path, headers: first_values(headers), query: first_values(query), body }
+    plugin_pb::HttpRequest { method, path, headers: first_values(headers), query: first_values(query), body }
 }
 
 /// Converts a plugin's response for the HTTP client. Status 0 is replaced by a real one. The Go kit returns 0 if it
 /// does not support the method, or if the plugin has no routes.
-pub(crate) fn to_route_reply(response: kit::HttpResponse, method: &str, has_routes: bool) -> pb::RouteReply {
+pub(crate) fn to_route_reply(response: plugin_pb::HttpResponse, method: &str, has_routes: bool) -> pb::RouteReply {
     let status = match response.status {
         0 if !matches!(method, "GET" | "POST") => 405,
         0 if !has_routes => 404,
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn zero_and_invalid_status_codes_are_replaced() {
         let status = |status, method, has_routes| {
-            to_route_reply(kit::HttpResponse { status, ..Default::default() }, method, has_routes).status
+            to_route_reply(plugin_pb::HttpResponse { status, ..Default::default() }, method, has_routes).status
         };
         assert_eq!([status(0, "PUT", true), status(0, "GET", false), status(0, "GET", true)], [405, 404, 200]);
         assert_eq!([status(201, "GET", true), status(-1, "GET", true), status(999, "GET", true)], [201, 502, 502]);

@@ -3,13 +3,13 @@
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Request, Response, Status};
 use wk_proto::plugin::v1 as pb;
-use wk_proto::plugin::v1::host_server::{Host as Service, HostServer};
+use wk_proto::plugin::v1::host_server::{Host as HostService, HostServer};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 
 use crate::conn::{CallError, Conn};
 use crate::host::{Host, HostError};
 use crate::limits::{BINDINGS_SYNC_TIMEOUT, ROUTE_TIMEOUT};
-use crate::record::Settings;
+use crate::plugin_record::Settings;
 use crate::registry::{Method, Plugin, Unavailable};
 use crate::{route, settings};
 
@@ -22,7 +22,7 @@ impl Host {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
-impl Service for Host {
+impl HostService for Host {
     async fn list(&self, request: Request<pb::ListRequest>) -> RpcResult<pb::ListReply> {
         self.refresh_backlog_counts().await;
         Ok(Response::new(pb::ListReply {
@@ -34,14 +34,15 @@ impl Service for Host {
     async fn route(&self, request: Request<pb::RouteRequest>) -> RpcResult<pb::RouteReply> {
         let request = request.into_inner();
         let deadline = Instant::now() + ROUTE_TIMEOUT;
-        let unavailable = |unavailable| match unavailable {
+        let unavailable_status = |reason| match reason {
             Unavailable::Unknown => Status::not_found("plugin not found"),
             Unavailable::Disabled => Status::failed_precondition("plugin is disabled"),
             Unavailable::Offline | Unavailable::WarmingUp(_) => Status::unavailable("plugin offline"),
         };
         let found = timeout_at(deadline, self.ready_plugin(&request.no)).await;
-        let target =
-            found.map_err(|_| Status::deadline_exceeded("plugin is still preparing itself"))?.map_err(unavailable)?;
+        let target = found
+            .map_err(|_| Status::deadline_exceeded("plugin is still preparing itself"))?
+            .map_err(unavailable_status)?;
         let has_routes = self.registry().get(&request.no).is_some_and(|plugin| plugin.implements(Method::Route));
         let method = request.method.clone();
         let response = route::call_route(self, &target, route::to_plugin_request(request), deadline).await.map_err(
@@ -125,7 +126,7 @@ fn to_status(error: HostError) -> Status {
 pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
     let record = &plugin.record;
     let active = plugin.active_process();
-    let field = |field: &crate::record::TemplateField| pb::Field {
+    let to_field = |field: &crate::plugin_record::TemplateField| pb::Field {
         name: field.name.clone(),
         r#type: field.kind.clone(),
         label: field.label.clone(),
@@ -133,7 +134,7 @@ pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
     let config = record.config.as_ref().map(|config| settings::mask_secrets(config, &record.template));
     let status = match (record.enabled, active) {
         (false, _) => pb::Status::Disabled,
-        (true, Some(_)) if plugin.is_set_up() => pb::Status::Running,
+        (true, Some(_)) if plugin.is_subscription_ready() => pb::Status::Running,
         (true, Some(_)) => pb::Status::Starting,
         (true, None) => pb::Status::Offline,
     };
@@ -143,7 +144,7 @@ pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
         version: record.version.clone(),
         methods: record.methods.clone(),
         priority: record.priority,
-        template: record.template.iter().map(field).collect(),
+        template: record.template.iter().map(to_field).collect(),
         config: config.and_then(|config| serde_json::to_string(&config).ok()).unwrap_or_default(),
         created_at_ms: record.created_at_ms,
         updated_at_ms: record.updated_at_ms,

@@ -21,7 +21,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use wk_config::{Config, Env, Plugin};
+use wk_config::{Config, Env, Plugin as PluginConfig};
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _, ReplicatedFiles};
 use wk_rpc::http::ApiHttpClient;
 use wk_types::{Daemon, NodeId};
@@ -30,11 +30,11 @@ use crate::backlog_service::BacklogService;
 use crate::conn_task::serve;
 use crate::host::{Host, HostParams};
 use crate::limits::{LINK_CLOSE_TIMEOUT, REPLAY_RETENTION_DEFAULT};
-use crate::links::Links;
+use crate::links::WorkerLinks;
 use crate::metrics::PluginMetrics;
 use crate::node_api::NodeApi;
+use crate::plugin_record::RecordStore;
 use crate::programs::{ProgramManager, Programs};
-use crate::record::RecordStore;
 use crate::socket::SocketAddress;
 use crate::{persist_hook, programs, requests};
 
@@ -53,9 +53,9 @@ const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// # Errors
 /// See [`run`].
 pub async fn run_when_serving(context: Context) -> Result<(), Failure> {
-    if context.standby_lease().await.is_some() {
-        let follower = replicated_files(&context).follow(context.table()).or_exit(Exit::Temporary)?;
-        let is_serving = context.stand_by().await;
+    if context.check_standby().await.is_some() {
+        let follower = replicated_files(&context).follow(context.node_table()).or_exit(Exit::Temporary)?;
+        let is_serving = context.wait_in_standby().await;
         follower.stop().await;
         if !is_serving {
             return Ok(());
@@ -90,10 +90,10 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let manager = Arc::new(ProgramManager::new(programs_config(context.config())));
     let host = create_host(&context, &manager)?;
     let (tasks, stop_links) = (TaskTracker::new(), CancellationToken::new());
-    let (links, link_server) = Links::start(&context, &host, &tasks, &stop_links);
+    let (links, link_server) = WorkerLinks::start(&context, &host, &tasks, &stop_links);
     context.set_in_flight_source({
         let (links, link_server) = (links.clone(), link_server.clone());
-        move || InFlight { unsettled: links.unsettled() + link_server.unsettled(), ..InFlight::default() }
+        move || InFlight { unsettled: links.unsettled() + link_server.unsettled_count(), ..InFlight::default() }
     });
     let rpc_server = tokio::spawn({
         let (context, link_server) = (context.clone(), link_server.clone());
@@ -126,12 +126,12 @@ fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host,
         node: NodeId(config.cluster.node_id),
         address: socket_address(context),
         config: config.plugin.clone(),
-        data_dir: config.plugin_data_path(),
-        records: Arc::new(RecordStore::open(&records_dir(config)).or_exit(Exit::BadConfig)?),
+        data_root: config.plugin_data_path(),
+        record_store: Arc::new(RecordStore::open(&records_dir(config)).or_exit(Exit::BadConfig)?),
         programs: Arc::clone(manager) as Arc<dyn Programs>,
-        node_api: NodeApi(ApiHttpClient::new(context.table())),
+        node_api: NodeApi(ApiHttpClient::new(context.node_table())),
         metrics: PluginMetrics::register(context.metrics()),
-        cluster: context.cluster(),
+        cluster: context.cluster_client(),
     };
     Host::new(params).or_exit(Exit::BadConfig)
 }
@@ -140,17 +140,17 @@ fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host,
 async fn serve_plugins(
     context: &Context,
     host: &Host,
-    links: &Links,
+    links: &WorkerLinks,
     manager: &Arc<ProgramManager>,
 ) -> Result<(), Failure> {
-    context.activated().await;
+    context.wait_activated().await;
     let (address, listener) = (host.address(), listen(host.address())?);
     tracing::info!(%address, "plugins connect here");
-    let replay_for = context.config().webhook.replay_for.unwrap_or(REPLAY_RETENTION_DEFAULT);
+    let replay_retention = context.config().webhook.replay_for.unwrap_or(REPLAY_RETENTION_DEFAULT);
     host.tasks().spawn(persist_hook::manage_subscriptions(
         host.clone(),
         host.cluster().clone(),
-        replay_for,
+        replay_retention,
         host.shutdown_token(),
     ));
     context.component(REGISTRY_COMPONENT).set_serving();
@@ -183,7 +183,7 @@ fn programs_config(config: &Config) -> programs::ProgramsConfig {
     }
 }
 
-async fn run_programs(manager: &Arc<ProgramManager>, host: &Host, config: &Plugin) {
+async fn run_programs(manager: &Arc<ProgramManager>, host: &Host, config: &PluginConfig) {
     if !config.enable {
         tracing::info!("plugin.enable is false: no programs run");
         return;

@@ -7,7 +7,7 @@
 
 use serde_json::{Number, Value};
 
-use crate::record::{Settings, TemplateField};
+use crate::plugin_record::{Settings, TemplateField};
 
 /// Shown to operators instead of the value of a secret.
 pub(crate) const MASK: &str = "******";

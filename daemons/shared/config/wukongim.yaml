@@ -22,7 +22,7 @@ httpsOnly: false                  # true: httpAddr, manager.addr and demo.addr a
 managerUID: ____manager
 tokenAuthOn: false                # true: CONNECT needs the token set by POST /user/token. Use true in production
 whitelistOffOfPerson: true        # true: allow lists of persons are not checked
-stress: false                     # true: stress API, and no token is checked
+stress: false                     # true: no token is checked, even with tokenAuthOn
 disableEncryption: false
 disableJSONRPC: false
 disableCMDMessageSync: false

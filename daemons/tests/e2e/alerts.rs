@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
@@ -26,7 +26,7 @@ fn receiver_config(sink: &WebhookSink) -> String {
 #[tokio::test]
 async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
-    let node = Node::start(&Options { extra_yaml: receiver_config(&sink) }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: receiver_config(&sink) }).await?;
     let (push_key, plugin_host_key) = ("process worker.push@0", "process plugin-host@0");
     let run = async {
         node.wkctl_ok(&["alert", "test", "ops"]).await?;
@@ -59,7 +59,7 @@ async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
             Ok(problems.iter().any(|problem| problem["told"][0] == "ops").then_some(()))
         })
         .await?;
-        node.kill_and_wait("api@0").await?;
+        node.kill_and_wait_ready("api@0").await?;
         node.wkctl_ok(&["stop", "plugin-host", "--force-alone"]).await?;
         sink.wait_events(ALERT_EVENT, |events| alert_count(events, "began", plugin_host_key) > 0).await?;
         node.wkctl_ok(&["start", "worker.push", "plugin-host"]).await?;
@@ -83,10 +83,10 @@ async fn dead_letter_raises_alert_without_message_content() -> anyhow::Result<()
         "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  msgNotifyEventRetryMaxCount: 1\n",
         backend.url()
     );
-    let node = Node::start(&Options { extra_yaml: webhook + &receiver_config(&sink) }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: webhook + &receiver_config(&sink) }).await?;
     let run = async {
         backend.refuse_containing(Some("poison"));
-        let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
+        let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
         for client_msg_no in ["a", "poison", "b", "c", "d"] {
             let seq = ann.send("ben", 1, client_msg_no, b"secret words").await?;
             anyhow::ensure!(ann.wait_ack(seq).await?.reason.is_success());
@@ -96,7 +96,7 @@ async fn dead_letter_raises_alert_without_message_content() -> anyhow::Result<()
                     .await?;
             }
         }
-        let manager = node.manager().await?;
+        let manager = node.manager_api().await?;
         wait_until("the refusal is counted", async || {
             let metrics = manager.get("/metrics").await?.1;
             Ok(metrics

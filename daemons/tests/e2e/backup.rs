@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
@@ -126,21 +126,21 @@ async fn assert_same_responses(node: &Node, before: &[(String, Value)]) -> anyho
 async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Result<()> {
     let (dir, sink) = (tempfile::tempdir()?, WebhookSink::start().await?);
     let (file, options) =
-        (dir.path().join("node.tar"), Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
+        (dir.path().join("node.tar"), NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
     let old_node = Node::start(&options).await?;
     let api = old_node.api().await?;
     populate(&api).await?;
     let before = query_all(&api).await?;
     wait_status_contains(&old_node, "no backup").await?;
 
-    let load = Load::start(old_node.tcp().await?, 2);
+    let load = Load::start(old_node.tcp_addr().await?, 2);
     load.wait_acked(200).await?;
-    let acknowledged = load.acked_count();
+    let acked_before_backup = load.acked_count();
     let result = create_backup(&old_node, &file, &[]).await?;
     assert_eq!(result["bytes"], std::fs::metadata(&file)?.len());
-    load.wait_acked(acknowledged + 100).await?;
+    load.wait_acked(acked_before_backup + 100).await?;
     let mut acked = load.finish().await?;
-    acked.sort_by_key(|acked| acked.message_seq);
+    acked.sort_by_key(|message| message.message_seq);
     wait_status_contains(&old_node, "last backup").await?;
     let config = old_node.dir().join("wukongim.yaml");
     let refused = old_node
@@ -164,9 +164,12 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     let api = node.api().await?;
     let mut restored_count = 0;
     for pair in 0..2 {
-        let (left, right) = pair_uids(pair);
-        for (message, acked) in
-            api.history(&left, &right, 1).await?.iter().zip(acked.iter().filter(|acked| acked.pair == pair))
+        let (sender_uid, receiver_uid) = pair_uids(pair);
+        for (message, acked) in api
+            .history(&sender_uid, &receiver_uid, 1)
+            .await?
+            .iter()
+            .zip(acked.iter().filter(|acked| acked.pair == pair))
         {
             assert_eq!(
                 (&message["message_id"], &message["message_seq"]),
@@ -176,12 +179,12 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
         }
     }
     assert!(
-        restored_count >= acknowledged,
-        "{restored_count} of {acknowledged} messages that were acknowledged before the backup"
+        restored_count >= acked_before_backup,
+        "{restored_count} of {acked_before_backup} messages that were acknowledged before the backup"
     );
 
     let mut ben =
-        Client::connect(node.tcp().await?, &Login { token: "t2".to_owned(), device_flag: 1, ..Login::new("ben") })
+        Client::connect(node.tcp_addr().await?, &Login { token: "t2".to_owned(), device_flag: 1, ..Login::new("ben") })
             .await?;
     send(&api, "g1", "next").await?;
     assert!(ben.next_message().await?.message_seq > last_known_seq);
@@ -225,7 +228,7 @@ async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let folder = dir.path().join("backups/");
     let folder_arg = folder.to_str().context("a path")?;
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann"]).await?;
     for day in 0..5 {
@@ -249,9 +252,9 @@ async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
         std::fs::remove_dir_all(target)?;
     }
     drop(node);
-    let node = Node::start_restored(&[full, last], &Options::default()).await?;
+    let node = Node::start_restored(&[full, last], &NodeOptions::default()).await?;
     let history = node.api().await?.history("ann", "g", 2).await?;
-    let texts: Vec<Value> = history.iter().map(|message| message["payload"].clone()).collect();
-    assert_eq!(texts, [0, 1, 2, 3, 4].map(|day| json!(STANDARD.encode(format!("day {day}")))));
+    let payloads: Vec<Value> = history.iter().map(|message| message["payload"].clone()).collect();
+    assert_eq!(payloads, [0, 1, 2, 3, 4].map(|day| json!(STANDARD.encode(format!("day {day}")))));
     Ok(())
 }

@@ -9,7 +9,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use wk_proto::supervisor::v1::InstanceStatus;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Event, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 /// Reads until the server closes the connection, and returns the received bytes.
 async fn read_until_closed(stream: &mut TcpStream) -> anyhow::Result<Vec<u8>> {
@@ -43,9 +43,9 @@ async fn assert_chat_works(ann: &mut Client, ben: &mut Client) -> anyhow::Result
 
 #[tokio::test]
 async fn misbehaving_clients_are_closed_and_others_unaffected() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let tcp = node.tcp().await?;
-    let ws: SocketAddr = node.ws().await?.trim_start_matches("ws://").parse()?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let tcp = node.tcp_addr().await?;
+    let ws: SocketAddr = node.ws_url().await?.trim_start_matches("ws://").parse()?;
     let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     assert_chat_works(&mut ann, &mut ben).await?;
@@ -84,7 +84,7 @@ async fn send_byte_by_byte(tcp: SocketAddr, ben: &mut Client) -> anyhow::Result<
     let mut slow = Client::connect(tcp, &Login::new("slow")).await?;
     slow.ping().await?;
     assert_eq!(slow.next_event().await?, Event::Pong);
-    let frame = slow.encode("ben", 1, "", b"in pieces")?;
+    let frame = slow.encode_next_send("ben", 1, "", b"in pieces")?;
     for byte in frame {
         slow.write_raw(&[byte]).await?;
         tokio::task::yield_now().await;
@@ -95,8 +95,8 @@ async fn send_byte_by_byte(tcp: SocketAddr, ben: &mut Client) -> anyhow::Result<
 
 #[tokio::test]
 async fn silent_connections_are_closed_and_memory_released() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let tcp = node.tcp().await?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let tcp = node.tcp_addr().await?;
     let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     assert_chat_works(&mut ann, &mut ben).await?;
@@ -119,7 +119,7 @@ async fn silent_connections_are_closed_and_memory_released() -> anyhow::Result<(
     let is_memory_released = |i: &InstanceStatus| i.name == "gateway@0" && i.memory_bytes < before + (32 << 20);
     node.wait_status(&format!("as small as before ({before} bytes)"), |s| s.instances.iter().any(is_memory_released))
         .await?;
-    assert!(ann.next_within(Duration::from_millis(1)).await?.is_none());
+    assert!(ann.next_event_within(Duration::from_millis(1)).await?.is_none());
     Ok(())
 }
 

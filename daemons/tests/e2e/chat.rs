@@ -3,11 +3,11 @@
 use anyhow::Context;
 use serde_json::json;
 use wk_testkit::client::{Client, Event, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
-fn token_auth_options() -> Options {
-    Options { extra_yaml: "tokenAuthOn: true".into() }
+fn token_auth_options() -> NodeOptions {
+    NodeOptions { extra_yaml: "tokenAuthOn: true".into() }
 }
 
 /// Signed with `SECRET`: `{"sub":"ann","flag":0,"level":1,"exp":4102444800,"iat":1000}`.
@@ -16,8 +16,9 @@ const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 #[tokio::test]
 async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
-    let node = Node::start(&Options { extra_yaml: format!("tokenAuthOn: true\nclients:\n  secret: {SECRET}") }).await?;
-    let (api, tcp) = (node.api().await?, node.tcp().await?);
+    let node =
+        Node::start(&NodeOptions { extra_yaml: format!("tokenAuthOn: true\nclients:\n  secret: {SECRET}") }).await?;
+    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
     let login = |uid: &str, device_flag| Login { token: SIGNED_TOKEN.into(), device_flag, ..Login::new(uid) };
     let mut ann = Client::connect(tcp, &login("ann", 0)).await.with_context(|| node.log_tail())?;
     for other in [login("ben", 0), login("ann", 1)] {
@@ -41,7 +42,7 @@ async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
 #[tokio::test]
 async fn sdk_users_chat() -> anyhow::Result<()> {
     let node = Node::start(&token_auth_options()).await?;
-    let (api, ws) = (node.api().await?, node.ws().await?);
+    let (api, ws) = (node.api().await?, node.ws_url().await?);
     for (uid, flag) in [("ann", 1), ("ann", 2), ("ben", 2), ("cat", 1)] {
         api.set_token(uid, &format!("{uid}-secret"), flag).await?;
     }
@@ -145,8 +146,8 @@ async fn check_group_chat(
 /// Chats over plain TCP, with every version from 2 to 6.
 #[tokio::test]
 async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let (api, tcp) = (node.api().await?, node.tcp().await?);
+    let node = Node::start(&NodeOptions::default()).await?;
+    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
     for version in 2..=6 {
         let (uid_a, uid_b) = (format!("a{version}"), format!("b{version}"));
         let login = |uid: &str| Login { version, ..Login::new(uid) };
@@ -185,19 +186,19 @@ async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
 /// connected.
 #[tokio::test]
 async fn resend_is_deduplicated_and_refusals_carry_reason() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let (api, tcp) = (node.api().await?, node.tcp().await?);
+    let node = Node::start(&NodeOptions::default()).await?;
+    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
     let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
-    let first = ann.send("ben", 1, "same-number", b"once").await?;
-    let first = ann.wait_ack(first).await?;
-    let resent = ann.send("ben", 1, "same-number", b"once").await?;
-    let resent = ann.wait_ack(resent).await?;
+    let client_seq = ann.send("ben", 1, "same-number", b"once").await?;
+    let first = ann.wait_ack(client_seq).await?;
+    let client_seq = ann.send("ben", 1, "same-number", b"once").await?;
+    let resent = ann.wait_ack(client_seq).await?;
     assert_eq!((resent.message_id, resent.message_seq), (first.message_id, first.message_seq));
     // Another payload with the same `client_msg_no` is another message. Repeats of both are recognized.
     for (payload, seq) in [(b"more", 2), (b"once", 1), (b"more", 2)] {
-        let sent = ann.send("ben", 1, "same-number", payload).await?;
-        assert_eq!(ann.wait_ack(sent).await?.message_seq, seq);
+        let client_seq = ann.send("ben", 1, "same-number", payload).await?;
+        assert_eq!(ann.wait_ack(client_seq).await?.message_seq, seq);
     }
     assert_eq!(
         (ben.next_message().await?.payload, ben.next_message().await?.payload),
@@ -226,8 +227,8 @@ async fn resend_is_deduplicated_and_refusals_carry_reason() -> anyhow::Result<()
 /// Messages from the HTTP API reach clients, and the API knows who is online.
 #[tokio::test]
 async fn http_api_sends_messages_and_reports_online_status() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let (api, tcp) = (node.api().await?, node.tcp().await?);
+    let node = Node::start(&NodeOptions::default()).await?;
+    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     let sent = api
         .post_ok(

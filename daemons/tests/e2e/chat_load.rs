@@ -17,10 +17,10 @@ use wk_testkit::client::{Ack, Client, Event, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::Node;
 
-pub(crate) const POOLS: [&str; 3] = ["worker.user", "worker.channel", "worker.push"];
+pub(crate) const WORKER_POOLS: [&str; 3] = ["worker.user", "worker.channel", "worker.push"];
 /// Number of users. Each sends to the next one, and to the group of all.
-const USERS: usize = 24;
-const GROUP: &str = "everybody";
+const USER_COUNT: usize = 24;
+const GROUP_ID: &str = "everybody";
 /// Largest number of unanswered SENDs of a user.
 const IN_FLIGHT_MAX: usize = 4;
 /// One out of this many messages of a user goes to the group.
@@ -47,14 +47,14 @@ impl UserRecord {
         for (user, acked) in acked_counts.iter().filter(|(user, _)| **user != self.user) {
             let to_group = acked.div_ceil(GROUP_EVERY);
             expected_group += to_group;
-            expected_direct += if (user + 1) % USERS == self.user { acked - to_group } else { 0 };
+            expected_direct += if (user + 1) % USER_COUNT == self.user { acked - to_group } else { 0 };
         }
         let received_count = |channel: &str| {
             self.received.get(channel).map_or(0, |received| received.iter().collect::<BTreeSet<_>>().len())
         };
-        acked_counts.len() == USERS
-            && received_count(GROUP) == expected_group
-            && received_count(&user_uid(self.user + USERS - 1)) == expected_direct
+        acked_counts.len() == USER_COUNT
+            && received_count(GROUP_ID) == expected_group
+            && received_count(&user_uid(self.user + USER_COUNT - 1)) == expected_direct
     }
 }
 
@@ -63,17 +63,17 @@ type AckedCounts = Mutex<BTreeMap<usize, usize>>;
 
 pub(crate) struct ChatLoad {
     stop: Arc<AtomicBool>,
-    acks: Arc<watch::Sender<u64>>,
+    total_acks: Arc<watch::Sender<u64>>,
     users: JoinSet<anyhow::Result<UserRecord>>,
 }
 
 fn user_uid(user: usize) -> String {
-    format!("s{}", user % USERS)
+    format!("s{}", user % USER_COUNT)
 }
 
 impl ChatLoad {
     pub(crate) async fn start(node: &Node) -> anyhow::Result<Self> {
-        Self::start_tcp(node.api().await?, node.tcp().await?).await
+        Self::start_tcp(node.api().await?, node.tcp_addr().await?).await
     }
 
     pub(crate) async fn start_tcp(api: Api, tcp: SocketAddr) -> anyhow::Result<Self> {
@@ -86,26 +86,26 @@ impl ChatLoad {
     }
 
     async fn start_with(api: Api, connect: impl AsyncFn(&Login) -> anyhow::Result<Client>) -> anyhow::Result<Self> {
-        let uids: Vec<String> = (0..USERS).map(user_uid).collect();
-        api.create_group(GROUP, &uids.iter().map(String::as_str).collect::<Vec<_>>()).await?;
-        let (stop, acks) = (Arc::new(AtomicBool::new(false)), Arc::new(watch::Sender::new(0)));
+        let uids: Vec<String> = (0..USER_COUNT).map(user_uid).collect();
+        api.create_group(GROUP_ID, &uids.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        let (stop, total_acks) = (Arc::new(AtomicBool::new(false)), Arc::new(watch::Sender::new(0)));
         let mut clients = Vec::new();
-        for user in 0..USERS {
+        for user in 0..USER_COUNT {
             clients.push(connect(&Login::new(&user_uid(user))).await?);
         }
         let (mut users, acked_counts) = (JoinSet::new(), Arc::new(AckedCounts::default()));
         for (user, client) in clients.into_iter().enumerate() {
-            users.spawn(run_user(client, user, Arc::clone(&stop), Arc::clone(&acks), Arc::clone(&acked_counts)));
+            users.spawn(run_user(client, user, Arc::clone(&stop), Arc::clone(&total_acks), Arc::clone(&acked_counts)));
         }
-        Ok(Self { stop, acks, users })
+        Ok(Self { stop, total_acks, users })
     }
 
     /// Waits for this many more acknowledgements.
-    pub(crate) async fn wait_acks(&mut self, count: u64) -> anyhow::Result<()> {
-        let mut acks = self.acks.subscribe();
-        let target = *acks.borrow() + count;
+    pub(crate) async fn wait_more_acks(&mut self, count: u64) -> anyhow::Result<()> {
+        let mut total_acks = self.total_acks.subscribe();
+        let target = *total_acks.borrow() + count;
         tokio::select! {
-            reached = tokio::time::timeout(TEST_TIMEOUT, acks.wait_for(|n| *n >= target)) => {
+            reached = tokio::time::timeout(TEST_TIMEOUT, total_acks.wait_for(|n| *n >= target)) => {
                 reached.context("messages have stopped to flow")??;
                 Ok(())
             }
@@ -130,7 +130,7 @@ async fn run_user(
     mut client: Client,
     user: usize,
     stop: Arc<AtomicBool>,
-    acks: Arc<watch::Sender<u64>>,
+    total_acks: Arc<watch::Sender<u64>>,
     acked_counts: Arc<AckedCounts>,
 ) -> anyhow::Result<UserRecord> {
     let mut record = UserRecord { user, acked: BTreeMap::new(), received: BTreeMap::new() };
@@ -141,7 +141,7 @@ async fn run_user(
         while in_flight.len() < IN_FLIGHT_MAX && !stopping {
             let text = format!("{user}/{counter}");
             let (channel, channel_type) =
-                if counter.is_multiple_of(GROUP_EVERY) { (GROUP.to_owned(), 2) } else { (user_uid(user + 1), 1) };
+                if counter.is_multiple_of(GROUP_EVERY) { (GROUP_ID.to_owned(), 2) } else { (user_uid(user + 1), 1) };
             counter += 1;
             in_flight.insert(client.send(&channel, channel_type, &text, text.as_bytes()).await?, text);
         }
@@ -149,7 +149,7 @@ async fn run_user(
         if stopped {
             acked_counts.lock().insert(user, record.acked.len());
         }
-        let event = client.next_within(POLL_INTERVAL).await?;
+        let event = client.next_event_within(POLL_INTERVAL).await?;
         if event.is_some() {
             last_event_at = Instant::now();
         }
@@ -160,7 +160,7 @@ async fn run_user(
                     .with_context(|| format!("{user}: a second answer to {client_seq}"))?;
                 ensure!(reason.is_success(), "{user}: {text} was answered with {}", reason.name());
                 record.acked.insert(text, (message_id, message_seq));
-                acks.send_modify(|n| *n += 1);
+                total_acks.send_modify(|n| *n += 1);
             }
             Some(Event::Message(m)) => {
                 record.received.entry(m.channel_id).or_default().push((m.message_seq, String::from_utf8(m.payload)?));
@@ -183,35 +183,35 @@ async fn run_user(
 /// Checks that sequences have no gaps, that each sender's order is kept, and that every user has all messages.
 /// `exactly_once`: also that nothing arrived twice or out of order.
 pub(crate) fn check_delivery(records: &[UserRecord], exactly_once: bool) -> anyhow::Result<()> {
-    let mut log: BTreeMap<String, BTreeMap<u64, &str>> = BTreeMap::new();
+    let mut acked_by_channel: BTreeMap<String, BTreeMap<u64, &str>> = BTreeMap::new();
     for record in records {
         for (text, (_, seq)) in &record.acked {
             let counter: usize = text.rsplit('/').next().unwrap_or_default().parse()?;
             let channel = if counter.is_multiple_of(GROUP_EVERY) {
-                GROUP.to_owned()
+                GROUP_ID.to_owned()
             } else {
                 format!("{} to the next", record.user)
             };
-            let duplicate = log.entry(channel.clone()).or_default().insert(*seq, text);
+            let duplicate = acked_by_channel.entry(channel.clone()).or_default().insert(*seq, text);
             ensure!(duplicate.is_none(), "{channel}: {text} and {duplicate:?} both have sequence {seq}");
         }
     }
-    for (channel, messages) in &log {
-        let mut last: BTreeMap<&str, u64> = BTreeMap::new();
+    for (channel, messages) in &acked_by_channel {
+        let mut last_counters: BTreeMap<&str, u64> = BTreeMap::new();
         for (index, (seq, text)) in messages.iter().enumerate() {
             ensure!(*seq == index as u64 + 1, "{channel}: sequence {seq} at place {index}");
             let (sender, counter) = text.split_once('/').context("texts have two parts")?;
-            let before = last.insert(sender, counter.parse()?);
+            let previous_counter = last_counters.insert(sender, counter.parse()?);
             ensure!(
-                before.is_none_or(|b| b < counter.parse().unwrap_or(0)),
-                "{channel}: {text} after number {before:?}"
+                previous_counter.is_none_or(|b| b < counter.parse().unwrap_or(0)),
+                "{channel}: {text} after number {previous_counter:?}"
             );
         }
     }
     for record in records {
-        let previous = (record.user + USERS - 1) % USERS;
-        for (channel, sender) in [(GROUP.to_owned(), None), (user_uid(previous), Some(previous))] {
-            let stored = &log[&sender.map_or(GROUP.to_owned(), |s| format!("{s} to the next"))];
+        let previous = (record.user + USER_COUNT - 1) % USER_COUNT;
+        for (channel, sender) in [(GROUP_ID.to_owned(), None), (user_uid(previous), Some(previous))] {
+            let stored = &acked_by_channel[&sender.map_or(GROUP_ID.to_owned(), |s| format!("{s} to the next"))];
             let received = record.received.get(&channel).map_or(&[][..], Vec::as_slice);
             // The sender's own connection gets no copy.
             let own_prefix = format!("{}/", record.user);

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 use crate::edits::edit_message;
@@ -48,15 +48,15 @@ async fn conversation_texts(user: &mut SdkUser) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Files below this folder that contain one of these texts.
-fn files_containing(dir: &Path, texts: &[String]) -> anyhow::Result<Vec<String>> {
+fn files_containing(dir: &Path, needles: &[String]) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            found.extend(files_containing(&path, texts)?);
+            found.extend(files_containing(&path, needles)?);
         } else if path.is_file() {
-            let log = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
-            found.extend(texts.iter().any(|text| log.contains(text)).then(|| path.display().to_string()));
+            let content = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
+            found.extend(needles.iter().any(|text| content.contains(text)).then(|| path.display().to_string()));
         }
     }
     Ok(found)
@@ -73,14 +73,14 @@ fn assert_no_token_in_logs(node: &Node, tokens: &[(&str, String)]) -> anyhow::Re
 #[tokio::test]
 async fn sdk_users_read_via_client_api_without_backend() -> anyhow::Result<()> {
     let extra_yaml = "tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1".into();
-    let node = Node::start(&Options { extra_yaml }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
     run_chat_scenario(&node).await.map_err(|err| err.context(node.log_tail()))
 }
 
 async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     let api = node.api().await?;
-    let ws = node.ws().await?;
-    let client_api_url = format!("http://{}", node.address("clients").await?);
+    let ws = node.ws_url().await?;
+    let client_api_url = format!("http://{}", node.listener_addr("clients").await?);
     let (mut ann, mut ben) =
         (login(&api, (&client_api_url, &ws), "ann").await?, login(&api, (&client_api_url, &ws), "ben").await?);
     let id = ann.send("ben", PERSON, "at two").await?["message_id"].as_str().context("an id")?.to_owned();
@@ -95,7 +95,7 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     ensure!(opened["messages"][0]["text"] == "at two", "{opened}");
 
     // Both users try to edit the message through the port for clients. Only the author is allowed to.
-    for (uid, expected) in [("ben", Some("not_yours")), ("ann", None)] {
+    for (uid, expected_code) in [("ben", Some("not_yours")), ("ann", None)] {
         let peer = if uid == "ann" { "ben" } else { "ann" };
         let request = json!({
             "channel_id": peer, "channel_type": PERSON, "message_id": id, "expected_version": "0",
@@ -105,7 +105,7 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
         let (status, response) =
             Api::for_user(&client_api_url, uid, &user_token(uid))?.post("/message/update", &request).await?;
         ensure!(
-            status == if expected.is_some() { 403 } else { 200 } && response["code"].as_str() == expected,
+            status == if expected_code.is_some() { 403 } else { 200 } && response["code"].as_str() == expected_code,
             "{uid}: {status} {response}"
         );
     }
@@ -113,8 +113,10 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     edit_message(&api, "ann", ("ben", PERSON), &id, 1, &json!({"type": 1, "content": "at five"})).await?;
     ben.wait_event("updated", |message| message["text"] == "at five" && message["stale"] == false).await?;
     // When a chat is marked as read on one device, the user's other device is notified.
-    let read = json!({"channel_id": "ann", "channel_type": PERSON});
-    Api::for_user(&client_api_url, "ben", &user_token("ben"))?.post_ok("/conversations/clearUnread", &read).await?;
+    let clear_request = json!({"channel_id": "ann", "channel_type": PERSON});
+    Api::for_user(&client_api_url, "ben", &user_token("ben"))?
+        .post_ok("/conversations/clearUnread", &clear_request)
+        .await?;
     ben.wait_event("command", |command| command["cmd"] == "unreadClear").await?;
 
     // Only somebody with whom Ben chats sees that he is online.
@@ -128,32 +130,32 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     };
     api.set_token("zed", &user_token("zed"), 1).await?;
     ensure!(sees_ben_online("ann").await? && !sees_ben_online("zed").await?);
-    let blocked = json!({"channel_id": "ben", "channel_type": PERSON, "uids": ["ann"]});
-    api.post_ok("/channel/blacklist_add", &blocked).await?;
+    let denylist_body = json!({"channel_id": "ben", "channel_type": PERSON, "uids": ["ann"]});
+    api.post_ok("/channel/blacklist_add", &denylist_body).await?;
     ensure!(!sees_ben_online("ann").await?);
-    api.post_ok("/channel/blacklist_remove", &blocked).await?;
+    api.post_ok("/channel/blacklist_remove", &denylist_body).await?;
 
     api.create_group("team", &["ann"]).await?;
     let ben_api = Api::for_user(&client_api_url, "ben", &user_token("ben"))?;
     // Ben's requests always claim to come from ann. The node must ignore that.
-    let read = async |channel: (&str, u8)| {
+    let sync_history = async |channel: (&str, u8)| {
         let request =
             json!({"uid": "ann", "login_uid": "ann", "channel_id": channel.0, "channel_type": channel.1, "limit": 9});
         let (status, response) = ben_api.post("/channel/messagesync", &request).await?;
         anyhow::Ok((status, response["messages"].as_array().map_or(0, Vec::len)))
     };
     let members = json!({"channel_id": "team", "channel_type": GROUP, "subscribers": ["ben"]});
-    ensure!(read(("team", GROUP)).await?.0 == 403, "a stranger");
+    ensure!(sync_history(("team", GROUP)).await?.0 == 403, "a stranger");
     api.post_ok("/channel/subscriber_add", &members).await?;
-    ensure!(read(("team", GROUP)).await?.0 == 200, "a member");
+    ensure!(sync_history(("team", GROUP)).await?.0 == 200, "a member");
     api.post_ok("/channel/subscriber_remove", &members).await?;
-    ensure!(read(("team", GROUP)).await?.0 == 403, "removed a moment ago");
-    ensure!(read(("ann", PERSON)).await? == (200, 1), "the chat with ann");
+    ensure!(sync_history(("team", GROUP)).await?.0 == 403, "removed a moment ago");
+    ensure!(sync_history(("ann", PERSON)).await? == (200, 1), "the chat with ann");
     ben_api.post_ok("/conversations/delete", &json!({"channel_id": "ann", "channel_type": PERSON})).await?;
-    ensure!(read(("ann", PERSON)).await? == (200, 0), "deleted");
+    ensure!(sync_history(("ann", PERSON)).await? == (200, 0), "deleted");
     ensure!(api.history("ann", "ben", PERSON).await?.len() == 1, "ann still has it");
     api.set_token("ben", "another", 1).await?;
-    ensure!(read(("ann", PERSON)).await?.0 == 401, "a token that was replaced");
+    ensure!(sync_history(("ann", PERSON)).await?.0 == 401, "a token that was replaced");
     let ben_api = Api::for_user(&client_api_url, "ben", "another")?;
     api.post_ok("/user/ban", &json!({"uid": "ben"})).await?;
     let (status, response) = ben_api.post("/conversation/sync", &json!({"msg_count": 1})).await?;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use wk_lifecycle::ServingLease;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 mod stress;
 
@@ -30,8 +30,8 @@ fn free_ports() -> impl Iterator<Item = u16> {
     (first..).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
 }
 
-fn node_options(id: u16, port: u16, extra_yaml: &str) -> Options {
-    Options {
+fn node_options(id: u16, port: u16, extra_yaml: &str) -> NodeOptions {
+    NodeOptions {
         extra_yaml: format!(
             "{SLOW_RAFT_CONFIG}cluster:\n  nodeId: {id}\n  {FEW_GROUPS_CONFIG}\n  addr: tcp://127.0.0.1:{port}\n\
              {extra_yaml}"
@@ -56,20 +56,20 @@ fn edit_config(node: &Node, from: &str, to: &str) -> anyhow::Result<()> {
     Ok(std::fs::write(file, text.replacen(from, to, 1))?)
 }
 
-async fn send(node: &Node, text: &str) -> anyhow::Result<()> {
-    let message = json!({ "channel_id": "g", "channel_type": 2, "from_uid": "ann", "payload": text });
+async fn send(node: &Node, payload_base64: &str) -> anyhow::Result<()> {
+    let message = json!({ "channel_id": "g", "channel_type": 2, "from_uid": "ann", "payload": payload_base64 });
     node.api().await?.post_ok("/message/send", &message).await.map(drop)
 }
 
 /// Returns the nodes in the output of `wkctl nodes`.
 async fn list_nodes(node: &Node) -> anyhow::Result<Vec<Value>> {
-    let all: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
-    all["nodes"].as_array().cloned().context("nodes")
+    let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
+    status["nodes"].as_array().cloned().context("nodes")
 }
 
 /// Whether this node serves.
 fn is_serving(node: &Node, id: u16) -> bool {
-    ServingLease::read(&node.runtime_dir()).is_some_and(|serving| serving.is_held_by(id))
+    ServingLease::read(&node.runtime_dir()).is_some_and(|lease| lease.is_held_by(id))
 }
 
 /// Starts the nodes 1001 to 1003, and waits until each has all data. The first one serves.
@@ -80,22 +80,22 @@ pub(crate) async fn start_three_nodes() -> anyhow::Result<[Node; 3]> {
 /// Like [`start_three_nodes`], with these lines in the configuration of each node.
 async fn start_three_nodes_with(extra_yaml: &str) -> anyhow::Result<[Node; 3]> {
     let mut ports = free_ports();
-    let mut port = || ports.next().context("a free port");
-    let first_port = port()?;
+    let mut next_port = || ports.next().context("a free port");
+    let first_port = next_port()?;
     let first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n{extra_yaml}"))).await?;
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n{extra_yaml}");
     let all = [
         first,
-        Node::start(&node_options(1002, port()?, &join_config)).await?,
-        Node::start(&node_options(1003, port()?, &join_config)).await?,
+        Node::start(&node_options(1002, next_port()?, &join_config)).await?,
+        Node::start(&node_options(1003, next_port()?, &join_config)).await?,
     ];
-    let in_sync = poll_until("whole copies", async || {
+    let polling = poll_until("whole copies", async || {
         let nodes = list_nodes(&all[0]).await?;
-        let in_sync =
+        let is_in_sync =
             |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
-        Ok(nodes.len() == 3 && nodes.iter().all(in_sync))
+        Ok(nodes.len() == 3 && nodes.iter().all(is_in_sync))
     });
-    in_sync.await.with_context(|| all[0].log_tail())?;
+    polling.await.with_context(|| all[0].log_tail())?;
     Ok(all)
 }
 
@@ -115,10 +115,10 @@ pub(crate) async fn wait_serving_node<const N: usize>(nodes: [(&Node, u16); N]) 
 
 #[tokio::test]
 async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut ports = free_ports();
-    let mut port = || ports.next().context("a free port");
-    let first_port = port()?;
+    let mut next_port = || ports.next().context("a free port");
+    let first_port = next_port()?;
     let mut first = Node::start(&node_options(1001, first_port, "external:\n  tcpAddr: im.example.com:5100\n")).await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     send(&first, "b25l").await?;
@@ -131,12 +131,12 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     let join_config = |token: &str| {
         format!("  {token}\n  seed: 1001@127.0.0.1:{first_port}\nexternal:\n  tcpAddr: copy.example.com:5100\n")
     };
-    let second = Node::spawn(&node_options(1002, port()?, &join_config("token: of another cluster.")))?;
-    let explained = poll_until("a reason", async || {
+    let second = Node::spawn(&node_options(1002, next_port()?, &join_config("token: of another cluster.")))?;
+    let wait_for_reason = poll_until("a reason", async || {
         let output = second.wkctl(&["why", "cluster"]).await?;
         Ok(String::from_utf8_lossy(&output.stdout).contains("cluster.token differs between the two nodes"))
     });
-    explained.await.with_context(|| second.log_tail())?;
+    wait_for_reason.await.with_context(|| second.log_tail())?;
     let refused = second.wkctl(&["nodes"]).await?;
     ensure!(
         String::from_utf8_lossy(&refused.stderr).contains("this node has not started yet: it waits for other nodes"),
@@ -145,19 +145,19 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     edit_config(&second, "token: of another cluster.", TOKEN_CONFIG)?;
     second.wkctl_ok(&["reload", "--apply"]).await?;
     second.wait_state("ready").await?;
-    let third = Node::start(&node_options(1003, port()?, &join_config(TOKEN_CONFIG))).await?;
+    let third = Node::start(&node_options(1003, next_port()?, &join_config(TOKEN_CONFIG))).await?;
     send(&first, "dHdv").await?;
-    let in_sync = poll_until("three whole copies", async || {
-        let all = list_nodes(&first).await?;
-        Ok(all.len() == 3
-            && all.iter().all(|node| {
+    let polling = poll_until("three whole copies", async || {
+        let nodes = list_nodes(&first).await?;
+        Ok(nodes.len() == 3
+            && nodes.iter().all(|node| {
                 node["state"] == "up"
                     && node["waits_for"] == json!([])
                     && node["groups_missing"] == 0
                     && node["entries_behind"] == 0
             }))
     });
-    in_sync.await.with_context(|| format!("{}{}{}", first.log_tail(), second.log_tail(), third.log_tail()))?;
+    polling.await.with_context(|| format!("{}{}{}", first.log_tail(), second.log_tail(), third.log_tail()))?;
 
     for follower in [&second, &third] {
         let api = follower.api().await?;
@@ -175,8 +175,8 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
 
     first.api().await?.post_ok("/user/erase", &json!({ "uid": "cat" })).await?;
-    let proof = first.api().await?.get("/user/erase?uid=cat").await?;
-    ensure!(proof.1.contains("\"done\":true"), "{proof:?}");
+    let erasure_report = first.api().await?.get("/user/erase?uid=cat").await?;
+    ensure!(erasure_report.1.contains("\"done\":true"), "{erasure_report:?}");
     let read_api_file = |node: &Node, name: &str| std::fs::read(node.dir().join("data/api").join(name)).ok();
     poll_until("what the api keeps on all nodes", async || {
         let is_replicated = |name| {
@@ -194,7 +194,10 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
         .await
         .with_context(|| format!("{}{}", second.log_tail(), third.log_tail()))?;
     ensure!(successor.api().await?.history("ann", "g", 2).await?.len() == 2);
-    ensure!(successor.api().await?.get("/user/erase?uid=cat").await? == proof, "an erasure has its proof on each node");
+    ensure!(
+        successor.api().await?.get("/user/erase?uid=cat").await? == erasure_report,
+        "an erasure has its proof on each node"
+    );
     send(successor, "dHJl").await?;
     // The lost node comes back as a follower.
     first.restart().await?;
@@ -206,9 +209,11 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     let last_backup = third.dir().join("after.tar");
     third.wkctl_ok(&["backup", path_str(&last_backup)?]).await?;
     drop((first, second));
-    let restored =
-        Node::start_restored(&[&last_backup], &Options { extra_yaml: format!("cluster:\n  {FEW_GROUPS_CONFIG}\n") })
-            .await?;
+    let restored = Node::start_restored(
+        &[&last_backup],
+        &NodeOptions { extra_yaml: format!("cluster:\n  {FEW_GROUPS_CONFIG}\n") },
+    )
+    .await?;
     ensure!(restored.api().await?.history("ann", "g", 2).await?.len() == 3, "{}", restored.log_tail());
     Ok(())
 }
@@ -222,25 +227,26 @@ async fn wait_message(client: &mut Client, text: &str) -> anyhow::Result<()> {
 /// Uses only the commands in `docs/cluster.md`.
 #[tokio::test]
 async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut ports = free_ports();
-    let mut port = || ports.next().context("a free port");
-    let first_port = port()?;
+    let mut next_port = || ports.next().context("a free port");
+    let first_port = next_port()?;
     let first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n"))).await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     send(&first, "b25l").await?;
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
-    let in_sync = async |log_tail: &dyn Fn() -> String, ids: [u16; 2]| {
-        let all = poll_until("whole copies", async || {
-            let all = list_nodes(&first).await?;
-            let in_sync =
+    let wait_in_sync = async |log_tail: &dyn Fn() -> String, ids: [u16; 2]| {
+        let polling = poll_until("whole copies", async || {
+            let nodes = list_nodes(&first).await?;
+            let is_in_sync =
                 |node: &Value| node["state"] == "up" && node["groups_missing"] == 0 && node["entries_behind"] == 0;
-            Ok(all.iter().map(|node| node["id"].as_u64()).eq(ids.map(|id| Some(id.into()))) && all.iter().all(in_sync))
+            Ok(nodes.iter().map(|node| node["id"].as_u64()).eq(ids.map(|id| Some(id.into())))
+                && nodes.iter().all(is_in_sync))
         });
-        all.await.with_context(|| format!("{}{}", first.log_tail(), log_tail()))
+        polling.await.with_context(|| format!("{}{}", first.log_tail(), log_tail()))
     };
-    let mut lost = Node::start(&node_options(1002, port()?, &join_config)).await?;
-    in_sync(&|| lost.log_tail(), [1001, 1002]).await?;
+    let mut lost = Node::start(&node_options(1002, next_port()?, &join_config)).await?;
+    wait_in_sync(&|| lost.log_tail(), [1001, 1002]).await?;
     lost.kill_all().await?;
     poll_until("the loss", async || {
         Ok(list_nodes(&first).await?.iter().any(|node| node["id"] == 1002 && node["state"] == "away"))
@@ -255,14 +261,14 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     ensure!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("there is no node 1002"));
     send(&first, "dHdv").await?;
 
-    let second = Node::start(&node_options(1003, port()?, &format!("{join_config}connIdleTime: 5m\n"))).await?;
-    in_sync(&|| second.log_tail(), [1001, 1003]).await?;
+    let second = Node::start(&node_options(1003, next_port()?, &format!("{join_config}connIdleTime: 5m\n"))).await?;
+    wait_in_sync(&|| second.log_tail(), [1001, 1003]).await?;
     let wait_settings_diff = async |keys: Value| {
-        let output = poll_until("settings that differ", async || {
-            let all = list_nodes(&first).await?;
-            Ok(all.iter().map(|node| &node["settings_unlike"]).eq([&json!([]), &keys]))
+        let polling = poll_until("settings that differ", async || {
+            let nodes = list_nodes(&first).await?;
+            Ok(nodes.iter().map(|node| &node["settings_unlike"]).eq([&json!([]), &keys]))
         });
-        output.await.with_context(|| format!("{}{}", first.log_tail(), second.log_tail()))
+        polling.await.with_context(|| format!("{}{}", first.log_tail(), second.log_tail()))
     };
     wait_settings_diff(json!(["connIdleTime"])).await?;
     edit_config(&second, "connIdleTime: 5m\n", "")?;
@@ -278,35 +284,35 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
 /// continue as three.
 #[tokio::test]
 async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut ports = free_ports();
-    let mut port = || ports.next().context("a free port");
-    let first_port = port()?;
+    let mut next_port = || ports.next().context("a free port");
+    let first_port = next_port()?;
     let mut first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n"))).await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
     // The nodes in `voters` are the only voters, and have complete replicas.
-    let in_sync = async |node: &Node, voters: &[u16]| {
+    let wait_in_sync = async |node: &Node, voters: &[u16]| {
         poll_until("whole copies", async || {
-            let all: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
-            let nodes = all["nodes"].as_array().context("nodes")?;
-            let in_sync =
+            let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
+            let nodes = status["nodes"].as_array().context("nodes")?;
+            let is_in_sync =
                 |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
-            Ok(all["votes"] == json!(voters) && nodes.len() == voters.len() && nodes.iter().all(in_sync))
+            Ok(status["votes"] == json!(voters) && nodes.len() == voters.len() && nodes.iter().all(is_in_sync))
         })
         .await
         .with_context(|| node.log_tail())
     };
-    let second = Node::start(&node_options(1002, port()?, &join_config)).await?;
-    let third = Node::start(&node_options(1003, port()?, &join_config)).await?;
-    in_sync(&first, &[1001, 1002, 1003]).await?;
-    let mut bob = Client::connect(third.tcp().await?, &Login::new("bob")).await?;
+    let second = Node::start(&node_options(1002, next_port()?, &join_config)).await?;
+    let third = Node::start(&node_options(1003, next_port()?, &join_config)).await?;
+    wait_in_sync(&first, &[1001, 1002, 1003]).await?;
+    let mut bob = Client::connect(third.tcp_addr().await?, &Login::new("bob")).await?;
     send(&first, "b25l").await?;
 
-    let mut fourth = Node::start(&node_options(1004, port()?, &join_config)).await?;
-    let fifth = Node::start(&node_options(1005, port()?, &join_config)).await?;
+    let mut fourth = Node::start(&node_options(1004, next_port()?, &join_config)).await?;
+    let fifth = Node::start(&node_options(1005, next_port()?, &join_config)).await?;
     send(&fourth, "dHdv").await?;
-    in_sync(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
+    wait_in_sync(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
     ensure!(
         fifth.instance("gateway@0").await?.generation == 1,
         "a joining node must not restart its gateway: {}",
@@ -325,14 +331,14 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     for lost in ["1001", "1004"] {
         successor.wkctl_ok(&["nodes", "remove", lost]).await?;
     }
-    in_sync(successor, &[1002, 1003, 1005]).await?;
+    wait_in_sync(successor, &[1002, 1003, 1005]).await?;
     send(&fifth, "Zm91cg==").await?;
     for text in ["one", "two", "tre", "four"] {
         wait_message(&mut bob, text).await.with_context(|| third.log_tail())?;
     }
     let history = fifth.api().await?.history("ann", "g", 2).await?;
-    let texts: Vec<&str> = history.iter().filter_map(|message| message["payload"].as_str()).collect();
-    ensure!(texts == ["b25l", "dHdv", "dHJl", "Zm91cg=="], "{texts:?}");
+    let payloads: Vec<&str> = history.iter().filter_map(|message| message["payload"].as_str()).collect();
+    ensure!(payloads == ["b25l", "dHdv", "dHJl", "Zm91cg=="], "{payloads:?}");
     Ok(())
 }
 

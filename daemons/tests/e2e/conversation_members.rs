@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 async fn send(api: &Api, channel: &str, channel_type: u8, sync_once: u8) -> anyhow::Result<()> {
@@ -23,7 +23,7 @@ async fn send(api: &Api, channel: &str, channel_type: u8, sync_once: u8) -> anyh
 type ChannelTypes = (Vec<u64>, Vec<u64>);
 
 async fn channel_types(api: &Api, uid: &str) -> anyhow::Result<ChannelTypes> {
-    let types = |list: &Value| {
+    let sorted_types = |list: &Value| {
         let mut types: Vec<u64> =
             list.as_array().into_iter().flatten().filter_map(|c| c["channel_type"].as_u64()).collect();
         types.sort_unstable();
@@ -31,7 +31,7 @@ async fn channel_types(api: &Api, uid: &str) -> anyhow::Result<ChannelTypes> {
     };
     let conversations = api.post_ok("/conversation/channels", &json!({"uid": uid})).await?;
     let commands = api.post_ok("/message/sync", &json!({"uid": uid, "limit": 100})).await?;
-    Ok((types(&conversations), types(&commands)))
+    Ok((sorted_types(&conversations), sorted_types(&commands)))
 }
 
 /// Waits until users have these conversations and commands. Some appear shortly after the answer to their message.
@@ -42,19 +42,19 @@ async fn wait_channel_types<const USERS: usize>(
     let api = node.api().await?;
     let expected = BTreeMap::from(expected);
     let mut found = BTreeMap::new();
-    let matches = async || {
+    let poll = async || {
         for uid in expected.keys() {
             found.insert(*uid, channel_types(&api, uid).await?);
         }
         Ok((found == expected).then_some(()))
     };
-    let matches = wk_testkit::wait_until("conversations and commands", matches).await;
-    matches.with_context(|| format!("found {found:?}, not {expected:?}\n{}", node.log_tail()))
+    let result = wk_testkit::wait_until("conversations and commands", poll).await;
+    result.with_context(|| format!("found {found:?}, not {expected:?}\n{}", node.log_tail()))
 }
 
 #[tokio::test]
 async fn channel_type_decides_who_gets_conversations() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     for channel_type in [2, 3, 4, 5, 6, 7, 9, 10, 12, 77] {
         // The id of a visitor channel is the visitor's uid. That of a customer service channel begins with it.
@@ -86,7 +86,7 @@ async fn channel_type_decides_who_gets_conversations() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn enabling_conversations_backfills_them() -> anyhow::Result<()> {
-    let mut node = Node::start(&Options { extra_yaml: "conversation:\n  on: false\n".to_owned() }).await?;
+    let mut node = Node::start(&NodeOptions { extra_yaml: "conversation:\n  on: false\n".to_owned() }).await?;
     let api = node.api().await?;
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
     api.post_ok("/channel/blacklist_add", &json!({"channel_id": "g1", "channel_type": 2, "uids": ["cat"]})).await?;
@@ -111,10 +111,10 @@ async fn enabling_conversations_backfills_them() -> anyhow::Result<()> {
 #[tokio::test]
 async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()> {
     let data = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2");
-    let cluster = "mode: test\ncluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 2\n";
+    let cluster_config = "mode: test\ncluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 2\n";
     let node = Node::start_with_data(
         &data,
-        &Options { extra_yaml: cluster.to_owned() },
+        &NodeOptions { extra_yaml: cluster_config.to_owned() },
         &[("WK_FAULT_RAISE_AFTER_MS", "500")],
     )
     .await?;
@@ -135,8 +135,8 @@ async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()
 
 #[tokio::test]
 async fn sdk_only_master_device_acknowledges_commands() -> anyhow::Result<()> {
-    let node = Node::start(&Options { extra_yaml: "tokenAuthOn: true".to_owned() }).await?;
-    let (api, ws) = (node.api().await?, node.ws().await?);
+    let node = Node::start(&NodeOptions { extra_yaml: "tokenAuthOn: true".to_owned() }).await?;
+    let (api, ws) = (node.api().await?, node.ws_url().await?);
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
     let mut users = Vec::new();
     for (uid, level) in [("ann", 1), ("ben", 0)] {

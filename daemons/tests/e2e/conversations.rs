@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 /// Encodes a text like the SDKs do.
@@ -39,8 +39,8 @@ async fn wait_conversations(user: &mut SdkUser, unread: u64) -> anyhow::Result<V
 
 #[tokio::test]
 async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let (api, ws) = (node.api().await?, node.ws().await?);
+    let node = Node::start(&NodeOptions::default()).await?;
+    let (api, ws) = (node.api().await?, node.ws_url().await?);
     let addr = api.base_url().to_owned();
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
     for (channel_id, channel_type, content) in
@@ -64,10 +64,10 @@ async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
         let mut user = SdkUser::start(sdk, uid).await?;
         assert_eq!(user.login(&ws, uid, "any", 1).await?["status"], 1);
         user.send_command(json!({"cmd": "backend", "addr": addr})).await?;
-        let listed = wait_conversations(&mut user, 3).await?;
+        let conversations = wait_conversations(&mut user, 3).await?;
         let expected = json!([{"channel_id": "g1", "unread": 2, "text": "again"},
             {"channel_id": "ann", "unread": 1, "text": format!("hi {uid}")}]);
-        assert_eq!(listed, expected, "{uid}\n{}", node.log_tail());
+        assert_eq!(conversations, expected, "{uid}\n{}", node.log_tail());
 
         user.send_command(json!({"cmd": "history", "channel_id": "g1", "channel_type": 2, "limit": 10})).await?;
         assert_eq!(user.wait_event("history", |_| true).await?["texts"], json!(["to all", "again"]));
@@ -91,18 +91,18 @@ async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let mut cat = SdkUser::start(Sdk::Python, "cat").await?;
-    assert_eq!(cat.login(&node.ws().await?, "cat", "any", 2).await?["status"], 1);
+    assert_eq!(cat.login(&node.ws_url().await?, "cat", "any", 2).await?["status"], 1);
     // Phones use protocol version 4, which has no events.
-    let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("cat") }).await?;
+    let mut phone = Client::connect(node.tcp_addr().await?, &Login { version: 4, ..Login::new("cat") }).await?;
     let start = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "payload": text_payload(""),
         "is_stream": 1, "client_msg_no": "s1"});
     api.post_ok("/message/send", &start).await?;
     assert_eq!(cat.wait_event("message", |_| true).await?["from_uid"], "robot");
-    let needle = ["It ", "is ", "late."];
-    for (id, word) in needle.iter().enumerate() {
+    let words = ["It ", "is ", "late."];
+    for (id, word) in words.iter().enumerate() {
         let event = json!({
             "from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1",
                 "event_id": format!("e{id}"),
@@ -126,18 +126,18 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
     let message = phone.next_message().await?;
     assert_eq!(
         String::from_utf8(message.payload)?,
-        json!({"type": 1, "content": needle.concat()}).to_string(),
+        json!({"type": 1, "content": words.concat()}).to_string(),
         "its first and only copy"
     );
     let history = api.history("cat", "robot", 1).await?;
-    assert_eq!((&history[0]["stream_data"], &history[0]["end"]), (&json!(STANDARD.encode(needle.concat())), &json!(1)));
+    assert_eq!((&history[0]["stream_data"], &history[0]["end"]), (&json!(STANDARD.encode(words.concat())), &json!(1)));
     // Clients without support for streams find the whole text in the message.
-    let full_payload = json!(text_payload(&needle.concat()));
+    let full_payload = json!(text_payload(&words.concat()));
     assert_eq!((&history[0]["payload"], &history[0]["version"]), (&full_payload, &json!("1")));
     let event_sync = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1"});
     assert_eq!(
         api.post_ok("/message/eventsync", &event_sync).await?["data"]["events"][0]["payload"]["text"],
-        needle.concat()
+        words.concat()
     );
     let list = api.post_ok("/conversation/sync", &json!({"uid": "cat", "msg_count": 1})).await?;
     assert_eq!(list[0]["recents"][0]["payload"], full_payload);
@@ -155,11 +155,11 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
         "a recalled text is nowhere"
     );
 
-    // A user sets the stream bit, and takes the number of the recalled answer or a new one.
+    // A user sets the stream bit, and takes the `client_msg_no` of the recalled answer or a new one.
     phone.setting = wk_wire::Setting::from_byte(2);
-    for id in ["s1", "never-ends"] {
-        let sent = phone.send("robot", 1, id, br#"{"type":1,"content":"abuse"}"#).await?;
-        let id = phone.wait_ack(sent).await?.message_id.to_string();
+    for client_msg_no in ["s1", "never-ends"] {
+        let client_seq = phone.send("robot", 1, client_msg_no, br#"{"type":1,"content":"abuse"}"#).await?;
+        let id = phone.wait_ack(client_seq).await?.message_id.to_string();
         let history = api.history("cat", "robot", 1).await?;
         assert!(history.iter().all(|message| message["stream_data"].is_null()), "{history:?}");
         crate::edits::edit_message(&api, "cat", ("robot", 1), &id, 0, &json!({"type": 1, "content": "recalled"}))
@@ -170,12 +170,12 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn streams_sharing_client_msg_no_reach_phones_separately() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
-    let event = async |group: &str, channel_type: &str| {
+    let send_event = async |group: &str, event_type: &str| {
         let event = json!({
-            "channel_id": group, "channel_type": 2, "client_msg_no": "answer", "event_id": channel_type,
-                "event_type": channel_type,
+            "channel_id": group, "channel_type": 2, "client_msg_no": "answer", "event_id": event_type,
+                "event_type": event_type,
             "payload": {"kind": "text", "delta": format!("for {group}")},
         });
         api.post_ok("/message/event", &event).await
@@ -187,12 +187,12 @@ async fn streams_sharing_client_msg_no_reach_phones_separately() -> anyhow::Resu
                 "client_msg_no": "answer",
         });
         api.post_ok("/message/send", &start).await?;
-        event(group, "stream.delta").await?;
+        send_event(group, "stream.delta").await?;
     }
     // The phone was away when the answers began.
-    let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("cat") }).await?;
+    let mut phone = Client::connect(node.tcp_addr().await?, &Login { version: 4, ..Login::new("cat") }).await?;
     for group in ["one", "two"] {
-        event(group, "stream.close").await?;
+        send_event(group, "stream.close").await?;
         let payload: Value = serde_json::from_slice(&phone.next_message().await?.payload)?;
         assert_eq!(payload["content"], format!("for {group}"));
     }
@@ -201,7 +201,7 @@ async fn streams_sharing_client_msg_no_reach_phones_separately() -> anyhow::Resu
 
 #[tokio::test]
 async fn sender_gets_read_counts_per_message() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben", "cat"]).await?;
     for content in ["one", "two"] {
@@ -233,10 +233,10 @@ async fn sender_gets_read_counts_per_message() -> anyhow::Result<()> {
 /// conversations.
 #[tokio::test]
 async fn hung_gateway_does_not_delay_offline_commands() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     api.create_group("g1", &["ben", "dan"]).await?;
-    let _dan = Client::connect(node.tcp().await?, &Login::new("dan")).await?;
+    let _dan = Client::connect(node.tcp_addr().await?, &Login::new("dan")).await?;
     // Otherwise the supervisor would kill it during the test.
     node.wkctl_ok(&["hold", "gateway"]).await?;
     node.signal("gateway@0", Signal::SIGSTOP).await?;
@@ -256,7 +256,7 @@ async fn hung_gateway_does_not_delay_offline_commands() -> anyhow::Result<()> {
 /// them.
 #[tokio::test]
 async fn commands_of_lost_sync_response_are_redelivered() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let send = async |from: &str| {
         let body = json!({"from_uid": from, "channel_id": "ann", "channel_type": 1, "payload": text_payload("x"),

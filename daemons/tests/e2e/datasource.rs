@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink;
 
 /// Answer of the backend to each command. A command without an entry fails.
@@ -22,7 +22,7 @@ async fn send_until_decided(client: &mut Client, group: &str, client_msg_no: &st
     loop {
         match send_once(client, group, client_msg_no).await? {
             15 => {}
-            outcome => return Ok(outcome),
+            reason => return Ok(reason),
         }
     }
 }
@@ -39,10 +39,10 @@ async fn members_are_pulled_from_datasource() -> anyhow::Result<()> {
     };
     let url = webhook_sink::start_datasource(handler).await?;
     let extra_yaml = format!("datasource:\n  addr: {url}\n  pull: [channelInfo, subscribers, blacklist]");
-    let node = Node::start(&Options { extra_yaml }).await?;
-    let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
-    let mut ben = Client::connect(node.tcp().await?, &Login::new("ben")).await?;
-    let mut eve = Client::connect(node.tcp().await?, &Login::new("eve")).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+    let mut ben = Client::connect(node.tcp_addr().await?, &Login::new("ben")).await?;
+    let mut eve = Client::connect(node.tcp_addr().await?, &Login::new("eve")).await?;
     assert_eq!(send_once(&mut ann, "g", "n0").await?, 15, "a failing backend gives \"try again\", not \"no member\"");
 
     let responses_for = |uids: Value| {
@@ -69,10 +69,10 @@ async fn members_are_pulled_from_datasource() -> anyhow::Result<()> {
 
     // The stored rows remain when the backend fails. A restarted worker asks again, and only differences are written.
     responses.lock().clear();
-    node.kill_and_wait("worker.channel@0").await?;
+    node.kill_and_wait_ready("worker.channel@0").await?;
     assert_eq!(send_until_decided(&mut ben, "g", "n4").await?, 1);
     *responses.lock() = responses_for(json!(["ann"]));
-    node.kill_and_wait("worker.channel@0").await?;
+    node.kill_and_wait_ready("worker.channel@0").await?;
     let is_ben_removed = async || {
         counter += 1;
         Ok((send_once(&mut ben, "g", &format!("b{counter}")).await? == 3).then_some(()))

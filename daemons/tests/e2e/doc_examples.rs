@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use wk_config::Env;
-use wk_testkit::node::{Node, Options, bin_dir};
+use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::sdk::{Sdk, SdkUser};
 
@@ -34,13 +34,13 @@ fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Result<String
 
 async fn login(node: &Node, uid: &str) -> anyhow::Result<SdkUser> {
     let mut user = SdkUser::start(Sdk::Js, uid).await?;
-    ensure!(user.login(&node.ws().await?, uid, "any", 1).await?["status"] == 1, "{uid}\n{}", node.log_tail());
+    ensure!(user.login(&node.ws_url().await?, uid, "any", 1).await?["status"] == 1, "{uid}\n{}", node.log_tail());
     Ok(user)
 }
 
 #[tokio::test]
 async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let mut ann = login(&node, "ann").await?;
     let example = code_block("README.md", "sh", "/message/send")?;
     ensure!(example == code_block("README.zh-CN.md", "sh", "/message/send")?, "both languages print the same");
@@ -59,13 +59,13 @@ async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
 
 /// Starts an example backend from a guide, on a free port instead of the printed `documented_port`. The backend ends
 /// when the result is dropped.
-async fn start_backend(text: &str, documented_port: &str) -> anyhow::Result<(ReservedPort, tokio::process::Child)> {
+async fn start_backend(script: &str, documented_port: &str) -> anyhow::Result<(ReservedPort, tokio::process::Child)> {
     let port = ReservedPort::new()?;
-    ensure!(text.contains(documented_port), "{text}");
-    let text = text.replace(documented_port, &port.addr().port().to_string());
+    ensure!(script.contains(documented_port), "{script}");
+    let script = script.replace(documented_port, &port.addr().port().to_string());
     let child = Command::new("python3")
         .arg("-c")
-        .arg(text)
+        .arg(script)
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true)
@@ -80,7 +80,7 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
     // With `refuse`, a message cannot pass because of a timeout.
     let extra_yaml =
         format!("hooks:\n  beforeSend:\n    url: http://{port}/\n    timeout: 3s\n    onTimeout: refuse\n");
-    let node = Node::start(&Options { extra_yaml }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben"]).await?;
     let (mut ann, mut ben) = (login(&node, "ann").await?, login(&node, "ben").await?);
@@ -112,7 +112,7 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let page = "docs/edits.md";
     let documented_addr = "http://127.0.0.1:5001";
@@ -169,7 +169,7 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
 async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let (full, increment) = (dir.path().join("full.tar"), dir.path().join("increment.tar"));
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann"]).await?;
     create_backup(&node, &full, &[]).await?;
@@ -186,12 +186,12 @@ async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<(
         Command::new(&script).args([&full, &increment]).env("PATH", &path).env("API", address).output()
     };
     // The manager's port refuses requests without a session.
-    let refused = try_backup(node.address("manager").await?).await?;
+    let refused = try_backup(node.listener_addr("manager").await?).await?;
     ensure!(
         refused.status.code() == Some(1) && String::from_utf8_lossy(&refused.stderr).contains("Set TOKEN"),
         "{refused:?}"
     );
-    let output = try_backup(node.address("api").await?).await?;
+    let output = try_backup(node.listener_addr("api").await?).await?;
     ensure!(
         output.status.success()
             && String::from_utf8_lossy(&output.stdout).contains("1 in the backup, 1 in the node that runs"),

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, interval};
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 use crate::backup::create_backup;
@@ -123,12 +123,12 @@ impl EditingUser {
 
 #[tokio::test]
 async fn sdk_edits_survive_lost_responses_and_conflicts() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     run_edit_scenario(&node).await.map_err(|err| err.context(node.log_tail()))
 }
 
 async fn run_edit_scenario(node: &Node) -> anyhow::Result<()> {
-    let (api, ws) = (node.api().await?, node.ws().await?);
+    let (api, ws) = (node.api().await?, node.ws_url().await?);
     let (mut ann, mut ben) = (EditingUser::login(&api, &ws, "ann").await?, EditingUser::login(&api, &ws, "ben").await?);
     let sent = ann.0.send("ben", PERSON, "hi").await?;
     let id = sent["message_id"].as_str().context("an id")?.to_owned();
@@ -168,8 +168,8 @@ async fn run_edit_scenario(node: &Node) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn sdk_conversation_list_follows_backend_edit() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let (api, ws) = (node.api().await?, node.ws().await?);
+    let node = Node::start(&NodeOptions::default()).await?;
+    let (api, ws) = (node.api().await?, node.ws_url().await?);
     api.create_group("g", &["ann", "ben"]).await?;
     let mut ben = EditingUser::login(&api, &ws, "ben").await?;
     let id = send(&api, "ann", ("g", GROUP), "at two").await?;
@@ -258,15 +258,15 @@ async fn assert_texts(texts: &[String], client: &mut EditingUser, apis: &[Api]) 
 
 #[tokio::test]
 async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let run = async {
         let api = node.api().await?;
         let ids = send_five_messages(&api).await?;
-        let mut ben = EditingUser::login(&api, &node.ws().await?, "ben").await?;
+        let mut ben = EditingUser::login(&api, &node.ws_url().await?, "ben").await?;
         ben.open_chat(("g", GROUP)).await?;
         let faults = async {
             for victim in ["worker.push@0", "api@0", "worker.channel@0", "cluster@0", "worker.user@0", "gateway@0"] {
-                node.kill_and_wait(victim).await?;
+                node.kill_and_wait_ready(victim).await?;
             }
             anyhow::Ok(())
         };
@@ -278,12 +278,12 @@ async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn sdk_edits_converge_across_failover() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {
         let (api, third_api) = (second.api().await?, third.api().await?);
         let ids = send_five_messages(&api).await?;
-        let mut ben = EditingUser::login(&third_api, &third.ws().await?, "ben").await?;
+        let mut ben = EditingUser::login(&third_api, &third.ws_url().await?, "ben").await?;
         ben.open_chat(("g", GROUP)).await?;
         let faults = async {
             first.kill_all().await?;
@@ -297,12 +297,12 @@ async fn sdk_edits_converge_across_failover() -> anyhow::Result<()> {
 }
 
 /// Address that stays the same while the node behind it is replaced, as behind a proxy.
-async fn start_proxy(node: watch::Receiver<SocketAddr>) -> anyhow::Result<SocketAddr> {
+async fn start_proxy(upstream_rx: watch::Receiver<SocketAddr>) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let addr = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let upstream = *node.borrow();
+            let upstream = *upstream_rx.borrow();
             tokio::spawn(async move {
                 // Either side may end the connection at any time.
                 if let Ok(mut node) = TcpStream::connect(upstream).await {
@@ -315,28 +315,28 @@ async fn start_proxy(node: watch::Receiver<SocketAddr>) -> anyhow::Result<Socket
 }
 
 async fn ws_addr(node: &Node) -> anyhow::Result<SocketAddr> {
-    Ok(node.ws().await?.trim_start_matches("ws://").parse()?)
+    Ok(node.ws_url().await?.trim_start_matches("ws://").parse()?)
 }
 
 #[tokio::test]
 async fn sdk_shows_restored_text_after_restore() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("node.tar");
-    let old_node = Node::start(&Options::default()).await?;
+    let old_node = Node::start(&NodeOptions::default()).await?;
     let api = old_node.api().await?;
     let id = send(&api, "ann", ("ben", PERSON), "draft").await?;
     edit_message(&api, "ann", ("ben", PERSON), &id, 0, &text_body("in the backup")).await?;
     create_backup(&old_node, &file, &[]).await?;
     edit_message(&api, "ann", ("ben", PERSON), &id, 1, &text_body("lost")).await?;
 
-    let (upstream_tx, node) = watch::channel(ws_addr(&old_node).await?);
-    let ws = format!("ws://{}", start_proxy(node).await?);
+    let (upstream_tx, upstream_rx) = watch::channel(ws_addr(&old_node).await?);
+    let ws = format!("ws://{}", start_proxy(upstream_rx).await?);
     let mut ben = EditingUser::login(&api, &ws, "ben").await?;
     assert_eq!(ben.open_chat(("ann", PERSON)).await?, ["lost"]);
     ben.disconnect().await?;
     drop(old_node);
 
-    let node = Node::start_restored(&[&file], &Options::default()).await?;
+    let node = Node::start_restored(&[&file], &NodeOptions::default()).await?;
     let api = node.api().await?;
     upstream_tx.send(ws_addr(&node).await?)?;
     ben.0.send_command(json!({"cmd": "backend", "addr": api.base_url()})).await?;

@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::moderator::Moderator;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::moderator::FakeModerator;
+use wk_testkit::node::{Node, NodeOptions};
 
 /// Reasons of SENDACKs.
 const SUCCESS: u8 = 1;
 const NOT_ALLOWED: u8 = 11;
 const TRY_AGAIN: u8 = 15;
 
-fn hook_options(moderator: &Moderator, extra_yaml: &str) -> Options {
-    Options { extra_yaml: format!("hooks:\n  beforeSend:\n    url: {}\n{extra_yaml}", moderator.url()) }
+fn hook_options(moderator: &FakeModerator, extra_yaml: &str) -> NodeOptions {
+    NodeOptions { extra_yaml: format!("hooks:\n  beforeSend:\n    url: {}\n{extra_yaml}", moderator.url()) }
 }
 
 /// Returns the payloads of a group, in order.
@@ -48,13 +48,13 @@ async fn send_until_decided(client: &mut Client, client_msg_no: &str, payload: &
 
 #[tokio::test]
 async fn hook_refuses_and_rewrites_messages() -> anyhow::Result<()> {
-    let moderator = Moderator::start()?;
+    let moderator = FakeModerator::start()?;
     let node =
         Node::start(&hook_options(&moderator, "    channelTypes: [2]\n    timeout: 3s\n    onTimeout: refuse")).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben"]).await?;
-    let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
-    let mut ben = Client::connect(node.tcp().await?, &Login::new("ben")).await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+    let mut ben = Client::connect(node.tcp_addr().await?, &Login::new("ben")).await?;
     assert_eq!(send_until_decided(&mut ann, "n1", b"hi").await?.0, SUCCESS);
     assert_eq!(send_until_decided(&mut ann, "n2", b"bad").await?.0, NOT_ALLOWED);
     let (reason, id) = send_until_decided(&mut ann, "n3", b"damn").await?;
@@ -79,10 +79,10 @@ async fn hook_refuses_and_rewrites_messages() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn unavailable_hook_uses_configured_fallback() -> anyhow::Result<()> {
-    let mut moderator = Moderator::start()?;
+    let mut moderator = FakeModerator::start()?;
     let node = Node::start(&hook_options(&moderator, "    timeout: 200ms")).await?;
     node.api().await?.create_group("g", &["ann"]).await?;
-    let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
     moderator.set_hanging(true);
     assert_eq!(send(&mut ann, "n0", b"bad 0").await?.0, SUCCESS);
     moderator.stop();
@@ -114,11 +114,11 @@ async fn unavailable_hook_uses_configured_fallback() -> anyhow::Result<()> {
 
 /// Returns a metric of the api.
 async fn metric(node: &Node, name: &str) -> anyhow::Result<u64> {
-    let manager = node.manager().await?;
+    let manager = node.manager_api().await?;
     let read_value = async || {
         let (_, page) = manager.get("/metrics").await?;
         let line = page.lines().find(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])));
-        line.and_then(|line| line.rsplit(' ').next()).map(|read_value| Ok(read_value.parse()?)).transpose()
+        line.and_then(|line| line.rsplit(' ').next()).map(|value| Ok(value.parse()?)).transpose()
     };
     wk_testkit::wait_until(name, read_value).await
 }
@@ -140,30 +140,30 @@ async fn send_many(mut client: Client, uid: &str, count: u32) -> anyhow::Result<
 async fn hook_verdicts_hold_exactly_once_despite_kills() -> anyhow::Result<()> {
     const USERS: [&str; 6] = ["ann", "ben", "cat", "dan", "eve", "fay"];
     const MESSAGES_PER_USER: u32 = 250;
-    let mut moderator = Moderator::start()?;
+    let mut moderator = FakeModerator::start()?;
     let node = Node::start(&hook_options(&moderator, "    onTimeout: refuse")).await?;
     node.api().await?.create_group("g", &USERS).await?;
     let mut senders = Vec::new();
     for uid in USERS {
-        let client = Client::connect(node.tcp().await?, &Login::new(uid)).await?;
+        let client = Client::connect(node.tcp_addr().await?, &Login::new(uid)).await?;
         senders.push(tokio::spawn(send_many(client, uid, MESSAGES_PER_USER)));
     }
-    let count = moderator.message_count();
+    let count_rx = moderator.watch_message_count();
     let wait_count = async |messages: usize| {
-        let reached = timeout(TEST_TIMEOUT, count.clone().wait_for(|count| *count >= messages)).await.map(drop);
+        let reached = timeout(TEST_TIMEOUT, count_rx.clone().wait_for(|count| *count >= messages)).await.map(drop);
         reached.with_context(|| format!("not asked about {messages} messages\n{}", node.log_tail()))
     };
     wait_count(100).await?;
-    node.kill_and_wait("worker.channel@0").await?;
+    node.kill_and_wait_ready("worker.channel@0").await?;
     wait_count(300).await?;
-    node.kill_and_wait("api@0").await?;
+    node.kill_and_wait_ready("api@0").await?;
     wait_count(500).await?;
     moderator.stop();
     tokio::time::sleep(Duration::from_millis(300)).await;
     moderator.listen()?;
     wait_count(700).await?;
-    node.kill_and_wait("api@0").await?;
-    node.kill_and_wait("worker.channel@0").await?;
+    node.kill_and_wait_ready("api@0").await?;
+    node.kill_and_wait_ready("worker.channel@0").await?;
     for sender in senders {
         sender.await?.map_err(|err| err.context(node.log_tail()))?;
     }

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::original::FakeOriginal;
 use wk_types::Reason;
 
@@ -19,15 +19,15 @@ const TOKEN_AUTH_CONFIG: &str = "tokenAuthOn: true";
 async fn run_import(node: &Node, args: &[&str]) -> anyhow::Result<(BTreeMap<String, u64>, Value)> {
     let args: Vec<&str> = ["import", "-o", "json"].into_iter().chain(args.iter().copied()).collect();
     let text = node.wkctl_ok(&args).await.with_context(|| node.log_tail())?;
-    let last: Value = serde_json::from_str(text.lines().last().context("no result")?)?;
-    let rows = last["rows"].as_array().into_iter().flatten();
+    let final_state: Value = serde_json::from_str(text.lines().last().context("no result")?)?;
+    let rows = final_state["rows"].as_array().into_iter().flatten();
     let imported = rows
         .filter_map(|row| Some((row["what"].as_str()?.to_owned(), row["taken"].as_u64()?)))
         .filter(|(_, count)| *count > 0);
-    Ok((imported.collect(), last.clone()))
+    Ok((imported.collect(), final_state.clone()))
 }
 
-/// Returns a log as every application sees it, read in pages.
+/// Returns the history of a channel as every application sees it, read in pages.
 async fn read_history(api: &Api, login_uid: &str, channel_id: &str, channel_type: u8) -> anyhow::Result<Vec<Value>> {
     let mut messages: Vec<Value> = Vec::new();
     loop {
@@ -117,7 +117,7 @@ fn original_login(data: &Value, uid: &str) -> anyhow::Result<Login> {
 #[tokio::test]
 async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     let (original, node) =
-        (start_original().await?, Node::start(&Options { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
+        (start_original().await?, Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
     let dry_run = run_import(&node, &[&original.url(), "--dry-run"]).await?;
     assert!(
         dry_run.0.is_empty() && dry_run.1["end"]["text"].as_str().is_some_and(|text| text.contains("about")),
@@ -126,20 +126,22 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     );
 
     let (imported, state) = run_import(&node, &[&original.url()]).await?;
-    let source = |what: &str| {
+    let source_count = |what: &str| {
         state["rows"].as_array().and_then(|rows| rows.iter().find(|row| row["what"] == what)?["there"].as_u64())
     };
-    assert_eq!(imported.get("messages").copied(), source("messages"), "{state}");
+    assert_eq!(imported.get("messages").copied(), source_count("messages"), "{state}");
     assert!(state["left"].to_string().contains("wk.plugin.ai"), "{state}");
     let data = original.data();
-    for log in data["logs"].as_array().context("logs")? {
-        let (id, channel_type) =
-            (log["channel_id"].as_str().context("id")?, u8::try_from(log["channel_type"].as_u64().context("type")?)?);
+    for channel_row in data["logs"].as_array().context("logs")? {
+        let (id, channel_type) = (
+            channel_row["channel_id"].as_str().context("id")?,
+            u8::try_from(channel_row["channel_type"].as_u64().context("type")?)?,
+        );
         let (user, channel) = if channel_type == 1 { id.split_once('@').context("a pair")? } else { ("user01", id) };
         if !id.ends_with("____cmd") || channel_type != 1 {
             assert_eq!(
                 assert_same_history(&original, &node, user, channel, channel_type).await?,
-                usize::try_from(log["last_message_seq"].as_u64().unwrap_or(0))?
+                usize::try_from(channel_row["last_message_seq"].as_u64().unwrap_or(0))?
             );
         }
     }
@@ -153,7 +155,7 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     assert_eq!(api.get("/user/systemuids").await?.1, r#"["robot"]"#);
 
     // Data that is only in the metadata log of the old server.
-    let mut muted = Client::connect(node.tcp().await?, &original_login(&data, "user12")?).await?;
+    let mut muted = Client::connect(node.tcp_addr().await?, &original_login(&data, "user12")?).await?;
     let seq = muted.send("user01", 1, "", b"hi").await?;
     assert_eq!(muted.wait_ack(seq).await?.reason, Reason::SEND_BAN);
     let response = api.post_ok("/conversation/sync", &json!({"uid": "user03", "msg_count": 1})).await?;
@@ -161,24 +163,29 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
 
     // The unread messages are those of the old server, and a login needs the old token.
     for uid in ["user02", "user05"] {
-        let unread = api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 1})).await?;
+        let conversations = api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 1})).await?;
         let expected = Api::new(original.url())?.post_ok("/conversation/sync", &json!({"uid": uid})).await?;
-        for source in expected.as_array().filter(|rows| !rows.is_empty()).context("conversations")? {
-            let imported_row =
-                unread.as_array().into_iter().flatten().find(|row| row["channel_id"] == source["channel_id"]);
-            assert_eq!(imported_row.map(|row| &row["unread"]), Some(&source["unread"]), "{unread}");
+        for original_row in expected.as_array().filter(|rows| !rows.is_empty()).context("conversations")? {
+            let imported_row = conversations
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|row| row["channel_id"] == original_row["channel_id"]);
+            assert_eq!(imported_row.map(|row| &row["unread"]), Some(&original_row["unread"]), "{conversations}");
         }
     }
-    let old_token = original_login(&data, "with space")?;
-    Client::connect(node.tcp().await?, &old_token).await?;
-    assert!(Client::connect(node.tcp().await?, &Login { token: "another".to_owned(), ..old_token }).await.is_err());
+    let old_login = original_login(&data, "with space")?;
+    Client::connect(node.tcp_addr().await?, &old_login).await?;
+    assert!(
+        Client::connect(node.tcp_addr().await?, &Login { token: "another".to_owned(), ..old_login }).await.is_err()
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     let (original, node) =
-        (start_original().await?, Node::start(&Options { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
+        (start_original().await?, Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
     run_import(&node, &[&original.url()]).await?;
     assert_eq!(run_import(&node, &[&original.url()]).await?.0, BTreeMap::new());
 
@@ -201,8 +208,11 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     assert!(original.request_count("") < requests_before + 60, "only what is new is asked for");
     assert_eq!(assert_same_history(&original, &node, "user01", "group01", 2).await?, 47);
     assert_eq!(api.get("/cluster/channels/group02/2/subscribers").await?.1, r#"["user02"]"#);
-    Client::connect(node.tcp().await?, &Login { token: "newer".to_owned(), device_flag: 1, ..Login::new("user01") })
-        .await?;
+    Client::connect(
+        node.tcp_addr().await?,
+        &Login { token: "newer".to_owned(), device_flag: 1, ..Login::new("user01") },
+    )
+    .await?;
 
     // If an old server does not report changes, all data is compared.
     original.mutate(|data| data["silent"] = true.into());
@@ -221,7 +231,7 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&Options::default()).await?);
+    let (original, node) = (start_original().await?, Node::start(&NodeOptions::default()).await?);
     let empty =
         json!({"channel_id": "no messages yet", "channel_type": 2, "created_at": 1_797_759_311_000_000_000_i64});
     original.mutate(|data| data["channels"].as_array_mut().into_iter().for_each(|rows| rows.push(empty.clone())));
@@ -241,12 +251,12 @@ async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
             assert!(status == 400 && response.to_string().contains("wkctl import"), "{channel}: {response}");
         }
     }
-    let has_held_notice = async || {
+    let has_hold_warning = async || {
         Ok::<_, anyhow::Error>(node.wkctl_ok(&["status", "-o", "json"]).await?.contains("left channels closed"))
     };
-    wk_testkit::wait_until("a notice", async || Ok(has_held_notice().await?.then_some(()))).await?;
+    wk_testkit::wait_until("a notice", async || Ok(has_hold_warning().await?.then_some(()))).await?;
     node.wkctl_ok(&["import", "--stop"]).await?;
-    assert!(!has_held_notice().await?);
+    assert!(!has_hold_warning().await?);
     api.post_ok("/message/send", &message_body("now")).await?;
     assert_eq!(read_history(&api, "user01", "group01", 2).await?.last().context("a message")?["message_seq"], 43);
     Ok(())
@@ -254,7 +264,7 @@ async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&Options::default()).await?);
+    let (original, node) = (start_original().await?, Node::start(&NodeOptions::default()).await?);
     for _ in 0..1000 {
         original.add_message("group01", 2, &json!({}))?;
     }
@@ -268,15 +278,19 @@ async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
             let before = original.request_count(path);
             wk_testkit::wait_until("requests", async || Ok((original.request_count(path) > before + 3).then_some(())))
                 .await?;
-            if instance.is_empty() { original.crash_and_restart().await? } else { node.kill_and_wait(instance).await? }
+            if instance.is_empty() {
+                original.crash_and_restart().await?
+            } else {
+                node.kill_and_wait_ready(instance).await?
+            }
         }
         original.fail_every(0);
         anyhow::Ok(())
     };
     let args = [&*address];
-    let (imported, fault_result) = tokio::join!(run_import(&node, &args), faults);
+    let (import_result, fault_result) = tokio::join!(run_import(&node, &args), faults);
     fault_result?;
-    imported?;
+    import_result?;
     assert_eq!(assert_same_history(&original, &node, "user01", "group01", 2).await?, 1042);
     assert_eq!(assert_same_history(&original, &node, "user01", "user02", 1).await?, 30);
     Ok(())
@@ -284,7 +298,7 @@ async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn stopped_import_resumes_where_it_ended() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&Options::default()).await?);
+    let (original, node) = (start_original().await?, Node::start(&NodeOptions::default()).await?);
     for _ in 0..500 {
         original.add_message("group01", 2, &json!({}))?;
     }
@@ -296,9 +310,9 @@ async fn stopped_import_resumes_where_it_ended() -> anyhow::Result<()> {
         node.wkctl_ok(&["import", "--stop"]).await
     };
     let args = ["import", &*address];
-    let (imported, stopped) = tokio::join!(node.wkctl(&args), stop);
-    stopped?;
-    assert_eq!(imported?.status.code(), Some(7));
+    let (import_output, stop_result) = tokio::join!(node.wkctl(&args), stop);
+    stop_result?;
+    assert_eq!(import_output?.status.code(), Some(7));
     original.fail_every(0);
     let requests_before = original.request_count("allowlist");
     run_import(&node, &[&address]).await?;
@@ -309,12 +323,12 @@ async fn stopped_import_resumes_where_it_ended() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn invalid_import_source_gives_actionable_error() -> anyhow::Result<()> {
-    let options = Options { extra_yaml: "retention: {maxAge: 90d, maxCount: 10}".to_owned() };
+    let options = NodeOptions { extra_yaml: "retention: {maxAge: 90d, maxCount: 10}".to_owned() };
     let (original, node) = (FakeOriginal::start("secret").await?, Node::start(&options).await?);
     let address = original.url();
-    let tcp_addr = node.tcp().await?.to_string();
-    let manager = node.address("manager").await?;
-    let api_addr = node.address("api").await?;
+    let tcp_addr = node.tcp_addr().await?.to_string();
+    let manager = node.listener_addr("manager").await?;
+    let api_addr = node.listener_addr("api").await?;
     let cases: [(&[&str], i32, &str); 6] = [
         (&[&address], 77, "--token"),
         (&[&address, "--token", "wrong"], 77, "--token"),

@@ -1,13 +1,13 @@
 //! A user who floods the node is limited, and others are not affected.
 
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_types::Reason;
 
 #[tokio::test]
 async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()> {
-    let node = Node::start(&Options { extra_yaml: "limits: {messagesPerSecond: 1}".into() }).await?;
-    let tcp = node.tcp().await?;
+    let node = Node::start(&NodeOptions { extra_yaml: "limits: {messagesPerSecond: 1}".into() }).await?;
+    let tcp = node.tcp_addr().await?;
     // Two devices of one user.
     let mut devices = [Client::connect(tcp, &Login::new("ann")).await?, {
         Client::connect(tcp, &Login { device_id: "other".into(), device_flag: 2, ..Login::new("ann") }).await?
@@ -15,8 +15,8 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     let (mut reasons, started_at) = (Vec::new(), std::time::Instant::now());
     for n in 0..60_usize {
         let device = &mut devices[n % 2];
-        let sent = device.send("ben", 1, &format!("n{n}"), b"{}").await?;
-        reasons.push(device.wait_ack(sent).await?.reason);
+        let client_seq = device.send("ben", 1, &format!("n{n}"), b"{}").await?;
+        reasons.push(device.wait_ack(client_seq).await?.reason);
     }
     let refused = reasons.iter().filter(|reason| **reason == Reason::RATE_LIMIT).count();
     // A burst of 20, and one for each second that this took.
@@ -27,8 +27,8 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     );
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     for n in 0..10 {
-        let sent = ben.send("ann", 1, &format!("b{n}"), b"{}").await?;
-        assert!(ben.wait_ack(sent).await?.reason.is_success());
+        let client_seq = ben.send("ann", 1, &format!("b{n}"), b"{}").await?;
+        assert!(ben.wait_ack(client_seq).await?.reason.is_success());
     }
     Ok(())
 }
@@ -39,19 +39,19 @@ async fn node_serves_with_minimum_files_max() -> anyhow::Result<()> {
     let daemons = ["CLUSTER", "GATEWAY", "API", "WORKER_USER", "WORKER_CHANNEL", "WORKER_PUSH", "PLUGIN_HOST"];
     let env_names = daemons.map(|daemon| format!("WK_SUPERVISOR_DAEMONS_{daemon}_FILESMAX"));
     let node =
-        Node::start_with_env(&Options::default(), &env_names.each_ref().map(|name| (name.as_str(), "64"))).await?;
+        Node::start_with_env(&NodeOptions::default(), &env_names.each_ref().map(|name| (name.as_str(), "64"))).await?;
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.instance("gateway@0").await?.pid))?;
     let soft_limit =
         limits.lines().find(|line| line.starts_with("Max open files")).and_then(|line| line.split_whitespace().nth(3));
     assert_eq!(soft_limit, Some("64"), "{limits}");
 
     node.api().await?.create_group("g", &["ann", "ben"]).await?;
-    let tcp = node.tcp().await?;
+    let tcp = node.tcp_addr().await?;
     let (mut ann, mut ben) =
         (Client::connect(tcp, &Login::new("ann")).await?, Client::connect(tcp, &Login::new("ben")).await?);
     for n in 0..20 {
-        let sent = ann.send("g", 2, &format!("n{n}"), b"hi").await?;
-        assert!(ann.wait_ack(sent).await?.reason.is_success(), "{}", node.log_tail());
+        let client_seq = ann.send("g", 2, &format!("n{n}"), b"hi").await?;
+        assert!(ann.wait_ack(client_seq).await?.reason.is_success(), "{}", node.log_tail());
         assert_eq!(ben.next_message().await?.payload, b"hi");
     }
     assert_eq!(node.api().await?.history("ben", "g", 2).await?.len(), 20);

@@ -1,4 +1,4 @@
-//! A moderate load that records every answer, and checks the records against the log.
+//! A moderate load that records every answer, and checks the records against the history.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -112,7 +112,7 @@ async fn run_sender(
     Ok(records)
 }
 
-/// Checks that every acknowledged message is in the log with its id and sequence, that sequences have no gaps, that
+/// Checks that every acknowledged message is in the history with its id and sequence, that sequences have no gaps, that
 /// there are no duplicates, and that each sender's order is kept.
 pub(crate) async fn check_history(api: &Api, pairs: usize, acked: &[AckedMessage]) -> anyhow::Result<()> {
     use base64::Engine as _;
@@ -120,7 +120,7 @@ pub(crate) async fn check_history(api: &Api, pairs: usize, acked: &[AckedMessage
         let (sender_uid, receiver_uid) = pair_uids(pair);
         let history = api.history(&receiver_uid, &sender_uid, 1).await?;
         let mut by_text = HashMap::new();
-        let mut last = None;
+        let mut last_counter = None;
         for (index, message) in history.iter().enumerate() {
             let seq = message["message_seq"].as_u64().unwrap_or(0);
             anyhow::ensure!(seq == index as u64 + 1, "{receiver_uid}: sequence {seq} at place {index}");
@@ -128,8 +128,11 @@ pub(crate) async fn check_history(api: &Api, pairs: usize, acked: &[AckedMessage
                 base64::engine::general_purpose::STANDARD.decode(message["payload"].as_str().unwrap_or_default())?,
             )?;
             let counter: u64 = text.rsplit('/').next().unwrap_or_default().parse()?;
-            anyhow::ensure!(last.is_none_or(|l| l < counter), "{receiver_uid}: {counter} after {last:?}");
-            last = Some(counter);
+            anyhow::ensure!(
+                last_counter.is_none_or(|l| l < counter),
+                "{receiver_uid}: {counter} after {last_counter:?}"
+            );
+            last_counter = Some(counter);
             let id = message["message_id"].as_i64().unwrap_or(0);
             anyhow::ensure!(by_text.insert(text.clone(), (id, seq)).is_none(), "{text} is stored twice");
         }

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use wk_base::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::WebhookSink;
 use wk_types::message_ids::time_ms;
 
@@ -26,8 +26,8 @@ fn distinct_f64_ids<'a>(messages: impl IntoIterator<Item = &'a Value>) -> usize 
 #[tokio::test]
 async fn message_ids_stay_distinct_as_f64() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
-    let node = Node::start(&Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
-    let (api, mut ann) = (node.api().await?, Client::connect(node.tcp().await?, &Login::new("ann")).await?);
+    let node = Node::start(&NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
+    let (api, mut ann) = (node.api().await?, Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?);
     api.create_group("g1", &["ann", "ben"]).await?;
     let mut responses = Vec::new();
     for n in 0..MESSAGES_PER_SENDER {

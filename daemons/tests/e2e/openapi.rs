@@ -9,7 +9,7 @@ use tokio::process::Command;
 use wk_config::Env;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 /// Expected HTTP status for the example request. Some examples need another node, a plugin, or a message that this node
 /// does not have.
@@ -65,7 +65,7 @@ impl ExampleRequest {
 #[tokio::test]
 async fn every_openapi_example_request_works() -> anyhow::Result<()> {
     // Configure the operator account that the example for the login uses.
-    let node = Node::start(&Options { extra_yaml: "auth:\n  users: [\"admin:secret:*\"]".into() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: "auth:\n  users: [\"admin:secret:*\"]".into() }).await?;
     let api = node.api().await?;
     api.create_group("group1", &["u1", "u2"]).await?;
     let message = json!({"from_uid": "u1", "channel_id": "group1", "channel_type": 2, "payload": "aGk=",
@@ -157,7 +157,7 @@ impl CodegenDir {
 
 #[tokio::test]
 async fn sdk_generated_from_openapi_sends_and_reads() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     api.create_group("g1", &["ann", "ben"]).await?;
     let codegen = CodegenDir::new(&api.get("/docs/openapi.json").await?.1)?;

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 use crate::load::{Load, check_history};
 
@@ -22,8 +22,8 @@ async fn messages_flow_with_all_pools_in_one_process() -> anyhow::Result<()> {
 }
 
 async fn assert_messages_flow(extra_yaml: &str) -> anyhow::Result<()> {
-    let mut node = Node::start(&Options { extra_yaml: extra_yaml.into() }).await?;
-    let (tcp, api) = (node.tcp().await?, node.api().await?);
+    let mut node = Node::start(&NodeOptions { extra_yaml: extra_yaml.into() }).await?;
+    let (tcp, api) = (node.tcp_addr().await?, node.api().await?);
     let uids: Vec<String> = (0..MEMBERS).map(|n| format!("member{n}")).collect();
     api.create_group("crowd", &uids.iter().map(String::as_str).collect::<Vec<_>>()).await?;
     let mut members = Vec::new();

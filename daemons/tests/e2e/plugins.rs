@@ -8,23 +8,23 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use wk_proto::plugin::v1::{ConfigureRequest, Status};
 use wk_testkit::TEST_TIMEOUT;
-use wk_testkit::node::{Node, Options};
-use wk_testkit::plugin::{self, Plugin};
+use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::plugin::{self, PluginProcess};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 /// No warm-up, because these plugins need none.
-fn no_warmup_options() -> Options {
-    Options { extra_yaml: "plugin:\n  warmup: 0s\n".into() }
+fn no_warmup_options() -> NodeOptions {
+    NodeOptions { extra_yaml: "plugin:\n  warmup: 0s\n".into() }
 }
 
 #[tokio::test]
 async fn plugin_serves_routes_and_calls_host_api() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
-    let pages = Plugin::start(&node, "pages").await?;
+    let pages_plugin = PluginProcess::start(&node, "pages").await?;
     let (api, mut host) = (node.api().await?, plugin::connect_host(&node).await?);
     api.create_group("g", &["ann", "ben"]).await?;
     let request = |method: &str, path: &str, query: &[(&str, &str)], body: &str| wk_proto::plugin::v1::RouteRequest {
-        no: pages.plugin_no().into(),
+        no: pages_plugin.plugin_no().into(),
         method: method.into(),
         path: path.into(),
         headers: vec![wk_proto::plugin::v1::Pair { name: "content-type".into(), value: "application/json".into() }],
@@ -36,17 +36,19 @@ async fn plugin_serves_routes_and_calls_host_api() -> anyhow::Result<()> {
     };
     let page = host.route(request("GET", "/", &[], "")).await?.into_inner();
     ensure!(page.status == 200 && page.body.starts_with(b"<h1>"), "{page:?}");
-    let greeted = host.route(request("POST", "/greet", &[("word", "你好")], r#"{"name":"ann"}"#)).await?.into_inner();
-    let response: Value = serde_json::from_slice(&greeted.body)?;
+    let greet_response =
+        host.route(request("POST", "/greet", &[("word", "你好")], r#"{"name":"ann"}"#)).await?.into_inner();
+    let response: Value = serde_json::from_slice(&greet_response.body)?;
     ensure!(
-        greeted.status == 201 && response == json!({"text": "你好 ann", "type": "application/json"}),
-        "{greeted:?}"
+        greet_response.status == 201 && response == json!({"text": "你好 ann", "type": "application/json"}),
+        "{greet_response:?}"
     );
     ensure!(host.route(request("GET", "/nowhere", &[], "")).await?.into_inner().status == 404);
     ensure!(host.route(request("PUT", "/", &[], "")).await?.into_inner().status == 405);
 
-    let queried = host.route(request("GET", "/ask", &[("channel_id", "g"), ("uid", "ann")], "")).await?.into_inner();
-    let response: Value = serde_json::from_slice(&queried.body)?;
+    let query_response =
+        host.route(request("GET", "/ask", &[("channel_id", "g"), ("uid", "ann")], "")).await?.into_inner();
+    let response: Value = serde_json::from_slice(&query_response.body)?;
     let stored = &response["messages"][0];
     ensure!(
         stored["messageId"] == response["sent"] && stored["from"] == "plugin" && stored["messageSeq"] == 1,
@@ -72,7 +74,7 @@ const PROBE_GROUP: &str = "trial";
 /// Output file of the plugin `archive`, in the folder of its node.
 const ARCHIVE_PATH: &str = "plugins/plugindata/wk.plugin.archive/archive";
 
-/// Returns the lines that the archive has written, without duplicates and trial messages.
+/// Returns the lines that the archive has written, without duplicates and probe messages.
 async fn wait_archived(node: &Node, count: usize) -> anyhow::Result<Vec<String>> {
     let file = node.dir().join(ARCHIVE_PATH);
     let read = async {
@@ -107,13 +109,13 @@ async fn send_until_decided(user: &mut SdkUser, text: &str) -> anyhow::Result<Va
 #[tokio::test]
 async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
-    let mut filter = Plugin::start(&node, "filter").await?;
-    let (api, addr) = (node.api().await?, node.ws().await?);
+    let mut filter = PluginProcess::start(&node, "filter").await?;
+    let (api, ws_url) = (node.api().await?, node.ws_url().await?);
     api.create_group("g", &["ann", "ben"]).await?;
     let (mut ann, mut ben) = (SdkUser::start(Sdk::Js, "ann").await?, SdkUser::start(Sdk::Js, "ben").await?);
     for (user, uid) in [(&mut ann, "ann"), (&mut ben, "ben")] {
         api.set_token(uid, "t", 1).await?;
-        ensure!(user.login(&addr, uid, "t", 1).await?["status"] == 1);
+        ensure!(user.login(&ws_url, uid, "t", 1).await?["status"] == 1);
     }
     api.create_group(PROBE_GROUP, &["ann"]).await?;
     wk_testkit::wait_until("the filter", async || {
@@ -126,7 +128,7 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
     // A restarted worker accepts no message until it knows about the filter plugin.
     for _ in 0..2 {
         let (killed, reason) =
-            tokio::join!(node.kill_and_wait("worker.channel@0"), send_until_decided(&mut ann, "darn"));
+            tokio::join!(node.kill_and_wait_ready("worker.channel@0"), send_until_decided(&mut ann, "darn"));
         killed?;
         let reason = reason?;
         ensure!(reason == 11, "{reason}");
@@ -156,12 +158,12 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
 #[tokio::test]
 async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
-    let _assistant = Plugin::start(&node, "assistant").await?;
-    let (api, addr) = (node.api().await?, node.ws().await?);
+    let _assistant = PluginProcess::start(&node, "assistant").await?;
+    let (api, ws_url) = (node.api().await?, node.ws_url().await?);
     api.post_ok("/user/update_plugin_no", &json!({"uid": "bot", "plugin_no": "wk.plugin.assistant"})).await?;
     api.set_token("ann", "t", 1).await?;
     let mut ann = SdkUser::start(Sdk::Js, "ann").await?;
-    ensure!(ann.login(&addr, "ann", "t", 1).await?["status"] == 1);
+    ensure!(ann.login(&ws_url, "ann", "t", 1).await?["status"] == 1);
     ann.send("bot", 1, "hi").await?;
     ann.wait_message("echo: hi").await?;
     api.create_group("g", &["ann", "bot", "ben"]).await?;
@@ -191,8 +193,8 @@ async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
 #[tokio::test]
 async fn archive_plugin_gets_every_message_despite_kills() -> anyhow::Result<()> {
     // The plugin opens its file first, and no message may be sent before that.
-    let node = Node::start(&Options::default()).await?;
-    let mut archive = Plugin::start(&node, "archive").await?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let mut archive = PluginProcess::start(&node, "archive").await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben"]).await?;
     let send = async |from: &str, channel: &str, channel_type: u8, text: &str| {
@@ -216,14 +218,14 @@ async fn archive_plugin_gets_every_message_despite_kills() -> anyhow::Result<()>
     archive.signal(Signal::SIGKILL)?;
     archive.wait_exit().await?;
     send("ann", "g", 2, "three").await?;
-    node.kill_and_wait("plugin-host@0").await?;
+    node.kill_and_wait_ready("plugin-host@0").await?;
     send("ann", "g", 2, "four").await?;
-    let _archive = Plugin::start(&node, "archive").await?;
+    let _archive = PluginProcess::start(&node, "archive").await?;
     send("ann", "g", 2, "five").await?;
     let lines = wait_archived(&node, 5).await?;
     ensure!(lines.ends_with(&["g 2 ann three", "g 3 ann four", "g 4 ann five"].map(str::to_owned)), "{lines:?}");
     // The plugin keeps running when the host dies, and continues with the next one.
-    node.kill_and_wait("plugin-host@0").await?;
+    node.kill_and_wait_ready("plugin-host@0").await?;
     send("ann", "g", 2, "six").await?;
     ensure!(wait_archived(&node, 6).await?.contains(&"g 5 ann six".to_owned()));
     Ok(())

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use serde_json::Value;
 use tokio::process::Command;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::{skip, wait_until};
 
@@ -44,8 +44,9 @@ fn dashboard_queries() -> anyhow::Result<Vec<(String, String)>> {
     let panels = dashboard["panels"].as_array().context("panels")?;
     let panel_queries = |panel: &Value| {
         let title = panel["title"].to_string();
-        let texts = panel["targets"].as_array().into_iter().flatten().filter_map(|target| target["expr"].as_str());
-        texts
+        let expressions =
+            panel["targets"].as_array().into_iter().flatten().filter_map(|target| target["expr"].as_str());
+        expressions
             .map(|text| (title.clone(), text.replace("$__rate_interval", "10s").replace("$node", ".*")))
             .collect::<Vec<_>>()
     };
@@ -57,8 +58,9 @@ async fn every_dashboard_query_returns_data() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let port = ReservedPort::new()?;
     let backend = ReservedPort::new()?;
-    let node = Node::start(&Options { extra_yaml: format!("webhook:\n  httpAddr: http://{backend}/hook\n") }).await?;
-    let manager = node.manager().await?;
+    let node =
+        Node::start(&NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: http://{backend}/hook\n") }).await?;
+    let manager = node.manager_api().await?;
     let target = manager.base_url().trim_start_matches("http://");
     let config = dir.path().join("prometheus.yml");
     let text = format!(

@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, ensure};
 use wk_testkit::client::{Client, Event, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 use crate::chat_load::{ChatLoad, check_delivery};
 
-fn reactor_options(reactor: &str) -> Options {
-    Options { extra_yaml: format!("mode: test\ngateway:\n  reactor: {reactor}") }
+fn reactor_options(reactor: &str) -> NodeOptions {
+    NodeOptions { extra_yaml: format!("mode: test\ngateway:\n  reactor: {reactor}") }
 }
 
 #[tokio::test]
@@ -15,19 +15,19 @@ async fn roll_restart_and_reload_keep_clients_connected() -> anyhow::Result<()> 
     for reactor in ["auto", "epoll"] {
         let node = Node::start(&reactor_options(reactor)).await?;
         let before = node.instance("gateway@0").await?;
-        let mut idle_client = Client::connect(node.tcp().await?, &Login::new("quiet")).await?;
+        let mut idle_client = Client::connect(node.tcp_addr().await?, &Login::new("quiet")).await?;
         let mut load = ChatLoad::start(&node).await?;
         let run = async {
-            load.wait_acks(200).await?;
+            load.wait_more_acks(200).await?;
             for (round, command) in ["roll", "restart", "roll", "restart"].into_iter().enumerate() {
                 node.wkctl_ok(&[command, "gateway"]).await?;
-                load.wait_acks(200).await.with_context(|| format!("after {command} {round}"))?;
+                load.wait_more_acks(200).await.with_context(|| format!("after {command} {round}"))?;
             }
             let file = node.dir().join("wukongim.yaml");
             std::fs::write(&file, std::fs::read_to_string(&file)? + "disableJSONRPC: true\n")?;
             node.wkctl_ok(&["reload", "--apply"]).await?;
             node.wait_status("up to date", |s| s.instances.iter().all(|i| i.pending_restart.is_empty())).await?;
-            load.wait_acks(200).await?;
+            load.wait_more_acks(200).await?;
             check_delivery(&load.finish().await?, true)?;
             let after = node.instance("gateway@0").await?;
             ensure!((after.pid, after.generation) == (before.pid, before.generation), "another process serves");
@@ -39,8 +39,8 @@ async fn roll_restart_and_reload_keep_clients_connected() -> anyhow::Result<()> 
                 "the idle client got another event before the PONG"
             );
             // A restarted worker learns of all connected clients.
-            node.kill_and_wait("worker.push@0").await?;
-            let mut sender = Client::connect(node.tcp().await?, &Login::new("friend")).await?;
+            node.kill_and_wait_ready("worker.push@0").await?;
+            let mut sender = Client::connect(node.tcp_addr().await?, &Login::new("friend")).await?;
             sender.send("quiet", 1, "n", b"still there?").await?;
             ensure!(idle_client.next_message().await?.payload == b"still there?");
             // With `--fast` a new process starts. The command first warns that clients will have to connect again.
@@ -62,8 +62,8 @@ async fn roll_restart_and_reload_keep_clients_connected() -> anyhow::Result<()> 
 #[tokio::test]
 async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
     let fault_file = tempfile::NamedTempFile::new()?;
-    let fault_spec = ("WK_FAULT_REEXEC", fault_file.path().to_str().context("a path that is text")?);
-    let env = [fault_spec, ("WK_SUPERVISOR_DAEMONS_GATEWAY_ORPHANS", "kill")];
+    let fault_env = ("WK_FAULT_REEXEC", fault_file.path().to_str().context("a path that is text")?);
+    let env = [fault_env, ("WK_SUPERVISOR_DAEMONS_GATEWAY_ORPHANS", "kill")];
     let mut node = Node::start_with_env(&reactor_options("auto"), &env).await?;
     let gateway_pid = node.instance("gateway@0").await?.pid;
     let mut load = ChatLoad::start(&node).await?;
@@ -77,7 +77,7 @@ async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
             ("go-on:hang", rollback_text),
         ] {
             std::fs::write(&fault_file, fault_spec)?;
-            load.wait_acks(100).await?;
+            load.wait_more_acks(100).await?;
             let output = node.wkctl(&["roll", "gateway"]).await?;
             let printed =
                 String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
@@ -92,7 +92,7 @@ async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
         // A temporary error is retried.
         std::fs::write(&fault_file, "pack:error")?;
         node.wkctl_ok(&["roll", "gateway"]).await?;
-        load.wait_acks(100).await?;
+        load.wait_more_acks(100).await?;
         check_delivery(&load.finish().await?, true)?;
         ensure!(node.instance("gateway@0").await?.pid == gateway_pid, "another process serves");
         Ok(())
@@ -127,7 +127,7 @@ async fn reexec_accepts_only_adjacent_handover_formats() -> anyhow::Result<()> {
             ("0", accepted),
         ] {
             std::fs::write(&fault_file, format!("format:{format_offset}"))?;
-            load.wait_acks(100).await?;
+            load.wait_more_acks(100).await?;
             let output = node.wkctl(&["roll", "gateway"]).await?;
             let printed =
                 String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
@@ -138,7 +138,7 @@ async fn reexec_accepts_only_adjacent_handover_formats() -> anyhow::Result<()> {
                 output.status
             );
         }
-        load.wait_acks(100).await?;
+        load.wait_more_acks(100).await?;
         check_delivery(&load.finish().await?, true)?;
         let log = std::fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;
         ensure!(log.matches("clients stayed connected").count() == 6, "programs were not exchanged");

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 const GROUPS: usize = 8;
 const WRITERS: usize = 4;
@@ -57,7 +57,7 @@ async fn send_messages(api: &Api, count: usize) -> anyhow::Result<()> {
 #[expect(clippy::print_stdout, reason = "figures for a run by hand")]
 async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Result<(u64, u64)> {
     let extra_yaml = format!("mode: test\nretention:\n  totalBytes: {limit_mb}MB\nstorage:\n  flushEvery: 1s\n");
-    let node = Node::start_with_env(&Options { extra_yaml }, &[("WK_FAULT_RETENTION_HOUR_MS", "2000")]).await?;
+    let node = Node::start_with_env(&NodeOptions { extra_yaml }, &[("WK_FAULT_RETENTION_HOUR_MS", "2000")]).await?;
     let api = node.api().await?;
     for n in 0..GROUPS {
         api.create_group(&format!("g{n}"), &["ann", "ben"]).await?;
@@ -117,16 +117,17 @@ async fn check_conversations(api: &Api) -> anyhow::Result<()> {
         let (mut mismatches, mut empty_groups) = (Vec::new(), 0);
         for n in 0..GROUPS {
             let id = format!("g{n}");
-            let oldest = json!({"login_uid": "ben", "channel_id": id, "channel_type": 2, "start_message_seq": 1,
+            let request = json!({"login_uid": "ben", "channel_id": id, "channel_type": 2, "start_message_seq": 1,
                 "limit": 1, "pull_mode": 1});
-            let oldest = api.post_ok("/channel/messagesync", &oldest).await?["messages"][0].clone();
-            let listed = response
+            let oldest = api.post_ok("/channel/messagesync", &request).await?["messages"][0].clone();
+            let listed_conversation = response
                 .as_array()
                 .context("conversations")?
                 .iter()
                 .find(|conversation| conversation["channel_id"] == id.as_str());
-            let newest = listed.map_or(0, |listed| seq(&listed["recents"][0]));
-            let unread = listed.map_or(0, |listed| listed["unread"].as_u64().unwrap_or(0));
+            let newest = listed_conversation.map_or(0, |listed_conversation| seq(&listed_conversation["recents"][0]));
+            let unread = listed_conversation
+                .map_or(0, |listed_conversation| listed_conversation["unread"].as_u64().unwrap_or(0));
             // The limit removes the oldest messages of all groups, so a group whose writer has finished early may have
             // none left.
             empty_groups += usize::from(oldest.is_null());

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 use crate::cluster::MACHINE_LOCK;
 
@@ -31,7 +31,7 @@ const IN_FLIGHT_MAX: usize = 16;
 struct PortStats {
     served: u32,
     slowest: Duration,
-    failed: Vec<(Instant, String)>,
+    failures: Vec<(Instant, String)>,
 }
 
 /// Pauses of the test itself that are longer than this are recorded. Connections that fail during them are ignored,
@@ -42,10 +42,10 @@ type SharedStats = Arc<Mutex<PortStats>>;
 
 #[tokio::test]
 async fn no_connection_is_refused_during_gateway_and_api_roll() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let (rolls, rate) = (env_u32("WK_ROLLS", DEFAULT_ROLLS), env_u32("WK_ROLL_RATE", DEFAULT_RATE));
-    let mut node = Node::start(&Options::default()).await?;
-    let (tcp, http) = (node.tcp().await?, node.address("api").await?.parse()?);
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    let (tcp, http) = (node.tcp_addr().await?, node.listener_addr("api").await?.parse()?);
     let (tcp_stats, http_stats) = (SharedStats::default(), SharedStats::default());
     let stop = Arc::new(Notify::new());
     let load = tokio::spawn(open_connections(
@@ -66,11 +66,11 @@ async fn no_connection_is_refused_during_gateway_and_api_roll() -> anyhow::Resul
     let stalls = load.await?;
     for (port, stats) in [("tcp", tcp_stats), ("api", http_stats)] {
         let mut stats = stats.lock();
-        stats.failed.retain(|(started_at, _)| {
+        stats.failures.retain(|(started_at, _)| {
             !stalls.iter().any(|(from, to)| *from < *started_at + STALL_THRESHOLD && *started_at < *to)
         });
-        println!("{port}: {} served, slowest {:?}, {} failed", stats.served, stats.slowest, stats.failed.len());
-        assert_eq!(stats.failed, Vec::new(), "{port}\n{}", node.log_tail());
+        println!("{port}: {} served, slowest {:?}, {} failed", stats.served, stats.slowest, stats.failures.len());
+        assert_eq!(stats.failures, Vec::new(), "{port}\n{}", node.log_tail());
         assert!(stats.served > rolls, "{port}: nobody came");
     }
     assert_eq!(node.stop().await?, Some(0), "{}", node.log_tail());
@@ -128,7 +128,7 @@ async fn open_connections(
             match outcome {
                 Ok(()) => stats.served += 1,
                 Err(err) => {
-                    stats.failed.push((started_at, format!("number {n} after {:?}: {err:#}", started_at.elapsed())))
+                    stats.failures.push((started_at, format!("number {n} after {:?}: {err:#}", started_at.elapsed())))
                 }
             }
             stats.slowest = stats.slowest.max(started_at.elapsed());

@@ -11,15 +11,15 @@ use anyhow::{Context as _, ensure};
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{Snapshot, StatusRequest};
-use wk_testkit::node::{Node, Options, bin_dir};
+use wk_testkit::node::{Node, NodeOptions, bin_dir};
 
-use crate::chat_load::{ChatLoad, POOLS, check_delivery};
+use crate::chat_load::{ChatLoad, WORKER_POOLS, check_delivery};
 
 const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 const FAILING_SCRIPT: &str = "#!/bin/sh\nexit 3\n";
 
-fn two_workers_per_pool() -> Options {
-    Options { extra_yaml: "workers:\n  user: 2\n  channel: 2\n  push: 2".into() }
+fn two_workers_per_pool() -> NodeOptions {
+    NodeOptions { extra_yaml: "workers:\n  user: 2\n  channel: 2\n  push: 2".into() }
 }
 
 /// Returns the generation of each worker.
@@ -34,10 +34,10 @@ fn worker_generations(snapshot: &Snapshot) -> BTreeMap<String, u64> {
 
 /// Returns the number of ready slots in the pool with the fewest.
 fn min_ready_slots(snapshot: &Snapshot) -> usize {
-    let ready = |pool: &str| {
+    let ready_count = |pool: &str| {
         snapshot.instances.iter().filter(|i| i.name.starts_with(pool) && i.state() == State::Ready).count()
     };
-    POOLS.map(ready).into_iter().min().unwrap_or(0)
+    WORKER_POOLS.map(ready_count).into_iter().min().unwrap_or(0)
 }
 
 /// Runs `work`, and returns the smallest number of ready slots in a pool during it.
@@ -59,7 +59,7 @@ async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()
     let node = Node::start(&two_workers_per_pool()).await?;
     let mut load = ChatLoad::start(&node).await?;
     let run = async {
-        load.wait_acks(200).await?;
+        load.wait_more_acks(200).await?;
         for (surge, expected_min) in [(&[][..], 1), (&["--surge", "1"][..], 2)] {
             let before = worker_generations(&node.status().await?);
             let args = [&["roll", "worker", "--min-ready", "300ms"][..], surge].concat();
@@ -70,7 +70,7 @@ async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()
             let expected: BTreeMap<String, u64> =
                 before.into_iter().map(|(name, generation)| (name, generation + 1)).collect();
             node.wait_status(&format!("rolled once: {expected:?}"), |s| worker_generations(s) == expected).await?;
-            load.wait_acks(200).await.with_context(|| format!("after {args:?}"))?;
+            load.wait_more_acks(200).await.with_context(|| format!("after {args:?}"))?;
         }
         check_delivery(&load.finish().await?, true)
     };
@@ -78,17 +78,17 @@ async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()
 }
 
 /// Replaces a program, like a package manager does.
-fn install(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
-    let (new, path) = (dir.join("new"), dir.join(name));
-    write(&new)?;
-    Ok(std::fs::rename(new, path)?)
+fn install_program(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
+    let (temp_path, path) = (dir.join("new"), dir.join(name));
+    write(&temp_path)?;
+    Ok(std::fs::rename(temp_path, path)?)
 }
 
 /// Starts a node with its programs in a separate folder.
-async fn start_with_own_bin_dir(options: &Options) -> anyhow::Result<(Node, tempfile::TempDir)> {
-    let (dir, real_path) = (tempfile::tempdir()?, bin_dir()?);
+async fn start_with_own_bin_dir(options: &NodeOptions) -> anyhow::Result<(Node, tempfile::TempDir)> {
+    let (dir, real_bin_dir) = (tempfile::tempdir()?, bin_dir()?);
     for name in BINARIES {
-        symlink(real_path.join(name), dir.path().join(name))?;
+        symlink(real_bin_dir.join(name), dir.path().join(name))?;
     }
     Ok((Node::start_with_env(options, &[("WK_BIN_DIR", &dir.path().to_string_lossy())]).await?, dir))
 }
@@ -96,11 +96,11 @@ async fn start_with_own_bin_dir(options: &Options) -> anyhow::Result<(Node, temp
 /// A downgrade to release 0.1 is refused, because that release cannot read data of a newer feature level.
 #[tokio::test]
 async fn incompatible_downgrade_is_refused_before_any_stop() -> anyhow::Result<()> {
-    let (node, dir) = start_with_own_bin_dir(&Options::default()).await?;
+    let (node, dir) = start_with_own_bin_dir(&NodeOptions::default()).await?;
     let before = node.status().await?;
-    install(dir.path(), "wk-cluster", |new| {
-        std::fs::write(new, "#!/bin/sh\n[ \"$1\" = --version ] && echo wk-cluster 0.1.0 || exit 64\n")?;
-        std::fs::set_permissions(new, std::fs::Permissions::from_mode(0o755))
+    install_program(dir.path(), "wk-cluster", |temp_path| {
+        std::fs::write(temp_path, "#!/bin/sh\n[ \"$1\" = --version ] && echo wk-cluster 0.1.0 || exit 64\n")?;
+        std::fs::set_permissions(temp_path, std::fs::Permissions::from_mode(0o755))
     })?;
     for args in [&["roll"][..], &["roll", "--dry-run"], &["roll", "cluster"], &["restart", "cluster"], &["reexec"]] {
         let output = node.wkctl(args).await?;
@@ -115,7 +115,7 @@ async fn incompatible_downgrade_is_refused_before_any_stop() -> anyhow::Result<(
     // Other daemons can still be rolled. So can the cluster daemon, after the old program is back.
     node.wkctl_ok(&["roll", "api", "--min-ready", "10ms"]).await?;
     let real_path = bin_dir()?.join("wk-cluster");
-    install(dir.path(), "wk-cluster", |new| std::fs::copy(real_path, new).map(drop))?;
+    install_program(dir.path(), "wk-cluster", |temp_path| std::fs::copy(real_path, temp_path).map(drop))?;
     node.wkctl_ok(&["roll", "cluster", "--min-ready", "10ms"]).await.map(drop)
 }
 
@@ -125,30 +125,30 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
     let real_bin_dir = bin_dir()?;
     let mut load = ChatLoad::start(&node).await?;
     let run = async {
-        load.wait_acks(200).await?;
+        load.wait_more_acks(200).await?;
         let before = worker_generations(&node.status().await?);
-        install(dir.path(), "wk-worker", |new| {
-            std::fs::write(new, FAILING_SCRIPT)?;
-            std::fs::set_permissions(new, std::fs::Permissions::from_mode(0o755))
+        install_program(dir.path(), "wk-worker", |temp_path| {
+            std::fs::write(temp_path, FAILING_SCRIPT)?;
+            std::fs::set_permissions(temp_path, std::fs::Permissions::from_mode(0o755))
         })?;
         // With an additional slot, the bad version is found before any worker is replaced.
         let output = node.wkctl(&["roll", "worker", "--surge", "1", "--min-ready", "300ms"]).await?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@2 failed: exit 3"), "{output:?}");
         node.wait_status("without the added one", |s| worker_generations(s) == before).await?;
-        load.wait_acks(200).await?;
+        load.wait_more_acks(200).await?;
         // Without an additional slot, only the first worker is down.
         let output = node.wkctl(&["roll", "worker", "--min-ready", "300ms"]).await?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@0 failed: exit 3"), "{output:?}");
-        install(dir.path(), "wk-worker", |new| symlink(real_bin_dir.join("wk-worker"), new))?;
-        let others = |s: &Snapshot| {
+        install_program(dir.path(), "wk-worker", |temp_path| symlink(real_bin_dir.join("wk-worker"), temp_path))?;
+        let other_generations = |s: &Snapshot| {
             worker_generations(s).into_iter().filter(|(name, _)| name != "worker.user@0").collect::<BTreeMap<_, _>>()
         };
         let expected: BTreeMap<String, u64> =
             before.iter().filter(|(name, _)| *name != "worker.user@0").map(|(n, g)| (n.clone(), *g)).collect();
         ensure!(
-            others(&node.status().await?) == expected,
+            other_generations(&node.status().await?) == expected,
             "the others stayed: {:?}",
             worker_generations(&node.status().await?)
         );
@@ -157,7 +157,7 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
         let args: Vec<&str> = command.split_whitespace().chain(["--min-ready", "300ms"]).collect();
         let text = node.wkctl_ok(&args).await?;
         ensure!(text.contains("rolled 6"), "{text}");
-        load.wait_acks(200).await?;
+        load.wait_more_acks(200).await?;
         check_delivery(&load.finish().await?, true)
     };
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))

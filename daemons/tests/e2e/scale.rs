@@ -14,11 +14,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::systemd::SystemdNode;
 use wk_types::{Daemon, InstanceName, ProcessAddr};
 
-use crate::chat_load::{ChatLoad, POOLS, check_delivery};
+use crate::chat_load::{ChatLoad, WORKER_POOLS, check_delivery};
 
 /// Number of users who connect and disconnect during the test.
 const CHURN_USERS: usize = 8;
@@ -38,14 +38,14 @@ async fn scale(node: &Node, pool: &str, slots: usize) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn pools_scale_under_load_without_client_impact() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let mut load = ChatLoad::start(&node).await?;
     let run = async {
-        load.wait_acks(200).await?;
+        load.wait_more_acks(200).await?;
         for slots in [4, 1, 2, 3, 1] {
-            for pool in POOLS {
+            for pool in WORKER_POOLS {
                 scale(&node, pool, slots).await?;
-                load.wait_acks(200).await.with_context(|| format!("after {pool}={slots}"))?;
+                load.wait_more_acks(200).await.with_context(|| format!("after {pool}={slots}"))?;
             }
         }
         check_delivery(&load.finish().await?, true)
@@ -55,11 +55,11 @@ async fn pools_scale_under_load_without_client_impact() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let mut load = ChatLoad::start(&node).await?;
     let run = async {
-        load.wait_acks(200).await?;
-        for (pool, victims) in POOLS.iter().flat_map(|pool| [(pool, [0, 1]), (pool, [0, 2])]) {
+        load.wait_more_acks(200).await?;
+        for (pool, victims) in WORKER_POOLS.iter().flat_map(|pool| [(pool, [0, 1]), (pool, [0, 2])]) {
             for (slots, victim) in [3, 1].into_iter().zip(victims) {
                 let name = format!("{pool}@{}", if slots == 3 { 0 } else { victim });
                 let scaling = scale(&node, pool, slots);
@@ -71,7 +71,7 @@ async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
                 };
                 let (scaled, killed) = tokio::join!(scaling, killing);
                 scaled.and(killed).with_context(|| format!("{pool}={slots} without {name}"))?;
-                load.wait_acks(200).await.with_context(|| format!("after {pool}={slots} without {name}"))?;
+                load.wait_more_acks(200).await.with_context(|| format!("after {pool}={slots} without {name}"))?;
                 // Resets the count of crashes.
                 node.wkctl_ok(&["start"]).await?;
             }
@@ -83,29 +83,29 @@ async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn users_log_in_during_bucket_move() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
-    let tcp = node.tcp().await?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let tcp = node.tcp_addr().await?;
     let (stop, logins) = (Arc::new(AtomicBool::new(false)), Arc::new(watch::Sender::new(0)));
-    let mut churners = JoinSet::new();
+    let mut login_tasks = JoinSet::new();
     for user in 0..CHURN_USERS {
-        churners.spawn(login_loop(tcp, user, Arc::clone(&stop), Arc::clone(&logins)));
+        login_tasks.spawn(login_loop(tcp, user, Arc::clone(&stop), Arc::clone(&logins)));
     }
     let run = async {
         for slots in [3, 1, 2, 1] {
-            for pool in POOLS {
+            for pool in WORKER_POOLS {
                 scale(&node, pool, slots).await?;
                 let target = *logins.borrow() + 2 * CHURN_USERS;
                 let mut logins_rx = logins.subscribe();
                 tokio::select! {
                     reached = timeout(TEST_TIMEOUT, logins_rx.wait_for(|logins| *logins >= target)) =>
                         drop(reached.context("nobody comes any more")??),
-                    Some(ended) = churners.join_next() => ended??,
+                    Some(ended) = login_tasks.join_next() => ended??,
                 }
             }
         }
         stop.store(true, Ordering::Relaxed);
-        while let Some(user) = churners.join_next().await {
-            user??;
+        while let Some(result) = login_tasks.join_next().await {
+            result??;
         }
         Ok(())
     };
@@ -126,8 +126,8 @@ async fn login_loop(
         }
         let uid = format!("c{user}-{count}");
         let mut phone = Client::connect(tcp, &Login::new(&uid)).await.with_context(|| format!("login of {uid}"))?;
-        let web = Login { device_flag: 1, device_id: format!("{uid}-web"), ..Login::new(&uid) };
-        let mut web = Client::connect(tcp, &web).await.with_context(|| format!("second login of {uid}"))?;
+        let web_login = Login { device_flag: 1, device_id: format!("{uid}-web"), ..Login::new(&uid) };
+        let mut web = Client::connect(tcp, &web_login).await.with_context(|| format!("second login of {uid}"))?;
         let seq = phone.send("friend", 1, &uid, uid.as_bytes()).await?;
         let ack = phone.wait_ack(seq).await.with_context(|| format!("answer to {uid}"))?;
         ensure!(ack.reason.is_success(), "{uid} was answered with {}", ack.reason.name());
@@ -143,10 +143,10 @@ async fn login_loop(
 #[tokio::test]
 async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let mut load = ChatLoad::start_tcp(node.api()?, node.tcp()?).await?;
+    let mut load = ChatLoad::start_tcp(node.api()?, node.tcp_addr()?).await?;
     let run = async {
-        load.wait_acks(200).await?;
-        for pool in POOLS {
+        load.wait_more_acks(200).await?;
+        for pool in WORKER_POOLS {
             for slots in [&[1][..], &[1, 2], &[3]] {
                 let names: Vec<InstanceName> =
                     slots.iter().filter_map(|slot| format!("{pool}@{slot}").parse().ok()).collect();
@@ -157,14 +157,14 @@ async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Resul
                     node.wait_ready(*name).await?;
                 }
                 wait_bucket_owners(&node, pool, slots).await?;
-                load.wait_acks(200).await.with_context(|| format!("with {pool} {slots:?}"))?;
+                load.wait_more_acks(200).await.with_context(|| format!("with {pool} {slots:?}"))?;
                 for name in &names {
                     let code = node.signal_and_wait(*name, Signal::SIGTERM).await?;
                     ensure!(code == Some(0), "{name} ended with {code:?}");
                 }
                 // Each worker ended only after its buckets had moved.
                 wait_bucket_owners(&node, pool, &[]).await?;
-                load.wait_acks(200).await.with_context(|| format!("without {pool} {slots:?}"))?;
+                load.wait_more_acks(200).await.with_context(|| format!("without {pool} {slots:?}"))?;
             }
         }
         check_delivery(&load.finish().await?, true)
@@ -178,27 +178,27 @@ async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Resul
 #[tokio::test]
 async fn unit_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let mut load = ChatLoad::start_tcp(node.api()?, node.tcp()?).await?;
+    let mut load = ChatLoad::start_tcp(node.api()?, node.tcp_addr()?).await?;
     let run = async {
-        load.wait_acks(200).await?;
-        for pool in POOLS {
+        load.wait_more_acks(200).await?;
+        for pool in WORKER_POOLS {
             let name: InstanceName = format!("{pool}@1").parse()?;
             node.spawn(name)?;
             node.wait_ready(name).await?;
             node.kill_and_restart(name).await?;
             wait_bucket_owners(&node, pool, &[1]).await?;
-            load.wait_acks(200).await.with_context(|| format!("with {name}"))?;
+            load.wait_more_acks(200).await.with_context(|| format!("with {name}"))?;
             node.kill_and_restart(name).await?;
-            load.wait_acks(200).await.with_context(|| format!("after the death of {name}"))?;
+            load.wait_more_acks(200).await.with_context(|| format!("after the death of {name}"))?;
             // The worker is killed while it leaves, and systemd does not restart it. Its open work goes to the next
             // owner.
             node.signal(name, Signal::SIGTERM)?;
             let daemon = pool.parse()?;
             let is_leaving = |t: &wk_rpc::Table| (bucket_owners(t, daemon)[1] == [0]).then_some(());
-            node.wait_table("that it leaves", is_leaving).await?;
+            node.wait_node_table("that it leaves", is_leaving).await?;
             node.signal_and_wait(name, Signal::SIGKILL).await?;
             wait_bucket_owners(&node, pool, &[]).await?;
-            load.wait_acks(200).await.with_context(|| format!("without {name}"))?;
+            load.wait_more_acks(200).await.with_context(|| format!("without {name}"))?;
         }
         check_delivery(&load.finish().await?, false)
     };
@@ -211,5 +211,5 @@ async fn wait_bucket_owners(node: &SystemdNode, pool: &str, extra_slots: &[u16])
     let daemon = pool.parse()?;
     let expected: Vec<u16> = std::iter::once(0).chain(extra_slots.iter().copied()).collect();
     let is_balanced = |t: &wk_rpc::Table| bucket_owners(t, daemon).iter().all(|slots| *slots == expected).then_some(());
-    node.wait_table(&format!("that {expected:?} share {pool}"), is_balanced).await
+    node.wait_node_table(&format!("that {expected:?} share {pool}"), is_balanced).await
 }

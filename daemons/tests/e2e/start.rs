@@ -1,11 +1,11 @@
 //! Tests the start of a node: its output, the error message after a failed start, and a start with many slot groups.
 
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 #[tokio::test]
 async fn invalid_cluster_addr_gives_one_clear_error() -> anyhow::Result<()> {
     let extra_yaml = "cluster:\n  addr: \"invalid-address\"\n  nodeId: 1001".to_owned();
-    let mut node = Node::spawn(&Options { extra_yaml })?;
+    let mut node = Node::spawn(&NodeOptions { extra_yaml })?;
     let code = node.wait_exit().await?;
     assert!(code.is_some_and(|c| c != 0), "exit {code:?}");
     let log_tail = node.log_tail();
@@ -21,7 +21,7 @@ async fn invalid_cluster_addr_gives_one_clear_error() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn start_reports_all_components_health_and_metrics() -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     // The supervisor prints in parallel, so the output may come shortly after the node is ready.
     wk_testkit::wait_until("the components in the output", async || {
         let printed = std::fs::read_to_string(node.dir().join("supervisor.out"))?;
@@ -36,7 +36,7 @@ async fn start_reports_all_components_health_and_metrics() -> anyhow::Result<()>
     assert!(json["instances"].as_array().is_some_and(|i| i.len() >= 6), "{json}");
     let (code, _) = node.api().await?.get("/health").await?;
     assert_eq!(code, 200);
-    let manager = node.manager().await?;
+    let manager = node.manager_api().await?;
     // The metrics leave out a daemon that answers too slowly.
     wk_testkit::wait_until("the metrics of all daemons", async || {
         let (code, text) = manager.get("/metrics").await?;
@@ -49,8 +49,8 @@ async fn start_reports_all_components_health_and_metrics() -> anyhow::Result<()>
 #[tokio::test]
 async fn node_works_with_1024_slot_groups() -> anyhow::Result<()> {
     let extra_yaml = "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 1024".to_owned();
-    let node = Node::start(&Options { extra_yaml }).await?;
-    let load = crate::load::Load::start(node.tcp().await?, 4);
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let load = crate::load::Load::start(node.tcp_addr().await?, 4);
     load.wait_acked(100).await?;
     let acked = load.finish().await?;
     crate::load::check_history(&node.api().await?, 4, &acked).await

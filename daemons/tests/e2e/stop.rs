@@ -1,6 +1,6 @@
 //! `wkctl stop` under load, and a new start: no acknowledged message is lost.
 
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 use crate::load::{Load, check_history};
 
@@ -8,8 +8,8 @@ const PAIRS: usize = 8;
 
 #[tokio::test]
 async fn stop_under_load_loses_nothing() -> anyhow::Result<()> {
-    let mut node = Node::start(&Options::default()).await?;
-    let load = Load::start(node.tcp().await?, PAIRS);
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    let load = Load::start(node.tcp_addr().await?, PAIRS);
     load.wait_acked(200).await?;
     let stop_output = node.wkctl_ok(&["stop"]).await?;
     let acked = load.finish().await?;

@@ -5,7 +5,7 @@ use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Event, Login};
 use wk_testkit::http::Api;
 use wk_testkit::json_client::JsonClient;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 const DATA_CHANNEL: u8 = 7;
 
@@ -18,7 +18,7 @@ async fn publish(api: &Api, channel_id: &str, payload: &str) -> anyhow::Result<(
 async fn receive_until(client: &mut JsonClient, payload: &[u8]) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut received = Vec::new();
     while received.last().is_none_or(|(_, last)| last != payload) {
-        match client.next_within(TEST_TIMEOUT).await? {
+        match client.next_event_within(TEST_TIMEOUT).await? {
             Some(Event::Message(message)) => received.push((message.channel_id, message.payload)),
             other => anyhow::bail!("no message after {received:?}, but {other:?}"),
         }
@@ -28,9 +28,9 @@ async fn receive_until(client: &mut JsonClient, payload: &[u8]) -> anyhow::Resul
 
 #[tokio::test]
 async fn subscription_survives_crashes_until_unsubscribe() -> anyhow::Result<()> {
-    let node = Node::start(&Options { extra_yaml: "workers: {push: 2}".into() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: "workers: {push: 2}".into() }).await?;
     let api = node.api().await?;
-    let mut ann = JsonClient::connect(&node.ws().await?, &Login::new("ann")).await?;
+    let mut ann = JsonClient::connect(&node.ws_url().await?, &Login::new("ann")).await?;
     assert_eq!(ann.subscribe("subscribe", "g1", 2).await?, 23);
     for channel_id in ["d1", "d2?interval=5"] {
         assert_eq!(ann.subscribe("subscribe", channel_id, DATA_CHANNEL).await?, 1);
@@ -39,7 +39,7 @@ async fn subscription_survives_crashes_until_unsubscribe() -> anyhow::Result<()>
     publish(&api, "d1", "MQ==").await?;
     assert_eq!(receive_until(&mut ann, b"1").await?, [("d1".into(), b"1".to_vec())]);
     for worker in ["worker.push@0", "worker.push@1", "worker.channel@0"] {
-        node.kill_and_wait(worker).await?;
+        node.kill_and_wait_ready(worker).await?;
     }
     publish(&api, "d2", "Mg==").await?;
     assert_eq!(receive_until(&mut ann, b"2").await?.last(), Some(&("d2".into(), b"2".to_vec())));

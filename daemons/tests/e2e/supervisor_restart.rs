@@ -1,7 +1,7 @@
 //! Kills only the supervisor with SIGKILL. Clients and daemons must not be affected.
 
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 use crate::load::{Load, check_history};
 
@@ -11,8 +11,8 @@ const PAIRS: usize = 8;
 /// stay open.
 #[tokio::test]
 async fn clients_stay_connected_across_supervisor_restart() -> anyhow::Result<()> {
-    let mut node = Node::start(&Options::default()).await?;
-    let tcp = node.tcp().await?;
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    let tcp = node.tcp_addr().await?;
     let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     let before = node.status().await?;
@@ -35,8 +35,8 @@ async fn clients_stay_connected_across_supervisor_restart() -> anyhow::Result<()
     assert_eq!(instance_pids(&after), instance_pids(&before), "{}", node.log_tail());
     assert_eq!((after.epoch, after.addresses), (before.epoch, before.addresses));
     // New clients can log in, and the new supervisor restarts daemons as before.
-    drop(Client::connect(node.tcp().await?, &Login::new("cat")).await?);
-    node.kill_and_wait("worker.user@0").await?;
+    drop(Client::connect(node.tcp_addr().await?, &Login::new("cat")).await?);
+    node.kill_and_wait_ready("worker.user@0").await?;
     let seq = ann.send("ben", 1, "", b"last").await?;
     assert!(ann.wait_ack(seq).await?.reason.is_success());
     assert_eq!(ben.next_message().await?.payload, b"last");
@@ -48,8 +48,8 @@ async fn clients_stay_connected_across_supervisor_restart() -> anyhow::Result<()
 /// Under load, no acknowledged message is lost, and no sender is disturbed.
 #[tokio::test]
 async fn supervisor_kill_under_load_loses_no_message() -> anyhow::Result<()> {
-    let mut node = Node::start(&Options::default()).await?;
-    let load = Load::start(node.tcp().await?, PAIRS);
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    let load = Load::start(node.tcp_addr().await?, PAIRS);
     load.wait_acked(100).await?;
     for _ in 0..3 {
         node.kill_supervisor().await?;

@@ -25,11 +25,11 @@ fn instance_name(text: &str) -> InstanceName {
 #[tokio::test]
 async fn users_chat_and_stop_leaves_no_process_or_socket() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    node.wait_row_ready(instance_name("plugin-host@0")).await?;
-    let epoch = node.wait_table("that clients are admitted", |t| t.admitted.then_some(t.epoch)).await?;
+    node.wait_ready_in_table(instance_name("plugin-host@0")).await?;
+    let epoch = node.wait_node_table("that clients are admitted", |t| t.accepts_clients.then_some(t.epoch)).await?;
     assert_eq!(epoch, 1);
-    let mut ann = Client::connect(node.tcp()?, &Login::new("ann")).await?;
-    let mut ben = Client::connect(node.tcp()?, &Login::new("ben")).await?;
+    let mut ann = Client::connect(node.tcp_addr()?, &Login::new("ann")).await?;
+    let mut ben = Client::connect(node.tcp_addr()?, &Login::new("ben")).await?;
     let seq = ann.send("ben", 1, "n1", b"hello").await?;
     assert!(ann.wait_ack(seq).await?.reason.is_success(), "{}", node.log_tail());
     assert_eq!(ben.next_message().await?.payload, b"hello");
@@ -57,15 +57,15 @@ async fn users_chat_and_stop_leaves_no_process_or_socket() -> anyhow::Result<()>
 #[tokio::test]
 async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp()?, PAIRS);
+    let load = Load::start(node.tcp_addr()?, PAIRS);
     for name in ["worker.channel@0", "worker.user@0", "worker.push@0", "cluster@0", "plugin-host@0"] {
         load.wait_acked(load.acked_count() + 50)
             .await
             .map_err(|e| e.context(format!("before {name}\n{}", node.log_tail())))?;
-        let before = node.wait_row_ready(instance_name(name)).await?;
+        let before = node.wait_ready_in_table(instance_name(name)).await?;
         node.kill_and_restart(instance_name(name)).await?;
         let after = node
-            .wait_row(instance_name(name), "back", |row| {
+            .wait_instance(instance_name(name), "back", |row| {
                 row.state == RowState::Ready && row.incarnation != before.incarnation
             })
             .await?;
@@ -81,19 +81,21 @@ async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
 #[tokio::test]
 async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp()?, PAIRS);
+    let load = Load::start(node.tcp_addr()?, PAIRS);
     load.wait_acked(50).await?;
     let (extra_worker, pool) = (instance_name("worker.push@1"), Daemon::Worker(Pool::Push));
-    let first_epoch = node.wait_table("its epoch", |t| Some(t.epoch).filter(|e| *e > 0)).await?;
+    let first_epoch = node.wait_node_table("its epoch", |t| Some(t.epoch).filter(|e| *e > 0)).await?;
     node.spawn(extra_worker)?;
     node.wait_ready(extra_worker).await?;
     let shared_epoch =
-        node.wait_table("that two share", |t| (bucket_owners(t, pool)[0] == [0, 1]).then_some(t.epoch)).await?;
+        node.wait_node_table("that two share", |t| (bucket_owners(t, pool)[0] == [0, 1]).then_some(t.epoch)).await?;
     assert!(shared_epoch > first_epoch);
     load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
     assert_eq!(node.signal_and_wait(extra_worker, Signal::SIGTERM).await?, Some(0), "{}", node.log_tail());
-    node.wait_table("that one is left", |t| (bucket_owners(t, pool)[0] == [0] && t.epoch > shared_epoch).then_some(()))
-        .await?;
+    node.wait_node_table("that one is left", |t| {
+        (bucket_owners(t, pool)[0] == [0] && t.epoch > shared_epoch).then_some(())
+    })
+    .await?;
     load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
     let acked = load.finish().await?;
     check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
@@ -104,7 +106,7 @@ async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
 #[tokio::test]
 async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp()?, PAIRS);
+    let load = Load::start(node.tcp_addr()?, PAIRS);
     load.wait_acked(200).await?;
     let mut command = tokio::process::Command::new(wk_testkit::node::bin_dir()?.join("wkctl"));
     let output = command.arg("--runtime").arg(node.runtime_dir()).arg("quiesce").output().await?;
@@ -126,7 +128,7 @@ async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<(
 #[tokio::test]
 async fn hung_worker_is_detected_and_killed() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp()?, PAIRS);
+    let load = Load::start(node.tcp_addr()?, PAIRS);
     load.wait_acked(50).await?;
     let name = instance_name("worker.channel@0");
     node.freeze(name)?;

@@ -12,7 +12,7 @@ use wk_proto::node::v1::State;
 use wk_testkit::cert_authority::CertAuthority;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 use crate::chat_load::{ChatLoad, check_delivery};
@@ -34,19 +34,20 @@ async fn assert_chat_works(ann: &mut SdkUser, ben: &mut SdkUser, text: &str) -> 
 #[tokio::test]
 async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let chain = dir.path().join("chain.pem");
-    let key = dir.path().join("key.pem");
+    let chain_file = dir.path().join("chain.pem");
+    let key_file = dir.path().join("key.pem");
     let ca_file = dir.path().join("root.pem");
     let (old_ca, new_ca) = (CertAuthority::new("old")?, CertAuthority::new("new")?);
     let (old_pair, new_pair) = (old_ca.issue()?, new_ca.issue()?);
-    replace_file(&chain, &old_pair.0)?;
-    replace_file(&key, &old_pair.1)?;
+    replace_file(&chain_file, &old_pair.0)?;
+    replace_file(&key_file, &old_pair.1)?;
     fs::write(&ca_file, old_ca.pem())?;
     let listeners = "wssAddr: wss://127.0.0.1:0\ntlsAddr: tcp://127.0.0.1:0\nhttpsAddr: 127.0.0.1:0";
-    let extra_yaml = format!("{listeners}\ntls: {{certFile: {}, keyFile: {}}}", chain.display(), key.display());
-    let node = Node::start(&Options { extra_yaml }).await?;
-    let wss = format!("wss://{}", node.address("wss").await?);
-    let tls: SocketAddr = node.address("tls").await?.parse()?;
+    let extra_yaml =
+        format!("{listeners}\ntls: {{certFile: {}, keyFile: {}}}", chain_file.display(), key_file.display());
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let wss = format!("wss://{}", node.listener_addr("wss").await?);
+    let tls: SocketAddr = node.listener_addr("tls").await?.parse()?;
 
     // The certificate is trusted through the environment of each SDK.
     let mut ann = SdkUser::start_with_env(Sdk::Js, "ann", &[("NODE_EXTRA_CA_CERTS", &ca_file)]).await?;
@@ -55,14 +56,14 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     assert_eq!(ben.login(&wss, "ben", "t", 2).await?["status"], 1);
     assert_chat_works(&mut ann, &mut ben, "before").await?;
     let mut cat = Client::connect_tls(tls, &Login::new("cat"), &old_ca.pem()).await?;
-    let sent = cat.send("ann", 1, "c-1", b"{}").await?;
-    assert!(cat.wait_ack(sent).await?.reason.is_success());
-    let https = format!("https://{}", node.address("https").await?);
+    let client_seq = cat.send("ann", 1, "c-1", b"{}").await?;
+    assert!(cat.wait_ack(client_seq).await?.reason.is_success());
+    let https = format!("https://{}", node.listener_addr("https").await?);
     let route = Api::with_tls(&https, &old_ca.pem())?.get("/route").await?;
     assert!(route.0 == 200 && route.1.contains("wss://"), "{route:?}");
 
     // Replace only the certificate, not its key. The old certificate stays in use, and the status shows the problem.
-    replace_file(&chain, &new_pair.0)?;
+    replace_file(&chain_file, &new_pair.0)?;
     let output = node.wkctl_ok(&["reload"]).await?;
     assert!(
         output.contains("the certificate is read again")
@@ -79,7 +80,7 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     assert!(status.overall == "ready" && status.instances.iter().all(|i| i.state() == State::Ready), "{status:?}");
     Client::connect_tls(tls, &Login::new("dan"), &old_ca.pem()).await?;
 
-    replace_file(&key, &new_pair.1)?;
+    replace_file(&key_file, &new_pair.1)?;
     node.wkctl_ok(&["reload"]).await?;
     node.wait_status("content", |s| s.instances.iter().all(|i| i.why.is_empty())).await?;
     Client::connect_tls(tls, &Login::new("eve"), &new_ca.pem()).await?;
@@ -97,8 +98,8 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
 
     // Connected clients are not affected.
     assert_chat_works(&mut ann, &mut ben, "after").await?;
-    let sent = cat.send("ann", 1, "c-2", b"{}").await?;
-    assert!(cat.wait_ack(sent).await?.reason.is_success());
+    let client_seq = cat.send("ann", 1, "c-2", b"{}").await?;
+    assert!(cat.wait_ack(client_seq).await?.reason.is_success());
     let sessions = node.api().await?.post_ok("/user/onlinestatus", &json!(["ann", "ben", "cat"])).await?;
     assert_eq!(sessions.as_array().map(Vec::len), Some(3), "{sessions}");
     for user in [&mut ann, &mut ben] {
@@ -114,8 +115,8 @@ async fn reexec_under_tls_load_keeps_connections() -> anyhow::Result<()> {
     let file = dir.path().join("both.pem");
     fs::write(&file, chain + &key)?;
     let extra_yaml = format!("tlsAddr: tcp://127.0.0.1:0\ntls: {{certFile: {}}}", file.display());
-    let node = Node::start(&Options { extra_yaml }).await?;
-    let (tls, ca_pem) = (node.address("tls").await?.parse()?, authority.pem());
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let (tls, ca_pem) = (node.listener_addr("tls").await?.parse()?, authority.pem());
     let mut load = ChatLoad::start_tls(node.api().await?, tls, &ca_pem).await?;
     // Meanwhile other clients connect and disconnect. Their handshakes are finished first, or start with the next
     // program.
@@ -129,10 +130,10 @@ async fn reexec_under_tls_load_keeps_connections() -> anyhow::Result<()> {
     };
     let run = async {
         for _ in 0..4 {
-            load.wait_acks(200).await?;
+            load.wait_more_acks(200).await?;
             node.wkctl_ok(&["roll", "gateway"]).await?;
         }
-        load.wait_acks(200).await?;
+        load.wait_more_acks(200).await?;
         is_done.store(true, Ordering::Relaxed);
         check_delivery(&load.finish().await?, true)?;
         let log = fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;

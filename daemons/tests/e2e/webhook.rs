@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::sdk;
 use wk_testkit::webhook_sink::{self, RecordedRequest, WebhookSink};
@@ -15,8 +15,8 @@ use wk_testkit::webhook_sink::{self, RecordedRequest, WebhookSink};
 async fn every_stored_message_reaches_the_webhook() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     let extra_yaml = format!("webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms", sink.url());
-    let node = Node::start(&Options { extra_yaml }).await?;
-    let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
     let seq = ann.send("ben", 1, "n1", b"first").await?;
     let ack = ann.wait_ack(seq).await?;
     let received = sink.wait_messages(|m| !m.is_empty()).await.map_err(|e| e.context(node.log_tail()))?;
@@ -30,7 +30,7 @@ async fn every_stored_message_reaches_the_webhook() -> anyhow::Result<()> {
         let seq = ann.send("ben", 1, &format!("n{n}"), b"later").await?;
         assert!(ann.wait_ack(seq).await?.reason.is_success());
     }
-    node.kill_and_wait("api@0").await?;
+    node.kill_and_wait_ready("api@0").await?;
     sink.set_status(200);
     let received = sink
         .wait_messages(|m| (1..=4).all(|seq| m.iter().any(|x| x["message_seq"] == seq)))
@@ -69,7 +69,7 @@ const ONLINE_EVENT: &str = "user.onlinestatus";
 /// Each user logs in, sends a message to somebody who is offline, and disconnects.
 async fn connect_and_send(node: &Node, users: std::ops::Range<u32>) -> anyhow::Result<()> {
     for n in users {
-        let mut client = Client::connect(node.tcp().await?, &Login::new(&format!("u{n}"))).await?;
+        let mut client = Client::connect(node.tcp_addr().await?, &Login::new(&format!("u{n}"))).await?;
         let seq = client.send("nobody", 1, &format!("n{n}"), b"hi").await?;
         anyhow::ensure!(client.wait_ack(seq).await?.reason.is_success(), "u{n}");
     }
@@ -100,21 +100,22 @@ async fn wait_all_notices(sink: &WebhookSink, user_count: u32) -> anyhow::Result
 #[tokio::test]
 async fn notices_survive_backend_outage_and_kills() -> anyhow::Result<()> {
     let port = ReservedPort::new()?;
-    let node = Node::start(&Options { extra_yaml: format!("webhook:\n  httpAddr: \"http://{port}/hook\"") }).await?;
+    let node =
+        Node::start(&NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"http://{port}/hook\"") }).await?;
     // The backend is down, so all events wait.
     connect_and_send(&node, 0..10).await?;
-    node.kill_and_wait("api@0").await?;
+    node.kill_and_wait_ready("api@0").await?;
     connect_and_send(&node, 10..20).await?;
     let sink = WebhookSink::start_at(port).await?;
     wait_all_notices(&sink, 20).await.map_err(|e| e.context(node.log_tail()))?;
     // The backend refuses requests and then hangs, while workers die.
     sink.set_status(500);
     connect_and_send(&node, 20..30).await?;
-    node.kill_and_wait("worker.user@0").await?;
+    node.kill_and_wait_ready("worker.user@0").await?;
     sink.set_status(200);
     sink.set_hanging(true);
     connect_and_send(&node, 30..40).await?;
-    node.kill_and_wait("worker.push@0").await?;
+    node.kill_and_wait_ready("worker.push@0").await?;
     connect_and_send(&node, 40..50).await?;
     sink.set_hanging(false);
     wait_all_notices(&sink, 50).await.map_err(|e| e.context(node.log_tail()))
@@ -125,28 +126,30 @@ async fn notices_survive_backend_outage_and_kills() -> anyhow::Result<()> {
 async fn suspended_phone_gets_one_offline_notice_per_message() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     let extra_yaml = format!("tokenAuthOn: true\nwebhook:\n  httpAddr: \"{}\"\n  offlineAfter: 2s", sink.url());
-    let node = Node::start(&Options { extra_yaml }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     let mut users = Vec::new();
     for (uid, level) in [("ann", 0), ("phone", 1)] {
         api.post_ok("/user/token", &json!({"uid": uid, "token": uid, "device_flag": 0, "device_level": level})).await?;
-        users.push(Client::connect(node.tcp().await?, &Login { token: uid.into(), ..Login::new(uid) }).await?);
+        users.push(Client::connect(node.tcp_addr().await?, &Login { token: uid.into(), ..Login::new(uid) }).await?);
     }
     let [ann, phone] = users.as_mut_slice() else { anyhow::bail!("two users") };
-    let notified_nos = |events: &[Value]| {
+    let notified_msg_nos = |events: &[Value]| {
         events.iter().filter_map(|event| event["client_msg_no"].as_str().map(str::to_owned)).collect::<Vec<_>>()
     };
-    for (client_msg_no, expected_nos) in [("read", &[][..]), ("first", &["first"]), ("second", &["first", "second"])] {
+    for (client_msg_no, expected_msg_nos) in
+        [("read", &[][..]), ("first", &["first"]), ("second", &["first", "second"])]
+    {
         let seq = ann.send("phone", 1, client_msg_no, b"hi").await?;
         anyhow::ensure!(ann.wait_ack(seq).await?.reason.is_success(), "{client_msg_no}");
         if client_msg_no == "read" {
             assert_eq!(phone.next_message().await?.client_msg_no, client_msg_no);
         }
         let events = sink
-            .wait_events(OFFLINE_EVENT, |events| notified_nos(events).len() >= expected_nos.len())
+            .wait_events(OFFLINE_EVENT, |events| notified_msg_nos(events).len() >= expected_msg_nos.len())
             .await
             .map_err(|e| e.context(node.log_tail()))?;
-        assert_eq!(notified_nos(&events), expected_nos);
+        assert_eq!(notified_msg_nos(&events), expected_msg_nos);
     }
     // The phone still gets the messages when it reads again.
     assert_eq!(
@@ -161,7 +164,8 @@ async fn suspended_phone_gets_one_offline_notice_per_message() -> anyhow::Result
 #[tokio::test]
 async fn users_go_offline_after_gateway_and_worker_crash() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
-    let mut node = Node::start(&Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
+    let mut node =
+        Node::start(&NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
     let wait_presence = async |expected: &[(&str, &[bool])]| {
         let is_expected = |events: &[Value]| {
             expected.iter().all(|(uid, changes)| presence_changes(events).get(*uid).is_some_and(|all| all == changes))
@@ -169,8 +173,8 @@ async fn users_go_offline_after_gateway_and_worker_crash() -> anyhow::Result<()>
         sink.wait_events(ONLINE_EVENT, is_expected).await
     };
     let clients = [
-        Client::connect(node.tcp().await?, &Login::new("ann")).await?,
-        Client::connect(node.tcp().await?, &Login::new("ben")).await?,
+        Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?,
+        Client::connect(node.tcp_addr().await?, &Login::new("ben")).await?,
     ];
     wait_presence(&[("ann", &[true]), ("ben", &[true])]).await?;
     let before = node.instance("gateway@0").await?.generation;
@@ -180,7 +184,7 @@ async fn users_go_offline_after_gateway_and_worker_crash() -> anyhow::Result<()>
     drop(clients);
     node.wait_status("back", |s| s.instances.iter().any(|i| i.name == "gateway@0" && i.generation > before)).await?;
     node.wait_state("ready").await?;
-    let reconnected = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
+    let reconnected = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
     wait_presence(&[("ann", &[true, false, true]), ("ben", &[true, false])])
         .await
         .map_err(|e| e.context(node.log_tail()))?;
@@ -196,7 +200,7 @@ async fn users_go_offline_after_gateway_and_worker_crash() -> anyhow::Result<()>
 #[tokio::test]
 async fn workers_buffer_notices_while_api_is_down() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
-    let node = Node::start(&Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
     connect_and_send(&node, 0..5).await?;
     node.wkctl_ok(&["stop", "--force-alone", "api"]).await?;
     connect_and_send(&node, 5..15).await?;
@@ -210,23 +214,23 @@ async fn workers_buffer_notices_while_api_is_down() -> anyhow::Result<()> {
 #[tokio::test]
 async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
     let (old_secret, new_secret) = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_Ls5CqbWhZjqFxvEGr4mMTmnHGrTJQXDh");
-    let (plain, signed) = (WebhookSink::start().await?, WebhookSink::start().await?);
+    let (unsigned_sink, signed_sink) = (WebhookSink::start().await?, WebhookSink::start().await?);
     let endpoint = format!(
         "name: shop\n      url: \"{}\"\n      secret: [{old_secret}, {new_secret}]\n      batch: true",
-        signed.url()
+        signed_sink.url()
     );
-    let extra_yaml = format!("webhook:\n  httpAddr: \"{}\"\n  endpoints:\n    - {endpoint}", plain.url());
-    let node = Node::start(&Options { extra_yaml }).await?;
+    let extra_yaml = format!("webhook:\n  httpAddr: \"{}\"\n  endpoints:\n    - {endpoint}", unsigned_sink.url());
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
     connect_and_send(&node, 0..5).await?;
-    for sink in [&plain, &signed] {
+    for sink in [&unsigned_sink, &signed_sink] {
         wait_all_notices(sink, 5).await.map_err(|e| e.context(node.log_tail()))?;
         sink.wait_messages(|messages| messages.len() >= 5).await?;
     }
     let signed_count = |sink: &WebhookSink| {
         sink.requests().iter().filter(|request| request.headers.contains_key("webhook-signature")).count()
     };
-    anyhow::ensure!(signed_count(&plain) == 0, "requests to httpAddr stay unsigned");
-    for request in signed.requests() {
+    anyhow::ensure!(signed_count(&unsigned_sink) == 0, "requests to httpAddr stay unsigned");
+    for request in signed_sink.requests() {
         for secret in [old_secret, new_secret] {
             anyhow::ensure!(sdk::verify_signature(secret, &request).await? == "accepted", "{request:?}");
         }
@@ -239,7 +243,7 @@ async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
 #[tokio::test]
 async fn system_accounts_come_from_datasource() -> anyhow::Result<()> {
     let addr = webhook_sink::start_system_uids_source(&["notice", "robot"]).await?;
-    let node = Node::start(&Options { extra_yaml: format!("datasource:\n  addr: \"{addr}\"") }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: format!("datasource:\n  addr: \"{addr}\"") }).await?;
     let (api, deadline) = (node.api().await?, tokio::time::Instant::now() + wk_testkit::TEST_TIMEOUT);
     let mut poll = tokio::time::interval(std::time::Duration::from_millis(50));
     loop {
@@ -256,7 +260,7 @@ async fn system_accounts_come_from_datasource() -> anyhow::Result<()> {
         &serde_json::json!({"channel_id": "ann", "channel_type": 1, "uids": ["robot"]}),
     )
     .await?;
-    let mut robot = Client::connect(node.tcp().await?, &Login::new("robot")).await?;
+    let mut robot = Client::connect(node.tcp_addr().await?, &Login::new("robot")).await?;
     for attempt in 0.. {
         poll.tick().await;
         let seq = robot.send("ann", 1, &format!("n{attempt}"), b"hi").await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::{ResponseFault, WebhookSink};
 
 struct Fixture {
@@ -27,18 +27,18 @@ impl Fixture {
             healthy.url(),
             faulty.url()
         );
-        let node = Node::start(&Options { extra_yaml }).await?;
-        let ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
+        let node = Node::start(&NodeOptions { extra_yaml }).await?;
+        let ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
         Ok(Self { node, healthy, faulty, ann, sent_count: 0 })
     }
 
-    /// Sends a message to ben, and waits until the good backend has received it.
+    /// Sends a message to ben, and waits until the healthy backend has received it.
     async fn send(&mut self, client_msg_no: &str) -> anyhow::Result<()> {
         let seq = self.ann.send("ben", 1, client_msg_no, b"hi").await?;
         anyhow::ensure!(self.ann.wait_ack(seq).await?.reason.is_success());
         self.sent_count += 1;
-        let sent = self.sent_count;
-        self.healthy.wait_messages(|messages| seqs(messages).contains(&sent)).await.map(drop)
+        let expected_seq = self.sent_count;
+        self.healthy.wait_messages(|messages| seqs(messages).contains(&expected_seq)).await.map(drop)
     }
 
     async fn wait_faulty_received(&self, last_seq: u64) -> anyhow::Result<Vec<u64>> {
@@ -88,7 +88,7 @@ async fn faulty_endpoint_loses_nothing_and_blocks_no_other() -> anyhow::Result<(
         fixture.wait_crm_state(|crm| crm["state"] == "down" && crm["waiting"] != 0 && has_503_error(crm)).await?;
         let refused = fixture.node.wkctl(&["webhook", "test", "crm"]).await?;
         anyhow::ensure!(refused.status.code() == Some(5), "{refused:?}");
-        fixture.node.kill_and_wait("api@0").await?;
+        fixture.node.kill_and_wait_ready("api@0").await?;
         fixture.faulty.set_status(200);
         let received = fixture.wait_faulty_received(fixture.sent_count).await?;
         let mut deduped = received.clone();

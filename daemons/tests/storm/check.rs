@@ -1,10 +1,10 @@
-//! Compares the records of all sources with the log. Pure: records in, violations out.
+//! Compares the records of all sources with the history. Pure: records in, violations out.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-use crate::plan::Plan;
-use crate::records::{LogEntry, MessageKey, SentMessage, SourceRecord, WebhookRecord};
+use crate::plan::LoadPlan;
+use crate::records::{HistoryEntry, MessageKey, SentMessage, SourceRecord, WebhookRecord};
 
 #[cfg(test)]
 mod tests;
@@ -12,11 +12,11 @@ mod tests;
 /// All records of a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RunRecords<'a> {
-    pub plan: &'a Plan,
+    pub plan: &'a LoadPlan,
     /// By source number.
     pub sources: &'a [SourceRecord],
-    /// Log of each channel, by channel number. The entries are sorted by sequence.
-    pub logs: &'a [Vec<LogEntry>],
+    /// History of each channel, by channel number. The entries are sorted by sequence.
+    pub histories: &'a [Vec<HistoryEntry>],
     pub webhooks: &'a [WebhookRecord],
 }
 
@@ -31,23 +31,23 @@ pub(crate) enum Violation {
     DuplicateResponse { source: usize, count: u64 },
     /// A refusal that no fault explains.
     Refused { key: MessageKey, reason: u8 },
-    /// Acknowledged, but not in the log.
+    /// Acknowledged, but not in the history.
     Lost { key: MessageKey, channel: usize, id: i64, seq: u64 },
-    /// Acknowledged with another id or sequence than the log has.
-    AckMismatch { key: MessageKey, acked: (i64, u64), logged: (i64, u64) },
-    /// A sequence in the log is not the next one: a gap or a duplicate.
+    /// Acknowledged with another id or sequence than the history has.
+    AckMismatch { key: MessageKey, acked: (i64, u64), stored: (i64, u64) },
+    /// A sequence in the history is not the next one: a gap or a duplicate.
     SequenceBreak { channel: usize, expected: u64, found: u64 },
-    /// The log has the same message twice.
+    /// The history has the same message twice.
     StoredTwice { key: MessageKey, channel: usize },
     /// Two messages have one id.
     DuplicateId { id: i64 },
-    /// The log has a message that no source sent to this channel.
+    /// The history has a message that no source sent to this channel.
     UnknownMessage { channel: usize, seq: u64 },
     /// A later message of a source is before an earlier one.
     SenderOrder { channel: usize, earlier: MessageKey, later: MessageKey },
     /// A stored message did not reach a connection that was open.
     NotDelivered { key: MessageKey, channel: usize, seq: u64, conn: usize, acked: bool },
-    /// A connection received a message that differs from the log.
+    /// A connection received a message that differs from the history.
     DeliveryMismatch { conn: usize, id: i64, seq: u64 },
     /// A connection received its own message.
     Echoed { conn: usize, key: MessageKey },
@@ -55,7 +55,7 @@ pub(crate) enum Violation {
     DeliveryOrder { conn: usize, channel: usize, seq: u64, after: u64 },
     /// A stored message did not reach the sink.
     WebhookMissing { key: MessageKey, channel: usize, seq: u64, acked: bool },
-    /// The sink got a message that differs from the log.
+    /// The sink got a message that differs from the history.
     WebhookMismatch { id: i64, seq: u64 },
     /// An answer about conversations or commands is wrong.
     ConversationMismatch { reason: String },
@@ -63,7 +63,7 @@ pub(crate) enum Violation {
 
 impl Violation {
     /// Whether the violation may disappear, because the message may still be on its way.
-    pub(crate) fn may_resolve(&self) -> bool {
+    pub(crate) fn may_be_transient(&self) -> bool {
         matches!(self, Self::NotDelivered { .. } | Self::WebhookMissing { .. } | Self::NoResponse(_))
     }
 
@@ -100,7 +100,7 @@ impl fmt::Display for Violation {
 
 /// Numbers of messages, for the report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct MessageCounts {
     pub sent: u64,
     pub acked: u64,
     /// Sends that were refused with reason 15, which a fault may cause.
@@ -115,12 +115,12 @@ pub(crate) struct Counts {
 
 /// Result of the checker.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Findings {
+pub(crate) struct CheckFindings {
     pub violations: Vec<Violation>,
-    pub counts: Counts,
+    pub counts: MessageCounts,
 }
 
-impl Findings {
+impl CheckFindings {
     /// Number of violations of each kind.
     pub(crate) fn counts_by_kind(&self) -> Vec<(&'static str, usize)> {
         let mut kinds: Vec<(&'static str, usize)> = Vec::new();
@@ -134,14 +134,14 @@ impl Findings {
     }
 }
 
-/// Reason with which a channel worker answers if it does not know the outcome (timeout, storage). The log shows whether
-/// the message was stored.
+/// Reason with which a channel worker answers if it does not know the outcome (timeout, storage). The history shows
+/// whether the message was stored.
 const SYSTEM_ERROR: u8 = 15;
 
 /// Checks all guarantees.
-pub(crate) fn check(records: &RunRecords<'_>) -> Findings {
-    let mut findings = Findings::default();
-    let stored = check_logs(records, &mut findings);
+pub(crate) fn check(records: &RunRecords<'_>) -> CheckFindings {
+    let mut findings = CheckFindings::default();
+    let stored = check_histories(records, &mut findings);
     check_responses(records, &stored, &mut findings);
     check_deliveries(records, &stored, &mut findings);
     check_webhooks(records, &stored, &mut findings);
@@ -151,12 +151,12 @@ pub(crate) fn check(records: &RunRecords<'_>) -> Findings {
 /// Channel, id and sequence of each stored message.
 type StoredIndex = HashMap<MessageKey, (usize, i64, u64)>;
 
-fn check_logs(records: &RunRecords<'_>, findings: &mut Findings) -> StoredIndex {
+fn check_histories(records: &RunRecords<'_>, findings: &mut CheckFindings) -> StoredIndex {
     let mut stored = StoredIndex::new();
     let mut ids = HashSet::new();
-    for (channel, log) in records.logs.iter().enumerate() {
+    for (channel, history) in records.histories.iter().enumerate() {
         let mut last_by_source: HashMap<u16, MessageKey> = HashMap::new();
-        for (index, entry) in log.iter().enumerate() {
+        for (index, entry) in history.iter().enumerate() {
             findings.counts.stored += 1;
             let expected = index as u64 + 1;
             if entry.seq != expected {
@@ -190,7 +190,7 @@ fn was_sent(records: &RunRecords<'_>, key: MessageKey, channel: usize, from: &st
     sender_matches && sent.is_some_and(|s| s.channel == channel)
 }
 
-fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut Findings) {
+fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut CheckFindings) {
     for (source_index, source) in records.sources.iter().enumerate() {
         let is_stuck = records.plan.conns.get(source_index).is_some_and(|c| c.is_stuck);
         if let Some(reason) = source.end_reason.clone().filter(|_| !is_stuck) {
@@ -225,7 +225,7 @@ fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mu
                     findings.violations.push(Violation::AckMismatch {
                         key,
                         acked: (response.id, response.seq),
-                        logged: (id, seq),
+                        stored: (id, seq),
                     });
                 }
                 Some(_) => {}
@@ -241,7 +241,7 @@ fn source_id(source: usize) -> u16 {
     u16::try_from(source).unwrap_or(u16::MAX)
 }
 
-fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut Findings) {
+fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut CheckFindings) {
     let mut delivered_by_conn: Vec<HashSet<MessageKey>> = Vec::with_capacity(records.plan.conns.len());
     for (conn, source) in records.sources.iter().enumerate().take(records.plan.conns.len()) {
         let mut delivered_keys: HashSet<MessageKey> = HashSet::with_capacity(source.deliveries.len());
@@ -277,7 +277,7 @@ fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &m
     for (&key, &(channel, _, seq)) in stored {
         for conn in records.plan.receivers(channel, usize::from(key.source)) {
             let was_disconnected = || {
-                !records.plan.catches_up
+                !records.plan.fetches_missed
                     && records
                         .sources
                         .get(conn)
@@ -292,7 +292,7 @@ fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &m
     }
 }
 
-fn check_webhooks(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut Findings) {
+fn check_webhooks(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mut CheckFindings) {
     let mut notified_keys = HashSet::with_capacity(records.webhooks.len());
     for notified in records.webhooks {
         let location = notified.key.and_then(|k| stored.get(&k).map(|s| (k, *s)));

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 use crate::plan::Rng;
 use crate::report::print_report;
@@ -40,12 +40,12 @@ struct UserOutcome {
 
 /// Runs `rounds` faults during the churn, and checks presence, kicks and delivery afterwards.
 pub(crate) async fn run(seed: u64, rounds: usize) -> anyhow::Result<()> {
-    let node = Node::start(&Options { extra_yaml: "tokenAuthOn: true".into() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: "tokenAuthOn: true".into() }).await?;
     run_churn(&node, seed, rounds).await.map_err(|e| e.context(node.log_tail()))
 }
 
 async fn run_churn(node: &Node, seed: u64, rounds: usize) -> anyhow::Result<()> {
-    let (api, tcp) = (node.api().await?, node.tcp().await?);
+    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
     for n in 0..USERS {
         for (device_flag, level) in [(APP, MASTER), (WEB, 0)] {
             let body =
@@ -100,7 +100,7 @@ async fn login_loop(tcp: SocketAddr, n: usize, stop: watch::Receiver<bool>) -> a
     let mut kick_checks = JoinSet::new();
     while !*stop.borrow() {
         if let Some(mut web) = web.take() {
-            let event: Option<Event> = Client::next_within(&mut web, Duration::from_millis(1)).await?;
+            let event: Option<Event> = Client::next_event_within(&mut web, Duration::from_millis(1)).await?;
             ensure!(event.is_none(), "{uid}: the web login, which nobody ended, got {event:?}");
         }
         web = Some(Client::connect(tcp, &login(n, WEB, "web")).await.with_context(|| format!("web login of {uid}"))?);
@@ -128,7 +128,7 @@ async fn expect_kick(uid: String, login_count: usize, mut old: Client) -> anyhow
     let deadline = tokio::time::Instant::now() + KICK_TIMEOUT;
     loop {
         let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
-        match old.next_within(remaining).await? {
+        match old.next_event_within(remaining).await? {
             Some(Event::Disconnect(KICK_REASON, _)) => got_disconnect = true,
             Some(Event::Closed) => {
                 ensure!(got_disconnect, "{uid}: connection before login {login_count} was closed without a DISCONNECT");

@@ -15,11 +15,11 @@ use wk_testkit::network::Network;
 
 use crate::check::Violation;
 use crate::cluster::faults::Fault;
-use crate::cluster::harness::{ConfigStyle, NODES, TestCluster, machine_number, node_id};
+use crate::cluster::harness::{ConfigStyle, NODE_COUNT, TestCluster, machine_number, node_id};
 use crate::cluster::stall_monitor::StallMonitor;
-use crate::faults::Recovery;
+use crate::faults::RecoveryTimes;
 use crate::load::{Load, start_sink, webhook_config};
-use crate::plan::Plan;
+use crate::plan::LoadPlan;
 use crate::recorder::Recorder;
 use crate::report::{self, fault_impact, print_report};
 use crate::scenarios::ScenarioRun;
@@ -27,8 +27,8 @@ use crate::single_node::IDLE_TIMEOUT;
 
 /// Faults in their order. The first ones, one of each kind, are part of every run.
 const FAULTS: [Fault; 22] = [
-    Fault::Kill,
-    Fault::Hang,
+    Fault::KillServingNode,
+    Fault::HangServingNode,
     Fault::Partition(8),
     Fault::DiskRollback,
     Fault::ChangeAddress,
@@ -45,14 +45,14 @@ const FAULTS: [Fault; 22] = [
     Fault::KillClusterDaemon,
     Fault::HangClusterDaemon,
     Fault::KillFollowerClusterDaemon,
-    Fault::Restart,
+    Fault::RestartServingNode,
     Fault::PowerCut,
     Fault::PowerCutAll,
     Fault::Scale,
 ];
 /// Faults for the run with the settings of the original server. Kills are enough here, because tests with a single node
 /// cover the rest.
-const NODE_KILLS: [Fault; NODES] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
+const NODE_KILLS: [Fault; NODE_COUNT] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
 const ACK_GAP_MS_MAX: u64 = 5_000;
 /// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that the
@@ -72,8 +72,8 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
 }
 
 /// Kills each node once under load.
-pub(crate) async fn run_original(run: &ScenarioRun) -> anyhow::Result<()> {
-    run_faults(run, ConfigStyle::Original, &NODE_KILLS).await
+pub(crate) async fn run_with_original_config(run: &ScenarioRun) -> anyhow::Result<()> {
+    run_faults(run, ConfigStyle::OriginalCompose, &NODE_KILLS).await
 }
 
 async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Fault]) -> anyhow::Result<()> {
@@ -81,8 +81,8 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
         wk_testkit::skip("simulating three machines needs root");
         return Ok(());
     }
-    let network = Network::new(machine_number(NODES - 1))?;
-    let recorder = Recorder::new(Plan { retry_timeout: RETRY_TIMEOUT, ..Plan::small(run.seed) });
+    let network = Network::new(machine_number(NODE_COUNT - 1))?;
+    let recorder = Recorder::new(LoadPlan { retry_timeout: RETRY_TIMEOUT, ..LoadPlan::small(run.seed) });
     let sink = start_sink(&recorder, network.host_ip()).await?;
     let fault_filter = Env::from_process().get("WK_STORM_FAULT").unwrap_or_default().to_owned();
     let faults = faults.iter().copied().filter(|fault| fault.name().contains(&fault_filter)).collect::<Vec<_>>();
@@ -102,10 +102,10 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
     )?);
     let mut recoveries = Vec::new();
     let mut failure = None;
-    let stalls = StallMonitor::start();
+    let stall_monitor = StallMonitor::start();
     cluster.sync_disks()?;
     for fault in faults {
-        match run_round_with_retry(&mut cluster, &recorder, fault, gap_max, &stalls).await {
+        match run_round_with_retry(&mut cluster, &recorder, fault, gap_max, &stall_monitor).await {
             Ok(recovery) => recoveries.push(recovery),
             Err(err) => {
                 failure = Some(err.context(fault.name()));
@@ -114,8 +114,8 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
             }
         }
     }
-    let verdict = check_results(&cluster, &recorder, &mut load, &recoveries).await;
-    let problems: Vec<String> = failure.into_iter().chain(verdict.err()).map(|err| format!("{err:#}")).collect();
+    let check_result = check_results(&cluster, &recorder, &mut load, &recoveries).await;
+    let problems: Vec<String> = failure.into_iter().chain(check_result.err()).map(|err| format!("{err:#}")).collect();
     let problems = problems.join("\n");
     ensure!(
         problems.is_empty(),
@@ -133,12 +133,12 @@ async fn run_round_with_retry(
     recorder: &Recorder,
     fault: Fault,
     gap_max: Duration,
-    stalls: &StallMonitor,
-) -> anyhow::Result<Recovery> {
+    stall_monitor: &StallMonitor,
+) -> anyhow::Result<RecoveryTimes> {
     for attempt in 1.. {
-        stalls.longest_stall();
+        stall_monitor.take_longest_stall();
         let recovery = run_round(cluster, recorder, fault).await?;
-        let stall = stalls.longest_stall();
+        let stall = stall_monitor.take_longest_stall();
         let gap = Duration::from_secs_f64(fault_impact(&recovery, &recorder.records().0).ack_gap_ms / 1000.0);
         print_report(&format!(
             "{}: no acknowledgement for {gap:.1?}; the machine stood still for {stall:.0?}",
@@ -156,43 +156,43 @@ async fn run_round_with_retry(
 }
 
 /// Runs one fault. Before and after it, three nodes have complete replicas.
-async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<Recovery> {
+async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<RecoveryTimes> {
     let serving = cluster.wait_in_sync().await?;
     let injected_us = recorder.now_us();
     let injected_at = Instant::now();
-    let before = recorder.nodes_and_reconnects();
+    let connections_before = recorder.nodes_and_reconnects();
     cluster.inject(fault, serving, recorder).await?;
     let successor = if fault.causes_failover(serving) { cluster.wait_failover(serving).await? } else { serving };
     let ready_us = recorder.now_us();
-    let acks = async { (recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await, recorder.now_us()) };
-    let ((acks, recovered_us), healed) = tokio::join!(acks, cluster.heal_network(fault, serving, injected_at));
-    healed?;
+    let wait_acks = async { (recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await, recorder.now_us()) };
+    let ((acks, recovered_us), heal_result) =
+        tokio::join!(wait_acks, cluster.heal_network(fault, serving, injected_at));
+    heal_result?;
     if let Err(sources) = acks {
         let descriptions: Vec<String> = sources.iter().map(|source| recorder.describe_source(*source)).collect();
         anyhow::bail!("{:.1?} after the fault: {}", injected_at.elapsed(), descriptions.join("\n"));
     }
     cluster.undo(fault, serving, injected_at).await?;
-    let current = cluster.wait_in_sync().await?;
+    let serving_now = cluster.wait_in_sync().await?;
     if !cluster.has_shared_proxy() {
-        for node in (0..NODES).filter(|node| fault.disconnects(*node, serving)) {
+        for node in (0..NODE_COUNT).filter(|node| fault.disconnects(*node, serving)) {
             cluster.wait_accepts_clients(node).await?;
         }
     }
     ensure!(
-        !fault.causes_failover(serving) || current == successor,
+        !fault.causes_failover(serving) || serving_now == successor,
         "node {} serves, and node {} did before the other one came back",
-        node_id(current),
+        node_id(serving_now),
         node_id(successor)
     );
     ensure!(
-        fault.causes_failover(serving) || fault.disconnects(serving, serving) || current == serving,
+        fault.causes_failover(serving) || fault.disconnects(serving, serving) || serving_now == serving,
         "node {} serves now, although the fault did not affect the node that served before",
-        node_id(current)
+        node_id(serving_now)
     );
-    let reconnected = before
-        .iter()
-        .zip(recorder.nodes_and_reconnects())
-        .filter(|((node, reconnects), (_, current))| current > reconnects && !fault.disconnects(*node, serving));
+    let reconnected = connections_before.iter().zip(recorder.nodes_and_reconnects()).filter(
+        |((node, reconnects), (_, reconnects_now))| reconnects_now > reconnects && !fault.disconnects(*node, serving),
+    );
     let reconnected: Vec<usize> = reconnected.map(|((node, _), _)| *node).collect();
     ensure!(
         reconnected.is_empty() || cluster.has_shared_proxy(),
@@ -200,7 +200,7 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
          served",
         node_id(serving)
     );
-    Ok(Recovery { fault: fault.name(), injected_us, ready_us, recovered_us })
+    Ok(RecoveryTimes { fault: fault.name(), injected_us, ready_us, recovered_us })
 }
 
 /// Checks that the data of clients, backends and nodes agree.
@@ -208,7 +208,7 @@ async fn check_results(
     cluster: &TestCluster,
     recorder: &Recorder,
     load: &mut Load,
-    recoveries: &[Recovery],
+    recoveries: &[RecoveryTimes],
 ) -> anyhow::Result<()> {
     let mut findings = load.drain_and_check(IDLE_TIMEOUT).await?;
     let rebuild = async {

@@ -38,7 +38,7 @@ impl EditModel {
         Ok(())
     }
 
-    /// Picks a message to edit with the random `random`. Returns its index and channel.
+    /// Picks a message to edit, using a random number. Returns its index and channel.
     pub(crate) fn pick(&self, random: usize) -> Option<(usize, ChannelKey)> {
         let index = random.checked_rem(self.0.len())?;
         Some((index, self.0[index].channel.clone()))
@@ -54,7 +54,7 @@ impl EditModel {
         })
     }
 
-    /// Notes the text of an answered request.
+    /// Records the text of an answered request.
     pub(crate) fn record_edit(&mut self, index: usize, request: &Value, response: &Value) -> anyhow::Result<()> {
         let message = &mut self.0[index];
         message.version += 1;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use wk_testkit::http::Api;
 
 /// Time without an answer after which a connection checks whether its node still serves clients.
-pub(crate) const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const PROBE_AFTER_SILENCE: Duration = Duration::from_secs(1);
 /// Interval of these checks.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -27,7 +27,7 @@ pub(crate) struct Endpoint {
 
 /// Addresses of a server with one or several nodes.
 #[derive(Debug, Clone)]
-pub(crate) enum Resolver {
+pub(crate) enum EndpointResolver {
     /// A single node.
     Single(Endpoint),
     /// Several nodes. Each is asked for its own address, one after the other.
@@ -39,7 +39,7 @@ pub(crate) enum Resolver {
     },
 }
 
-impl Resolver {
+impl EndpointResolver {
     /// Returns the address for a connection. Each `attempt` asks another node.
     pub(crate) async fn resolve(&self, attempt: usize) -> anyhow::Result<Endpoint> {
         match self {
@@ -63,7 +63,7 @@ impl Resolver {
         if !matches!(self, Self::Routed { has_shared_proxy: false, .. }) {
             return pending().await;
         }
-        tokio::time::sleep(SUSPECT_AFTER).await;
+        tokio::time::sleep(PROBE_AFTER_SILENCE).await;
         let mut failures = 0;
         while failures < PROBE_FAILURES_MAX {
             failures = if self.is_reachable(endpoint).await { 0 } else { failures + 1 };

@@ -21,7 +21,7 @@ const FAULT_DELAY_MS_MAX: usize = 600;
 /// Longest pause between two faults that belong together.
 const FAULT_GAP_MS_MAX: usize = 150;
 
-/// Time for which the first process of [`Fault::KillBehindFrozen`] is stopped before the second one is killed.
+/// Time for which the first process of [`Fault::KillWhilePeerFrozen`] is stopped before the second one is killed.
 const FREEZE_DURATION: Duration = Duration::from_millis(800);
 
 /// A fault of the node.
@@ -34,7 +34,7 @@ pub(crate) enum Fault {
     /// Kills one process, and then the other before the first one is back.
     KillBoth(&'static str, &'static str),
     /// Stops the first process for a moment, and meanwhile kills the second one, which has items for it.
-    KillBehindFrozen(&'static str, &'static str),
+    KillWhilePeerFrozen(&'static str, &'static str),
     /// Kills a process, and kills it again while the new one starts or receives its replay.
     KillTwice(&'static str),
     /// Changes the number of slots, which no client may notice.
@@ -49,7 +49,7 @@ impl Fault {
             Self::Kill(a) => format!("kill {a}"),
             Self::Hang(a) => format!("hang {a}"),
             Self::KillBoth(a, b) => format!("kill {a} + {b}"),
-            Self::KillBehindFrozen(a, b) => format!("kill {b} behind stopped {a}"),
+            Self::KillWhilePeerFrozen(a, b) => format!("kill {b} behind stopped {a}"),
             Self::KillTwice(a) => format!("kill {a} twice"),
             Self::Scale(a, slots) => format!("scale {a}={slots}"),
             Self::ScaleAndKill(a, slots, b) => format!("kill {b} during scale {a}={slots}"),
@@ -59,7 +59,7 @@ impl Fault {
 
 /// A fault and the recovery from it, in µs since the run began.
 #[derive(Debug, Clone)]
-pub(crate) struct Recovery {
+pub(crate) struct RecoveryTimes {
     /// Name of the fault.
     pub fault: String,
     pub injected_us: u64,
@@ -73,7 +73,7 @@ pub(crate) struct Recovery {
 ///
 /// # Errors
 /// The node does not come back, a hang is not repaired in time, or a source gets no acknowledgement any more.
-pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> anyhow::Result<Recovery> {
+pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> anyhow::Result<RecoveryTimes> {
     // The fault should occur at a random moment of the load.
     tokio::time::sleep(Duration::from_millis(rng.below(FAULT_DELAY_MS_MAX) as u64)).await;
     let recorder = &storm.recorder;
@@ -106,7 +106,7 @@ pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> 
             first.wait_replaced(storm).await?;
             second.wait_replaced(storm).await?;
         }
-        Fault::KillBehindFrozen(frozen, name) => {
+        Fault::KillWhilePeerFrozen(frozen, name) => {
             let (frozen, victim) = (Victim::find(storm, frozen).await?, Victim::find(storm, name).await?);
             frozen.signal(Signal::SIGSTOP)?;
             // Long enough for items to queue up for the stopped process, but not so long that it counts as hanging.
@@ -148,7 +148,7 @@ pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> 
     storm.node.wkctl_ok(&["start"]).await?;
     let is_too_slow = matches!(fault, Fault::Hang(_)) && downtime > HANG_RECOVERY_TIMEOUT;
     anyhow::ensure!(!is_too_slow, "{}: repaired only after {downtime:?}", fault.name());
-    Ok(Recovery { fault: fault.name(), injected_us, ready_us, recovered_us })
+    Ok(RecoveryTimes { fault: fault.name(), injected_us, ready_us, recovered_us })
 }
 
 async fn scale(storm: &Storm, pool: &str, slots: u16) -> anyhow::Result<()> {
@@ -173,9 +173,9 @@ struct Victim {
 
 impl Victim {
     async fn find(storm: &Storm, name: &str) -> anyhow::Result<Self> {
-        let found = storm.node.instance(name).await?;
-        anyhow::ensure!(found.pid != 0, "{name} does not run: {}", found.why);
-        Ok(Self { name: name.to_owned(), pid: i32::try_from(found.pid)?, generation: found.generation })
+        let instance = storm.node.instance(name).await?;
+        anyhow::ensure!(instance.pid != 0, "{name} does not run: {}", instance.why);
+        Ok(Self { name: name.to_owned(), pid: i32::try_from(instance.pid)?, generation: instance.generation })
     }
 
     fn signal(&self, signal: Signal) -> anyhow::Result<()> {
@@ -198,7 +198,7 @@ impl Victim {
         };
         let description = format!("starting {} after generation {}", self.name, self.generation);
         let status = storm.node.wait_status(&description, |s| s.instances.iter().any(|i| is_successor(&i))).await?;
-        let found = status.instances.iter().find(is_successor).context("just seen")?;
-        Ok(Self { name: self.name.clone(), pid: i32::try_from(found.pid)?, generation: found.generation })
+        let instance = status.instances.iter().find(is_successor).context("just seen")?;
+        Ok(Self { name: self.name.clone(), pid: i32::try_from(instance.pid)?, generation: instance.generation })
     }
 }

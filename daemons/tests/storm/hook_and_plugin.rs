@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
-use wk_testkit::moderator::Moderator;
+use wk_testkit::moderator::FakeModerator;
 use wk_testkit::node::Node;
-use wk_testkit::plugin::Plugin;
+use wk_testkit::plugin::PluginProcess;
 
 use crate::faults::{Fault, inject_fault};
-use crate::plan::{Plan, Rng};
+use crate::plan::{LoadPlan, Rng};
 use crate::scenarios::ScenarioRun;
 
 /// (channel, sequence) of a message.
-type MessageKey = (String, u64);
+type ChannelAndSeq = (String, u64);
 
 /// The plugin must have all messages within this time after the end of the load.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
-    let moderator = Moderator::start()?;
+    let moderator = FakeModerator::start()?;
     let extra_yaml = format!("hooks:\n  beforeSend:\n    url: \"{}\"", moderator.url());
-    let storm = run.start_storm(Plan::new(run.seed), &extra_yaml).await?;
-    let _archive = Plugin::start(&storm.node, "archive").await?;
+    let storm = run.start_storm(LoadPlan::new(run.seed), &extra_yaml).await?;
+    let _archive = PluginProcess::start(&storm.node, "archive").await?;
     // The plugin gets all messages from here on.
     let before = stored_keys(&storm.node, &storm.recorder.plan).await?;
     let mut rng = Rng::new(run.seed);
@@ -38,14 +38,14 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
             }
         }
     }
-    ensure!(*moderator.message_count().borrow() > 0, "the backend was never asked");
+    ensure!(*moderator.watch_message_count().borrow() > 0, "the backend was never asked");
     let node = run.finish_and_check(storm, &recoveries, failure).await?;
-    let stored = stored_keys(&node, &Plan::new(run.seed)).await?;
+    let stored = stored_keys(&node, &LoadPlan::new(run.seed)).await?;
     wait_archived(&node, &stored.difference(&before).cloned().collect()).await
 }
 
 /// Returns channel and sequence of all messages in the channels of the plan.
-async fn stored_keys(node: &Node, plan: &Plan) -> anyhow::Result<BTreeSet<MessageKey>> {
+async fn stored_keys(node: &Node, plan: &LoadPlan) -> anyhow::Result<BTreeSet<ChannelAndSeq>> {
     let (api, mut keys) = (node.api().await?, BTreeSet::new());
     for (index, channel) in plan.channels.iter().enumerate() {
         let user = channel.first_member();
@@ -63,7 +63,7 @@ fn person_channel_name(first: &str, second: &str) -> String {
 }
 
 /// Waits until the plugin has received all these messages.
-async fn wait_archived(node: &Node, stored: &BTreeSet<MessageKey>) -> anyhow::Result<()> {
+async fn wait_archived(node: &Node, stored: &BTreeSet<ChannelAndSeq>) -> anyhow::Result<()> {
     let file = node.dir().join("plugins/plugindata/wk.plugin.archive/archive");
     let deadline = tokio::time::Instant::now() + ARCHIVE_TIMEOUT;
     let mut poll = tokio::time::interval(Duration::from_millis(200));
@@ -80,8 +80,8 @@ async fn wait_archived(node: &Node, stored: &BTreeSet<MessageKey>) -> anyhow::Re
                 seq,
             ))
         };
-        let archived: BTreeSet<MessageKey> = text.lines().filter_map(parse_key).collect();
-        let missing: Vec<&MessageKey> = stored.iter().filter(|parse_key| !archived.contains(parse_key)).collect();
+        let archived: BTreeSet<ChannelAndSeq> = text.lines().filter_map(parse_key).collect();
+        let missing: Vec<&ChannelAndSeq> = stored.iter().filter(|key| !archived.contains(key)).collect();
         if missing.is_empty() {
             crate::report::print_report(&format!("{} messages archived", stored.len()));
             return Ok(());

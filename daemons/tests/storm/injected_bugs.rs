@@ -4,7 +4,7 @@
 use anyhow::{Context as _, ensure};
 
 use crate::faults::{Fault, inject_fault};
-use crate::plan::{Plan, Rng};
+use crate::plan::{LoadPlan, Rng};
 use crate::report;
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
@@ -29,7 +29,7 @@ fn injected_bugs() -> [InjectedBug; 3] {
         InjectedBug {
             name: "early-settlement",
             write_delay_ms: "0",
-            fault: Fault::KillBehindFrozen("gateway@0", "worker.push@0"),
+            fault: Fault::KillWhilePeerFrozen("gateway@0", "worker.push@0"),
             fault_count: 2,
             expected_violation: "not delivered",
         },
@@ -57,34 +57,36 @@ fn injected_bugs() -> [InjectedBug; 3] {
 /// each bug. Then each storm is repeated without its bug, and must be clean.
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     let storm_count = if run.rounds > 1 { injected_bugs().len() } else { 1 };
-    for injected in injected_bugs().into_iter().take(storm_count) {
-        let kinds = run_storm(run, &injected, injected.name).await?;
+    for bug in injected_bugs().into_iter().take(storm_count) {
+        let violation_kinds = run_storm(run, &bug, bug.name).await?;
         ensure!(
-            kinds.contains(&injected.expected_violation),
-            "bug {} was put back and not seen as \"{}\": {kinds:?}",
-            injected.name,
-            injected.expected_violation
+            violation_kinds.contains(&bug.expected_violation),
+            "bug {} was put back and not seen as \"{}\": {violation_kinds:?}",
+            bug.name,
+            bug.expected_violation
         );
     }
-    for injected in injected_bugs().into_iter().filter(|_| run.rounds > 1) {
-        let kinds = run_storm(run, &injected, "").await?;
-        ensure!(kinds.is_empty(), "without bug {} the checker says {kinds:?}", injected.name);
+    for bug in injected_bugs().into_iter().filter(|_| run.rounds > 1) {
+        let violation_kinds = run_storm(run, &bug, "").await?;
+        ensure!(violation_kinds.is_empty(), "without bug {} the checker says {violation_kinds:?}", bug.name);
     }
     Ok(())
 }
 
 /// Returns the kinds of violations that the checker finds.
-async fn run_storm(run: &ScenarioRun, injected: &InjectedBug, name: &str) -> anyhow::Result<Vec<&'static str>> {
+async fn run_storm(run: &ScenarioRun, bug: &InjectedBug, enabled_bug: &str) -> anyhow::Result<Vec<&'static str>> {
     let mut rng = Rng::new(run.seed);
-    let env = [("WK_FAULT_BUG", name), ("WK_FAULT_WRITE_DELAY_MS", injected.write_delay_ms)];
-    let storm = Storm::start_with_env(Plan::new(run.seed), run.seed, "mode: test", &env).await?;
-    for _ in 0..injected.fault_count {
-        inject_fault(&storm, injected.fault.clone(), &mut rng)
-            .await
-            .with_context(|| format!("bug {}", injected.name))?;
+    let env = [("WK_FAULT_BUG", enabled_bug), ("WK_FAULT_WRITE_DELAY_MS", bug.write_delay_ms)];
+    let storm = Storm::start_with_env(LoadPlan::new(run.seed), run.seed, "mode: test", &env).await?;
+    for _ in 0..bug.fault_count {
+        inject_fault(&storm, bug.fault.clone(), &mut rng).await.with_context(|| format!("bug {}", bug.name))?;
     }
-    let outcome = if name.is_empty() { storm.finish().await? } else { storm.finish_expecting_loss().await? };
-    let kinds = outcome.findings.counts_by_kind();
-    report::print_report(&format!("storm bugs: {} put back: {}: {kinds:?}", injected.name, !name.is_empty()));
-    Ok(kinds.into_iter().map(|(kind, _)| kind).collect())
+    let outcome = if enabled_bug.is_empty() { storm.finish().await? } else { storm.finish_expecting_loss().await? };
+    let violation_kinds = outcome.findings.counts_by_kind();
+    report::print_report(&format!(
+        "storm bugs: {} put back: {}: {violation_kinds:?}",
+        bug.name,
+        !enabled_bug.is_empty()
+    ));
+    Ok(violation_kinds.into_iter().map(|(kind, _)| kind).collect())
 }

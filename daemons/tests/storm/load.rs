@@ -13,21 +13,21 @@ use tokio::task::JoinSet;
 use wk_testkit::http::Api;
 use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::check::{Findings, RunRecords, check};
-use crate::endpoint::Resolver;
+use crate::check::{CheckFindings, RunRecords, check};
+use crate::endpoint::EndpointResolver;
+use crate::load_sources::{LoadClient, run_backend, run_stuck_client};
 use crate::model_workload::{self, ModelWorkload};
-use crate::plan::Channel;
+use crate::plan::ChannelSpec;
 use crate::poison::POISON_UID_PREFIX;
 use crate::recorder::{Phase, Recorder};
-use crate::records::{LogEntry, MessageKey, WebhookRecord};
-use crate::source::{LoadClient, run_backend, run_stuck_client};
+use crate::records::{HistoryEntry, MessageKey, WebhookRecord};
 
 /// Time to wait for the answers to outstanding sends. A SEND is always answered within 5 s.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Groups that are created in parallel.
 const GROUP_CONCURRENCY: usize = 40;
 /// Time until all messages must have arrived.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running load.
 pub(crate) struct Load {
@@ -62,22 +62,23 @@ impl Load {
     pub(crate) async fn spawn(
         recorder: &Arc<Recorder>,
         api: Api,
-        resolver: &Resolver,
+        resolver: &EndpointResolver,
         seed: u64,
     ) -> anyhow::Result<Self> {
         let mut load = Self { recorder: Arc::clone(recorder), api, tasks: JoinSet::new(), workloads: JoinSet::new() };
         let plan = &recorder.plan;
         let groups = plan.channels.iter().filter_map(|channel| match channel {
-            Channel::Group { id, members, offline } => {
-                let names = members.iter().map(|&m| plan.users[m].as_str()).chain(offline.iter().map(String::as_str));
-                Some((id, names.collect::<Vec<_>>()))
+            ChannelSpec::Group { id, members, offline_members } => {
+                let uids =
+                    members.iter().map(|&m| plan.users[m].as_str()).chain(offline_members.iter().map(String::as_str));
+                Some((id, uids.collect::<Vec<_>>()))
             }
-            Channel::Person(..) => None,
+            ChannelSpec::Person(..) => None,
         });
         // In parallel, because each creation waits for a write, which may be slow.
-        let creations = groups.map(|(id, names)| {
+        let creations = groups.map(|(id, uids)| {
             let api = load.api.clone();
-            async move { create_group(&api, id, &names).await }
+            async move { create_group(&api, id, &uids).await }
         });
         stream::iter(creations).buffer_unordered(GROUP_CONCURRENCY).try_collect::<Vec<_>>().await?;
         let mut clients = Vec::new();
@@ -95,7 +96,7 @@ impl Load {
         for index in plan.conns.len()..plan.source_count() {
             load.tasks.spawn(run_backend(Arc::clone(recorder), index, load.api.clone(), seed));
         }
-        for index in 0..plan.model_workloads {
+        for index in 0..plan.model_workload_count {
             load.workloads
                 .spawn(ModelWorkload::new(index, load.api.clone(), seed, plan.retry_timeout).run(Arc::clone(recorder)));
         }
@@ -108,10 +109,10 @@ impl Load {
 
     /// Stops sending, and waits until all messages have arrived or there was no progress for `idle_timeout`. Then
     /// checks the records.
-    pub(crate) async fn drain_and_check(&mut self, idle_timeout: Duration) -> anyhow::Result<Findings> {
+    pub(crate) async fn drain_and_check(&mut self, idle_timeout: Duration) -> anyhow::Result<CheckFindings> {
         self.recorder.set_phase(Phase::Drain);
         self.recorder.wait_all_responses(RESPONSE_TIMEOUT).await;
-        let findings = self.settle(idle_timeout).await;
+        let findings = self.wait_for_deliveries(idle_timeout).await;
         self.recorder.set_phase(Phase::Stop);
         while self.tasks.join_next().await.is_some() {}
         findings
@@ -131,54 +132,58 @@ impl Load {
         for workload in &mut workloads {
             workload.check_all().await.context("after a rebuild")?;
         }
-        let operations: u64 = workloads.iter().map(|workload| workload.operations).sum();
+        let operations: u64 = workloads.iter().map(|workload| workload.operation_count).sum();
         crate::report::print_report(&format!("{operations} operations on conversations and commands"));
         Ok(())
     }
 
-    async fn settle(&self, idle_timeout: Duration) -> anyhow::Result<Findings> {
-        let deadline = tokio::time::Instant::now() + SETTLE_TIMEOUT;
+    async fn wait_for_deliveries(&self, idle_timeout: Duration) -> anyhow::Result<CheckFindings> {
+        let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
         let mut poll = tokio::time::interval(Duration::from_millis(500));
         poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut logs, mut logs_stale) = (Vec::new(), true);
+        let (mut histories, mut is_history_stale) = (Vec::new(), true);
         let (mut record_count, mut progressed_at) = (0, tokio::time::Instant::now());
         loop {
             poll.tick().await;
-            if logs_stale {
-                logs = self.fetch_logs().await?;
+            if is_history_stale {
+                histories = self.fetch_histories().await?;
             }
             let (sources, webhooks) = self.recorder.records();
-            let findings =
-                check(&RunRecords { plan: &self.recorder.plan, sources: &sources, logs: &logs, webhooks: &webhooks });
+            let findings = check(&RunRecords {
+                plan: &self.recorder.plan,
+                sources: &sources,
+                histories: &histories,
+                webhooks: &webhooks,
+            });
             let now = tokio::time::Instant::now();
             if self.recorder.record_count() != record_count {
                 (record_count, progressed_at) = (self.recorder.record_count(), now);
             }
-            let settled = !findings.violations.iter().any(crate::check::Violation::may_resolve);
-            if settled || now >= deadline || now - progressed_at >= idle_timeout {
+            let is_final = !findings.violations.iter().any(crate::check::Violation::may_be_transient);
+            if is_final || now >= deadline || now - progressed_at >= idle_timeout {
                 // A message with an unknown outcome may have been stored meanwhile.
-                let reread = self.fetch_logs().await?;
-                if reread == logs {
+                let reread = self.fetch_histories().await?;
+                if reread == histories {
                     return Ok(findings);
                 }
-                logs = reread;
+                histories = reread;
             }
-            // The log may be older than a received message, so read it again.
-            logs_stale = findings.violations.iter().any(|v| !v.may_resolve());
+            // The history may be older than a received message, so read it again.
+            is_history_stale = findings.violations.iter().any(|v| !v.may_be_transient());
         }
     }
 
-    /// Returns the logs of all channels from the API.
-    async fn fetch_logs(&self) -> anyhow::Result<Vec<Vec<LogEntry>>> {
+    /// Returns the histories of all channels from the API.
+    async fn fetch_histories(&self) -> anyhow::Result<Vec<Vec<HistoryEntry>>> {
         let plan = &self.recorder.plan;
-        let mut logs = Vec::with_capacity(plan.channels.len());
+        let mut histories = Vec::with_capacity(plan.channels.len());
         for (index, channel) in plan.channels.iter().enumerate() {
             let user = channel.first_member();
             let (id, channel_type) = plan.channel_for_user(index, user);
             let history = self.api.history(&plan.users[user], &id, channel_type).await?;
-            logs.push(history.iter().map(parse_entry).collect());
+            histories.push(history.iter().map(parse_history_entry).collect());
         }
-        Ok(logs)
+        Ok(histories)
     }
 }
 
@@ -199,8 +204,8 @@ fn message_key(message: &Value) -> Option<MessageKey> {
 }
 
 /// Converts a message of a history.
-pub(crate) fn parse_entry(message: &Value) -> LogEntry {
-    LogEntry {
+pub(crate) fn parse_history_entry(message: &Value) -> HistoryEntry {
+    HistoryEntry {
         seq: message["message_seq"].as_u64().unwrap_or(0),
         id: message["message_id"].as_i64().unwrap_or(0),
         key: message_key(message),

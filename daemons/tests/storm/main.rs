@@ -1,15 +1,15 @@
 //! A *storm* is a test that kills and stops real processes under load. Clients and backends record what they see, and a
-//! checker compares all records with the log.
+//! checker compares all records with the history.
 //!
 //! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets
 //! `WK_BIN_DIR`, `WK_STORM_SEED`, `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its
 //! default number of rounds with seed 1. A scenario whose faults are also part of another scenario runs only when it is
 //! named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
 //!
-//! Modules: `plan` generates all participants from the seed. `source` has the connections and backends that record what
-//! they see. `model_workload` has users whose conversations are checked against a model. `load` runs all of these, and
-//! `recorder` holds their records. `faults` injects the faults, `check` compares the records with the log, and `report`
-//! prints the result.
+//! Modules: `plan` generates all participants from the seed. `load_sources` has the connections and backends that
+//! record what they see. `model_workload` has users whose conversations are checked against a model. `load` runs all of
+//! these, and `recorder` holds their records. `faults` injects the faults, `check` compares the records with the
+//! history, and `report` prints the result.
 //!
 //! Deliberately absent: any access to the internals of the daemons. The checks use only data that clients, backends and
 //! operators can see.
@@ -23,6 +23,7 @@ mod faults;
 mod hook_and_plugin;
 mod injected_bugs;
 mod load;
+mod load_sources;
 mod model_workload;
 mod plan;
 mod poison;
@@ -32,7 +33,6 @@ mod reexec_faults;
 mod report;
 mod scenarios;
 mod single_node;
-mod source;
 mod streams;
 
 use tokio::sync::Mutex;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use wk_testkit::http::Api;
-use wk_testkit::model::{ConversationView, Model};
-use wk_types::channel::{person_channel_id, person_parts, person_peer};
+use wk_testkit::model::{ConversationModel, ConversationView};
+use wk_types::channel::{person_channel_id, person_peer, split_person_id};
 use wk_types::{ChannelKey, ChannelType};
 
 use crate::edit_model::{EditModel, actual_texts};
@@ -34,12 +34,12 @@ pub(crate) struct ModelWorkload {
     index: usize,
     api: Api,
     rng: Rng,
-    model: Model,
+    model: ConversationModel,
     edits: EditModel,
     /// Time within which an operation must be answered and its result must be visible, even if a process dies.
     timeout: Duration,
     /// Number of operations.
-    pub operations: u64,
+    pub operation_count: u64,
 }
 
 impl ModelWorkload {
@@ -48,10 +48,10 @@ impl ModelWorkload {
             index,
             api,
             rng: Rng::new(seed ^ (0xc1_0000 + index as u64)),
-            model: Model::default(),
+            model: ConversationModel::default(),
             edits: EditModel::default(),
             timeout,
-            operations: 0,
+            operation_count: 0,
         }
     }
 
@@ -67,9 +67,9 @@ impl ModelWorkload {
             let uid = self.random_user();
             self.run_operation(&uid)
                 .await
-                .with_context(|| format!("operation {} of circle {}", self.operations, self.index))?;
-            self.operations += 1;
-            if self.operations.is_multiple_of(8) {
+                .with_context(|| format!("operation {} of circle {}", self.operation_count, self.index))?;
+            self.operation_count += 1;
+            if self.operation_count.is_multiple_of(8) {
                 self.check_conversations(&uid).await?;
             }
         }
@@ -154,22 +154,22 @@ impl ModelWorkload {
         let message = json!({
             "from_uid": uid, "channel_id": client_channel_id(uid, channel), "channel_type": channel.kind.0,
                 "payload": INITIAL_PAYLOAD,
-            "client_msg_no": format!("{}-{}", self.index, self.operations),
+            "client_msg_no": format!("{}-{}", self.index, self.operation_count),
                 "header": {"sync_once": u8::from(is_command)},
         });
         let response = self.post_until_ok("/message/send", &message).await?;
         if !is_command {
             self.edits.record_sent(channel, INITIAL_PAYLOAD, &response)?;
         }
-        let log = if is_command { Model::command_log(channel) } else { channel.clone() };
-        self.model.send(&log, uid);
+        let target_channel = if is_command { ConversationModel::command_channel(channel) } else { channel.clone() };
+        self.model.send(&target_channel, uid);
         Ok(())
     }
 
     /// Gives one of the messages another text.
     async fn edit(&mut self, uid: &str) -> anyhow::Result<()> {
         let Some((index, channel)) = self.edits.pick(self.rng.below(1 << 20)) else { return Ok(()) };
-        let mut request = self.edits.edit_request(index, &format!("text {}", self.operations));
+        let mut request = self.edits.edit_request(index, &format!("text {}", self.operation_count));
         set_user_and_channel(&mut request, uid, &channel);
         let response = self.post_until_ok("/message/update", &request).await?;
         self.edits.record_edit(index, &request, &response)
@@ -178,30 +178,31 @@ impl ModelWorkload {
     /// Checks the texts of all messages in the histories, and in the lists of changes.
     async fn check_texts(&self) -> anyhow::Result<()> {
         for channel in self.edits.channels() {
-            let (all, edited) = (self.edits.expected_texts(&channel, false), self.edits.expected_texts(&channel, true));
+            let (all_texts, edited_texts) =
+                (self.edits.expected_texts(&channel, false), self.edits.expected_texts(&channel, true));
             let mut request = json!({"start_message_seq": 1, "end_message_seq": 0, "limit": 10_000, "pull_mode": 1});
             set_user_and_channel(&mut request, &self.uid(0), &channel);
             let messages = |response: &Value, name: &str| response[name].as_array().cloned().unwrap_or_default();
-            let is_expected = |response: &Value| actual_texts(&messages(response, "messages")) == all;
+            let is_expected = |response: &Value| actual_texts(&messages(response, "messages")) == all_texts;
             self.post_until("/channel/messagesync", &request, is_expected)
                 .await
-                .with_context(|| format!("the texts should be {}", json!(all)))?;
+                .with_context(|| format!("the texts should be {}", json!(all_texts)))?;
 
-            let (mut listed, mut request) = (Vec::new(), json!({"update_cursor": "0", "limit": UPDATES_PAGE_SIZE}));
+            let (mut updates, mut request) = (Vec::new(), json!({"update_cursor": "0", "limit": UPDATES_PAGE_SIZE}));
             set_user_and_channel(&mut request, &self.uid(0), &channel);
             loop {
                 let page = self.post_until_ok("/channel/messageupdates", &request).await?;
-                listed.extend(messages(&page, "updates"));
+                updates.extend(messages(&page, "updates"));
                 request["update_cursor"] = page["next_update_cursor"].clone();
                 if page["more"] != true {
                     break;
                 }
             }
             ensure!(
-                actual_texts(&listed) == edited,
+                actual_texts(&updates) == edited_texts,
                 "{channel:?}: the changes should be {}: {}",
-                json!(edited),
-                json!(listed)
+                json!(edited_texts),
+                json!(updates)
             );
         }
         Ok(())
@@ -281,7 +282,7 @@ impl ModelWorkload {
 /// Sets user and channel in a request. The user is `uid`. In a person channel of two other users, it is the first of
 /// them.
 fn set_user_and_channel(request: &mut Value, uid: &str, channel: &ChannelKey) {
-    let pair = person_parts(&channel.id)
+    let pair = split_person_id(&channel.id)
         .filter(|(first, other)| channel.kind == ChannelType::PERSON && ![*first, *other].contains(&uid));
     let uid = pair.map_or(uid, |(first, _)| first);
     for (name, value) in [("uid", uid), ("login_uid", uid), ("channel_id", client_channel_id(uid, channel))] {
@@ -302,7 +303,7 @@ fn expected_summary(uid: &str, view: &ConversationView) -> Value {
     json!([client_channel_id(uid, &view.channel), view.channel.kind.0, view.unread, view.read_seq, recent])
 }
 
-/// Returns the fields that [`shown`] returns, but from an actual answer.
+/// Returns the fields that [`expected_summary`] returns, but from an actual answer.
 fn actual_summary(conversation: &Value) -> Value {
     let [id, channel_type, unread, read] =
         ["channel_id", "channel_type", "unread", "readed_to_msg_seq"].map(|name| conversation[name].clone());

@@ -45,7 +45,7 @@ pub(crate) enum Protocol {
 
 /// One connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Conn {
+pub(crate) struct ConnSpec {
     /// Index of the user.
     pub user: usize,
     pub device_flag: u8,
@@ -56,14 +56,14 @@ pub(crate) struct Conn {
 
 /// One channel.
 #[derive(Debug, Clone)]
-pub(crate) enum Channel {
+pub(crate) enum ChannelSpec {
     /// Two users.
     Person(usize, usize),
-    /// A group. `members` have a connection, and the `offline` members have none.
-    Group { id: String, members: Vec<usize>, offline: Vec<String> },
+    /// A group. `members` have a connection, and the `offline_members` members have none.
+    Group { id: String, members: Vec<usize>, offline_members: Vec<String> },
 }
 
-impl Channel {
+impl ChannelSpec {
     pub(crate) fn has_member(&self, user: usize) -> bool {
         match self {
             Self::Person(a, b) => *a == user || *b == user,
@@ -83,18 +83,18 @@ impl Channel {
 /// Plan of a storm. A *source* is a connection, or a backend that sends through the API. Backends are numbered after
 /// the connections.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
+pub(crate) struct LoadPlan {
     pub users: Vec<String>,
-    pub conns: Vec<Conn>,
-    pub channels: Vec<Channel>,
+    pub conns: Vec<ConnSpec>,
+    pub channels: Vec<ChannelSpec>,
     /// Number of sources that send through the API.
-    pub backends: usize,
+    pub backend_count: usize,
     /// Connections may end. Clients then reconnect, and repeat their unanswered messages.
-    pub reconnects: bool,
+    pub allows_reconnect: bool,
     /// After a reconnect, clients also read the history, so that no message may be missing.
-    pub catches_up: bool,
+    pub fetches_missed: bool,
     /// Number of closed sets of users whose conversations are checked.
-    pub model_workloads: usize,
+    pub model_workload_count: usize,
     /// Mean time between two sends of one connection.
     pub send_interval: Duration,
     /// Time for which a backend repeats a request without an answer.
@@ -111,7 +111,7 @@ struct PlanSize {
     model_workloads: usize,
 }
 
-impl Plan {
+impl LoadPlan {
     /// 64 connections of 48 users (16 of them with two devices), 120 person channels, 80 groups, 2 backends. They send
     /// about 1,600 messages per second, which does not saturate the machine. So any pause comes from the server, not
     /// from overload.
@@ -120,17 +120,17 @@ impl Plan {
         Self::with_size(seed, &size, Duration::from_millis(40))
     }
 
-    /// About a fifth of [`Plan::new`], for a machine that runs three nodes.
+    /// About a fifth of [`LoadPlan::new`], for a machine that runs three nodes.
     pub(crate) fn small(seed: u64) -> Self {
         let size = PlanSize { users: 15, conns: 20, person_channels: 24, groups: 12, backends: 1, model_workloads: 1 };
-        Self { reconnects: true, catches_up: true, ..Self::with_size(seed, &size, Duration::from_millis(60)) }
+        Self { allows_reconnect: true, fetches_missed: true, ..Self::with_size(seed, &size, Duration::from_millis(60)) }
     }
 
     fn with_size(seed: u64, size: &PlanSize, send_interval: Duration) -> Self {
         let (user_count, mut rng) = (size.users, Rng::new(seed));
         let users = (0..user_count).map(|n| format!("u{n}")).collect();
         let conns = (0..size.conns)
-            .map(|n| Conn {
+            .map(|n| ConnSpec {
                 user: n % user_count,
                 device_flag: u8::from(n >= user_count),
                 protocol: if n % 5 == 4 {
@@ -149,22 +149,22 @@ impl Plan {
                 pairs.insert((a.min(b), a.max(b)));
             }
         }
-        let mut channels: Vec<Channel> = pairs.into_iter().map(|(a, b)| Channel::Person(a, b)).collect();
+        let mut channels: Vec<ChannelSpec> = pairs.into_iter().map(|(a, b)| ChannelSpec::Person(a, b)).collect();
         for n in 0..size.groups {
             let mut shuffled: Vec<usize> = (0..user_count).collect();
             rng.shuffle(&mut shuffled);
             let members = shuffled.into_iter().take(3 + rng.below(6)).collect();
-            let offline = (0..rng.below(3)).map(|m| format!("away{n}x{m}")).collect();
-            channels.push(Channel::Group { id: format!("g{n}"), members, offline });
+            let offline_members = (0..rng.below(3)).map(|m| format!("away{n}x{m}")).collect();
+            channels.push(ChannelSpec::Group { id: format!("g{n}"), members, offline_members });
         }
         Self {
             users,
             conns,
             channels,
-            backends: size.backends,
-            reconnects: false,
-            catches_up: false,
-            model_workloads: size.model_workloads,
+            backend_count: size.backends,
+            allows_reconnect: false,
+            fetches_missed: false,
+            model_workload_count: size.model_workloads,
             send_interval,
             retry_timeout: TEST_TIMEOUT,
         }
@@ -174,10 +174,10 @@ impl Plan {
     pub(crate) fn add_stuck_user(&mut self) {
         let user = self.users.len();
         self.users.push("stuck".into());
-        self.conns.push(Conn { user, device_flag: 0, protocol: Protocol::Binary(5), is_stuck: true });
+        self.conns.push(ConnSpec { user, device_flag: 0, protocol: Protocol::Binary(5), is_stuck: true });
         let groups = self.channels.iter_mut().filter_map(|c| match c {
-            Channel::Group { members, .. } => Some(members),
-            Channel::Person(..) => None,
+            ChannelSpec::Group { members, .. } => Some(members),
+            ChannelSpec::Person(..) => None,
         });
         for members in groups.step_by(4) {
             members.push(user);
@@ -185,14 +185,14 @@ impl Plan {
     }
 
     pub(crate) fn source_count(&self) -> usize {
-        self.conns.len() + self.backends
+        self.conns.len() + self.backend_count
     }
 
     /// Returns channel id and type as `user` sees them.
     pub(crate) fn channel_for_user(&self, channel: usize, user: usize) -> (String, u8) {
         match &self.channels[channel] {
-            Channel::Person(a, b) => (self.users[if *a == user { *b } else { *a }].clone(), 1),
-            Channel::Group { id, .. } => (id.clone(), 2),
+            ChannelSpec::Person(a, b) => (self.users[if *a == user { *b } else { *a }].clone(), 1),
+            ChannelSpec::Group { id, .. } => (id.clone(), 2),
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use wk_testkit::client::{Ack, Client, Event, Login};
 
-use crate::plan::Plan;
+use crate::plan::LoadPlan;
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
 
@@ -32,7 +32,7 @@ fn poison_payload(pool: &str) -> String {
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     let faults = POOLS.map(|pool| format!("{pool}:{}", poison_payload(pool))).join(",");
     let env = [("WK_FAULT_ABORT_PAYLOAD", faults.as_str())];
-    let storm = Storm::start_with_env(Plan::new(run.seed), run.seed, "mode: test", &env).await?;
+    let storm = Storm::start_with_env(LoadPlan::new(run.seed), run.seed, "mode: test", &env).await?;
     let mut failure = None;
     for (poison_count, pool) in (1..).zip(POOLS) {
         if let Err(err) = send_poison(&storm, pool, poison_count).await {
@@ -46,12 +46,12 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
 /// Sends the message that crashes the worker of this pool. `poison_count` counts these messages on the node, including
 /// this one.
 async fn send_poison(storm: &Storm, pool: &str, poison_count: usize) -> anyhow::Result<()> {
-    let tcp = storm.node.tcp().await?;
+    let tcp = storm.node.tcp_addr().await?;
     let target_uid = format!("target-{pool}");
     let mut sender = Client::connect(tcp, &Login::new(&format!("{POISON_UID_PREFIX}-{pool}"))).await?;
     let mut target = Client::connect(tcp, &Login::new(&target_uid)).await?;
     let worker = format!("worker.{pool}@0");
-    let before = storm.node.instance(&worker).await?.generation;
+    let generation_before = storm.node.instance(&worker).await?.generation;
     let seq = sender.send(&target_uid, 1, "poison", poison_payload(pool).as_bytes()).await?;
     let ack = wait_ack(&mut sender, seq).await?;
     // The push worker gets the message after it was stored and acknowledged, so only its delivery is refused.
@@ -61,7 +61,7 @@ async fn send_poison(storm: &Storm, pool: &str, poison_count: usize) -> anyhow::
         let state = wk_proto::node::v1::State::Ready;
         s.instances
             .iter()
-            .any(|i| i.name == worker && i.generation >= before + CRASHES_PER_MESSAGE && i.state() == state)
+            .any(|i| i.name == worker && i.generation >= generation_before + CRASHES_PER_MESSAGE && i.state() == state)
     };
     storm.node.wait_status("alive after two deaths", has_recovered).await?;
     wait_quarantined(storm, poison_count).await?;
@@ -77,8 +77,12 @@ async fn send_poison(storm: &Storm, pool: &str, poison_count: usize) -> anyhow::
     ensure!(ack.reason.is_success(), "the next message was answered with reason {}", ack.reason.0);
     let received = target.next_message().await?;
     ensure!(received.payload == b"harmless", "the target got {received:?}");
-    let after = storm.node.instance(&worker).await?.generation;
-    ensure!(after == before + CRASHES_PER_MESSAGE, "{worker} died {} times", after - before);
+    let generation_after = storm.node.instance(&worker).await?.generation;
+    ensure!(
+        generation_after == generation_before + CRASHES_PER_MESSAGE,
+        "{worker} died {} times",
+        generation_after - generation_before
+    );
     Ok(())
 }
 
@@ -86,7 +90,7 @@ async fn wait_ack(client: &mut Client, client_seq: u32) -> anyhow::Result<Ack> {
     let deadline = tokio::time::Instant::now() + REFUSAL_TIMEOUT;
     loop {
         let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
-        match client.next_within(remaining).await?.context("the message was not answered")? {
+        match client.next_event_within(remaining).await?.context("the message was not answered")? {
             Event::Ack(ack) if ack.client_seq == client_seq => return Ok(ack),
             Event::Closed => bail!("the sender of the message was disconnected"),
             _ => {}

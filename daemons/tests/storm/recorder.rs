@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use wk_base::clock::micros;
 
-use crate::plan::Plan;
+use crate::plan::LoadPlan;
 use crate::records::{Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
 
 /// Phase of a storm.
@@ -26,7 +26,7 @@ pub(crate) enum Phase {
 /// State that all tasks of a storm share.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    pub plan: Plan,
+    pub plan: LoadPlan,
     started_at: Instant,
     phase: AtomicU8,
     /// Records by source number. The source's task writes them, and the test reads them.
@@ -39,7 +39,7 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    pub(crate) fn new(plan: Plan) -> Arc<Self> {
+    pub(crate) fn new(plan: LoadPlan) -> Arc<Self> {
         let count = plan.source_count();
         Arc::new(Self {
             plan,
@@ -69,7 +69,7 @@ impl Recorder {
         self.phase.store(phase as u8, Ordering::Relaxed);
     }
 
-    /// Records a message before it is sent. Returns its number.
+    /// Records a message before it is sent. Returns its index.
     pub(crate) fn record_send(&self, source: usize, channel: usize) -> u32 {
         let at_us = self.now_us();
         let mut record = self.sources[source].lock();
@@ -164,8 +164,8 @@ impl Recorder {
 
     /// Returns the number of records of any kind. It grows as long as messages or answers arrive.
     pub(crate) fn record_count(&self) -> u64 {
-        let sources: u64 = self.sources.iter().map(|s| s.lock().deliveries.len() as u64).sum();
-        sources + self.webhooks.lock().len() as u64 + *self.response_count.borrow()
+        let delivery_count: u64 = self.sources.iter().map(|s| s.lock().deliveries.len() as u64).sum();
+        delivery_count + self.webhooks.lock().len() as u64 + *self.response_count.borrow()
     }
 
     /// Waits until every source that still sends has an acknowledgement for a message that it sent after `since_us`.
@@ -188,11 +188,11 @@ impl Recorder {
     /// Waits until every send is answered or its source has ended. Returns false if some sends are still unanswered
     /// after `timeout`.
     pub(crate) async fn wait_all_responses(&self, timeout: Duration) -> bool {
-        let pending = |s: &Mutex<SourceRecord>| {
+        let has_pending = |s: &Mutex<SourceRecord>| {
             let record = s.lock();
             record.end_reason.is_none() && record.sent.iter().rev().take(64).any(|m| m.responses.is_empty())
         };
-        self.wait_progress(timeout, || !self.sources.iter().any(pending)).await
+        self.wait_progress(timeout, || !self.sources.iter().any(has_pending)).await
     }
 
     /// Checks a condition after each answer until it is true.

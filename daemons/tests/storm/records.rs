@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Id of a message for the whole run. Its payload begins with it (`source/number/`), so records can be matched without
+/// Id of a message for the whole run. Its payload begins with it (`source/index/`), so records can be matched without
 /// the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct MessageKey {
@@ -20,7 +20,7 @@ impl fmt::Display for MessageKey {
 impl FromStr for MessageKey {
     type Err = ();
 
-    /// Reads `source/number`, optionally followed by `/` and anything.
+    /// Reads `source/index`, optionally followed by `/` and anything.
     fn from_str(text: &str) -> Result<Self, ()> {
         let mut parts = text.splitn(3, '/');
         let mut part = || parts.next().ok_or(());
@@ -51,7 +51,7 @@ impl SendResponse {
     }
 }
 
-/// A message as its source sent it. The number in its key is its index in [`SourceRecord::sent`].
+/// A message as its source sent it. The index in its key is its position in [`SourceRecord::sent`].
 #[derive(Debug, Clone)]
 pub(crate) struct SentMessage {
     pub channel: usize,
@@ -101,7 +101,7 @@ impl SourceRecord {
 
 /// One stored message, as `POST /channel/messagesync` returns it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LogEntry {
+pub(crate) struct HistoryEntry {
     pub seq: u64,
     pub id: i64,
     pub key: Option<MessageKey>,

@@ -9,14 +9,14 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::NamedTempFile;
 
-use crate::faults::{ACK_TIMEOUT, Recovery};
-use crate::plan::{Plan, Rng};
+use crate::faults::{ACK_TIMEOUT, RecoveryTimes};
+use crate::plan::{LoadPlan, Rng};
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
 
 /// Result of a reexec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum ReexecOutcome {
     /// The new program serves, and clients have seen at most a pause.
     Succeeded,
     /// The old program continues, and clients have seen at most a pause.
@@ -24,7 +24,7 @@ enum Outcome {
     /// The process ends, and its clients reconnect to another one.
     ProcessExits,
 }
-use Outcome::{ProcessExits, RolledBack, Succeeded};
+use ReexecOutcome::{ProcessExits, RolledBack, Succeeded};
 
 /// Additional fault during a reexec.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ use ExtraFault::{Kill, Nothing, Scale};
 
 /// Each entry has the fault to inject into the reexec (`daemons/shared/lifecycle/src/reexec/fault.rs`), the expected
 /// result, and an additional fault. A run with few rounds uses only the first entries.
-const CASES: [(&str, Outcome, ExtraFault); 30] = [
+const CASES: [(&str, ReexecOutcome, ExtraFault); 30] = [
     ("none", Succeeded, Kill("worker.push@0")),
     ("pack:error", Succeeded, Kill("worker.user@0")),
     ("unpack:panic", RolledBack, Nothing),
@@ -78,7 +78,7 @@ const FAULT_DELAY_MS_MAX: usize = 400;
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     let fault_file = NamedTempFile::new()?;
     let env = [("WK_FAULT_REEXEC", fault_file.path().to_str().context("a path that is text")?)];
-    let plan = Plan { reconnects: true, ..Plan::new(run.seed) };
+    let plan = LoadPlan { allows_reconnect: true, ..LoadPlan::new(run.seed) };
     let mut storm = Storm::start_with_env(plan, run.seed, "mode: test", &env).await?;
     let (mut rng, mut recoveries) = (Rng::new(run.seed), Vec::new());
     let mut failure = None;
@@ -101,10 +101,10 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
 
 async fn run_reexec(
     storm: &Storm,
-    (fault_spec, outcome): (&str, Outcome),
+    (fault_spec, outcome): (&str, ReexecOutcome),
     extra_fault: ExtraFault,
     rng: &mut Rng,
-) -> anyhow::Result<Recovery> {
+) -> anyhow::Result<RecoveryTimes> {
     let (recorder, reconnects_before) = (&storm.recorder, storm.recorder.reconnect_count());
     let before = storm.node.instance("gateway@0").await?;
     let delay = Duration::from_millis(rng.below(FAULT_DELAY_MS_MAX) as u64);
@@ -114,16 +114,17 @@ async fn run_reexec(
         tokio::time::sleep(delay).await;
         match extra_fault {
             Nothing => Ok(()),
-            Kill(name) => storm.node.kill_and_wait(name).await,
+            Kill(name) => storm.node.kill_and_wait_ready(name).await,
             Scale(pool) => storm.node.wkctl_ok(&["scale", pool]).await.map(drop),
         }
     };
-    let (rolled, injected) = tokio::join!(storm.node.wkctl(&["roll", "gateway"]), inject);
-    let rolled = rolled?;
-    injected?;
-    let output = format!("{}{}", String::from_utf8_lossy(&rolled.stdout), String::from_utf8_lossy(&rolled.stderr));
+    let (roll_output, inject_result) = tokio::join!(storm.node.wkctl(&["roll", "gateway"]), inject);
+    let roll_output = roll_output?;
+    inject_result?;
+    let output =
+        format!("{}{}", String::from_utf8_lossy(&roll_output.stdout), String::from_utf8_lossy(&roll_output.stderr));
     let code = if outcome == RolledBack { 8 } else { 0 };
-    ensure!(rolled.status.code() == Some(code), "wkctl roll ended with {}: {output}", rolled.status);
+    ensure!(roll_output.status.code() == Some(code), "wkctl roll ended with {}: {output}", roll_output.status);
     let ready_us = recorder.now_us();
     if let Err(sources) = recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await {
         anyhow::bail!("{ACK_TIMEOUT:?} after the exchange no acknowledgement for sources {sources:?}: {output}");
@@ -140,7 +141,7 @@ async fn run_reexec(
     ensure!(outcome == ProcessExits || reconnects == 0, "{reconnects} clients were disconnected: {output}");
     // Resets the count of crashes.
     storm.node.wkctl_ok(&["start"]).await?;
-    Ok(Recovery { fault: format!("exchange, {fault_spec}"), injected_us, ready_us, recovered_us })
+    Ok(RecoveryTimes { fault: format!("exchange, {fault_spec}"), injected_us, ready_us, recovered_us })
 }
 
 /// The supervisor dies during a reexec. The gateway continues with either program, and the next supervisor finds it.
@@ -152,9 +153,9 @@ async fn reexec_with_supervisor_kill(storm: &mut Storm, rng: &mut Rng) -> anyhow
         tokio::time::sleep(delay).await;
         kill(supervisor, Signal::SIGKILL)
     };
-    let (rolled, killed) = tokio::join!(storm.node.wkctl(&["roll", "gateway"]), kill_supervisor);
+    let (roll_output, killed) = tokio::join!(storm.node.wkctl(&["roll", "gateway"]), kill_supervisor);
     killed?;
-    ensure!(!rolled?.status.success(), "the roll ended without its supervisor");
+    ensure!(!roll_output?.status.success(), "the roll ended without its supervisor");
     storm.node.restart().await?;
     let ready_us = storm.recorder.now_us();
     let acks = storm.recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use crate::check::Findings;
-use crate::faults::Recovery;
+use crate::check::CheckFindings;
+use crate::faults::RecoveryTimes;
 use crate::records::SourceRecord;
 
 /// Maximum number of printed violations of each kind.
@@ -30,16 +30,16 @@ pub(crate) struct FaultImpact {
 }
 
 /// Computes the impact of a fault from all answers.
-pub(crate) fn fault_impact(recovery: &Recovery, sources: &[SourceRecord]) -> FaultImpact {
+pub(crate) fn fault_impact(recovery: &RecoveryTimes, sources: &[SourceRecord]) -> FaultImpact {
     let (from, to) = (recovery.injected_us, recovery.recovered_us);
-    let mut acks = vec![from, to];
+    let mut ack_times_us = vec![from, to];
     let mut latency_max_us = 0;
     let mut sends = 0;
     let mut delayed = 0;
     for sent in sources.iter().flat_map(|s| &s.sent) {
         let Some(response) = sent.responses.first() else { continue };
         if (from..=to).contains(&response.at_us) && response.is_success() {
-            acks.push(response.at_us);
+            ack_times_us.push(response.at_us);
         }
         if sent.at_us <= to && response.at_us >= from {
             let latency_us = response.at_us - sent.at_us;
@@ -48,11 +48,11 @@ pub(crate) fn fault_impact(recovery: &Recovery, sources: &[SourceRecord]) -> Fau
             delayed += usize::from(latency_us > DELAY_THRESHOLD_US);
         }
     }
-    acks.sort_unstable();
-    let gap = acks.windows(2).map(|w| w[1] - w[0]).max().unwrap_or(0);
+    ack_times_us.sort_unstable();
+    let gap_us = ack_times_us.windows(2).map(|w| w[1] - w[0]).max().unwrap_or(0);
     let ms = |us: u64| us as f64 / 1000.0;
     FaultImpact {
-        ack_gap_ms: ms(gap),
+        ack_gap_ms: ms(gap_us),
         latency_max_ms: ms(latency_max_us),
         ready_ms: ms(recovery.ready_us - from),
         recovered_ms: ms(to - from),
@@ -62,7 +62,7 @@ pub(crate) fn fault_impact(recovery: &Recovery, sources: &[SourceRecord]) -> Fau
 }
 
 /// The table of impacts by fault.
-pub(crate) fn impact_table(recoveries: &[Recovery], sources: &[SourceRecord]) -> String {
+pub(crate) fn impact_table(recoveries: &[RecoveryTimes], sources: &[SourceRecord]) -> String {
     let mut rows: BTreeMap<String, Vec<FaultImpact>> = BTreeMap::new();
     for recovery in recoveries {
         rows.entry(recovery.fault.clone()).or_default().push(fault_impact(recovery, sources));
@@ -94,7 +94,7 @@ pub(crate) fn impact_table(recoveries: &[Recovery], sources: &[SourceRecord]) ->
 }
 
 /// Number of violations by kind, and the first of each.
-pub(crate) fn format_violations(findings: &Findings) -> String {
+pub(crate) fn format_violations(findings: &CheckFindings) -> String {
     let mut text = String::new();
     for (kind, count) in findings.counts_by_kind() {
         writeln!(text, "VIOLATION {kind}: {count}").expect("a String takes everything");

@@ -5,8 +5,8 @@ use std::time::Duration;
 use wk_config::Env;
 use wk_testkit::node::Node;
 
-use crate::faults::{ACK_TIMEOUT, Fault, Recovery, inject_fault};
-use crate::plan::{Plan, Rng};
+use crate::faults::{ACK_TIMEOUT, Fault, RecoveryTimes, inject_fault};
+use crate::plan::{LoadPlan, Rng};
 use crate::report;
 use crate::single_node::Storm;
 
@@ -56,7 +56,7 @@ impl ScenarioRun {
     /// Starts a storm, injects each fault in turn, and checks the result.
     pub(crate) async fn run_faults(&self, extra_yaml: &str, choices: &[Fault]) -> anyhow::Result<()> {
         let mut rng = Rng::new(self.seed);
-        let storm = self.start_storm(Plan::new(self.seed), extra_yaml).await?;
+        let storm = self.start_storm(LoadPlan::new(self.seed), extra_yaml).await?;
         let mut recoveries = Vec::new();
         let mut failure = None;
         for fault in self.pick_faults(choices, &mut rng) {
@@ -71,7 +71,7 @@ impl ScenarioRun {
         self.finish_and_check(storm, &recoveries, failure).await.map(drop)
     }
 
-    pub(crate) async fn start_storm(&self, plan: Plan, extra_yaml: &str) -> anyhow::Result<Storm> {
+    pub(crate) async fn start_storm(&self, plan: LoadPlan, extra_yaml: &str) -> anyhow::Result<Storm> {
         Storm::start(plan, self.seed, extra_yaml).await.map_err(|e| e.context("the storm could not begin"))
     }
 
@@ -80,7 +80,7 @@ impl ScenarioRun {
     pub(crate) async fn finish_and_check(
         &self,
         storm: Storm,
-        recoveries: &[Recovery],
+        recoveries: &[RecoveryTimes],
         error: Option<anyhow::Error>,
     ) -> anyhow::Result<Node> {
         let outcome = match storm.finish().await {
@@ -189,7 +189,7 @@ impl ScenarioRun {
 
     /// Runs three nodes with the settings of the original. Each of them dies once.
     pub(crate) async fn original(&self) -> anyhow::Result<()> {
-        crate::cluster::run_original(self).await
+        crate::cluster::run_with_original_config(self).await
     }
 
     /// Sends texts word by word while processes die. At the end each text must be complete.
@@ -199,7 +199,7 @@ impl ScenarioRun {
 
     /// Adds a member of many groups that never reads. No other client is affected, and memory stays bounded.
     pub(crate) async fn slow_receiver(&self) -> anyhow::Result<()> {
-        let mut plan = Plan::new(self.seed);
+        let mut plan = LoadPlan::new(self.seed);
         plan.add_stuck_user();
         let storm = self.start_storm(plan, "limits:\n  outboundBytes: 1MB").await?;
         self.run_without_faults(storm, "nobody (slow receiver)", ACK_TIMEOUT).await
@@ -209,7 +209,7 @@ impl ScenarioRun {
     /// bounded.
     pub(crate) async fn slow_writes(&self) -> anyhow::Result<()> {
         let env = [("WK_FAULT_WRITE_DELAY_MS", "500")];
-        let storm = Storm::start_with_env(Plan::new(self.seed), self.seed, "mode: test", &env).await?;
+        let storm = Storm::start_with_env(LoadPlan::new(self.seed), self.seed, "mode: test", &env).await?;
         self.run_without_faults(storm, "nobody (slow writes)", ACK_TIMEOUT).await
     }
 
@@ -218,10 +218,10 @@ impl ScenarioRun {
     async fn run_without_faults(&self, storm: Storm, label: &'static str, ack_timeout: Duration) -> anyhow::Result<()> {
         let before = storm.memory_kib().await?;
         let start_us = storm.recorder.now_us();
-        let mut rounds = tokio::time::interval(Duration::from_secs(1));
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
         let mut failure = None;
         for _ in 0..=self.rounds {
-            rounds.tick().await;
+            ticker.tick().await;
             let now = storm.recorder.now_us();
             if let Err(sources) = storm.recorder.wait_acks_since(now, ack_timeout).await {
                 failure = Some(anyhow::anyhow!("sources {sources:?} get no acknowledgement for {ack_timeout:?}"));
@@ -238,7 +238,7 @@ impl ScenarioRun {
         }
         let end_us = storm.recorder.now_us();
         let entire_run =
-            Recovery { fault: label.to_owned(), injected_us: start_us, ready_us: start_us, recovered_us: end_us };
+            RecoveryTimes { fault: label.to_owned(), injected_us: start_us, ready_us: start_us, recovered_us: end_us };
         self.finish_and_check(storm, &[entire_run], failure).await.map(drop)
     }
 
@@ -246,7 +246,7 @@ impl ScenarioRun {
     /// must get all messages.
     pub(crate) async fn hanging_sink(&self) -> anyhow::Result<()> {
         let mut rng = Rng::new(self.seed);
-        let storm = self.start_storm(Plan::new(self.seed), "").await?;
+        let storm = self.start_storm(LoadPlan::new(self.seed), "").await?;
         storm.sink.set_hanging(true);
         let mut recoveries = Vec::new();
         let mut failure = None;

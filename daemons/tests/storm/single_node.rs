@@ -6,13 +6,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::check::{Findings, Violation};
-use crate::endpoint::{Endpoint, Resolver};
+use crate::check::{CheckFindings, Violation};
+use crate::endpoint::{Endpoint, EndpointResolver};
 use crate::load::{Load, start_sink, webhook_config};
-use crate::plan::Plan;
+use crate::plan::LoadPlan;
 use crate::recorder::Recorder;
 
 /// Time without a new record after which missing messages count as lost. It is longer than one webhook retry (10 s
@@ -32,13 +32,13 @@ pub(crate) struct Storm {
 impl Storm {
     /// Starts a node with additional configuration, creates the groups, logs in all users and waits until all of them
     /// send.
-    pub(crate) async fn start(plan: Plan, seed: u64, extra_yaml: &str) -> anyhow::Result<Self> {
+    pub(crate) async fn start(plan: LoadPlan, seed: u64, extra_yaml: &str) -> anyhow::Result<Self> {
         Self::start_with_env(plan, seed, extra_yaml, &[]).await
     }
 
     /// Like [`Storm::start`], with additional environment variables for the node.
     pub(crate) async fn start_with_env(
-        plan: Plan,
+        plan: LoadPlan,
         seed: u64,
         extra_yaml: &str,
         env: &[(&str, &str)],
@@ -46,27 +46,27 @@ impl Storm {
         let recorder = Recorder::new(plan);
         let sink = start_sink(&recorder, Ipv4Addr::LOCALHOST).await?;
         let node =
-            Node::start_with_env(&Options { extra_yaml: format!("{}\n{extra_yaml}", webhook_config(&sink)) }, env)
+            Node::start_with_env(&NodeOptions { extra_yaml: format!("{}\n{extra_yaml}", webhook_config(&sink)) }, env)
                 .await?;
-        let endpoint = Endpoint { node: 0, tcp: node.tcp().await?, ws: node.ws().await? };
-        let load = Load::spawn(&recorder, node.api().await?, &Resolver::Single(endpoint), seed)
+        let endpoint = Endpoint { node: 0, tcp: node.tcp_addr().await?, ws: node.ws_url().await? };
+        let load = Load::spawn(&recorder, node.api().await?, &EndpointResolver::Single(endpoint), seed)
             .await
             .map_err(|e| e.context(node.log_tail()))?;
         Ok(Self { node, sink, recorder, load })
     }
 
     /// Stops the sending, waits until all messages have arrived (or there is no more progress), and checks the records.
-    pub(crate) async fn finish(self) -> anyhow::Result<Outcome> {
+    pub(crate) async fn finish(self) -> anyhow::Result<StormOutcome> {
         self.finish_with(IDLE_TIMEOUT, true).await
     }
 
     /// Like [`Storm::finish`], for a storm that is expected to break guarantees. It waits less for missing messages,
     /// and does not check the model workloads.
-    pub(crate) async fn finish_expecting_loss(self) -> anyhow::Result<Outcome> {
+    pub(crate) async fn finish_expecting_loss(self) -> anyhow::Result<StormOutcome> {
         self.finish_with(SHORT_IDLE_TIMEOUT, false).await
     }
 
-    async fn finish_with(mut self, idle_timeout: Duration, check_workloads: bool) -> anyhow::Result<Outcome> {
+    async fn finish_with(mut self, idle_timeout: Duration, check_workloads: bool) -> anyhow::Result<StormOutcome> {
         let mut findings =
             self.load.drain_and_check(idle_timeout).await.map_err(|e| e.context(self.node.log_tail()))?;
         if check_workloads {
@@ -76,7 +76,7 @@ impl Storm {
             }
         }
         let (sources, _) = self.recorder.records();
-        Ok(Outcome { findings, sources, node: self.node })
+        Ok(StormOutcome { findings, sources, node: self.node })
     }
 
     /// Returns the resident memory of each process of the node. Unit: KiB.
@@ -92,8 +92,8 @@ impl Storm {
 }
 
 /// Result of a storm.
-pub(crate) struct Outcome {
-    pub findings: Findings,
+pub(crate) struct StormOutcome {
+    pub findings: CheckFindings,
     pub sources: Vec<crate::records::SourceRecord>,
     pub node: Node,
 }

@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 
 /// Number of texts that are streamed at the same time. They are spread over `GROUPS` groups.
 const STREAMS: usize = 100;
@@ -27,19 +27,19 @@ const KILL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Writes texts on one node while `kill_count` of its processes are killed.
 pub(crate) async fn run(kill_count: usize) -> anyhow::Result<()> {
-    let node = Node::start(&Options::default()).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     for index in 0..GROUPS {
         api.create_group(&group_id(index), &["phone"]).await?;
     }
     // Phones use protocol version 4, which has no events.
-    let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("phone") }).await?;
+    let mut phone = Client::connect(node.tcp_addr().await?, &Login { version: 4, ..Login::new("phone") }).await?;
     let kills = async {
         let mut ticker = tokio::time::interval_at(tokio::time::Instant::now() + KILL_INTERVAL, KILL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         for victim in VICTIMS.iter().cycle().take(kill_count) {
             ticker.tick().await;
-            node.kill_and_wait(victim).await?;
+            node.kill_and_wait_ready(victim).await?;
         }
         Ok(())
     };
@@ -48,7 +48,7 @@ pub(crate) async fn run(kill_count: usize) -> anyhow::Result<()> {
         let (texts, ()) = tokio::try_join!(writers, kills)?;
         check_history(&api, &texts).await?;
         wait_closed_streams(&mut phone, &texts).await?;
-        node.kill_and_wait("worker.channel@0").await?;
+        node.kill_and_wait_ready("worker.channel@0").await?;
         check_history(&api, &texts).await.context("after one more death")
     };
     scenario.await.map_err(|err| err.context(node.log_tail()))

@@ -1,10 +1,10 @@
 //! Pool `channel`: owns channels. It checks permissions, appends messages to the log, sends SENDACKs, and distributes
 //! messages to the push workers. A *dispatch cursor* records how far the messages of a bucket are distributed.
 //!
-//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] and [`calls`] send, [`registry`] holds all
+//! Modules: [`executor`] receives events, [`handler`] decides, [`output`] and [`calls`] send, [`registry`] holds all
 //! channels, [`state`] is one of them. [`wk_types::permission`], [`hooks`], `move_deadline`, [`buckets`], [`cursor`]
-//! and [`tag`] each make one kind of decision. A message goes through three stages: *incoming* ([`permissions`]),
-//! *appending* ([`append`]) and *distributing* ([`distribute`]).
+//! and [`receiver_tag`] each make one kind of decision. A message goes through three stages: *incoming*
+//! ([`permissions`]), *appending* ([`append`]) and *distributing* ([`distribute`]).
 //!
 //! Invariants
 //! - Messages of a channel are appended in the order in which they came. A channel has one append in flight. An append
@@ -21,7 +21,9 @@ pub mod buckets;
 pub mod calls;
 pub mod conversation_setup;
 pub mod cursor;
+pub mod datasource;
 pub mod distribute;
+pub mod executor;
 pub mod handler;
 pub mod hooks;
 pub mod member_change;
@@ -29,10 +31,8 @@ mod move_deadline;
 pub mod output;
 mod ownership;
 pub mod permissions;
-pub mod pool;
-pub mod pull;
+pub mod receiver_tag;
 pub mod registry;
 pub mod state;
 pub mod stream;
-pub mod tag;
 mod tag_listing;

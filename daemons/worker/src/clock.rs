@@ -2,7 +2,7 @@
 
 use wk_base::clock::{monotonic_ms, unix_ms};
 
-use crate::origin::Now;
+use crate::types::Now;
 
 pub fn now() -> Now {
     Now { mono_ms: monotonic_ms(), unix_ms: unix_ms() }

@@ -25,10 +25,10 @@ pub fn user_rules(config: &Config) -> login::Rules {
 pub fn channel_rules(config: &Config) -> channel::handler::Rules {
     let runtime = &config.channel_runtime;
     channel::handler::Rules {
-        person_allow_list_off: config.whitelist_off_of_person,
+        person_allowlist_disabled: config.whitelist_off_of_person,
         conversations_enabled: config.conversation.on,
         before_send: before_send_hook(&config.hooks.before_send),
-        pull_enabled: !config.datasource.pull.is_empty(),
+        datasource_enabled: !config.datasource.pull.is_empty(),
         plugins_required: !config.plugin.required.is_empty(),
         incarnation: 0,
         bug: None,
@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn defaults_match_the_original_server() {
         let config = Config::default();
-        assert!(!user_rules(&config).token_auth_on && channel_rules(&config).person_allow_list_off);
+        assert!(!user_rules(&config).token_auth_on && channel_rules(&config).person_allowlist_disabled);
         let visitors = |visitors_on, token_auth_on| {
             let customer_service = wk_config::CustomerService { visitors_on, ..Default::default() };
             user_rules(&Config { customer_service, token_auth_on, ..Config::default() })

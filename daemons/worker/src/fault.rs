@@ -5,12 +5,12 @@
 /// separated by commas.
 pub const ABORT_PAYLOAD_ENV: &str = "WK_FAULT_ABORT_PAYLOAD";
 
-/// Environment variable with the name of a [`Bug`] to enable again.
+/// Environment variable with the name of an [`InjectedBug`] to enable again.
 pub const BUG_ENV: &str = "WK_FAULT_BUG";
 
 /// A fixed bug that tests can enable again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
+pub enum InjectedBug {
     /// `early-settlement`: a push worker settles a Deliver when it receives it, not when the gateways have its RECVs.
     EarlySettlement,
     /// `no-fence`: a channel worker reads the journal without taking the buckets over first. Appends from before its
@@ -26,7 +26,7 @@ pub enum Bug {
     EventsAppliedTwice,
 }
 
-impl Bug {
+impl InjectedBug {
     pub fn parse(value: &str) -> Option<Self> {
         Some(match value {
             "early-settlement" => Self::EarlySettlement,
@@ -42,11 +42,11 @@ impl Bug {
 
 /// Bytes in a payload that abort the process.
 #[derive(Debug, Clone, Default)]
-pub struct Fault {
+pub struct FaultInjector {
     trigger: Option<Box<[u8]>>,
 }
 
-impl Fault {
+impl FaultInjector {
     /// Parses the value of [`ABORT_PAYLOAD_ENV`] for `pool`.
     pub fn parse(value: Option<&str>, pool: wk_types::Pool) -> Self {
         let mut entries =
@@ -56,7 +56,7 @@ impl Fault {
     }
 
     /// Aborts the process if the payload contains the bytes.
-    pub fn check(&self, payload: &[u8]) {
+    pub fn abort_on_match(&self, payload: &[u8]) {
         if self.matches(payload) {
             tracing::error!("fault switch: payload asks for an abort");
             std::process::abort();
@@ -75,18 +75,18 @@ mod tests {
 
     #[test]
     fn parses_bug_names() {
-        assert_eq!(Bug::parse("no-fence"), Some(Bug::NoFence));
-        assert_eq!(Bug::parse(""), None);
+        assert_eq!(InjectedBug::parse("no-fence"), Some(InjectedBug::NoFence));
+        assert_eq!(InjectedBug::parse(""), None);
     }
 
     #[test]
     fn matches_only_own_pool_and_trigger() {
-        let fault = Fault::parse(Some("push:boom"), Pool::Push);
+        let fault = FaultInjector::parse(Some("push:boom"), Pool::Push);
         assert!(fault.matches(b"a boom b") && !fault.matches(b"boo"));
-        assert!(!Fault::parse(Some("push:boom"), Pool::User).matches(b"boom"));
-        assert!(!Fault::parse(None, Pool::Push).matches(b"boom"));
-        assert!(!Fault::parse(Some("push:"), Pool::Push).matches(b"x"));
-        let for_pool = |pool| Fault::parse(Some("user:a,push:b"), pool);
+        assert!(!FaultInjector::parse(Some("push:boom"), Pool::User).matches(b"boom"));
+        assert!(!FaultInjector::parse(None, Pool::Push).matches(b"boom"));
+        assert!(!FaultInjector::parse(Some("push:"), Pool::Push).matches(b"x"));
+        let for_pool = |pool| FaultInjector::parse(Some("user:a,push:b"), pool);
         assert!(
             for_pool(Pool::User).matches(b"a")
                 && for_pool(Pool::Push).matches(b"b")

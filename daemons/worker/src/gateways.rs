@@ -3,7 +3,7 @@
 use wk_link::item::Session;
 use wk_wire::crypto::SessionKeys;
 
-pub use wk_link::gateways::{GatewayIncarnation, Gateways, SessionFilter};
+pub use wk_link::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
 
 /// Session keys that a gateway reported; `None` if payloads are not encrypted.
 pub fn session_keys(session: &Session<'_>) -> Option<SessionKeys> {

@@ -8,9 +8,9 @@ use tokio::sync::Notify;
 use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Handler, Peer, PeerEvent};
 
-/// Event for a pool. `A` is the type of its control calls.
+/// Event for a pool. `C` is the type of its control calls.
 #[derive(Debug)]
-pub enum Event<A> {
+pub enum Event<C> {
     /// Items of a sender, in order.
     Items(Peer, Vec<Delivery>),
     /// A sender connected or disconnected.
@@ -22,24 +22,24 @@ pub enum Event<A> {
     /// An outgoing item that two receivers were handling when they crashed.
     Poisoned(PoisonedItem),
     /// A control call.
-    Control(A),
+    Control(C),
 }
 
 #[derive(Debug)]
-pub struct Inbox<A> {
-    events: Mutex<Vec<Event<A>>>,
+pub struct Inbox<C> {
+    events: Mutex<Vec<Event<C>>>,
     wake: Notify,
 }
 
-impl<A> Default for Inbox<A> {
+impl<C> Default for Inbox<C> {
     fn default() -> Self {
         Self { events: Mutex::new(Vec::new()), wake: Notify::new() }
     }
 }
 
-impl<A> Inbox<A> {
+impl<C> Inbox<C> {
     /// Adds an event and wakes the pool.
-    pub fn push(&self, event: Event<A>) {
+    pub fn push(&self, event: Event<C>) {
         self.events.lock().push(event);
         self.wake.notify_one();
     }
@@ -65,7 +65,7 @@ impl<A> Inbox<A> {
     }
 
     /// Moves all events into `events`, which must be empty. The inbox reuses its memory.
-    pub fn drain_into(&self, events: &mut Vec<Event<A>>) {
+    pub fn drain_into(&self, events: &mut Vec<Event<C>>) {
         debug_assert!(events.is_empty(), "a drain handles everything");
         std::mem::swap(&mut *self.events.lock(), events);
     }
@@ -80,7 +80,7 @@ impl<A> Inbox<A> {
     }
 }
 
-impl<A: Send + 'static> Handler for Inbox<A> {
+impl<C: Send + 'static> Handler for Inbox<C> {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         self.push(Event::Items(peer.clone(), items));
     }

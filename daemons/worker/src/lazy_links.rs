@@ -26,7 +26,7 @@ impl LazyLinks {
     }
 
     /// Number of items that receivers have not settled.
-    pub fn pending(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.links.as_ref().map_or(0, LinkSet::pending_count)
     }
 }

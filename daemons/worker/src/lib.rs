@@ -6,7 +6,7 @@
 //! - **Decide**: [`user::handler`], [`channel::handler`], [`push::handler`] are pure: no sockets, clocks or randomness
 //!   (key agreement excepted).
 //! - **Out**: the `output` module of a pool sends items and settles received ones. Calls to the cluster are futures of
-//!   the pool's one task ([`pool`]).
+//!   the pool's one task ([`event_loop`]).
 //!
 //! # Invariants
 //! - One task per pool takes everything from the inbox, decides, and sends one lookup and one append request for all of
@@ -23,6 +23,7 @@ pub mod channel;
 pub mod clock;
 pub mod config;
 pub mod conversations;
+pub mod event_loop;
 pub mod fault;
 pub mod gateways;
 pub mod inbox;
@@ -31,13 +32,12 @@ pub mod limits;
 pub mod lookups;
 pub mod metrics;
 pub mod notices;
-pub mod origin;
 pub mod peers;
 pub mod plugin_host;
-pub mod pool;
 pub mod push;
 pub mod row_versions;
 pub mod rpc;
 pub mod service;
 pub mod state;
+pub mod types;
 pub mod user;

@@ -9,7 +9,7 @@ use wk_types::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX, SEND_DEADLINE};
 pub const USER_ROWS_MAX: usize = 200_000;
 /// Maximum number of CONNECTs and SENDs that wait in a user worker until the gateways have reported their sessions.
 /// Further ones are refused with reason 15.
-pub const PARKED_MAX: usize = 65_536;
+pub const PARKED_ITEMS_MAX: usize = 65_536;
 /// Outdated entries allowed in the file of reported connections ([`crate::user::online_file`]). It is rewritten when it
 /// has more changes than this number plus twice the open connections.
 pub const ONLINE_FILE_STALE_MAX: usize = 4_096;
@@ -37,7 +37,7 @@ pub const REBUILD_TIME_PER_ROW: Duration = Duration::from_micros(200);
 /// Maximum time that an api call waits until every channel worker is notified that rules of a user have changed.
 pub const RULES_NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Number of version counters in [`crate::row_versions`]. A uid uses the counter `hash(uid) & (ROW_VERSIONS - 1)`.
+/// Counters in [`crate::row_versions`]. A uid uses the counter `hash(uid) & (ROW_VERSION_COUNTERS - 1)`.
 pub const ROW_VERSION_COUNTERS: usize = 4096;
 const _: () = assert!(ROW_VERSION_COUNTERS.is_power_of_two(), "versions are chosen by a mask");
 /// Senders whose permission data is cached per channel. Above it, their cached data is dropped.
@@ -64,14 +64,14 @@ pub const PLUGIN_HOST_TIMEOUT_MS: u64 = 2_000;
 /// of the channel's queue.
 pub const OVERTAKE_DEPTH_MAX: usize = 1_024;
 /// Time after which stored rows of the backend are requested again. Source: `docs/protocol/webhooks.md` §6. Unit: ms.
-pub const PULL_REFRESH_MS: u64 = 600_000;
+pub const DATASOURCE_REFRESH_MS: u64 = 600_000;
 /// Time until the next request if the backend does not know the channel. It may be about to create the channel. Unit:
 /// ms.
-pub const PULL_NOT_FOUND_TTL_MS: u64 = 10_000;
+pub const DATASOURCE_NOT_FOUND_TTL_MS: u64 = 10_000;
 /// Time until the next request after a failure. Until then, messages of a channel without rows are refused. Unit: ms.
-pub const PULL_RETRY_DELAY_MS: u64 = 1_000;
+pub const DATASOURCE_RETRY_DELAY_MS: u64 = 1_000;
 /// Time limit for the api to fetch rows of the backend. After it, the request counts as failed. Unit: ms.
-pub const PULL_TIMEOUT_MS: u64 = 4_000;
+pub const DATASOURCE_TIMEOUT_MS: u64 = 4_000;
 /// Append requests in flight between a channel worker and the cluster. While one is being written, the next one gathers
 /// messages.
 pub const APPENDS_IN_FLIGHT: usize = 2;
@@ -94,7 +94,7 @@ pub const CONVERSATION_BATCH_MAX: usize = 256;
 /// Uids in one Deliver.
 pub const RECEIVERS_PER_DELIVER: usize = 1000;
 /// Uids in all receiver tags of a process. Above it, a tag is dropped after a few seconds without use.
-pub const TAG_UIDS_MAX: usize = 4_000_000;
+pub const RECEIVER_TAG_UIDS_MAX: usize = 4_000_000;
 /// Bytes of uids in one response about tags.
 pub const TAGS_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Members read with one scan of a list.
@@ -140,7 +140,7 @@ pub const STREAM_SAVE_BYTES_MAX: usize = 1 << 20;
 pub const STREAM_SAVES_IN_FLIGHT: usize = 2;
 /// Number of ended streams whose texts are written into their messages at the same time. Further ones wait, but do not
 /// delay other streams.
-pub const STREAM_ENDINGS_IN_FLIGHT: usize = 32;
+pub const STREAM_COMPLETIONS_IN_FLIGHT: usize = 32;
 
 /// Message ids remembered per connection, to drop repeated deliveries.
 pub const RECENT_IDS_MAX: usize = 32;
@@ -148,8 +148,8 @@ pub const RECENT_IDS_MAX: usize = 32;
 pub const SENT_COMMANDS_MAX: usize = 32;
 /// Time for which confirmations of commands are batched before they are written. Unit: ms.
 pub const COMMAND_ACK_BATCH_MS: u64 = 1_000;
-/// Maximum number of confirmed positions in a batch, one for each user and command log. Above it, a confirmation is not
-/// recorded, and the user gets the command again.
+/// Maximum number of confirmed positions in a batch, one for each user and command channel. Above it, a confirmation is
+/// not recorded, and the user gets the command again.
 pub const COMMAND_ACKS_MAX: usize = 65_536;
 /// After encoding this many bytes of RECVs, the push pool yields, so that other tasks such as health checks can run.
 /// Unit: bytes.

@@ -17,26 +17,26 @@ pub enum DedupState {
     Stored(MessageId, MessageSeq),
 }
 
-/// Queries of a pool. `A` identifies what needs the response.
+/// Queries of a pool. `C` identifies what needs the response.
 #[derive(Debug)]
-pub struct Lookups<A> {
+pub struct Lookups<C> {
     /// Queries for the next request.
-    queued: Vec<(A, pb::Query)>,
+    queued: Vec<(C, pb::Query)>,
     /// Failed queries. The next tick retries them.
-    to_retry: Vec<(A, pb::Query)>,
+    to_retry: Vec<(C, pb::Query)>,
     /// Queries of each request in flight.
-    in_flight: Slab<Vec<(A, pb::Query)>>,
+    in_flight: Slab<Vec<(C, pb::Query)>>,
 }
 
-impl<A> Default for Lookups<A> {
+impl<C> Default for Lookups<C> {
     fn default() -> Self {
         Self { queued: Vec::new(), to_retry: Vec::new(), in_flight: Slab::new() }
     }
 }
 
-impl<A> Lookups<A> {
+impl<C> Lookups<C> {
     /// Adds a query to the next request.
-    pub fn enqueue(&mut self, context: A, query: pb::Query) {
+    pub fn enqueue(&mut self, context: C, query: pb::Query) {
         self.queued.push((context, query));
     }
 
@@ -57,7 +57,7 @@ impl<A> Lookups<A> {
         &mut self,
         request_id: usize,
         responses: Option<Vec<pb::Answer>>,
-    ) -> Option<impl ExactSizeIterator<Item = ((A, pb::Query), pb::Answer)> + use<A>> {
+    ) -> Option<impl ExactSizeIterator<Item = ((C, pb::Query), pb::Answer)> + use<C>> {
         let queries = self.in_flight.try_remove(request_id)?;
         let Some(responses) = responses.filter(|list| list.len() == queries.len()) else {
             self.to_retry.extend(queries);
@@ -67,12 +67,12 @@ impl<A> Lookups<A> {
     }
 
     /// Keeps a query for a retry.
-    pub fn retry_later(&mut self, context: A, query: pb::Query) {
+    pub fn retry_later(&mut self, context: C, query: pb::Query) {
         self.to_retry.push((context, query));
     }
 
-    /// Queues failed queries for the next request. `refresh` may update the `A` of each query first.
-    pub fn requeue_failed(&mut self, mut refresh: impl FnMut(&mut A)) {
+    /// Queues failed queries for the next request. `refresh` may update the `C` of each query first.
+    pub fn requeue_failed(&mut self, mut refresh: impl FnMut(&mut C)) {
         for (mut context, query) in std::mem::take(&mut self.to_retry) {
             refresh(&mut context);
             self.queued.push((context, query));

@@ -23,8 +23,8 @@ fn parse_pool(name: &str) -> Result<Pool, String> {
 
 fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| {
-        let pools = service::distinct(&cli.pool);
-        wk_lifecycle::run(service::spec(&pools), &cli.args, |context| {
+        let pools = service::dedup_pools(&cli.pool);
+        wk_lifecycle::run(service::daemon_spec(&pools), &cli.args, |context| {
             wk_lifecycle::run_on_serving_node(context, |context| service::run(context, pools))
         })
     })

@@ -32,7 +32,7 @@ pub struct UserMetrics {
     malformed: IntCounter,
     unsettled: IntGauge,
     waiting: IntGauge,
-    rows: IntGauge,
+    cached_rows: IntGauge,
     send_packets: IntCounter,
     send_bytes: IntCounter,
     users: IntGauge,
@@ -76,7 +76,7 @@ impl UserMetrics {
                 "wk_worker_user_waiting_items",
                 "Items that wait for rows of the cluster or sessions of a gateway.",
             ),
-            rows: registry.gauge("wk_worker_user_rows", "Rows of users in memory."),
+            cached_rows: registry.gauge("wk_worker_user_rows", "Rows of users in memory."),
             send_packets: registry.counter("app_send_packet_count_total", "SENDs of clients, refused ones too."),
             send_bytes: registry.counter("app_send_packet_bytes_total", "Payloads of these SENDs. Unit: bytes."),
             users: registry.gauge("app_online_user_count_total", "Users with a connection."),
@@ -96,8 +96,8 @@ impl UserMetrics {
         advance_to(&self.send_bytes, counts.send_bytes);
         self.unsettled.set(i64::try_from(unsettled).unwrap_or(i64::MAX));
         set_gauge(&self.waiting, users.waiting_count());
-        set_gauge(&self.rows, users.cached_row_count());
-        set_gauge(&self.users, users.presence().users());
+        set_gauge(&self.cached_rows, users.cached_row_count());
+        set_gauge(&self.users, users.presence().user_count());
         set_gauge(&self.devices, users.presence().len());
     }
 }
@@ -112,7 +112,7 @@ pub struct ChannelMetrics {
     appends: IntCounter,
     append_retries: IntCounter,
     delivers: IntCounter,
-    tags: IntCounter,
+    tags_built: IntCounter,
     queries: IntCounter,
     replayed: IntCounter,
     hook_requests: IntCounter,
@@ -153,7 +153,7 @@ impl ChannelMetrics {
                 "wk_worker_channel_delivers_total",
                 "Messages sent to push workers, each with up to 1,000 receivers.",
             ),
-            tags: registry.counter("wk_worker_channel_tags_total", "Lists of receivers that were made."),
+            tags_built: registry.counter("wk_worker_channel_tags_total", "Lists of receivers that were made."),
             queries: registry.counter("wk_worker_channel_queries_total", "Queries to the cluster for rows and lists."),
             replayed: registry.counter(
                 "wk_worker_channel_replayed_total",
@@ -204,7 +204,7 @@ impl ChannelMetrics {
         advance_to(&self.appends, counts.appends);
         advance_to(&self.append_retries, counts.append_retries);
         advance_to(&self.delivers, counts.delivers);
-        advance_to(&self.tags, counts.tags_built);
+        advance_to(&self.tags_built, counts.tags_built);
         advance_to(&self.queries, counts.queries);
         advance_to(&self.replayed, counts.replayed);
         advance_to(&self.hook_requests, counts.hook_requests);

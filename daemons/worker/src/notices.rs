@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::{Instant, sleep};
 use wk_config::events::USER_ONLINE_STATUS;
-use wk_journal::spool::{Item, ROW_BYTES_MAX, Spool, split_into_rows};
+use wk_journal::spool::{ROW_BYTES_MAX, Spool, SpoolItem, split_into_rows};
 use wk_link::sender::{OnDone, Ticket};
-use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_rpc::CallError;
 use wk_telemetry::LogRateLimiter;
 use wk_types::Bucket;
@@ -30,7 +30,7 @@ static FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5
 
 /// Notice in flight to the api.
 #[derive(Debug)]
-struct InFlight {
+struct InFlightNotice {
     ticket: Ticket,
     sent_ms: u64,
     notice: Notice,
@@ -39,7 +39,7 @@ struct InFlight {
 /// Notice with the token that is returned when it is done.
 #[derive(Debug)]
 struct Notice {
-    item: Item,
+    item: SpoolItem,
     token: u64,
 }
 
@@ -54,18 +54,18 @@ struct SpoolState {
 
 /// Notices of one event type.
 pub struct NoticeSender {
-    api: LinkSet,
+    api_links: LinkSet,
     ordered: bool,
-    in_flight: VecDeque<InFlight>,
+    in_flight: VecDeque<InFlightNotice>,
     spool_state: Arc<SpoolState>,
-    spool: mpsc::Sender<Notice>,
+    spool_tx: mpsc::Sender<Notice>,
     on_done: OnDone,
 }
 
 impl std::fmt::Debug for NoticeSender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("NoticeSender")
-            .field("waiting", &self.in_flight.len())
+            .field("in_flight", &self.in_flight.len())
             .field("spool_state", &self.spool_state)
             .finish_non_exhaustive()
     }
@@ -73,19 +73,19 @@ impl std::fmt::Debug for NoticeSender {
 
 impl NoticeSender {
     /// Returns the sender for notices of `event`, and a task that stores notices in the `spools`, one for each webhook
-    /// endpoint. The task ends when the sender is dropped. `api` must be started already. `on_done` is called with the
-    /// tokens of the notices that this task has finished.
+    /// endpoint. The task ends when the sender is dropped. `api_links` must be started already. `on_done` is called
+    /// with the tokens of the notices that this task has finished.
     pub fn new(
-        api: LinkSet,
+        api_links: LinkSet,
         event: &str,
         spools: Vec<Spool>,
         on_done: OnDone,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        let (write_spools, spool_rx) = mpsc::channel(NOTICE_SPOOL_QUEUE_MAX);
+        let (spool_tx, spool_rx) = mpsc::channel(NOTICE_SPOOL_QUEUE_MAX);
         let spool_state = Arc::new(SpoolState::default());
         let ordered = event == USER_ONLINE_STATUS;
         let task = run_spooler(spools, spool_rx, Arc::clone(&spool_state), Arc::clone(&on_done));
-        (Self { api, ordered, in_flight: VecDeque::new(), spool_state, spool: write_spools, on_done }, task)
+        (Self { api_links, ordered, in_flight: VecDeque::new(), spool_state, spool_tx, on_done }, task)
     }
 
     /// Time of the newest notice in the spool, to be reported with the next notice; 0: nothing to report.
@@ -105,18 +105,18 @@ impl NoticeSender {
         if self.ordered && self.spool_state.queued.load(Ordering::Acquire) > 0 {
             return self.spool(notice);
         }
-        let item = Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilSettled };
-        let ticket = self.api.push_to_slot(0, item, token);
-        self.in_flight.push_back(InFlight { ticket, sent_ms: now_ms, notice });
+        let item = Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Settled };
+        let ticket = self.api_links.push_to_slot(0, item, token);
+        self.in_flight.push_back(InFlightNotice { ticket, sent_ms: now_ms, notice });
     }
 
     /// Stores notices that the api has not settled in time.
     pub fn tick(&mut self, now_ms: u64) {
-        let is_overdue = |entry: &InFlight| entry.sent_ms.saturating_add(NOTICE_SETTLE_TIMEOUT_MS) <= now_ms;
+        let is_overdue = |entry: &InFlightNotice| entry.sent_ms.saturating_add(NOTICE_SETTLE_TIMEOUT_MS) <= now_ms;
         let mut spooled_any = false;
         while self.in_flight.front().is_some_and(|entry| is_overdue(entry) || spooled_any && self.ordered) {
             let Some(entry) = self.in_flight.pop_front() else { return };
-            if self.api.settle(entry.ticket) {
+            if self.api_links.settle(entry.ticket) {
                 spooled_any = true;
                 self.spool(entry.notice);
             }
@@ -124,13 +124,13 @@ impl NoticeSender {
     }
 
     /// Notices that are neither delivered to the backend nor stored.
-    pub fn pending(&self) -> usize {
-        self.api.pending_count() + self.spool_state.queued.load(Ordering::Acquire)
+    pub fn pending_count(&self) -> usize {
+        self.api_links.pending_count() + self.spool_state.queued.load(Ordering::Acquire)
     }
 
     fn spool(&self, notice: Notice) {
         self.spool_state.queued.fetch_add(1, Ordering::AcqRel);
-        if let Err(TrySendError::Full(notice) | TrySendError::Closed(notice)) = self.spool.try_send(notice) {
+        if let Err(TrySendError::Full(notice) | TrySendError::Closed(notice)) = self.spool_tx.try_send(notice) {
             self.spool_state.queued.fetch_sub(1, Ordering::AcqRel);
             log_lost(1, "too many wait");
             (self.on_done)(&[notice.token]);
@@ -157,7 +157,7 @@ fn is_permanent(err: &CallError) -> bool {
 
 /// Stores notices for every endpoint and returns the time of the newest row. After an error, some endpoints may have
 /// them already.
-async fn write_spools(spools: &[Spool], items: &[Item]) -> Result<u64, CallError> {
+async fn write_spools(spools: &[Spool], items: &[SpoolItem]) -> Result<u64, CallError> {
     let (rows, mut newest_ms) = (split_into_rows(items), 0);
     for spool in spools {
         newest_ms =

@@ -1,48 +1,48 @@
-//! Processes that send items to this worker. Each has an id, which is used in an [`Origin`], and a link on which its
-//! items are settled.
+//! Processes that send items to this worker. Each has an id, which is used in a [`SettleToken`], and a link on which
+//! its items are settled.
 
 use hashbrown::{HashMap, HashSet};
-use wk_link::{BlackBox, Peer};
+use wk_link::{CrashRecord, Peer};
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
-use crate::origin::{Origin, PEERS_MAX, PeerId, Sender};
+use crate::types::{PEER_ID_MAX, PeerId, SenderInfo, SettleToken};
 
-/// Senders by id and by name.
+/// Senders by id and by address.
 #[derive(Debug, Default)]
 pub struct Peers {
     ids: HashMap<(ProcessAddr, Daemon, Incarnation), PeerId>,
     peers: HashMap<u16, Peer>,
     last_id: u16,
-    black_box: BlackBox,
+    crash_record: CrashRecord,
     /// Replayed items that are not settled. One of them may have crashed the previous process.
-    suspects: HashSet<Origin>,
-    /// An item is currently recorded in the black box, the file that shows which item was being handled at a crash.
+    unsettled_replays: HashSet<SettleToken>,
+    /// An item is currently recorded in the crash record, the file that shows which item was being handled at a crash.
     is_recording: bool,
 }
 
 impl Peers {
-    /// Starts without senders. Items that are being handled are recorded in `black_box`.
-    pub fn new(black_box: BlackBox) -> Self {
-        Self { black_box, ..Self::default() }
+    /// Starts without senders. Items that are being handled are recorded in `crash_record`.
+    pub fn new(crash_record: CrashRecord) -> Self {
+        Self { crash_record, ..Self::default() }
     }
 
-    /// Begins to handle an item. A replayed item is recorded in the black box, in case it crashes this process. End
+    /// Begins to handle an item. A replayed item is recorded in the crash record, in case it crashes this process. End
     /// with [`Peers::end_item`].
-    pub fn begin_item(&mut self, origin: Origin, replay: bool) {
+    pub fn begin_item(&mut self, settle_token: SettleToken, replay: bool) {
         self.end_item();
         if replay {
-            self.suspects.insert(origin);
+            self.unsettled_replays.insert(settle_token);
         }
-        self.resume_item(origin);
+        self.resume_item(settle_token);
     }
 
     /// Continues with an item that had to wait. End with [`Peers::end_item`].
-    pub fn resume_item(&mut self, origin: Origin) {
-        if !self.suspects.is_empty()
-            && self.suspects.contains(&origin)
-            && let Some(peer) = self.peers.get(&origin.peer().0)
+    pub fn resume_item(&mut self, settle_token: SettleToken) {
+        if !self.unsettled_replays.is_empty()
+            && self.unsettled_replays.contains(&settle_token)
+            && let Some(peer) = self.peers.get(&settle_token.peer().0)
         {
-            self.black_box.begin_item(peer.instance(), peer.incarnation(), origin.position());
+            self.crash_record.begin_item(peer.instance(), peer.incarnation(), settle_token.position());
             self.is_recording = true;
         }
     }
@@ -50,24 +50,24 @@ impl Peers {
     /// Records that no item is being handled.
     pub fn end_item(&mut self) {
         if std::mem::take(&mut self.is_recording) {
-            self.black_box.end_item();
+            self.crash_record.end_item();
         }
     }
 
     /// Records that the pool has drained, so that no unsettled item is suspected of having crashed this process.
     pub fn mark_drained(&self) {
-        self.black_box.mark_drained();
+        self.crash_record.mark_drained();
     }
 
     /// Returns the sender for a peer. The first call for an incarnation assigns its id.
-    pub fn register(&mut self, peer: &Peer) -> Sender {
+    pub fn register(&mut self, peer: &Peer) -> SenderInfo {
         let key = peer_key(peer);
         let id = match self.ids.get(&key) {
             Some(id) => *id,
             None => {
                 // Skip ids that are still in use after a wrap.
                 loop {
-                    self.last_id = if self.last_id >= PEERS_MAX { 1 } else { self.last_id + 1 };
+                    self.last_id = if self.last_id >= PEER_ID_MAX { 1 } else { self.last_id + 1 };
                     if !self.peers.contains_key(&self.last_id) {
                         break;
                     }
@@ -77,56 +77,56 @@ impl Peers {
                 PeerId(self.last_id)
             }
         };
-        let (address, daemon, incarnation) = key;
-        Sender { id, daemon, place: address, incarnation }
+        let (addr, daemon, incarnation) = key;
+        SenderInfo { id, daemon, addr, incarnation }
     }
 
     /// Forgets a replaced incarnation: nothing is settled on its link any more.
     pub fn remove(&mut self, peer: &Peer) {
         if let Some(id) = self.ids.remove(&peer_key(peer)) {
             self.peers.remove(&id.0);
-            self.suspects.retain(|origin| origin.peer() != id);
+            self.unsettled_replays.retain(|settle_token| settle_token.peer() != id);
         }
     }
 
     /// Settles an item. Does nothing if its sender is gone.
-    pub fn settle(&mut self, origin: Origin) {
-        if let Some(peer) = self.clear_suspect(origin) {
-            peer.settle(origin.position());
+    pub fn settle(&mut self, settle_token: SettleToken) {
+        if let Some(peer) = self.finish_item(settle_token) {
+            peer.settle(settle_token.position());
         }
     }
 
     /// Settles an item in a way that rules out a replay after a restart, because the next process might decide
     /// differently.
-    pub fn settle_no_replay(&mut self, origin: Origin) {
-        if let Some(peer) = self.clear_suspect(origin) {
-            peer.settle_urgently(origin.position());
+    pub fn settle_no_replay(&mut self, settle_token: SettleToken) {
+        if let Some(peer) = self.finish_item(settle_token) {
+            peer.settle_urgently(settle_token.position());
         }
     }
 
     /// Address of the process that sent an item. `None`: it is gone.
-    pub fn sender_address(&self, origin: Origin) -> Option<ProcessAddr> {
-        self.peers.get(&origin.peer().0).map(Peer::addr)
+    pub fn sender_addr(&self, settle_token: SettleToken) -> Option<ProcessAddr> {
+        self.peers.get(&settle_token.peer().0).map(Peer::addr)
     }
 
     /// Settles an item that failed through a fault of this process. Its sender reports a failure to a caller that waits
     /// for it.
-    pub fn fail(&mut self, origin: Origin) {
-        if let Some(peer) = self.clear_suspect(origin) {
-            peer.fail(origin.position());
+    pub fn fail(&mut self, settle_token: SettleToken) {
+        if let Some(peer) = self.finish_item(settle_token) {
+            peer.fail(settle_token.position());
         }
     }
 
-    fn clear_suspect(&mut self, origin: Origin) -> Option<&Peer> {
-        if !self.suspects.is_empty() {
-            self.suspects.remove(&origin);
+    fn finish_item(&mut self, settle_token: SettleToken) -> Option<&Peer> {
+        if !self.unsettled_replays.is_empty() {
+            self.unsettled_replays.remove(&settle_token);
         }
-        self.peers.get(&origin.peer().0)
+        self.peers.get(&settle_token.peer().0)
     }
 
     /// Number of received, unsettled items of all senders.
     pub fn unsettled(&self) -> u64 {
-        self.peers.values().map(Peer::unsettled).sum()
+        self.peers.values().map(Peer::unsettled_count).sum()
     }
 }
 
@@ -150,29 +150,29 @@ mod tests {
         assert_eq!(peers.register(&old), sender);
         assert_ne!(peers.register(&new).id, sender.id);
         peers.remove(&old);
-        peers.settle(Origin::new(sender.id, 3));
+        peers.settle(SettleToken::new(sender.id, 3));
         assert_eq!(peers.unsettled(), 0);
     }
 
     #[test]
-    fn black_box_records_only_unsettled_replays() {
+    fn crash_record_has_only_unsettled_replays() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let last_exit = || BlackBox::open(&dir.path().join("note")).expect("a file").1;
+        let last_exit = || CrashRecord::open(&dir.path().join("note")).expect("a file").1;
         let crashed_at = |position| {
-            wk_link::PreviousExit::Crashed(wk_link::blackbox::ItemInProgress {
+            wk_link::PreviousExit::Crashed(wk_link::crash_record::ItemInProgress {
                 sender: "gateway@1".into(),
                 incarnation: 5,
                 position,
             })
         };
-        let mut peers = Peers::new(BlackBox::open(&dir.path().join("note")).expect("a file").0);
+        let mut peers = Peers::new(CrashRecord::open(&dir.path().join("note")).expect("a file").0);
         let sender = peers.register(&Peer::detached(InstanceName { daemon: Daemon::Gateway, slot: 1 }, 5));
-        let (first, replayed) = (Origin::new(sender.id, 1), Origin::new(sender.id, 2));
+        let (first, replayed) = (SettleToken::new(sender.id, 1), SettleToken::new(sender.id, 2));
         peers.begin_item(first, false);
         assert_eq!(last_exit(), wk_link::PreviousExit::Unknown);
         peers.begin_item(replayed, true);
         assert_eq!(last_exit(), crashed_at(2));
-        peers.begin_item(Origin::new(sender.id, 3), false);
+        peers.begin_item(SettleToken::new(sender.id, 3), false);
         assert_eq!(
             last_exit(),
             wk_link::PreviousExit::Unknown,

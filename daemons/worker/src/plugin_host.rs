@@ -1,7 +1,7 @@
 //! Tracks whether the plugin host has reported its plugins since this worker started.
 
 use crate::limits::PLUGIN_HOST_TIMEOUT_MS;
-use crate::origin::Now;
+use crate::types::Now;
 
 /// State of the plugin host. The host reports as soon as it reaches a worker, and again after each change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,7 +1,7 @@
 //! Pool `push`: owns receivers. It sends RECVs to their connections, resends them until the RECVACK, and reports
 //! offline users.
 //!
-//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] sends, [`sessions`] holds sessions. [`recv`]
+//! Modules: [`executor`] receives events, [`handler`] decides, [`output`] sends, [`sessions`] holds sessions. [`recv`]
 //! builds RECVs, [`frames`] shares them between connections, [`retry`] keeps them until their RECVACK. [`backlog`]
 //! holds items for gateways of other nodes whose links are full, [`command_acks`] records which commands a user has
 //! confirmed.
@@ -17,11 +17,11 @@ pub mod backlog;
 pub mod command_acks;
 mod edit_events;
 mod event;
+pub mod executor;
 pub mod frames;
 pub mod handler;
 pub mod missed;
 pub mod output;
-pub mod pool;
 pub mod recv;
 pub mod retry;
 pub mod sessions;

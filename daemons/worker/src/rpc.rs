@@ -1,7 +1,7 @@
 //! gRPC services for control calls to the worker that owns a user or channel. Each handler decodes the request, calls
 //! the pool, and encodes the reply.
 
-pub mod changes;
+pub mod change_tracker;
 pub mod channel_admin;
 pub mod user_admin;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use wk_proto::cluster::v1::{Code, Command, command};
 use wk_rpc::status::with_code;
-use wk_rpc::{CallError, TableWatch};
+use wk_rpc::{CallError, NodeTableWatch};
 use wk_types::{Bucket, ChannelType, InstanceName};
 
 use crate::conversations::cluster::ClusterClient;
@@ -20,7 +20,7 @@ use crate::conversations::cluster::ClusterClient;
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Refuses a key that another worker owns.
-pub(crate) fn check_owner(table: &TableWatch, instance: InstanceName, bucket: Bucket) -> Result<(), Status> {
+pub(crate) fn check_owner(table: &NodeTableWatch, instance: InstanceName, bucket: Bucket) -> Result<(), Status> {
     match table.get().owner(instance.daemon, bucket) {
         Some(owner) if owner == instance.process_addr() => Ok(()),
         Some(owner) => Err(with_code(Code::Fenced, format!("{}@{owner} owns this key", instance.daemon))),
@@ -28,15 +28,15 @@ pub(crate) fn check_owner(table: &TableWatch, instance: InstanceName, bucket: Bu
     }
 }
 
-/// Proposes a change, and retries it until it succeeds or the deadline `deadline` has passed. An attempt with an
+/// Proposes a change, and retries it until it succeeds or `deadline` has passed. An attempt with an
 /// unknown outcome is repeated unchanged, because every command is idempotent.
-pub(crate) async fn propose(
-    cluster_client: &impl ClusterClient,
+pub(crate) async fn propose_with_retry(
+    cluster: &impl ClusterClient,
     commands: Vec<Command>,
     deadline: Instant,
 ) -> Result<u64, Status> {
     loop {
-        match cluster_client.propose(commands.clone()).await {
+        match cluster.propose(commands.clone()).await {
             Ok(index) => return Ok(index),
             Err(err) if err.is_retryable() && Instant::now() + RETRY_DELAY < deadline => {
                 tokio::time::sleep(err.retry_after().max(RETRY_DELAY)).await

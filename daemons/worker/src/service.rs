@@ -15,40 +15,40 @@ use wk_config::events::{MSG_OFFLINE, USER_ONLINE_STATUS};
 use wk_config::{Env, Mode};
 use wk_journal::spool::Spool;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, Hook, InFlight, LastExit};
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_link::sender::{OnDone, OnLost, OnPoison};
-use wk_link::{BlackBox, LinkHooks, LinkServer, LinkSet, LinkSetConfig, PreviousExit, Quarantine};
+use wk_link::{CrashRecord, LinkHooks, LinkServer, LinkSet, LinkSetConfig, PreviousExit, Quarantine};
 use wk_proto::worker::v1::channel_admin_server::ChannelAdminServer;
 use wk_proto::worker::v1::user_admin_server::UserAdminServer;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::{ClusterDataClient, ServeOptions, TableWatch};
+use wk_rpc::{ClusterDataClient, NodeTableWatch, ServeOptions};
 use wk_telemetry::IntCounter;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
 
 use crate::channel::calls::ClusterCaller;
+use crate::channel::executor::ChannelPool;
 use crate::channel::handler::ChannelWorker;
-use crate::channel::pool::ChannelPool;
 use crate::channel::stream::handler::Streams;
 use crate::conversations::pending_updates::PendingUpdates;
 use crate::conversations::rebuild::RebuildJob;
-use crate::fault::{self, Bug, Fault};
+use crate::event_loop::{EventLoop, PoolHandler};
+use crate::fault::{self, FaultInjector, InjectedBug};
 use crate::inbox::{Event, Inbox};
 use crate::lazy_links::LazyLinks;
 use crate::limits::{GATEWAY_QUEUE_BYTES_MAX, LINK_CLOSE_TIMEOUT};
 use crate::metrics::{ChannelMetrics, PushMetrics, UserMetrics};
 use crate::notices::NoticeSender;
 use crate::peers::Peers;
-use crate::pool::{PoolHandler, PoolTask};
+use crate::push::executor::PushPool;
 use crate::push::handler::PushWorker;
-use crate::push::pool::PushPool;
-use crate::rpc::changes::ChangeTracker;
+use crate::rpc::change_tracker::ChangeTracker;
 use crate::rpc::channel_admin::ChannelAdminService;
 use crate::rpc::user_admin::UserAdminService;
 use crate::state::PoolState;
+use crate::user::executor::UserPool;
 use crate::user::handler::UserWorker;
 use crate::user::online_file::{OnlineEntry, OnlineFile};
 use crate::user::online_reporter::OnlineReporter;
-use crate::user::pool::UserPool;
 use crate::{channel, config, push, user};
 
 /// Health components of each pool: its links, and the state that it needs before it can serve.
@@ -66,7 +66,7 @@ const ALL_COMPONENTS: [&str; 6] = [
 ];
 
 /// Describes the process, which is named after its first pool.
-pub fn spec(pools: &[Pool]) -> DaemonSpec {
+pub fn daemon_spec(pools: &[Pool]) -> DaemonSpec {
     let first = pools.first().copied().unwrap_or(Pool::User);
     let components: &'static [&'static str] = match pools {
         [_] => components(first),
@@ -85,14 +85,14 @@ fn components(pool: Pool) -> &'static [&'static str; 2] {
 
 /// Removes duplicate pools and keeps the order.
 #[must_use]
-pub fn distinct(pools: &[Pool]) -> Vec<Pool> {
-    let mut distinct = Vec::new();
+pub fn dedup_pools(pools: &[Pool]) -> Vec<Pool> {
+    let mut unique = Vec::new();
     for pool in pools {
-        if !distinct.contains(pool) {
-            distinct.push(*pool);
+        if !unique.contains(pool) {
+            unique.push(*pool);
         }
     }
-    distinct
+    unique
 }
 
 /// Shared parts that every pool of the process needs.
@@ -102,7 +102,7 @@ pub struct WorkerContext {
     pub incarnation: Incarnation,
     /// Number of starts of this slot, as the supervisor counts them.
     pub generation: u64,
-    pub table: TableWatch,
+    pub table: NodeTableWatch,
     pub cluster: ClusterDataClient,
     /// Tasks of the links and pools.
     pub tasks: TaskTracker,
@@ -114,15 +114,15 @@ pub struct WorkerContext {
     pub config: Arc<wk_config::Config>,
     /// Send window of each outgoing link.
     pub window: Window,
-    /// Folder of the black boxes: files that record which item was being handled at a crash. `None`: nothing is
+    /// Folder of the crash records, which show which item was being handled at a crash. `None`: nothing is
     /// recorded.
-    pub black_box_dir: Option<PathBuf>,
+    pub crash_record_dir: Option<PathBuf>,
     /// Value of [`fault::ABORT_PAYLOAD_ENV`] if fault injection is allowed.
-    pub fault: Option<String>,
+    pub abort_payloads: Option<String>,
     /// Fixed bug that a test has enabled again.
-    pub bug: Option<Bug>,
+    pub bug: Option<InjectedBug>,
     /// Context of the process; `None` in tests of the pools alone.
-    pub context: Option<Context>,
+    pub process_context: Option<Context>,
 }
 
 /// A running pool.
@@ -143,46 +143,48 @@ impl WorkerContext {
         let config = Arc::clone(context.config());
         let env = Env::from_process();
         let test_var = |name| env.get(name).filter(|_| config.mode == Mode::Test);
-        let (fault, bug) =
-            (test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned), test_var(fault::BUG_ENV).and_then(Bug::parse));
+        let (abort_payloads, bug) = (
+            test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned),
+            test_var(fault::BUG_ENV).and_then(InjectedBug::parse),
+        );
         Self {
             incarnation: context.incarnation(),
             generation: context.generation(),
-            table: context.table(),
-            cluster: context.cluster(),
+            table: context.node_table(),
+            cluster: context.cluster_client(),
             tasks: context.tasks().clone(),
             stop_links: CancellationToken::new(),
             stop: context.shutdown_token(),
             window: Window::new(config.links.batches, config.links.batch_items),
             config,
-            fault,
+            abort_payloads,
             bug,
-            black_box_dir: Some(context.runtime_dir().join("boxes")),
-            context: Some(context.clone()),
+            crash_record_dir: Some(context.runtime_dir().join("boxes")),
+            process_context: Some(context.clone()),
         }
     }
 
-    fn fault(&self, pool: Pool) -> Fault {
-        Fault::parse(self.fault.as_deref(), pool)
+    fn fault_injector(&self, pool: Pool) -> FaultInjector {
+        FaultInjector::parse(self.abort_payloads.as_deref(), pool)
     }
 
-    /// Opens the black box of an instance, and reads how the previous process ended.
-    fn open_black_box(&self, instance: InstanceName) -> (BlackBox, PreviousExit) {
-        let opened = self.black_box_dir.as_ref().map(|folder| BlackBox::open(&folder.join(instance.to_string())));
+    /// Opens the crash record of an instance, and reads how the previous process ended.
+    fn open_crash_record(&self, instance: InstanceName) -> (CrashRecord, PreviousExit) {
+        let opened = self.crash_record_dir.as_ref().map(|folder| CrashRecord::open(&folder.join(instance.to_string())));
         let opened = opened
             .transpose()
             .inspect_err(|err| tracing::warn!(%err, "no black box: crashes cannot be traced to an item"));
-        let (black_box, last_exit) = opened.ok().flatten().unwrap_or_default();
-        let killed = self.context.as_ref().is_some_and(|context| context.last_exit() == LastExit::Killed);
-        (black_box, last_exit.unless_killed(killed))
+        let (crash_record, last_exit) = opened.ok().flatten().unwrap_or_default();
+        let killed = self.process_context.as_ref().is_some_and(|context| context.last_exit() == LastExit::Killed);
+        (crash_record, last_exit.unless_killed(killed))
     }
 
     /// Starts links of one pool to a kind of daemon. Settled, lost and poisoned items are reported to the pool's inbox.
-    fn start_links<A: Send + 'static>(&self, instance: InstanceName, target: Daemon, inbox: &Arc<Inbox<A>>) -> LinkSet {
+    fn start_links<C: Send + 'static>(&self, instance: InstanceName, target: Daemon, inbox: &Arc<Inbox<C>>) -> LinkSet {
         let mut config =
             LinkSetConfig { window: self.window, ..LinkSetConfig::new(target, instance, self.incarnation) };
         if target == Daemon::Gateway {
-            config.ring_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
+            config.outbox_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
         }
         let done_inbox = Arc::clone(inbox);
         let lost_inbox = Arc::clone(inbox);
@@ -196,11 +198,11 @@ impl WorkerContext {
     }
 
     /// Creates the sender for a webhook event; `None` if no endpoint wants the event.
-    fn start_notices<A: Send + 'static>(
+    fn start_notices<C: Send + 'static>(
         &self,
         instance: InstanceName,
         event: &str,
-        inbox: &Arc<Inbox<A>>,
+        inbox: &Arc<Inbox<C>>,
     ) -> Option<NoticeSender> {
         let node = NodeId(self.config.cluster.node_id);
         let endpoints = self.config.webhook.subscribers(event);
@@ -224,13 +226,13 @@ impl WorkerContext {
     fn start_online_reporter(
         &self,
         instance: InstanceName,
-        inbox: &Arc<Inbox<user::pool::Control>>,
+        inbox: &Arc<Inbox<user::executor::Control>>,
     ) -> (Option<OnlineReporter>, Vec<OnlineEntry>) {
         let path = self.config.data_path().join("online").join(instance.to_string());
         match self.start_notices(instance, USER_ONLINE_STATUS, inbox) {
             Some(notices) => {
-                let (online_file, reported) = OnlineFile::open(path);
-                (Some(OnlineReporter::new(notices, online_file)), reported)
+                let (online_file, online_conns) = OnlineFile::open(path);
+                (Some(OnlineReporter::new(notices, online_file)), online_conns)
             }
             None => {
                 // Remove the file of reported connections. It would be out of date if these notices are switched on
@@ -265,7 +267,7 @@ impl WorkerContext {
         pending_updates
     }
 
-    fn spawn<P: PoolHandler>(
+    fn spawn_event_loop<P: PoolHandler>(
         &self,
         inbox: Arc<Inbox<P::Control>>,
         state: Arc<PoolState>,
@@ -273,7 +275,7 @@ impl WorkerContext {
         pool: P,
     ) -> JoinHandle<()> {
         let [items_total, poisoned_total] = counters;
-        let pool_task = PoolTask {
+        let event_loop = EventLoop {
             epoch_acker: self.table.epoch_acker(),
             inbox,
             table: self.table.clone(),
@@ -282,50 +284,50 @@ impl WorkerContext {
             poisoned_total,
             pool,
         };
-        self.tasks.spawn(pool_task.run(self.stop.clone()))
+        self.tasks.spawn(event_loop.run(self.stop.clone()))
     }
 
     #[must_use]
     pub fn start_user(&self, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
-        let inbox: Arc<Inbox<user::pool::Control>> = Arc::default();
+        let inbox: Arc<Inbox<user::executor::Control>> = Arc::default();
         let state = Arc::new(PoolState::default());
-        let (black_box, last_exit) = self.open_black_box(instance);
-        let channels = self.start_links(instance, Daemon::Worker(Pool::Channel), &inbox);
+        let (crash_record, last_exit) = self.open_crash_record(instance);
+        let channel_workers = self.start_links(instance, Daemon::Worker(Pool::Channel), &inbox);
         let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
-        let (reporter, reported) = self.start_online_reporter(instance, &inbox);
-        let changes = ChangeTracker::default();
+        let (reporter, online_conns) = self.start_online_reporter(instance, &inbox);
+        let change_tracker = ChangeTracker::default();
         let metrics = UserMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
-        let mut users = UserWorker::new(config::user_rules(&self.config));
-        users.restore_reported(reported);
+        let mut worker = UserWorker::new(config::user_rules(&self.config));
+        worker.restore_online_conns(online_conns);
         let pool = UserPool {
             instance,
-            changes: changes.clone(),
-            users,
+            change_tracker: change_tracker.clone(),
+            worker,
             links: user::output::Links::new(
                 gateways,
-                channels.clone(),
+                channel_workers.clone(),
                 reporter,
-                Peers::new(black_box),
-                self.fault(Pool::User),
+                Peers::new(crash_record),
+                self.fault_injector(Pool::User),
             ),
             cluster: self.cluster.clone(),
             state: Arc::clone(&state),
             metrics,
         };
-        let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
+        let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let (cluster, table) = (self.cluster.clone(), self.table.clone());
-        let pending_updates = self.start_pending_updates(instance, changes.clone());
-        let signs_tokens = !self.config.clients.secret.is_empty();
+        let pending_updates = self.start_pending_updates(instance, change_tracker.clone());
+        let backend_signs_tokens = !self.config.clients.secret.is_empty();
         let admin = UserAdminService {
             instance,
             inbox: Arc::clone(&inbox),
             cluster,
             table,
-            channels,
-            changes,
+            channel_workers,
+            change_tracker,
             pending_updates,
-            signs_tokens,
+            backend_signs_tokens,
         };
         let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
         let admin = UserAdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -335,29 +337,29 @@ impl WorkerContext {
 
     #[must_use]
     pub fn start_channel(&self, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
-        let inbox: Arc<Inbox<channel::pool::Control>> = Arc::default();
+        let inbox: Arc<Inbox<channel::executor::Control>> = Arc::default();
         let state = Arc::new(PoolState::default());
-        let (black_box, last_exit) = self.open_black_box(instance);
+        let (crash_record, last_exit) = self.open_crash_record(instance);
         let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
-        let pushes = self.start_links(instance, Daemon::Worker(Pool::Push), &inbox);
+        let push_workers = self.start_links(instance, Daemon::Worker(Pool::Push), &inbox);
         let apis = self.start_links(instance, Daemon::Api, &inbox);
-        let (worker, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
-        let plugins = LazyLinks::new(move || worker.start_links(instance, Daemon::PluginHost, &plugin_inbox));
-        let changes = ChangeTracker::default();
+        let (context_clone, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
+        let plugins = LazyLinks::new(move || context_clone.start_links(instance, Daemon::PluginHost, &plugin_inbox));
+        let change_tracker = ChangeTracker::default();
         let (cluster, table) = (self.cluster.clone(), self.table.clone());
         let metrics = ChannelMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
         let pool = ChannelPool {
             generation: self.generation,
             incarnation: self.incarnation,
-            changes: changes.clone(),
+            change_tracker: change_tracker.clone(),
             worker: ChannelWorker::new(channel::handler::Rules {
                 bug: self.bug,
                 incarnation: self.incarnation,
                 ..config::channel_rules(&self.config)
             }),
             streams: Streams::new(self.incarnation, self.bug),
-            links: channel::output::Links::new([gateways, pushes, apis], plugins, Peers::new(black_box)),
+            links: channel::output::Links::new([gateways, push_workers, apis], plugins, Peers::new(crash_record)),
             caller: ClusterCaller {
                 instance,
                 cluster: cluster.clone(),
@@ -367,16 +369,16 @@ impl WorkerContext {
             },
             state: Arc::clone(&state),
             metrics,
-            fault: self.fault(Pool::Channel),
-            background: channel::pool::BackgroundState::default(),
+            fault_injector: self.fault_injector(Pool::Channel),
+            background: channel::executor::BackgroundState::default(),
         };
-        let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
-        let pending_updates = self.start_pending_updates(instance, changes);
+        let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
+        let pending_updates = self.start_pending_updates(instance, change_tracker);
         let rebuild =
             RebuildJob::new(pending_updates.clone(), self.config.conversation.on, self.config.whitelist_off_of_person);
         self.spawn_until_stop(rebuild.clone().run(table));
         let admin = ChannelAdminService { inbox: Arc::clone(&inbox), pending_updates, rebuild };
-        if let Some(context) = &self.context {
+        if let Some(context) = &self.process_context {
             self.tasks.spawn(save_on_quiesce(context.on_quiesce(), Arc::clone(&inbox), self.stop.clone()));
         }
         let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
@@ -389,29 +391,29 @@ impl WorkerContext {
     pub fn start_push(&self, instance: InstanceName, metrics: &wk_telemetry::Metrics) -> RunningPool {
         let inbox: Arc<Inbox<()>> = Arc::default();
         let state = Arc::new(PoolState::default());
-        let (black_box, last_exit) = self.open_black_box(instance);
+        let (crash_record, last_exit) = self.open_crash_record(instance);
         let policy = config::retry_policy(&self.config);
         let first_scan_ms = wk_base::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
         let (gateways, notices) =
             (self.start_links(instance, Daemon::Gateway, &inbox), self.start_notices(instance, MSG_OFFLINE, &inbox));
-        let (worker, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
-        let plugins = LazyLinks::new(move || worker.start_links(instance, Daemon::PluginHost, &plugin_inbox));
+        let (context_clone, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
+        let plugins = LazyLinks::new(move || context_clone.start_links(instance, Daemon::PluginHost, &plugin_inbox));
         let metrics = PushMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
         let pool = PushPool {
             instance,
-            push: PushWorker::new(policy, first_scan_ms),
-            links: push::output::Links::new(gateways, Peers::new(black_box), notices, plugins),
+            worker: PushWorker::new(policy, first_scan_ms),
+            links: push::output::Links::new(gateways, Peers::new(crash_record), notices, plugins),
             cluster: self.cluster.clone(),
             policy,
             state: Arc::clone(&state),
             metrics,
-            fault: self.fault(Pool::Push),
+            fault: self.fault_injector(Pool::Push),
             bug: self.bug,
             ticks: 0,
-            jitter: RandomState::new(),
+            jitter_seed: RandomState::new(),
         };
-        let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
+        let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
         RunningPool { instance, routes: Routes::default(), links, state, task }
     }
@@ -430,14 +432,14 @@ impl WorkerContext {
 /// # Errors
 /// [`Failure`] when a socket for other daemons cannot be served.
 pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
-    let worker = WorkerContext::new(&context);
+    let worker_context = WorkerContext::new(&context);
     let mut servers = Vec::new();
     let mut pool_tasks = Vec::new();
     let mut pool_states = Vec::new();
     for pool in &pools {
         let instance = InstanceName { daemon: Daemon::Worker(*pool), slot: context.instance().slot };
-        let running = worker.start(*pool, instance, context.metrics());
-        let listener = listener(&context, *pool, pools.len())?;
+        let running = worker_context.start(*pool, instance, context.metrics());
+        let listener = take_link_listener(&context, *pool, pools.len())?;
         let identity = format!("{instance}/{}/{:016x}", context.generation(), context.incarnation());
         let options = ServeOptions { identity: Some(identity), raw_handlers: vec![running.links.raw_handler()] };
         // Serve until the process ends: by then the links of the senders are closed.
@@ -447,9 +449,9 @@ pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
         pool_tasks.push(running.task);
     }
     let links: Vec<LinkServer> = pool_states.iter().map(|(links, _)| links.clone()).collect();
-    links.iter().for_each(|links| links.follow_table(context.table()));
+    links.iter().for_each(|server| server.follow_table(context.node_table()));
     let states: Vec<_> = pool_states.iter().map(|(_, state)| Arc::clone(state)).collect();
-    context.set_in_flight_source(move || in_flight(&pool_states));
+    context.set_in_flight_source(move || total_in_flight(&pool_states));
     let readiness = report_ready(&context, &pools, states);
     let run_pools = async {
         // Readiness is reported once. After that, only the end of the pools counts.
@@ -469,20 +471,20 @@ pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
             None => Ok(()),
         },
     };
-    worker.stop_links.cancel();
+    worker_context.stop_links.cancel();
     outcome
 }
 
 /// First phase of a stop. The supervisor sends a quiesce request when no work is in flight; the response means that the
 /// cursors are stored.
-async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Control>>, stop: CancellationToken) {
+async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::executor::Control>>, stop: CancellationToken) {
     // Cancel safe: if the drain has already begun, it saves the cursors itself.
     tokio::select! {
-        _ = hook.requested() => {}
+        _ = hook.wait_requested() => {}
         () = stop.cancelled() => return,
     }
     let (reply, saved) = tokio::sync::oneshot::channel();
-    inbox.push(Event::Control(channel::pool::Control::SaveCursors(reply)));
+    inbox.push(Event::Control(channel::executor::Control::SaveCursors(reply)));
     tokio::select! {
         outcome = saved => if outcome.is_err() {
             tracing::debug!("the pool has ended before the save");
@@ -493,7 +495,7 @@ async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Control
 }
 
 /// Listener of a pool: `link`, or `link.<pool>` where a process has several.
-fn listener(context: &Context, pool: Pool, pool_count: usize) -> Result<UnixListener, Failure> {
+fn take_link_listener(context: &Context, pool: Pool, pool_count: usize) -> Result<UnixListener, Failure> {
     let named_fd = context.take_listener(&format!("link.{}", pool.name()));
     let fd = named_fd.or_else(|| (pool_count == 1).then(|| context.take_listener("link")).flatten());
     fd.map(UnixListener::from).ok_or_else(|| {
@@ -504,10 +506,10 @@ fn listener(context: &Context, pool: Pool, pool_count: usize) -> Result<UnixList
 /// Reports the process as ready when all its pools and the daemons that it requires are ready.
 async fn report_ready(context: &Context, pools: &[Pool], states: Vec<Arc<PoolState>>) {
     let wait_ready = async {
-        context.activated().await;
+        context.wait_activated().await;
         for (pool, pool_state) in pools.iter().zip(&states) {
             // An error means that the pool has ended, so its readiness no longer matters.
-            if pool_state.ready().wait_for(|ready| *ready).await.is_ok() {
+            if pool_state.watch_ready().wait_for(|ready| *ready).await.is_ok() {
                 context.component(components(*pool)[1]).set_serving();
             }
         }
@@ -521,13 +523,13 @@ async fn report_ready(context: &Context, pools: &[Pool], states: Vec<Arc<PoolSta
     }
 }
 
-fn in_flight(pool_states: &[(LinkServer, Arc<PoolState>)]) -> InFlight {
+fn total_in_flight(pool_states: &[(LinkServer, Arc<PoolState>)]) -> InFlight {
     let mut total = InFlight::default();
     for (links, pool_state) in pool_states {
         // A message of an api or user worker is counted both as an unsettled item and as work of the pool. Take the
         // larger number.
-        total.unsettled += links.unsettled().max(pool_state.unsettled.load(Ordering::Relaxed));
-        total.retry_entries += pool_state.retry_entries.load(Ordering::Relaxed);
+        total.unsettled += links.unsettled_count().max(pool_state.unsettled.load(Ordering::Relaxed));
+        total.retry_entries += pool_state.unacked_frames.load(Ordering::Relaxed);
         total.connections += pool_state.connections.load(Ordering::Relaxed);
     }
     total

@@ -12,7 +12,7 @@ pub struct PoolState {
     /// Messages in progress, as the pool counts them. The links count their unsettled items separately.
     pub unsettled: AtomicU64,
     /// Frames that wait for a RECVACK.
-    pub retry_entries: AtomicU64,
+    pub unacked_frames: AtomicU64,
     /// Known connections.
     pub connections: AtomicU64,
 }
@@ -22,7 +22,7 @@ impl Default for PoolState {
         Self {
             ready: watch::channel(false).0,
             unsettled: AtomicU64::new(0),
-            retry_entries: AtomicU64::new(0),
+            unacked_frames: AtomicU64::new(0),
             connections: AtomicU64::new(0),
         }
     }
@@ -34,7 +34,7 @@ impl PoolState {
     }
 
     #[must_use]
-    pub fn ready(&self) -> watch::Receiver<bool> {
+    pub fn watch_ready(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
     }
 }

@@ -1,7 +1,7 @@
 //! Pool `user`: owns uids. It handles CONNECT, kicks and presence, decrypts SENDs, and caches the rows of users. The
 //! cluster stores a user's info as a channel with the uid as its id and type 1.
 //!
-//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] sends, [`cache`] holds rows and presence.
+//! Modules: [`executor`] receives events, [`handler`] decides, [`output`] sends, [`cache`] holds rows and presence.
 //! `connect`, [`login`], [`kick`], [`rate_limit`], [`send`] and [`lookup`] each make one kind of decision.
 //! [`refused_logins`] and [`logouts`] are for operators. [`online_reporter`] tells backends which users went online or
 //! offline. With [`online_file`] and [`recovery`], that also works when this worker and a gateway crash together.
@@ -14,6 +14,7 @@
 
 pub mod cache;
 mod connect;
+pub mod executor;
 pub mod handler;
 pub mod kick;
 pub mod login;
@@ -23,7 +24,6 @@ pub mod online_file;
 pub mod online_reporter;
 pub mod output;
 pub mod parking;
-pub mod pool;
 pub mod rate_limit;
 pub mod recovery;
 pub mod refused_logins;

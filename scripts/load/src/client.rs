@@ -16,7 +16,7 @@ use wk_wire::{Connect, Flags, Frame, SendRef, ServerFrame, Setting, Version, dec
 /// Number of connections from each source address. Above 14,000 the kernel's search for a free port gets slow.
 const CONNS_PER_SOURCE_IP: usize = 10_000;
 
-async fn read_more(stream: &mut dyn Stream, read_buf: &mut Vec<u8>, uid: &str) -> anyhow::Result<()> {
+async fn read_more(stream: &mut dyn AsyncStream, read_buf: &mut Vec<u8>, uid: &str) -> anyhow::Result<()> {
     if stream.read_buf(read_buf).await? == 0 {
         bail!("{uid}: closed before CONNACK");
     }
@@ -27,13 +27,13 @@ async fn read_more(stream: &mut dyn Stream, read_buf: &mut Vec<u8>, uid: &str) -
 const SOURCE_IP_BASES: usize = 200;
 
 /// Connection of a client: TCP, or TLS over it.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + fmt::Debug {}
-impl<T: AsyncRead + AsyncWrite + Unpin + fmt::Debug> Stream for T {}
+pub(crate) trait AsyncStream: AsyncRead + AsyncWrite + Unpin + fmt::Debug {}
+impl<T: AsyncRead + AsyncWrite + Unpin + fmt::Debug> AsyncStream for T {}
 
 /// A logged-in connection. WebSocket connections are only used to log in, and send or read nothing afterwards.
 #[derive(Debug)]
 pub(crate) struct Client {
-    pub(crate) stream: Box<dyn Stream>,
+    pub(crate) stream: Box<dyn AsyncStream>,
     pub(crate) read_buf: Vec<u8>,
     pub(crate) write_buf: Vec<u8>,
     keys: Option<SessionKeys>,
@@ -59,7 +59,7 @@ impl Client {
         }
         let stream = socket.connect(addr).await.with_context(|| format!("connect {uid}"))?;
         stream.set_nodelay(true)?;
-        let mut stream: Box<dyn Stream> = match &options.tls {
+        let mut stream: Box<dyn AsyncStream> = match &options.tls {
             Some(TlsClient(connector)) => Box::new(connector.connect(ServerName::from(addr.ip()), stream).await?),
             None => Box::new(stream),
         };
@@ -108,7 +108,7 @@ impl Client {
         Ok(Self { stream, read_buf, write_buf: Vec::new(), keys, client_seq: 0 })
     }
 
-    /// Puts a SEND into the outbox and returns its sequence.
+    /// Puts a SEND into the write buffer and returns its sequence.
     pub(crate) fn queue_send(
         &mut self,
         channel_id: &str,
@@ -137,7 +137,7 @@ impl Client {
         Ok(self.client_seq)
     }
 
-    /// Writes the outbox.
+    /// Sends the write buffer.
     pub(crate) async fn flush(&mut self) -> anyhow::Result<()> {
         if !self.write_buf.is_empty() {
             self.stream.write_all(&self.write_buf).await?;
@@ -147,7 +147,7 @@ impl Client {
         Ok(())
     }
 
-    /// Reads once, then passes each complete frame to `on_frame`, with the outbox for answers.
+    /// Reads once, then passes each complete frame to `on_frame`, with the write buffer for responses.
     pub(crate) async fn read_frames(
         &mut self,
         mut on_frame: impl FnMut(ServerFrame<'_>, &mut Vec<u8>) -> anyhow::Result<()>,

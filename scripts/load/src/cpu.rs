@@ -75,7 +75,8 @@ impl ProcSnapshot {
 
     /// Context switches and writes per message since `before`.
     pub(crate) fn wakeups_per_message(&self, before: &Self, messages: u64) -> (f64, f64) {
-        let per_message = |now: u64, before: u64| round(as_f64(now.saturating_sub(before)) / as_f64(messages.max(1)));
+        let per_message =
+            |now: u64, before: u64| round_to_3_decimals(as_f64(now.saturating_sub(before)) / as_f64(messages.max(1)));
         (per_message(self.context_switches, before.context_switches), per_message(self.writes, before.writes))
     }
 
@@ -90,7 +91,7 @@ impl ProcSnapshot {
         let mut all: Vec<(u64, String)> = self.threads.iter().map(spent_ns).collect();
         all.sort_unstable();
         let first = all.len().saturating_sub(TOP_THREADS);
-        all.drain(first..).map(|(ns, name)| (name, round(micros(ns) / as_f64(messages.max(1))))).collect()
+        all.drain(first..).map(|(ns, name)| (name, round_to_3_decimals(micros(ns) / as_f64(messages.max(1))))).collect()
     }
 
     /// CPU µs per message for each process since `before`.
@@ -100,7 +101,7 @@ impl ProcSnapshot {
             .iter()
             .map(|(name, ns)| {
                 let spent_ns = ns.saturating_sub(before.cpu_ns.get(name).copied().unwrap_or(0));
-                (name.clone(), round(micros(spent_ns) / as_f64(messages)))
+                (name.clone(), round_to_3_decimals(micros(spent_ns) / as_f64(messages)))
             })
             .collect()
     }
@@ -123,7 +124,7 @@ pub(crate) fn available_cpu_share() -> f64 {
         let handles = [scope.spawn(spin), scope.spawn(spin)];
         handles.map(|handle| handle.join().unwrap_or(0.0))
     });
-    round(shares.iter().sum::<f64>() / 2.0)
+    round_to_3_decimals(shares.iter().sum::<f64>() / 2.0)
 }
 
 /// Nanoseconds as microseconds.
@@ -137,7 +138,7 @@ pub(crate) fn as_f64(n: u64) -> f64 {
 }
 
 /// Rounds to three decimals. The measurements are not more precise.
-pub(crate) fn round(x: f64) -> f64 {
+pub(crate) fn round_to_3_decimals(x: f64) -> f64 {
     (x * 1000.0).round() / 1000.0
 }
 

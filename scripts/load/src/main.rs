@@ -44,7 +44,8 @@ enum Command {
     /// Connections that log in and stay silent until standard input ends.
     Idle(Options),
     /// Connections during a replacement of the gateway's program. `--senders` of them send PINGs.
-    Exchange(Options),
+    #[command(name = "exchange")]
+    Reexec(Options),
 }
 
 /// Options of a run.
@@ -103,7 +104,7 @@ struct TlsClient(TlsConnector);
 
 impl std::fmt::Debug for TlsClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Trust")
+        f.write_str("TlsClient")
     }
 }
 
@@ -137,7 +138,7 @@ fn main() -> anyhow::Result<()> {
             Command::Echo(options) => echo::run(options).await.map(Some),
             Command::Fanout(options) => fanout::run(options).await.map(Some),
             Command::Idle(options) => idle::run(options).await.map(|()| None),
-            Command::Exchange(options) => reexec::run(options).await.map(|()| None),
+            Command::Reexec(options) => reexec::run(options).await.map(|()| None),
         }
     })?;
     if let Some(report) = report {

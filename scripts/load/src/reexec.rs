@@ -50,10 +50,10 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
     let mut stalls = Vec::new();
     let mut reexecs = 0;
-    let max_stall: Vec<Rc<Cell<Duration>>> = (0..pingers).map(|_| Rc::default()).collect();
+    let max_stalls: Vec<Rc<Cell<Duration>>> = (0..pingers).map(|_| Rc::default()).collect();
     let work = async {
         for (index, client) in clients.into_iter().enumerate() {
-            match max_stall.get(index) {
+            match max_stalls.get(index) {
                 Some(max_stall) => {
                     tasks.spawn_local(ping_loop(client, Duration::from_millis(options.pause), Rc::clone(max_stall)))
                 }
@@ -64,7 +64,7 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
         while lines.recv().await.is_some() {
             tokio::time::sleep(RESPONSE_GRACE).await;
             let stalls_us =
-                max_stall.iter().map(|max_stall| u32::try_from(max_stall.take().as_micros()).unwrap_or(u32::MAX));
+                max_stalls.iter().map(|max_stall| u32::try_from(max_stall.take().as_micros()).unwrap_or(u32::MAX));
             stalls.extend(stalls_us);
             reexecs += 1;
             crate::print_line("noted");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::Options;
-use crate::cpu::{ProcSnapshot, as_f64, process_cpu_ns, round};
+use crate::cpu::{ProcSnapshot, as_f64, process_cpu_ns, round_to_3_decimals};
 
 /// Result of one run. Rates per second, times in ms, CPU in µs per message.
 #[derive(Debug, Serialize)]
@@ -36,7 +36,7 @@ pub(crate) struct Report {
 
 /// Numbers that a run has counted.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct RunCounts {
     pub(crate) messages: u64,
     pub(crate) refused: u64,
     /// RECVs, each answered with a RECVACK.
@@ -74,7 +74,7 @@ impl Report {
         bench: &'static str,
         connections: usize,
         in_flight: usize,
-        mut counts: Counts,
+        mut counts: RunCounts,
         measurement: &Measurement,
     ) -> Self {
         let cpu = measurement.after.cpu_per_message(&measurement.before, counts.messages);
@@ -89,14 +89,16 @@ impl Report {
             messages: counts.messages,
             refused: counts.refused,
             received: counts.received,
-            rate_per_s: round(as_f64(counts.messages) / measurement.elapsed.as_secs_f64()),
+            rate_per_s: round_to_3_decimals(as_f64(counts.messages) / measurement.elapsed.as_secs_f64()),
             p50_ms: percentile(&counts.latencies_us, 50),
             p99_ms: percentile(&counts.latencies_us, 99),
-            server_cpu_us: round(cpu.values().sum()),
+            server_cpu_us: round_to_3_decimals(cpu.values().sum()),
             cpu_us_per_msg: cpu,
             threads_us,
             busiest_per_s: if busiest_us > 0.0 { (1e6 / busiest_us).round() } else { 0.0 },
-            client_cpu_us: round(as_f64(measurement.client_cpu_ns) / 1e3 / as_f64(counts.messages.max(1))),
+            client_cpu_us: round_to_3_decimals(
+                as_f64(measurement.client_cpu_ns) / 1e3 / as_f64(counts.messages.max(1)),
+            ),
             switches,
             writes,
             cpu_share: measurement.cpu_share,
@@ -107,5 +109,5 @@ impl Report {
 /// Percentile of sorted µs, in ms; 0 without samples.
 pub(crate) fn percentile(sorted: &[u32], percent: usize) -> f64 {
     let index = (sorted.len() * percent / 100).min(sorted.len().saturating_sub(1));
-    round(f64::from(sorted.get(index).copied().unwrap_or(0)) / 1e3)
+    round_to_3_decimals(f64::from(sorted.get(index).copied().unwrap_or(0)) / 1e3)
 }

@@ -8,7 +8,7 @@ use tokio::task::{JoinSet, LocalSet};
 use crate::Options;
 use crate::client::Client;
 use crate::cpu::available_cpu_share;
-use crate::report::{Counts, Measurement, Report};
+use crate::report::{Measurement, Report, RunCounts};
 
 /// State that the clients of a run share.
 #[derive(Debug, Clone, Default)]
@@ -43,19 +43,19 @@ pub(crate) async fn run(
         clients.push(Client::connect(options, index, false).await?);
     }
     let local = LocalSet::new();
-    let measure = local.run_until(async {
+    let run_clients = local.run_until(async {
         let mut tasks = JoinSet::new();
         spawn_tasks(clients, &counter, &mut tasks);
         tokio::time::sleep(options.duration() / 4).await;
         counter.count.set(0);
-        let measure = async {
+        let count_messages = async {
             tokio::time::sleep(options.duration()).await;
             counter.count.get()
         };
-        let measure = Measurement::run(options, cpu_share, measure).await;
+        let result = Measurement::run(options, cpu_share, count_messages).await;
         counter.stop.set(true);
-        measure
+        result
     });
-    let (measurement, messages) = measure.await;
-    Ok(Report::new(bench, options.connections, in_flight, Counts { messages, ..Counts::default() }, &measurement))
+    let (measurement, messages) = run_clients.await;
+    Ok(Report::new(bench, options.connections, in_flight, RunCounts { messages, ..RunCounts::default() }, &measurement))
 }

@@ -15,24 +15,24 @@ use wk_wire::{Recvack, ServerFrame, encode};
 use crate::Options;
 use crate::client::{Client, VERSION};
 use crate::cpu::available_cpu_share;
-use crate::report::{Counts, Measurement, Report};
+use crate::report::{Measurement, Report, RunCounts};
 
 /// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the
 /// measurement.
 const WARM_UP_DIVISOR: u32 = 4;
 
 #[derive(Default)]
-struct Shared {
+struct RunState {
     measuring: Cell<bool>,
     stop: Cell<bool>,
     /// Notified when the wanted number of messages is acknowledged.
     target_reached: Notify,
-    counts: RefCell<Counts>,
+    counts: RefCell<RunCounts>,
 }
 
 pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let cpu_share = available_cpu_share();
-    let shared = Rc::new(Shared::default());
+    let state = Rc::new(RunState::default());
     let mut clients = Vec::with_capacity(options.connections);
     for index in 0..options.connections {
         clients.push(Client::connect(options, index, false).await?);
@@ -41,29 +41,29 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let run_clients = local.run_until(async {
         let mut tasks = tokio::task::JoinSet::new();
         for (index, client) in clients.into_iter().enumerate() {
-            tasks.spawn_local(run_user(client, index, options.clone(), Rc::clone(&shared)));
+            tasks.spawn_local(run_user(client, index, options.clone(), Rc::clone(&state)));
         }
         if options.messages == 0 {
             tokio::time::sleep(options.duration() / WARM_UP_DIVISOR).await;
         }
-        shared.measuring.set(true);
+        state.measuring.set(true);
         let measure = async {
             if options.messages == 0 {
                 tokio::time::sleep(options.duration()).await;
             } else {
-                shared.target_reached.notified().await;
+                state.target_reached.notified().await;
             }
-            shared.measuring.set(false);
+            state.measuring.set(false);
         };
         let (measurement, ()) = Measurement::run(options, cpu_share, measure).await;
-        shared.stop.set(true);
+        state.stop.set(true);
         while let Some(task) = tasks.try_join_next() {
             task??;
         }
         anyhow::Ok(measurement)
     });
     let measurement = run_clients.await?;
-    let counts = shared.counts.take();
+    let counts = state.counts.take();
     // A result is only valid if the messages were also received and acknowledged by their receivers. The last few may
     // still be in flight.
     if (counts.received + options.connections as u64) * 10 < counts.messages * 9 {
@@ -88,14 +88,14 @@ fn pick_peer(options: &Options, index: usize, n: u64) -> usize {
     }
 }
 
-async fn run_user(mut client: Client, index: usize, options: Options, shared: Rc<Shared>) -> anyhow::Result<()> {
+async fn run_user(mut client: Client, index: usize, options: Options, state: Rc<RunState>) -> anyhow::Result<()> {
     let in_flight = if options.senders == 0 || index < options.senders { options.in_flight } else { 0 };
     let payload = vec![b'x'; options.payload];
     let mut pending: VecDeque<(u32, Instant)> = VecDeque::new();
     let mut n = 0_u64;
     // The process id is part of each `client_msg_no`, so that a later run with the same prefix sends no duplicates.
     let pid = std::process::id();
-    while !shared.stop.get() {
+    while !state.stop.get() {
         while pending.len() < in_flight {
             if options.pause > 0 {
                 tokio::time::sleep(Duration::from_millis(options.pause)).await;
@@ -112,19 +112,19 @@ async fn run_user(mut client: Client, index: usize, options: Options, shared: Rc
                     ServerFrame::Sendack(ack) => {
                         let position = pending.iter().position(|(seq, _)| *seq == ack.client_seq);
                         if let Some((_, sent_at)) = position.and_then(|position| pending.remove(position))
-                            && shared.measuring.get()
+                            && state.measuring.get()
                         {
-                            let mut counts = shared.counts.borrow_mut();
+                            let mut counts = state.counts.borrow_mut();
                             counts.messages += u64::from(ack.reason.is_success());
                             counts.refused += u64::from(!ack.reason.is_success());
                             if options.messages != 0 && counts.messages >= options.messages {
-                                shared.target_reached.notify_one();
+                                state.target_reached.notify_one();
                             }
                             counts.latencies_us.push(u32::try_from(sent_at.elapsed().as_micros()).unwrap_or(u32::MAX));
                         }
                     }
                     ServerFrame::Recv(recv) => {
-                        shared.counts.borrow_mut().received += u64::from(shared.measuring.get());
+                        state.counts.borrow_mut().received += u64::from(state.measuring.get());
                         let receipt =
                             Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
                         encode::recvack(out, &receipt, VERSION);
@@ -155,13 +155,13 @@ mod tests {
     #[test]
     fn peer_count_determines_channel_count() {
         let options = Cli::parse_from(["x", "--addr", "127.0.0.1:1", "--connections", "20", "--peers", "3"]).load;
-        let run_clients: BTreeSet<(usize, usize)> = (0..20)
+        let channels: BTreeSet<(usize, usize)> = (0..20)
             .flat_map(|index| (1..=6).map(move |n| (index, n)))
             .map(|(index, n)| (index, pick_peer(&options, index, n)))
             .map(|(a, b)| (a.min(b), a.max(b)))
             .collect();
-        assert_eq!(run_clients.len(), 60);
-        assert!(run_clients.iter().all(|(a, b)| a != b));
+        assert_eq!(channels.len(), 60);
+        assert!(channels.iter().all(|(a, b)| a != b));
         let pair = Options { peers: 0, ..options };
         assert_eq!((pick_peer(&pair, 4, 9), pick_peer(&pair, 5, 9)), (5, 4));
     }

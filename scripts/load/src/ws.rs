@@ -5,10 +5,14 @@ use std::net::SocketAddr;
 use anyhow::{Context, bail};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::client::Stream;
+use crate::client::AsyncStream;
 
 /// Upgrades the connection. Bytes after the answer are left in `read_buf`.
-pub(crate) async fn upgrade(stream: &mut dyn Stream, addr: SocketAddr, read_buf: &mut Vec<u8>) -> anyhow::Result<()> {
+pub(crate) async fn upgrade(
+    stream: &mut dyn AsyncStream,
+    addr: SocketAddr,
+    read_buf: &mut Vec<u8>,
+) -> anyhow::Result<()> {
     let request = format!(
         "GET / HTTP/1.1\r\nHost: {addr}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"

@@ -9,9 +9,9 @@ mod conversations;
 mod http;
 mod idle;
 mod low_load;
+mod manager_pages;
 mod messages;
 mod node;
-mod pages;
 mod plugins;
 mod procfs;
 mod reexec;
@@ -30,7 +30,7 @@ use report::Series;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
-    what: Benchmark,
+    benchmark: Benchmark,
     /// Runs of each benchmark; the last line has their medians
     #[arg(long, default_value_t = 5, global = true, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
@@ -62,10 +62,11 @@ enum Benchmark {
     /// Latency of a single message, and of 64 messages in flight on 64 connections
     Latency,
     /// Costs on a quiet node: a single message, one message a second, idle time, a page of history
-    Lone {
+    #[command(name = "lone")]
+    LowLoad {
         /// Folder with the programs of another build, to be measured alternately with this build
-        #[arg(long, value_name = "DIR")]
-        against: Option<PathBuf>,
+        #[arg(long = "against", value_name = "DIR")]
+        baseline: Option<PathBuf>,
     },
     /// One group of 1,000 online members
     Fanout,
@@ -74,7 +75,8 @@ enum Benchmark {
     /// User memory of an idle connection, binary TCP and WebSocket
     Idle,
     /// How long 10,000 clients wait while the gateway's program is replaced
-    Exchange,
+    #[command(name = "exchange")]
+    Reexec,
     /// Cold start to ready: empty, and with 1,000,000 messages in 10,000 channels after a clean stop
     Start,
     /// 1,024 slot groups: start, idle CPU, memory
@@ -82,7 +84,8 @@ enum Benchmark {
     /// CPU time of `/conversation/sync` for different numbers of conversations
     Conversations,
     /// CPU time of the requests that an app sends when it is opened: login, conversations, commands, history
-    Opening {
+    #[command(name = "opening")]
+    AppLaunch {
         /// Program of the original server, to be measured alternately with this build
         #[arg(long, value_name = "FILE")]
         original: Option<PathBuf>,
@@ -90,14 +93,15 @@ enum Benchmark {
     /// Cost of a message with 0, 1 and 3 plugins
     Plugins,
     /// CPU time per message for different numbers of connections and channels
-    Sizes,
+    #[command(name = "sizes")]
+    Scaling,
     /// Pages of the manager, with 100 and with many users and channels
     Pages {
         /// Number of users, and also of channels, on the large node
-        #[arg(long, default_value_t = 100_000)]
-        many: u32,
+        #[arg(long = "many", value_name = "MANY", default_value_t = 100_000)]
+        user_count: u32,
     },
-    /// `send`, `latency`, `fanout`, `echo`, `idle`, `startup` and `groups`
+    /// `send`, `latency`, `fanout`, `echo`, `idle`, `start` and `groups`
     All,
 }
 
@@ -113,12 +117,12 @@ struct Bench {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let bin_dir = match &options.what {
+    let bin_dir = match &options.benchmark {
         _ if options.no_build => bin_dir(&target_dir(&root), Profile::Dist),
         _ => build_programs(&root, Profile::Dist, &["wk-load"])?,
     };
     let bench = Bench { bin_dir, runs: options.runs, seconds: options.seconds, config: options.config.clone() };
-    match &options.what {
+    match &options.benchmark {
         Benchmark::Send { connections, in_flight, payload } => {
             let workload = messages::Workload {
                 connections: *connections,
@@ -126,21 +130,21 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
                 payload_bytes: *payload,
                 ..messages::Workload::SEND
             };
-            bench.messages("send", &workload)
+            bench.run_workload("send", &workload)
         }
         Benchmark::Latency => bench.latency(),
-        Benchmark::Lone { against } => bench.low_load(against.as_deref()),
-        Benchmark::Fanout => bench.messages("fanout", &messages::Workload::FANOUT),
-        Benchmark::Echo => bench.messages("echo", &messages::Workload::ECHO),
+        Benchmark::LowLoad { baseline } => bench.low_load(baseline.as_deref()),
+        Benchmark::Fanout => bench.run_workload("fanout", &messages::Workload::FANOUT),
+        Benchmark::Echo => bench.run_workload("echo", &messages::Workload::ECHO),
         Benchmark::Idle => bench.idle(),
-        Benchmark::Exchange => bench.reexec(),
+        Benchmark::Reexec => bench.reexec(),
         Benchmark::Start => bench.startup(),
         Benchmark::Groups => bench.groups(),
         Benchmark::Conversations => bench.conversations(),
-        Benchmark::Opening { original } => bench.app_launch(original.as_deref()),
+        Benchmark::AppLaunch { original } => bench.app_launch(original.as_deref()),
         Benchmark::Plugins => bench.plugins(),
-        Benchmark::Sizes => bench.sizes(),
-        Benchmark::Pages { many } => pages::run(&root, &bench.bin_dir, *many),
+        Benchmark::Scaling => bench.scaling(),
+        Benchmark::Pages { user_count } => manager_pages::run(&root, &bench.bin_dir, *user_count),
         Benchmark::All => bench.all(),
     }
 }
@@ -150,18 +154,18 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 pub(crate) fn run_pgo_workload(bin_dir: &Path) -> anyhow::Result<()> {
     let bench =
         Bench { bin_dir: bin_dir.to_owned(), runs: 1, seconds: 10, config: "supervisor:\n  sandbox: off\n".to_owned() };
-    bench.messages("send", &messages::Workload::SEND)?;
-    bench.messages("fanout", &messages::Workload::FANOUT)?;
+    bench.run_workload("send", &messages::Workload::SEND)?;
+    bench.run_workload("fanout", &messages::Workload::FANOUT)?;
     bench.app_launch(None)?;
     bench.latency()
 }
 
 impl Bench {
     fn all(&self) -> anyhow::Result<()> {
-        self.messages("send", &messages::Workload::SEND)?;
+        self.run_workload("send", &messages::Workload::SEND)?;
         self.latency()?;
-        self.messages("fanout", &messages::Workload::FANOUT)?;
-        self.messages("echo", &messages::Workload::ECHO)?;
+        self.run_workload("fanout", &messages::Workload::FANOUT)?;
+        self.run_workload("echo", &messages::Workload::ECHO)?;
         self.idle()?;
         self.startup()?;
         self.groups()

@@ -43,7 +43,7 @@ impl Profile {
     }
 }
 
-/// Builds all programs of a node and the packages `extra_packages`, and returns their folder. It uses one cargo call,
+/// Builds all programs of a node and `extra_packages`, and returns their folder. It uses one cargo call,
 /// so that features are resolved only once. The development profile builds the whole workspace, as the tests do,
 /// because another selection would compile everything again.
 pub(crate) fn build_programs(root: &Path, profile: Profile, extra_packages: &[&str]) -> anyhow::Result<PathBuf> {

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use crate::rules::{
-    duplicate_crates, expired_compat, features, file_length, layers, licences, line_width, references, released_tests,
-    systemd_units, translations, unsafe_code, unused_metrics, url_leaks,
+    duplicate_crates, expired_compat, features, file_length, frozen_wire_tests, layers, licences, line_width,
+    references, systemd_units, translations, unsafe_code, unused_metrics, url_leaks,
 };
 use crate::steps::{Steps, cargo, print_status, run_quiet, run_verbose};
-use crate::workspace::{Metadata, files, root, sources};
+use crate::workspace::{Metadata, read_files, read_rust_sources, root};
 
 /// A group of checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -65,20 +65,20 @@ pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
 
 fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     let metadata = Metadata::load(root)?;
-    let sources = sources(root)?;
+    let sources = read_rust_sources(root)?;
     steps.run("format", || run_quiet(cargo(root)?.args(["fmt", "--all", "--", "--check", "-l"])));
     steps.run("line width", || line_width::check(&sources));
     steps.run("layers", || layers::check(&metadata));
     steps.run("unsafe code", || unsafe_code::check(&sources));
     steps.run("licences", || licences::check(&metadata));
-    steps.run("features", || features::check(&files(root, features::EXTENSIONS)?));
+    steps.run("features", || features::check(&read_files(root, features::EXTENSIONS)?));
     steps.run("metrics", || unused_metrics::check(&sources));
     steps.run("page of metrics", || crate::metrics_doc::check(root, &sources));
-    steps.run("references", || references::check(root, &files(root, references::EXTENSIONS)?));
+    steps.run("references", || references::check(root, &read_files(root, references::EXTENSIONS)?));
     steps.run("code for older releases", || {
-        expired_compat::check(env!("CARGO_PKG_VERSION"), &files(root, expired_compat::EXTENSIONS)?)
+        expired_compat::check(env!("CARGO_PKG_VERSION"), &read_files(root, expired_compat::EXTENSIONS)?)
     });
-    steps.run("released tests of wk-wire", || released_tests::check(&sources));
+    steps.run("released tests of wk-wire", || frozen_wire_tests::check(&sources));
     steps.run("translations", || translations::check(&sources));
     steps.run("addresses in errors", || url_leaks::check(&sources));
     for warning in duplicate_crates::problems(&metadata).into_iter().chain(file_length::warnings(&sources)) {
@@ -99,5 +99,5 @@ pub(crate) fn fix() -> anyhow::Result<()> {
         "--allow-staged",
     ]))?;
     run_verbose(cargo(&root)?.args(["fmt", "--all"]))?;
-    crate::metrics_doc::write(&root, &sources(&root)?)
+    crate::metrics_doc::write(&root, &read_rust_sources(&root)?)
 }

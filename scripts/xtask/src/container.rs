@@ -82,8 +82,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         test_config_file(&image, &run_options("settings"))
     });
     steps.run("a profile that allows io_uring", || {
-        let container_node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
-        ensure!(!uses_epoll(&container_node)?, "the gateway does not use it");
+        let node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
+        ensure!(!uses_epoll(&node)?, "the gateway does not use it");
         Ok(())
     });
     steps.finish()
@@ -95,90 +95,84 @@ pub(crate) fn build_image(release: bool) -> anyhow::Result<Image> {
     let root = root();
     let bin_dir = build_programs(&root, Profile::from_release_flag(release), &[])?;
     let progress = spinner("the container image, by its Dockerfile");
-    let build_image = Image::build(&root, &bin_dir);
+    let image = Image::build(&root, &bin_dir);
     progress.finish_and_clear();
-    build_image
+    image
 }
 
 /// Starts and stops a container.
-fn start_and_stop(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
-    stop_gracefully(&mut ContainerNode::start(build_image, run_options)?)
+fn start_and_stop(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    stop_gracefully(&mut ContainerNode::start(image, run_options)?)
 }
 
-fn stop_gracefully(container_node: &mut ContainerNode) -> anyhow::Result<()> {
-    let status = container_node.kill_and_wait("TERM")?;
-    ensure!(status.success(), "the stop ended with {status}\n{}", container_node.log());
+fn stop_gracefully(node: &mut ContainerNode) -> anyhow::Result<()> {
+    let status = node.kill_and_wait("TERM")?;
+    ensure!(status.success(), "the stop ended with {status}\n{}", node.log());
     Ok(())
 }
 
 /// Tests a container with the settings of the original's compose file: start, health check, requests from outside,
 /// kill, restart and stop.
-fn test_original_compose(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     let run_options =
         RunOptions { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..run_options.clone() };
     // If the file to mount is missing, Docker creates a folder with its name.
     fs::create_dir_all(run_options.volume.join("wk.yaml"))?;
-    let mut container_node = ContainerNode::start(build_image, &run_options)?;
-    container_node.wait_until("the health check of the original passes", |container_node| {
-        Ok(container_node.exec(&["sh", "-c", ORIGINAL_HEALTH_CHECK])?.status.success())
+    let mut node = ContainerNode::start(image, &run_options)?;
+    node.wait_until("the health check of the original passes", |node| {
+        Ok(node.exec(&["sh", "-c", ORIGINAL_HEALTH_CHECK])?.status.success())
     })?;
-    let status = container_node.exec(&["grep", "-E", "^(Uid|CapEff):", "/proc/1/status"])?.stdout;
+    let status = node.exec(&["grep", "-E", "^(Uid|CapEff):", "/proc/1/status"])?.stdout;
     let status = String::from_utf8_lossy(&status).split_whitespace().collect::<Vec<_>>().join(" ");
     ensure!(status == "Uid: 5100 5100 5100 5100 CapEff: 0000000000000000", "the node has rights of root: {status}");
-    ensure!(uses_epoll(&container_node)?, "`wkctl status` does not say that clients are served without io_uring");
-    container_node.wait_until("`docker logs` shows what a daemon logs", |container_node| {
-        Ok(container_node.log().contains("accepting clients"))
-    })?;
+    ensure!(uses_epoll(&node)?, "`wkctl status` does not say that clients are served without io_uring");
+    node.wait_until("`docker logs` shows what a daemon logs", |node| Ok(node.log().contains("accepting clients")))?;
 
-    check_ports(&container_node)?;
-    let first = send_message(&container_node)?;
-    container_node.kill_and_wait("KILL")?;
-    drop(container_node);
-    let mut container_node = ContainerNode::start(build_image, &run_options)?;
-    let second = send_message(&container_node)?;
-    stop_gracefully(&mut container_node)?;
-    drop(container_node);
-    let container_node = ContainerNode::start(build_image, &run_options)?;
-    let stored_message_ids = stored_message_ids(&container_node)?;
-    ensure!(
-        stored_message_ids == [first, second],
-        "stored are {stored_message_ids:?}, acknowledged were {first} and {second}"
-    );
+    check_ports(&node)?;
+    let first = send_message(&node)?;
+    node.kill_and_wait("KILL")?;
+    drop(node);
+    let mut node = ContainerNode::start(image, &run_options)?;
+    let second = send_message(&node)?;
+    stop_gracefully(&mut node)?;
+    drop(node);
+    let node = ContainerNode::start(image, &run_options)?;
+    let stored_ids = stored_message_ids(&node)?;
+    ensure!(stored_ids == [first, second], "stored are {stored_ids:?}, acknowledged were {first} and {second}");
     Ok(())
 }
 
-fn uses_epoll(container_node: &ContainerNode) -> anyhow::Result<bool> {
-    Ok(String::from_utf8_lossy(&container_node.exec(&["wkctl", "status"])?.stdout).contains("uses epoll"))
+fn uses_epoll(node: &ContainerNode) -> anyhow::Result<bool> {
+    Ok(String::from_utf8_lossy(&node.exec(&["wkctl", "status"])?.stdout).contains("uses epoll"))
 }
 
 /// Checks that the two ports for clients and the port of the manager can be reached.
-fn check_ports(container_node: &ContainerNode) -> anyhow::Result<()> {
-    TcpStream::connect((container_node.address(), 5100)).context("the port for clients, TCP")?;
-    let mut socket = TcpStream::connect((container_node.address(), 5200)).context("the port for clients, WebSocket")?;
+fn check_ports(node: &ContainerNode) -> anyhow::Result<()> {
+    TcpStream::connect((node.address(), 5100)).context("the port for clients, TCP")?;
+    let mut socket = TcpStream::connect((node.address(), 5200)).context("the port for clients, WebSocket")?;
     socket.set_read_timeout(Some(UPGRADE_TIMEOUT))?;
     socket.write_all(WS_UPGRADE_REQUEST)?;
     let mut response = String::new();
     BufReader::new(socket).read_line(&mut response)?;
     ensure!(response.starts_with("HTTP/1.1 101"), "the port for clients, WebSocket: {response}");
-    ensure!(curl(container_node, "5300/metrics", &[])?.contains("wk_"), "no metrics");
+    ensure!(curl(node, "5300/metrics", &[])?.contains("wk_"), "no metrics");
     Ok(())
 }
 
 /// Sends a message through the API. Returns its id.
-fn send_message(container_node: &ContainerNode) -> anyhow::Result<u64> {
+fn send_message(node: &ContainerNode) -> anyhow::Result<u64> {
     let channel = json!({ "channel_id": "g1", "channel_type": 2, "subscribers": ["ann", "ben"] });
-    curl(container_node, "5001/channel", &["--data", &channel.to_string()])?;
+    curl(node, "5001/channel", &["--data", &channel.to_string()])?;
     let message = json!({ "from_uid": "ben", "channel_id": "g1", "channel_type": 2, "payload": "aGVsbG8=" });
-    let response: Value =
-        serde_json::from_str(&curl(container_node, "5001/message/send", &["--data", &message.to_string()])?)?;
+    let response: Value = serde_json::from_str(&curl(node, "5001/message/send", &["--data", &message.to_string()])?)?;
     response.pointer("/data/message_id").and_then(Value::as_u64).with_context(|| format!("no id in {response}"))
 }
 
 /// Ids of the messages in the channel, oldest first.
-fn stored_message_ids(container_node: &ContainerNode) -> anyhow::Result<Vec<u64>> {
+fn stored_message_ids(node: &ContainerNode) -> anyhow::Result<Vec<u64>> {
     let request = json!({ "login_uid": "ann", "channel_id": "g1", "channel_type": 2, "limit": 10, "pull_mode": 1 });
     let response: Value =
-        serde_json::from_str(&curl(container_node, "5001/channel/messagesync", &["--data", &request.to_string()])?)?;
+        serde_json::from_str(&curl(node, "5001/channel/messagesync", &["--data", &request.to_string()])?)?;
     let messages =
         response.get("messages").and_then(Value::as_array).with_context(|| format!("no messages in {response}"))?;
     Ok(messages.iter().filter_map(|message| message.get("message_id").and_then(Value::as_u64)).collect())
@@ -186,28 +180,26 @@ fn stored_message_ids(container_node: &ContainerNode) -> anyhow::Result<Vec<u64>
 
 /// Tests a configuration file that is mounted like a secret, at the path where the original expects it. The node must
 /// use the addresses in the file. Its relative `rootDir`, as in the original's sample file, must end up on the volume.
-fn test_config_file(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+fn test_config_file(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     let file = run_options.volume.with_extension("yaml");
     fs::write(
         &file,
         "mode: \"release\"\nrootDir: \"./wukongimdata\"\nhttpAddr: \"0.0.0.0:5009\"\nmanagerToken: secret\n",
     )?;
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
-    let container_node =
-        ContainerNode::start(build_image, &RunOptions { config_file: Some(file), ..run_options.clone() })?;
-    let response = curl(&container_node, "5009/health", &["--header", "token: secret"])?;
+    let node = ContainerNode::start(image, &RunOptions { config_file: Some(file), ..run_options.clone() })?;
+    let response = curl(&node, "5009/health", &["--header", "token: secret"])?;
     ensure!(response.contains("ok"), "{response}");
     ensure!(run_options.volume.join("wukongimdata/data/cluster").is_dir(), "the data is not on the volume");
     Ok(())
 }
 
-fn curl(container_node: &ContainerNode, port_and_path: &str, arguments: &[&str]) -> anyhow::Result<String> {
+fn curl(node: &ContainerNode, port_and_path: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("curl");
     command
         .args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--max-time", "20"])
         .args(arguments);
-    let output =
-        command.arg(format!("http://{}:{port_and_path}", container_node.address())).output().context("run curl")?;
+    let output = command.arg(format!("http://{}:{port_and_path}", node.address())).output().context("run curl")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(output.status.success(), "{port_and_path}: {}{text}", String::from_utf8_lossy(&output.stderr));
     Ok(text)
@@ -226,7 +218,8 @@ mod tests {
         (cat /etc/group; echo wukongim:x:5100:) > group
         printf '#!/bin/sh\nexec "$@"\n' > bin/busybox
         printf '#!/bin/sh\n[ "$1" = run ] || printf "%%s\\n" "%s/home/wukongim/old" "%s/mounted" "%s/image/old" "%s/image/new"' "$PWD" "$PWD" "$PWD" "$PWD" > bin/wksupervisor
-        chmod +x bin/* . && mount --bind passwd /etc/passwd && mount --bind group /etc/group && mount -t tmpfs none mounted && touch mounted/file
+        chmod +x bin/* . && mount --bind passwd /etc/passwd && mount --bind group /etc/group &&
+            mount -t tmpfs none mounted && touch mounted/file
         HOME=$PWD/home PATH=$PWD/bin:$PATH XDG_RUNTIME_DIR=$PWD sh "$0" --noStdout
         stat --format '%n %u' home/wukongim/old/file mounted/file image/old/file image/new
     "#;

@@ -13,14 +13,14 @@ use anyhow::{Context, ensure};
 
 use crate::build::{Profile, bin_dir};
 use crate::container::{ContainerNode, Image, RunOptions};
-use crate::rootfs::{self, MINIMAL};
+use crate::rootfs::{self, MINIMAL_ROOTFS};
 use crate::steps::{Steps, run_quiet};
 use crate::workspace::root;
 use crate::{deb, e2e, release};
 
-mod machine;
+mod nspawn;
 
-use machine::{BindMount, Machine};
+use nspawn::{BindMount, NspawnContainer};
 
 /// Checks the files of a release, installs the package with its dependencies, and starts the node as its own user,
 /// without systemd.
@@ -62,10 +62,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let target = cache.join("target-bare");
     std::fs::create_dir_all(&target)?;
     let (target, profile) = (target.canonicalize()?, if options.release { Profile::Up } else { Profile::Dev });
-    let rootfs = rootfs::ensure_rootfs(MINIMAL)?;
+    let rootfs = rootfs::ensure_rootfs(MINIMAL_ROOTFS)?;
     let mut steps = Steps::default();
     steps.run("a bare machine, from source", || {
-        chat_test.run_on(&Machine::start(
+        chat_test.run_on(&NspawnContainer::start(
             &rootfs,
             &toolchain_binds(&root, &cache, &target)?,
             &from_source_script(&root, &target, profile),
@@ -73,7 +73,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         )?)
     });
     steps.run("the programs of `cargo install`", || {
-        chat_test.run_on(&Machine::start(
+        chat_test.run_on(&NspawnContainer::start(
             &rootfs,
             &[BindMount::read_only("/root/.cargo/bin", bin_dir(&target, profile))],
             CARGO_INSTALL_SCRIPT,
@@ -84,7 +84,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     steps.run("the files of a release", || release::create_artifacts(profile, &target, &files));
     for (name, script) in [("its package, without systemd", PACKAGE_SCRIPT), ("its archive", ARCHIVE_SCRIPT)] {
         steps.run(name, || {
-            chat_test.run_on(&Machine::start(
+            chat_test.run_on(&NspawnContainer::start(
                 &rootfs,
                 &[BindMount::read_only("/in", files.clone())],
                 script,
@@ -114,7 +114,7 @@ fn from_source_script(root: &Path, target: &Path, profile: Profile) -> String {
 /// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once
 /// per machine.
 fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<Vec<BindMount>> {
-    let home = |variable: &str, folder: &str| -> anyhow::Result<PathBuf> {
+    let tool_home = |variable: &str, folder: &str| -> anyhow::Result<PathBuf> {
         #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
         let (configured, home) = (std::env::var_os(variable), std::env::var_os("HOME"));
         Ok(match configured {
@@ -122,7 +122,7 @@ fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<V
             None => Path::new(&home.context("no HOME")?).join(folder),
         })
     };
-    let (cargo, rustup) = (home("CARGO_HOME", ".cargo")?, home("RUSTUP_HOME", ".rustup")?);
+    let (cargo, rustup) = (tool_home("CARGO_HOME", ".cargo")?, tool_home("RUSTUP_HOME", ".rustup")?);
     Ok(vec![
         BindMount::read_only(root, root.to_owned()),
         BindMount::read_only("/root/.rustup", rustup),
@@ -133,7 +133,7 @@ fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<V
     ])
 }
 
-/// The published JavaScript client.
+/// Chat of two users with the published JavaScript client.
 struct ChatTest {
     sdks: PathBuf,
 }
@@ -143,8 +143,8 @@ impl ChatTest {
         Ok(Self { sdks: e2e::prepare_sdks(root)?.into() })
     }
 
-    fn run_on(&self, machine: &Machine) -> anyhow::Result<()> {
-        self.run_against(&format!("ws://{}", machine.ws_addr())).with_context(|| machine.log())
+    fn run_on(&self, container: &NspawnContainer) -> anyhow::Result<()> {
+        self.run_against(&format!("ws://{}", container.ws_addr())).with_context(|| container.log())
     }
 
     fn run_against(&self, address: &str) -> anyhow::Result<()> {

@@ -6,17 +6,17 @@
 mod advisories;
 mod bench;
 mod boot;
+mod browser_tests;
 mod build;
 mod check;
 mod conformance;
 mod container;
 mod deb;
 mod e2e;
-mod failures;
+mod failure_summary;
 mod install_test;
-mod lines;
+mod line_count;
 mod metrics_doc;
-mod pages;
 mod pgo;
 mod release;
 mod rootfs;
@@ -45,9 +45,10 @@ enum Command {
     /// Whole-system tests with the real binaries (development profile) and the published SDKs
     E2e(e2e::Options),
     /// Compares a node with the recorded answers of the original
-    Judge(conformance::Options),
+    #[command(name = "judge")]
+    Conformance(conformance::Options),
     /// Tests the web pages of a node in Chromium
-    Pages(pages::Options),
+    Pages(browser_tests::Options),
     /// Kills and stops processes under load, and checks that no guarantee is violated
     Storm(e2e::StormOptions),
     /// Tests the Debian package with both sets of systemd units, in a container or a virtual machine
@@ -59,13 +60,14 @@ enum Command {
     /// Builds the container image and runs it as Docker would
     Container(container::Options),
     /// Starts a node from source, package, `cargo install` and image, and chats with each
-    Places(install_test::Options),
+    #[command(name = "places")]
+    InstallTest(install_test::Options),
     /// Measures a node (profile `dist`) and prints JSON lines
     Bench(bench::Options),
     /// Counts code lines, tests and files of each crate of a commit
-    Lines(lines::Options),
+    Lines(line_count::Options),
     /// Prints a short summary of the failures in the output of tests
-    Failures(failures::Options),
+    Failures(failure_summary::Options),
 }
 
 fn main() -> ExitCode {
@@ -73,17 +75,17 @@ fn main() -> ExitCode {
         Command::Check(options) => check::check(&options),
         Command::Fix => check::fix(),
         Command::E2e(options) => e2e::run(&options),
-        Command::Judge(options) => conformance::run(&options),
-        Command::Pages(options) => pages::run(&options),
+        Command::Conformance(options) => conformance::run(&options),
+        Command::Pages(options) => browser_tests::run(&options),
         Command::Storm(options) => e2e::storm(&options),
         Command::Boot(options) => boot::run(&options),
         Command::Deb(options) => deb::run(&options),
         Command::Release(options) => release::run(&options),
         Command::Container(options) => container::run(&options),
-        Command::Places(options) => install_test::run(&options),
+        Command::InstallTest(options) => install_test::run(&options),
         Command::Bench(options) => bench::run(&options),
-        Command::Lines(options) => lines::run(&options),
-        Command::Failures(options) => failures::run(&options),
+        Command::Lines(options) => line_count::run(&options),
+        Command::Failures(options) => failure_summary::run(&options),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

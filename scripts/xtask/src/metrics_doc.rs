@@ -23,7 +23,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Every process", &["daemons/shared/telemetry/src/process.rs", "daemons/shared/telemetry/src/damaged.rs"]),
 ];
 /// Identifiers that introduce a registration in the code, each with the kind of the metric and its number of labels.
-const KINDS: &[(&str, &str, usize)] = &[
+const REGISTRATION_KEYWORDS: &[(&str, &str, usize)] = &[
     ("counter", "counter", 0),
     ("counters", "counter", 0),
     ("packets", "counter", 0),
@@ -106,8 +106,8 @@ fn parse_metrics(code: &str) -> Vec<Metric<'_>> {
     for (index, token) in tokens.iter().enumerate() {
         let text = match *token {
             Token::Literal(text) => text,
-            Token::Ident(token) => {
-                kind = KINDS.iter().find(|(keyword, ..)| *keyword == token).or(kind);
+            Token::Ident(ident) => {
+                kind = REGISTRATION_KEYWORDS.iter().find(|(keyword, ..)| *keyword == ident).or(kind);
                 continue;
             }
         };
@@ -115,7 +115,7 @@ fn parse_metrics(code: &str) -> Vec<Metric<'_>> {
             && !text.contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         {
             names.push(text);
-        } else if let Some(entry) = KINDS.iter().find(|(keyword, ..)| *keyword == text) {
+        } else if let Some(entry) = REGISTRATION_KEYWORDS.iter().find(|(keyword, ..)| *keyword == text) {
             kind = Some(entry);
         } else if let Some(&(_, kind, labels)) = kind.filter(|_| !names.is_empty()) {
             let labels = tokens.iter().skip(index + 1).filter_map(Token::label).take(labels).collect();

@@ -23,7 +23,8 @@ pub(crate) struct RootfsSpec {
 }
 
 /// A minimal system without additional packages.
-pub(crate) const MINIMAL: RootfsSpec = RootfsSpec { folder: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
+pub(crate) const MINIMAL_ROOTFS: RootfsSpec =
+    RootfsSpec { folder: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
 
 /// Path of the tree. If it is missing, it is created from the mirror that apt uses.
 pub(crate) fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: RootfsSpec) -> anyhow::Result<PathBuf> {

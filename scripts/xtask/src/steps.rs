@@ -30,7 +30,7 @@ impl Steps {
         let spinner = spinner(name);
         let outcome = step();
         spinner.finish_and_clear();
-        report(name, started, &outcome);
+        report_step(name, started, &outcome);
         self.total += 1;
         if outcome.is_err() {
             self.failed.push(name.to_owned());
@@ -48,7 +48,7 @@ impl Steps {
 }
 
 /// Prints the result of a step and its time.
-pub(crate) fn report(name: &str, started: Instant, outcome: &anyhow::Result<()>) {
+pub(crate) fn report_step(name: &str, started: Instant, outcome: &anyhow::Result<()>) {
     let seconds = started.elapsed().as_secs_f64();
     match outcome {
         Ok(()) => print_status(&format!("  ok    {name} ({seconds:.1} s)")),

@@ -96,21 +96,21 @@ fn license_texts(root: &Path, package: &Package, packages: &[&Package]) -> anyho
     let read = |path: &Path| {
         Ok(String::from_utf8_lossy(&fs::read(path).with_context(|| path.display().to_string())?).into_owned())
     };
-    let mut texts = license_files(package)?;
+    let mut paths = license_files(package)?;
     let siblings = packages.iter().filter(|other| other.repository.is_some() && other.repository == package.repository);
     for sibling in siblings {
-        if texts.is_empty() {
-            texts = license_files(sibling)?;
+        if paths.is_empty() {
+            paths = license_files(sibling)?;
         }
     }
-    if texts.is_empty() {
+    if paths.is_empty() {
         let expression = package.license.as_deref().unwrap_or_default();
         ensure!(expression.contains("Apache-2.0"), "no text of its licence is known ({expression})");
-        texts.push(root.join("LICENSE"));
+        paths.push(root.join("LICENSE"));
     }
     let vendored = VENDORED_LICENSES.iter().filter(|(name, _)| *name == package.name).flat_map(|(_, files)| *files);
-    texts.extend(vendored.map(|file| package.folder().join(file)));
-    texts.iter().map(|path| read(path)).collect()
+    paths.extend(vendored.map(|file| package.folder().join(file)));
+    paths.iter().map(|path| read(path)).collect()
 }
 
 /// Licence files in the folder of a crate, sorted.

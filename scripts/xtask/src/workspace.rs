@@ -85,7 +85,7 @@ impl Metadata {
     }
 
     /// Packages that are part of a program: those that the members reach through normal dependencies.
-    pub(crate) fn linked(&self) -> BTreeSet<&str> {
+    pub(crate) fn linked_packages(&self) -> BTreeSet<&str> {
         self.reachable(self.members())
     }
 
@@ -116,8 +116,8 @@ impl Metadata {
 fn host_triple() -> anyhow::Result<String> {
     let output = Command::new("rustc").arg("-vV").output().context("run rustc")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = text.lines().find_map(|entry| entry.strip_prefix("host: ")).context("rustc names no host")?;
-    Ok(line.to_owned())
+    let triple = text.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc names no host")?;
+    Ok(triple.to_owned())
 }
 
 /// A file of the tree, with its path relative to the root.
@@ -128,12 +128,12 @@ pub(crate) struct SourceFile {
 }
 
 /// All Rust files of the tree, sorted by path.
-pub(crate) fn sources(root: &Path) -> anyhow::Result<Vec<SourceFile>> {
-    files(root, &["rs"])
+pub(crate) fn read_rust_sources(root: &Path) -> anyhow::Result<Vec<SourceFile>> {
+    read_files(root, &["rs"])
 }
 
-/// All files of the tree with these endings, sorted by path.
-pub(crate) fn files(root: &Path, extensions: &[&str]) -> anyhow::Result<Vec<SourceFile>> {
+/// All files of the tree with these extensions, sorted by path.
+pub(crate) fn read_files(root: &Path, extensions: &[&str]) -> anyhow::Result<Vec<SourceFile>> {
     let mut files = Vec::new();
     collect(root, root, extensions, &mut files)?;
     files.sort_by(|a: &SourceFile, b: &SourceFile| a.path.cmp(&b.path));

@@ -10,10 +10,10 @@ use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::alerts_client::AlertsClient;
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{AlertCommand, Output};
+use crate::cli::{AlertCommand, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::format_utc;
-use crate::report::{plain_table, render};
+use crate::report::{plain_table, table_to_string};
 use crate::webhooks::{await_response, print_test_result, sanitize};
 use crate::{daemon_client, json};
 
@@ -38,7 +38,7 @@ pub(crate) async fn completion_names(
 }
 
 /// `wkctl alerts`.
-pub(crate) async fn list(mut api: AlertsClient<Channel>, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn list(mut api: AlertsClient<Channel>, output: OutputFormat) -> Result<Exit, Failure> {
     let receivers = await_response(api.list(pb::ListAlertsRequest {})).await?.receivers;
     let value = receivers.iter().map(receiver_json).collect();
     let names = receivers.iter().map(|receiver| receiver.name.as_str()).collect();
@@ -49,7 +49,7 @@ pub(crate) async fn list(mut api: AlertsClient<Channel>, output: Output) -> Resu
 pub(crate) async fn run(
     mut api: AlertsClient<Channel>,
     command: &AlertCommand,
-    output: Output,
+    output: OutputFormat,
 ) -> Result<Exit, Failure> {
     let AlertCommand::Test { receiver } = command;
     let reply = await_response(api.test(pb::TestRequest { name: receiver.clone() })).await?;
@@ -70,7 +70,7 @@ fn render_table(receivers: &[pb::AlertReceiver]) -> String {
             i64::try_from(receiver.told_ms).ok().filter(|ms| *ms > 0).map_or_else(|| "-".to_owned(), format_utc);
         table.add_row(vec![receiver.name.clone(), receiver.kind.clone(), last_notified, sanitize(&receiver.error)]);
     }
-    render(&table)
+    table_to_string(&table)
 }
 
 #[cfg(test)]

@@ -3,24 +3,24 @@
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::{AnalyzeView, Output};
+use crate::cli::{AnalyzeView, OutputFormat};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::json;
-use crate::report::{self, micros_as_ms};
+use crate::report::{self, format_us_as_ms};
 
 /// Width of the bars. Unit: columns.
 const BAR_COLUMNS: u64 = 60;
 /// Width of the bars on a narrow terminal.
 const BAR_COLUMNS_MIN: u64 = 10;
 
-pub(crate) async fn run(mut client: Client, view: AnalyzeView, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(mut client: Client, view: AnalyzeView, output: OutputFormat) -> Result<Exit, Failure> {
     let starts = client.analyze(pb::AnalyzeRequest {}).await?.into_inner().starts;
     let Some(last) = starts.first() else { return Err(Failure::new(Exit::NotRunning, "no start has completed yet")) };
     let table = || match view {
         AnalyzeView::Table => {
             let earlier_totals: Vec<String> =
-                starts.iter().skip(1).map(|s| format!("{} ms", micros_as_ms(s.total_us))).collect();
+                starts.iter().skip(1).map(|s| format!("{} ms", format_us_as_ms(s.total_us))).collect();
             let footer = if earlier_totals.is_empty() {
                 String::new()
             } else {
@@ -38,7 +38,10 @@ pub(crate) async fn run(mut client: Client, view: AnalyzeView, output: Output) -
 fn render_blame(timing: &pb::Timing) -> String {
     let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row.own_us));
-    rows.iter().map(|row| format!("{:>10} ms  {}", micros_as_ms(row.own_us), row.name)).collect::<Vec<_>>().join("\n")
+    rows.iter()
+        .map(|row| format!("{:>10} ms  {}", format_us_as_ms(row.own_us), row.name))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn render_critical_chain(timing: &pb::Timing) -> String {
@@ -47,14 +50,14 @@ fn render_critical_chain(timing: &pb::Timing) -> String {
         format!(
             "{indent}{} @{} ms +{} ms",
             row.name,
-            micros_as_ms(row.ready_at_us),
-            micros_as_ms(row.ready_at_us - from_us)
+            format_us_as_ms(row.ready_at_us),
+            format_us_as_ms(row.ready_at_us - from_us)
         )
     };
     let lines: Vec<String> = report::critical_path(timing).into_iter().rev().enumerate().map(format_row).collect();
     format!(
         "ready @{} ms; @ is when a component was ready, + what it added to the total\n{}",
-        micros_as_ms(timing.total_us),
+        format_us_as_ms(timing.total_us),
         lines.join("\n")
     )
 }
@@ -78,7 +81,7 @@ fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
         format!(
             "{:<name_width$}  |{bar:<width$}| {:>9} ms{mark}",
             row.name,
-            micros_as_ms(row.ready_at_us),
+            format_us_as_ms(row.ready_at_us),
             width = usize::try_from(columns).unwrap_or(60) + 1
         )
     };
@@ -88,7 +91,7 @@ fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
     format!(
         "{}\n= works, - waits for others, * decided the total of {} ms",
         lines.join("\n"),
-        micros_as_ms(timing.total_us)
+        format_us_as_ms(timing.total_us)
     )
 }
 

@@ -25,14 +25,14 @@ use wk_proto::cluster::v1::{BackupKeptRequest, BackupPart, BackupRequest};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{BackupArgs, Output};
+use crate::cli::{BackupArgs, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::{format_bytes, format_duration, format_utc};
 use crate::restore::check_increment_base;
 use crate::{daemon_client, json, nodes};
-use folder::Backup;
+use folder::BackupFile;
 use partial_file::PartialFile;
-use progress::Progress;
+use progress::ProgressPrinter;
 use shutdown_signals::ShutdownSignals;
 
 /// If a backup has not begun after this time, the command says what it waits for.
@@ -44,13 +44,13 @@ const STALE_AFTER_MS: u64 = 2 * 86_400_000;
 const LARGE_INCREMENT_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Target {
+enum BackupTarget {
     Stdout,
     File(PathBuf),
     Folder(PathBuf),
 }
 
-impl Target {
+impl BackupTarget {
     fn from_arg(arg: &Path) -> Result<Self, Failure> {
         if arg == Path::new("-") {
             return match io::stdout().is_terminal() {
@@ -79,7 +79,7 @@ impl Target {
 struct CompletedBackup {
     path: Option<PathBuf>,
     bytes: u64,
-    moment_ms: u64,
+    created_at_ms: u64,
 }
 
 /// Makes a backup.
@@ -87,12 +87,12 @@ pub(crate) async fn run(
     args: &BackupArgs,
     runtime_dir: Option<&Path>,
     node: Option<u16>,
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let target = Target::from_arg(&args.to)?;
+    let target = BackupTarget::from_arg(&args.to)?;
     let target_folder = match &target {
-        Target::Folder(folder) => Some(folder),
+        BackupTarget::Folder(folder) => Some(folder),
         _ if args.keep.is_some() => {
             return Err(Failure::new(Exit::Usage, "--keep needs a folder: wkctl backup FOLDER/ --keep N"));
         }
@@ -114,7 +114,7 @@ pub(crate) async fn run(
     let parts = parts.map_err(|status| status_failure(&status))?.into_inner();
     let completed = receive(parts, &target, base.as_ref(), output).await?;
     let record_request =
-        BackupKeptRequest { moment_ms: completed.moment_ms, bytes: completed.bytes, full: base.is_none() };
+        BackupKeptRequest { moment_ms: completed.created_at_ms, bytes: completed.bytes, full: base.is_none() };
     if let Err(status) = cluster.backup_kept(record_request).await {
         warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
@@ -129,8 +129,8 @@ pub(crate) async fn run(
     deleted.map(|_| Exit::Success)
 }
 
-fn build_request(args: &BackupArgs, base: Option<&Backup>) -> BackupRequest {
-    let sst_names = |base: &Backup| {
+fn build_request(args: &BackupArgs, base: Option<&BackupFile>) -> BackupRequest {
+    let sst_names = |base: &BackupFile| {
         base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect()
     };
     BackupRequest {
@@ -145,20 +145,20 @@ fn build_request(args: &BackupArgs, base: Option<&Backup>) -> BackupRequest {
 /// Target of the received data.
 enum Sink {
     Stdout(File),
-    File { file: PartialFile, path: PathBuf, signals: ShutdownSignals },
+    File { partial_file: PartialFile, path: PathBuf, signals: ShutdownSignals },
 }
 
 impl Sink {
-    fn open(target: &Target, now_ms: u64, total_bytes: u64) -> Result<Self, Failure> {
+    fn open(target: &BackupTarget, now_ms: u64, total_bytes: u64) -> Result<Self, Failure> {
         let path = match target {
             // Write without the line buffer of the standard library.
-            Target::Stdout => {
+            BackupTarget::Stdout => {
                 return Ok(Self::Stdout(
                     io::stdout().as_fd().try_clone_to_owned().map_err(|err| stdout_failure(&err))?.into(),
                 ));
             }
-            Target::File(path) => path.clone(),
-            Target::Folder(folder) => {
+            BackupTarget::File(path) => path.clone(),
+            BackupTarget::Folder(folder) => {
                 // If something cannot be deleted, this is reported after the backup.
                 folder::remove_partial_files(folder).ok();
                 folder.join(folder::file_name(now_ms))
@@ -167,13 +167,13 @@ impl Sink {
         let (signals, partial_file) = (ShutdownSignals::new()?, PartialFile::create(&path)?);
         // Check the free space only now, because the leftovers of a killed run have just been deleted.
         check_disk_space(&path, total_bytes)?;
-        Ok(Self::File { file: partial_file, path, signals })
+        Ok(Self::File { partial_file, path, signals })
     }
 
     fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         match self {
             Self::Stdout(out) => out.write_all(data).map_err(|err| stdout_failure(&err)),
-            Self::File { file: partial_file, .. } => partial_file.write(data),
+            Self::File { partial_file, .. } => partial_file.write(data),
         }
     }
 
@@ -186,14 +186,14 @@ impl Sink {
         }
     }
 
-    fn finish(self, now_ms: u64, bytes: u64, base: Option<&Backup>) -> Result<CompletedBackup, Failure> {
+    fn finish(self, now_ms: u64, bytes: u64, base: Option<&BackupFile>) -> Result<CompletedBackup, Failure> {
         match self {
             Self::Stdout(out) => match out.sync_all() {
                 // A pipe cannot be synced.
                 Err(err) if err.kind() != io::ErrorKind::InvalidInput => Err(stdout_failure(&err)),
-                _ => Ok(CompletedBackup { path: None, bytes, moment_ms: now_ms }),
+                _ => Ok(CompletedBackup { path: None, bytes, created_at_ms: now_ms }),
             },
-            Self::File { file: partial_file, path, .. } => {
+            Self::File { partial_file, path, .. } => {
                 let verify = |file| {
                     folder::read_backup_from(Ok(file), &path)
                         .ok()
@@ -201,8 +201,8 @@ impl Sink {
                         .ok_or_else(truncated_failure)
                         .and_then(|backup| verify_against_base(backup, base))
                 };
-                let moment_ms = partial_file.finish(verify)?.manifest.created_at_ms;
-                Ok(CompletedBackup { path: Some(path), bytes, moment_ms })
+                let created_at_ms = partial_file.finish(verify)?.manifest.created_at_ms;
+                Ok(CompletedBackup { path: Some(path), bytes, created_at_ms })
             }
         }
     }
@@ -210,7 +210,7 @@ impl Sink {
 
 /// Refuses an incremental backup that does not match its full backup. This happens if the node reused file names for
 /// other contents.
-fn verify_against_base(backup: Backup, base: Option<&Backup>) -> Result<Backup, Failure> {
+fn verify_against_base(backup: BackupFile, base: Option<&BackupFile>) -> Result<BackupFile, Failure> {
     match base {
         Some(base) if check_increment_base(&base.manifest, &backup.manifest).is_err() => {
             let base = base.path.display();
@@ -228,9 +228,9 @@ fn verify_against_base(backup: Backup, base: Option<&Backup>) -> Result<Backup, 
 /// increment belongs.
 async fn receive(
     mut parts: impl Stream<Item = Result<BackupPart, Status>> + Unpin,
-    target: &Target,
-    base: Option<&Backup>,
-    output: Output,
+    target: &BackupTarget,
+    base: Option<&BackupFile>,
+    output: OutputFormat,
 ) -> Result<CompletedBackup, Failure> {
     let mut next = parts.try_next().await.map_err(|status| status_failure(&status))?;
     let (total_bytes, now_ms) = (next.as_ref().map_or(0, |part| part.total), unix_ms_u64());
@@ -238,7 +238,8 @@ async fn receive(
         return Err(truncated_failure());
     }
     let mut sink = Sink::open(target, now_ms, total_bytes)?;
-    let (mut progress, mut received_bytes) = (Progress::new(output, *target == Target::Stdout, total_bytes), 0);
+    let (mut progress, mut received_bytes) =
+        (ProgressPrinter::new(output, *target == BackupTarget::Stdout, total_bytes), 0);
     while let Some(part) = next {
         sink.write(&part.data)?;
         received_bytes += u64::try_from(part.data.len()).unwrap_or(0);
@@ -309,12 +310,12 @@ fn print_result(
     completed: &CompletedBackup,
     is_full: bool,
     deleted: &[PathBuf],
-    output: Output,
+    output: OutputFormat,
 ) -> Result<(), Failure> {
     let path = completed.path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string());
-    let (time_ms, size) = (i64::try_from(completed.moment_ms).unwrap_or(i64::MAX), format_bytes(completed.bytes));
+    let (time_ms, size) = (i64::try_from(completed.created_at_ms).unwrap_or(i64::MAX), format_bytes(completed.bytes));
     let deleted_text = if deleted.is_empty() { String::new() } else { format!("; {} older deleted", deleted.len()) };
-    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": completed.moment_ms, "full": is_full,
+    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": completed.created_at_ms, "full": is_full,
         "deleted": deleted });
     let text = json::render_line(
         output,
@@ -336,15 +337,15 @@ fn print_result(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LastBackup {
     /// Time of the last backup. 0: there is none. Unit: ms since 1970.
-    pub(crate) moment_ms: u64,
+    pub(crate) created_at_ms: u64,
     pub(crate) bytes: u64,
 }
 
 impl LastBackup {
     /// Returns the status line, and whether the backup is recent enough.
     pub(crate) fn status_line(self, now_ms: u64) -> (String, bool) {
-        let age_ms = now_ms.saturating_sub(self.moment_ms);
-        match self.moment_ms {
+        let age_ms = now_ms.saturating_sub(self.created_at_ms);
+        match self.created_at_ms {
             0 => ("no backup: `wkctl backup FILE` makes one".to_owned(), false),
             _ => (
                 format!("last backup {} ago, {}", format_duration(age_ms), format_bytes(self.bytes)),

@@ -1,9 +1,9 @@
 //! The command line of `wkctl`: help, manual pages and completions come from these definitions.
 
 mod backup;
-mod endpoints;
 pub(crate) mod help;
 mod import;
+mod integrations;
 #[cfg(test)]
 mod reference;
 
@@ -15,11 +15,11 @@ use clap::{Parser, Subcommand};
 use wk_proto::supervisor::v1 as pb;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs};
-pub(crate) use endpoints::{AlertCommand, PluginCommand, WebhookCommand};
 pub(crate) use import::ImportArgs;
+pub(crate) use integrations::{AlertCommand, PluginCommand, WebhookCommand};
 
 use crate::logs::Level;
-use crate::scale::Resize;
+use crate::scale::PoolResize;
 use crate::time_arg::parse_past_time;
 
 /// Controls a WuKongIM node.
@@ -35,14 +35,14 @@ pub struct Cli {
     pub(crate) node: Option<u16>,
     /// Output format
     #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value = "table")]
-    pub(crate) output: Output,
+    pub(crate) output: OutputFormat,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Output {
+pub(crate) enum OutputFormat {
     /// For people
     Table,
     /// JSON with a stable schema; streams (-f, -w, operations, events, logs) print one object per line
@@ -123,7 +123,7 @@ pub(crate) enum Command {
         #[arg(long)]
         keep_going: bool,
         #[command(flatten)]
-        waiting: OpOptions,
+        op_options: OpOptions,
     },
     /// Stops the node, or the named daemons
     ///
@@ -147,7 +147,7 @@ pub(crate) enum Command {
         #[arg(long)]
         supervisor: bool,
         #[command(flatten)]
-        waiting: OpOptions,
+        op_options: OpOptions,
     },
     /// Restarts the node, or the named daemons
     ///
@@ -169,7 +169,7 @@ pub(crate) enum Command {
         #[arg(short, long)]
         verbose: bool,
         #[command(flatten)]
-        waiting: OpOptions,
+        op_options: OpOptions,
     },
     /// Restarts daemons one by one while clients stay connected
     ///
@@ -191,7 +191,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
         min_ready: Duration,
         #[command(flatten)]
-        waiting: OpOptions,
+        op_options: OpOptions,
     },
     /// Sets the number of workers in a pool, or adds or removes some
     ///
@@ -199,9 +199,9 @@ pub(crate) enum Command {
     Scale {
         /// worker.push=4 sets the number, worker.push=+1 adds a worker, worker.push=-1 removes one
         #[arg(value_name = "POOL=N")]
-        pool: Resize,
+        pool: PoolResize,
         #[command(flatten)]
-        waiting: OpOptions,
+        op_options: OpOptions,
     },
     /// Explains why a daemon is not ready
     ///

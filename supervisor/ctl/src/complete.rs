@@ -67,7 +67,7 @@ pub(crate) async fn run(line: &str, word_breaks: Option<&str>, env: &Env) -> Res
 }
 
 /// Candidates for the last word, according to the definitions. A value such as `:plugins` is a placeholder for names
-/// that [`known`] returns.
+/// that [`dynamic_names`] returns.
 fn clap_candidates(words: &[String]) -> Candidates {
     // After a single `-`, `clap_complete` would offer only the short form of an option that has both.
     let args = words.iter().map(|word| if word == "-" { "--".into() } else { word.into() }).collect();
@@ -145,7 +145,7 @@ async fn supervisor_names(kind: &str, runtime_dir: Option<&Path>, node: Option<u
     if systemd::runs_as_units(runtime_dir, node, env) {
         return None;
     }
-    let mut client = discovery::dial(&discovery::node_dir(runtime_dir, node, env).ok()?, TIMEOUT).await.ok()?;
+    let mut client = discovery::dial(&discovery::find_node_dir(runtime_dir, node, env).ok()?, TIMEOUT).await.ok()?;
     if matches!(kind, "operations" | "running") {
         let ops = client.ops(pb::OpsRequest {}).await.ok()?.into_inner().ops;
         let targets =

@@ -11,11 +11,11 @@ use wk_config::Env;
 use wk_proto::cluster::v1::Code;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::{RebuildConversationsReply as Progress, RebuildConversationsRequest};
-use wk_rpc::status::{code_of, is_retryable};
-use wk_rpc::{Row, TableWatch, dial_lazy};
+use wk_rpc::status::{code_from_status, is_retryable};
+use wk_rpc::{InstanceRow, NodeTableWatch, dial_lazy};
 use wk_types::{Daemon, Exit, Incarnation, Pool};
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::failure::Failure;
 use crate::{json, systemd};
 
@@ -29,15 +29,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) async fn rebuild(
     runtime_dir: Option<&Path>,
     node: Option<u16>,
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let table = wk_rpc::table::watch(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
+    let node_table = wk_rpc::table::watch(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
     let mut baselines = HashMap::new();
     let mut last_response_at = Instant::now();
     let mut last_printed = None;
     loop {
-        match poll_workers(&table, &mut baselines).await? {
+        match poll_workers(&node_table, &mut baselines).await? {
             Some(progress) => {
                 last_response_at = Instant::now();
                 if last_printed.replace(progress) != Some(progress) {
@@ -61,32 +61,32 @@ pub(crate) async fn rebuild(
 /// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer.
 /// Counts from before this command began are subtracted.
 async fn poll_workers(
-    table: &TableWatch,
+    node_table: &NodeTableWatch,
     baselines: &mut HashMap<Incarnation, Progress>,
 ) -> Result<Option<Progress>, Failure> {
-    let table = table.get();
-    let workers: Vec<&Row> = table.instances_of(Daemon::Worker(Pool::Channel)).collect();
-    if workers.is_empty() || !workers.iter().all(|row| row.is_dialable()) {
+    let node_table = node_table.get();
+    let workers: Vec<&InstanceRow> = node_table.local_instances(Daemon::Worker(Pool::Channel)).collect();
+    if workers.is_empty() || !workers.iter().all(|instance| instance.is_dialable()) {
         return Ok(None);
     }
     let mut total = Progress::default();
-    for row in workers {
-        let request = RebuildConversationsRequest { start: !baselines.contains_key(&row.incarnation) };
-        let mut worker = ChannelAdminClient::new(dial_lazy(&row.link_socket));
+    for instance in workers {
+        let request = RebuildConversationsRequest { start: !baselines.contains_key(&instance.incarnation) };
+        let mut worker = ChannelAdminClient::new(dial_lazy(&instance.link_socket));
         let progress = match timeout(CALL_TIMEOUT, worker.rebuild_conversations(request)).await {
             Ok(Ok(progress)) => progress.into_inner(),
-            Ok(Err(status)) if code_of(&status) == Some(Code::Rejected) => {
+            Ok(Err(status)) if code_from_status(&status) == Some(Code::Rejected) => {
                 return Err(Failure::new(Exit::Usage, status.message()));
             }
-            Ok(Err(status)) if code_of(&status) == Some(Code::NotReady) => {
+            Ok(Err(status)) if code_from_status(&status) == Some(Code::NotReady) => {
                 return Err(Failure::new(Exit::Temporary, status.message()));
             }
             Ok(Err(status)) if !is_retryable(&status) => {
-                return Err(Failure::new(Exit::Bug, format!("{}: {}", row.name, status.message())));
+                return Err(Failure::new(Exit::Bug, format!("{}: {}", instance.name, status.message())));
             }
             Ok(Err(_)) | Err(_) => return Ok(None),
         };
-        let baseline = baselines.entry(row.incarnation).or_insert(progress);
+        let baseline = baselines.entry(instance.incarnation).or_insert(progress);
         total.buckets_left += progress.buckets_left;
         total.channels += progress.channels.saturating_sub(baseline.channels);
         total.rows += progress.rows.saturating_sub(baseline.rows);
@@ -99,22 +99,22 @@ fn progress_json(progress: Progress) -> serde_json::Value {
 }
 
 /// Shows the progress: for people as a line that is overwritten on a terminal, for programs as lines of JSON.
-fn print_progress(progress: Progress, output: Output) -> io::Result<()> {
+fn print_progress(progress: Progress, output: OutputFormat) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match output {
-        Output::Json => writeln!(out, "{}", progress_json(progress)),
-        Output::Table if out.is_terminal() => {
+        OutputFormat::Json => writeln!(out, "{}", progress_json(progress)),
+        OutputFormat::Table if out.is_terminal() => {
             write!(out, "\r\x1b[2K{} channels checked, {} parts left", progress.channels, progress.buckets_left)?;
             out.flush()
         }
-        Output::Table | Output::Yaml | Output::Name => Ok(()),
+        OutputFormat::Table | OutputFormat::Yaml | OutputFormat::Name => Ok(()),
     }
 }
 
-fn print_result(progress: Progress, output: Output) -> Result<Exit, Failure> {
+fn print_result(progress: Progress, output: OutputFormat) -> Result<Exit, Failure> {
     let mut out = io::stdout().lock();
     match output {
-        Output::Table => {
+        OutputFormat::Table => {
             let clear_line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
             writeln!(
                 out,
@@ -122,8 +122,8 @@ fn print_result(progress: Progress, output: Output) -> Result<Exit, Failure> {
                 progress.rows, progress.channels
             )?;
         }
-        Output::Yaml => writeln!(out, "{}", json::to_yaml(&progress_json(progress)))?,
-        Output::Json | Output::Name => {}
+        OutputFormat::Yaml => writeln!(out, "{}", json::to_yaml(&progress_json(progress)))?,
+        OutputFormat::Json | OutputFormat::Name => {}
     }
     Ok(Exit::Success)
 }

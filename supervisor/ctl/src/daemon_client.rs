@@ -11,7 +11,7 @@ use wk_config::Env;
 use wk_proto::lifecycle::v1::WaitsRequest;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_rpc::table::{RowState, watch, watch_in_cluster};
-use wk_rpc::{Row, Table, dial_lazy};
+use wk_rpc::{InstanceRow, Table, dial_lazy};
 use wk_types::{Daemon, Exit};
 
 use crate::failure::Failure;
@@ -31,10 +31,10 @@ pub(crate) async fn dial(
     env: &Env,
 ) -> Result<Channel, Failure> {
     let node_socket = systemd::node_socket(runtime_dir, node, env)?;
-    let active_socket = |table: &Table| {
-        let mut rows = table
+    let active_socket = |node_table: &Table| {
+        let mut rows = node_table
             .rows_on_all_nodes(daemon)
-            .filter(|(location, row)| row.is_dialable() && table.is_active_on(daemon, location.node()));
+            .filter(|(location, row)| row.is_dialable() && node_table.is_active_on(daemon, location.node()));
         rows.next().map(|(_, row)| row.link_socket.clone())
     };
     let not_running = || {
@@ -44,19 +44,20 @@ pub(crate) async fn dial(
         );
         Failure::new(Exit::Unreachable, text)
     };
-    let (mut table, table_loaded) = (watch(&node_socket, "wkctl", 0), |table: &Table| (table.epoch > 0).then_some(()));
-    timeout(RESTART_TIMEOUT, table.wait_for(table_loaded)).await.map_err(|_| not_running())?;
-    if let Some(reason) = startup_wait_reason(&table.get()).await {
+    let (mut node_table, table_loaded) =
+        (watch(&node_socket, "wkctl", 0), |node_table: &Table| (node_table.epoch > 0).then_some(()));
+    timeout(RESTART_TIMEOUT, node_table.wait_for(table_loaded)).await.map_err(|_| not_running())?;
+    if let Some(reason) = startup_wait_reason(&node_table.get()).await {
         return Err(Failure::new(Exit::Unreachable, format!("this node has not started yet: it {reason}")));
     }
     // The cluster daemon is asked on this node, because each node has one. Other daemons may work on another node.
-    if daemon != Daemon::Cluster && table.get().instances_of(Daemon::Cluster).any(Row::is_dialable) {
+    if daemon != Daemon::Cluster && node_table.get().local_instances(Daemon::Cluster).any(InstanceRow::is_dialable) {
         let mut cluster_table = watch_in_cluster(&node_socket, "wkctl", 0, 0);
         if timeout(CLUSTER_TABLE_TIMEOUT, cluster_table.wait_for(table_loaded)).await.is_ok() {
-            table = cluster_table;
+            node_table = cluster_table;
         }
     }
-    let socket = timeout(RESTART_TIMEOUT, table.wait_for(active_socket)).await.map_err(|_| not_running())?;
+    let socket = timeout(RESTART_TIMEOUT, node_table.wait_for(active_socket)).await.map_err(|_| not_running())?;
     // Connect once directly, because only this error tells whether the permission is missing.
     match UnixStream::connect(&socket) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -70,8 +71,8 @@ pub(crate) async fn dial(
 
 /// Returns what the cluster daemon of this node waits for, if it is still starting. Other daemons cannot answer until
 /// it is ready.
-async fn startup_wait_reason(table: &Table) -> Option<String> {
-    let row = table.instances_of(Daemon::Cluster).find(|row| row.state == RowState::Starting)?;
+async fn startup_wait_reason(node_table: &Table) -> Option<String> {
+    let row = node_table.local_instances(Daemon::Cluster).find(|row| row.state == RowState::Starting)?;
     let mut cluster = LifecycleClient::new(dial_lazy(row.health_socket.clone()));
     let reply = timeout(CALL_TIMEOUT, cluster.waits(WaitsRequest { known: "?".into() })).await.ok()?.ok()?;
     Some(reply.into_inner().why).filter(|reason| !reason.is_empty())

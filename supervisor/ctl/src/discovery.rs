@@ -12,7 +12,7 @@ use wk_types::Exit;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::installation::is_installed;
-use crate::unit_sets::{UnitSet, UnitSetStates};
+use crate::systemd_mode::{SystemdMode, UnitStates};
 
 const CONTROL_SOCKET: &str = "control.sock";
 
@@ -27,12 +27,12 @@ fn start_advice(runs_as_units: bool, installed: bool) -> &'static str {
 }
 
 fn current_start_advice() -> &'static str {
-    start_advice(UnitSetStates::query().in_use() == UnitSet::Target, is_installed())
+    start_advice(UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon, is_installed())
 }
 
 /// Finds the runtime folder of the node from `--runtime` or `--node`. Without these options, chooses the only running
 /// node.
-pub(crate) fn node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
+pub(crate) fn find_node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
     if let Some(dir) = runtime_dir.filter(|d| d.join(CONTROL_SOCKET).try_exists().is_ok_and(|exists| exists)) {
         return Ok(dir.to_path_buf());
     }
@@ -152,10 +152,10 @@ mod tests {
     fn chooses_the_only_node_and_lists_several() {
         let base = tempfile::tempdir().unwrap();
         let env = Env::default();
-        let dir = |runtime_dir: &Path, node| node_dir(Some(runtime_dir), node, &env);
-        let none = dir(base.path(), None).unwrap_err();
-        assert_eq!(none.code, Exit::Unreachable.code());
-        assert!(none.message.contains(current_start_advice()), "{none}");
+        let find_dir = |runtime_dir: &Path, node| find_node_dir(Some(runtime_dir), node, &env);
+        let no_node_error = find_dir(base.path(), None).unwrap_err();
+        assert_eq!(no_node_error.code, Exit::Unreachable.code());
+        assert!(no_node_error.message.contains(current_start_advice()), "{no_node_error}");
         assert!(
             start_advice(false, false).contains("scripts/up")
                 && start_advice(false, true).contains("`systemctl start wukongim`")
@@ -167,18 +167,22 @@ mod tests {
         let listen = |id| std::os::unix::net::UnixListener::bind(base.path().join(id).join(CONTROL_SOCKET)).unwrap();
         drop(listen("1002"));
         let _first = listen("1001");
-        assert_eq!(dir(base.path(), None).unwrap(), base.path().join("1001"));
-        assert_eq!(dir(&base.path().join("1001"), None).unwrap(), base.path().join("1001"));
+        assert_eq!(find_dir(base.path(), None).unwrap(), base.path().join("1001"));
+        assert_eq!(find_dir(&base.path().join("1001"), None).unwrap(), base.path().join("1001"));
         fs::remove_file(base.path().join("1002").join(CONTROL_SOCKET)).unwrap();
         let _second = listen("1002");
-        let several = dir(base.path(), None).unwrap_err();
-        assert_eq!(several.code, Exit::Usage.code());
-        assert!(several.message.contains("1001") && several.message.contains("1002"), "{several}");
-        assert_eq!(dir(base.path(), Some(1002)).unwrap(), base.path().join("1002"));
-        let other = dir(base.path(), Some(7)).unwrap_err();
+        let ambiguous_error = find_dir(base.path(), None).unwrap_err();
+        assert_eq!(ambiguous_error.code, Exit::Usage.code());
         assert!(
-            other.code == Exit::Unreachable.code() && other.message.contains("node 7 does not run here; there are"),
-            "{other}"
+            ambiguous_error.message.contains("1001") && ambiguous_error.message.contains("1002"),
+            "{ambiguous_error}"
+        );
+        assert_eq!(find_dir(base.path(), Some(1002)).unwrap(), base.path().join("1002"));
+        let wrong_node_error = find_dir(base.path(), Some(7)).unwrap_err();
+        assert!(
+            wrong_node_error.code == Exit::Unreachable.code()
+                && wrong_node_error.message.contains("node 7 does not run here; there are"),
+            "{wrong_node_error}"
         );
     }
 }

@@ -7,7 +7,7 @@ use wk_proto::supervisor::v1 as pb;
 pub const KIND_CRASH_LOOP: &str = "crash-loop";
 
 /// Part of the reason of an instance that is on hold.
-pub const HELD_REASON: &str = "held by an operator";
+pub const ON_HOLD_REASON: &str = "held by an operator";
 
 /// Lower-case name of a state. For an unknown state of a newer supervisor, its number.
 pub fn state_name(state: i32) -> String {

@@ -6,7 +6,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::client::Client;
 use crate::event_format::{KIND_CRASH_LOOP, event_json};
 use crate::failure::Failure;
@@ -18,7 +18,7 @@ use crate::paint::Paint;
 pub(crate) async fn run(
     mut client: Client,
     request: pb::EventsRequest,
-    output: Output,
+    output: OutputFormat,
     paint: Paint,
 ) -> Result<Exit, Failure> {
     // Check only the form of the names, because there may be events of instances that no longer exist.
@@ -34,9 +34,9 @@ pub(crate) async fn run(
         let Some(event) = event else { return Ok(Exit::Success) };
         let lagged = event.kind == "lagged";
         let text = match output {
-            Output::Table => format_event(&event, paint),
-            Output::Json | Output::Yaml => json::stream_item(&event_json(&event), output),
-            Output::Name => event.instance.clone(),
+            OutputFormat::Table => format_event(&event, paint),
+            OutputFormat::Json | OutputFormat::Yaml => json::stream_item(&event_json(&event), output),
+            OutputFormat::Name => event.instance.clone(),
         };
         writeln!(io::stdout(), "{text}")?;
         if lagged {

@@ -15,10 +15,10 @@ use wk_proto::api::v1::import_client::ImportClient;
 use wk_proto::api::v1::{self as pb, ImportPhase, ImportState};
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{ImportArgs, Output};
+use crate::cli::{ImportArgs, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::{format_duration, format_thousands};
-use crate::report::{plain_table, render};
+use crate::report::{plain_table, table_to_string};
 use crate::webhooks::await_response;
 use crate::{daemon_client, json};
 
@@ -43,7 +43,7 @@ pub(crate) async fn run(
     args: &ImportArgs,
     runtime_dir: Option<&Path>,
     node: Option<u16>,
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
     let mut api = dial(runtime_dir, node, env).await?;
@@ -83,7 +83,7 @@ pub(crate) async fn run(
 /// Shows the progress until the import has ended.
 async fn follow_progress<F>(
     mut api_client: ApiClient,
-    output: Output,
+    output: OutputFormat,
     dial: impl Fn() -> F,
 ) -> Result<ImportState, Failure>
 where
@@ -125,7 +125,7 @@ where
 
 /// Prints the progress, and remembers what it printed last.
 struct ProgressPrinter {
-    output: Output,
+    output: OutputFormat,
     is_terminal: bool,
     last_state: ImportState,
     printed_at: Option<Instant>,
@@ -137,14 +137,16 @@ impl ProgressPrinter {
         let is_due = self.printed_at.is_none_or(|printed_at| printed_at.elapsed() >= LINE_INTERVAL)
             || state.phase != self.last_state.phase;
         match self.output {
-            Output::Table if self.is_terminal => {
+            OutputFormat::Table if self.is_terminal => {
                 write!(out, "\r\x1b[2K{}", progress_line(state, unix_ms_u64()))?;
                 out.flush()?;
             }
             _ if state.end.is_some() || !is_due => return Ok(()),
-            Output::Table => writeln!(out, "{}", progress_line(state, unix_ms_u64()))?,
-            Output::Json | Output::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), self.output))?,
-            Output::Name => {}
+            OutputFormat::Table => writeln!(out, "{}", progress_line(state, unix_ms_u64()))?,
+            OutputFormat::Json | OutputFormat::Yaml => {
+                writeln!(out, "{}", json::stream_item(&state_json(state), self.output))?
+            }
+            OutputFormat::Name => {}
         }
         (self.last_state, self.printed_at) = (state.clone(), Some(Instant::now()));
         Ok(())
@@ -196,8 +198,7 @@ fn progress_line(state: &ImportState, now_ms: u64) -> String {
 fn render_table(state: &ImportState) -> String {
     let mut table = plain_table(&["", "THERE", "TAKEN", "REPLACED HERE"], 1);
     for row in state.rows.iter().filter(|row| row.there + row.taken > 0) {
-        let format_count =
-            |format_count: u64| if format_count == 0 { "-".to_owned() } else { format_thousands(format_count) };
+        let format_count = |count: u64| if count == 0 { "-".to_owned() } else { format_thousands(count) };
         table.add_row(vec![
             row.what.clone(),
             format_thousands(row.there),
@@ -205,7 +206,7 @@ fn render_table(state: &ImportState) -> String {
             format_count(row.replaced),
         ]);
     }
-    let mut text = render(&table);
+    let mut text = table_to_string(&table);
     for skipped in &state.left {
         let ellipsis = if skipped.count > skipped.examples.len() as u64 { ", …" } else { "" };
         text += &format!(
@@ -221,11 +222,11 @@ fn render_table(state: &ImportState) -> String {
     text
 }
 
-fn print_result(state: &ImportState, output: Output) -> Result<Exit, Failure> {
+fn print_result(state: &ImportState, output: OutputFormat) -> Result<Exit, Failure> {
     let end = state.end.clone().unwrap_or_default();
     let mut out = io::stdout().lock();
     match output {
-        Output::Table => {
+        OutputFormat::Table => {
             let clear_line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
             writeln!(out, "{clear_line}{}", render_table(state))?;
             if end.code == 0 {
@@ -241,8 +242,8 @@ fn print_result(state: &ImportState, output: Output) -> Result<Exit, Failure> {
                 )?;
             }
         }
-        Output::Json | Output::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), output))?,
-        Output::Name => {}
+        OutputFormat::Json | OutputFormat::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), output))?,
+        OutputFormat::Name => {}
     }
     match end.code {
         0 => Ok(Exit::Success),

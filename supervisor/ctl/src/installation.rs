@@ -209,25 +209,25 @@ mod tests {
     #[test]
     fn drop_ins_apply_in_name_order_and_etc_wins() {
         let dir = tempfile::tempdir().unwrap();
-        let (admin, shipped) = (dir.path().join("etc"), dir.path().join("usr"));
+        let (etc_dir, usr_dir) = (dir.path().join("etc"), dir.path().join("usr"));
         write(
-            shipped.join("x.service"),
+            usr_dir.join("x.service"),
             "# LimitNOFILE=1\n[Service]\nUser=im\nLimitNOFILE=10\nDelegate=cpu memory\nReadWritePaths=/a\n\
              ExecStart=/bin/x run \\\n  --config /etc/x.yaml\n",
         );
-        write(shipped.join("x.service.d/10.conf"), "[Service]\nLimitNOFILE=20\nReadWritePaths=/b /c\n");
-        write(shipped.join("x.service.d/20.conf"), "[Service]\nLimitNOFILE=30\n");
-        write(admin.join("x.service.d/20.conf"), "[Service]\nDelegate=\n");
-        write(admin.join("x.service.d/30.conf.off"), "[Service]\nUser=root\n");
-        let unit = Unit::find(&[&admin, &shipped], "x.service").unwrap();
+        write(usr_dir.join("x.service.d/10.conf"), "[Service]\nLimitNOFILE=20\nReadWritePaths=/b /c\n");
+        write(usr_dir.join("x.service.d/20.conf"), "[Service]\nLimitNOFILE=30\n");
+        write(etc_dir.join("x.service.d/20.conf"), "[Service]\nDelegate=\n");
+        write(etc_dir.join("x.service.d/30.conf.off"), "[Service]\nUser=root\n");
+        let unit = Unit::find(&[&etc_dir, &usr_dir], "x.service").unwrap();
         assert_eq!(
             (unit.value("User"), unit.value("LimitNOFILE"), unit.value("Delegate")),
             (Some("im"), Some("20"), None)
         );
         assert_eq!(unit.values("ReadWritePaths"), ["/a", "/b", "/c"]);
         assert_eq!(unit.config_path(), Some("/etc/x.yaml".into()));
-        assert_eq!(unit.path, shipped.join("x.service"));
-        assert_eq!(Unit::find(&[&admin], "x.service"), None, "drop-ins alone are no unit");
+        assert_eq!(unit.path, usr_dir.join("x.service"));
+        assert_eq!(Unit::find(&[&etc_dir], "x.service"), None, "drop-ins alone are no unit");
     }
 
     #[test]

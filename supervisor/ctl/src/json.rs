@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::event_format::state_name;
 use crate::failure::Failure;
 
@@ -28,18 +28,18 @@ pub(crate) fn to_value(message: &impl Serialize) -> Value {
 }
 
 /// Formats a response as requested.
-pub(crate) fn render(output: Output, value: &Value, names: Vec<&str>, table: impl FnOnce() -> String) -> String {
+pub(crate) fn render(output: OutputFormat, value: &Value, names: Vec<&str>, table: impl FnOnce() -> String) -> String {
     match output {
-        Output::Table => table(),
-        Output::Json => format!("{value:#}"),
-        Output::Yaml => to_yaml(value),
-        Output::Name => names.join("\n"),
+        OutputFormat::Table => table(),
+        OutputFormat::Json => format!("{value:#}"),
+        OutputFormat::Yaml => to_yaml(value),
+        OutputFormat::Name => names.join("\n"),
     }
 }
 
 /// Prints a response as requested.
 pub(crate) fn print(
-    output: Output,
+    output: OutputFormat,
     value: &Value,
     names: Vec<&str>,
     table: impl FnOnce() -> String,
@@ -49,17 +49,17 @@ pub(crate) fn print(
 }
 
 /// Formats a message as one line (in YAML as one document). `text` is for people, `name` for `-o name`.
-pub(crate) fn render_line(output: Output, value: &Value, text: &str, name: &str) -> String {
+pub(crate) fn render_line(output: OutputFormat, value: &Value, text: &str, name: &str) -> String {
     match output {
-        Output::Table => text.to_owned(),
-        Output::Json => value.to_string(),
-        Output::Yaml => to_yaml(value),
-        Output::Name => name.to_owned(),
+        OutputFormat::Table => text.to_owned(),
+        OutputFormat::Json => value.to_string(),
+        OutputFormat::Yaml => to_yaml(value),
+        OutputFormat::Name => name.to_owned(),
     }
 }
 
 /// Prints what was done.
-pub(crate) fn print_success(output: Output, message: &str) -> Result<Exit, Failure> {
+pub(crate) fn print_success(output: OutputFormat, message: &str) -> Result<Exit, Failure> {
     writeln!(io::stdout(), "{}", render_line(output, &json!({ "code": 0, "message": message }), message, message))?;
     Ok(Exit::Success)
 }
@@ -80,8 +80,8 @@ pub(crate) fn instance_json(instance: &pb::InstanceStatus) -> Value {
 }
 
 /// One value of a stream: a line of JSON, or a document of YAML.
-pub(crate) fn stream_item(value: &Value, output: Output) -> String {
-    if output == Output::Yaml { format!("---\n{}", to_yaml(value)) } else { value.to_string() }
+pub(crate) fn stream_item(value: &Value, output: OutputFormat) -> String {
+    if output == OutputFormat::Yaml { format!("---\n{}", to_yaml(value)) } else { value.to_string() }
 }
 
 /// A value as YAML: block style, with strings quoted as in JSON, which is valid YAML.
@@ -124,7 +124,7 @@ mod tests {
 
     /// Catalogue row 70: a state of a newer supervisor is shown as its number.
     #[test]
-    fn row_70_unknown_state_is_shown_as_number() {
+    fn fault_70_unknown_state_is_shown_as_number() {
         assert_eq!(state_name(wk_proto::node::v1::State::Ready.into()), "ready");
         assert_eq!(state_name(99), "99");
     }

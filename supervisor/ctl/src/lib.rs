@@ -19,7 +19,7 @@ pub mod paint;
 pub mod quiesce;
 pub mod report;
 pub mod resource_usage;
-pub mod unit_sets;
+pub mod systemd_mode;
 
 mod alerts;
 mod analyze;

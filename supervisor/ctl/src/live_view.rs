@@ -10,7 +10,7 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tc
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::backup::shutdown_signals::ShutdownSignals;
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::failure::Failure;
 use crate::screen::{height, truncate, width};
 
@@ -28,12 +28,12 @@ pub(crate) struct LiveView {
 impl LiveView {
     /// Runs `render` until it returns, or until a key or a signal ends it.
     pub(crate) async fn run(
-        output: Output,
+        output: OutputFormat,
         render: impl AsyncFnOnce(&Self) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let live_view = Self::default();
         let user_exit = async {
-            if output == Output::Table && io::stdout().is_terminal() {
+            if output == OutputFormat::Table && io::stdout().is_terminal() {
                 return live_view.own_terminal_until_quit().await;
             }
             signal(SignalKind::interrupt())?.recv().await;
@@ -42,7 +42,7 @@ impl LiveView {
         // Neither branch is resumed. The first one takes the terminal before the view draws.
         tokio::select! {
             biased;
-            user_exit = user_exit => Ok(user_exit?),
+            result = user_exit => Ok(result?),
             result = render(&live_view) => result,
         }
     }

@@ -9,7 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::json;
@@ -73,39 +73,43 @@ pub(crate) struct LogQuery {
     pub(crate) follow: bool,
     pub(crate) lines: u32,
     /// Older lines are left out. Unit: ms since 1970.
-    pub(crate) since: Option<u64>,
+    pub(crate) since_ms: Option<u64>,
     pub(crate) level: Option<Level>,
 }
 
 /// Prints the log lines that the supervisor sends.
-pub(crate) async fn run(mut client: Client, log_query: LogQuery, output: Output) -> Result<Exit, Failure> {
-    let LogQuery { names, follow, lines, since, level } = log_query;
-    let since = Duration::from_millis(since.unwrap_or(0));
+pub(crate) async fn run(mut client: Client, log_query: LogQuery, output: OutputFormat) -> Result<Exit, Failure> {
+    let LogQuery { names, follow, lines, since_ms, level } = log_query;
+    let since_ms = Duration::from_millis(since_ms.unwrap_or(0));
     // If only one daemon is named, the name column is only as wide as needed.
     let mut name_width = if names.len() == 1 { 0 } else { NAME_WIDTH };
     let (mut printed_names, mut headers) = (BTreeSet::new(), BTreeMap::<String, EntryHeader>::new());
     let request = pb::LogsRequest { names, lines, follow, level: level.map(Level::name).unwrap_or_default() };
-    let mut lines = client.logs(request).await?.into_inner();
+    let mut log_stream = client.logs(request).await?.into_inner();
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         // Both branches are cancel-safe: a stream, a signal.
         let line = tokio::select! {
-            line = lines.message() => line?,
+            line = log_stream.message() => line?,
             _ = interrupt.recv() => return Ok(Exit::Success),
         };
         let Some(line) = line else { return Ok(Exit::Success) };
         let header = headers.entry(line.instance.clone()).or_default().update(&line.text);
         // UNTIL 0.5: the comparison of levels, which is for a supervisor of 0.3 that sends all levels.
-        if header.time < since || header.level < level {
+        if header.time < since_ms || header.level < level {
             continue;
         }
         let value = || serde_json::json!({ "instance": line.instance, "text": line.text });
         match output {
-            Output::Json | Output::Yaml => writeln!(io::stdout(), "{}", json::stream_item(&value(), output))?,
+            OutputFormat::Json | OutputFormat::Yaml => {
+                writeln!(io::stdout(), "{}", json::stream_item(&value(), output))?
+            }
             // Print the name of each instance that has log lines, once.
-            Output::Name if printed_names.insert(line.instance.clone()) => writeln!(io::stdout(), "{}", line.instance)?,
-            Output::Name => {}
-            Output::Table => {
+            OutputFormat::Name if printed_names.insert(line.instance.clone()) => {
+                writeln!(io::stdout(), "{}", line.instance)?
+            }
+            OutputFormat::Name => {}
+            OutputFormat::Table => {
                 name_width = name_width.max(line.instance.len());
                 writeln!(io::stdout(), "{:<name_width$}  {}", line.instance, line.text)?;
             }

@@ -8,7 +8,7 @@ use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::access_client::AccessClient;
 use wk_types::{Daemon, Exit};
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::failure::Failure;
 use crate::webhooks::await_response;
 use crate::{daemon_client, json};
@@ -18,7 +18,7 @@ pub(crate) async fn set_password(
     runtime_dir: Option<&Path>,
     node: Option<u16>,
     from_stdin: bool,
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
     let password = if from_stdin { read_password(&mut io::stdin().lock())? } else { String::new() };

@@ -54,7 +54,7 @@ pub fn matches_instance(name: &str, instance: &str) -> bool {
 pub fn validate(names: &[String]) -> Result<(), String> {
     let is_valid =
         |name: &String| name == "worker" || name.parse::<Daemon>().is_ok() || name.parse::<InstanceName>().is_ok();
-    let first_instance = |is_valid| InstanceName { daemon: is_valid, slot: 0 };
+    let first_instance = |daemon| InstanceName { daemon, slot: 0 };
     let invalid = names.iter().find(|name| !is_valid(name));
     invalid.map_or(Ok(()), |name| Err(unknown_name_message(name, &valid_names(Daemon::ALL.map(first_instance)))))
 }

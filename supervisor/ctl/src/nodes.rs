@@ -14,10 +14,10 @@ use wk_proto::cluster::v1::{
 };
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{NodesCommand, Output};
+use crate::cli::{NodesCommand, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::format_duration;
-use crate::report::{plain_table, render};
+use crate::report::{plain_table, table_to_string};
 use crate::{daemon_client, json};
 
 /// Timeout for one call.
@@ -34,7 +34,7 @@ const IN_FLIGHT_ENTRIES_MAX: u64 = 100;
 pub(crate) async fn run(
     command: Option<&NodesCommand>,
     node_selector: (Option<&Path>, Option<u16>),
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
     let mut client =
@@ -155,7 +155,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
 
 /// Values for programs.
 fn nodes_json(reply: &NodesReply) -> Value {
-    let node = |node: &NodeState| {
+    let node_json = |node: &NodeState| {
         json!({
             "id": node.id,
             "address": node.address,
@@ -176,7 +176,7 @@ fn nodes_json(reply: &NodesReply) -> Value {
             "takes_clients": !node.no_clients,
         })
     };
-    let nodes: Vec<Value> = reply.nodes.iter().map(node).collect();
+    let nodes: Vec<Value> = reply.nodes.iter().map(node_json).collect();
     let value = json!({
         "node": reply.node,
         "features": reply.features,
@@ -190,7 +190,7 @@ fn nodes_json(reply: &NodesReply) -> Value {
 
 /// State of the cluster, for programs.
 pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
-    let problem = |problem: &Trouble| {
+    let problem_json = |problem: &Trouble| {
         let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
         json!({ "node": problem.node, "kind": kind, "text": problem.text })
     };
@@ -198,7 +198,7 @@ pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
         "outlook": reply.outlook,
         "may_fail": reply.may_fail,
         "nothing_stored": reply.nothing_stored,
-        "troubles": reply.troubles.iter().map(problem).collect::<Vec<_>>(),
+        "troubles": reply.troubles.iter().map(problem_json).collect::<Vec<_>>(),
     })
 }
 
@@ -251,7 +251,7 @@ fn render_table(reply: &NodesReply) -> String {
         let version = if node.version.is_empty() { "-".to_owned() } else { node.version.clone() };
         table.add_row(vec![node.id.to_string(), address, state, role.to_owned(), replica_status(node), clock, version]);
     }
-    let mut text = render(&table);
+    let mut text = table_to_string(&table);
     reply.troubles.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
     for node in &reply.nodes {
         let is_reported = |reason: &&String| {

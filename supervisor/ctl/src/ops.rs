@@ -8,7 +8,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::op_event::End;
 use wk_types::Exit;
 
-use crate::cli::{OpOptions, Output};
+use crate::cli::{OpOptions, OutputFormat};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::report;
@@ -49,14 +49,14 @@ pub(crate) async fn run(
     mut client: Client,
     operation: Operation,
     op_options: &OpOptions,
-    output: Output,
+    output: OutputFormat,
 ) -> Result<Exit, Failure> {
     if op_options.dry_run {
         let reply = client.plan(operation.into_plan_request()).await?.into_inner();
         return plan::print(&reply, output);
     }
     let mut op_id = 0;
-    let follow = follow(client, operation, output, &mut op_id);
+    let follow = follow_operation(client, operation, output, &mut op_id);
     match op_options.timeout {
         None => follow.await,
         Some(timeout) => match tokio::time::timeout(timeout, follow).await {
@@ -73,13 +73,18 @@ pub(crate) async fn run(
     }
 }
 
-async fn follow(mut client: Client, operation: Operation, output: Output, op_id: &mut u64) -> Result<Exit, Failure> {
-    let restarts_all =
-        output == Output::Table && matches!(&operation, Operation::Restart { request, .. } if request.names.is_empty());
+async fn follow_operation(
+    mut client: Client,
+    operation: Operation,
+    output: OutputFormat,
+    op_id: &mut u64,
+) -> Result<Exit, Failure> {
+    let restarts_all = output == OutputFormat::Table
+        && matches!(&operation, Operation::Restart { request, .. } if request.names.is_empty());
     // A restart of the whole node has many steps. They are only printed if it fails.
     let is_brief = restarts_all && matches!(operation, Operation::Restart { verbose: false, .. });
     let mut steps = Vec::new();
-    if output == Output::Table && matches!(operation, Operation::Restart { .. } | Operation::Roll(_)) {
+    if output == OutputFormat::Table && matches!(operation, Operation::Restart { .. } | Operation::Roll(_)) {
         let plan = client.plan(operation.clone().into_plan_request()).await?.into_inner();
         if let Some(text) = report::disconnect_warning(&plan) {
             let tip = if restarts_all {
@@ -108,11 +113,11 @@ async fn follow(mut client: Client, operation: Operation, output: Output, op_id:
         }
     })?;
     let events = events.get_mut();
-    let mut progress = Progress::new(output);
+    let mut progress = ProgressLine::new(output);
     while let Some(event) = events.message().await? {
         *op_id = event.op.max(*op_id);
-        if output != Output::Table {
-            if output == Output::Json {
+        if output != OutputFormat::Table {
+            if output == OutputFormat::Json {
                 writeln!(io::stdout(), "{}", event_json(&event))?;
             }
             if let Some(End::Done(end)) = event.end {
@@ -145,21 +150,21 @@ async fn follow(mut client: Client, operation: Operation, output: Output, op_id:
 }
 
 fn format_step(event: &pb::OpEvent) -> String {
-    format!("{:>10} ms  {:<18} {}", report::micros_as_ms(event.at_us), event.instance, event.text)
+    format!("{:>10} ms  {:<18} {}", report::format_us_as_ms(event.at_us), event.instance, event.text)
 }
 
 /// Progress line that says which instances the operation waits for. On a terminal it stays at the bottom; otherwise a
 /// line is printed for each change.
-struct Progress {
+struct ProgressLine {
     is_terminal: bool,
     is_visible: bool,
     last_blockers: String,
 }
 
-impl Progress {
-    fn new(output: Output) -> Self {
+impl ProgressLine {
+    fn new(output: OutputFormat) -> Self {
         Self {
-            is_terminal: io::stdout().is_terminal() && output == Output::Table,
+            is_terminal: io::stdout().is_terminal() && output == OutputFormat::Table,
             is_visible: false,
             last_blockers: String::new(),
         }
@@ -182,21 +187,21 @@ impl Progress {
             blockers.iter().map(|blocker| blocker.split(':').next().unwrap_or(blocker)).collect::<Vec<_>>().join(", ");
         if self.is_terminal {
             self.clear()?;
-            let line = format!("{:>10} ms  waiting for {}", report::micros_as_ms(at_us), blockers.join(" · "));
+            let line = format!("{:>10} ms  waiting for {}", report::format_us_as_ms(at_us), blockers.join(" · "));
             let width = crate::screen::width().unwrap_or(80);
             write!(io::stdout(), "{}", line.chars().take(width.saturating_sub(1)).collect::<String>())?;
             self.is_visible = true;
             io::stdout().flush()
         } else if blocker_names != self.last_blockers {
             self.last_blockers = blocker_names;
-            writeln!(io::stdout(), "{:>10} ms  waiting for {}", report::micros_as_ms(at_us), blockers.join(" · "))
+            writeln!(io::stdout(), "{:>10} ms  waiting for {}", report::format_us_as_ms(at_us), blockers.join(" · "))
         } else {
             Ok(())
         }
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         // After an interrupt or timeout, further output must begin on a new line.
         // The error is ignored: it means that standard output is closed.
@@ -208,17 +213,17 @@ fn event_json(event: &pb::OpEvent) -> serde_json::Value {
     json::merge(event, json!({ "end": event.end.as_ref().map(|End::Done(end)| end) }))
 }
 
-fn print_result(end: &pb::OpEnd, output: Output) -> Result<Exit, Failure> {
+fn print_result(end: &pb::OpEnd, output: OutputFormat) -> Result<Exit, Failure> {
     let mut out = io::stdout().lock();
     let text = report::op_end_details(end);
-    if !text.is_empty() && output == Output::Table {
+    if !text.is_empty() && output == OutputFormat::Table {
         writeln!(out, "\n{text}\n")?;
     }
-    if output == Output::Yaml {
+    if output == OutputFormat::Yaml {
         writeln!(out, "{}", json::to_yaml(&json::to_value(end)))?;
     }
     if end.code == 0 {
-        if output == Output::Table {
+        if output == OutputFormat::Table {
             writeln!(out, "{}", end.message)?;
         }
         Ok(Exit::Success)
@@ -229,7 +234,7 @@ fn print_result(end: &pb::OpEnd, output: Output) -> Result<Exit, Failure> {
 }
 
 /// `wkctl op ls`.
-pub(crate) async fn list(mut client: Client, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn list(mut client: Client, output: OutputFormat) -> Result<Exit, Failure> {
     let ops = client.ops(pb::OpsRequest {}).await?.into_inner().ops;
     let ids: Vec<String> = ops.iter().map(|op| op.op.to_string()).collect();
     json::print(output, &json::to_value(&ops), ids.iter().map(String::as_str).collect(), || render_table(&ops))
@@ -255,5 +260,5 @@ fn render_table(ops: &[pb::OpSummary]) -> String {
             if is_done { op.message.clone() } else { op.held_up_by.join(" · ") },
         ]);
     }
-    report::render(&table)
+    report::table_to_string(&table)
 }

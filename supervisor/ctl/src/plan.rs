@@ -3,13 +3,13 @@
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::failure::Failure;
 use crate::json;
 use crate::report;
 
 /// Prints a plan. If the operation would be refused, returns the refusal.
-pub(crate) fn print(reply: &pb::PlanReply, output: Output) -> Result<Exit, Failure> {
+pub(crate) fn print(reply: &pb::PlanReply, output: OutputFormat) -> Result<Exit, Failure> {
     if reply.code != 0 {
         return Err(Failure::with_code(reply.code, reply.message.clone()));
     }

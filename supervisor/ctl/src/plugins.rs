@@ -15,7 +15,7 @@ use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{Output, PluginCommand};
+use crate::cli::{OutputFormat, PluginCommand};
 use crate::failure::Failure;
 use crate::paint::Paint;
 use crate::{daemon_client, json};
@@ -54,7 +54,7 @@ pub(crate) async fn completion_names(
 }
 
 /// `wkctl plugins`.
-pub(crate) async fn list(mut host: PluginHostClient, output: Output, paint: Paint) -> Result<Exit, Failure> {
+pub(crate) async fn list(mut host: PluginHostClient, output: OutputFormat, paint: Paint) -> Result<Exit, Failure> {
     let plugins = await_response(host.list(pb::ListRequest::default())).await?.plugins;
     let mut logs = Vec::new();
     for plugin in &plugins {
@@ -69,7 +69,11 @@ pub(crate) async fn list(mut host: PluginHostClient, output: Output, paint: Pain
 }
 
 /// `wkctl plugin …`.
-pub(crate) async fn run(mut host: PluginHostClient, command: &PluginCommand, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(
+    mut host: PluginHostClient,
+    command: &PluginCommand,
+    output: OutputFormat,
+) -> Result<Exit, Failure> {
     match command {
         PluginCommand::Install { url } => {
             let name =
@@ -99,7 +103,7 @@ pub(crate) async fn run(mut host: PluginHostClient, command: &PluginCommand, out
         }
         PluginCommand::Log { plugin, lines } => {
             let lines = await_response(host.log(pb::LogRequest { no: plugin.clone(), lines: *lines })).await?.lines;
-            if lines.is_empty() && output != Output::Json && output != Output::Yaml {
+            if lines.is_empty() && output != OutputFormat::Json && output != OutputFormat::Yaml {
                 return Ok(Exit::Success);
             }
             json::print(output, &lines.iter().cloned().collect(), lines.iter().map(String::as_str).collect(), || {
@@ -126,7 +130,7 @@ async fn configure(
     mut host: PluginHostClient,
     plugin_id: &str,
     pairs: &[(String, String)],
-    output: Output,
+    output: OutputFormat,
 ) -> Result<Exit, Failure> {
     let plugin = find_plugin(&mut host, plugin_id).await?;
     let mut config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
@@ -168,8 +172,8 @@ async fn await_with_timeout<T>(
 ) -> Result<T, Failure> {
     let timeout_failure =
         || Failure::new(Exit::Unreachable, format!("the plugin host does not answer within {} s", timeout.as_secs()));
-    let answer = tokio::time::timeout(timeout, call).await.map_err(|_| timeout_failure())?;
-    answer.map(Response::into_inner).map_err(|status| {
+    let response = tokio::time::timeout(timeout, call).await.map_err(|_| timeout_failure())?;
+    response.map(Response::into_inner).map_err(|status| {
         let exit = match status.code() {
             Code::NotFound => Exit::NotFound,
             Code::InvalidArgument | Code::FailedPrecondition => Exit::Usage,

@@ -34,9 +34,11 @@ pub async fn run<F>(
     F: Future<Output = ()>,
 {
     let expires_at = Instant::now() + deadline;
-    let is_edge = |name: &InstanceName| matches!(name.daemon, Daemon::Gateway | Daemon::Api);
-    let (counts, ()) =
-        tokio::join!(count_in_flight(&daemons), send_quiesce(daemons.iter().filter(|(n, _)| is_edge(n)), deadline));
+    let is_client_facing = |name: &InstanceName| matches!(name.daemon, Daemon::Gateway | Daemon::Api);
+    let (counts, ()) = tokio::join!(
+        count_in_flight(&daemons),
+        send_quiesce(daemons.iter().filter(|(n, _)| is_client_facing(n)), deadline)
+    );
     on_counts(counts, false).await;
     // Wait until the count is zero twice in a row, because an item that moves between two daemons may be missing in
     // both counts for a moment.

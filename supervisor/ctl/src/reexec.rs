@@ -9,7 +9,7 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::client::{Client, RESPONSE_TIMEOUT};
 use crate::failure::Failure;
 use crate::{discovery, json};
@@ -21,7 +21,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts to reach the new supervisor.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-pub(crate) async fn run(dir: &Path, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(dir: &Path, output: OutputFormat) -> Result<Exit, Failure> {
     let mut client = discovery::dial(dir, RESPONSE_TIMEOUT).await?;
     let before = client.hello(pb::HelloRequest::default()).await?.into_inner();
     let ready_before = ready_instances(&mut client).await?;

@@ -29,12 +29,12 @@ pub(crate) fn plain_table(header: &[&str], right_align_from: usize) -> Table {
     table
 }
 
-pub(crate) fn render(table: &Table) -> String {
+pub(crate) fn table_to_string(table: &Table) -> String {
     table.lines().map(|l| l.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
 /// Formats microseconds as milliseconds, with one decimal place and thousands separators: `1,062.9`.
-pub fn micros_as_ms(us: u64) -> String {
+pub fn format_us_as_ms(us: u64) -> String {
     let tenths = (us + 50) / 100;
     format!("{}.{}", format_thousands(tenths / 10), tenths % 10)
 }
@@ -43,10 +43,10 @@ pub fn micros_as_ms(us: u64) -> String {
 pub fn timing_table(timing: &pb::Timing) -> String {
     let text = timing_text(timing, width());
     let overhead =
-        timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", micros_as_ms(us)));
+        timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", format_us_as_ms(us)));
     format!(
         "{text}\ntotal ready {} ms{overhead} · SHARE is the part of the total on the critical path",
-        micros_as_ms(timing.total_us)
+        format_us_as_ms(timing.total_us)
     )
 }
 
@@ -77,23 +77,23 @@ fn timing_text(timing: &pb::Timing, width: Option<usize>) -> String {
     let to_cells = |row: &pb::TimingRow| {
         let critical = if row.critical { "*" } else { "" };
         let times =
-            [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(micros_as_ms);
+            [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(format_us_as_ms);
         let cells = std::iter::once(row.name.clone())
             .chain(times)
             .chain([share_of_total(timing, &row.name), critical.to_owned()]);
         TIMING_COLUMNS.into_iter().zip(cells).collect()
     };
-    let rows: Vec<Row> = timing.rows.iter().map(to_cells).collect();
+    let rows: Vec<TableRow> = timing.rows.iter().map(to_cells).collect();
     fit_columns(&rows, &TIMING_COLUMNS, &TIMING_OPTIONAL_COLUMNS, 1, width.unwrap_or(usize::MAX)).0.join("\n")
 }
 
 /// Cells of one line, by column title.
-pub(crate) type Row = BTreeMap<&'static str, String>;
+pub(crate) type TableRow = BTreeMap<&'static str, String>;
 
 /// Lines of a table with as many of these columns as fit. `optional`: columns that can be left out, in this order.
 /// Cells are never wrapped.
 pub(crate) fn fit_columns(
-    rows: &[Row],
+    rows: &[TableRow],
     columns: &[&'static str],
     optional: &[&'static str],
     right_align_from: usize,
@@ -106,7 +106,7 @@ pub(crate) fn fit_columns(
         for row in rows {
             table.add_row(visible.iter().map(|title| row.get(title).map_or("", String::as_str)));
         }
-        let lines: Vec<String> = render(&table).lines().map(str::to_owned).collect();
+        let lines: Vec<String> = table_to_string(&table).lines().map(str::to_owned).collect();
         let fits = lines.iter().all(|l| l.chars().count() <= width);
         match optional.next() {
             Some(dropped) if !fits => visible.retain(|title| title != dropped),
@@ -119,7 +119,7 @@ pub(crate) fn fit_columns(
 pub fn stop_table(end: &pb::OpEnd) -> String {
     let mut table = plain_table(&["COMPONENT", "OUTCOME", "TOOK MS"], 2);
     for row in &end.stops {
-        table.add_row(vec![row.name.clone(), row.outcome.clone(), micros_as_ms(row.took_us)]);
+        table.add_row(vec![row.name.clone(), row.outcome.clone(), format_us_as_ms(row.took_us)]);
     }
     let count = |outcome: &str| end.stops.iter().filter(|row| row.outcome == outcome).count();
     let outcomes = format!("clean {} · forced {} · gone {}", count("clean"), count("forced"), count("gone"));
@@ -131,13 +131,13 @@ pub fn stop_table(end: &pb::OpEnd) -> String {
         None if end.partial => String::new(),
         None => " · work under way was not counted".to_owned(),
     };
-    format!("{}\n{outcomes}{unfinished}", render(&table))
+    format!("{}\n{outcomes}{unfinished}", table_to_string(&table))
 }
 
 /// Steps of a dry run.
 pub fn plan_table(plan: &pb::PlanReply) -> String {
     let mut table = plain_table(&["STEP", "T+ MS", "ACTION", "BECAUSE"], 4);
-    let format_time = |us: Option<u64>| us.map_or_else(|| "?".to_owned(), micros_as_ms);
+    let format_time = |us: Option<u64>| us.map_or_else(|| "?".to_owned(), format_us_as_ms);
     for (index, step) in plan.steps.iter().enumerate() {
         table.add_row(vec![
             (index + 1).to_string(),
@@ -149,7 +149,7 @@ pub fn plan_table(plan: &pb::PlanReply) -> String {
     if plan.total_us.is_some() && !plan.steps.is_empty() {
         table.add_row(vec![String::new(), format_time(plan.total_us), "done".to_owned(), String::new()]);
     }
-    let steps = if plan.steps.is_empty() { String::new() } else { format!("{}\n", render(&table)) };
+    let steps = if plan.steps.is_empty() { String::new() } else { format!("{}\n", table_to_string(&table)) };
     format!("{steps}{}{}", plan.summary, disconnect_warning(plan).map(|text| format!("\n{text}")).unwrap_or_default())
 }
 
@@ -186,11 +186,11 @@ mod tests {
     fn formats_ms_with_thousands_separators() {
         assert_eq!(
             [
-                micros_as_ms(0),
-                micros_as_ms(949),
-                micros_as_ms(950),
-                micros_as_ms(1_062_900),
-                micros_as_ms(12_345_678_900)
+                format_us_as_ms(0),
+                format_us_as_ms(949),
+                format_us_as_ms(950),
+                format_us_as_ms(1_062_900),
+                format_us_as_ms(12_345_678_900)
             ],
             ["0.0", "0.9", "1.0", "1,062.9", "12,345,678.9"]
         );

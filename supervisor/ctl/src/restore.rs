@@ -20,9 +20,9 @@ use wk_base::clock::unix_ms_u64;
 use wk_config::{DiskSpace, Env};
 use wk_types::{Exit, features};
 
-use crate::backup::progress::Progress;
+use crate::backup::progress::ProgressPrinter;
 use crate::backup::shutdown_signals::ShutdownSignals;
-use crate::cli::{Output, RestoreArgs};
+use crate::cli::{OutputFormat, RestoreArgs};
 use crate::failure::Failure;
 use crate::humanize::{format_bytes, format_utc};
 use crate::json;
@@ -43,7 +43,7 @@ pub fn awaits_first_start(data_dir: &Path) -> bool {
 pub(crate) async fn run(
     args: &RestoreArgs,
     runtime_dir: Option<&Path>,
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
     let mut paths =
@@ -69,8 +69,8 @@ pub(crate) async fn run(
     }
 }
 
-fn check(backup_inputs: BackupInputs, output: Output, cancelled: &AtomicBool) -> Result<Exit, Failure> {
-    let mut progress = Progress::new(output, false, backup_inputs.total_bytes());
+fn check(backup_inputs: BackupInputs, output: OutputFormat, cancelled: &AtomicBool) -> Result<Exit, Failure> {
+    let mut progress = ProgressPrinter::new(output, false, backup_inputs.total_bytes());
     let (mut done_bytes, mut lines) = (0, Vec::new());
     for BackupInput { name, reader } in backup_inputs.into_ordered() {
         let manifest = reader.manifest().clone();
@@ -89,7 +89,7 @@ fn check(backup_inputs: BackupInputs, output: Output, cancelled: &AtomicBool) ->
 }
 
 /// Description of a complete backup.
-fn describe_backup(name: &str, manifest: &Manifest, output: Output) -> String {
+fn describe_backup(name: &str, manifest: &Manifest, output: OutputFormat) -> String {
     let Manifest { version, cluster, node, created_at_ms, base, files, .. } = manifest;
     let size: u64 = files.iter().map(|file| file.bytes).sum();
     let since_ms = base.as_ref().map(|base| base.created_at_ms);
@@ -126,16 +126,16 @@ fn ensure_intact(name: &str, result: &CheckResult) -> Result<(), Failure> {
 }
 
 /// Checks the feature level, the clock, the folders and the free space before anything is written.
-fn check_preconditions(newest: &Manifest, paths: &TargetPaths, total_bytes: u64, now_ms: u64) -> Result<(), Failure> {
+fn check_preconditions(manifest: &Manifest, paths: &TargetPaths, total_bytes: u64, now_ms: u64) -> Result<(), Failure> {
     let usage_failure = |text: String| Err(Failure::new(Exit::Usage, text));
-    if newest.features > features::NEWEST {
+    if manifest.features > features::LEVEL_NEWEST {
         return usage_failure(format!(
             "release {} made this backup, and this one cannot read its data: install that release first",
-            newest.version
+            manifest.version
         ));
     }
-    if now_ms < newest.created_at_ms {
-        let (now, backup_time) = (format_time(now_ms), format_time(newest.created_at_ms));
+    if now_ms < manifest.created_at_ms {
+        let (now, backup_time) = (format_time(now_ms), format_time(manifest.created_at_ms));
         return usage_failure(format!(
             "the clock of this machine says {now}, and the backup is of {backup_time}: set the clock, or message ids \
              would repeat"
@@ -161,27 +161,27 @@ struct RestoreOptions {
     /// Restore the intact part of a damaged backup.
     salvage: bool,
     /// Start the node even without the settings that protected it.
-    ignore_protections: bool,
+    skip_security_settings: bool,
 }
 
 impl RestoreOptions {
     fn from_args(args: &RestoreArgs) -> Self {
-        Self { salvage: args.salvage, ignore_protections: args.other_settings }
+        Self { salvage: args.salvage, skip_security_settings: args.other_settings }
     }
 }
 
 /// Security settings of the backed-up node: those that its cluster daemon was using, and those that only its
 /// configuration file had.
-fn required_protections(newest: &Manifest, staged_restore: &StagedRestore) -> Vec<String> {
+fn required_security_settings(manifest: &Manifest, staged_restore: &StagedRestore) -> Vec<String> {
     let loaded_file =
         wk_config::load_file(Some(&staged_restore.staging_path(CONFIG_ENTRY)), true, &wk_config::Inputs::default());
-    let defaults = wk_config::Config::default().protections();
+    let defaults = wk_config::Config::default().security_settings();
     let configured = loaded_file
-        .map(|loaded| loaded.config.protections())
+        .map(|loaded| loaded.config.security_settings())
         .unwrap_or_default()
         .into_iter()
         .filter(|setting| !defaults.contains(setting));
-    let all: BTreeSet<String> = newest.protections.iter().cloned().chain(configured).collect();
+    let all: BTreeSet<String> = manifest.security_settings.iter().cloned().chain(configured).collect();
     all.into_iter().collect()
 }
 
@@ -189,23 +189,24 @@ fn restore(
     backup_inputs: BackupInputs,
     paths: &TargetPaths,
     options: RestoreOptions,
-    output: Output,
+    output: OutputFormat,
     cancelled: &AtomicBool,
 ) -> Result<Exit, Failure> {
     backup_inputs.ensure_restorable()?;
-    let newest = backup_inputs.newest_manifest().clone();
+    let newest_manifest = backup_inputs.newest_manifest().clone();
     let now_ms = unix_ms_u64();
-    check_preconditions(&newest, paths, backup_inputs.total_bytes(), now_ms)?;
-    let staged_restore = StagedRestore::create(paths, newest.files.iter().map(|file_entry| file_entry.name.as_str()))?;
-    let mut progress = Progress::new(output, false, backup_inputs.total_bytes());
+    check_preconditions(&newest_manifest, paths, backup_inputs.total_bytes(), now_ms)?;
+    let staged_restore =
+        StagedRestore::create(paths, newest_manifest.files.iter().map(|file_entry| file_entry.name.as_str()))?;
+    let mut progress = ProgressPrinter::new(output, false, backup_inputs.total_bytes());
     let mut done_bytes = 0;
-    let mut lost = Vec::new();
+    let mut lost_files = Vec::new();
     let mut is_verified = true;
     // From the full backup, take only the table files that the increment names.
     let from_base: BTreeSet<&str> =
-        newest.base.iter().flat_map(|base| &base.files).map(|file_entry| file_entry.name.as_str()).collect();
+        newest_manifest.base.iter().flat_map(|base| &base.files).map(|file_entry| file_entry.name.as_str()).collect();
     for BackupInput { name, reader } in backup_inputs.into_ordered() {
-        let is_newest = *reader.manifest() == newest;
+        let is_newest = *reader.manifest() == newest_manifest;
         let names = reader.manifest().files.iter().map(|file_entry| file_entry.name.clone());
         let selected: BTreeSet<String> = names.filter(|name| is_newest || from_base.contains(name.as_str())).collect();
         let on_progress = |read_bytes: u64| {
@@ -221,44 +222,48 @@ fn restore(
             ensure_intact(&name, &result)?;
         }
         is_verified &= result.verified;
-        lost.extend(
+        lost_files.extend(
             result.damage.into_iter().filter(|damage| damage.is_data_lost() && selected.contains(&damage.name)),
         );
     }
     drop(progress);
-    for damage in &lost {
+    for damage in &lost_files {
         match fs::remove_file(staged_restore.staging_path(&damage.name)) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err.into()),
             _ => {}
         }
     }
-    let needs_repair = !is_verified || lost.iter().any(|damage| damage.name.starts_with("cluster/"));
-    let protections =
-        if options.ignore_protections { Vec::new() } else { required_protections(&newest, &staged_restore) };
+    let needs_repair = !is_verified || lost_files.iter().any(|damage| damage.name.starts_with("cluster/"));
+    let security_settings = if options.skip_security_settings {
+        Vec::new()
+    } else {
+        required_security_settings(&newest_manifest, &staged_restore)
+    };
     let marker = RestoreMarker {
-        created_at_ms: newest.created_at_ms,
-        id_time_max_ms: newest.id_time_max_ms,
-        cluster: newest.cluster.clone(),
+        created_at_ms: newest_manifest.created_at_ms,
+        id_time_max_ms: newest_manifest.id_time_max_ms,
+        cluster: newest_manifest.cluster.clone(),
         salvage: needs_repair,
-        protections,
+        security_settings,
     };
     staged_restore.write_marker(&marker)?;
     // Unpacking can take hours, and somebody may have started the node in the meantime.
     running_node::ensure_stopped(paths)?;
     let (settings_file, renamed_paths) = staged_restore.commit(paths)?;
-    print_result(paths, &marker, settings_file, renamed_paths, &lost, output)?;
+    print_result(paths, &marker, settings_file, renamed_paths, &lost_files, output)?;
     // A script must not mistake the salvaged part for the whole.
-    Ok(if needs_repair || !lost.is_empty() { Exit::Incomplete } else { Exit::Success })
+    Ok(if needs_repair || !lost_files.is_empty() { Exit::Incomplete } else { Exit::Success })
 }
 
 /// Security settings of the backup that will be missing at the first start.
-fn missing_protections(paths: &TargetPaths, marker: &RestoreMarker, settings_file: Option<&Path>) -> Vec<String> {
+fn missing_security_settings(paths: &TargetPaths, marker: &RestoreMarker, settings_file: Option<&Path>) -> Vec<String> {
     let file = settings_file.filter(|_| paths.has_no_config);
     let loaded = wk_config::load_file(file, true, &wk_config::Inputs::default());
-    let from_backup = loaded.map(|loaded| loaded.config.protections()).unwrap_or_default();
-    let is_set =
-        |setting: &&String| paths.protections.contains(setting) || file.is_some() && from_backup.contains(setting);
-    marker.protections.iter().filter(|setting| !is_set(setting)).cloned().collect()
+    let from_backup = loaded.map(|loaded| loaded.config.security_settings()).unwrap_or_default();
+    let is_set = |setting: &&String| {
+        paths.security_settings.contains(setting) || file.is_some() && from_backup.contains(setting)
+    };
+    marker.security_settings.iter().filter(|setting| !is_set(setting)).cloned().collect()
 }
 
 /// Reports the result. `settings_file`: file with the settings of the backup; `renamed_paths`: folders that were
@@ -268,13 +273,13 @@ fn print_result(
     marker: &RestoreMarker,
     settings_file: Option<PathBuf>,
     renamed_paths: Vec<PathBuf>,
-    lost: &[Damage],
-    output: Output,
+    lost_files: &[Damage],
+    output: OutputFormat,
 ) -> Result<(), Failure> {
     let data_dir = paths.data.display().to_string();
     let mut text = format!("{data_dir} has all data as of {}", format_time(marker.created_at_ms));
     renamed_paths.iter().for_each(|path| text += &format!("\nrestored under another name: {}", path.display()));
-    lost.iter().for_each(|damage| text += &format!("\nlost: {damage}"));
+    lost_files.iter().for_each(|damage| text += &format!("\nlost: {damage}"));
     if marker.salvage {
         text += "\nthe first start repairs the database, which takes as long as reading all of it";
     }
@@ -284,7 +289,7 @@ fn print_result(
             settings_file.display()
         );
     }
-    let missing = missing_protections(paths, marker, settings_file.as_deref());
+    let missing = missing_security_settings(paths, marker, settings_file.as_deref());
     if !missing.is_empty() {
         text += &format!(
             "\nthe node only starts with these security settings of the backup, so set them first: {}",
@@ -292,9 +297,10 @@ fn print_result(
         );
     }
     text += &format!("\nstart the node: {}", paths.start_command(settings_file.as_deref()));
-    let renamed_paths: Vec<PathBuf> = settings_file.into_iter().chain(renamed_paths).collect();
-    let lost: Vec<String> = lost.iter().map(|damage| damage.name.clone()).collect();
-    let value = json!({ "data": data_dir, "moment_ms": marker.created_at_ms, "beside": renamed_paths, "lost": lost });
+    let extra_paths: Vec<PathBuf> = settings_file.into_iter().chain(renamed_paths).collect();
+    let lost_files: Vec<String> = lost_files.iter().map(|damage| damage.name.clone()).collect();
+    let value =
+        json!({ "data": data_dir, "moment_ms": marker.created_at_ms, "beside": extra_paths, "lost": lost_files });
     writeln!(io::stdout(), "{}", json::render_line(output, &value, &text, &data_dir))?;
     Ok(())
 }

@@ -10,7 +10,7 @@ use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::{Cli, Command, ConversationsCommand, ManagerCommand, OpCommand, OpOptions, Output, help};
+use crate::cli::{Cli, Command, ConversationsCommand, ManagerCommand, OpCommand, OpOptions, OutputFormat, help};
 use crate::client::{Client, RESPONSE_TIMEOUT};
 use crate::failure::{self, Failure};
 use crate::installation::SUPERVISOR_UNIT;
@@ -65,7 +65,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
             return plugins::list(
                 plugins::connect(runtime_dir.as_deref(), node, env).await?,
                 output,
-                status::terminal_paint(env),
+                status::paint_for_stdout(env),
             )
             .await;
         }
@@ -86,7 +86,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
             return webhooks::list(
                 webhooks::connect(runtime_dir.as_deref(), node, env).await?,
                 output,
-                status::terminal_paint(env),
+                status::paint_for_stdout(env),
             )
             .await;
         }
@@ -117,7 +117,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         Command::Stop { names, supervisor: true, .. } if !names.is_empty() => {
             return Err(Failure::new(Exit::Usage, "--supervisor stops everything, so it takes no names"));
         }
-        Command::Start { names, no_rollback: false, keep_going: false, waiting: op_options }
+        Command::Start { names, no_rollback: false, keep_going: false, op_options }
             if names.is_empty() && supervisor_unit::needs_start(runtime_dir.as_deref(), node, env) =>
         {
             let started_at = Instant::now();
@@ -128,13 +128,13 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
             // Continue with a normal start, which waits for the optional daemons too.
             runtime_dir = supervisor_pid.and_then(discovery::runtime_dir_of_pid).or(runtime_dir);
             op_options.timeout = op_options.timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed()));
-            if output == Output::Table {
+            if output == OutputFormat::Table {
                 writeln!(io::stdout(), "started {SUPERVISOR_UNIT}")?;
             }
         }
         _ => {}
     }
-    let dir = discovery::node_dir(runtime_dir.as_deref(), node, env)?;
+    let dir = discovery::find_node_dir(runtime_dir.as_deref(), node, env)?;
     let result = match command {
         Command::Reexec => reexec::run(&dir, output).await,
         command => {
@@ -151,16 +151,16 @@ async fn run_supervisor_command(
     mut client: Client,
     command: Command,
     dir: &Path,
-    output: Output,
+    output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let paint = status::terminal_paint(env);
+    let paint = status::paint_for_stdout(env);
     match command {
-        Command::Start { names, no_rollback, keep_going, waiting: op_options } => {
+        Command::Start { names, no_rollback, keep_going, op_options } => {
             let request = pb::OpRequest { names, no_rollback, keep_going, ..op_options.to_request() };
             ops::run(client, Operation::Start(request), &op_options, output).await
         }
-        Command::Stop { names, cascade, force_alone, fast, now, supervisor, waiting: op_options } => {
+        Command::Stop { names, cascade, force_alone, fast, now, supervisor, op_options } => {
             let request = pb::OpRequest {
                 names,
                 cascade,
@@ -172,22 +172,22 @@ async fn run_supervisor_command(
             };
             stop(client, request, &op_options, output).await
         }
-        Command::Restart { names, cascade, fast, now, verbose, waiting: op_options } => {
+        Command::Restart { names, cascade, fast, now, verbose, op_options } => {
             let request = pb::OpRequest { names, cascade, fast, now, ..op_options.to_request() };
             ops::run(client, Operation::Restart { request, verbose }, &op_options, output).await
         }
-        Command::Roll { names, max_unavailable, surge, canary, min_ready, waiting: op_options } => {
+        Command::Roll { names, max_unavailable, surge, canary, min_ready, op_options } => {
             let min_ready_ms = millis(min_ready).max(1);
             let max_unavailable = max_unavailable.unwrap_or(0);
             let request =
                 pb::OpRequest { names, max_unavailable, surge, canary, min_ready_ms, ..op_options.to_request() };
             ops::run(client, Operation::Roll(request), &op_options, output).await
         }
-        Command::Scale { pool, waiting: op_options } => {
-            let replicas = pool.target_size(&mut client).await?;
+        Command::Scale { pool: resize, op_options } => {
+            let replicas = resize.target_size(&mut client).await?;
             let pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = op_options.to_request();
             let request =
-                pb::ScaleRequest { daemon: pool.pool, replicas, idempotency_key, no_wait, cancel_on_disconnect };
+                pb::ScaleRequest { daemon: resize.pool, replicas, idempotency_key, no_wait, cancel_on_disconnect };
             ops::run(client, Operation::Scale(request), &op_options, output).await
         }
         Command::Op { command: OpCommand::Wait { id, timeout } } => {
@@ -211,7 +211,7 @@ async fn run_supervisor_command(
             events::run(client, pb::EventsRequest { since_ms, follow, names }, output, paint).await
         }
         Command::Logs { names, follow, lines, since, level } => {
-            logs::run(client, logs::LogQuery { names, follow, lines, since, level }, output).await
+            logs::run(client, logs::LogQuery { names, follow, lines, since_ms: since, level }, output).await
         }
         Command::Analyze { view } => analyze::run(client, view, output).await,
         Command::Graph { format, live } => {
@@ -248,7 +248,7 @@ async fn stop(
     mut client: Client,
     request: pb::OpRequest,
     op_options: &OpOptions,
-    output: Output,
+    output: OutputFormat,
 ) -> Result<Exit, Failure> {
     if !request.names.is_empty() || op_options.dry_run {
         return ops::run(client, Operation::Stop(request), op_options, output).await;
@@ -258,20 +258,20 @@ async fn stop(
     let exit = ops::run(client, Operation::Stop(request), op_options, output).await?;
     if stops_supervisor {
         supervisor_unit::wait_for_exit(supervisor_pid).await;
-    } else if output == Output::Table {
+    } else if output == OutputFormat::Table {
         writeln!(io::stdout(), "{}", supervisor_unit::advice_after_stop(supervisor_pid))?;
     }
     Ok(exit)
 }
 
-fn print_reply(reply: &pb::CommandReply, output: Output) -> Result<Exit, Failure> {
+fn print_reply(reply: &pb::CommandReply, output: OutputFormat) -> Result<Exit, Failure> {
     if reply.code != 0 {
         return Err(Failure::with_code(reply.code, reply.message.clone()));
     }
     json::print_success(output, &reply.message)
 }
 
-async fn reload(mut client: Client, apply: bool, dry_run: bool, output: Output) -> Result<Exit, Failure> {
+async fn reload(mut client: Client, apply: bool, dry_run: bool, output: OutputFormat) -> Result<Exit, Failure> {
     let reply = client.reload(pb::ReloadRequest { apply, dry_run }).await?.into_inner();
     if reply.code != 0 {
         return Err(Failure::with_code(reply.code, reply.message));
@@ -293,7 +293,7 @@ async fn reload(mut client: Client, apply: bool, dry_run: bool, output: Output) 
             let readers = if change.daemons.is_empty() { "supervisor".to_owned() } else { change.daemons.join(", ") };
             table.add_row(vec![change.key.clone(), effect.to_owned(), readers]);
         }
-        format!("{}\n{}", crate::report::render(&table), summary())
+        format!("{}\n{}", crate::report::table_to_string(&table), summary())
     };
     json::print(
         output,

@@ -9,40 +9,40 @@ use crate::failure::Failure;
 
 /// `POOL=N`, `POOL=+N` or `POOL=-N`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Resize {
+pub(crate) struct PoolResize {
     pub(crate) pool: String,
-    number: i32,
+    workers: i32,
     is_relative: bool,
 }
 
-impl FromStr for Resize {
+impl FromStr for PoolResize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (pool, number) =
+        let (pool, workers) =
             text.split_once('=').ok_or("expected POOL=N, such as worker.channel=4 or worker.channel=+1")?;
-        let is_relative = number.starts_with(['+', '-']);
-        let number = number.parse().map_err(|_| format!("{number:?} is not a number of workers"))?;
-        Ok(Self { pool: pool.to_owned(), number, is_relative })
+        let is_relative = workers.starts_with(['+', '-']);
+        let workers = workers.parse().map_err(|_| format!("{workers:?} is not a number of workers"))?;
+        Ok(Self { pool: pool.to_owned(), workers, is_relative })
     }
 }
 
-impl Resize {
+impl PoolResize {
     /// New size of a pool that has `current` workers. Its range is not checked.
-    pub(crate) fn applied_to(&self, current: u32) -> u32 {
-        (if self.is_relative { current } else { 0 }).saturating_add_signed(self.number)
+    pub(crate) fn apply_to(&self, current: u32) -> u32 {
+        (if self.is_relative { current } else { 0 }).saturating_add_signed(self.workers)
     }
 
     /// New size of a pool of this supervisor.
     pub(crate) async fn target_size(&self, client: &mut Client) -> Result<u32, Failure> {
         if !self.is_relative {
-            return Ok(self.applied_to(0));
+            return Ok(self.apply_to(0));
         }
         let settings = client.settings(pb::SettingsRequest {}).await?.into_inner().settings;
         let snapshot =
             client.status(pb::StatusRequest { names: vec![self.pool.clone()], deep: false }).await?.into_inner();
         // The supervisor refuses an unknown pool, whatever the size is.
-        Ok(self.applied_to(requested_size(&self.pool, &snapshot, &settings).unwrap_or(1)))
+        Ok(self.apply_to(requested_size(&self.pool, &snapshot, &settings).unwrap_or(1)))
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn signed_number_is_relative() {
         let apply_to_four =
-            |number: &str| format!("worker.push={number}").parse::<Resize>().ok().map(|resize| resize.applied_to(4));
+            |number: &str| format!("worker.push={number}").parse::<PoolResize>().ok().map(|resize| resize.apply_to(4));
         assert_eq!(["1", "+1", "-1", "+0", "-9"].map(apply_to_four), [1, 5, 3, 4, 0].map(Some));
         assert_eq!(["", "+", "++1", "+-1", " 1", "1.5", "+99999999999"].map(apply_to_four), [None; 7]);
     }

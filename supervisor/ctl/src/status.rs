@@ -11,7 +11,7 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::json;
@@ -20,8 +20,8 @@ use crate::names;
 use crate::paint::Paint;
 use crate::status_extras::StatusExtras;
 use crate::status_table::{self, Layout};
+use crate::systemd_mode::{self, SystemdMode};
 use crate::traffic::TrafficMeter;
-use crate::unit_sets::{self, UnitSet};
 
 /// Redraw at least this often, so that ages and CPU use stay up to date.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,29 +38,29 @@ pub(crate) struct StatusOptions {
     pub(crate) watch: bool,
     pub(crate) deep: bool,
     pub(crate) wide: bool,
-    pub(crate) output: Output,
+    pub(crate) output: OutputFormat,
     pub(crate) extras: StatusExtras,
 }
 
 impl StatusOptions {
     fn shows_traffic(&self) -> bool {
-        self.output == Output::Table && self.names.is_empty()
+        self.output == OutputFormat::Table && self.names.is_empty()
     }
 }
 
 /// Colours for a terminal, unless `NO_COLOR` is set.
-pub(crate) fn terminal_paint(env: &Env) -> Paint {
+pub(crate) fn paint_for_stdout(env: &Env) -> Paint {
     Paint { enabled: io::stdout().is_terminal() && env.get("NO_COLOR").is_none_or(str::is_empty) }
 }
 
 pub(crate) async fn run(mut client: Client, mut options: StatusOptions, env: &Env) -> Result<Exit, Failure> {
-    let layout = Layout { paint: terminal_paint(env), wide: options.wide, width: crate::screen::width() };
+    let layout = Layout { paint: paint_for_stdout(env), wide: options.wide, width: crate::screen::width() };
     if options.watch {
         return watch(client, &options, layout).await;
     }
     let snapshot = fetch_snapshot(&mut client, &options).await?;
-    if unit_sets::is_in_supervisor_unit(snapshot.supervisor_pid) {
-        options.extras.units_warning = unit_sets::boot_warning(Some(UnitSet::Service));
+    if systemd_mode::is_in_supervisor_unit(snapshot.supervisor_pid) {
+        options.extras.units_warning = systemd_mode::boot_warning(Some(SystemdMode::Supervised));
     }
     let traffic = if options.shows_traffic() && snapshot.admitted {
         Some(TrafficMeter::start(client).await.next_line().await)
@@ -85,10 +85,10 @@ async fn fetch_snapshot(client: &mut Client, options: &StatusOptions) -> Result<
 
 async fn watch(mut client: Client, options: &StatusOptions, layout: Layout) -> Result<Exit, Failure> {
     // Report an unknown name before the screen is cleared.
-    let result = Cell::new(exit_code(&fetch_snapshot(&mut client, options).await?, !options.names.is_empty()));
+    let last_exit_code = Cell::new(exit_code(&fetch_snapshot(&mut client, options).await?, !options.names.is_empty()));
     let mut changes =
         client.watch_status(pb::StatusRequest { names: options.names.clone(), deep: false }).await?.into_inner();
-    let is_periodic = options.output == Output::Table && io::stdout().is_terminal();
+    let is_periodic = options.output == OutputFormat::Table && io::stdout().is_terminal();
     let view = async |live_view: &LiveView| {
         let mut traffic_meter =
             if is_periodic && options.shows_traffic() { Some(TrafficMeter::start(client.clone()).await) } else { None };
@@ -101,9 +101,9 @@ async fn watch(mut client: Client, options: &StatusOptions, layout: Layout) -> R
                     if let Some(traffic_meter) = &mut traffic_meter { traffic = Some(traffic_meter.next_line().await) },
             }
             let snapshot = fetch_snapshot(&mut client, options).await?;
-            result.set(exit_code(&snapshot, !options.names.is_empty()));
+            last_exit_code.set(exit_code(&snapshot, !options.names.is_empty()));
             match options.output {
-                Output::Table => live_view.draw(&render_with_traffic(
+                OutputFormat::Table => live_view.draw(&render_with_traffic(
                     &snapshot,
                     options,
                     Layout { width: crate::screen::width(), ..layout },
@@ -114,7 +114,7 @@ async fn watch(mut client: Client, options: &StatusOptions, layout: Layout) -> R
         }
     };
     LiveView::run(options.output, view).await?;
-    Ok(result.get())
+    Ok(last_exit_code.get())
 }
 
 /// Timer for redraws. Ticks that were missed, for example during Ctrl-Z, are not made up for.
@@ -162,7 +162,7 @@ fn render_with_traffic(
 pub(crate) fn render(
     snapshot: &pb::Snapshot,
     layout: Layout,
-    output: Output,
+    output: OutputFormat,
     extras: &StatusExtras,
     header: impl FnOnce() -> String,
 ) -> String {
@@ -175,9 +175,9 @@ pub(crate) fn render(
 }
 
 /// One status of a stream for programs.
-pub(crate) fn render_stream_item(snapshot: &pb::Snapshot, output: Output) -> String {
+pub(crate) fn render_stream_item(snapshot: &pb::Snapshot, output: OutputFormat) -> String {
     match output {
-        Output::Name => snapshot.instances.iter().map(|i| i.name.as_str()).collect::<Vec<_>>().join("\n"),
+        OutputFormat::Name => snapshot.instances.iter().map(|i| i.name.as_str()).collect::<Vec<_>>().join("\n"),
         _ => json::stream_item(&json::status_document(snapshot), output),
     }
 }
@@ -199,7 +199,7 @@ pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> 
         watch: true,
         deep: false,
         wide: false,
-        output: Output::Table,
+        output: OutputFormat::Table,
         extras: StatusExtras::default(),
     };
     let mut before = fetch_snapshot(&mut client, &options).await?;
@@ -213,7 +213,7 @@ pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> 
             tokio::select! {
                 event = events.message() => {
                     let Some(event) = event? else { return Ok(()) };
-                    recent_events.push(crate::events::format_event(&event, terminal_paint(env)));
+                    recent_events.push(crate::events::format_event(&event, paint_for_stdout(env)));
                     if recent_events.len() > TOP_EVENT_COUNT {
                         recent_events.remove(0);
                     }
@@ -226,14 +226,14 @@ pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> 
             let rates = cpu_rates(&before, &snapshot);
             before = snapshot.clone();
             snapshot.instances.sort_by_key(|i| std::cmp::Reverse(rates.get(&i.name).copied().unwrap_or(0)));
-            let layout = Layout { paint: terminal_paint(env), wide: false, width: crate::screen::width() };
+            let layout = Layout { paint: paint_for_stdout(env), wide: false, width: crate::screen::width() };
             let (header, rows) =
                 (status_table::render_header(&snapshot, layout), status_table::render_flat(&snapshot, layout, &rates));
             let key_hint = if io::stdin().is_terminal() && io::stdout().is_terminal() { "   (q: quit)" } else { "" };
             live_view.draw(&format!("{header}\n  {traffic}{key_hint}\n\n{rows}\n\n{}", recent_events.join("\n")))?;
         }
     };
-    LiveView::run(Output::Table, view).await?;
+    LiveView::run(OutputFormat::Table, view).await?;
     Ok(Exit::Success)
 }
 
@@ -283,14 +283,14 @@ mod tests {
         let render_as = |output, backup| {
             render(&status, layout, output, &StatusExtras { backup, ..StatusExtras::default() }, || "head".to_owned())
         };
-        let last_backup = LastBackup { moment_ms: 0, bytes: 7 };
+        let last_backup = LastBackup { created_at_ms: 0, bytes: 7 };
         assert!(
-            render_as(Output::Table, Some(last_backup)).starts_with("head\n  no backup")
-                && render_as(Output::Table, None).starts_with("head\n\n")
+            render_as(OutputFormat::Table, Some(last_backup)).starts_with("head\n  no backup")
+                && render_as(OutputFormat::Table, None).starts_with("head\n\n")
         );
         assert!(
-            render_as(Output::Json, Some(last_backup)).contains("\"backup_bytes\": 7")
-                && !render_as(Output::Json, None).contains("backup")
+            render_as(OutputFormat::Json, Some(last_backup)).contains("\"backup_bytes\": 7")
+                && !render_as(OutputFormat::Json, None).contains("backup")
         );
     }
 

@@ -39,7 +39,7 @@ impl StatusExtras {
             tokio::time::timeout(QUERY_TIMEOUT, nodes.list(NodesRequest {}))
         );
         let to_last_backup = |reply: wk_proto::cluster::v1::StatusReply| LastBackup {
-            moment_ms: reply.backup_ms,
+            created_at_ms: reply.backup_ms,
             bytes: reply.backup_bytes,
         };
         let (backup, cluster) = (backup.ok().and_then(Result::ok), cluster.ok().and_then(Result::ok));
@@ -54,7 +54,7 @@ impl StatusExtras {
     pub(crate) fn to_json(&self) -> Value {
         let mut value = Map::new();
         if let Some(last_backup) = self.backup {
-            value.insert("backup_ms".into(), last_backup.moment_ms.into());
+            value.insert("backup_ms".into(), last_backup.created_at_ms.into());
             value.insert("backup_bytes".into(), last_backup.bytes.into());
         }
         if let Some(reply) = self.multi_node_cluster() {
@@ -101,7 +101,7 @@ mod tests {
         let reply =
             NodesReply { outlook: "Messages are stored.".into(), troubles: vec![lost], ..NodesReply::default() };
         let extras = StatusExtras {
-            backup: Some(LastBackup { moment_ms: 0, bytes: 7 }),
+            backup: Some(LastBackup { created_at_ms: 0, bytes: 7 }),
             cluster: Some(reply),
             units_warning: None,
         };

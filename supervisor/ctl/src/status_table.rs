@@ -6,10 +6,10 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::limits::client_fd_limit;
 
-use crate::event_format::{HELD_REASON, state_name};
+use crate::event_format::{ON_HOLD_REASON, state_name};
 use crate::humanize::{format_bytes, format_duration, format_usage};
 use crate::paint::Paint;
-use crate::report::{Row, fit_columns};
+use crate::report::{TableRow, fit_columns};
 use crate::screen;
 
 #[derive(Debug, Clone, Copy)]
@@ -108,11 +108,11 @@ pub(crate) fn render_tree(snapshot: &pb::Snapshot, layout: Layout, rates: &CpuRa
 
 /// Table with one line per instance, in the given order.
 pub(crate) fn render_flat(snapshot: &pb::Snapshot, layout: Layout, rates: &CpuRates) -> String {
-    let rows: Vec<Row> = snapshot.instances.iter().map(|i| instance_row(i, i.name.clone(), rates)).collect();
+    let rows: Vec<TableRow> = snapshot.instances.iter().map(|i| instance_row(i, i.name.clone(), rates)).collect();
     draw(&rows, layout, &FLAT_COLUMNS, &FLAT_OPTIONAL_COLUMNS)
 }
 
-fn draw(rows: &[Row], layout: Layout, columns: &[&'static str], optional: &[&'static str]) -> String {
+fn draw(rows: &[TableRow], layout: Layout, columns: &[&'static str], optional: &[&'static str]) -> String {
     let optional = if layout.wide { &[] } else { optional };
     let width = layout.width.filter(|_| !layout.wide).unwrap_or(usize::MAX);
     let (mut lines, visible) = fit_columns(rows, columns, optional, columns.len(), width);
@@ -123,7 +123,7 @@ fn draw(rows: &[Row], layout: Layout, columns: &[&'static str], optional: &[&'st
 }
 
 /// Puts the full reasons on lines of their own, because they are the most important part on a narrow terminal.
-fn with_reasons_below(lines: Vec<String>, rows: &[Row], width: usize) -> Vec<String> {
+fn with_reasons_below(lines: Vec<String>, rows: &[TableRow], width: usize) -> Vec<String> {
     let mut lines = lines.into_iter();
     let mut all: Vec<String> = lines.next().into_iter().collect();
     for (line, row) in lines.zip(rows) {
@@ -153,7 +153,7 @@ fn colorize_state(line: &str, paint: Paint) -> String {
     state.map_or_else(|| line.to_owned(), |word| line.replacen(word, &paint.for_state(word, word), 1))
 }
 
-fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<Row> {
+fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<TableRow> {
     let mut rows = Vec::new();
     let mut rest = snapshot.instances.as_slice();
     while let Some(first) = rest.first() {
@@ -183,7 +183,7 @@ fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<Row> {
 }
 
 /// Components of an instance.
-fn component_rows(instance: &pb::InstanceStatus) -> Vec<Row> {
+fn component_rows(instance: &pb::InstanceStatus) -> Vec<TableRow> {
     // If a ready daemon gives no reason why a component is not serving, the configuration does not use that component.
     let state = |component: &pb::Component| match (
         component.serving,
@@ -194,7 +194,7 @@ fn component_rows(instance: &pb::InstanceStatus) -> Vec<Row> {
         (false, false) => "not serving".to_owned(),
     };
     let to_row = |component: &pb::Component| {
-        Row::from([
+        TableRow::from([
             ("NAME", format!("   · {}", component.name)),
             ("STATE", state(component)),
             ("WHY", component.why.clone()),
@@ -203,7 +203,7 @@ fn component_rows(instance: &pb::InstanceStatus) -> Vec<Row> {
     instance.components.iter().map(to_row).collect()
 }
 
-fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> Row {
+fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> TableRow {
     let ready = group.iter().filter(|i| i.state() == State::Ready).count();
     let restarts: u32 = group.iter().map(|i| i.restarts).sum();
     let last_restart_ms_ago = group.iter().filter(|i| i.restarts > 0).map(|i| i.last_restart_ms_ago).min();
@@ -212,14 +212,16 @@ fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> Row {
         [first, rest @ ..] if rest.iter().all(|i| i.state == first.state) => state_name(first.state),
         _ => "degraded".to_owned(),
     };
-    let reason_text =
-        match (group.iter().map(reason).reduce(|one, other| if one == other { one } else { String::new() }), ready) {
-            (_, ready) if ready == group.len() => String::new(),
-            // A reason that all of them share is shown once.
-            (Some(shared), 0) if !shared.is_empty() => shared,
-            _ => format!("{} of {} not ready", group.len() - ready, group.len()),
-        };
-    Row::from([
+    let reason_text = match (
+        group.iter().map(instance_reason).reduce(|one, other| if one == other { one } else { String::new() }),
+        ready,
+    ) {
+        (_, ready) if ready == group.len() => String::new(),
+        // A reason that all of them share is shown once.
+        (Some(shared), 0) if !shared.is_empty() => shared,
+        _ => format!("{} of {} not ready", group.len() - ready, group.len()),
+    };
+    TableRow::from([
         ("NAME", daemon.to_owned()),
         ("STATE", state),
         ("READY", format!("{ready}/{}", group.len())),
@@ -240,12 +242,12 @@ fn restarts_text(count: u32, ago_ms: u64) -> String {
 }
 
 /// Text about an instance: why it is not ready, or what is unusual about a ready one.
-pub(crate) fn reason(instance: &pb::InstanceStatus) -> String {
+pub(crate) fn instance_reason(instance: &pb::InstanceStatus) -> String {
     let mut parts: Vec<String> = Vec::new();
     parts.extend((!instance.why.is_empty()).then(|| instance.why.clone()));
     // During a backoff, the reason names the crash loop already.
     parts.extend((instance.crash_loop && instance.state() != State::Backoff).then(|| "crash loop".to_owned()));
-    parts.extend((instance.held && !instance.why.contains(HELD_REASON)).then(|| HELD_REASON.to_owned()));
+    parts.extend((instance.held && !instance.why.contains(ON_HOLD_REASON)).then(|| ON_HOLD_REASON.to_owned()));
     parts.extend((!instance.means_why.is_empty()).then(|| format!("uses {}: {}", instance.means, instance.means_why)));
     parts.extend(is_gateway_full(instance).then(|| GATEWAY_FULL_MESSAGE.to_owned()));
     if !instance.pending_restart.is_empty() {
@@ -265,13 +267,13 @@ fn is_gateway_full(instance: &pb::InstanceStatus) -> bool {
         && u64::from(instance.open_fds) >= client_fd_limit(instance.fds_max)
 }
 
-fn instance_row(instance: &pb::InstanceStatus, name: String, rates: &CpuRates) -> Row {
+fn instance_row(instance: &pb::InstanceStatus, name: String, rates: &CpuRates) -> TableRow {
     let is_running = instance.pid != 0;
     let or_dash = |text: String| if is_running { text } else { "–".to_owned() };
     let cpu =
         rates.get(&instance.name).copied().unwrap_or(instance.cpu_ms.saturating_mul(1000) / instance.up_ms.max(1));
     let fds = format_usage(instance.open_fds, instance.fds_max);
-    Row::from([
+    TableRow::from([
         ("NAME", name),
         ("STATE", state_name(instance.state)),
         ("PID", or_dash(instance.pid.to_string())),
@@ -281,7 +283,7 @@ fn instance_row(instance: &pb::InstanceStatus, name: String, rates: &CpuRates) -
         ("CPU", or_dash(format!("{}.{}%", cpu / 10, cpu % 10))),
         ("MEM", or_dash(format_bytes(instance.memory_bytes))),
         ("FDS", or_dash(fds)),
-        ("WHY", reason(instance)),
+        ("WHY", instance_reason(instance)),
     ])
 }
 
@@ -452,14 +454,14 @@ mod tests {
     }
 
     /// Whether `newer` contains all fields and values of `older`.
-    fn is_superset(older: &serde_json::Value, newer: &serde_json::Value) -> bool {
+    fn is_subset(older: &serde_json::Value, newer: &serde_json::Value) -> bool {
         use serde_json::Value::{Array, Object};
         match (older, newer) {
             (Object(older), Object(newer)) => {
-                older.iter().all(|(key, value)| newer.get(key).is_some_and(|n| is_superset(value, n)))
+                older.iter().all(|(key, value)| newer.get(key).is_some_and(|n| is_subset(value, n)))
             }
             (Array(older), Array(newer)) => {
-                older.len() == newer.len() && older.iter().zip(newer).all(|(o, n)| is_superset(o, n))
+                older.len() == newer.len() && older.iter().zip(newer).all(|(o, n)| is_subset(o, n))
             }
             (older, newer) => older == newer,
         }
@@ -491,11 +493,11 @@ mod tests {
             vec![pb::Component { name: "wk.part".into(), serving: true, ..Default::default() }];
         assert_eq!(json::status_document(&status), latest, "{:#}", json::status_document(&status));
         assert!(
-            is_superset(&v1, &v1_1)
-                && is_superset(&v1_1, &v1_2)
-                && is_superset(&v1_2, &v1_3)
-                && is_superset(&v1_3, &v1_4)
-                && is_superset(&v1_4, &latest),
+            is_subset(&v1, &v1_1)
+                && is_subset(&v1_1, &v1_2)
+                && is_subset(&v1_2, &v1_3)
+                && is_subset(&v1_3, &v1_4)
+                && is_subset(&v1_4, &latest),
             "a field of an earlier form is gone"
         );
     }

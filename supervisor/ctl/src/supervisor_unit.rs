@@ -9,7 +9,7 @@ use wk_types::Exit;
 use crate::cli::OpOptions;
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH, RUNTIME_BASE, SUPERVISOR_UNIT};
-use crate::unit_sets::{self, UnitSet, UnitSetStates};
+use crate::systemd_mode::{self, SystemdMode, UnitStates};
 use crate::{discovery, systemctl};
 
 /// Longest wait for a supervisor that has stopped its daemons and is exiting.
@@ -22,8 +22,9 @@ pub(crate) fn needs_start(runtime_dir: Option<&Path>, node: Option<u16>, env: &E
     installation::is_installed()
         && runtime_dir.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
         && node.is_none_or(is_installed_node)
-        && discovery::node_dir(runtime_dir, node, env).is_err_and(|failure| failure.code == Exit::Unreachable.code())
-        && UnitSetStates::query().in_use() == UnitSet::Service
+        && discovery::find_node_dir(runtime_dir, node, env)
+            .is_err_and(|failure| failure.code == Exit::Unreachable.code())
+        && UnitStates::query().effective_mode() == SystemdMode::Supervised
 }
 
 /// Starts the unit, and waits until its required daemons are ready. Returns the pid of the supervisor.
@@ -52,14 +53,14 @@ pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure
 /// this process.
 pub(crate) async fn wait_for_exit(supervisor_pid: u32) {
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    while unit_sets::is_in_supervisor_unit(supervisor_pid) && Instant::now() < deadline {
+    while systemd_mode::is_in_supervisor_unit(supervisor_pid) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Last line after a stop of all daemons that leaves the supervisor running.
 pub(crate) fn advice_after_stop(supervisor_pid: u32) -> &'static str {
-    if unit_sets::is_in_supervisor_unit(supervisor_pid) {
+    if systemd_mode::is_in_supervisor_unit(supervisor_pid) {
         "the supervisor still runs, so `systemctl start` does nothing: start the node with `wkctl start` or `systemctl \
          restart wukongim`"
     } else {

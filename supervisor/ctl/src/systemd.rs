@@ -1,7 +1,7 @@
 //! `wkctl` on a node of separate systemd units (`wukongim.target`): status, start, stop, restart, scale and logs
 //! through `systemctl` and `journalctl`. Commands that need the supervisor are refused.
 
-mod journal;
+mod journalctl;
 pub(crate) mod quiesce;
 pub(crate) mod units;
 
@@ -16,18 +16,18 @@ use wk_proto::supervisor::v1 as pb;
 use wk_rpc::table::NODE_SOCKET;
 use wk_types::{Daemon, Exit, Pool};
 
-use crate::cli::{Command, OpOptions, Output};
+use crate::cli::{Command, OpOptions, OutputFormat};
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH, TARGET_UNIT};
 use crate::limits::SLOTS_MAX;
 use crate::live_view::LiveView;
 use crate::logs::LogQuery;
-use crate::scale::Resize;
-use crate::status::{self, terminal_paint};
+use crate::scale::PoolResize;
+use crate::status::{self, paint_for_stdout};
 use crate::status_extras::StatusExtras;
 use crate::status_table::Layout;
 use crate::systemctl::{self, capture_output, property};
-use crate::unit_sets::{self, UnitSet, UnitSetStates};
+use crate::systemd_mode::{self, SystemdMode, UnitStates};
 use crate::{discovery, json, names};
 
 /// Interval between updates of `status --watch`.
@@ -40,8 +40,8 @@ const SUPPORTED_COMMANDS: &str = "status, start, stop, restart, scale, logs, bac
 pub(crate) fn runs_as_units(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
     runtime_dir.is_none()
         && node.is_none()
-        && discovery::node_dir(None, None, env).is_err()
-        && UnitSetStates::query().in_use() == UnitSet::Target
+        && discovery::find_node_dir(None, None, env).is_err()
+        && UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon
 }
 
 /// Socket of the node table, served by the supervisor or by a systemd unit.
@@ -51,23 +51,23 @@ pub(crate) fn node_socket(runtime_dir: Option<&Path>, node: Option<u16>, env: &E
     } else {
         None
     };
-    unit_socket.map_or_else(|| Ok(discovery::node_dir(runtime_dir, node, env)?.join(NODE_SOCKET)), Ok)
+    unit_socket.map_or_else(|| Ok(discovery::find_node_dir(runtime_dir, node, env)?.join(NODE_SOCKET)), Ok)
 }
 
 /// Runs a command on the units.
-pub(crate) async fn run(command: Command, output: Output, env: &Env) -> Result<Exit, Failure> {
+pub(crate) async fn run(command: Command, output: OutputFormat, env: &Env) -> Result<Exit, Failure> {
     match command {
         Command::Status { deep: true, .. } => Err(needs_supervisor_failure("--deep")),
         Command::Status { alive: true, .. } => Err(needs_supervisor_failure("--alive")),
         Command::Status { names, watch, wide, .. } => {
-            let layout = Layout { paint: terminal_paint(env), wide, width: crate::screen::width() };
+            let layout = Layout { paint: paint_for_stdout(env), wide, width: crate::screen::width() };
             if watch {
                 self::watch_status(&names, layout, output).await
             } else {
                 show_status(&names, layout, output, env).await
             }
         }
-        Command::Start { names, no_rollback: false, keep_going: false, waiting: op_options } => {
+        Command::Start { names, no_rollback: false, keep_going: false, op_options } => {
             run_unit_action(("start", "started"), &names, &op_options, output).await
         }
         Command::Stop {
@@ -77,15 +77,16 @@ pub(crate) async fn run(command: Command, output: Output, env: &Env) -> Result<E
             fast: false,
             now: false,
             supervisor: false,
-            waiting: op_options,
+            op_options,
         } => run_unit_action(("stop", "stopped"), &names, &op_options, output).await,
-        Command::Restart { names, cascade: false, fast: false, now: false, waiting: op_options, .. } => {
+        Command::Restart { names, cascade: false, fast: false, now: false, op_options, .. } => {
             run_unit_action(("restart", "restarted"), &names, &op_options, output).await
         }
-        Command::Scale { pool, waiting: op_options } => scale(&pool, &op_options, output).await,
-        Command::Logs { names, follow, lines, since, level } => {
-            journal::run(&units::select(&names, &all_units()?)?, &LogQuery { names, follow, lines, since, level })
-        }
+        Command::Scale { pool: resize, op_options } => scale(&resize, &op_options, output).await,
+        Command::Logs { names, follow, lines, since, level } => journalctl::run(
+            &units::select(&names, &all_units()?)?,
+            &LogQuery { names, follow, lines, since_ms: since, level },
+        ),
         Command::Start { .. } | Command::Stop { .. } | Command::Restart { .. } => {
             Err(needs_supervisor_failure("this flag"))
         }
@@ -98,23 +99,24 @@ fn needs_supervisor_failure(feature: &str) -> Failure {
     Failure::new(Exit::Usage, format!("{text}. These commands work here: {SUPPORTED_COMMANDS}"))
 }
 
-async fn show_status(names: &[String], layout: Layout, output: Output, env: &Env) -> Result<Exit, Failure> {
+async fn show_status(names: &[String], layout: Layout, output: OutputFormat, env: &Env) -> Result<Exit, Failure> {
     let snapshot = snapshot(names)?;
     let mut extras =
         if names.is_empty() { StatusExtras::query(None, None, env).await } else { StatusExtras::default() };
-    extras.units_warning = unit_sets::boot_warning((snapshot.overall != "down").then_some(UnitSet::Target));
+    extras.units_warning =
+        systemd_mode::boot_warning((snapshot.overall != "down").then_some(SystemdMode::UnitPerDaemon));
     writeln!(io::stdout(), "{}", render_status(&snapshot, layout, output, &extras))?;
     Ok(status::exit_code(&snapshot, !names.is_empty()))
 }
 
-async fn watch_status(names: &[String], layout: Layout, output: Output) -> Result<Exit, Failure> {
+async fn watch_status(names: &[String], layout: Layout, output: OutputFormat) -> Result<Exit, Failure> {
     // Report an unknown name before the screen is cleared.
     let exit = Cell::new(status::exit_code(&snapshot(names)?, !names.is_empty()));
     let view = async |live_view: &LiveView| loop {
         let snapshot = snapshot(names)?;
         exit.set(status::exit_code(&snapshot, !names.is_empty()));
         match output {
-            Output::Table => live_view.draw(&render_status(
+            OutputFormat::Table => live_view.draw(&render_status(
                 &snapshot,
                 Layout { width: crate::screen::width(), ..layout },
                 output,
@@ -128,7 +130,7 @@ async fn watch_status(names: &[String], layout: Layout, output: Output) -> Resul
     Ok(exit.get())
 }
 
-fn render_status(snapshot: &pb::Snapshot, layout: Layout, output: Output, extras: &StatusExtras) -> String {
+fn render_status(snapshot: &pb::Snapshot, layout: Layout, output: OutputFormat, extras: &StatusExtras) -> String {
     status::render(snapshot, layout, output, extras, || {
         let ready = snapshot.instances.iter().filter(|i| i.state() == wk_proto::node::v1::State::Ready).count();
         let (name, total) = (layout.paint.bold("wukongim"), snapshot.instances.len());
@@ -143,14 +145,14 @@ fn snapshot(names: &[String]) -> Result<pb::Snapshot, Failure> {
     let mut args = vec!["show", property.as_str()];
     args.extend(selected.iter().map(String::as_str));
     let text = capture_output("systemctl", &args)?;
-    let instances = units::parse_show_output(&text, monotonic_us()).into_iter().map(|mut row| {
-        if row.pid != 0 {
-            let usage = crate::resource_usage::read_usage(row.pid);
-            row.cpu_ms = usage.cpu_ms;
-            row.memory_bytes = usage.memory_bytes;
-            row.open_fds = usage.open_fds;
+    let instances = units::parse_show_output(&text, monotonic_us()).into_iter().map(|mut instance| {
+        if instance.pid != 0 {
+            let usage = crate::resource_usage::read_usage(instance.pid);
+            instance.cpu_ms = usage.cpu_ms;
+            instance.memory_bytes = usage.memory_bytes;
+            instance.open_fds = usage.open_fds;
         }
-        row
+        instance
     });
     let instances: Vec<pb::InstanceStatus> = instances.collect();
     let overall = units::overall_state(&instances).to_owned();
@@ -179,7 +181,7 @@ async fn run_unit_action(
     (verb, past_tense): (&str, &str),
     names: &[String],
     op_options: &OpOptions,
-    output: Output,
+    output: OutputFormat,
 ) -> Result<Exit, Failure> {
     let mut units = match names {
         // Name all units, because the stop of a target does not wait for the units that stop with it.
@@ -191,7 +193,7 @@ async fn run_unit_action(
     };
     let instance_names: Vec<String> =
         units.iter().filter_map(|unit| names::instance_of_unit(unit)).map(|name| name.to_string()).collect();
-    let result = if names.is_empty() {
+    let message = if names.is_empty() {
         format!("{past_tense} {TARGET_UNIT}")
     } else {
         format!("{past_tense} {}", instance_names.join(", "))
@@ -213,7 +215,7 @@ async fn run_unit_action(
     }
     args.extend(units.iter().map(String::as_str));
     run_systemctl(&args, op_options).await?;
-    print_result(&result, op_options, output)
+    print_result(&message, op_options, output)
 }
 
 /// Makes systemd read its units again if they do not match the configuration (`wksupervisor generator`).
@@ -223,13 +225,13 @@ async fn reload_stale_units(op_options: &OpOptions) -> Result<(), Failure> {
 }
 
 /// Changes the number of slots. Slots beyond the configured number become enabled units, so that they survive a reboot.
-async fn scale(resize: &Resize, op_options: &OpOptions, output: Output) -> Result<Exit, Failure> {
+async fn scale(resize: &PoolResize, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
     let pool = match resize.pool.parse() {
         Ok(Daemon::Worker(pool)) => pool,
         Ok(_) => return Err(Failure::new(Exit::Usage, names::not_a_pool_message(&resize.pool))),
         Err(_) => return Err(Failure::new(Exit::NotFound, names::not_a_pool_message(&resize.pool))),
     };
-    let slots = resize.applied_to(units::pool_size(pool, &list_units("--state=active,activating")?));
+    let slots = resize.apply_to(units::pool_size(pool, &list_units("--state=active,activating")?));
     let slots = u16::try_from(slots).ok().filter(|s| (1..=SLOTS_MAX).contains(s));
     let slots = slots.ok_or_else(|| Failure::new(Exit::Usage, names::out_of_range_message(Daemon::Worker(pool))))?;
     let configured = configured_slots().into_iter().find(|(p, _)| *p == pool).map_or(1, |(_, slots)| slots);
@@ -269,8 +271,8 @@ async fn run_systemctl(args: &[&str], op_options: &OpOptions) -> Result<(), Fail
 }
 
 /// Prints the result of a change, unless it was a dry run.
-fn print_result(result: &str, op_options: &OpOptions, output: Output) -> Result<Exit, Failure> {
-    if op_options.dry_run { Ok(Exit::Success) } else { json::print_success(output, result) }
+fn print_result(message: &str, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
+    if op_options.dry_run { Ok(Exit::Success) } else { json::print_success(output, message) }
 }
 
 #[cfg(test)]
@@ -282,15 +284,15 @@ mod tests {
     #[test]
     fn each_command_is_supported_or_documented_as_unsupported() {
         let page = include_str!("../../../docs/systemd.md");
-        let missing = page
+        let unsupported_paragraph = page
             .split("\n\n")
             .find(|paragraph| paragraph.starts_with("**Commands that need the supervisor**"))
             .unwrap();
         for command in crate::Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
             let name = command.get_name();
             assert_ne!(
-                SUPPORTED_COMMANDS.split(", ").any(|available| available == name),
-                missing.contains(&format!("`{name}`")),
+                SUPPORTED_COMMANDS.split(", ").any(|supported| supported == name),
+                unsupported_paragraph.contains(&format!("`{name}`")),
                 "{name}"
             );
         }

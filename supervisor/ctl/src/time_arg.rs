@@ -17,7 +17,7 @@ pub(crate) fn parse_past_time(text: &str) -> Result<u64, String> {
 const AMBIGUOUS_UNIT_ERROR: &str = "M is minutes or months: write 10m or 10months";
 
 fn parse_with_clock(text: &str, zone: &impl TimeZone, now_ms: u64) -> Result<u64, String> {
-    if text.split(|char: char| !char.is_alphabetic()).any(|word| word == "M") {
+    if text.split(|c: char| !c.is_alphabetic()).any(|word| word == "M") {
         return Err(AMBIGUOUS_UNIT_ERROR.to_owned());
     }
     if let Ok(age) = humantime::parse_duration(text.trim_end_matches("ago").trim_end()) {

@@ -15,10 +15,10 @@ use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_client::WebhooksClient;
 use wk_proto::cluster::v1::{self as cluster, Code};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::status::code_of;
+use wk_rpc::status::code_from_status;
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{Output, WebhookCommand};
+use crate::cli::{OutputFormat, WebhookCommand};
 use crate::failure::Failure;
 use crate::paint::Paint;
 use crate::{daemon_client, json};
@@ -60,7 +60,7 @@ pub(crate) async fn completion_names(
 }
 
 /// `wkctl webhooks`.
-pub(crate) async fn list(mut api: ApiClient, output: Output, paint: Paint) -> Result<Exit, Failure> {
+pub(crate) async fn list(mut api: ApiClient, output: OutputFormat, paint: Paint) -> Result<Exit, Failure> {
     let endpoints = await_response(api.list(pb::ListRequest {})).await?.endpoints;
     let value = endpoints.iter().map(display::endpoint_json).collect();
     let names = endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
@@ -68,7 +68,7 @@ pub(crate) async fn list(mut api: ApiClient, output: Output, paint: Paint) -> Re
 }
 
 /// `wkctl webhook …`, and the commands of `wkctl plugin …` about stored messages.
-pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: OutputFormat) -> Result<Exit, Failure> {
     match command {
         WebhookCommand::Test { webhook } => {
             let reply = await_response(api.test(pb::TestRequest { name: webhook.clone() })).await?;
@@ -102,7 +102,7 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
 }
 
 /// Prints all dead letters, oldest first. For programs, prints one object a line.
-async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -> Result<Exit, Failure> {
+async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: OutputFormat) -> Result<Exit, Failure> {
     let (mut after, mut rows) = (None, Vec::new());
     loop {
         let request =
@@ -111,25 +111,25 @@ async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -
         after = page.letters.last().and_then(|dead_letter| dead_letter.key.clone());
         for dead_letter in &page.letters {
             match output {
-                Output::Json | Output::Yaml => {
+                OutputFormat::Json | OutputFormat::Yaml => {
                     writeln!(io::stdout(), "{}", json::stream_item(&display::dead_letter_json(dead_letter), output))?
                 }
-                Output::Name => writeln!(io::stdout(), "{}", display::dead_letter_number(dead_letter))?,
-                Output::Table => rows.push(display::dead_letter_row(dead_letter)),
+                OutputFormat::Name => writeln!(io::stdout(), "{}", display::dead_letter_number(dead_letter))?,
+                OutputFormat::Table => rows.push(display::dead_letter_row(dead_letter)),
             }
         }
         if !page.more || after.is_none() {
             break;
         }
     }
-    if output == Output::Table {
+    if output == OutputFormat::Table {
         writeln!(io::stdout(), "{}", display::dead_letter_table(webhook, rows))?;
     }
     Ok(Exit::Success)
 }
 
 /// Sends all pages of dead letters once, or stops when the endpoint is down.
-async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -> Result<Exit, Failure> {
+async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: OutputFormat) -> Result<Exit, Failure> {
     let mut total = pb::RetryDeadReply::default();
     loop {
         let request = pb::RetryDeadRequest { name: webhook.to_owned(), after: total.next.take() };
@@ -151,16 +151,16 @@ async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -
 }
 
 /// Prints the result of a test.
-pub(crate) fn print_test_result(name: &str, reply: &pb::TestReply, output: Output) -> Result<Exit, Failure> {
+pub(crate) fn print_test_result(name: &str, reply: &pb::TestReply, output: OutputFormat) -> Result<Exit, Failure> {
     let value = serde_json::json!({ "taken": reply.taken, "error": reply.error, "took_ms": reply.took_ms });
     print_result(output, &value, &display::format_test_result(name, reply), reply.taken)
 }
 
 /// Prints the result. `succeeded` is false if a backend did not accept something, and then the command fails.
-fn print_result(output: Output, value: &serde_json::Value, text: &str, succeeded: bool) -> Result<Exit, Failure> {
+fn print_result(output: OutputFormat, value: &serde_json::Value, text: &str, succeeded: bool) -> Result<Exit, Failure> {
     match output {
-        Output::Table if !succeeded => return Err(Failure::new(Exit::Incomplete, text)),
-        Output::Name => {}
+        OutputFormat::Table if !succeeded => return Err(Failure::new(Exit::Incomplete, text)),
+        OutputFormat::Name => {}
         _ => writeln!(io::stdout(), "{}", json::render_line(output, value, text, ""))?,
     }
     Ok(if succeeded { Exit::Success } else { Exit::Incomplete })
@@ -169,7 +169,7 @@ fn print_result(output: Output, value: &serde_json::Value, text: &str, succeeded
 /// Waits for the response to one call.
 pub(crate) async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
     match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
-        Ok(answer) => answer.map(Response::into_inner).map_err(|status| status_failure(&status)),
+        Ok(response) => response.map(Response::into_inner).map_err(|status| status_failure(&status)),
         Err(_) => Err(Failure::new(
             Exit::Unreachable,
             format!("the api does not answer within {} s", RESPONSE_TIMEOUT.as_secs()),
@@ -179,7 +179,7 @@ pub(crate) async fn await_response<T>(call: impl Future<Output = Result<Response
 
 fn status_failure(status: &Status) -> Failure {
     let message = status.message();
-    match (status.code(), code_of(status)) {
+    match (status.code(), code_from_status(status)) {
         (GrpcCode::NotFound, _) => Failure::new(Exit::NotFound, message),
         (GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition, None) => Failure::new(Exit::Usage, message),
         (GrpcCode::Unimplemented, _) => Failure::new(

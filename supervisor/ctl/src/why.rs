@@ -8,7 +8,7 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::humanize::format_duration;
@@ -18,7 +18,7 @@ use crate::paint::Paint;
 pub(crate) async fn run(
     mut client: Client,
     name: Option<String>,
-    output: Output,
+    output: OutputFormat,
     paint: Paint,
 ) -> Result<Exit, Failure> {
     let name = match name {
@@ -58,7 +58,7 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
     for (depth, link) in reply.chain.iter().enumerate() {
         let arrow = if depth == 0 { String::new() } else { format!("{}└─ ", "   ".repeat(depth - 1)) };
         let reason = match (depth, link.why.is_empty()) {
-            (0, _) => crate::status_table::reason(&instance),
+            (0, _) => crate::status_table::instance_reason(&instance),
             (_, true) => String::new(),
             _ => link.why.clone(),
         };

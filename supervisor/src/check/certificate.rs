@@ -29,8 +29,8 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     };
     let mut findings = vec![match cert_pair.problem(wk_base::clock::unix_s()) {
         None => passed(SUBJECT, format!("valid until {}", cert_pair.expiry_date())),
-        Some(validity) if validity.is_serving => warning(SUBJECT, validity.text, validity.advice),
-        Some(validity) => error(SUBJECT, validity.text, validity.advice),
+        Some(problem) if problem.is_serving => warning(SUBJECT, problem.text, problem.advice),
+        Some(problem) => error(SUBJECT, problem.text, problem.advice),
     }];
     findings.extend(check_key_mode(&key));
     findings.extend(check_host_names(&config.settings, &cert_pair));

@@ -4,7 +4,7 @@
 use std::fs;
 
 use wk_config::Reactor;
-use wk_types::limits::RING_LOCKED_BYTES_MAX;
+use wk_types::limits::IO_URING_LOCKED_BYTES_MAX;
 
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::{Account, RunAs};
@@ -43,7 +43,7 @@ impl KernelSupport {
     }
 
     /// Reason why the user cannot create a ring, and what to do.
-    fn refusal(self, account: &Account) -> Option<(String, String)> {
+    fn unavailable_reason(self, account: &Account) -> Option<(String, String)> {
         let enable_command = "sysctl -w kernel.io_uring_disabled=0";
         let is_member = account.uid == 0 || self.group.is_some_and(|gid| account.is_in_group(gid));
         match self.disabled {
@@ -84,7 +84,7 @@ pub(super) fn check(config: Option<&Config>, run_as: &RunAs) -> Vec<Finding> {
 }
 
 fn evaluate(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: &RunAs) -> Vec<Finding> {
-    match (reactor, kernel.refusal(&run_as.account)) {
+    match (reactor, kernel.unavailable_reason(&run_as.account)) {
         (Reactor::Epoll, _) => vec![passed("kernel", "epoll serves clients, as gateway.reactor says")],
         (_, None) => {
             std::iter::once(passed("kernel", "io_uring")).chain(check_memlock(reactor, rings, kernel, run_as)).collect()
@@ -109,9 +109,9 @@ fn check_memlock(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: 
     if kernel.release < MEMLOCK_CHARGED_SINCE || run_as.account.uid == 0 {
         return None;
     }
-    let needed = rings as u64 * RING_LOCKED_BYTES_MAX;
+    let needed = rings as u64 * IO_URING_LOCKED_BYTES_MAX;
     let caller_limit = || rustix::process::getrlimit(rustix::process::Resource::Memlock).current.unwrap_or(u64::MAX);
-    let limit = run_as.memlock_max(MEMLOCK_DEFAULT_BYTES).unwrap_or_else(caller_limit);
+    let limit = run_as.memlock_limit(MEMLOCK_DEFAULT_BYTES).unwrap_or_else(caller_limit);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     let text = format!("{rings} rings of the gateway lock {} of memory, twice that during a reexec", mib(needed));
     if limit >= needed * 2 {

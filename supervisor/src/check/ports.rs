@@ -65,38 +65,38 @@ fn downgrade_to_warning(finding: Finding) -> Finding {
     Finding { level: finding.level.min(Level::Warning), ..finding }
 }
 
-fn check_port(public: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) -> Finding {
-    let prefix = format!("{}: {} = {}", public.daemon, public.key, public.addr);
-    let inodes = proc::listening_inodes(public.addr);
-    if !inodes.is_empty() && public.addr.port() != 0 {
+fn check_port(public_addr: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) -> Finding {
+    let prefix = format!("{}: {} = {}", public_addr.daemon, public_addr.key, public_addr.addr);
+    let inodes = proc::listening_inodes(public_addr.addr);
+    if !inodes.is_empty() && public_addr.addr.port() != 0 {
         return port_in_use(
             &prefix,
-            public,
+            public_addr,
             &proc::with_sockets(&inodes).filter_map(|process| PortHolder::from_process(&process)).collect::<Vec<_>>(),
             supervisor_pid,
         );
     }
-    if !run_as.can_bind(public.addr.port()) {
+    if !run_as.can_bind(public_addr.addr.port()) {
         let advice = format!(
             "AmbientCapabilities=CAP_NET_BIND_SERVICE and CapabilityBoundingSet=CAP_NET_BIND_SERVICE in the unit, or \
              {} above 1023",
-            public.key
+            public_addr.key
         );
         return error("ports", format!("{prefix}: the unit gives no right to ports below 1024"), advice);
     }
-    match bind_socket(public.addr, false) {
-        Ok(_) => passed("ports", format!("{} {}", public.label, public.addr)),
+    match bind_socket(public_addr.addr, false) {
+        Ok(_) => passed("ports", format!("{} {}", public_addr.label, public_addr.addr)),
         // The caller lacks the permission, but the unit has its own rights, which were checked above.
         Err(err) if err.kind() == io::ErrorKind::PermissionDenied && run_as.unit.is_some() => {
-            passed("ports", format!("{} {}", public.label, public.addr))
+            passed("ports", format!("{} {}", public_addr.label, public_addr.addr))
         }
         Err(err) => {
             let advice = match err.kind() {
                 io::ErrorKind::AddrInUse => {
-                    format!("end the process that has it, or set {} to another port", public.key)
+                    format!("end the process that has it, or set {} to another port", public_addr.key)
                 }
-                io::ErrorKind::PermissionDenied => format!("CAP_NET_BIND_SERVICE, or {} above 1023", public.key),
-                _ => format!("set {} to an address of this machine", public.key),
+                io::ErrorKind::PermissionDenied => format!("CAP_NET_BIND_SERVICE, or {} above 1023", public_addr.key),
+                _ => format!("set {} to an address of this machine", public_addr.key),
             };
             error("ports", format!("{prefix} cannot be used: {err}"), advice)
         }
@@ -104,11 +104,11 @@ fn check_port(public: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) 
 }
 
 /// Reports a port on which a process listens.
-fn port_in_use(prefix: &str, public: &PublicAddr, holders: &[PortHolder], supervisor_pid: Option<u32>) -> Finding {
+fn port_in_use(prefix: &str, public_addr: &PublicAddr, holders: &[PortHolder], supervisor_pid: Option<u32>) -> Finding {
     if supervisor_pid.is_some()
         && holders.iter().any(|h| Some(h.pid) == supervisor_pid || Some(h.parent_pid) == supervisor_pid)
     {
-        return passed("ports", format!("{} {}, held by this node", public.label, public.addr));
+        return passed("ports", format!("{} {}, held by this node", public_addr.label, public_addr.addr));
     }
     let is_daemon_unit = |h: &&PortHolder| h.unit.as_deref().is_some_and(|u| u.starts_with("wk-"));
     let daemon_holder = holders.iter().find(is_daemon_unit);
@@ -130,7 +130,7 @@ fn port_in_use(prefix: &str, public: &PublicAddr, holders: &[PortHolder], superv
                  wk-*.socket"
             )
         }
-        _ => format!("end the process that has it, or set {} to another port", public.key),
+        _ => format!("end the process that has it, or set {} to another port", public_addr.key),
     };
     error("ports", format!("{prefix} is in use (held {held_by})"), advice)
 }
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn port_is_ok_only_if_held_by_own_supervisor() {
-        let public = PublicAddr {
+        let public_addr = PublicAddr {
             daemon: Daemon::Gateway,
             name: "tcp",
             label: "tcp",
@@ -187,7 +187,7 @@ mod tests {
             addr: "0.0.0.0:5100".parse().unwrap(),
         };
         let check = |holders: &[PortHolder], supervisor_pid| {
-            super::port_in_use("gateway: addr", &public, holders, supervisor_pid)
+            super::port_in_use("gateway: addr", &public_addr, holders, supervisor_pid)
         };
         let is_ok = |f: Finding| f.advice.is_empty();
         assert!(is_ok(check(&[holder(70, 1, Some("wukongim.service"))], Some(70))));

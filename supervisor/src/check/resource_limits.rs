@@ -14,8 +14,8 @@ use crate::engine::cgroup::{CgroupMode, Cgroups, read_words};
 const CGROUP2_MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// Reports a configured limit of open files that exceeds the hard limit of the node's user. The daemon would not start.
-pub(super) fn check_files_max(config: &Config, run_as: &RunAs) -> Option<Finding> {
-    let refusal = config.files_limit_error(|files| match run_as.files_max() {
+pub(super) fn check_nofile_limit(config: &Config, run_as: &RunAs) -> Option<Finding> {
+    let refusal = config.files_limit_error(|files| match run_as.nofile_limit() {
         Some(hard_limit) if run_as.account.uid != 0 => files <= hard_limit,
         _ => can_open_files(files),
     });
@@ -24,13 +24,13 @@ pub(super) fn check_files_max(config: &Config, run_as: &RunAs) -> Option<Finding
 
 /// Reports how processes are grouped, and each limit that cannot be enforced (row 79 of `docs/faults.md`).
 pub(super) fn check_cgroups(config: &Config, run_as: &RunAs) -> Vec<Finding> {
-    let tree = match &run_as.unit {
+    let probe_result = match &run_as.unit {
         Some(_) if config.cgroup == CgroupMode::Auto => unit_controllers(run_as),
         _ => {
             Cgroups::probe(&config.cgroup).map(|(dir, controllers)| (format!("cgroup {}", dir.display()), controllers))
         }
     };
-    let (containment, controllers) = match tree {
+    let (support_finding, controllers) = match probe_result {
         Ok((text, controllers)) => (passed("cgroup", text), controllers),
         Err(reason) => (
             warning(
@@ -56,7 +56,7 @@ pub(super) fn check_cgroups(config: &Config, run_as: &RunAs) -> Vec<Finding> {
         )
     });
     let warnings: Vec<Finding> = warnings.collect();
-    std::iter::once(containment).chain(warnings).collect()
+    std::iter::once(support_finding).chain(warnings).collect()
 }
 
 /// Configured limits whose controller is missing.
@@ -94,11 +94,11 @@ mod tests {
 
     #[test]
     fn reports_limit_without_its_controller() {
-        let limits =
+        let policy =
             DaemonPolicy { memory_max: Some(wk_config::ByteSize(1)), cpu_weight: Some(10), ..DaemonPolicy::default() };
         let missing_for = |controllers: &[&str]| {
             let controllers: Vec<String> = controllers.iter().map(|c| (*c).to_owned()).collect();
-            unenforceable_limits(&limits, &controllers).collect::<Vec<_>>()
+            unenforceable_limits(&policy, &controllers).collect::<Vec<_>>()
         };
         assert_eq!(missing_for(&[]), [("memoryMax", "memory"), ("cpuWeight", "cpu")]);
         assert_eq!(missing_for(&["cpu", "pids"]), [("memoryMax", "memory")]);

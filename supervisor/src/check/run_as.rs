@@ -202,7 +202,7 @@ impl RunAs {
     }
 
     /// Limit of open files set by the unit. `None`: there is no unit, or it sets none.
-    pub(super) fn files_max(&self) -> Option<u64> {
+    pub(super) fn nofile_limit(&self) -> Option<u64> {
         let value = self.unit.as_ref()?.value("LimitNOFILE")?;
         let hard = value.rsplit(':').next().unwrap_or(value);
         if hard == "infinity" { Some(u64::MAX) } else { hard.parse().ok() }
@@ -210,7 +210,7 @@ impl RunAs {
 
     /// Limit of locked memory for processes of the unit, or `default` if the unit sets none. `None`: there is no unit,
     /// so the caller's limit counts. Unit: bytes.
-    pub(super) fn memlock_max(&self, default: u64) -> Option<u64> {
+    pub(super) fn memlock_limit(&self, default: u64) -> Option<u64> {
         let Some(value) = self.unit.as_ref()?.value("LimitMEMLOCK") else { return Some(default) };
         let soft = value.split(':').next().unwrap_or(value);
         let digits = soft.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -278,17 +278,17 @@ pub(super) mod tests {
     #[test]
     fn access_depends_on_modes_of_all_ancestors() {
         let dir = tempfile::tempdir().unwrap();
-        let mode = |path: &Path, mode: u32| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        let set_mode = |path: &Path, mode: u32| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         let inner = dir.path().join("inner");
         fs::create_dir(&inner).unwrap();
         fs::write(inner.join("file"), "").unwrap();
         let other = Account { uid: 4711, gids: vec![4712], name: "im".into() };
-        mode(dir.path(), 0o755);
+        set_mode(dir.path(), 0o755);
         for (folder, file, can_create, can_read) in
             [(0o755, 0o644, false, true), (0o757, 0o600, true, false), (0o754, 0o644, false, false)]
         {
-            mode(&inner, folder);
-            mode(&inner.join("file"), file);
+            set_mode(&inner, folder);
+            set_mode(&inner.join("file"), file);
             assert_eq!(
                 (
                     other.can_access(&inner, Permission::CreateFiles),
@@ -298,16 +298,16 @@ pub(super) mod tests {
                 "{folder:o} {file:o}"
             );
         }
-        mode(&inner, 0o757);
-        mode(dir.path(), 0o700);
+        set_mode(&inner, 0o757);
+        set_mode(dir.path(), 0o700);
         assert!(!other.can_access(&inner, Permission::CreateFiles), "the folder above is closed");
         assert!(Account::caller().can_access(&inner, Permission::CreateFiles));
         let member = Account { gids: vec![fs::metadata(&inner).unwrap().gid()], ..other };
-        mode(dir.path(), 0o710);
-        mode(&inner, 0o070);
+        set_mode(dir.path(), 0o710);
+        set_mode(&inner, 0o070);
         assert!(member.can_access(&inner, Permission::CreateFiles), "by its group");
-        mode(&inner, 0o700);
-        mode(dir.path(), 0o755);
+        set_mode(&inner, 0o700);
+        set_mode(dir.path(), 0o755);
         let root = Account { uid: 0, ..member };
         assert!(
             root.mode_allows(&fs::metadata(&inner).unwrap(), 3)
@@ -340,12 +340,12 @@ pub(super) mod tests {
     fn reads_limits_delegation_and_capabilities_from_unit() {
         let shipped = run_as("LimitNOFILE=1000:2000\nDelegate=cpu memory\nCapabilityBoundingSet=\n");
         assert_eq!(
-            (shipped.files_max(), shipped.delegated_controllers()),
+            (shipped.nofile_limit(), shipped.delegated_controllers()),
             (Some(2000), Some(vec!["cpu".into(), "memory".into()]))
         );
         assert!(!shipped.can_bind(1) && shipped.can_bind(5100) && shipped.can_bind(0));
         let other = run_as("LimitNOFILE=infinity\nDelegate=no\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n");
-        assert_eq!((other.files_max(), other.delegated_controllers()), (Some(u64::MAX), None));
+        assert_eq!((other.nofile_limit(), other.delegated_controllers()), (Some(u64::MAX), None));
         assert!(other.can_bind(1));
         assert_eq!(run_as("Delegate=yes\n").delegated_controllers().unwrap().len(), 4);
     }

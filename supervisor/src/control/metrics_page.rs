@@ -3,16 +3,17 @@
 use wk_ctl::event_format::state_name;
 
 use super::ControlState;
-use crate::limits::METRICS_TIMEOUT;
+use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::metrics::merge;
-use crate::table::{InstanceView, State};
+use crate::process_table::{InstanceView, State};
 
 impl ControlState {
     pub(super) async fn metrics_page(&self) -> String {
         let snapshot = self.snapshot.borrow().clone();
         let scrapes = snapshot.instances.iter().filter(|v| v.pid != 0).map(|v| async {
-            let (health, _) = self.config.socket_paths(v.name, v.generation);
-            let page = crate::engine::daemon_calls::fetch_metrics(wk_rpc::dial_lazy(health), METRICS_TIMEOUT).await;
+            let (health_socket, _) = self.config.socket_paths(v.name, v.generation);
+            let page =
+                crate::engine::daemon_calls::fetch_metrics(wk_rpc::dial_lazy(health_socket), ADMIN_CALL_TIMEOUT).await;
             page.ok().map(|text| (v.name.to_string(), text))
         });
         let mut pages: Vec<(String, String)> = vec![("supervisor".into(), self.counters.render())];

@@ -24,7 +24,7 @@ use crate::control::ancestry::ancestry;
 use crate::control::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
 use crate::engine::{Snapshot, sys};
 use crate::observe::events::{EventCause, EventHub, new_event};
-use crate::table::InstanceView;
+use crate::process_table::InstanceView;
 
 /// A connection and its identified peer.
 #[derive(Debug)]

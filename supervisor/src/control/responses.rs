@@ -13,10 +13,10 @@ use super::ControlState;
 use crate::engine::{Explanation, Snapshot};
 use crate::observe::sampler::has_binary_changed;
 use crate::observe::timing::StartTiming;
+use crate::process_table::backoff::delay;
+use crate::process_table::cause::ProcessExit;
+use crate::process_table::{InstanceView, LastExit, Refusal, State, severity};
 use crate::spec::NodeSpec;
-use crate::table::backoff::delay;
-use crate::table::cause::Exit;
-use crate::table::{InstanceView, LastExit, Refusal, State, severity};
 
 /// Number of future restart delays to show.
 const BACKOFF_DELAYS_SHOWN: u32 = 6;
@@ -49,9 +49,9 @@ impl ControlState {
                 .filter(is_selected)
                 .map(|v| self.instance_status(snapshot, v, age))
                 .collect(),
-            ops: snapshot.node.ops.iter().filter(|o| o.state != "done").cloned().collect(),
+            ops: snapshot.node_status.ops.iter().filter(|o| o.state != "done").cloned().collect(),
             containment: self.containment.clone(),
-            ..snapshot.node.clone()
+            ..snapshot.node_status.clone()
         }
     }
 
@@ -83,7 +83,7 @@ impl ControlState {
             open_fds: sample.usage.open_fds,
             components: Vec::new(),
             crash_loop: view.crash_loop,
-            held: view.held,
+            held: view.on_hold,
             pending_restart,
             wanted: view.wanted,
             fds_max: sample.fds_max,
@@ -99,17 +99,17 @@ impl ControlState {
 
     pub(super) fn why_reply(&self, snapshot: &Snapshot, explanation: &Explanation) -> pb::WhyReply {
         let Some(view) = explanation.chain.first() else { return pb::WhyReply::default() };
-        let link = |v: &InstanceView| pb::WhyLink {
+        let to_chain_entry = |v: &InstanceView| pb::WhyLink {
             name: v.name.to_string(),
             state: state_name(v.state.into()),
             why: v.reason.clone(),
         };
-        let next_crash = view.crashes + 1;
+        let next_crash = view.weighted_crashes + 1;
         pb::WhyReply {
             code: 0,
             message: String::new(),
             instance: Some(self.instance_status(snapshot, view, Duration::ZERO)),
-            chain: explanation.chain.iter().map(link).collect(),
+            chain: explanation.chain.iter().map(to_chain_entry).collect(),
             last_exit: view
                 .last_exit
                 .as_ref()
@@ -120,7 +120,7 @@ impl ControlState {
                 .collect(),
             backoff_jitter: Some(explanation.backoff.jitter.0),
             backoff_reset_ms: Some(millis(explanation.backoff.reset_after.0)),
-            crashes: view.crashes,
+            crashes: view.weighted_crashes,
             next_attempt_ms: view.next_attempt.map(millis),
             cause: view.failure.map_or_else(String::new, |cause| cause.name().to_owned()),
         }
@@ -129,14 +129,14 @@ impl ControlState {
 
 /// Graph of requirements. Each daemon has the state of its worst slot.
 pub(crate) fn graph(node_spec: &NodeSpec, instances: &[InstanceView]) -> pb::GraphReply {
-    let nodes = node_spec.daemons.iter().map(|(daemon, node_spec)| {
+    let nodes = node_spec.daemons.iter().map(|(daemon, daemon_spec)| {
         let slots: Vec<&InstanceView> = instances.iter().filter(|v| v.name.daemon == *daemon).collect();
         let ready = slots.iter().filter(|v| v.state == State::Ready).count();
         let worst = slots.iter().map(|v| v.state).max_by_key(|state| severity(*state)).unwrap_or(State::Down);
         pb::GraphNode {
             daemon: daemon.name().into(),
-            requires: node_spec.requires.iter().map(|d| d.name().to_owned()).collect(),
-            required: node_spec.required,
+            requires: daemon_spec.requires.iter().map(|d| d.name().to_owned()).collect(),
+            required: daemon_spec.required,
             slots: u32::try_from(slots.len()).unwrap_or(u32::MAX),
             ready: u32::try_from(ready).unwrap_or(u32::MAX),
             state: state_name(worst.into()),
@@ -150,7 +150,7 @@ pub(super) fn start_timings(snapshot: &Snapshot) -> Vec<pb::Timing> {
     let mut timings: Vec<pb::Timing> = snapshot.start_history.iter().map(StartTiming::to_proto).collect();
     // Only starts of the whole node are recorded, so add the last start if it was a partial one. There is no last start
     // until this supervisor has completed one.
-    if let Some(last) = snapshot.node.timing.as_ref().filter(|last| timings.first() != Some(last)) {
+    if let Some(last) = snapshot.node_status.timing.as_ref().filter(|last| timings.first() != Some(last)) {
         timings.insert(0, last.clone());
     }
     timings
@@ -158,10 +158,10 @@ pub(super) fn start_timings(snapshot: &Snapshot) -> Vec<pb::Timing> {
 
 fn last_exit_to_proto(last_exit: &LastExit, ago: Duration) -> pb::LastExit {
     let (code, signal, core) = match last_exit.exit {
-        Exit::Code(code) => (Some(code), None, false),
-        Exit::Signal { signal, core } => (None, Some(signal), core),
-        Exit::OutOfMemory => (None, Some(9), false),
-        Exit::Unknown => (None, None, false),
+        ProcessExit::Code(code) => (Some(code), None, false),
+        ProcessExit::Signal { signal, core } => (None, Some(signal), core),
+        ProcessExit::OutOfMemory => (None, Some(9), false),
+        ProcessExit::Unknown => (None, None, false),
     };
     let (up_ms, ago_ms) = (millis(last_exit.uptime), millis(ago));
     let (text, from_outside) = (last_exit.text(), last_exit.is_from_outside());
@@ -234,7 +234,7 @@ mod tests {
     fn partial_start_does_not_hide_recorded_starts() {
         let start = |ms| StartTiming { total: Duration::from_millis(ms), ..StartTiming::default() };
         let snapshot = |last: Option<u64>, recorded: &[u64]| Snapshot {
-            node: pb::Snapshot { timing: last.map(|ms| start(ms).to_proto()), ..Default::default() },
+            node_status: pb::Snapshot { timing: last.map(|ms| start(ms).to_proto()), ..Default::default() },
             start_history: Arc::new(recorded.iter().map(|ms| start(*ms)).collect()),
             ..Snapshot::empty()
         };

@@ -15,9 +15,9 @@ use wk_types::{Exit, InstanceName};
 use super::ControlState;
 use crate::config::Config;
 use crate::control::roles::Actor;
-use crate::limits::METRICS_TIMEOUT;
+use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::observe::events::{EventCause, new_event};
-use crate::table::Refusal;
+use crate::process_table::Refusal;
 
 /// Longest time for which a log level can be changed.
 const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(3_600);
@@ -28,10 +28,10 @@ pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
     let setting = |(key, value): (String, String)| pb::Setting {
         value: redact_secrets(&value),
         default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
-        source: config.sources.get(&key.to_ascii_lowercase()).map(ToString::to_string).unwrap_or_default(),
+        source: config.key_sources.get(&key.to_ascii_lowercase()).map(ToString::to_string).unwrap_or_default(),
         waits: config.pending_keys.contains(&key),
         overruled: config
-            .overruled
+            .overridden
             .get(&key.to_ascii_lowercase())
             .map(|value| redact_secrets(value))
             .unwrap_or_default(),
@@ -92,11 +92,11 @@ impl ControlState {
             return Err(Refusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
         }
         let calls = running.iter().map(|(name, generation)| {
-            let (health, _) = self.config.socket_paths(*name, *generation);
+            let (health_socket, _) = self.config.socket_paths(*name, *generation);
             let request = SetLogFilterRequest { filter: filter.clone(), for_ms };
             async move {
-                let mut client = AdminClient::new(wk_rpc::dial_lazy(health));
-                let succeeded = matches!(timeout(METRICS_TIMEOUT, client.set_log_filter(request)).await, Ok(Ok(_)));
+                let mut client = AdminClient::new(wk_rpc::dial_lazy(health_socket));
+                let succeeded = matches!(timeout(ADMIN_CALL_TIMEOUT, client.set_log_filter(request)).await, Ok(Ok(_)));
                 (name.to_string(), succeeded)
             }
         });

@@ -22,14 +22,14 @@ use crate::observe::events::EventHub;
 use crate::observe::logs;
 
 /// Stream of snapshots: one now, one after each change, and at least one every [`STATUS_INTERVAL`].
-pub(super) fn watch_snapshots(snapshot: watch::Receiver<Arc<Snapshot>>) -> impl Stream<Item = Arc<Snapshot>> {
-    futures_util::stream::unfold((snapshot, false), |(mut snapshot, should_wait)| async move {
+pub(super) fn watch_snapshots(snapshot_rx: watch::Receiver<Arc<Snapshot>>) -> impl Stream<Item = Arc<Snapshot>> {
+    futures_util::stream::unfold((snapshot_rx, false), |(mut snapshot_rx, should_wait)| async move {
         // After a timeout, send a snapshot too. The stream only ends when the engine is gone.
-        if should_wait && matches!(tokio::time::timeout(STATUS_INTERVAL, snapshot.changed()).await, Ok(Err(_))) {
+        if should_wait && matches!(tokio::time::timeout(STATUS_INTERVAL, snapshot_rx.changed()).await, Ok(Err(_))) {
             return None;
         }
-        let latest = snapshot.borrow_and_update().clone();
-        Some((latest, (snapshot, true)))
+        let latest = snapshot_rx.borrow_and_update().clone();
+        Some((latest, (snapshot_rx, true)))
     })
 }
 
@@ -221,7 +221,7 @@ mod tests {
 
     /// Catalogue row 55: a subscriber that hangs is told how much it missed, and is disconnected.
     #[tokio::test]
-    async fn row_55_slow_subscriber_gets_lag_marker_and_is_dropped() {
+    async fn fault_55_slow_subscriber_gets_lag_marker_and_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let hub = EventHub::open(dir.path(), Arc::default());
         let (tx, mut rx) = mpsc::channel(1);

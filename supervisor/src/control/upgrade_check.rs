@@ -14,7 +14,7 @@ use wk_types::{Daemon, Exit, features};
 use super::ControlState;
 use crate::limits::CALL_TIMEOUT;
 use crate::observe::sampler::has_binary_changed;
-use crate::table::{OpKind, Refusal, State};
+use crate::process_table::{OpKind, Refusal, State};
 
 /// Timeout for a program that prints its features.
 const PROGRAM_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,8 +64,8 @@ async fn program_feature_level(program: &Path) -> Option<u32> {
     match query_program(program, "--features").await {
         Some(text) => text.trim().parse().ok(),
         // COMPAT: programs that do not know `--features` yet.
-        None if query_program(program, "--version").await?.contains(" 0.1.") => Some(features::RETENTION),
-        None => Some(features::MULTI_NODE),
+        None if query_program(program, "--version").await?.contains(" 0.1.") => Some(features::LEVEL_RETENTION),
+        None => Some(features::LEVEL_MULTI_NODE),
     }
 }
 

@@ -9,7 +9,7 @@ use super::Engine;
 use crate::observe::events::{EventCause, new_event};
 use crate::observe::logs;
 use crate::observe::timing::StartTiming;
-use crate::table::{Action, LineKind, OpResult, ProcessEvent};
+use crate::process_table::{Action, LineKind, OpResult, ProcessEvent};
 
 impl Engine {
     /// Carries out actions, and the further actions that result from them.
@@ -17,7 +17,7 @@ impl Engine {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
             if self.run_action(action) {
-                actions.extend(self.table.tick(self.now()));
+                actions.extend(self.process_table.tick(self.now()));
             }
         }
     }
@@ -30,12 +30,12 @@ impl Engine {
                 return true;
             }
             Action::Activate(name, generation) => self.children.activate(name, generation),
-            Action::Admit(name, generation) => self.children.admit(name, generation),
+            Action::AllowClients(name, generation) => self.children.allow_clients(name, generation),
             Action::Reexec(name, generation) => return self.reexec_daemon(name, generation),
             Action::Probe(name, generation) => self.children.probe(name, generation),
             Action::SampleActivity(name, generation) => {
                 let Some(pid) = self.children.pid(name) else { return false };
-                self.table.apply_event(
+                self.process_table.apply_event(
                     self.now(),
                     name,
                     generation,
@@ -63,7 +63,7 @@ impl Engine {
                 self.escalate(name);
                 return true;
             }
-            Action::RecordMetric(name, measure) => self.counters.record_measurement(name.daemon, &measure),
+            Action::RecordMetric(name, measurement) => self.counters.record_measurement(name.daemon, &measurement),
             Action::ReportTransition(event) => self.send_event(*event),
         }
         false
@@ -108,7 +108,7 @@ impl Engine {
 
     fn on_op_end(&mut self, op: u64, result: OpResult) {
         let request = self.operations.request(op).cloned();
-        if request.as_ref().is_some_and(crate::table::Request::is_whole_node) {
+        if request.as_ref().is_some_and(crate::process_table::Request::is_whole_node) {
             self.children.cancel_quiesce();
         }
         if let Some(request) = &request {
@@ -120,22 +120,24 @@ impl Engine {
         let details =
             pb::EventDetails { op, code: Some(result.code()), result: result.message.clone(), ..Default::default() };
         self.send_event(new_event(None, "operation", cause, text, details));
-        if let Some(timing) =
-            result.timing.as_ref().filter(|_| request.as_ref().is_some_and(crate::table::Request::is_whole_node))
+        if let Some(timing) = result
+            .timing
+            .as_ref()
+            .filter(|_| request.as_ref().is_some_and(crate::process_table::Request::is_whole_node))
         {
             self.start_history.add(timing.clone());
         }
         let log_tail = self.log_tails(&result.failed);
         let partial = request.as_ref().is_some_and(|r| !r.is_whole_node());
         let (exit, is_ready) = (result.exit, result.is_ready);
-        let result = pb::OpEnd { partial, ..op_result_to_proto(result, log_tail) };
-        self.console.print_op_end(&result, is_ready, &self.addresses());
+        let op_end = pb::OpEnd { partial, ..op_result_to_proto(result, log_tail) };
+        self.console.print_op_end(&op_end, is_ready, &self.addresses());
         self.operations.publish(
             op,
             pb::OpEvent {
                 op,
-                text: result.message.clone(),
-                end: Some(pb::op_event::End::Done(result)),
+                text: op_end.message.clone(),
+                end: Some(pb::op_event::End::Done(op_end)),
                 ..Default::default()
             },
         );
@@ -143,15 +145,15 @@ impl Engine {
             match exit {
                 Exit::Success => {
                     self.first_start = None;
-                    self.console.release_waiter(0);
+                    self.console.close_detach_pipe(0);
                 }
                 Exit::Cancelled => self.first_start = None,
                 _ => self.retry_or_exit(),
             }
-        } else if self.shutdown.has_started() && self.table.is_down() {
+        } else if self.shutdown.has_started() && self.process_table.is_down() {
             self.shutdown.finish();
         } else if self.shutdown.has_started() && exit == Exit::Bug {
-            self.shutdown.exit(Exit::Bug);
+            self.shutdown.set_exit_code(Exit::Bug);
         }
     }
 }
@@ -163,7 +165,7 @@ fn op_result_to_proto(result: OpResult, log_tail: Vec<String>) -> pb::OpEnd {
         message: result.message,
         timing: result.timing.as_ref().map(StartTiming::to_proto),
         stops: result.stops,
-        lost: result.quiesce_report.map(|quiesce_report| quiesce_report.unsettled),
+        lost: result.quiesce_report.map(|counts| counts.unsettled),
         retry_entries: report.retry_entries,
         pending_webhooks: report.pending_webhooks,
         log_tail,

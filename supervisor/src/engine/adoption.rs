@@ -2,8 +2,8 @@
 
 use super::Engine;
 use crate::observe::events::EventCause;
+use crate::process_table::{OpKind, ProcessEvent, Request};
 use crate::systemd::notify::PassedFds;
-use crate::table::{OpKind, ProcessEvent, Request};
 use crate::takeover::adopt::WatchedProcess;
 use crate::takeover::predecessor::InheritedState;
 
@@ -24,15 +24,15 @@ impl Engine {
             self.console.print_line(&format!("ended what was left in the control group of {name}"));
         }
         for (name, exit) in dead {
-            let generation = self.table.instances().find(|i| i.name == name).map_or(0, |i| i.generation);
-            let actions = self.table.step(self.now(), name, generation, ProcessEvent::Exited(exit));
+            let generation = self.process_table.instances().find(|i| i.name == name).map_or(0, |i| i.generation);
+            let actions = self.process_table.step(self.now(), name, generation, ProcessEvent::Exited(exit));
             self.run_actions(actions);
         }
         if child_count > 0 {
-            self.published.hold();
+            self.published.freeze_node_table();
         }
         let adopted = self
-            .table
+            .process_table
             .instances()
             .filter(|i| i.process.as_ref().is_some_and(|p| p.adopted && !p.dies_with_parent))
             .count();
@@ -55,7 +55,7 @@ impl Engine {
             }
         } else if first_start_done {
             self.first_start = None;
-            self.console.release_waiter(0);
+            self.console.close_detach_pipe(0);
         } else {
             self.begin_first_start();
         }
@@ -63,9 +63,9 @@ impl Engine {
 
     fn adopt_process(&mut self, watched: WatchedProcess) {
         let (name, generation) = (watched.marker.name, watched.marker.generation);
-        let process = self.table.instances().find(|i| i.name == name).and_then(|i| i.process.as_ref());
-        let (was_up, activated, admitted) = process.map_or((false, false, false), |p| {
-            (p.times.first_response.is_some(), p.times.activate.is_some(), p.admitted)
+        let process = self.process_table.instances().find(|i| i.name == name).and_then(|i| i.process.as_ref());
+        let (was_up, activated, accepts_clients) = process.map_or((false, false, false), |p| {
+            (p.times.first_response.is_some(), p.times.activate.is_some(), p.accepts_clients)
         });
         self.children.restore_limits(&self.config, name);
         self.watch_child(watched, was_up);
@@ -73,8 +73,8 @@ impl Engine {
         if activated {
             self.children.activate(name, generation);
         }
-        if admitted {
-            self.children.admit(name, generation);
+        if accepts_clients {
+            self.children.allow_clients(name, generation);
         }
         // Probe now, so that a daemon that hangs is found at once and not at its next liveness check. A daemon that has
         // never answered is covered by its start timeout.
@@ -85,15 +85,19 @@ impl Engine {
 
     /// Watches a new or adopted process. `was_up`: it has answered health checks before.
     pub(super) fn watch_child(&mut self, watched: WatchedProcess, was_up: bool) {
-        self.notifier.store_fd(&PassedFds::child_name(watched.marker.name), watched.process.pidfd());
+        self.notifier.store_fd(&PassedFds::child_fd_name(watched.marker.name), watched.process.pidfd());
         self.children.watch(&self.config, watched, was_up);
     }
 
     /// Request for the first start: the whole node, or the instances that the earlier supervisor wanted.
     pub(super) fn start_request(&self) -> Request {
-        let wanted: Vec<String> =
-            self.table.instances().filter(|i| self.table.is_wanted(i.name)).map(|i| i.name.to_string()).collect();
-        let is_whole_node = wanted.is_empty() || wanted.len() == self.table.instances().count();
+        let wanted: Vec<String> = self
+            .process_table
+            .instances()
+            .filter(|i| self.process_table.is_wanted(i.name))
+            .map(|i| i.name.to_string())
+            .collect();
+        let is_whole_node = wanted.is_empty() || wanted.len() == self.process_table.instances().count();
         Request::new(OpKind::Start, if is_whole_node { Vec::new() } else { wanted })
     }
 }

@@ -77,7 +77,7 @@ impl Cgroups {
         if !base.join("cgroup.kill").exists() {
             return Err(format!("{} is not a group of version 2 with cgroup.kill (Linux 5.14)", base.display()));
         }
-        let vacated = if *mode == CgroupMode::Auto { delegation::vacate(&base) } else { Ok(()) };
+        let vacated = if *mode == CgroupMode::Auto { delegation::move_self_to_leaf(&base) } else { Ok(()) };
         if let Err(err) = &vacated {
             tracing::warn!(%err, group = %base.display(),
                 "cannot leave the delegated control group: its child groups get no limits");
@@ -116,17 +116,17 @@ impl Cgroups {
     }
 
     /// Leaf of an instance. It need not exist.
-    pub fn leaf(&self, name: InstanceName) -> Leaf {
-        Leaf { dir: self.base.join(name.to_string()) }
+    pub fn leaf(&self, name: InstanceName) -> LeafCgroup {
+        LeafCgroup { dir: self.base.join(name.to_string()) }
     }
 
     /// Existing leaves.
-    pub fn leaves(&self) -> Vec<(InstanceName, Leaf)> {
+    pub fn leaves(&self) -> Vec<(InstanceName, LeafCgroup)> {
         leaves(&self.base)
     }
 
     /// Existing leaves in the folder that [`Self::open`] would use. Changes nothing.
-    pub fn existing_leaves(mode: &CgroupMode) -> Vec<(InstanceName, Leaf)> {
+    pub fn existing_leaves(mode: &CgroupMode) -> Vec<(InstanceName, LeafCgroup)> {
         mode.base_dir().map_or_else(|_| Vec::new(), |dir| leaves(&dir))
     }
 
@@ -135,7 +135,7 @@ impl Cgroups {
     ///
     /// If processes from the previous start are still in the leaf, kills them and fails, so that a later attempt
     /// succeeds. Also fails if the kernel refuses. Limits whose controller is not available are ignored.
-    pub fn create_leaf(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<File> {
+    pub fn create_leaf(&self, leaf: &LeafCgroup, limits: &DaemonPolicy) -> io::Result<File> {
         // Create the leaf anew, so that its counters start at 0 for each new process.
         if let Err(busy) = leaf.remove() {
             leaf.kill()?;
@@ -148,11 +148,11 @@ impl Cgroups {
 
     /// Sets the limits of an existing leaf again, if they were lost because the controllers were disabled in the
     /// meantime.
-    pub fn restore_limits(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
+    pub fn restore_limits(&self, leaf: &LeafCgroup, limits: &DaemonPolicy) -> io::Result<()> {
         if self.limits_were_reset { self.apply_limits(leaf, limits) } else { Ok(()) }
     }
 
-    fn apply_limits(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
+    fn apply_limits(&self, leaf: &LeafCgroup, limits: &DaemonPolicy) -> io::Result<()> {
         let has_controller = |c: &str| self.controllers.iter().any(|controller| controller == c);
         let mut settings = Vec::new();
         if has_controller("memory") {
@@ -167,18 +167,18 @@ impl Cgroups {
     }
 }
 
-fn leaves(base: &Path) -> Vec<(InstanceName, Leaf)> {
+fn leaves(base: &Path) -> Vec<(InstanceName, LeafCgroup)> {
     let entries = fs::read_dir(base).into_iter().flatten().flatten();
-    entries.filter_map(|e| Some((e.file_name().to_str()?.parse().ok()?, Leaf { dir: e.path() }))).collect()
+    entries.filter_map(|e| Some((e.file_name().to_str()?.parse().ok()?, LeafCgroup { dir: e.path() }))).collect()
 }
 
 /// Control group of one instance.
 #[derive(Debug, Clone)]
-pub struct Leaf {
+pub struct LeafCgroup {
     dir: PathBuf,
 }
 
-impl Leaf {
+impl LeafCgroup {
     /// Number of processes in the leaf, without zombies.
     pub fn process_count(&self) -> usize {
         fs::read_to_string(self.dir.join("cgroup.procs")).map_or(0, |text| text.lines().count())
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_79_missing_cgroup_tree_is_reported() {
+    fn fault_79_missing_cgroup_tree_is_reported() {
         assert_eq!(Cgroups::open(&CgroupMode::Off).unwrap_err(), "switched off");
         let dir = tempfile::tempdir().unwrap();
         let error = Cgroups::open(&CgroupMode::Dir(dir.path().into())).unwrap_err();
@@ -270,9 +270,9 @@ mod tests {
     }
 
     #[test]
-    fn row_6_oom_kills_are_counted() {
+    fn fault_6_oom_kills_are_counted() {
         let dir = tempfile::tempdir().unwrap();
-        let leaf = Leaf { dir: dir.path().into() };
+        let leaf = LeafCgroup { dir: dir.path().into() };
         assert_eq!((leaf.oom_kills(), leaf.is_populated()), (0, false));
         fs::write(dir.path().join("memory.events"), "low 0\nhigh 3\nmax 9\noom 2\noom_kill 4\noom_group_kill 1\n")
             .unwrap();

@@ -22,7 +22,7 @@ use crate::engine::process::Process;
 use crate::limits::KILL_GRACE;
 use crate::metrics::Counters;
 use crate::observe::logs::LogPosition;
-use crate::table::{ProcessEvent, TerminationStep};
+use crate::process_table::{ProcessEvent, TerminationStep};
 use crate::takeover::adopt::WatchedProcess;
 use crate::takeover::orphans;
 
@@ -54,7 +54,7 @@ pub(super) struct Children {
     liveness: watch::Sender<BTreeMap<Daemon, LivenessPolicy>>,
     /// Start of the first period of the liveness checks.
     clock_origin: Instant,
-    quiesce: JoinSet<()>,
+    quiesce_tasks: JoinSet<()>,
     /// Control groups of the instances, if they can be used.
     cgroups: Option<Cgroups>,
     counters: Arc<Counters>,
@@ -75,7 +75,7 @@ impl Children {
             engine_tx,
             liveness,
             clock_origin,
-            quiesce: JoinSet::new(),
+            quiesce_tasks: JoinSet::new(),
             cgroups,
             counters,
         }
@@ -85,8 +85,8 @@ impl Children {
     pub(super) fn watch(&mut self, config: &Config, watched: WatchedProcess, was_up: bool) {
         let WatchedProcess { marker, pid, start_time, process, .. } = watched;
         let (name, generation) = (marker.name, marker.generation);
-        let (health, _) = config.socket_paths(name, generation);
-        let channel = wk_rpc::dial::dial_lazy_with(health, health::DIAL_OPTIONS);
+        let (health_socket, _) = config.socket_paths(name, generation);
+        let channel = wk_rpc::dial::dial_lazy_with(health_socket, health::DIAL_OPTIONS);
         let event_tx = ProcessEventSender { tx: self.engine_tx.clone(), name, generation };
         let leaf = self.cgroups.as_ref().map(|c| c.leaf(name)).filter(|leaf| leaf.contains(pid));
         let process = process.with_cgroup(leaf);
@@ -112,7 +112,7 @@ impl Children {
     }
 
     /// Makes a call to a child. The task ends with the process.
-    fn call<F>(&mut self, name: InstanceName, generation: u64, call: impl FnOnce(&Child, ProcessEventSender) -> F)
+    fn spawn_call<F>(&mut self, name: InstanceName, generation: u64, call: impl FnOnce(&Child, ProcessEventSender) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -124,15 +124,15 @@ impl Children {
     }
 
     pub(super) fn activate(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, event_tx| daemon_calls::activate(child.channel.clone(), event_tx));
+        self.spawn_call(name, generation, |child, event_tx| daemon_calls::activate(child.channel.clone(), event_tx));
     }
 
-    pub(super) fn admit(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, _| daemon_calls::admit(child.channel.clone()));
+    pub(super) fn allow_clients(&mut self, name: InstanceName, generation: u64) {
+        self.spawn_call(name, generation, |child, _| daemon_calls::allow_clients(child.channel.clone()));
     }
 
     pub(super) fn probe(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, event_tx| {
+        self.spawn_call(name, generation, |child, event_tx| {
             health::probe(child.channel.clone(), event_tx, child.process.pid())
         });
     }
@@ -146,7 +146,7 @@ impl Children {
         request: ReexecRequest,
         config_fingerprint: u64,
     ) {
-        self.call(name, generation, |child, event_tx| {
+        self.spawn_call(name, generation, |child, event_tx| {
             daemon_calls::reexec(child.channel.clone(), request, config_fingerprint, event_tx)
         });
     }
@@ -166,11 +166,11 @@ impl Children {
             let engine_tx = engine_tx.clone();
             async move { engine_tx.send(Msg::QuiesceReport(op, report, done)).await.unwrap_or_default() }
         };
-        self.quiesce.spawn(wk_ctl::quiesce::run(daemons, deadline, send));
+        self.quiesce_tasks.spawn(wk_ctl::quiesce::run(daemons, deadline, send));
     }
 
     pub(super) fn cancel_quiesce(&mut self) {
-        self.quiesce.abort_all();
+        self.quiesce_tasks.abort_all();
     }
 
     /// Sends the signal of this step.
@@ -285,8 +285,7 @@ impl Children {
     pub(super) fn clear_stale_cgroups(&self) -> Vec<InstanceName> {
         let leaves = self.cgroups.iter().flat_map(Cgroups::leaves).filter(|(name, _)| !self.by_name.contains_key(name));
         let emptied = leaves.filter(|(name, leaf)| {
-            let emptied = leaf.kill_and_remove();
-            emptied
+            leaf.kill_and_remove()
                 .inspect_err(|err| tracing::error!(%name, %err, "control group of a dead daemon not emptied"))
                 .unwrap_or(false)
         });

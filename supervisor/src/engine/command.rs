@@ -13,9 +13,9 @@ use crate::config_diff::parse_values;
 use crate::control::roles::Actor;
 use crate::observe::events::{EventCause, new_event};
 use crate::observe::logs::LogPosition;
-use crate::table::cause::SentSignal;
-use crate::table::plan::StartEstimates;
-use crate::table::{InstanceView, OpKind, Refusal, Request};
+use crate::process_table::cause::SentSignal;
+use crate::process_table::plan::StartEstimates;
+use crate::process_table::{InstanceView, OpKind, Refusal, Request};
 
 /// SIGKILL, which no process survives.
 const SIGKILL: i32 = 9;
@@ -72,14 +72,15 @@ impl Engine {
 
     /// Steps that an operation would take.
     pub(crate) fn plan(&self, request: &Request) -> Result<pb::PlanReply, Refusal> {
-        let plan = self.table.plan(request, &StartEstimates::from_history(self.start_history.timings()))?;
-        let disconnects = self.table.disconnect_reason(request, &parse_values(&self.config.json)).unwrap_or_default();
+        let plan = self.process_table.plan(request, &StartEstimates::from_history(self.start_history.timings()))?;
+        let disconnects =
+            self.process_table.disconnect_reason(request, &parse_values(&self.config.json)).unwrap_or_default();
         Ok(pb::PlanReply { disconnects: Some(disconnects.to_owned()), ..plan })
     }
 
     /// Cancels an operation. Returns a text that says what happens now.
     pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, Refusal> {
-        let result = self.table.cancel(self.now(), op, &actor.to_string());
+        let result = self.process_table.cancel(self.now(), op, &actor.to_string());
         if let Ok(text) = &result {
             self.record_cancel(Some(actor), format!("operation {op} cancelled: {text}"), text);
         }
@@ -89,12 +90,12 @@ impl Engine {
     /// Handles a report that a connection between daemons makes no progress: probes the process at its other end.
     pub(crate) fn on_stall_report(&mut self, name: InstanceName, incarnation: u64) {
         self.counters.stalls.inc();
-        self.table.on_stall_report(name, incarnation);
+        self.process_table.on_stall_report(name, incarnation);
     }
 
     /// Records that a process has applied the node table of this epoch.
     pub(crate) fn on_epoch_ack(&mut self, name: InstanceName, incarnation: u64, epoch: u64) {
-        self.table.ack_epoch(name, incarnation, epoch);
+        self.process_table.ack_epoch(name, incarnation, epoch);
     }
 
     /// Past and future events of an operation.
@@ -118,7 +119,7 @@ impl Engine {
 
     /// Cancels an operation whose caller has disconnected (`--cancel-on-disconnect`).
     pub(super) fn on_caller_disconnect(&mut self, op: u64) {
-        if let Ok(text) = self.table.cancel(self.now(), op, "the end of its caller") {
+        if let Ok(text) = self.process_table.cancel(self.now(), op, "the end of its caller") {
             self.record_cancel(None, format!("operation {op} cancelled, its caller has left: {text}"), &text);
         }
     }
@@ -144,14 +145,14 @@ impl Engine {
         if let OpKind::Scale(daemon, slots) = request.kind {
             self.check_fd_budget(daemon, slots)?;
         }
-        for (daemon, slots) in self.table.required_surge_slots(&request) {
+        for (daemon, slots) in self.process_table.required_surge_slots(&request) {
             self.check_fd_budget(daemon, slots)?;
         }
         if request.kind == OpKind::Start {
             let opened = self.ports.open(&self.config.public_addrs, &mut self.notifier);
             opened.map_err(|e| Refusal::new(Exit::RolledBack, format!("start failed: {e}; nothing was started")))?;
         }
-        let id = self.table.begin_op(self.now(), request.clone())?;
+        let id = self.process_table.begin_op(self.now(), request.clone())?;
         if request.kind == OpKind::Stop && request.params.supervisor_too {
             self.shutdown.begin();
         }
@@ -178,9 +179,9 @@ impl Engine {
         actor: &Actor,
     ) -> Result<String, Refusal> {
         let (affected, verb) = match command {
-            InstanceCommand::Hold => (self.table.hold(names)?, "held"),
-            InstanceCommand::Unhold => (self.table.unhold(names)?, "no longer held"),
-            InstanceCommand::Reset => (self.table.reset(names)?, "reset"),
+            InstanceCommand::Hold => (self.process_table.hold(names)?, "held"),
+            InstanceCommand::Unhold => (self.process_table.unhold(names)?, "no longer held"),
+            InstanceCommand::Reset => (self.process_table.reset(names)?, "reset"),
             InstanceCommand::Signal(signal, restart_delay) => {
                 (self.send_signal(names, SentSignal { signal, sender: actor.to_string() }, restart_delay)?, "signalled")
             }
@@ -206,17 +207,17 @@ impl Engine {
         restart_delay: Option<Duration>,
     ) -> Result<Vec<InstanceName>, Refusal> {
         let (found, restart_delay) =
-            (self.table.resolve(names)?, restart_delay.filter(|_| sent_signal.signal == SIGKILL));
+            (self.process_table.resolve_names(names)?, restart_delay.filter(|_| sent_signal.signal == SIGKILL));
         if restart_delay.is_some() {
-            self.table.check_restartable(&found)?;
+            self.process_table.check_restartable(&found)?;
         }
         let mut signalled = Vec::new();
         for name in found {
             let Some(delivered) = self.children.send_raw_signal(name, sent_signal.signal) else { continue };
             delivered.map_err(|e| Refusal::new(Exit::Bug, format!("{name}: {e}")))?;
-            self.table.record_signal(name, sent_signal.clone());
+            self.process_table.record_signal(name, sent_signal.clone());
             if let Some(restart_delay) = restart_delay {
-                self.table.record_kill(name, restart_delay);
+                self.process_table.record_kill(name, restart_delay);
             }
             signalled.push(name);
         }
@@ -230,8 +231,8 @@ impl Engine {
     /// Explains the state of an instance. `None`: it does not exist.
     pub(crate) fn explain(&self, name: InstanceName) -> Option<Explanation> {
         let now = self.now();
-        let chain = self.table.cause_chain(now, name);
-        let last_exit_age = chain.first()?.last_exit.as_ref().map(|end| now.saturating_sub(end.at));
+        let chain = self.process_table.cause_chain(now, name);
+        let last_exit_age = chain.first()?.last_exit.as_ref().map(|last_exit| now.saturating_sub(last_exit.at));
         let backoff = self.config.spec.policy(name.daemon).backoff;
         Some(Explanation { chain, last_exit_age, log_start: self.children.log_start(name), backoff })
     }

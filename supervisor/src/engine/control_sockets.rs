@@ -43,7 +43,7 @@ impl SocketKind {
     /// Creates the socket and replaces an existing file. If other users have a role, they may connect to the control
     /// socket. Their credentials decide what they may do, not the mode of the file.
     pub fn bind(self, config: &Config) -> io::Result<StdListener> {
-        let (path, allow_others) = (self.path(config), self == Self::Control && config.roles.has_groups());
+        let (path, allow_others) = (self.path(config), self == Self::Control && config.access_policy.has_groups());
         if allow_others {
             // Other users need access to the folder of the control socket. The folders of the other sockets stay
             // closed.

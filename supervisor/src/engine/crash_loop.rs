@@ -6,15 +6,18 @@ use wk_types::InstanceName;
 use super::Engine;
 use crate::limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
 use crate::observe::events;
-use crate::table::cause::Cause;
-use crate::table::{OpKind, Request};
+use crate::process_table::cause::FailureCause;
+use crate::process_table::{OpKind, Request};
 
 impl Engine {
-    pub(super) fn report_crash_loop(&mut self, name: InstanceName, cause: &Cause) {
+    pub(super) fn report_crash_loop(&mut self, name: InstanceName, cause: &FailureCause) {
         self.counters.record_crash_loop(name.daemon);
         let window = CRASH_LOOP_WINDOW.as_secs();
-        let last_cause =
-            self.table.instances().find(|i| i.name == name).map_or_else(|| cause.to_string(), |i| i.cause_text(cause));
+        let last_cause = self
+            .process_table
+            .instances()
+            .find(|i| i.name == name)
+            .map_or_else(|| cause.to_string(), |i| i.cause_text(cause));
         let text = format!(
             "crash loop: {CRASH_LOOP_COUNT} crashes within {window} s, the last one: {last_cause}; it is tried again"
         );

@@ -1,4 +1,4 @@
-//! Calls from the supervisor to a daemon: activation, admission, reexec, metrics.
+//! Calls from the supervisor to a daemon: activation, allowing clients, reexec, metrics.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use wk_proto::lifecycle::v1::{
 
 use crate::engine::ProcessEventSender;
 use crate::limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_TIMEOUT};
-use crate::table::{ProcessEvent, ReexecOutcome};
+use crate::process_table::{ProcessEvent, ReexecOutcome};
 
 /// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its
 /// start waits for outside this machine. The owner drops this task when the process ends.
@@ -88,8 +88,8 @@ async fn activate_with_retry(channel: Channel) -> ActivateReply {
     }
 }
 
-/// Tells the daemon that clients are admitted, and retries until it has answered.
-pub(crate) async fn admit(channel: Channel) {
+/// Tells the daemon that it may accept clients, and retries until it has answered.
+pub(crate) async fn allow_clients(channel: Channel) {
     let mut client = LifecycleClient::new(channel);
     loop {
         match timeout(CALL_TIMEOUT, client.admit(AdmitRequest {})).await {

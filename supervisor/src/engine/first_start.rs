@@ -65,7 +65,7 @@ impl Engine {
                     first_start.retries_left
                 ));
             }
-            None => self.shutdown.exit(Exit::StartFailed),
+            None => self.shutdown.set_exit_code(Exit::StartFailed),
         }
     }
 }

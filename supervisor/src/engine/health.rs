@@ -13,7 +13,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use wk_config::LivenessPolicy;
-use wk_node::probe::{CHECK_TIMEOUT, LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
+use wk_node::probe::{CHECK_TIMEOUT, HOST_LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
 use wk_rpc::dial::DialOptions;
 use wk_rpc::serve::INSTANCE_HEADER;
 use wk_types::Daemon;
@@ -22,7 +22,7 @@ use crate::engine::ProcessEventSender;
 use crate::engine::proc;
 use crate::limits::{HEALTH_GRACE, HEALTH_RETRY_DELAY};
 use crate::metrics::Counters;
-use crate::table::{ProbeResult, ProcessEvent};
+use crate::process_table::{ProbeResult, ProcessEvent};
 
 /// Health service that reports whether a daemon can take work.
 const READY_SERVICE: &str = "wk.ready";
@@ -156,7 +156,7 @@ pub(crate) async fn run_liveness_checks(
             continue;
         }
         // If the supervisor itself was late (host stalled, machine suspended), a miss says nothing about the daemon.
-        let was_late = lag > policy.timeout.0 || sent_at.elapsed() > policy.timeout.0 + LAG_MAX;
+        let was_late = lag > policy.timeout.0 || sent_at.elapsed() > policy.timeout.0 + HOST_LAG_MAX;
         let outcome = classify_no_response(pid);
         if !was_late && outcome != ProbeResult::Responded {
             missed = true;

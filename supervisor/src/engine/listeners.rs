@@ -21,7 +21,7 @@ pub type ListenerFds = Vec<(&'static str, OwnedFd)>;
 #[derive(Debug, Default)]
 pub struct Listeners {
     /// `None`: only the daemon that accepts on it has the socket. It is bound again when that process is gone.
-    open: Vec<(PublicAddr, Option<TcpListener>)>,
+    entries: Vec<(PublicAddr, Option<TcpListener>)>,
 }
 
 /// An address cannot be used.
@@ -54,16 +54,16 @@ impl Listeners {
         addrs: &[PublicAddr],
         passed_fds: &mut PassedFds,
     ) -> Result<Self, BindError> {
-        let mut open = Vec::with_capacity(addrs.len());
+        let mut entries = Vec::with_capacity(addrs.len());
         for addr in addrs {
             let inherited = passed_fds.take_listener(addr).map(|l| l.set_nonblocking(true).map(|()| l));
             let listener = inherited.unwrap_or_else(|| bind(addr.addr)).map_err(|source| {
                 let port_owner = (source.kind() == io::ErrorKind::AddrInUse).then(|| port_owner(addr.addr)).flatten();
                 BindError { public_addr: *addr, source, port_owner }
             })?;
-            open.push((*addr, Some(listener)));
+            entries.push((*addr, Some(listener)));
         }
-        Ok(Self { open })
+        Ok(Self { entries })
     }
 
     /// Applies a changed list of addresses: binds new ones, closes removed ones, and keeps the others open. If one
@@ -74,9 +74,10 @@ impl Listeners {
     /// The first address that cannot be used.
     pub fn reconfigure(&mut self, addrs: &[PublicAddr]) -> Result<(), BindError> {
         let is_unchanged = |open: &PublicAddr| addrs.contains(open);
-        let added: Vec<PublicAddr> = addrs.iter().filter(|w| self.open.iter().all(|(a, _)| a != *w)).copied().collect();
+        let added: Vec<PublicAddr> =
+            addrs.iter().filter(|w| self.entries.iter().all(|(a, _)| a != *w)).copied().collect();
         let removed: Vec<&TcpListener> =
-            self.open.iter().filter(|(a, _)| !is_unchanged(a)).filter_map(|(_, l)| l.as_ref()).collect();
+            self.entries.iter().filter(|(a, _)| !is_unchanged(a)).filter_map(|(_, l)| l.as_ref()).collect();
         let on_same_port = |addr: SocketAddr| {
             removed.iter().filter(move |l| l.local_addr().is_ok_and(|old| old.port() == addr.port()))
         };
@@ -92,19 +93,19 @@ impl Listeners {
             removed.iter().for_each(|old| set_reuse_port(old, false).unwrap_or_default());
         }
         let opened = opened?;
-        self.open.retain(|(a, _)| is_unchanged(a));
-        self.open.extend(opened.open);
-        self.open.sort_by_key(|(a, _)| addrs.iter().position(|w| w == a));
+        self.entries.retain(|(a, _)| is_unchanged(a));
+        self.entries.extend(opened.entries);
+        self.entries.sort_by_key(|(a, _)| addrs.iter().position(|w| w == a));
         Ok(())
     }
 
     pub fn is_closed(&self) -> bool {
-        self.open.is_empty()
+        self.entries.is_empty()
     }
 
     /// Calls `visit` with each listener and its name.
     pub fn for_each(&self, mut visit: impl FnMut(&'static str, &TcpListener)) {
-        self.open
+        self.entries
             .iter()
             .filter_map(|(addr, l)| Some((addr.name, l.as_ref()?)))
             .for_each(|(name, listener)| visit(name, listener));
@@ -112,7 +113,7 @@ impl Listeners {
 
     /// Closes the supervisor's copies.
     pub fn close(&mut self) {
-        self.open.clear();
+        self.entries.clear();
     }
 
     /// Takes over the listeners of an earlier supervisor. Uses the copy that systemd kept, or calls `copy` to duplicate
@@ -139,17 +140,17 @@ impl Listeners {
                 || if is_daemon_running(addr.daemon) && record.is_some() { None } else { bind(addr.addr).ok() };
             stored.or_else(copied).or_else(rebind)
         };
-        Self { open: addrs.iter().map(|addr| (*addr, recover_one(addr))).collect() }
+        Self { entries: addrs.iter().map(|addr| (*addr, recover_one(addr))).collect() }
     }
 
     /// Open listeners by configuration key.
     pub fn by_key(&self) -> impl Iterator<Item = (&'static str, &TcpListener)> {
-        self.open.iter().filter_map(|(addr, l)| Some((addr.key, l.as_ref()?)))
+        self.entries.iter().filter_map(|(addr, l)| Some((addr.key, l.as_ref()?)))
     }
 
     /// Labels of the listeners that only their daemon holds.
     pub fn daemon_only_labels(&self) -> Vec<&'static str> {
-        self.open.iter().filter(|(_, l)| l.is_none()).map(|(a, _)| a.label).collect()
+        self.entries.iter().filter(|(_, l)| l.is_none()).map(|(a, _)| a.label).collect()
     }
 
     /// Records of the listeners for the next supervisor.
@@ -158,7 +159,7 @@ impl Listeners {
             let inode = listener.as_ref().and_then(socket_inode)?;
             Some(ListenerRecord { key: addr.key.to_owned(), configured_addr: addr.addr.to_string(), inode })
         };
-        self.open.iter().filter_map(record).collect()
+        self.entries.iter().filter_map(record).collect()
     }
 
     /// Duplicates the listeners for a new process of a daemon. The daemon's previous process must have ended.
@@ -167,7 +168,7 @@ impl Listeners {
     /// No descriptor is free, or an address that its last process held cannot be bound.
     pub fn dup_for_daemon(&mut self, daemon: Daemon) -> io::Result<ListenerFds> {
         let mut fds = Vec::new();
-        for (addr, listener) in self.open.iter_mut().filter(|(a, _)| a.daemon == daemon) {
+        for (addr, listener) in self.entries.iter_mut().filter(|(a, _)| a.daemon == daemon) {
             let listener = match listener {
                 Some(listener) => listener,
                 none => none.insert(bind(addr.addr)?),
@@ -184,7 +185,7 @@ impl Listeners {
     pub fn addresses(&self) -> Vec<String> {
         let local_addr =
             |a: &PublicAddr, l: &Option<TcpListener>| l.as_ref().and_then(|l| l.local_addr().ok()).unwrap_or(a.addr);
-        self.open.iter().map(|(a, l)| format!("{} {}", a.label, local_addr(a, l))).collect()
+        self.entries.iter().map(|(a, l)| format!("{} {}", a.label, local_addr(a, l))).collect()
     }
 }
 
@@ -243,7 +244,7 @@ mod tests {
             addr: addr.parse().unwrap(),
         };
         let mut listeners = Listeners::open(&[public_addr("127.0.0.1:0")], &mut PassedFds::default()).unwrap();
-        let port = listeners.open[0].1.as_ref().unwrap().local_addr().unwrap().port();
+        let port = listeners.entries[0].1.as_ref().unwrap().local_addr().unwrap().port();
         let can_connect = |ip: &str| TcpStream::connect((ip, port)).is_ok();
         let mut daemon_fds = listeners.dup_for_daemon(Daemon::Api).unwrap();
         for (addr, is_wildcard) in [("0.0.0.0", true), ("127.0.0.1", false), ("0.0.0.0", true)] {

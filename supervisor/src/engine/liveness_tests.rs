@@ -11,8 +11,8 @@ use wk_types::Daemon;
 use super::{Msg, ProcessEventSender};
 use crate::engine::health::LivenessSchedule;
 use crate::metrics::Counters;
+use crate::process_table::{ProbeResult, ProcessEvent};
 use crate::spec::NodeSpec;
-use crate::table::{ProbeResult, ProcessEvent};
 
 /// Defaults of the configuration.
 const LIVENESS_PERIOD: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ fn schedule(clock_origin: Instant) -> LivenessSchedule {
 
 /// The machine was paused, so the check was sent too late.
 #[tokio::test(start_paused = true)]
-async fn row_14_check_sent_late_is_not_a_miss() {
+async fn fault_14_check_sent_late_is_not_a_miss() {
     let dir = tempfile::tempdir().unwrap();
     let (tx, mut rx) = mpsc::channel(8);
     let event_tx = ProcessEventSender { tx, name: "api@0".parse().unwrap(), generation: 1 };
@@ -58,7 +58,7 @@ async fn row_14_check_sent_late_is_not_a_miss() {
 
 /// The machine was paused between the request and the response.
 #[tokio::test(start_paused = true)]
-async fn row_14_check_spanning_a_pause_is_not_a_miss() {
+async fn fault_14_check_spanning_a_pause_is_not_a_miss() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("silent.sock");
     // Accepts connections, but never answers.
@@ -96,7 +96,7 @@ async fn row_14_check_spanning_a_pause_is_not_a_miss() {
 /// A debugger may hold the daemon for any time. Checks, pings and new connections then find a socket that does not
 /// answer.
 #[tokio::test(start_paused = true)]
-async fn row_20_daemon_under_debugger_is_not_flagged() {
+async fn fault_20_daemon_under_debugger_is_not_flagged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("held.sock");
     let _listener = std::os::unix::net::UnixListener::bind(&path).unwrap();

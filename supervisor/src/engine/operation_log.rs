@@ -9,7 +9,7 @@ use wk_proto::supervisor::v1 as pb;
 
 use crate::control::roles::Actor;
 use crate::limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
-use crate::table::Request;
+use crate::process_table::Request;
 
 /// Interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,7 +113,7 @@ impl OperationLog {
         let summary = |(id, e): (&u64, &Entry)| {
             let blockers = blockers_for(*id);
             let names = match e.request.kind {
-                crate::table::OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
+                crate::process_table::OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
                 _ => e.request.params.names.clone(),
             };
             pb::OpSummary {

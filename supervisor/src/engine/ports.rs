@@ -39,7 +39,7 @@ impl Ports {
 
     /// Closes the listeners and their copies, so that no client is queued for a node that is down.
     pub(super) fn close(&mut self, systemd: &mut Notifier) {
-        self.listeners.for_each(|name, _| systemd.remove_fd(&PassedFds::listener_name(name)));
+        self.listeners.for_each(|name, _| systemd.remove_fd(&PassedFds::listener_fd_name(name)));
         self.listeners.close();
     }
 
@@ -56,7 +56,7 @@ impl Ports {
         }
         self.listeners.reconfigure(new)?;
         if old != new {
-            old.iter().for_each(|addr| systemd.remove_fd(&PassedFds::listener_name(addr.name)));
+            old.iter().for_each(|addr| systemd.remove_fd(&PassedFds::listener_fd_name(addr.name)));
             self.store_in_systemd(systemd);
         }
         Ok(())
@@ -64,6 +64,6 @@ impl Ports {
 
     /// Makes systemd keep copies of the listeners.
     pub(super) fn store_in_systemd(&self, systemd: &mut Notifier) {
-        self.listeners.for_each(|name, listener| systemd.store_fd(&PassedFds::listener_name(name), listener));
+        self.listeners.for_each(|name, listener| systemd.store_fd(&PassedFds::listener_fd_name(name), listener));
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn with_sockets(inodes: &[u64]) -> impl Iterator<Item = Process> {
 /// Listening sockets that conflict with an address.
 pub(crate) fn listening_inodes(addr: SocketAddr) -> Vec<u64> {
     let ip = addr.ip().to_canonical();
-    let overlaps = |bound_addr: IpAddr| bound_addr == ip || bound_addr.is_unspecified() || ip.is_unspecified();
+    let overlaps = |bound_ip: IpAddr| bound_ip == ip || bound_ip.is_unspecified() || ip.is_unspecified();
     let sockets = [tcp(), tcp6()].into_iter().flatten().flatten().filter(|row| row.state == TcpState::Listen);
     let conflicting = sockets
         .filter(|row| row.local_address.port() == addr.port() && overlaps(row.local_address.ip().to_canonical()));

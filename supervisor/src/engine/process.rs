@@ -10,12 +10,12 @@ use std::time::Instant;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, pidfd_send_signal, waitid};
 use wk_ctl::resource_usage::read_usage;
 
-use crate::engine::cgroup::Leaf;
+use crate::engine::cgroup::LeafCgroup;
 use crate::engine::proc;
 use crate::engine::sys;
 use crate::limits::EXIT_STATUS_TIMEOUT;
-use crate::table::cause::Exit;
-use crate::table::{ActivitySample, TerminationStep};
+use crate::process_table::cause::ProcessExit;
+use crate::process_table::{ActivitySample, TerminationStep};
 use crate::takeover::{marker, orphans};
 
 /// A daemon process: a child that has not been reaped, or a process that an earlier supervisor started.
@@ -26,7 +26,7 @@ pub struct Process {
     is_child: bool,
     /// Marker in its environment (`WK_INSTANCE`). Processes that it starts inherit the marker, unless they remove it.
     identity: Arc<str>,
-    cgroup: Option<Arc<Leaf>>,
+    cgroup: Option<Arc<LeafCgroup>>,
 }
 
 impl Process {
@@ -43,7 +43,7 @@ impl Process {
 
     /// Sets its control group.
     #[must_use]
-    pub fn with_cgroup(self, leaf: Option<Leaf>) -> Self {
+    pub fn with_cgroup(self, leaf: Option<LeafCgroup>) -> Self {
         Self { cgroup: leaf.map(Arc::new), ..self }
     }
 
@@ -152,7 +152,7 @@ impl Process {
     /// Reaps the process, removes its empty control group, and returns the exit status. Must be called once, after
     /// [`Self::kill_leftovers`], because the pid can be reused afterwards.
     #[must_use]
-    pub fn reap(&self) -> Exit {
+    pub fn reap(&self) -> ProcessExit {
         let exit = self.exit_status();
         let oom_killed = self.cgroup.as_ref().is_some_and(|cgroup| cgroup.oom_kills() > 0);
         if let Some(Err(err)) = self.cgroup.as_ref().map(|cgroup| cgroup.remove()) {
@@ -161,23 +161,23 @@ impl Process {
         classify_oom(exit, oom_killed)
     }
 
-    fn exit_status(&self) -> Exit {
+    fn exit_status(&self) -> ProcessExit {
         if !self.is_child {
-            return self.non_child_status().unwrap_or(Exit::Unknown);
+            return self.non_child_status().unwrap_or(ProcessExit::Unknown);
         }
         match waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG) {
             Ok(Some(status)) => match (status.exit_status(), status.terminating_signal()) {
-                (Some(code), _) => Exit::Code(code),
-                (None, Some(signal)) => Exit::Signal { signal, core: status.dumped() },
-                (None, None) => Exit::Unknown,
+                (Some(code), _) => ProcessExit::Code(code),
+                (None, Some(signal)) => ProcessExit::Signal { signal, core: status.dumped() },
+                (None, None) => ProcessExit::Unknown,
             },
-            _ => Exit::Unknown,
+            _ => ProcessExit::Unknown,
         }
     }
 
     /// Exit status of a process that is not a child. Until its parent reaps the process, `/proc` shows the status.
     /// Afterwards only the pidfd has it, on Linux 6.15 or newer.
-    fn non_child_status(&self) -> Option<Exit> {
+    fn non_child_status(&self) -> Option<ProcessExit> {
         let status = sys::exit_status(self.pidfd.as_fd()).or_else(|| zombie_status(self.pid()))?;
         Some(status.into())
     }
@@ -185,9 +185,9 @@ impl Process {
 
 /// Recognizes a process that was killed because memory ran out. Its exit status shows only SIGKILL, or nothing for an
 /// adopted process before Linux 6.15.
-fn classify_oom(exit: Exit, oom_killed: bool) -> Exit {
+fn classify_oom(exit: ProcessExit, oom_killed: bool) -> ProcessExit {
     match exit {
-        Exit::Signal { signal: 9, .. } | Exit::Unknown if oom_killed => Exit::OutOfMemory,
+        ProcessExit::Signal { signal: 9, .. } | ProcessExit::Unknown if oom_killed => ProcessExit::OutOfMemory,
         exit => exit,
     }
 }
@@ -261,7 +261,7 @@ mod tests {
         let process = Process::new(pid, pidfd, "api@0/1/1");
         waitid(WaitId::PidFd(process.pidfd()), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
         assert_eq!(proc::stat(process.pid()).map(|stat| stat.state), Some('Z'));
-        assert_eq!(process.reap(), Exit::Code(7));
+        assert_eq!(process.reap(), ProcessExit::Code(7));
         assert_eq!(
             waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG).unwrap_err(),
             rustix::io::Errno::CHILD
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn row_4_core_dump_is_reported() {
+    fn fault_4_core_dump_is_reported() {
         let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap();
         let core_limit = rustix::process::getrlimit(rustix::process::Resource::Core).maximum;
         if pattern.starts_with(['|', '/', '@']) || core_limit.is_some() {
@@ -287,13 +287,17 @@ mod tests {
     }
 
     #[test]
-    fn row_6_oom_kill_is_distinguished_from_other_kills() {
-        let killed = Exit::Signal { signal: 9, core: false };
-        assert_eq!((classify_oom(killed, true), classify_oom(killed, false)), (Exit::OutOfMemory, killed));
+    fn fault_6_oom_kill_is_distinguished_from_other_kills() {
+        let killed = ProcessExit::Signal { signal: 9, core: false };
+        assert_eq!((classify_oom(killed, true), classify_oom(killed, false)), (ProcessExit::OutOfMemory, killed));
         assert_eq!(
-            (classify_oom(Exit::Unknown, true), classify_oom(Exit::Unknown, false)),
-            (Exit::OutOfMemory, Exit::Unknown)
+            (classify_oom(ProcessExit::Unknown, true), classify_oom(ProcessExit::Unknown, false)),
+            (ProcessExit::OutOfMemory, ProcessExit::Unknown)
         );
-        assert_eq!(classify_oom(Exit::Code(70), true), Exit::Code(70), "a helper of it was killed earlier");
+        assert_eq!(
+            classify_oom(ProcessExit::Code(70), true),
+            ProcessExit::Code(70),
+            "a helper of it was killed earlier"
+        );
     }
 }

@@ -7,8 +7,8 @@ use wk_types::{Daemon, Exit, InstanceName};
 
 use super::Engine;
 use crate::limits::FDS_PER_INSTANCE;
+use crate::process_table::{ProcessEvent, Refusal};
 use crate::systemd::notify::PassedFds;
-use crate::table::{ProcessEvent, Refusal};
 use crate::takeover::adopt;
 use crate::takeover::orphans;
 use crate::takeover::stray_processes::WaitPolicy;
@@ -19,15 +19,15 @@ impl Engine {
         let known_pids = self.known_pids();
         let Some(event) = self.children.handle_exit(name, generation, |pid| known_pids.contains(&pid)) else { return };
         if matches!(event, ProcessEvent::Exited(_)) {
-            self.notifier.remove_fd(&PassedFds::child_name(name));
+            self.notifier.remove_fd(&PassedFds::child_fd_name(name));
             self.spare_fds.refill();
         }
-        self.table.apply_event(self.now(), name, generation, event);
+        self.process_table.apply_event(self.now(), name, generation, event);
     }
 
     /// Child processes that the engine itself waits for.
     pub(super) fn known_pids(&self) -> HashSet<u32> {
-        self.children.pids().chain(self.pending_reexec.trial_pid()).collect()
+        self.children.pids().chain(self.reexec_state.trial_pid()).collect()
     }
 
     /// Kills orphans of the daemons, so that none of them outlives the supervisor.
@@ -44,7 +44,7 @@ impl Engine {
 
     /// Refuses a scale for which there are not enough descriptors.
     pub(super) fn check_fd_budget(&self, daemon: Daemon, slots: u16) -> Result<(), Refusal> {
-        let added_slots = usize::from(slots.saturating_sub(self.table.slots(daemon)));
+        let added_slots = usize::from(slots.saturating_sub(self.process_table.slots(daemon)));
         let used = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
         let needed = used + added_slots * FDS_PER_INSTANCE;
         match getrlimit(Resource::Nofile).current {

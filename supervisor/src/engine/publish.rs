@@ -15,8 +15,8 @@ use crate::control::roles::Actor;
 use crate::limits::ADOPT_CONFIRM_TIMEOUT;
 use crate::observe::events::{EventCause, new_event};
 use crate::observe::timing::StartTiming;
-use crate::table::NodeState;
-use crate::table::backoff::Time;
+use crate::process_table::NodeState;
+use crate::process_table::backoff::Time;
 
 /// State that other threads read. It is updated on each change.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(super) struct PublishedState {
     snapshot: watch::Sender<Arc<Snapshot>>,
     node_table: watch::Sender<Arc<node::Table>>,
     /// The node table of the earlier supervisor stays published until this time.
-    hold_until: Option<Instant>,
+    frozen_until: Option<Instant>,
 }
 
 impl PublishedState {
@@ -32,7 +32,7 @@ impl PublishedState {
         Self {
             snapshot: watch::Sender::new(Arc::new(Snapshot::empty())),
             node_table: watch::Sender::default(),
-            hold_until: None,
+            frozen_until: None,
         }
     }
 
@@ -50,18 +50,18 @@ impl PublishedState {
 
     /// Keeps the node table of the earlier supervisor until the health of its processes is known, so that the daemons
     /// notice no change.
-    pub(super) fn hold(&mut self) {
-        self.hold_until = Some(Instant::now() + ADOPT_CONFIRM_TIMEOUT);
+    pub(super) fn freeze_node_table(&mut self) {
+        self.frozen_until = Some(Instant::now() + ADOPT_CONFIRM_TIMEOUT);
     }
 
-    pub(super) fn hold_until(&self) -> Option<Instant> {
-        self.hold_until
+    pub(super) fn frozen_until(&self) -> Option<Instant> {
+        self.frozen_until
     }
 
-    /// Whether the present node table has to stay. `is_confirming`: some adopted process has not answered yet.
-    fn is_holding(&mut self, is_confirming: bool) -> bool {
-        self.hold_until = self.hold_until.filter(|until| is_confirming && *until > Instant::now());
-        self.hold_until.is_some()
+    /// Whether the present node table has to stay. `has_unconfirmed`: some adopted process has not answered yet.
+    fn is_frozen(&mut self, has_unconfirmed: bool) -> bool {
+        self.frozen_until = self.frozen_until.filter(|until| has_unconfirmed && *until > Instant::now());
+        self.frozen_until.is_some()
     }
 
     fn set_node_table(&self, table: node::Table) {
@@ -73,12 +73,12 @@ impl PublishedState {
 
 impl Engine {
     pub(super) fn publish(&mut self) {
-        let (now, is_holding) = (self.now(), self.published.is_holding(self.table.has_unconfirmed()));
+        let (now, is_frozen) = (self.now(), self.published.is_frozen(self.process_table.has_unconfirmed()));
         // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what
         // was published.
-        if self.save_epoch() && !is_holding {
+        if self.save_epoch() && !is_frozen {
             let path_text = |path: PathBuf| path.display().to_string();
-            let mut table = self.table.node_table(now, u32::from(self.config.node_id), |name, generation| {
+            let mut table = self.process_table.node_table(now, u32::from(self.config.node_id), |name, generation| {
                 let (health, link) = self.config.socket_paths(name, generation);
                 (path_text(link), path_text(health))
             });
@@ -88,19 +88,19 @@ impl Engine {
         // Pool sizes that commands have set must survive this process.
         self.save_overrides();
         self.published.set_snapshot(self.build_snapshot(now));
-        for op in self.table.ops() {
-            self.operations.publish_progress(op.id(), || self.table.blockers(now, op));
+        for op in self.process_table.ops() {
+            self.operations.publish_progress(op.id(), || self.process_table.blockers(now, op));
         }
     }
 
     /// Snapshot from which the control thread answers all queries.
     pub(super) fn build_snapshot(&self, now: Time) -> Snapshot {
-        let overall = self.table.node_state();
+        let node_state = self.process_table.node_state();
         Snapshot {
             taken_at: Instant::now(),
-            overall,
-            instances: self.table.views(now),
-            node: self.node_status(now, overall),
+            node_state,
+            instances: self.process_table.views(now),
+            node_status: self.node_status(now, node_state),
             allow_kill: self.config.settings.demo.kill,
             stale_instances: self.stale_instances(&self.config),
             start_history: self.start_history.timings().clone(),
@@ -110,7 +110,8 @@ impl Engine {
     /// Status of the whole node.
     fn node_status(&self, now: Time, overall: NodeState) -> pb::Snapshot {
         let config = &self.config;
-        let blockers_for = |id| self.table.ops().iter().find(|o| o.id() == id).map(|o| self.table.blockers(now, o));
+        let blockers_for =
+            |id| self.process_table.ops().iter().find(|o| o.id() == id).map(|o| self.process_table.blockers(now, o));
         let to_override = |(daemon, slots): (Daemon, u16)| pb::Override {
             daemon: daemon.name().into(),
             slots: slots.into(),
@@ -120,15 +121,15 @@ impl Engine {
             node_id: config.node_id.into(),
             supervisor_pid: std::process::id(),
             overall: overall.name().into(),
-            admitted: self.table.is_admitted(),
-            epoch: self.table.epoch(),
+            admitted: self.process_table.accepts_clients(),
+            epoch: self.process_table.epoch(),
             config_hash: config.hash.clone(),
-            timing: self.table.timing().map(StartTiming::to_proto),
+            timing: self.process_table.timing().map(StartTiming::to_proto),
             addresses: self.addresses(),
             data_dir: config.data_dir.display().to_string(),
             runtime_dir: config.runtime_dir.display().to_string(),
             ops: self.operations.list(blockers_for),
-            overrides: self.table.slot_overrides().into_iter().map(to_override).collect(),
+            overrides: self.process_table.slot_overrides().into_iter().map(to_override).collect(),
             waiting_keys: config.pending_keys.clone(),
             config_refused: config.refusal_reason.clone().unwrap_or_default(),
             left_out: config.ignored_problems.iter().map(wk_config::Problem::to_ignored_warning).collect(),

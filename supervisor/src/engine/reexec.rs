@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::process::ExitStatus;
 
 use tokio::io::AsyncReadExt;
-use tokio::process::{Child as Trial, Command};
+use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use wk_types::Exit;
@@ -16,7 +16,7 @@ use crate::control::roles::Actor;
 use crate::engine::control_sockets::SocketKind;
 use crate::limits::REEXEC_TRIAL_TIMEOUT;
 use crate::observe::events::EventCause;
-use crate::table::Refusal;
+use crate::process_table::Refusal;
 use crate::takeover::reexec::{Handover, ReexecContext};
 
 /// Receives the reason if the reexec is refused. `None`: the reexec was requested by a signal.
@@ -51,18 +51,18 @@ impl Engine {
 
     /// Starts the reexec. The trial runs in parallel.
     pub(super) fn reexec(&mut self, refusal_tx: RefusalSender) {
-        if self.pending_reexec.trial.is_some() {
+        if self.reexec_state.trial.is_some() {
             return send_refusal(
                 refusal_tx,
                 Refusal::new(Exit::Temporary, "a reexec of the supervisor is in progress"),
             );
         }
-        if self.table.is_busy() || self.first_start.is_some() {
+        if self.process_table.is_busy() || self.first_start.is_some() {
             return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an operation is in progress, try later"));
         }
         match self.begin_trial() {
             Ok(trial) => {
-                self.pending_reexec.trial = Some((trial.id().unwrap_or(0), refusal_tx));
+                self.reexec_state.trial = Some((trial.id().unwrap_or(0), refusal_tx));
                 self.tasks.spawn(async move { Msg::TrialFinished(evaluate_trial(trial).await) });
             }
             Err(err) => send_refusal(
@@ -78,27 +78,27 @@ impl Engine {
             "warning: the runtime folder was cleaned; the socket and the process registry were created again",
         );
         match kind {
-            SocketKind::Control => self.pending_reexec.context.control = socket,
-            SocketKind::NodeTable => self.pending_reexec.context.node_table = socket,
+            SocketKind::Control => self.reexec_state.context.control = socket,
+            SocketKind::NodeTable => self.reexec_state.context.node_table = socket,
         }
         self.state_files.force_registry_rewrite();
         self.save_registry();
         self.save_config();
     }
 
-    fn begin_trial(&mut self) -> io::Result<Trial> {
-        let state = self.write_handover(|fd| Ok(fd.as_raw_fd()))?;
-        Command::from(self.pending_reexec.context.invocation.trial_command(state, &self.config.source))
+    fn begin_trial(&mut self) -> io::Result<Child> {
+        let handover = self.write_handover(|fd| Ok(fd.as_raw_fd()))?;
+        Command::from(self.reexec_state.context.invocation.trial_command(handover, &self.config.source))
             .kill_on_drop(true)
             .spawn()
     }
 
     /// Handles the result of the trial: executes the new binary, or reports the refusal.
     pub(super) fn on_trial_finished(&mut self, outcome: Result<(), Refusal>) {
-        let Some((_, refusal_tx)) = self.pending_reexec.trial.take() else { return };
+        let Some((_, refusal_tx)) = self.reexec_state.trial.take() else { return };
         let refusal = match outcome {
             Err(refusal) => refusal,
-            Ok(()) if self.table.is_busy() => {
+            Ok(()) if self.process_table.is_busy() => {
                 Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
             }
             Ok(()) => {
@@ -123,7 +123,7 @@ impl Engine {
             Ok(copies.last().map_or(-1, AsRawFd::as_raw_fd))
         };
         let state = self.write_handover(&mut dup_fd).and_then(|state| dup_fd(state.as_fd()));
-        state.map_or_else(|error| error, |state| self.pending_reexec.context.invocation.exec(state))
+        state.map_or_else(|error| error, |state| self.reexec_state.context.invocation.exec(state))
     }
 
     /// State for the new binary. `pass_fd` passes a descriptor on and returns its number.
@@ -132,9 +132,9 @@ impl Engine {
             registry: self.state_files.registry_text()?,
             pinned_values: crate::config_diff::pinned_values(&self.config.json),
             config: self.config.json.clone(),
-            folder: self.config.env.working_dir().map(Into::into),
-            control: pass_fd(self.pending_reexec.context.control.as_fd())?,
-            node_table: pass_fd(self.pending_reexec.context.node_table.as_fd())?,
+            working_dir: self.config.env.working_dir().map(Into::into),
+            control: pass_fd(self.reexec_state.context.control.as_fd())?,
+            node_table: pass_fd(self.reexec_state.context.node_table.as_fd())?,
             ..Handover::default()
         };
         for (lock, fd) in handover.locks.iter_mut().zip(self.state_files.locks()) {
@@ -159,7 +159,7 @@ fn send_refusal(refusal_tx: RefusalSender, refusal: Refusal) {
 }
 
 /// Result of a trial.
-async fn evaluate_trial(trial: Trial) -> Result<(), Refusal> {
+async fn evaluate_trial(trial: Child) -> Result<(), Refusal> {
     let text = match timeout(REEXEC_TRIAL_TIMEOUT, wait_for_trial(trial)).await {
         Ok(Ok((status, _))) if status.success() => return Ok(()),
         Ok(Ok((status, text))) if status.code() == Some(Exit::BadConfig.code().into()) => {
@@ -179,7 +179,7 @@ async fn evaluate_trial(trial: Trial) -> Result<(), Refusal> {
 }
 
 /// Exit status of a trial, and its error text if it failed.
-async fn wait_for_trial(mut trial: Trial) -> io::Result<(ExitStatus, String)> {
+async fn wait_for_trial(mut trial: Child) -> io::Result<(ExitStatus, String)> {
     let status = trial.wait().await?;
     // Read only what is already in the pipe, and not to its end, because a process that the trial started may hold the
     // pipe open.

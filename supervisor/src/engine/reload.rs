@@ -13,7 +13,7 @@ use crate::config_diff::{Change, Effect, diff, parse_values, pinned_values};
 use crate::control::roles::Actor;
 use crate::engine::blocking::run_blocking;
 use crate::observe::events::EventCause;
-use crate::table::{OpKind, Refusal, Request};
+use crate::process_table::{OpKind, Refusal, Request};
 
 impl Engine {
     /// The present configuration.
@@ -95,12 +95,14 @@ impl Engine {
         let new = new
             .with_pinned_keys(&pinned_values(&self.config.json))
             .map_err(|e| Refusal::new(Exit::BadConfig, error_chain(&e)))?;
-        new.spec.check().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
+        new.spec.validate().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let warnings = new.warnings.clone();
         let mut stale = self.stale_instances(&new);
         let roll_request = |stale: &[InstanceName]| Request::new(OpKind::Roll, daemon_names(stale));
-        let reason =
-            self.table.disconnect_reason(&roll_request(&stale), &parse_values(&new.json)).filter(|_| !stale.is_empty());
+        let reason = self
+            .process_table
+            .disconnect_reason(&roll_request(&stale), &parse_values(&new.json))
+            .filter(|_| !stale.is_empty());
         let disconnects =
             reason.map(|reason| format!("; clients will have to connect again: {reason}")).unwrap_or_default();
         if dry_run {
@@ -116,7 +118,7 @@ impl Engine {
         result.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         // Keep the present runtime folder, even if another base would be chosen now.
         let new = Config { runtime_dir: self.config.runtime_dir.clone(), ..new };
-        self.table.reconfigure(new.spec.clone(), new.slots.clone());
+        self.process_table.reconfigure(new.spec.clone(), new.slots.clone());
         self.children.set_liveness(new.spec.liveness());
         self.config = new.into();
         self.save_config();
@@ -126,7 +128,7 @@ impl Engine {
         }
         self.record_event(actor, "command", EventCause::Reload, None, message.clone());
         let mut op = 0;
-        let starting = if apply { self.table.restart_starting(self.now(), &stale) } else { Vec::new() };
+        let starting = if apply { self.process_table.restart_starting(self.now(), &stale) } else { Vec::new() };
         if !starting.is_empty() {
             message =
                 format!("{message}; {} were still starting and restart with it", daemon_names(&starting).join(", "));
@@ -152,7 +154,7 @@ impl Engine {
     /// earlier supervisor.
     pub(super) fn stale_instances(&self, config: &Config) -> Vec<InstanceName> {
         let fingerprints =
-            self.table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)));
+            self.process_table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)));
         fingerprints
             .filter(|(name, fingerprint)| config.fingerprints.get(&name.daemon) != Some(fingerprint))
             .map(|(name, _)| name)

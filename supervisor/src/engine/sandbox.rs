@@ -33,8 +33,8 @@ pub(crate) fn ruleset_for(config: &Config, daemon: Daemon) -> io::Result<Option<
     }
 }
 
-/// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*black boxes*) in which each
-/// daemon records the item that it is handling. `quarantine` has messages that crashed their receiver.
+/// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*crash records*) in which
+/// each daemon records the item that it is handling. `quarantine` has messages that crashed their receiver.
 fn writable_folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
     let daemon_folders = match daemon {
         Daemon::Cluster => vec![config.data_dir.join("cluster"), config.raft_dir.clone()],

@@ -39,11 +39,11 @@ impl Shutdown {
 
     /// Ends the supervisor, whose daemons are all down.
     pub(super) fn finish(&mut self) {
-        self.exit(if self.escalated { Exit::Escalated } else { Exit::Success });
+        self.set_exit_code(if self.escalated { Exit::Escalated } else { Exit::Success });
     }
 
     /// Ends the supervisor with this code.
-    pub(super) fn exit(&mut self, code: Exit) {
+    pub(super) fn set_exit_code(&mut self, code: Exit) {
         self.exit = Some(code);
     }
 

@@ -5,7 +5,7 @@ use wk_proto::supervisor::v1 as pb;
 
 use super::Engine;
 use crate::observe::events::EventCause;
-use crate::table::{OpKind, ProcessEvent, Request};
+use crate::process_table::{OpKind, ProcessEvent, Request};
 use crate::takeover::orphans;
 
 impl Engine {
@@ -28,7 +28,7 @@ impl Engine {
         orphans::reap(|pid| known_pids.contains(&pid));
         for (name, generation) in self.children.stopped_by_signal() {
             tracing::warn!(%name, "process was stopped by a signal, probing it");
-            self.table.apply_event(self.now(), name, generation, ProcessEvent::StoppedBySignal);
+            self.process_table.apply_event(self.now(), name, generation, ProcessEvent::StoppedBySignal);
         }
     }
 
@@ -38,7 +38,7 @@ impl Engine {
         let signal_count = self.shutdown.record_signal();
         self.first_start = None;
         self.notifier.notify_stopping();
-        if self.table.is_down() {
+        if self.process_table.is_down() {
             self.shutdown.finish();
             return;
         }
@@ -55,7 +55,7 @@ impl Engine {
 
     /// Writes the state of all instances as one event. The node goes on.
     fn dump_state(&self) {
-        let instances: Vec<_> = self.table.instances().collect();
+        let instances: Vec<_> = self.process_table.instances().collect();
         let text = serde_json::to_string(&instances).unwrap_or_else(|e| e.to_string());
         self.record_event(None, "supervisor", EventCause::Supervisor, None, text);
     }

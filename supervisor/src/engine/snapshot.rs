@@ -7,17 +7,17 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use crate::observe::timing::StartTiming;
-use crate::table::{InstanceView, NodeState};
+use crate::process_table::{InstanceView, NodeState};
 
 /// Data from which the control thread answers queries.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     pub taken_at: Instant,
     /// State of the whole node.
-    pub overall: NodeState,
+    pub node_state: NodeState,
     pub instances: Vec<InstanceView>,
     /// Status of the node, with all operations that run, wait or ended recently. Without the instances.
-    pub node: pb::Snapshot,
+    pub node_status: pb::Snapshot,
     /// `demo.kill`: whether the demo pages may kill workers.
     pub allow_kill: bool,
     /// Instances that run with an old configuration.
@@ -31,9 +31,9 @@ impl Snapshot {
     pub(crate) fn empty() -> Self {
         Self {
             taken_at: Instant::now(),
-            overall: NodeState::Down,
+            node_state: NodeState::Down,
             instances: Vec::new(),
-            node: pb::Snapshot::default(),
+            node_status: pb::Snapshot::default(),
             allow_kill: false,
             stale_instances: Vec::new(),
             start_history: Arc::default(),

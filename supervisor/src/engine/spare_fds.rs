@@ -13,13 +13,13 @@ impl SpareFds {
         Self(open_fds(SPARE_FDS))
     }
 
-    /// Reopens the descriptors that [`Self::release`] has closed.
+    /// Reopens the descriptors that [`Self::release_if_scarce`] has closed.
     pub(super) fn refill(&mut self) {
         self.0.extend(open_fds(SPARE_FDS - self.0.len()));
     }
 
     /// Closes the reserve if too few other descriptors are free. Returns whether it did.
-    pub(super) fn release(&mut self) -> bool {
+    pub(super) fn release_if_scarce(&mut self) -> bool {
         let is_scarce = open_fds(SPARE_FDS).len() < SPARE_FDS;
         if is_scarce {
             self.0.clear();

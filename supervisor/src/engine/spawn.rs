@@ -24,9 +24,9 @@ use crate::engine::store_links;
 use crate::engine::sys::{EXEC_STEP, LaunchError, Program};
 use crate::limits::LINK_BACKLOG;
 use crate::observe::logs::LogPosition;
+use crate::process_table::cause::FailureCause;
 use crate::spec::DaemonSpec;
-use crate::table::cause::Cause;
-use crate::takeover::marker::Marker;
+use crate::takeover::marker::EnvMarker;
 
 /// A process that was just started.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub struct SpawnedProcess {
 pub struct SpawnRequest<'a> {
     pub config: &'a Config,
     /// Name and generation, and the identity with which it answers health checks.
-    pub marker: &'a Marker,
+    pub marker: &'a EnvMarker,
     /// Number of slots in its pool.
     pub slots: u16,
     /// Whether the last generation was killed from outside. If so, the daemon does not blame the item that it was
@@ -62,9 +62,9 @@ pub struct SpawnRequest<'a> {
 /// the supervisor, because the kernel ends some daemons together with the thread that started them.
 ///
 /// # Errors
-/// [`Cause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte, or the
-/// binary cannot be executed. After any other error, a retry may succeed.
-pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
+/// [`FailureCause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte,
+/// or the binary cannot be executed. After any other error, a retry may succeed.
+pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, FailureCause> {
     let config = request.config;
     let name = request.marker.name;
     let generation = request.marker.generation;
@@ -79,7 +79,7 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
             .map_err(|e| transient_error("stores", &e))?;
     }
     let lock = take_lock(&config.runtime_dir.join("l").join(format!("{name}.lock")))?;
-    let (health, _) = config.socket_paths(name, generation);
+    let (health_socket, _) = config.socket_paths(name, generation);
     let mut fds: Vec<(String, OwnedFd)> = vec![
         (
             "log".into(),
@@ -88,14 +88,17 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
                 .into(),
         ),
         ("config".into(), sealed_memfd(&config.json).map_err(|e| transient_error("configuration descriptor", &e))?),
-        ("health".into(), listen_unix(&health).map_err(|e| transient_error(&health.display().to_string(), &e))?),
+        (
+            "health".into(),
+            listen_unix(&health_socket).map_err(|e| transient_error(&health_socket.display().to_string(), &e))?,
+        ),
         ("lock".into(), lock.into()),
     ];
     for daemon in config.spec.daemons_in_process(name.daemon) {
-        let (_, link) = config.socket_paths(InstanceName { daemon, ..name }, generation);
+        let (_, link_socket) = config.socket_paths(InstanceName { daemon, ..name }, generation);
         fds.push((
             link_name(spec, daemon),
-            listen_unix(&link).map_err(|e| transient_error(&link.display().to_string(), &e))?,
+            listen_unix(&link_socket).map_err(|e| transient_error(&link_socket.display().to_string(), &e))?,
         ));
     }
     fds.extend(std::mem::take(&mut request.listeners).into_iter().map(|(n, fd)| (n.to_owned(), fd)));
@@ -152,7 +155,7 @@ fn environment(request: &SpawnRequest<'_>, fds: &[(String, OwnedFd)]) -> Vec<OsS
     inherited.chain(killed_var).chain(file).chain(supervisor_vars).collect()
 }
 
-fn c_string(text: &OsStr) -> Result<CString, Cause> {
+fn c_string(text: &OsStr) -> Result<CString, FailureCause> {
     CString::new(text.as_bytes()).map_err(|_| permanent_error(format!("{} holds a zero byte", text.display())))
 }
 
@@ -164,22 +167,22 @@ fn link_name(spec: &DaemonSpec, daemon: Daemon) -> String {
     }
 }
 
-fn permanent_error(text: String) -> Cause {
-    Cause::Spawn { text, permanent: true }
+fn permanent_error(text: String) -> FailureCause {
+    FailureCause::Spawn { text, permanent: true }
 }
 
 /// Failure of a step that may succeed later.
-pub fn transient_error(step: &str, error: &io::Error) -> Cause {
+pub fn transient_error(step: &str, error: &io::Error) -> FailureCause {
     let text = match Errno::from_io_error(error) {
         Some(Errno::MFILE | Errno::NFILE) => {
             format!("spawn:EMFILE: no more descriptors (RLIMIT_NOFILE, fs.file-max): {step}: {error}")
         }
         _ => format!("{step}: {error}"),
     };
-    Cause::Spawn { text, permanent: false }
+    FailureCause::Spawn { text, permanent: false }
 }
 
-fn launch_error(exe: &Path, error: &LaunchError) -> Cause {
+fn launch_error(exe: &Path, error: &LaunchError) -> FailureCause {
     let (step, error) = (error.step, &error.source);
     let errno = Errno::from_io_error(error);
     let text = match errno {
@@ -205,11 +208,11 @@ fn launch_error(exe: &Path, error: &LaunchError) -> Cause {
                     | Errno::LIBBAD
             )
         );
-    Cause::Spawn { text, permanent }
+    FailureCause::Spawn { text, permanent }
 }
 
 /// Takes the lock of an instance. It is released when the last process that inherited it has ended.
-fn take_lock(path: &Path) -> Result<File, Cause> {
+fn take_lock(path: &Path) -> Result<File, FailureCause> {
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -218,7 +221,7 @@ fn take_lock(path: &Path) -> Result<File, Cause> {
         .map_err(|e| transient_error(&path.display().to_string(), &e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(Cause::Spawn {
+        Err(TryLockError::WouldBlock) => Err(FailureCause::Spawn {
             text: format!("{} is held by another process of this instance", path.display()),
             permanent: false,
         }),
@@ -243,7 +246,7 @@ fn sealed_memfd(text: &str) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Creates a socket for this generation. Only the child accepts on it, so no other process ca response.
+/// Creates a socket for this generation. Only the child accepts on it, so no other process can respond.
 fn listen_unix(path: &Path) -> io::Result<OwnedFd> {
     let socket = bind_unix(path, Type::STREAM)?;
     socket.listen(LINK_BACKLOG)?;
@@ -281,12 +284,12 @@ fn open_log(path: &Path) -> io::Result<(File, Option<LogPosition>)> {
 mod tests {
     use super::*;
 
-    fn launch_failure(step: &'static str, errno: i32) -> Cause {
+    fn launch_failure(step: &'static str, errno: i32) -> FailureCause {
         launch_error(Path::new("/x/wk-api"), &LaunchError { step, source: io::Error::from_raw_os_error(errno) })
     }
 
     #[test]
-    fn row_30_failed_fork_is_transient_and_names_the_limit() {
+    fn fault_30_failed_fork_is_transient_and_names_the_limit() {
         let cause = |errno| launch_failure("clone", errno);
         for (errno, name) in
             [(libc::EAGAIN, "spawn:EAGAIN"), (libc::ENOMEM, "spawn:ENOMEM"), (libc::EMFILE, "spawn:EMFILE")]
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn row_7_exec_failure_is_permanent() {
+    fn fault_7_exec_failure_is_permanent() {
         for errno in [libc::ENOENT, libc::EACCES, libc::ENOEXEC, libc::ELIBBAD] {
             let cause = launch_failure(EXEC_STEP, errno);
             assert!(cause.is_permanent() && cause.to_string().contains("/x/wk-api"), "{cause}");

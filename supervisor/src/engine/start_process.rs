@@ -8,10 +8,10 @@ use wk_types::InstanceName;
 use super::Engine;
 use crate::engine::process::Process;
 use crate::engine::spawn::{self, SpawnRequest};
-use crate::table::cause::Cause;
-use crate::table::{ProcessEvent, ReexecOutcome};
+use crate::process_table::cause::FailureCause;
+use crate::process_table::{ProcessEvent, ReexecOutcome};
 use crate::takeover::adopt::WatchedProcess;
-use crate::takeover::marker::Marker;
+use crate::takeover::marker::EnvMarker;
 
 impl Engine {
     /// Spawns a process and reports the result to the table.
@@ -19,7 +19,7 @@ impl Engine {
         let mut outcome = self.try_spawn(name, generation);
         // Descriptors may have run out, so retry with those kept in reserve. Do it at once, before new connections use
         // up the freed descriptors.
-        if outcome.as_ref().is_err_and(|cause| !cause.is_permanent()) && self.spare_fds.release() {
+        if outcome.as_ref().is_err_and(|cause| !cause.is_permanent()) && self.spare_fds.release_if_scarce() {
             outcome = self.try_spawn(name, generation);
         }
         let event = outcome.unwrap_or_else(|cause| {
@@ -27,7 +27,7 @@ impl Engine {
             self.children.set_log_start(name, None);
             ProcessEvent::SpawnFailed(cause)
         });
-        self.table.apply_event(self.now(), name, generation, event);
+        self.process_table.apply_event(self.now(), name, generation, event);
     }
 
     /// Re-executes a running generation. Returns true if the reexec cannot begin. The table has then been given that
@@ -40,7 +40,7 @@ impl Engine {
                 false
             }
             Err(reason) => {
-                self.table.apply_event(
+                self.process_table.apply_event(
                     self.now(),
                     name,
                     generation,
@@ -59,16 +59,16 @@ impl Engine {
         Ok(ReexecRequest { program, config: self.config.json.clone(), number: reexec_id })
     }
 
-    fn try_spawn(&mut self, name: InstanceName, generation: u64) -> Result<ProcessEvent, Cause> {
+    fn try_spawn(&mut self, name: InstanceName, generation: u64) -> Result<ProcessEvent, FailureCause> {
         let transient = |step| move |e: io::Error| spawn::transient_error(step, &e);
         let started_at = self.now();
-        let marker = Marker { name, generation, incarnation: spawn::nonce().map_err(transient("random number"))? };
-        self.state_files.record_intent(&marker);
+        let marker = EnvMarker { name, generation, incarnation: spawn::nonce().map_err(transient("random number"))? };
+        self.state_files.record_spawn_intent(&marker);
         let request = SpawnRequest {
             config: &self.config,
             marker: &marker,
-            slots: self.table.active_slots(name.daemon),
-            last_was_killed: self.table.was_killed(name),
+            slots: self.process_table.active_slots(name.daemon),
+            last_was_killed: self.process_table.was_killed(name),
             listeners: self.ports.dup_for_daemon(name.daemon).map_err(transient("copy listeners"))?,
             cgroups: self.children.cgroups(),
         };
@@ -76,7 +76,7 @@ impl Engine {
         let process = Process::new(spawned.pid, spawned.pidfd, &marker.identity());
         let (pid, incarnation) = (process.pid(), marker.incarnation);
         self.children.set_log_start(name, spawned.log_start);
-        self.watch_child(WatchedProcess { marker, pid, start_time: 0, process, recorded: true }, false);
+        self.watch_child(WatchedProcess { marker, pid, start_time: 0, process, in_registry: true }, false);
         let config_fingerprint = self.config.fingerprints.get(&name.daemon).copied().unwrap_or(0);
         Ok(ProcessEvent::Spawned { pid, incarnation, started_at, exec_time: spawned.exec_time, config_fingerprint })
     }

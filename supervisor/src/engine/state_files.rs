@@ -11,7 +11,7 @@ use wk_base::error::error_chain;
 use super::Engine;
 use crate::config::Config;
 use crate::node_dirs::NodeDirs;
-use crate::takeover::marker::Marker;
+use crate::takeover::marker::EnvMarker;
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::configured_slots;
 use crate::takeover::process_registry::{NodeRecord, ProcessRegistry, RegistryState};
@@ -31,17 +31,17 @@ pub(super) struct StateFiles {
 }
 
 impl StateFiles {
-    /// `saved`: registry of the earlier supervisor. `clock_origin`: zero point of the table's clock.
+    /// `saved_registry`: registry of the earlier supervisor. `clock_origin`: zero point of the table's clock.
     pub(super) fn new(
         config: &Config,
         node_dirs: NodeDirs,
-        saved: RegistryState,
+        saved_registry: RegistryState,
         epoch: u64,
         clock_origin: Instant,
     ) -> Self {
         let age = u64::try_from(clock_origin.elapsed().as_nanos()).unwrap_or(u64::MAX);
         Self {
-            registry: ProcessRegistry::new(node_dirs.registry_path(), saved),
+            registry: ProcessRegistry::new(node_dirs.registry_path(), saved_registry),
             node_dirs,
             overrides: Overrides::open(config),
             clock_origin_ns: (monotonic_us() * 1000).saturating_sub(age),
@@ -52,7 +52,7 @@ impl StateFiles {
 
     /// Folder of the sockets.
     pub(super) fn runtime_dir(&self) -> &Path {
-        self.node_dirs.dir()
+        self.node_dirs.runtime_dir()
     }
 
     pub(super) fn locks(&self) -> [BorrowedFd<'_>; 2] {
@@ -65,8 +65,8 @@ impl StateFiles {
     }
 
     /// Records a process that is about to be started.
-    pub(super) fn record_intent(&mut self, marker: &Marker) {
-        if let Err(err) = self.registry.record_intent(marker) {
+    pub(super) fn record_spawn_intent(&mut self, marker: &EnvMarker) {
+        if let Err(err) = self.registry.record_spawn_intent(marker) {
             tracing::error!(%err, "planned process start not recorded");
         }
     }
@@ -76,7 +76,7 @@ impl StateFiles {
         self.registry.force_rewrite();
     }
 
-    pub(super) fn has_epoch(&self, epoch: u64) -> bool {
+    pub(super) fn is_epoch_saved(&self, epoch: u64) -> bool {
         self.epoch == epoch
     }
 
@@ -98,7 +98,7 @@ impl StateFiles {
     /// Removes the registry after an orderly end, because there is nothing that another supervisor could adopt.
     pub(super) fn remove_registry(&mut self) {
         if let Err(err) =
-            self.registry.remove().and_then(|()| crate::takeover::last_config::remove(self.node_dirs.dir()))
+            self.registry.remove().and_then(|()| crate::takeover::last_config::remove(self.node_dirs.runtime_dir()))
         {
             tracing::warn!(%err, "process registry not removed");
         }
@@ -116,12 +116,13 @@ impl Engine {
             clock_origin_ns: self.state_files.clock_origin_ns,
             config_hash: self.config.hash.clone(),
             configured_slots: configured_slots(&self.config),
-            desired: self.table.desired_state(),
+            desired: self.process_table.desired_state(),
             first_start_done: self.first_start.is_none(),
             listeners: self.ports.listeners().records(),
         };
         self.children.read_start_times();
-        let instances = self.table.instances().map(|instance| (instance, self.children.start_time(instance.name)));
+        let instances =
+            self.process_table.instances().map(|instance| (instance, self.children.start_time(instance.name)));
         if let Err(err) = self.state_files.registry.save(node, instances) {
             tracing::error!(%err, "process registry not saved");
         }
@@ -129,19 +130,19 @@ impl Engine {
 
     /// Writes the epoch of the table to disk. `false`: the table must not be published, and the next tick tries again.
     pub(super) fn save_epoch(&mut self) -> bool {
-        let epoch = self.table.epoch();
-        if !self.state_files.has_epoch(epoch) {
+        let epoch = self.process_table.epoch();
+        if !self.state_files.is_epoch_saved(epoch) {
             self.save_registry();
             if let Some(text) = self.state_files.save_epoch(epoch) {
                 self.console.print_line(&format!("error: {text}; until this works the daemons get no new node table"));
             }
         }
-        self.state_files.has_epoch(epoch)
+        self.state_files.is_epoch_saved(epoch)
     }
 
     /// Saves the pool sizes that commands have set. If that fails, the next tick tries again.
     pub(super) fn save_overrides(&mut self) {
-        if let Err(err) = self.state_files.overrides.save(&self.table.slot_overrides(), &self.config.slots) {
+        if let Err(err) = self.state_files.overrides.save(&self.process_table.slot_overrides(), &self.config.slots) {
             tracing::error!(%err, "overrides not saved");
         }
     }

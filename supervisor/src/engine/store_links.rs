@@ -37,14 +37,14 @@ fn link_legacy_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> {
     // Load the configuration again without a working folder, so that relative paths stay as the operator wrote them. An
     // invalid configuration is reported elsewhere.
     let unresolved = Config::load(&config.source, &Env::from_pairs(config.env.iter()));
-    let unresolved = unresolved.map_or_else(|_: LoadError| Vec::new(), |unresolved| stores(&unresolved).to_vec());
-    let actual = configured
+    let unresolved = unresolved.map_or_else(|_: LoadError| Vec::new(), |config| stores(&config).to_vec());
+    let missing = configured
         .iter()
         .zip(unresolved)
         .filter(|(configured, unresolved)| unresolved.is_relative() && !configured.exists());
-    let mut actual = actual
+    let mut candidates = missing
         .map(|(configured, unresolved)| (configured, legacy_dir.join(unresolved).components().collect::<PathBuf>()));
-    actual.try_for_each(|(configured, actual)| {
+    candidates.try_for_each(|(configured, actual)| {
         if has_store(&actual) && actual != *configured { create_link(configured, &actual) } else { Ok(()) }
     })
 }

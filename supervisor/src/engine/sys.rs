@@ -124,7 +124,8 @@ impl Program {
 /// but not ignored signals. They were already ignored when the supervisor started, or the standard library ignores
 /// them. If the set cannot be read, this lists all signals.
 static IGNORED_SIGNALS: LazyLock<Vec<libc::c_int>> = LazyLock::new(|| {
-    let mask = procfs::process::Process::myself().and_then(|own| own.status()).map_or(u64::MAX, |status| status.sigign);
+    let mask =
+        procfs::process::Process::myself().and_then(|myself| myself.status()).map_or(u64::MAX, |status| status.sigign);
     (1..=libc::SIGRTMAX()).filter(|signal| mask >> (signal - 1) & 1 == 1).collect()
 });
 
@@ -416,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn row_31_launch_returns_usable_pidfd() {
+    fn fault_31_launch_returns_usable_pidfd() {
         let (sleeper, _out) = program("/bin/sleep", &["1000"]);
         let (_, pidfd) = sleeper.launch().unwrap();
         rustix::process::pidfd_send_signal(&pidfd, rustix::process::Signal::KILL).unwrap();
@@ -427,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn row_41_child_gets_sigterm_when_parent_thread_exits() {
+    fn fault_41_child_gets_sigterm_when_parent_thread_exits() {
         let myself = rustix::process::getpid();
         let (program, _out) = program("/bin/sleep", &["1000"]);
         let parent_thread =
@@ -438,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn row_41_launch_fails_if_parent_already_exited() {
+    fn fault_41_launch_fails_if_parent_already_exited() {
         let (program, _out) = program("/bin/sleep", &["1000"]);
         let failure = Program { parent_pid: Some(Pid::INIT), ..program }.launch().unwrap_err();
         assert_eq!((failure.step, failure.source.raw_os_error()), ("parent", Some(libc::ESRCH)));

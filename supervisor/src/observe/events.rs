@@ -24,7 +24,7 @@ use wk_telemetry::Damaged;
 use crate::control::roles::Peer;
 use crate::limits::{EVENT_FILE_BYTES_MAX, EVENT_LAG_MAX, EVENT_RING_CAPACITY};
 use crate::metrics::Counters;
-use crate::table::OpKind;
+use crate::process_table::OpKind;
 
 use coalesce::Coalescer;
 pub use journal::Journal;
@@ -98,7 +98,7 @@ impl EventCause {
     }
 
     /// Reason for the events that a crash causes.
-    pub fn for_crash(cause: &crate::table::cause::Cause) -> Self {
+    pub fn for_crash(cause: &crate::process_table::cause::FailureCause) -> Self {
         cause.label().parse().unwrap_or(Self::Unknown)
     }
 }
@@ -423,7 +423,7 @@ mod tests {
 
     /// Catalogue row 26: on a full disk lines are lost, but the supervisor goes on.
     #[test]
-    fn row_26_unwritable_event_file_is_counted() {
+    fn fault_26_unwritable_event_file_is_counted() {
         let counters = Arc::new(Counters::default());
         let hub = EventHub::open(Path::new("/nonexistent"), counters.clone());
         hub.push(event(1));

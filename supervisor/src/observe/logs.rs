@@ -105,7 +105,7 @@ mod tests {
             {\"timestamp\":\"2026-01-01T00:00:00Z\",\"level\":\"DEBUG\"}\n2026-01-01T00:00:00Z  INFO wk: b\n";
         fs::write(&path, debug_lines).unwrap();
         assert_eq!(tail(&path, Some(LogPosition::default())), ["2026-01-01T00:00:00Z  INFO wk: b"]);
-        assert_eq!(last_lines(&path, 9).len(), 3, "`last` includes debug lines");
+        assert_eq!(last_lines(&path, 9).len(), 3, "`last_lines` includes debug lines");
         // Simulate logrotate, first with `copytruncate` and then with a rename.
         fs::write(&path, "after\n").unwrap();
         assert_eq!(tail(&path, Some(begin)), ["after"]);

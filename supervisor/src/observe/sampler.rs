@@ -12,7 +12,7 @@ use procfs::process::LimitValue;
 use wk_ctl::resource_usage::{ResourceUsage, read_usage};
 
 use crate::engine::proc;
-use crate::table::State;
+use crate::process_table::State;
 
 /// A measurement is reused for this long.
 const CACHE_TTL: Duration = Duration::from_millis(500);

@@ -8,14 +8,14 @@ use wk_base::clock::micros;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
+use crate::process_table::backoff::Time;
+use crate::process_table::{StartTimes, instance_name_serde};
 use crate::spec::NodeSpec;
-use crate::table::backoff::Time;
-use crate::table::{StartTimes, name_text};
 
 /// Times of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceTiming {
-    #[serde(with = "name_text")]
+    #[serde(with = "instance_name_serde")]
     pub name: InstanceName,
     /// Waiting time: before its spawn, and after its first health response until its requirements were ready.
     pub wait: Duration,

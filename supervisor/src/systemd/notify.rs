@@ -84,7 +84,7 @@ impl Notifier {
 
     /// Reports that a stop has begun.
     pub(crate) fn notify_stopping(&mut self) {
-        if let Some(message) = self.state.stopping() {
+        if let Some(message) = self.state.on_stopping() {
             self.send(message);
         }
     }
@@ -92,14 +92,14 @@ impl Notifier {
     /// Reports that a reload has begun. [`Self::notify_reloaded`] must follow, whatever the result is. Before the first
     /// READY, nothing is sent.
     pub fn notify_reloading(&mut self) {
-        if let Some(message) = self.state.reloading(monotonic_us()) {
+        if let Some(message) = self.state.on_reloading(monotonic_us()) {
             self.send(message);
         }
     }
 
     /// Reports that a reload has ended.
     pub fn notify_reloaded(&mut self) {
-        if let Some(message) = self.state.reloaded() {
+        if let Some(message) = self.state.on_reloaded() {
             self.send(message);
         }
     }
@@ -216,7 +216,7 @@ mod tests {
             let length = systemd.recv(&mut buffer).unwrap();
             String::from_utf8(buffer[..length].to_vec()).unwrap()
         };
-        notifier.state.update(Instant::now(), &messages::ready(), false);
+        notifier.state.update(Instant::now(), &messages::ready_snapshot(), false);
         notifier.notify_reloading();
         assert!(receive().starts_with("RELOADING=1\nMONOTONIC_USEC="));
         notifier.notify_reloaded();

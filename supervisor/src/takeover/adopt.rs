@@ -19,23 +19,23 @@ use crate::engine::proc;
 use crate::engine::process::Process;
 use crate::engine::sys;
 use crate::limits::SPAWN_INTENT_TIMEOUT;
+use crate::process_table::cause::ProcessExit;
 use crate::programs::ProgramLocation;
 use crate::spec::NodeSpec;
-use crate::table::cause::Exit;
-use crate::takeover::marker::{MarkedProcess, Marker, MarkerScan, environment, parse_environment};
-use crate::takeover::process_registry::{Intent, RegistryState};
+use crate::takeover::marker::{EnvMarker, MarkedProcess, MarkerScan, environment, parse_environment};
+use crate::takeover::process_registry::{RegistryState, SpawnIntent};
 use crate::takeover::stray_processes::{WaitPolicy, terminate_all};
 
 /// A process of the node that the supervisor watches.
 #[derive(Debug)]
 pub struct WatchedProcess {
-    pub marker: Marker,
+    pub marker: EnvMarker,
     pub pid: u32,
     /// Start time in clock ticks since boot. 0: not read yet.
     pub start_time: u64,
     pub process: Process,
     /// Whether it was in the registry. False: it was found only by its marker.
-    pub recorded: bool,
+    pub in_registry: bool,
 }
 
 /// State of the earlier supervisor's processes.
@@ -44,7 +44,7 @@ pub struct ProcessScan {
     /// Adopted processes.
     pub alive: Vec<WatchedProcess>,
     /// Recorded processes that have ended.
-    pub dead: Vec<(InstanceName, Exit)>,
+    pub dead: Vec<(InstanceName, ProcessExit)>,
     /// Processes that were ended because they do not belong to the node, as text.
     pub terminated: Vec<String>,
 }
@@ -63,26 +63,35 @@ pub fn scan_processes(
 ) -> ProcessScan {
     let mut scan = ProcessScan::default();
     if let Some(saved) = saved {
-        await_intents(dir, &saved.intents);
+        await_pending_spawns(dir, &saved.intents);
         for (instance, start_time) in saved.instances.values() {
-            let Some(run) = &instance.process else { continue };
-            let marker = Marker { name: instance.name, generation: instance.generation, incarnation: run.incarnation };
-            match verify(dir, &marker, run.pid, Some(*start_time)) {
-                Ok(_) if !spec.daemons.get(&instance.name.daemon).is_some_and(|s| has_args(run.pid, &s.args)) => {
-                    scan.dead.push((instance.name, Exit::Unknown));
+            let Some(saved_process) = &instance.process else { continue };
+            let marker = EnvMarker {
+                name: instance.name,
+                generation: instance.generation,
+                incarnation: saved_process.incarnation,
+            };
+            match verify(dir, &marker, saved_process.pid, Some(*start_time)) {
+                Ok(_)
+                    if !spec
+                        .daemons
+                        .get(&instance.name.daemon)
+                        .is_some_and(|s| has_args(saved_process.pid, &s.args)) =>
+                {
+                    scan.dead.push((instance.name, ProcessExit::Unknown));
                 }
                 Ok(process) => {
                     scan.alive.push(WatchedProcess {
                         marker,
-                        pid: run.pid,
+                        pid: saved_process.pid,
                         start_time: *start_time,
                         process,
-                        recorded: true,
+                        in_registry: true,
                     });
                 }
-                Err(Exit::Unknown) => {
+                Err(ProcessExit::Unknown) => {
                     let status = stored_pidfds.get(&instance.name).and_then(|fd| sys::exit_status(fd.as_fd()));
-                    scan.dead.push((instance.name, status.map_or(Exit::Unknown, Exit::from)));
+                    scan.dead.push((instance.name, status.map_or(ProcessExit::Unknown, ProcessExit::from)));
                 }
                 Err(exit) => scan.dead.push((instance.name, exit)),
             }
@@ -109,7 +118,7 @@ pub fn scan_processes(
                     pid: stray.pid,
                     start_time,
                     process,
-                    recorded: false,
+                    in_registry: false,
                 });
             }
             Ok(process) => to_terminate.push((stray, process)),
@@ -129,9 +138,10 @@ pub fn terminate_strays(dir: &Path, wait_policy: &WaitPolicy<'_>) -> Vec<String>
 
 /// Checks the start time and marker of a process. Opens the pidfd first, so that the checks and the pidfd refer to the
 /// same process.
-fn verify(dir: &Path, marker: &Marker, pid: u32, start_time: Option<u64>) -> Result<Process, Exit> {
-    let (raw, pidfd) = proc::open_pidfd(pid).ok_or(Exit::Unknown)?;
-    let stat = proc::stat(pid).filter(|stat| start_time.is_none_or(|at| stat.starttime == at)).ok_or(Exit::Unknown)?;
+fn verify(dir: &Path, marker: &EnvMarker, pid: u32, start_time: Option<u64>) -> Result<Process, ProcessExit> {
+    let (raw, pidfd) = proc::open_pidfd(pid).ok_or(ProcessExit::Unknown)?;
+    let stat =
+        proc::stat(pid).filter(|stat| start_time.is_none_or(|at| stat.starttime == at)).ok_or(ProcessExit::Unknown)?;
     let process =
         Process::from_existing(raw, pidfd, &marker.identity(), stat.ppid.unsigned_abs() == std::process::id());
     if !proc::is_live(&stat) {
@@ -144,7 +154,7 @@ fn verify(dir: &Path, marker: &Marker, pid: u32, start_time: Option<u64>) -> Res
         // on its health socket later.
         Err(err) => start_time.is_some() && matches!(err, ProcError::PermissionDenied(_)),
     };
-    if is_match { Ok(process) } else { Err(Exit::Unknown) }
+    if is_match { Ok(process) } else { Err(ProcessExit::Unknown) }
 }
 
 /// Whether `pid` runs this binary, or that of another release, which may be in another folder.
@@ -162,7 +172,7 @@ fn has_args(pid: u32, args: &[&str]) -> bool {
 
 /// Waits for processes whose fork was begun but whose result was not recorded. Before its exec such a process shows no
 /// marker, but it holds the lock of its instance.
-fn await_intents(dir: &Path, intents: &[Intent]) {
+fn await_pending_spawns(dir: &Path, intents: &[SpawnIntent]) {
     let deadline = Instant::now() + SPAWN_INTENT_TIMEOUT;
     for intent in intents {
         let is_visible = || {
@@ -187,17 +197,18 @@ fn lock_is_held(path: &Path) -> bool {
 /// Copies socket `inode` out of one of these processes. This needs the right to trace the process (same user, and no
 /// stricter rule of the system). `None`: the socket cannot be copied.
 pub fn copy_socket<'a>(holders: impl Iterator<Item = &'a WatchedProcess>, inode: u64) -> Option<OwnedFd> {
-    holders.into_iter().find_map(|found| {
-        let fds = proc::process(found.pid)?.fd().ok()?.flatten();
-        let matching = fds.filter(|fd| matches!(fd.target, FDTarget::Socket(entry) if entry == inode));
-        let mut copies =
-            matching.filter_map(|entry| match pidfd_getfd(found.process.pidfd(), entry.fd, PidfdGetfdFlags::empty()) {
+    holders.into_iter().find_map(|holder| {
+        let fds = proc::process(holder.pid)?.fd().ok()?.flatten();
+        let matching = fds.filter(|fd| matches!(fd.target, FDTarget::Socket(fd_inode) if fd_inode == inode));
+        let mut copies = matching.filter_map(|entry| {
+            match pidfd_getfd(holder.process.pidfd(), entry.fd, PidfdGetfdFlags::empty()) {
                 Ok(fd) => Some(fd),
                 Err(err) => {
-                    tracing::warn!(pid = found.pid, %err, "listener cannot be copied from its daemon");
+                    tracing::warn!(pid = holder.pid, %err, "listener cannot be copied from its daemon");
                     None
                 }
-            });
+            }
+        });
         // The number may belong to another file by now, so check the socket itself.
         copies.find(|fd| socket_inode(fd) == Some(inode))
     })
@@ -214,8 +225,8 @@ mod tests {
 
     /// systemd keeps the pidfd. Another process has reaped the daemon while no supervisor was running.
     #[test]
-    fn row_43_stored_pidfd_gives_exit_status() {
-        use crate::table::{Instance, LiveProcess};
+    fn fault_43_stored_pidfd_gives_exit_status() {
+        use crate::process_table::{Instance, LiveProcess};
         if !sys::has_pidfd_info() {
             return;
         }
@@ -228,9 +239,9 @@ mod tests {
         let (_, pidfd) = proc::open_pidfd(pid).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(42));
         let name: InstanceName = "api@0".parse().unwrap();
-        let run = Some(LiveProcess::new(pid, 1, std::time::Duration::ZERO, std::time::Duration::ZERO));
+        let process = Some(LiveProcess::new(pid, 1, std::time::Duration::ZERO, std::time::Duration::ZERO));
         let mut saved = RegistryState::default();
-        saved.instances.insert(name, (Instance { generation: 1, process: run, ..Instance::new(name) }, start_time));
+        saved.instances.insert(name, (Instance { generation: 1, process, ..Instance::new(name) }, start_time));
         let dir = tempfile::tempdir().unwrap();
         let wait_policy = WaitPolicy { hard_timeouts: BTreeMap::new(), on_progress: &|| {} };
         let dead = |stored_pidfds| {
@@ -244,22 +255,22 @@ mod tests {
             )
             .dead
         };
-        assert_eq!(dead(BTreeMap::from([(name, pidfd)])), [(name, Exit::Code(42))]);
-        assert_eq!(dead(BTreeMap::new()), [(name, Exit::Unknown)], "without it nobody knows");
+        assert_eq!(dead(BTreeMap::from([(name, pidfd)])), [(name, ProcessExit::Code(42))]);
+        assert_eq!(dead(BTreeMap::new()), [(name, ProcessExit::Unknown)], "without it nobody knows");
     }
 
     #[test]
-    fn row_36_pid_alone_does_not_verify_a_process() {
-        let marker = Marker { name: "api@0".parse().unwrap(), generation: 1, incarnation: 1 };
+    fn fault_36_pid_alone_does_not_verify_a_process() {
+        let marker = EnvMarker { name: "api@0".parse().unwrap(), generation: 1, incarnation: 1 };
         let myself = std::process::id();
         let dir = Path::new("/nowhere");
-        assert_eq!(verify(dir, &marker, myself, Some(1)).err(), Some(Exit::Unknown), "start time");
+        assert_eq!(verify(dir, &marker, myself, Some(1)).err(), Some(ProcessExit::Unknown), "start time");
         assert_eq!(
             verify(dir, &marker, myself, proc::stat(myself).map(|stat| stat.starttime)).err(),
-            Some(Exit::Unknown),
+            Some(ProcessExit::Unknown),
             "marker"
         );
-        assert_eq!(verify(dir, &marker, u32::MAX, None).err(), Some(Exit::Unknown), "number");
+        assert_eq!(verify(dir, &marker, u32::MAX, None).err(), Some(ProcessExit::Unknown), "number");
     }
 
     #[test]
@@ -268,9 +279,9 @@ mod tests {
         let inode = socket_inode(&listener).unwrap();
         let pid = std::process::id();
         let (raw, pidfd) = proc::open_pidfd(pid).unwrap();
-        let marker = Marker { name: "api@0".parse().unwrap(), generation: 1, incarnation: 1 };
+        let marker = EnvMarker { name: "api@0".parse().unwrap(), generation: 1, incarnation: 1 };
         let process = Process::from_existing(raw, pidfd, "", false);
-        let myself = [WatchedProcess { marker, pid, start_time: 0, process, recorded: true }];
+        let myself = [WatchedProcess { marker, pid, start_time: 0, process, in_registry: true }];
         let copy = std::net::TcpListener::from(copy_socket(myself.iter(), inode).unwrap());
         assert_eq!(copy.local_addr().unwrap(), listener.local_addr().unwrap());
         assert!(copy_socket(myself.iter(), u64::MAX).is_none());

@@ -31,7 +31,8 @@ struct LastConfig {
     json: String,
     /// Folder to which relative paths in the configuration refer.
     #[serde(default)]
-    folder: Option<PathBuf>,
+    #[serde(rename = "folder")]
+    working_dir: Option<PathBuf>,
 }
 
 impl LastConfig {
@@ -45,7 +46,7 @@ impl LastConfig {
 
     /// Returns `env` with the folder in which the node was started. `None` if that is already the folder of `env`.
     fn env_in_saved_folder(&self, env: &Env) -> Option<Env> {
-        let folder = self.folder.as_ref().filter(|folder| env.working_dir() != Some(folder))?;
+        let folder = self.working_dir.as_ref().filter(|folder| env.working_dir() != Some(folder))?;
         Some(env.clone().with_working_dir(folder))
     }
 }
@@ -76,7 +77,7 @@ pub fn save(config: &Config) -> io::Result<()> {
     let saved = LastConfig {
         origin: ConfigOrigin::new(&config.source, &config.env),
         json: config.json.clone(),
-        folder: config.env.working_dir().map(Into::into),
+        working_dir: config.env.working_dir().map(Into::into),
     };
     file::replace_unsynced(&config.runtime_dir.join(FILE_NAME), MODE_PRIVATE, serde_json::to_vec(&saved)?)
 }
@@ -144,7 +145,7 @@ mod tests {
         let saved = |folder: Option<&str>| LastConfig {
             origin: ConfigOrigin::new(&ConfigSource::default(), &env),
             json: String::new(),
-            folder: folder.map(Into::into),
+            working_dir: folder.map(Into::into),
         };
         assert_eq!(
             saved(Some("/home/im")).env_in_saved_folder(&env).unwrap().working_dir(),
@@ -156,6 +157,6 @@ mod tests {
         );
         let older: LastConfig =
             serde_json::from_str(r#"{"origin":{"paths":[null,null,null],"vars":[]},"json":""}"#).unwrap();
-        assert_eq!(older.folder, None, "an earlier release did not write it");
+        assert_eq!(older.working_dir, None, "an earlier release did not write it");
     }
 }

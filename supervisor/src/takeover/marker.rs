@@ -14,14 +14,14 @@ use crate::engine::proc;
 
 /// Marker in the environment of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Marker {
+pub struct EnvMarker {
     pub name: InstanceName,
     pub generation: u64,
     /// Random identity.
     pub incarnation: u64,
 }
 
-impl Marker {
+impl EnvMarker {
     /// The marker as the value of `WK_INSTANCE`.
     pub fn identity(&self) -> String {
         format!("{}/{}/{:016x}", self.name, self.generation, self.incarnation)
@@ -44,7 +44,7 @@ impl Marker {
 #[derive(Debug)]
 pub(crate) struct MarkedProcess {
     pub(crate) pid: u32,
-    pub(crate) marker: Marker,
+    pub(crate) marker: EnvMarker,
     /// Runtime folder of its node.
     runtime_dir: PathBuf,
     /// Whether it is a session leader. If so, it is a daemon and not a process that a daemon has started.
@@ -96,9 +96,9 @@ fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
 pub(super) type Environment = HashMap<OsString, OsString>;
 
 /// Marker in an environment, and the runtime folder of the node.
-pub(super) fn parse_environment(vars: &Environment) -> Option<(Marker, PathBuf)> {
+pub(super) fn parse_environment(vars: &Environment) -> Option<(EnvMarker, PathBuf)> {
     let var = |name: &str| vars.get(OsStr::new(name));
-    Some((Marker::parse(var("WK_INSTANCE")?.to_str()?)?, var("WK_RUNTIME")?.into()))
+    Some((EnvMarker::parse(var("WK_INSTANCE")?.to_str()?)?, var("WK_RUNTIME")?.into()))
 }
 
 pub(super) fn environment(pid: u32) -> Result<Environment, ProcError> {
@@ -162,10 +162,10 @@ mod tests {
 
     #[test]
     fn marker_round_trips_and_rejects_malformed_text() {
-        let marker = Marker { name: "worker.user@3".parse().unwrap(), generation: 7, incarnation: 0xab };
-        assert_eq!(Marker::parse(&marker.identity()), Some(marker));
+        let marker = EnvMarker { name: "worker.user@3".parse().unwrap(), generation: 7, incarnation: 0xab };
+        assert_eq!(EnvMarker::parse(&marker.identity()), Some(marker));
         for text in ["", "worker.user@3", "worker.user@3/7", "worker.user@3/7/xyz", "x@1/1/1", "api@0/1/1/1"] {
-            assert_eq!(Marker::parse(text), None, "{text}");
+            assert_eq!(EnvMarker::parse(text), None, "{text}");
         }
     }
 }

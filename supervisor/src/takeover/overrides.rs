@@ -38,7 +38,7 @@ impl Overrides {
         let parsed: Result<BTreeMap<String, Entry>, _> = serde_json::from_str(&text);
         if let Some(err) = parsed.as_ref().err().filter(|_| !text.is_empty()) {
             if !err.is_data() {
-                Damaged::File.count();
+                Damaged::File.increment();
             }
             tracing::warn!(%err, path = %path.display(), "invalid overrides, using the configuration");
         }

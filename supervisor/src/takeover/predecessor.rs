@@ -9,9 +9,9 @@ use wk_types::InstanceName;
 use crate::config::Config;
 use crate::engine::listeners::Listeners;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
+use crate::process_table::cause::ProcessExit;
+use crate::process_table::{ProcessTable, UnfinishedOp};
 use crate::systemd::notify::{self, PassedFds};
-use crate::table::cause::Exit;
-use crate::table::{ProcessTable, UnfinishedOp};
 use crate::takeover::adopt::{self, ProcessScan, WatchedProcess};
 use crate::takeover::overrides::Overrides;
 use crate::takeover::process_registry::{ProcessRegistry, RegistryState};
@@ -31,7 +31,7 @@ pub struct InitialState {
     /// Processes that were ended because they do not belong to the node, as text.
     pub terminated: Vec<String>,
     /// Process registry of the earlier supervisor.
-    pub saved: RegistryState,
+    pub saved_registry: RegistryState,
     pub inherited: InheritedState,
 }
 
@@ -41,7 +41,7 @@ pub struct InheritedState {
     /// Adopted processes.
     pub children: Vec<WatchedProcess>,
     /// Recorded processes that have ended.
-    pub dead: Vec<(InstanceName, Exit)>,
+    pub dead: Vec<(InstanceName, ProcessExit)>,
     /// Operation that must be finished.
     pub unfinished_op: Option<UnfinishedOp>,
     /// Whether the first start is over.
@@ -66,7 +66,7 @@ pub fn configured_slots(config: &Config) -> BTreeMap<String, u16> {
 ///
 /// # Errors
 /// The epoch cannot be read, or old sockets cannot be removed.
-pub fn find(
+pub fn recover_state(
     config: &Config,
     node_dirs: &NodeDirs,
     passed_fds: &mut PassedFds,
@@ -78,15 +78,15 @@ pub fn find(
         on_progress: &|| notify::extend_timeout(&config.env),
     };
     let scan = adopt::scan_processes(
-        node_dirs.dir(),
+        node_dirs.runtime_dir(),
         saved.as_ref(),
         &config.spec,
         &config.programs,
         &passed_fds.take_child_pidfds(),
         &wait_policy,
     );
-    let sockets = |f: &WatchedProcess| {
-        let (name, generation) = (f.marker.name, f.marker.generation);
+    let sockets = |w: &WatchedProcess| {
+        let (name, generation) = (w.marker.name, w.marker.generation);
         let links = config
             .spec
             .daemons_in_process(name.daemon)
@@ -107,13 +107,13 @@ pub fn find(
 fn start_fresh(config: &Config, node_dirs: &NodeDirs, scan: ProcessScan) -> Result<InitialState, NodeDirsError> {
     let epoch = node_dirs.next_epoch()?;
     let mut table = new_table(config, epoch);
-    for found in &scan.alive {
+    for watched in &scan.alive {
         table.adopt_unrecorded(
             Duration::ZERO,
-            found.marker.name,
-            found.marker.generation,
-            found.pid,
-            found.marker.incarnation,
+            watched.marker.name,
+            watched.marker.generation,
+            watched.pid,
+            watched.marker.incarnation,
         );
     }
     let ProcessScan { alive: children, terminated, .. } = scan;
@@ -124,7 +124,7 @@ fn start_fresh(config: &Config, node_dirs: &NodeDirs, scan: ProcessScan) -> Resu
         epoch,
         listeners: Listeners::default(),
         terminated,
-        saved: RegistryState::default(),
+        saved_registry: RegistryState::default(),
         inherited,
     })
 }
@@ -146,14 +146,20 @@ fn resume(
     let (unfinished_op, saved_copy) = (saved.node.desired.unfinished_op, saved.clone());
     table.restore(saved.node.desired, &saved.node.configured_slots);
     for (name, (instance, _)) in saved.instances {
-        let live = scan.alive.iter().any(|f| f.recorded && f.marker.name == name);
+        let live = scan.alive.iter().any(|w| w.in_registry && w.marker.name == name);
         table.adopt(age, instance, live, is_reexec);
     }
-    for found in scan.alive.iter().filter(|f| !f.recorded) {
-        table.adopt_unrecorded(age, found.marker.name, found.marker.generation, found.pid, found.marker.incarnation);
+    for watched in scan.alive.iter().filter(|w| !w.in_registry) {
+        table.adopt_unrecorded(
+            age,
+            watched.marker.name,
+            watched.marker.generation,
+            watched.pid,
+            watched.marker.incarnation,
+        );
     }
     restore_generations(&mut table, &saved_copy, &scan.alive);
-    let processes_for = |daemon| scan.alive.iter().filter(move |f| f.marker.name.daemon == daemon);
+    let processes_for = |daemon| scan.alive.iter().filter(move |w| w.marker.name.daemon == daemon);
     let listeners = Listeners::recover(
         &config.public_addrs,
         &saved.node.listeners,
@@ -163,7 +169,7 @@ fn resume(
     );
     let ProcessScan { alive: children, dead, terminated } = scan;
     let inherited = InheritedState { children, dead, unfinished_op, first_start_done: saved.node.first_start_done };
-    Ok(InitialState { table, clock_origin, epoch, listeners, terminated, saved: saved_copy, inherited })
+    Ok(InitialState { table, clock_origin, epoch, listeners, terminated, saved_registry: saved_copy, inherited })
 }
 
 /// Handles a start with a registry but no live process. Starts the instances that should run according to the registry.
@@ -176,7 +182,7 @@ fn restart_from_registry(
     let mut initial =
         start_fresh(config, node_dirs, ProcessScan { terminated: scan.terminated, ..ProcessScan::default() })?;
     let mut desired = saved.node.desired.clone();
-    desired.admitted = false;
+    desired.accepts_clients = false;
     let mut table = new_table(config, initial.epoch);
     table.restore(desired, &saved.node.configured_slots);
     restore_generations(&mut table, &saved, &[]);
@@ -186,7 +192,7 @@ fn restart_from_registry(
     if !table.wants_nothing() {
         initial.table = table;
     }
-    initial.saved = saved;
+    initial.saved_registry = saved;
     Ok(initial)
 }
 
@@ -202,7 +208,7 @@ fn restore_generations(table: &mut ProcessTable, saved: &RegistryState, alive: &
         .iter()
         .filter_map(|(name, generation)| Some((name.parse().ok()?, *generation)));
     for (name, generation) in
-        recorded.chain(intended).chain(removed).filter(|(name, _)| alive.iter().all(|f| f.marker.name != *name))
+        recorded.chain(intended).chain(removed).filter(|(name, _)| alive.iter().all(|w| w.marker.name != *name))
     {
         table.reserve_generation(name, generation);
     }

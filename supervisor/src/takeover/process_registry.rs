@@ -15,8 +15,8 @@ use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
 
 use crate::hash::fnv1a;
-use crate::table::{DesiredState, Instance};
-use crate::takeover::marker::Marker;
+use crate::process_table::{DesiredState, Instance};
+use crate::takeover::marker::EnvMarker;
 
 /// Version of the format. Each version reads its own format and the previous one. If a file cannot be read, processes
 /// are adopted by their marker.
@@ -59,7 +59,7 @@ pub struct NodeRecord {
 
 /// Marker of a process that is about to be started. Written before the fork.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Intent {
+pub struct SpawnIntent {
     pub name: String,
     pub generation: u64,
     /// Random identity.
@@ -70,7 +70,7 @@ pub struct Intent {
 enum RegistryLine {
     Head { version: u32, boot_id: String },
     Node(Box<NodeRecord>),
-    Intent(Intent),
+    Intent(SpawnIntent),
     Instance { instance: Box<Instance>, start_time: u64 },
     Gone { name: String },
 }
@@ -82,7 +82,7 @@ pub struct RegistryState {
     /// Instances, with the start time of their process. 0: there is none.
     pub instances: BTreeMap<InstanceName, (Instance, u64)>,
     /// Forks that were begun, but whose result was not recorded.
-    pub intents: Vec<Intent>,
+    pub intents: Vec<SpawnIntent>,
 }
 
 impl RegistryState {
@@ -104,9 +104,9 @@ impl RegistryState {
                 RegistryLine::Intent(intent) => state.intents.push(intent),
                 RegistryLine::Instance { instance, start_time } => {
                     let spawned =
-                        |i: &Intent| i.name == instance.name.to_string() && i.generation <= instance.generation;
+                        |i: &SpawnIntent| i.name == instance.name.to_string() && i.generation <= instance.generation;
                     if instance.process.is_some()
-                        || !matches!(instance.inactive_state, crate::table::InactiveState::Spawning)
+                        || !matches!(instance.inactive_state, crate::process_table::InactiveState::Spawning)
                     {
                         state.intents.retain(|i| !spawned(i));
                     }
@@ -199,9 +199,9 @@ impl ProcessRegistry {
     }
 
     /// Records the marker of a process. Must be called before the fork.
-    pub fn record_intent(&mut self, marker: &Marker) -> io::Result<()> {
-        let Marker { name, generation, incarnation } = *marker;
-        let intent = Intent { name: name.to_string(), generation, incarnation };
+    pub fn record_spawn_intent(&mut self, marker: &EnvMarker) -> io::Result<()> {
+        let EnvMarker { name, generation, incarnation } = *marker;
+        let intent = SpawnIntent { name: name.to_string(), generation, incarnation };
         self.state.intents.push(intent.clone());
         if !self.is_written {
             return self.write();
@@ -244,12 +244,12 @@ impl ProcessRegistry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::LiveProcess;
+    use crate::process_table::LiveProcess;
     use std::time::Duration;
 
     fn instance(name: &str, generation: u64, pid: u32) -> Instance {
-        let run = LiveProcess::new(pid, 5, Duration::ZERO, Duration::ZERO);
-        Instance { generation, process: Some(run), ..Instance::new(name.parse().unwrap()) }
+        let process = LiveProcess::new(pid, 5, Duration::ZERO, Duration::ZERO);
+        Instance { generation, process: Some(process), ..Instance::new(name.parse().unwrap()) }
     }
 
     fn node() -> NodeRecord {
@@ -267,7 +267,9 @@ mod tests {
         registry.save(node(), [(&a, 7), (&b, 8)].into_iter()).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), size, "nothing new, nothing written");
         let later = instance("api@0", 2, 12);
-        registry.record_intent(&Marker { name: "api@0".parse().unwrap(), generation: 2, incarnation: 9 }).unwrap();
+        registry
+            .record_spawn_intent(&EnvMarker { name: "api@0".parse().unwrap(), generation: 2, incarnation: 9 })
+            .unwrap();
         let with_intent = fs::read_to_string(&path).unwrap();
         registry.save(node(), [(&later, 9)].into_iter()).unwrap();
         let state = ProcessRegistry::read(&path).unwrap();
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn row_42_intent_preserves_predecessor_state() {
+    fn fault_42_intent_preserves_predecessor_state() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let read = || ProcessRegistry::read(&path).unwrap();
@@ -290,15 +292,15 @@ mod tests {
         let names = ["cluster@0", "gateway@0"];
         for name in names {
             ProcessRegistry::new(path.clone(), read())
-                .record_intent(&Marker { name: name.parse().unwrap(), generation: 3, incarnation: 9 })
+                .record_spawn_intent(&EnvMarker { name: name.parse().unwrap(), generation: 3, incarnation: 9 })
                 .unwrap();
         }
-        let intents = names.map(|name| Intent { name: name.into(), generation: 3, incarnation: 9 });
+        let intents = names.map(|name| SpawnIntent { name: name.into(), generation: 3, incarnation: 9 });
         assert_eq!(read(), RegistryState { intents: intents.into(), ..before });
     }
 
     #[test]
-    fn row_45_registry_from_another_boot_is_ignored() {
+    fn fault_45_registry_from_another_boot_is_ignored() {
         let mut registry = ProcessRegistry::new("/dev/null/state".into(), RegistryState::default());
         assert!(registry.save(node(), std::iter::empty()).is_err());
         let text = registry.text().unwrap();
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn row_46_parsing_stops_at_torn_line() {
+    fn fault_46_parsing_stops_at_torn_line() {
         let dir = tempfile::tempdir().unwrap();
         let mut registry = ProcessRegistry::new(dir.path().join("state"), RegistryState::default());
         let (a, b) = (instance("api@0", 1, 10), instance("cluster@0", 3, 11));
@@ -332,9 +334,9 @@ mod tests {
             let state = RegistryState::parse(text, BOOT).unwrap_or_else(|| panic!("version {version}"));
             let processes: Vec<&LiveProcess> =
                 state.instances.values().filter_map(|(i, _)| i.process.as_ref()).collect();
-            assert_eq!((processes.len(), state.node.desired.admitted), (7, true), "version {version}");
+            assert_eq!((processes.len(), state.node.desired.accepts_clients), (7, true), "version {version}");
             assert!(
-                processes.iter().all(|r| r.config_fingerprint.is_some() == (version > 2) && !r.dies_with_parent),
+                processes.iter().all(|p| p.config_fingerprint.is_some() == (version > 2) && !p.dies_with_parent),
                 "version {version}"
             );
             let (push, start_time) = &state.instances[&"worker.push@0".parse().unwrap()];

@@ -76,7 +76,7 @@ fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, 
         opened => opened?,
     };
     let mut terminated = adopt::terminate_strays(
-        node_dirs.dir(),
+        node_dirs.runtime_dir(),
         &WaitPolicy { hard_timeouts: config.spec.hard_stop_timeouts(), on_progress: &|| notify::extend_timeout(env) },
     );
     for (name, leaf) in Cgroups::existing_leaves(&config.cgroup) {
@@ -88,7 +88,7 @@ fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, 
         }
     }
     node_dirs.remove_stale_sockets(&[])?;
-    last_config::remove(node_dirs.dir())
+    last_config::remove(node_dirs.runtime_dir())
         .map_err(|source| ServiceError::Io { context: "remove the kept configuration".into(), source })?;
     Ok(terminated)
 }

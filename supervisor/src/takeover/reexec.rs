@@ -58,28 +58,28 @@ impl Invocation {
     }
 
     /// Trial run of the binary. It only reads the state and the configuration, and exits with 0 if it can use them.
-    pub fn trial_command(&self, state: File, source: &ConfigSource) -> Command {
+    pub fn trial_command(&self, handover: File, source: &ConfigSource) -> Command {
         let mut command = self.base_command();
         command.arg("reexec-trial");
         for (flag, path) in [("--config", &source.file), ("--data", &source.data), ("--runtime", &source.runtime)] {
             command.args(path.iter().flat_map(|path| [OsStr::new(flag), path.as_os_str()]));
         }
-        command.stdin(Stdio::from(state)).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.stdin(Stdio::from(handover)).stdout(Stdio::null()).stderr(Stdio::piped());
         command
     }
 
-    /// Executes the binary that is now at this path. `state`: descriptor number of the memfd. Returns only if it fails,
+    /// Executes the binary that is now at this path. `handover_fd`: the memfd. Returns only if it fails,
     /// and then everything is as before.
-    pub fn exec(&self, state: i32) -> io::Error {
+    pub fn exec(&self, handover_fd: i32) -> io::Error {
         let execute = || -> io::Result<Infallible> {
             let join_c_string = |parts: &[&OsStr]| CString::new(parts.join("=".as_ref()).into_vec());
             let binary = join_c_string(&[self.binary.as_ref()])?;
             let args = self.args.iter().map(|arg| join_c_string(&[arg])).collect::<Result<Vec<_>, _>>()?;
-            let state = (HANDOVER_FD_VAR.into(), state.to_string().into());
+            let handover_var = (HANDOVER_FD_VAR.into(), handover_fd.to_string().into());
             let vars = self
                 .vars
                 .iter()
-                .chain([&state])
+                .chain([&handover_var])
                 .map(|(name, value)| join_c_string(&[name, value]))
                 .collect::<Result<Vec<_>, _>>()?;
             // Block signals until the new program has installed its handlers. An exec keeps the mask, but not the
@@ -125,7 +125,8 @@ pub struct Handover {
     pub config: String,
     /// Folder to which relative paths in the configuration refer.
     #[serde(default)]
-    pub folder: Option<PathBuf>,
+    #[serde(rename = "folder")]
+    pub working_dir: Option<PathBuf>,
     /// Locks of the folders.
     pub locks: [i32; 2],
     /// Socket for `wkctl`.
@@ -174,7 +175,7 @@ impl Handover {
 
     /// The environment with the folder in which the node was started.
     fn env(&self, env: &Env) -> Env {
-        self.folder.iter().fold(env.clone(), |env, folder| env.with_working_dir(folder))
+        self.working_dir.iter().fold(env.clone(), |env, folder| env.with_working_dir(folder))
     }
 }
 

@@ -9,7 +9,7 @@ use wk_types::Daemon;
 
 use crate::engine::process::{Process, measure_activity};
 use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
-use crate::table::ProgressTracker;
+use crate::process_table::ProgressTracker;
 use crate::takeover::marker::{MarkedProcess, kill_marked};
 
 /// Settings for how long to wait for leftover processes.
@@ -24,7 +24,7 @@ pub struct WaitPolicy<'a> {
 /// Ends the workers first and the store last. Processes that are not daemons (a plugin, a helper) are killed at once.
 /// Returns the names of the ended ones as text.
 pub(crate) fn terminate_all(strays: Vec<(MarkedProcess, Process)>, wait_policy: &WaitPolicy<'_>) -> Vec<String> {
-    let text = strays.iter().map(|(s, _)| format!("{} (pid {})", s.marker.name, s.pid)).collect();
+    let names = strays.iter().map(|(s, _)| format!("{} (pid {})", s.marker.name, s.pid)).collect();
     let (daemons, others): (Vec<_>, Vec<_>) = strays.into_iter().partition(|(s, _)| s.is_session_leader);
     for (stray, process) in &others {
         send_signal(stray, process, Signal::KILL);
@@ -33,7 +33,7 @@ pub(crate) fn terminate_all(strays: Vec<(MarkedProcess, Process)>, wait_policy: 
         daemons.into_iter().partition(|(s, _)| s.marker.name.daemon == Daemon::Cluster);
     terminate_within(&rest, LEFTOVER_DEADLINE, wait_policy);
     terminate_within(&clusters, LEFTOVER_DEADLINE_CLUSTER, wait_policy);
-    text
+    names
 }
 
 fn terminate_within(strays: &[(MarkedProcess, Process)], grace: Duration, wait_policy: &WaitPolicy<'_>) {
@@ -86,9 +86,9 @@ fn send_signal(stray: &MarkedProcess, process: &Process, signal: Signal) {
     }
 }
 
-fn wait_for_exit(pidfd: &impl AsFd, grace: Duration) -> bool {
+fn wait_for_exit(pidfd: &impl AsFd, limit: Duration) -> bool {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-    let timeout = PollTimeout::try_from(grace).unwrap_or(PollTimeout::MAX);
+    let timeout = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
     let mut fds = [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)];
     matches!(poll(&mut fds, timeout), Ok(n) if n > 0)
 }
@@ -126,7 +126,7 @@ mod tests {
 
     /// Catalogue row 23: a process that makes progress is waited for beyond its deadline, and one that hangs is not.
     #[test]
-    fn row_23_active_leftover_outlives_its_deadline() {
+    fn fault_23_active_leftover_outlives_its_deadline() {
         let (grace, hard_timeout) = (Duration::from_secs(2), Some(Duration::from_secs(60)));
         // This process reads data. That counts as progress even on a busy machine, where a loop gets too little CPU
         // time.

@@ -23,7 +23,7 @@ fn pids(status: &Snapshot) -> BTreeMap<String, (u32, u64)> {
 }
 
 async fn node_table(node: &TestNode) -> Table {
-    let channel = wk_rpc::dial(node.runtime().join("node.sock")).await.unwrap();
+    let channel = wk_rpc::dial(node.runtime_dir().join("node.sock")).await.unwrap();
     let mut tables =
         NodeTableClient::new(channel).watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner();
     tables.message().await.unwrap().unwrap()
@@ -51,7 +51,7 @@ async fn assert_adopted(node: &TestNode, before: &Snapshot) -> Snapshot {
 
 /// `WK_ADOPT_ROUNDS`: number of rounds, 10 by default.
 #[tokio::test]
-async fn row_40_one_process_per_instance_after_each_supervisor_kill() {
+async fn fault_40_one_process_per_instance_after_each_supervisor_kill() {
     let rounds: u32 = Env::from_process().get("WK_ADOPT_ROUNDS").map_or(10, |n| n.parse().unwrap());
     let started_at = Instant::now();
     let mut node = TestNode::start().await;
@@ -77,7 +77,7 @@ async fn row_40_one_process_per_instance_after_each_supervisor_kill() {
         durations[durations.len() - 1]
     );
     assert!(durations[0] < TAKEOVER_TIME_MAX + start_time, "{durations:?} after a start of {start_time:?}");
-    assert_eq!(node.events().iter().filter(|(_, _, event)| event.starts_with("spawn")).count(), 7);
+    assert_eq!(node.daemon_events().iter().filter(|(_, _, event)| event.starts_with("spawn")).count(), 7);
 }
 
 /// A new supervisor also drains processes that it did not start.
@@ -90,7 +90,7 @@ async fn successor_drains_adopted_processes() {
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
     node.wait_for_output("clean 7 · forced 0 · gone 0 · lost 0").await;
     assert!(node.processes().is_empty());
-    assert!(!node.runtime().join("state").exists(), "nothing is left to adopt");
+    assert!(!node.runtime_dir().join("state").exists(), "nothing is left to adopt");
 }
 
 #[tokio::test]
@@ -136,10 +136,10 @@ async fn fallback_mechanism_is_shown_after_takeover() {
 
 /// A process that is missing from the process registry is found by its marker.
 #[tokio::test]
-async fn row_46_adopts_all_despite_corrupt_state_file() {
+async fn fault_46_adopts_all_despite_corrupt_state_file() {
     let mut node = TestNode::start().await;
     let before = node.status().await;
-    let state_file = node.runtime().join("state");
+    let state_file = node.runtime_dir().join("state");
     for damage in ["", "deadbeef {}", "{\"version\":1}"] {
         node.kill_supervisor().await;
         std::fs::write(&state_file, damage).unwrap();
@@ -156,11 +156,11 @@ async fn row_46_adopts_all_despite_corrupt_state_file() {
 /// The supervisor was killed after the fork and before the process was recorded. The process is missing from the
 /// process registry.
 #[tokio::test]
-async fn row_42_adopts_unrecorded_process() {
+async fn fault_42_adopts_unrecorded_process() {
     let mut node = TestNode::start().await;
     let before = node.status().await;
     node.kill_supervisor().await;
-    let state_file = node.runtime().join("state");
+    let state_file = node.runtime_dir().join("state");
     let text = std::fs::read_to_string(&state_file).unwrap();
     let is_other_line = |l: &&str| !(l.contains("\"Instance\"") && l.contains("worker.push@0"));
     let remaining: Vec<&str> = text.lines().filter(is_other_line).collect();
@@ -171,7 +171,7 @@ async fn row_42_adopts_unrecorded_process() {
 }
 
 #[tokio::test]
-async fn row_43_death_without_supervisor_counts_as_crash() {
+async fn fault_43_death_without_supervisor_counts_as_crash() {
     let mut node = TestNode::start().await;
     let before = node.status().await;
     let gateway = node.instance("gateway@0").await;
@@ -188,7 +188,7 @@ async fn row_43_death_without_supervisor_counts_as_crash() {
 }
 
 #[tokio::test]
-async fn row_44_reports_exit_code_of_adopted_daemon() {
+async fn fault_44_reports_exit_code_of_adopted_daemon() {
     let builder = NodeBuilder::new("").with_fault("worker.user@0", "exit-on-usr1=42 once");
     let mut node = builder.spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
@@ -224,7 +224,7 @@ async fn takeover_kills_grandchildren_of_dead_daemon() {
     let mut node = builder.spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let grandchild = node
-        .wait_for_events("a grandchild", |events| {
+        .wait_for_daemon_events("a grandchild", |events| {
             events.iter().find_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse::<u32>().ok())
         })
         .await;
@@ -267,7 +267,7 @@ async fn successor_finishes_interrupted_stop() {
     let mut node = builder.spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.signal_supervisor(Signal::SIGTERM);
-    node.wait_for_event("plugin-host@0", "term").await;
+    node.wait_for_daemon_event("plugin-host@0", "term").await;
     node.kill_and_respawn_supervisor().await;
     node.wait_for_status("down", |s| s.overall == "down").await;
     assert!(node.processes().is_empty(), "{:?}", node.processes());

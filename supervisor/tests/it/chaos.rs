@@ -137,7 +137,7 @@ async fn random_faults_leave_one_process_per_instance() {
     );
     let expected: BTreeSet<u32> = status.instances.iter().map(|instance| instance.pid).collect();
     assert_eq!(node.processes().into_keys().collect::<BTreeSet<u32>>(), expected, "seed {seed}: {}", node.output());
-    let events = node.events();
+    let events = node.daemon_events();
     let overlaps: Vec<_> = events.iter().filter(|(_, _, event)| event == "not alone").collect();
     assert!(overlaps.is_empty(), "seed {seed}: two at a time: {overlaps:?}\n{}", node.output());
     let spawns: Vec<_> = events

@@ -17,19 +17,23 @@ use crate::harness::{NodeBuilder, TestNode, copy_program, edit_config};
 use crate::terminal::open_pty;
 
 /// Events of the node, as `wkctl events -o json` prints them.
-async fn events(node: &TestNode) -> Vec<Value> {
+async fn supervisor_events(node: &TestNode) -> Vec<Value> {
     let text = node.wkctl_ok(&["events", "-o", "json"]).await;
     text.lines().map(|l| serde_json::from_str(l).unwrap()).collect()
 }
 
 /// Waits for an event.
-async fn wait_for_event(node: &TestNode, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+async fn wait_for_supervisor_event(node: &TestNode, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     let started_at = Instant::now();
     loop {
-        if let Some(found) = events(node).await.into_iter().find(|e| predicate(e)) {
+        if let Some(found) = supervisor_events(node).await.into_iter().find(|e| predicate(e)) {
             return found;
         }
-        assert!(started_at.elapsed() < Duration::from_secs(60), "no event {description}: {:#?}", events(node).await);
+        assert!(
+            started_at.elapsed() < Duration::from_secs(60),
+            "no event {description}: {:#?}",
+            supervisor_events(node).await
+        );
     }
 }
 
@@ -38,7 +42,7 @@ fn event_text(event: &Value) -> &str {
 }
 
 async fn connect(node: &TestNode) -> SupervisorClient<tonic::transport::Channel> {
-    SupervisorClient::new(wk_rpc::dial(node.runtime().join("control.sock")).await.unwrap())
+    SupervisorClient::new(wk_rpc::dial(node.runtime_dir().join("control.sock")).await.unwrap())
 }
 
 /// Number of the only running operation.
@@ -47,7 +51,7 @@ async fn running_op_id(node: &TestNode) -> u64 {
 }
 
 #[tokio::test]
-async fn row_54_operation_survives_caller_disconnect() {
+async fn fault_54_operation_survives_caller_disconnect() {
     let node = TestNode::start().await;
     node.set_fault("worker.user@0", "never-ready");
     let mut client = connect(&node).await;
@@ -72,13 +76,13 @@ async fn row_54_operation_survives_caller_disconnect() {
     drop(stream);
     drop(client);
     let disconnect_event =
-        wait_for_event(&node, "caller left", |e| event_text(e).contains("its caller has left")).await;
+        wait_for_supervisor_event(&node, "caller left", |e| event_text(e).contains("its caller has left")).await;
     assert!(event_text(&disconnect_event).contains(&format!("operation {second} ")), "{disconnect_event}");
     node.wkctl_expect_code(&["op", "cancel", "999"], 4).await;
 }
 
 #[tokio::test]
-async fn row_56_status_is_served_from_a_snapshot() {
+async fn fault_56_status_is_served_from_a_snapshot() {
     let node = TestNode::start().await;
     let supervisor = node.status().await.supervisor_pid;
     // The engine runs on the main thread. The duration of a call depends on the machine, so count how often the engine
@@ -97,7 +101,7 @@ async fn row_56_status_is_served_from_a_snapshot() {
 
 #[tokio::test]
 #[ignore = "a measurement: starts 100 processes; run it alone, with --release and --nocapture"]
-async fn row_56_status_with_100_instances() {
+async fn fault_56_status_with_100_instances() {
     let node = TestNode::start().await;
     for pool in ["worker.user=32", "worker.channel=32", "worker.push=32"] {
         node.wkctl_ok(&["scale", pool]).await;
@@ -119,7 +123,7 @@ async fn status_p99(node: &TestNode) -> Duration {
 }
 
 #[tokio::test]
-async fn row_59_each_daemon_has_its_own_session() {
+async fn fault_59_each_daemon_has_its_own_session() {
     let node = TestNode::start().await;
     let supervisor_sid =
         getsid(Some(Pid::from_raw(i32::try_from(node.status().await.supervisor_pid).unwrap()))).unwrap();
@@ -135,17 +139,17 @@ async fn row_59_each_daemon_has_its_own_session() {
 }
 
 #[tokio::test]
-async fn row_60_sighup_reloads_and_lost_terminal_drains() {
+async fn fault_60_sighup_reloads_and_lost_terminal_drains() {
     let node = TestNode::start().await;
     node.signal_supervisor(Signal::SIGHUP);
-    wait_for_event(&node, "reload", |e| e["cause"] == "reload" && event_text(e) == "no key differs").await;
+    wait_for_supervisor_event(&node, "reload", |e| e["cause"] == "reload" && event_text(e) == "no key differs").await;
     assert_eq!(node.status().await.overall, "ready");
     drop(node);
     let (master, slave) = open_pty();
     let mut node = NodeBuilder::new("").spawn_with_stdout(slave);
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.signal_supervisor(Signal::SIGHUP);
-    wait_for_event(&node, "reload", |e| e["cause"] == "reload").await;
+    wait_for_supervisor_event(&node, "reload", |e| e["cause"] == "reload").await;
     drop(master);
     node.signal_supervisor(Signal::SIGHUP);
     assert_eq!(node.wait_for_exit().await.code(), Some(0));
@@ -153,7 +157,7 @@ async fn row_60_sighup_reloads_and_lost_terminal_drains() {
 }
 
 #[tokio::test]
-async fn row_61_survives_signals_before_handlers_exist() {
+async fn fault_61_survives_signals_before_handlers_exist() {
     let mut node = NodeBuilder::new("").spawn();
     // The supervisor writes its first line some time before it installs its signal handlers.
     let out = node.dir().join("out");
@@ -169,7 +173,7 @@ async fn row_61_survives_signals_before_handlers_exist() {
 }
 
 #[tokio::test]
-async fn row_61_survives_sigpipe_sigusr1_and_sigquit() {
+async fn fault_61_survives_sigpipe_sigusr1_and_sigquit() {
     let node = TestNode::start().await;
     let log = node.dir().join("logs/supervisor.log");
     std::fs::rename(&log, node.dir().join("moved.log")).unwrap();
@@ -177,8 +181,8 @@ async fn row_61_survives_sigpipe_sigusr1_and_sigquit() {
     for signal in [Signal::SIGPIPE, Signal::SIGUSR1, Signal::SIGQUIT] {
         node.signal_supervisor(signal);
     }
-    wait_for_event(&node, "logs reopened", |e| event_text(e) == "logs reopened").await;
-    let dump = wait_for_event(&node, "dump", |e| event_text(e).starts_with('[')).await;
+    wait_for_supervisor_event(&node, "logs reopened", |e| event_text(e) == "logs reopened").await;
+    let dump = wait_for_supervisor_event(&node, "dump", |e| event_text(e).starts_with('[')).await;
     let dumped: Value = serde_json::from_str(event_text(&dump)).unwrap();
     assert_eq!(dumped.as_array().map(Vec::len), Some(7), "{dumped}");
     assert!(log.exists() && node.dir().join("logs/events.jsonl").exists());
@@ -186,7 +190,7 @@ async fn row_61_survives_sigpipe_sigusr1_and_sigquit() {
 }
 
 #[tokio::test]
-async fn row_63_start_waits_for_running_stop() {
+async fn fault_63_start_waits_for_running_stop() {
     let node = NodeBuilder::new("").with_fault("cluster@0", "holds").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let mut client = connect(&node).await;
@@ -202,7 +206,7 @@ async fn row_63_start_waits_for_running_stop() {
 }
 
 #[tokio::test]
-async fn row_67_roll_stops_at_bad_version_with_resume_hint() {
+async fn fault_67_roll_stops_at_bad_version_with_resume_hint() {
     let node = TestNode::start().await;
     node.wkctl_ok(&["scale", "worker.channel=3"]).await;
     node.set_fault("worker.channel@1", "exit=3 log=bad_version");
@@ -223,7 +227,7 @@ async fn row_67_roll_stops_at_bad_version_with_resume_hint() {
 }
 
 #[tokio::test]
-async fn row_66_scale_during_roll_converges() {
+async fn fault_66_scale_during_roll_converges() {
     let node = TestNode::start().await;
     node.wkctl_ok(&["scale", "worker.channel=3"]).await;
     // The second of three slots does not end until the third is no longer wanted.
@@ -247,7 +251,7 @@ async fn row_66_scale_during_roll_converges() {
 }
 
 #[tokio::test]
-async fn row_68_idempotency_key_joins_finished_operation() {
+async fn fault_68_idempotency_key_joins_finished_operation() {
     let node = TestNode::start().await;
     let args = ["restart", "gateway", "--key", "upgrade-7"];
     let (first, second) = tokio::join!(node.wkctl_ok(&args), node.wkctl_ok(&args));
@@ -258,7 +262,7 @@ async fn row_68_idempotency_key_joins_finished_operation() {
 
 /// Needs root, to run a command as another user.
 #[tokio::test]
-async fn row_69_peer_without_role_is_refused_and_logged() {
+async fn fault_69_peer_without_role_is_refused_and_logged() {
     if !nix::unistd::geteuid().is_root() {
         return wk_testkit::skip("only root can call as another user");
     }
@@ -271,7 +275,7 @@ async fn row_69_peer_without_role_is_refused_and_logged() {
     std::fs::set_permissions(node.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o711)).unwrap();
     let as_nobody = |gid: u32, args: &[&str]| {
         let mut command = std::process::Command::new(&wkctl_path);
-        command.arg("--runtime").arg(node.runtime()).args(args).uid(65534).gid(gid);
+        command.arg("--runtime").arg(node.runtime_dir()).args(args).uid(65534).gid(gid);
         command.output().unwrap()
     };
     assert_eq!(as_nobody(65534, &["status"]).status.code(), Some(0), "a viewer may look");
@@ -279,7 +283,7 @@ async fn row_69_peer_without_role_is_refused_and_logged() {
     assert_eq!(stop.status.code(), Some(77), "{stop:?}");
     assert_eq!(as_nobody(65534, &["reexec"]).status.code(), Some(77));
     assert_eq!(as_nobody(65533, &["status"]).status.code(), Some(77), "without the group, even status is refused");
-    let denied = wait_for_event(&node, "denied", |e| e["kind"] == "denied").await;
+    let denied = wait_for_supervisor_event(&node, "denied", |e| e["kind"] == "denied").await;
     assert!(
         denied["actor"].as_str().unwrap().starts_with("uid 65534 pid ")
             && event_text(&denied).contains("Stop needs the role operator"),
@@ -288,14 +292,15 @@ async fn row_69_peer_without_role_is_refused_and_logged() {
     assert_eq!(node.status().await.overall, "ready");
     // Catalogue row 51: the mode is set before any process can connect. The other sockets stay closed.
     let mode = |name: &str| {
-        std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(node.runtime().join(name)).unwrap().permissions())
-            & 0o777
+        std::os::unix::fs::PermissionsExt::mode(
+            &std::fs::metadata(node.runtime_dir().join(name)).unwrap().permissions(),
+        ) & 0o777
     };
     assert_eq!([mode("control.sock"), mode("node.sock"), mode("h")], [0o666, 0o600, 0o700]);
 }
 
 #[tokio::test]
-async fn row_71_invalid_config_is_refused_entirely() {
+async fn fault_71_invalid_config_is_refused_entirely() {
     let node = NodeBuilder::new("connIdleTime: 90s").spawn();
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
     edit_config(&node, "connIdleTime: 90s", "connIdleTime: 80s\nworkers:\n  channel: 99");
@@ -311,12 +316,12 @@ async fn row_71_invalid_config_is_refused_entirely() {
     let after = node.status().await;
     assert_eq!((after.config_hash, after.instances.len()), (before.config_hash, 7));
     node.signal_supervisor(Signal::SIGHUP);
-    wait_for_event(&node, "refusal", |e| event_text(e).contains("configuration refused")).await;
+    wait_for_supervisor_event(&node, "refusal", |e| event_text(e).contains("configuration refused")).await;
     assert!(node.status().await.instances.iter().all(|i| i.pending_restart.is_empty()));
 }
 
 #[tokio::test]
-async fn row_74_reload_applies_live_keys_and_marks_the_rest() {
+async fn fault_74_reload_applies_live_keys_and_marks_the_rest() {
     let node = NodeBuilder::new("connIdleTime: 90s\nworkers:\n  channel: 2").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     edit_config(&node, "channel: 2", "channel: 1");
@@ -341,7 +346,7 @@ async fn row_74_reload_applies_live_keys_and_marks_the_rest() {
 
 /// Catalogue row 8: the status shows that a binary was replaced, and nothing is restarted.
 #[tokio::test]
-async fn row_08_replaced_binary_marks_pending_restart() {
+async fn fault_08_replaced_binary_marks_pending_restart() {
     let node = TestNode::start().await;
     let path = node.dir().join("bin/wk-api");
     let program = std::fs::read_link(&path).unwrap();
@@ -355,7 +360,7 @@ async fn row_08_replaced_binary_marks_pending_restart() {
 
 /// Catalogue row 70: a supervisor that does not know any of the calls.
 #[tokio::test]
-async fn row_70_reports_outdated_supervisor() {
+async fn fault_70_reports_outdated_supervisor() {
     let dir = tempfile::tempdir().unwrap();
     let listener = tokio::net::UnixListener::bind(dir.path().join("control.sock")).unwrap();
     let (_, health_service) = tonic_health::server::health_reporter();
@@ -369,7 +374,7 @@ async fn row_70_reports_outdated_supervisor() {
 }
 
 #[tokio::test]
-async fn row_80_sigterm_cancels_start() {
+async fn fault_80_sigterm_cancels_start() {
     let builder = NodeBuilder::new("").with_fault("cluster@0", "never-ready");
     let mut node = builder.spawn();
     node.wait_for_instance("cluster@0", "starting", |i| i.pid != 0).await;
@@ -431,13 +436,13 @@ async fn logs_events_graph_and_plan_output_formats() {
     assert_eq!(node.wkctl_ok(&["logs", "api", "-o", "name"]).await, "api@0\n");
     assert!(node.wkctl_ok(&["analyze", "blame"]).await.contains("ms  cluster@0"));
     assert!(node.wkctl_ok(&["analyze", "critical-chain"]).await.contains("└─"));
-    let builder = node.wkctl_ok(&["stop", "--dry-run"]).await;
-    assert!(builder.contains("quiesce") && builder.contains("stop cluster@0"), "{builder}");
+    let plan = node.wkctl_ok(&["stop", "--dry-run"]).await;
+    assert!(plan.contains("quiesce") && plan.contains("stop cluster@0"), "{plan}");
     assert_eq!(node.status().await.overall, "ready", "a dry run changes nothing");
-    let start = events(&node).await.into_iter().find(|e| e["kind"] == "operation").unwrap();
+    let start = supervisor_events(&node).await.into_iter().find(|e| e["kind"] == "operation").unwrap();
     assert!(start["cause"] == "start" && event_text(&start).contains("everything"), "{start}");
     let signalled = node.wkctl_ok(&["signal", "api", "CONT"]).await;
     assert_eq!(signalled, "signalled: api@0\n");
-    let signal_event = wait_for_event(&node, "signal", |e| event_text(e) == "signal 18 sent").await;
+    let signal_event = wait_for_supervisor_event(&node, "signal", |e| event_text(e) == "signal 18 sent").await;
     assert!(signal_event["actor"].as_str().unwrap().ends_with(" wkctl"), "{signal_event}");
 }

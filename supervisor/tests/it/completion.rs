@@ -30,17 +30,17 @@ fn bash_candidates(line: &str) -> Vec<String> {
     String::from_utf8_lossy(&output.stdout).lines().filter(|l| !l.is_empty()).map(str::to_owned).collect()
 }
 
-fn candidates_for(runtime: &Path, rest: &str) -> Vec<String> {
-    bash_candidates(&format!("wkctl --runtime {} {rest}", runtime.display()))
+fn candidates_for(runtime_dir: &Path, rest: &str) -> Vec<String> {
+    bash_candidates(&format!("wkctl --runtime {} {rest}", runtime_dir.display()))
 }
 
 /// Waits until these candidates are offered. On a busy machine the supervisor may not answer within the completion
 /// timeout of half a second.
-fn wait_for_candidates(runtime: &Path, rest: &str, expected: &[&str]) {
+fn wait_for_candidates(runtime_dir: &Path, rest: &str, expected: &[&str]) {
     let (started_at, mut candidates) = (Instant::now(), Vec::new());
     while candidates != expected {
         assert!(started_at.elapsed() < WAIT_TIMEOUT, "{rest}: {candidates:?}, not {expected:?}");
-        candidates = candidates_for(runtime, rest);
+        candidates = candidates_for(runtime_dir, rest);
     }
 }
 
@@ -48,30 +48,30 @@ fn wait_for_candidates(runtime: &Path, rest: &str, expected: &[&str]) {
 async fn bash_completes_names_op_ids_and_options() {
     let node = TestNode::start().await;
     node.wkctl_ok(&["scale", "worker.channel=2"]).await;
-    let runtime = node.runtime();
-    wait_for_candidates(&runtime, "why worker.ch", &["worker.channel", "worker.channel@0", "worker.channel@1"]);
+    let runtime_dir = node.runtime_dir();
+    wait_for_candidates(&runtime_dir, "why worker.ch", &["worker.channel", "worker.channel@0", "worker.channel@1"]);
     // Bash replaces the text from the `@` on, so the candidates begin with it.
-    wait_for_candidates(&runtime, "why worker.channel@", &["@0", "@1"]);
+    wait_for_candidates(&runtime_dir, "why worker.channel@", &["@0", "@1"]);
     // Names that are already on the line are not offered again.
-    wait_for_candidates(&runtime, "restart api ap", &["api@0"]);
-    assert_eq!(candidates_for(&runtime, "scale worker.p"), ["worker.push="]);
+    wait_for_candidates(&runtime_dir, "restart api ap", &["api@0"]);
+    assert_eq!(candidates_for(&runtime_dir, "scale worker.p"), ["worker.push="]);
     // The latest operation is first.
-    wait_for_candidates(&runtime, "op wait ", &["2", "1"]);
-    assert!(candidates_for(&runtime, "op cancel ").is_empty(), "nothing is under way");
-    assert_eq!(candidates_for(&runtime, "signal api US"), ["USR1", "USR2"]);
-    assert_eq!(candidates_for(&runtime, "logs superv"), ["supervisor"]);
-    assert_eq!(candidates_for(&runtime, "roll worker --su"), ["--surge"]);
-    assert_eq!(candidates_for(&runtime, "status --output=js"), ["json"]);
-    assert_eq!(candidates_for(&runtime, "sta"), ["status", "start"]);
+    wait_for_candidates(&runtime_dir, "op wait ", &["2", "1"]);
+    assert!(candidates_for(&runtime_dir, "op cancel ").is_empty(), "nothing is under way");
+    assert_eq!(candidates_for(&runtime_dir, "signal api US"), ["USR1", "USR2"]);
+    assert_eq!(candidates_for(&runtime_dir, "logs superv"), ["supervisor"]);
+    assert_eq!(candidates_for(&runtime_dir, "roll worker --su"), ["--surge"]);
+    assert_eq!(candidates_for(&runtime_dir, "status --output=js"), ["json"]);
+    assert_eq!(candidates_for(&runtime_dir, "sta"), ["status", "start"]);
     assert_eq!(bash_candidates(&format!("wkctl --runtime {}/r", node.dir().display())).len(), 1, "folders");
     // The other shells show the help text after the tab, and complete folders themselves.
     assert_eq!(node.wkctl_ok(&["complete", "--", "wkctl --runtime /t"]).await, ":directories\n");
-    let line = format!("wkctl --runtime {} why worker.push@", runtime.display());
+    let line = format!("wkctl --runtime {} why worker.push@", runtime_dir.display());
     let (_, candidates) = node.wkctl_until_contains(&["complete", "--", &line], &["worker.push@0"]).await;
     assert_eq!(candidates, "worker.push@0\tready\n");
     // A supervisor that does not answer must not block the shell.
     node.suspend_supervisor();
-    assert!(candidates_for(&runtime, "why gate").contains(&"gateway".to_owned()));
+    assert!(candidates_for(&runtime_dir, "why gate").contains(&"gateway".to_owned()));
     node.signal_supervisor(Signal::SIGCONT);
 }
 
@@ -118,14 +118,14 @@ async fn inaccessible_node_exits_with_77() {
     let wkctl_path = node.dir().join("wkctl");
     copy_program(env!("CARGO_BIN_EXE_wkctl"), &wkctl_path);
     std::fs::set_permissions(node.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o711)).unwrap();
-    for runtime in [node.runtime(), node.dir().join("r")] {
+    for runtime_dir in [node.runtime_dir(), node.dir().join("r")] {
         let mut command = Command::new(&wkctl_path);
-        let output = command.arg("--runtime").arg(&runtime).arg("status").uid(65534).gid(65534).output().unwrap();
+        let output = command.arg("--runtime").arg(&runtime_dir).arg("status").uid(65534).gid(65534).output().unwrap();
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(
             output.status.code() == Some(77) && err.contains("permission denied"),
             "{}: {output:?}",
-            runtime.display()
+            runtime_dir.display()
         );
     }
 }

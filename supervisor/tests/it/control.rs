@@ -57,8 +57,8 @@ async fn status_output_formats_and_unknown_names() {
 #[tokio::test]
 async fn api_is_the_only_daemon_allowed_to_call_supervisor() {
     let node = NodeBuilder::new("").with_fault("api@0", "asks").with_fault("gateway@0", "asks").spawn();
-    node.wait_for_event("api@0", "asks answered").await;
-    node.wait_for_event("gateway@0", "asks refused").await;
+    node.wait_for_daemon_event("api@0", "asks answered").await;
+    node.wait_for_daemon_event("gateway@0", "asks refused").await;
 }
 
 /// The entrypoint of the container starts `wkctl logs` in the background, and then executes the supervisor in its own
@@ -118,7 +118,7 @@ async fn scales_a_pool_up_and_down() {
 
 /// Catalogue rows 5 and 64: a planned restart is not a crash.
 #[tokio::test]
-async fn row_05_restarts_one_daemon_without_counting_a_crash() {
+async fn fault_05_restarts_one_daemon_without_counting_a_crash() {
     let node = TestNode::start().await;
     let old = node.instance("gateway@0").await;
     node.wkctl_ok(&["restart", "gateway"]).await;
@@ -137,7 +137,7 @@ async fn restarts_everything() {
 
 /// Catalogue row 65.
 #[tokio::test]
-async fn row_65_stopping_a_dependency_requires_cascade() {
+async fn fault_65_stopping_a_dependency_requires_cascade() {
     let node = TestNode::start().await;
     let output = node.wkctl(&["stop", "api"]).await;
     assert_eq!(output.status.code(), Some(64), "{output:?}");

@@ -19,7 +19,7 @@ async fn restarts_only_the_killed_daemon_immediately() {
     assert_eq!(restarted.restarts, 1);
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let new_generation = restarted.generation.to_string();
-    node.wait_for_events("admitted again", |events| {
+    node.wait_for_daemon_events("admitted again", |events| {
         events.iter().position(|(instance, generation, event)| {
             instance == "gateway@0" && *generation == new_generation && event == "admit"
         })
@@ -64,7 +64,7 @@ async fn replaces_sigstopped_daemon_after_failed_probe() {
 #[tokio::test]
 async fn stall_report_does_not_restart_healthy_daemon() {
     let node = TestNode::start().await;
-    let channel = wk_rpc::dial(node.runtime().join("node.sock")).await.unwrap();
+    let channel = wk_rpc::dial(node.runtime_dir().join("node.sock")).await.unwrap();
     let mut client = NodeTableClient::new(channel);
     let mut tables = client.watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner();
     let table = tables.message().await.unwrap().unwrap();
@@ -86,7 +86,7 @@ async fn kills_process_group_of_dead_daemon() {
     let node = builder.spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let grandchild = node
-        .wait_for_events("a grandchild", |events| {
+        .wait_for_daemon_events("a grandchild", |events| {
             events.iter().find_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse::<u32>().ok())
         })
         .await;

@@ -15,7 +15,7 @@ use crate::harness::{FAULTS_DIR, NodeBuilder, TestNode, WAIT_TIMEOUT, remove_fol
 
 /// A start that takes longer than its timeout is not ended while the daemon makes progress.
 #[tokio::test]
-async fn row_10_start_with_progress_outlives_its_timeout() {
+async fn fault_10_start_with_progress_outlives_its_timeout() {
     let node = NodeBuilder::new("supervisor:\n  daemons:\n    api: {startTimeout: 2s}")
         .with_fault("api@0", "busy=4000")
         .spawn();
@@ -32,7 +32,7 @@ async fn rows_12_and_13_blocked_executor_is_a_hang() {
     let node = NodeBuilder::new("").with_fault("worker.user@0", "hang-on-usr1 once").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let old = node.instance("worker.user@0").await;
-    let channel = wk_rpc::dial(node.runtime().join("node.sock")).await.unwrap();
+    let channel = wk_rpc::dial(node.runtime_dir().join("node.sock")).await.unwrap();
     let mut client = NodeTableClient::new(channel);
     let table = client
         .watch(WatchRequest { instance: "test".into() })
@@ -45,7 +45,7 @@ async fn rows_12_and_13_blocked_executor_is_a_hang() {
         .unwrap();
     let incarnation = table.instances.iter().find(|i| i.name == "worker.user@0").unwrap().incarnation;
     node.signal("worker.user@0", Signal::SIGUSR1).await;
-    node.wait_for_event("worker.user@0", "hangs").await;
+    node.wait_for_daemon_event("worker.user@0", "hangs").await;
     let report =
         StallReport { reporter: "test".into(), instance: "worker.user@0".into(), incarnation, stalled_ms: 2000 };
     client.report_stall(report).await.unwrap();
@@ -57,7 +57,7 @@ async fn rows_12_and_13_blocked_executor_is_a_hang() {
 }
 
 #[tokio::test]
-async fn row_18_closed_health_socket_is_a_hang() {
+async fn fault_18_closed_health_socket_is_a_hang() {
     let node = NodeBuilder::new("").with_fault("worker.push@0", "health-closes-on-usr1 once").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.signal("worker.push@0", Signal::SIGUSR1).await;
@@ -67,12 +67,12 @@ async fn row_18_closed_health_socket_is_a_hang() {
 
 /// Each daemon writes directly to its log file, so it continues while the supervisor is stopped.
 #[tokio::test]
-async fn row_25_daemon_logs_while_supervisor_is_stopped() {
+async fn fault_25_daemon_logs_while_supervisor_is_stopped() {
     let node = TestNode::start().await;
     node.set_fault("worker.user@0", "flood=16");
     let old = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGKILL).await;
-    node.wait_for_events("next", |events| {
+    node.wait_for_daemon_events("next", |events| {
         events.iter().find(|(instance, generation, _)| instance == "worker.user@0" && generation == "2").cloned()
     })
     .await;
@@ -116,7 +116,7 @@ async fn log_is_rotated_while_daemon_runs() {
 }
 
 #[tokio::test]
-async fn row_26_full_stdout_pipe_does_not_block() {
+async fn fault_26_full_stdout_pipe_does_not_block() {
     let (reader, full_pipe) = std::io::pipe().unwrap();
     let size = usize::try_from(fcntl(&full_pipe, FcntlArg::F_SETPIPE_SZ(4_096)).unwrap()).unwrap();
     let mut full_pipe = std::fs::File::from(std::os::fd::OwnedFd::from(full_pipe));
@@ -130,7 +130,7 @@ async fn row_26_full_stdout_pipe_does_not_block() {
 }
 
 #[tokio::test]
-async fn row_27_daemon_runs_without_log_folder() {
+async fn fault_27_daemon_runs_without_log_folder() {
     let node = TestNode::start().await;
     let logs = node.dir().join("logs");
     let moved_logs = node.dir().join("away");
@@ -156,7 +156,7 @@ async fn row_27_daemon_runs_without_log_folder() {
 /// The supervisor as the first process of a container: it handles SIGTERM, reaps orphans, and exits when all daemons
 /// are down.
 #[tokio::test]
-async fn row_39_as_pid_1_reaps_orphans_and_exits() {
+async fn fault_39_as_pid_1_reaps_orphans_and_exits() {
     let unshare = |base_command: tokio::process::Command| {
         let mut command = tokio::process::Command::new("unshare");
         command.args(["--pid", "--fork", "--mount-proc", "--kill-child"]).arg(base_command.as_std().get_program());
@@ -188,7 +188,7 @@ async fn row_39_as_pid_1_reaps_orphans_and_exits() {
 }
 
 #[tokio::test]
-async fn row_49_starts_despite_stale_socket() {
+async fn fault_49_starts_despite_stale_socket() {
     let builder = NodeBuilder::new("");
     let runtime = builder.path().join("r/1001");
     std::fs::create_dir_all(&runtime).unwrap();
@@ -198,22 +198,22 @@ async fn row_49_starts_despite_stale_socket() {
 }
 
 #[tokio::test]
-async fn row_51_control_socket_is_closed_to_others() {
+async fn fault_51_control_socket_is_closed_to_others() {
     let node = TestNode::start().await;
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode(&node.runtime()) & 0o022, 0, "nobody else puts a socket there");
-    assert_eq!(mode(&node.runtime().join("control.sock")) & 0o117, 0, "not for others");
+    assert_eq!(mode(&node.runtime_dir()) & 0o022, 0, "nobody else puts a socket there");
+    assert_eq!(mode(&node.runtime_dir().join("control.sock")) & 0o117, 0, "not for others");
 }
 
 /// Another program has deleted everything in the runtime folder. The sockets and the state file are created again, and
 /// the daemons keep running.
 #[tokio::test]
-async fn row_50_recreates_deleted_runtime_folder() {
+async fn fault_50_recreates_deleted_runtime_folder() {
     // The sandbox is off: the test creates the folder of the faults again, and the sandbox rules of running daemons
     // would only allow the old folder.
     let mut node = NodeBuilder::new("supervisor: {sandbox: false}").spawn();
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
-    remove_folder(&node.runtime());
+    remove_folder(&node.runtime_dir());
     std::fs::create_dir_all(node.dir().join(FAULTS_DIR)).unwrap();
     let status = node.wait_for_status("reachable again", |s| s.overall == "ready").await;
     let pids = |s: &wk_proto::supervisor::v1::Snapshot| {
@@ -223,7 +223,7 @@ async fn row_50_recreates_deleted_runtime_folder() {
     node.wait_for_output("the runtime folder was cleaned").await;
     // The two sockets are created again independently.
     let socket_restored = async {
-        while wk_rpc::dial(node.runtime().join("node.sock")).await.is_err() {
+        while wk_rpc::dial(node.runtime_dir().join("node.sock")).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -233,7 +233,7 @@ async fn row_50_recreates_deleted_runtime_folder() {
     let old = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGKILL).await;
     node.wait_for_restart("worker.user@0", old.generation).await;
-    assert!(node.runtime().join("state").exists(), "the record is there for a successor");
+    assert!(node.runtime_dir().join("state").exists(), "the record is there for a successor");
     node.signal_supervisor(Signal::SIGTERM);
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
 }

@@ -84,7 +84,7 @@ impl NodeBuilder {
         TestNode { dir: self.dir, supervisor }
     }
 
-    /// Starts the node with its output on a terminal.
+    /// Starts the node with its standard output on a terminal or pipe.
     pub(crate) fn spawn_with_stdout(self, stdout: std::fs::File) -> TestNode {
         let supervisor = supervisor_command(self.dir.path()).stdout(stdout).stderr(Stdio::null()).spawn().unwrap();
         TestNode { dir: self.dir, supervisor }
@@ -136,7 +136,7 @@ impl TestNode {
         self.dir.path()
     }
 
-    pub(crate) fn runtime(&self) -> PathBuf {
+    pub(crate) fn runtime_dir(&self) -> PathBuf {
         self.dir.path().join("r/1001")
     }
 
@@ -159,8 +159,8 @@ impl TestNode {
         assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{text}: not said\n{}", self.output());
     }
 
-    /// Events that the children have recorded: instance, generation, text.
-    pub(crate) fn events(&self) -> Vec<(String, String, String)> {
+    /// Events that the daemons have recorded: instance, generation, text.
+    pub(crate) fn daemon_events(&self) -> Vec<(String, String, String)> {
         let text = std::fs::read_to_string(self.dir.path().join(FAULTS_DIR).join("events")).unwrap_or_default();
         let split = |l: &str| {
             let mut parts = l.splitn(3, ' ').map(str::to_owned);
@@ -169,16 +169,16 @@ impl TestNode {
         text.lines().filter_map(split).collect()
     }
 
-    /// Waits until `find` returns something for the recorded events. A child may write an event after the supervisor
+    /// Waits until `find` returns something for the recorded events. A daemon may write an event after the supervisor
     /// has already moved on.
-    pub(crate) async fn wait_for_events<T>(
+    pub(crate) async fn wait_for_daemon_events<T>(
         &self,
         description: &str,
         find: impl Fn(&[(String, String, String)]) -> Option<T>,
     ) -> T {
         let poll = async {
             loop {
-                if let Some(found) = find(&self.events()) {
+                if let Some(found) = find(&self.daemon_events()) {
                     return found;
                 }
                 // Poll, because nothing signals a change of the file.
@@ -187,20 +187,20 @@ impl TestNode {
         };
         match tokio::time::timeout(WAIT_TIMEOUT, poll).await {
             Ok(found) => found,
-            Err(_) => panic!("{description}: {:?}", self.events()),
+            Err(_) => panic!("{description}: {:?}", self.daemon_events()),
         }
     }
 
     /// Waits for this event of an instance, and returns its position.
-    pub(crate) async fn wait_for_event(&self, instance: &str, event: &str) -> usize {
-        self.wait_for_events(&format!("{instance} {event}"), |events| {
+    pub(crate) async fn wait_for_daemon_event(&self, instance: &str, event: &str) -> usize {
+        self.wait_for_daemon_events(&format!("{instance} {event}"), |events| {
             events.iter().position(|(name, _, recorded)| name == instance && recorded == event)
         })
         .await
     }
 
     pub(crate) async fn status(&self) -> Snapshot {
-        let channel = wk_rpc::dial(self.runtime().join("control.sock")).await.unwrap();
+        let channel = wk_rpc::dial(self.runtime_dir().join("control.sock")).await.unwrap();
         SupervisorClient::new(channel).status(StatusRequest::default()).await.unwrap().into_inner()
     }
 
@@ -212,7 +212,7 @@ impl TestNode {
     pub(crate) async fn wait_for_status(&self, description: &str, condition: impl Fn(&Snapshot) -> bool) -> Snapshot {
         let watch = async {
             loop {
-                if let Ok(channel) = wk_rpc::dial(self.runtime().join("control.sock")).await
+                if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
                     && let Ok(stream) = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await
                 {
                     let mut stream = stream.into_inner();
@@ -228,7 +228,7 @@ impl TestNode {
         };
         match tokio::time::timeout(WAIT_TIMEOUT, watch).await {
             Ok(snapshot) => snapshot,
-            Err(_) => panic!("not {description}:\n{}\n{:?}", self.output(), self.events()),
+            Err(_) => panic!("not {description}:\n{}\n{:?}", self.output(), self.daemon_events()),
         }
     }
 
@@ -238,9 +238,10 @@ impl TestNode {
         description: &str,
         condition: impl Fn(&InstanceStatus) -> bool,
     ) -> InstanceStatus {
-        let found = |s: &Snapshot| s.instances.iter().find(|i| i.name == name).filter(|i| condition(i)).cloned();
-        let snapshot = self.wait_for_status(&format!("{name} {description}"), |s| found(s).is_some()).await;
-        found(&snapshot).unwrap()
+        let find_instance =
+            |s: &Snapshot| s.instances.iter().find(|i| i.name == name).filter(|i| condition(i)).cloned();
+        let snapshot = self.wait_for_status(&format!("{name} {description}"), |s| find_instance(s).is_some()).await;
+        find_instance(&snapshot).unwrap()
     }
 
     /// Waits until a later generation of an instance is ready.
@@ -300,7 +301,7 @@ impl TestNode {
     pub(crate) async fn wait_for_reexec(&self, old_exec_id: u64) {
         let poll = async {
             loop {
-                if let Ok(channel) = wk_rpc::dial(self.runtime().join("control.sock")).await
+                if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
                     && let Ok(hello) = SupervisorClient::new(channel).hello(HelloRequest::default()).await
                     && hello.into_inner().exec != old_exec_id
                 {
@@ -333,7 +334,7 @@ impl TestNode {
 
     pub(crate) async fn wkctl(&self, args: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
-        let run = command.arg("--runtime").arg(self.runtime()).args(args).stdin(Stdio::null()).output();
+        let run = command.arg("--runtime").arg(self.runtime_dir()).args(args).stdin(Stdio::null()).output();
         match tokio::time::timeout(WAIT_TIMEOUT, run).await {
             Ok(output) => output.unwrap(),
             Err(_) => panic!("wkctl {args:?} does not end:\n{}", self.output()),
@@ -405,7 +406,7 @@ pub(crate) fn find_processes(dir: &Path) -> anyhow::Result<BTreeMap<u32, String>
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()) else { continue };
         let environ = std::fs::read(entry.path().join("environ")).unwrap_or_default();
-        if pid != std::process::id() && environ.windows(needle.len()).any(|event| event == needle) {
+        if pid != std::process::id() && environ.windows(needle.len()).any(|window| window == needle) {
             found.insert(pid, std::fs::read_to_string(entry.path().join("comm")).unwrap_or_default().trim().to_owned());
         }
     }

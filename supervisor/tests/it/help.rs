@@ -62,7 +62,7 @@ async fn full_stop_prints_how_to_start_again() {
 }
 
 #[test]
-fn check_warns_if_both_sets_of_units_are_enabled() {
+fn check_warns_if_both_systemd_modes_are_enabled() {
     let dir = tempfile::tempdir().unwrap();
     let wants = dir.path().join("multi-user.target.wants");
     std::fs::create_dir(&wants).unwrap();

@@ -22,7 +22,7 @@ async fn wait_for_successor(node: &TestNode, before: &Snapshot) -> Snapshot {
 }
 
 #[tokio::test]
-async fn row_52_invalid_config_aborts_reexec() {
+async fn fault_52_invalid_config_aborts_reexec() {
     let node = NodeBuilder::new("connIdleTime: 90s").spawn();
     let before = wait_ready(&node).await;
     edit_config(&node, "90s", "ninety");
@@ -46,7 +46,7 @@ async fn row_52_invalid_config_aborts_reexec() {
 }
 
 #[tokio::test]
-async fn row_40_successor_adopts_despite_invalid_config() {
+async fn fault_40_successor_adopts_despite_invalid_config() {
     let mut node = NodeBuilder::new("connIdleTime: 90s").spawn();
     let first = wait_ready(&node).await;
     edit_config(&node, "connIdleTime: 90s", "connIdleTime: [");
@@ -95,7 +95,7 @@ async fn reap_works_despite_invalid_config() {
     // No daemon is running, so an invalid file is an error.
     let output = crate::harness::supervisor_command(node.dir()).output().await.unwrap();
     assert_eq!(output.status.code(), Some(78), "{output:?}");
-    assert!(!node.runtime().join("config").exists(), "it holds secrets");
+    assert!(!node.runtime_dir().join("config").exists(), "it holds secrets");
 }
 
 /// Earlier releases accepted these values, so the node starts and ignores them. `check` and `reload` refuse them.

@@ -16,7 +16,7 @@ fn pids(status: &Snapshot) -> Vec<(String, u32, u32)> {
 /// The executor of a daemon is blocked, and no other daemon reports it, so only liveness checks can find it. A reload
 /// changes their settings without restarting anything.
 #[tokio::test]
-async fn row_12_reloaded_liveness_checks_detect_hang() {
+async fn fault_12_reloaded_liveness_checks_detect_hang() {
     let node = NodeBuilder::new("").with_fault("worker.user@0", "hang-on-usr1 once").spawn();
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
     edit_config(
@@ -37,7 +37,7 @@ async fn row_12_reloaded_liveness_checks_detect_hang() {
 /// The kernel does not tell a supervisor when a process that it has adopted is stopped, so liveness checks have to find
 /// it.
 #[tokio::test]
-async fn row_20_liveness_checks_detect_sigstopped_daemon() {
+async fn fault_20_liveness_checks_detect_sigstopped_daemon() {
     let mut node =
         NodeBuilder::new(&format!("supervisor:\n  daemons:\n    worker.channel: {{{FAST_LIVENESS}}}")).spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
@@ -50,7 +50,7 @@ async fn row_20_liveness_checks_detect_sigstopped_daemon() {
 }
 
 #[tokio::test]
-async fn row_15_crash_loop_uses_configured_backoff() {
+async fn fault_15_crash_loop_uses_configured_backoff() {
     let builder =
         NodeBuilder::new("supervisor:\n  daemons:\n    api:\n      backoff: {base: 10ms, cap: 20ms, jitter: 0}");
     let node = builder.spawn();

@@ -60,7 +60,7 @@ async fn lines_are_merged_by_time_and_limited_after_filter() {
 async fn follow_applies_level_filter() {
     let node = node_with_logs().await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
-    command.arg("--runtime").arg(node.runtime()).args(["logs", "gateway", "api", "--follow", "--level", "warn"]);
+    command.arg("--runtime").arg(node.runtime_dir()).args(["logs", "gateway", "api", "--follow", "--level", "warn"]);
     let mut follow = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(follow.stdout.take().unwrap()).lines();
     for expected in ["1", "2", "3", "8"] {

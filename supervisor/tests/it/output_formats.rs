@@ -14,7 +14,7 @@ use crate::harness::TestNode;
 async fn json_streams_are_line_delimited_and_yaml_has_tables() {
     let node = TestNode::start().await;
     let mut watch = Command::new(env!("CARGO_BIN_EXE_wkctl"));
-    let watch = watch.arg("--runtime").arg(node.runtime()).args(["status", "--watch", "-o", "json"]);
+    let watch = watch.arg("--runtime").arg(node.runtime_dir()).args(["status", "--watch", "-o", "json"]);
     let mut watch = watch.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     for _ in 0..2 {

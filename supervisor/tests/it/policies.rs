@@ -10,7 +10,7 @@ use crate::harness::{FAULTS_DIR, NodeBuilder};
 /// With `orphans: kill`, the kernel sends the daemon SIGTERM when its supervisor dies. The next supervisor waits until
 /// it has exited before starting a new process, and counts no crash.
 #[tokio::test]
-async fn row_41_orphan_policy_kill_ends_daemon_with_supervisor() {
+async fn fault_41_orphan_policy_kill_ends_daemon_with_supervisor() {
     let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {orphans: kill}")
         .with_fault("worker.user@0", "drain=1500");
     let mut node = builder.spawn();
@@ -24,10 +24,10 @@ async fn row_41_orphan_policy_kill_ends_daemon_with_supervisor() {
         assert_eq!((current.pid, current.adopted, current.restarts), (old.pid, true, 0), "{}", old.name);
     }
     let events: Vec<_> = node
-        .events()
+        .daemon_events()
         .into_iter()
         .filter(|(instance, _, _)| instance == "worker.user@0")
-        .map(|(_, event_generation, event)| (event_generation, event))
+        .map(|(_, generation, event)| (generation, event))
         .collect();
     let position = |generation: &str, word: &str| {
         events
@@ -47,7 +47,7 @@ async fn row_41_orphan_policy_kill_ends_daemon_with_supervisor() {
 }
 
 #[tokio::test]
-async fn row_11_unready_daemon_is_restarted_by_policy() {
+async fn fault_11_unready_daemon_is_restarted_by_policy() {
     let builder = NodeBuilder::new("supervisor:\n  daemons:\n    api: {unreadyRestart: 300ms}")
         .with_fault("api@0", "unready-after=200 once");
     let node = builder.spawn();
@@ -58,7 +58,7 @@ async fn row_11_unready_daemon_is_restarted_by_policy() {
 }
 
 #[tokio::test]
-async fn row_11_unready_daemon_is_not_restarted_by_default() {
+async fn fault_11_unready_daemon_is_not_restarted_by_default() {
     let node = NodeBuilder::new("").with_fault("api@0", "unready-after=200").spawn();
     node.wait_for_instance("api@0", "degraded", |i| i.state() == State::Degraded).await;
     let changed = node.wait_for_instance("api@0", "restarted", |i| i.generation > 1);
@@ -73,7 +73,7 @@ async fn escalate_after_exits_with_101_on_crash_loop() {
     node.signal("api@0", Signal::SIGKILL).await;
     assert_eq!(node.wait_for_exit().await.code(), Some(101), "{}", node.output());
     node.wait_for_output("supervisor.daemons.api.escalateAfter").await;
-    assert!(node.processes().is_empty() && !node.runtime().join("state").exists(), "{:?}", node.processes());
+    assert!(node.processes().is_empty() && !node.runtime_dir().join("state").exists(), "{:?}", node.processes());
     let events = std::fs::read_to_string(node.dir().join("logs/events.jsonl")).unwrap();
     let crash_loop_events: Vec<&str> = events.lines().filter(|l| l.contains(r#""kind":"crash-loop""#)).collect();
     assert!(

@@ -45,7 +45,7 @@ impl Drop for TestCgroup {
 }
 
 async fn wait_for_grandchild(node: &TestNode) -> u32 {
-    node.wait_for_events("a grandchild", |events| {
+    node.wait_for_daemon_events("a grandchild", |events| {
         events.iter().find_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse().ok())
     })
     .await
@@ -63,7 +63,7 @@ async fn assert_grandchild_is_killed(builder: NodeBuilder) -> TestNode {
     let (grandchild, old) = (wait_for_grandchild(&node).await, node.instance("worker.push@0").await);
     assert!(!has_exited(grandchild));
     node.signal("worker.push@0", Signal::SIGKILL).await;
-    node.wait_for_events("next generation", |events| {
+    node.wait_for_daemon_events("next generation", |events| {
         events.iter().find(|(instance, generation, _)| instance == "worker.push@0" && generation == "2").cloned()
     })
     .await;
@@ -73,13 +73,13 @@ async fn assert_grandchild_is_killed(builder: NodeBuilder) -> TestNode {
 }
 
 #[tokio::test]
-async fn row_24_grandchildren_do_not_outlive_their_parent() {
+async fn fault_24_grandchildren_do_not_outlive_their_parent() {
     let node = assert_grandchild_is_killed(NodeBuilder::new("")).await;
     assert!(node.status().await.containment.starts_with("process groups"), "the fallback is shown");
 }
 
 #[tokio::test]
-async fn row_24_cgroup_is_emptied_before_slot_reuse() {
+async fn fault_24_cgroup_is_emptied_before_slot_reuse() {
     let Some(cgroup) = TestCgroup::new() else { return };
     let mut node = assert_grandchild_is_killed(cgroup.node_builder()).await;
     assert!(node.status().await.containment.starts_with("cgroup /"), "{}", node.status().await.containment);
@@ -99,7 +99,7 @@ async fn row_24_cgroup_is_emptied_before_slot_reuse() {
 
 /// The daemon dies while there is no supervisor, and only its control group shows the process that it left behind.
 #[tokio::test]
-async fn row_24_cgroup_is_emptied_by_successor_and_reap() {
+async fn fault_24_cgroup_is_emptied_by_successor_and_reap() {
     let Some(cgroup) = TestCgroup::new() else { return };
     let mut node = cgroup.node_builder().with_fault("worker.push@0", "grandchild-hidden").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
@@ -113,7 +113,7 @@ async fn row_24_cgroup_is_emptied_by_successor_and_reap() {
     assert_eq!((restarted.generation, restarted.restarts), (old.generation + 1, 1), "{}", node.output());
     node.wait_for_pid_exit(grandchild).await;
     node.wait_for_output("ended what was left in the control group of worker.push@0").await;
-    let next_grandchild = node.wait_for_events("the next one", |events| {
+    let next_grandchild = node.wait_for_daemon_events("the next one", |events| {
         let new_generation_events =
             events.iter().filter(|(_, generation, _)| *generation == restarted.generation.to_string());
         new_generation_events.filter_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse::<u32>().ok()).next()
@@ -131,7 +131,7 @@ async fn row_24_cgroup_is_emptied_by_successor_and_reap() {
 
 /// Processes that a daemon has started are ended when the node stops.
 #[tokio::test]
-async fn row_24_stop_kills_grandchildren() {
+async fn fault_24_stop_kills_grandchildren() {
     let mut node =
         NodeBuilder::new("").with_fault("api@0", "grandchild-session").with_fault("cluster@0", "grandchild").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
@@ -141,7 +141,7 @@ async fn row_24_stop_kills_grandchildren() {
 }
 
 #[tokio::test]
-async fn row_19_daemonizing_process_is_refused() {
+async fn fault_19_daemonizing_process_is_refused() {
     let node = NodeBuilder::new("").with_fault("plugin-host@0", "daemonise").spawn();
     let host = node.wait_for_instance("plugin-host@0", "failed", |i| i.state() == State::Failed).await;
     assert!(host.why.contains("must run in the foreground"), "{}", host.why);
@@ -151,7 +151,7 @@ async fn row_19_daemonizing_process_is_refused() {
 /// Orphans become children of the supervisor, which reaps them. Reaping them must not discard the exit status of a
 /// daemon.
 #[tokio::test]
-async fn row_38_unknown_zombies_are_reaped() {
+async fn fault_38_unknown_zombies_are_reaped() {
     let node = NodeBuilder::new("")
         .with_fault("worker.user@0", "orphan exit-on-usr1=42 once")
         .with_fault("api@0", "orphan")
@@ -196,7 +196,7 @@ async fn daemons_get_oom_score_limits_and_no_new_privs() {
 
 /// With few free descriptors, a scale that needs more is refused. Running daemons are still watched and replaced.
 #[tokio::test]
-async fn row_29_low_fd_limit_refuses_scale_but_allows_restart() {
+async fn fault_29_low_fd_limit_refuses_scale_but_allows_restart() {
     let node = NodeBuilder::new("").spawn_with(|base_command| {
         let mut command = tokio::process::Command::new("sh");
         command.arg("-c").arg("ulimit -n 200; exec \"$@\"").arg("sh").arg(base_command.as_std().get_program());
@@ -226,15 +226,15 @@ async fn probe_writes(extra_config: &str) -> impl Fn(&str) -> [Option<bool>; 3] 
     let prefixes = WRITE_TARGETS.map(|target| format!("writes {} ", path(target)));
     let node = builder.with_fault("gateway@0", &faults.join(" ")).with_fault("cluster@0", &faults.join(" ")).spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
-    let events = node.events();
+    let events = node.daemon_events();
     move |instance| {
-        let result_for = |prefixes: &String| {
+        let result_for = |prefix: &String| {
             events
                 .iter()
                 .filter(|(name, _, _)| name == instance)
-                .find_map(|(_, _, event)| event.strip_prefix(prefixes.as_str()))
+                .find_map(|(_, _, event)| event.strip_prefix(prefix.as_str()))
         };
-        prefixes.each_ref().map(|prefixes| result_for(prefixes).map(|result| result == "done"))
+        prefixes.each_ref().map(|prefix| result_for(prefix).map(|result| result == "done"))
     }
 }
 

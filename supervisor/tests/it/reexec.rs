@@ -40,17 +40,17 @@ fn incarnations(status: &wk_proto::supervisor::v1::Snapshot) -> Vec<(String, u32
 }
 
 async fn exec_id(node: &TestNode) -> u64 {
-    let channel = wk_rpc::dial(node.runtime().join("control.sock")).await.unwrap();
+    let channel = wk_rpc::dial(node.runtime_dir().join("control.sock")).await.unwrap();
     SupervisorClient::new(channel).hello(HelloRequest::default()).await.unwrap().into_inner().exec
 }
 
 #[tokio::test]
-async fn row_52_reexec_refuses_no_connection() {
+async fn fault_52_reexec_refuses_no_connection() {
     let (node, path) = spawn_with_own_binary(NodeBuilder::new(""));
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let before = node.status().await;
     let (stop, connects) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-    let socket = node.runtime().join("control.sock");
+    let socket = node.runtime_dir().join("control.sock");
     let connector = std::thread::spawn({
         let (stop, connects) = (stop.clone(), connects.clone());
         move || {
@@ -107,7 +107,7 @@ async fn supervisor_stays_parent_after_reexec() {
 }
 
 #[tokio::test]
-async fn row_52_bad_binary_leaves_old_supervisor_running() {
+async fn fault_52_bad_binary_leaves_old_supervisor_running() {
     let (node, path) = spawn_with_own_binary(NodeBuilder::new(""));
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let before = node.status().await;

@@ -30,12 +30,12 @@ fn deploy(dir: &Path, release: &str) {
 
 /// Command that runs the supervisor as `program`, without `WK_BIN_DIR`.
 fn command_for_program(dir: &Path, program: impl AsRef<Path>) -> Command {
-    let (base_command, mut launch) = (supervisor_command(dir), Command::new(program.as_ref()));
-    launch
+    let (base_command, mut command) = (supervisor_command(dir), Command::new(program.as_ref()));
+    command
         .args(base_command.as_std().get_args())
         .envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
-    launch.env_remove("WK_BIN_DIR").kill_on_drop(true);
-    launch
+    command.env_remove("WK_BIN_DIR").kill_on_drop(true);
+    command
 }
 
 fn release_of(pid: u32) -> String {
@@ -43,11 +43,11 @@ fn release_of(pid: u32) -> String {
     program.parent().and_then(Path::file_name).unwrap().to_string_lossy().into_owned()
 }
 
-async fn start_release(launch: impl FnOnce(&Path) -> Command) -> TestNode {
+async fn start_release(make_command: impl FnOnce(&Path) -> Command) -> TestNode {
     let builder = NodeBuilder::new("");
     deploy(builder.path(), "r1");
-    let launch = launch(builder.path());
-    let node = builder.spawn_with(|_| launch);
+    let command = make_command(builder.path());
+    let node = builder.spawn_with(|_| command);
     node.wait_for_status("started", |s| s.overall == "ready" && s.ops.is_empty()).await;
     node
 }
@@ -79,32 +79,32 @@ async fn upgrades_when_started_through_symlink() {
 #[tokio::test]
 async fn upgrades_when_started_via_path() {
     let by_name = |dir: &Path| {
-        let mut launch = command_for_program(dir, "wksupervisor");
-        launch.env("PATH", dir.join("current"));
-        launch
+        let mut command = command_for_program(dir, "wksupervisor");
+        command.env("PATH", dir.join("current"));
+        command
     };
     assert_upgrades(&start_release(by_name).await).await;
 }
 
 #[tokio::test]
 async fn upgrades_when_cwd_is_the_symlink() {
-    let inside = |dir: &Path| {
-        let mut launch = command_for_program(dir, "./wksupervisor");
-        launch.current_dir(dir.join("current")).env("PWD", dir.join("current"));
-        launch
+    let from_symlink_cwd = |dir: &Path| {
+        let mut command = command_for_program(dir, "./wksupervisor");
+        command.current_dir(dir.join("current")).env("PWD", dir.join("current"));
+        command
     };
-    assert_upgrades(&start_release(inside).await).await;
+    assert_upgrades(&start_release(from_symlink_cwd).await).await;
 }
 
 #[tokio::test]
 async fn adopts_old_release_daemons_without_state_file() {
-    let launch = |dir: &Path| command_for_program(dir, dir.join("current/wksupervisor"));
-    let mut node = start_release(launch).await;
+    let make_command = |dir: &Path| command_for_program(dir, dir.join("current/wksupervisor"));
+    let mut node = start_release(make_command).await;
     let pids = |status: wk_proto::supervisor::v1::Snapshot| status.instances.iter().map(|i| i.pid).collect::<Vec<_>>();
     let before = pids(node.status().await);
     node.kill_supervisor().await;
-    fs::remove_file(node.runtime().join("state")).unwrap();
+    fs::remove_file(node.runtime_dir().join("state")).unwrap();
     deploy(node.dir(), "r2");
-    node.spawn_supervisor_with(launch(node.dir()));
+    node.spawn_supervisor_with(make_command(node.dir()));
     assert_eq!(pids(node.wait_for_status("ready", |s| s.overall == "ready").await), before, "{}", node.output());
 }

@@ -74,7 +74,7 @@ fn pids(status: &Snapshot, excluded: &[&str]) -> Vec<(String, u32)> {
 }
 
 #[tokio::test]
-async fn row_30_failed_fork_is_retried_without_side_effects() {
+async fn fault_30_failed_fork_is_retried_without_side_effects() {
     if !nix::unistd::geteuid().is_root() {
         return wk_testkit::skip("the limit does not hold for us, and only root can become another user");
     }
@@ -107,7 +107,7 @@ struct StatusWatch(tonic::Streaming<Snapshot>);
 
 impl StatusWatch {
     async fn open(node: &TestNode) -> Self {
-        let channel = wk_rpc::dial(node.runtime().join("control.sock")).await.unwrap();
+        let channel = wk_rpc::dial(node.runtime_dir().join("control.sock")).await.unwrap();
         Self(SupervisorClient::new(channel).watch_status(StatusRequest::default()).await.unwrap().into_inner())
     }
 
@@ -157,7 +157,7 @@ async fn assert_restarts_at_fd_limit(killed: &[&str]) {
     let (mut conns, started_at) = (Vec::new(), Instant::now());
     while failed_accepts(&node) == 0 {
         assert!(started_at.elapsed() < WAIT_TIMEOUT, "{} callers:\n{}", conns.len(), node.output());
-        conns.push(UnixStream::connect(node.runtime().join("control.sock")).unwrap());
+        conns.push(UnixStream::connect(node.runtime_dir().join("control.sock")).unwrap());
         // Poll, because nothing signals a change of the file.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -175,19 +175,19 @@ async fn assert_restarts_at_fd_limit(killed: &[&str]) {
 }
 
 #[tokio::test]
-async fn row_29_restarts_daemon_at_fd_limit() {
+async fn fault_29_restarts_daemon_at_fd_limit() {
     assert_restarts_at_fd_limit(&["gateway@0"]).await;
 }
 
 #[tokio::test]
-async fn row_29_restarts_several_daemons_at_fd_limit() {
+async fn fault_29_restarts_several_daemons_at_fd_limit() {
     assert_restarts_at_fd_limit(&["gateway@0", "api@0", "worker.user@0"]).await;
 }
 
 /// The supervisor cannot open anything. It still watches live processes, waits to restart dead ones, and does not waste
 /// CPU time on new connections.
 #[tokio::test]
-async fn row_29_keeps_supervising_without_fds() {
+async fn fault_29_keeps_supervising_without_fds() {
     let node = TestNode::start().await;
     let mut watch = StatusWatch::open(&node).await;
     let before = node.status().await;
@@ -204,7 +204,7 @@ async fn row_29_keeps_supervising_without_fds() {
         assert!(instance(&status, name).why.contains("RLIMIT_NOFILE"), "{}", instance(&status, name).why);
     }
     // A failed accept is repeated only after a pause.
-    let conn = UnixStream::connect(node.runtime().join("control.sock")).unwrap();
+    let conn = UnixStream::connect(node.runtime_dir().join("control.sock")).unwrap();
     let mut status = watch.wait_until(&node, "a caller waits", |_| failed_accepts(&node) >= 3).await;
     let (count, attempts_max) = (failed_accepts(&node), 2 * (started_at.elapsed().as_millis() / 50 + 1));
     assert!(u128::try_from(count).unwrap() <= attempts_max, "{count} tries, at most {attempts_max} with their pauses");

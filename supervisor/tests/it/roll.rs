@@ -71,7 +71,7 @@ async fn failed_surge_slot_aborts_roll_before_replacing() {
 #[tokio::test]
 async fn surge_slot_is_removed_after_takeover() {
     let mut node = start_with_two_slots().await;
-    let channel = wk_rpc::dial(node.runtime().join("control.sock")).await.unwrap();
+    let channel = wk_rpc::dial(node.runtime_dir().join("control.sock")).await.unwrap();
     let request =
         pb::OpRequest { names: vec!["worker.channel".into()], surge: 1, min_ready_ms: 600_000, ..Default::default() };
     let roll = SupervisorClient::new(channel).roll(request).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of a start: order, admission, times, rollback, refusals.
+//! Tests of a start: order, accepting clients, times, rollback, refusals.
 
 use std::collections::BTreeSet;
 
@@ -10,28 +10,30 @@ const ALL_INSTANCES: [&str; 7] =
     ["api@0", "cluster@0", "gateway@0", "plugin-host@0", "worker.channel@0", "worker.push@0", "worker.user@0"];
 
 #[tokio::test]
-async fn starts_in_order_and_admits_last() {
+async fn starts_in_order_and_allows_clients_last() {
     let node = TestNode::start().await;
     let order = ["cluster@0", "gateway@0", "api@0", "worker.channel@0", "worker.push@0", "plugin-host@0"];
     for pair in order.windows(2) {
         assert!(
-            node.wait_for_event(pair[0], "activate").await < node.wait_for_event(pair[1], "activate").await,
+            node.wait_for_daemon_event(pair[0], "activate").await
+                < node.wait_for_daemon_event(pair[1], "activate").await,
             "{pair:?}: {:?}",
-            node.events()
+            node.daemon_events()
         );
     }
-    for admitted in ["gateway@0", "api@0"] {
+    for name in ["gateway@0", "api@0"] {
         assert!(
-            node.wait_for_event("worker.push@0", "activate").await < node.wait_for_event(admitted, "admit").await,
+            node.wait_for_daemon_event("worker.push@0", "activate").await
+                < node.wait_for_daemon_event(name, "admit").await,
             "{:?}",
-            node.events()
+            node.daemon_events()
         );
     }
     let first_position =
-        |prefix: &str| node.events().iter().position(|(_, _, event)| event.starts_with(prefix)).unwrap();
-    let spawned = node.events().iter().take_while(|(_, _, event)| event.starts_with("spawn")).count();
+        |prefix: &str| node.daemon_events().iter().position(|(_, _, event)| event.starts_with(prefix)).unwrap();
+    let spawned = node.daemon_events().iter().take_while(|(_, _, event)| event.starts_with("spawn")).count();
     assert!(first_position("spawn") < first_position("activate"));
-    assert!(spawned >= 1, "{:?}", node.events());
+    assert!(spawned >= 1, "{:?}", node.daemon_events());
     let status = node.status().await;
     assert_eq!(
         status.instances.iter().map(|instance| instance.name.as_str()).collect::<BTreeSet<_>>(),
@@ -41,7 +43,7 @@ async fn starts_in_order_and_admits_last() {
     let kinds: Vec<&str> = status.addresses.iter().filter_map(|a| a.split(' ').next()).collect();
     assert_eq!(kinds, ["tcp", "ws", "api", "manager", "demo"]);
     let fds = node
-        .events()
+        .daemon_events()
         .into_iter()
         .find(|(instance, _, event)| instance == "gateway@0" && event.starts_with("spawn"))
         .unwrap()

@@ -13,12 +13,15 @@ async fn stops_in_reverse_order_and_can_start_again() {
     assert!(table.contains("clean 7 · forced 0 · gone 0 · lost 0"), "{table}");
     for pair in STOP_ORDER.windows(2) {
         assert!(
-            node.wait_for_event(pair[0], "end").await < node.wait_for_event(pair[1], "term").await,
+            node.wait_for_daemon_event(pair[0], "end").await < node.wait_for_daemon_event(pair[1], "term").await,
             "{pair:?}: {:?}",
-            node.events()
+            node.daemon_events()
         );
     }
-    assert!(node.wait_for_event("gateway@0", "quiesce").await < node.wait_for_event("plugin-host@0", "term").await);
+    assert!(
+        node.wait_for_daemon_event("gateway@0", "quiesce").await
+            < node.wait_for_daemon_event("plugin-host@0", "term").await
+    );
     assert!(node.processes().is_empty(), "{:?}", node.processes());
     let status = node.status().await;
     assert_eq!((status.overall.as_str(), status.addresses.len(), status.admitted), ("down", 0, false));
@@ -35,7 +38,7 @@ async fn stops_in_reverse_order_and_can_start_again() {
 
 /// Catalogue row 57.
 #[tokio::test]
-async fn row_57_sigterm_drains_and_exits_with_zero() {
+async fn fault_57_sigterm_drains_and_exits_with_zero() {
     let mut node = TestNode::start().await;
     node.signal_supervisor(Signal::SIGTERM);
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
@@ -45,7 +48,7 @@ async fn row_57_sigterm_drains_and_exits_with_zero() {
 
 /// Catalogue rows 21 and 58: a second signal shortens the deadlines, but the order stays.
 #[tokio::test]
-async fn row_58_second_signal_shortens_stop_deadlines() {
+async fn fault_58_second_signal_shortens_stop_deadlines() {
     // This deadline is longer than the test waits.
     let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {stopTimeout: 10m}")
         .with_fault("worker.user@0", "ignore-term");
@@ -62,7 +65,7 @@ async fn row_58_second_signal_shortens_stop_deadlines() {
 /// Five daemons ignore SIGTERM. After a second signal, each would still take one second to stop. The third signal kills
 /// them at once.
 #[tokio::test]
-async fn row_58_third_signal_kills() {
+async fn fault_58_third_signal_kills() {
     let ignore_sigterm = ["cluster@0", "gateway@0", "api@0", "worker.user@0", "plugin-host@0"];
     let mut node = ignore_sigterm
         .iter()
@@ -77,9 +80,9 @@ async fn row_58_third_signal_kills() {
     node.signal_supervisor(Signal::SIGTERM);
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
     assert!(
-        node.events().iter().all(|(instance, _, event)| instance != "cluster@0" || event != "term"),
+        node.daemon_events().iter().all(|(instance, _, event)| instance != "cluster@0" || event != "term"),
         "the last one is not even asked: {:?}",
-        node.events()
+        node.daemon_events()
     );
     node.wait_for_output("killing").await;
     node.wait_for_output("forced").await;
@@ -88,11 +91,11 @@ async fn row_58_third_signal_kills() {
 
 /// SIGTERM is followed by SIGCONT, so that a stopped daemon can drain.
 #[tokio::test]
-async fn row_20_sigstopped_daemon_is_continued_to_drain() {
+async fn fault_20_sigstopped_daemon_is_continued_to_drain() {
     let node = TestNode::start().await;
     node.signal("worker.push@0", Signal::SIGSTOP).await;
     node.wkctl_ok(&["stop", "worker.push", "--force-alone"]).await;
-    node.wait_for_event("worker.push@0", "end").await;
+    node.wait_for_daemon_event("worker.push@0", "end").await;
     assert!(!node.output().contains("hang"), "{}", node.output());
 }
 
@@ -108,7 +111,7 @@ async fn stop_reports_unfinished_work_as_lost() {
 
 /// Catalogue row 62: a stop cancels a start, and leaves no process.
 #[tokio::test]
-async fn row_62_stop_cancels_start() {
+async fn fault_62_stop_cancels_start() {
     let builder = NodeBuilder::new("").with_fault("cluster@0", "never-ready");
     let mut node = builder.spawn();
     node.wait_for_instance("cluster@0", "starting", |i| i.pid != 0).await;

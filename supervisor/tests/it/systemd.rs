@@ -59,7 +59,7 @@ async fn notifies_ready_status_watchdog_and_stopping() {
 
 /// Catalogue row 80: systemd is notified of the stop before its copies of descriptors are removed.
 #[tokio::test]
-async fn row_80_notifies_stopping_before_removing_fds() {
+async fn fault_80_notifies_stopping_before_removing_fds() {
     let builder = NodeBuilder::new("").with_fault("cluster@0", "never-ready");
     let path = builder.path().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
@@ -77,7 +77,7 @@ async fn row_80_notifies_stopping_before_removing_fds() {
 
 /// Catalogue row 71: systemd is notified of the end of each reload, whatever its result is and whoever requested it.
 #[tokio::test]
-async fn row_71_reload_notifies_reloading_then_ready() {
+async fn fault_71_reload_notifies_reloading_then_ready() {
     let builder = NodeBuilder::new("connIdleTime: 90s");
     let path = builder.path().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();

@@ -32,14 +32,14 @@ pub(crate) fn open_pty() -> (File, File) {
 }
 
 /// A `wkctl` on a terminal that already has some text.
-struct PtySession {
+struct PtyProcess {
     child: Child,
     master_input: File,
     output_rx: mpsc::Receiver<Vec<u8>>,
     parser: vt100::Parser,
 }
 
-impl PtySession {
+impl PtyProcess {
     fn spawn(node: &TestNode, args: &[&str]) -> Self {
         let (mut master, mut slave) = open_pty();
         tcsetwinsize(&master, Winsize { ws_row: ROWS.get(), ws_col: COLUMNS.get(), ws_xpixel: 0, ws_ypixel: 0 })
@@ -48,7 +48,7 @@ impl PtySession {
         let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
         command
             .arg("--runtime")
-            .arg(node.runtime())
+            .arg(node.runtime_dir())
             .args(args)
             .stdin(slave.try_clone().unwrap())
             .stdout(slave.try_clone().unwrap())
@@ -124,38 +124,38 @@ impl PtySession {
 async fn progress_line_names_the_blocking_instance() {
     let node = TestNode::start().await;
     node.set_fault("worker.user@0", "never-ready");
-    let mut session = PtySession::spawn(&node, &["restart", "worker"]);
+    let mut wkctl = PtyProcess::spawn(&node, &["restart", "worker"]);
     let mut frames = BTreeSet::new();
-    let has_three_frames = |pty: &PtySession| {
+    let has_three_frames = |pty: &PtyProcess| {
         frames.extend(
             pty.lines_with("waiting for worker.user@0 starting").into_iter().filter(|l| !l.contains("worker.push@0")),
         );
         frames.len() >= 3
     };
-    session.wait_until("the slow instance, in three updates", has_three_frames).await;
-    let progress = session.lines_with("waiting for");
-    assert_eq!(progress.len(), 1, "one line that is written again: {:#?}", session.lines());
+    wkctl.wait_until("the slow instance, in three updates", has_three_frames).await;
+    let progress = wkctl.lines_with("waiting for");
+    assert_eq!(progress.len(), 1, "one line that is written again: {:#?}", wkctl.lines());
     node.set_fault("worker.user@0", "");
     node.signal("worker.user@0", Signal::SIGKILL).await;
-    session.wait_for_exit().await;
-    assert_eq!(session.lines_with("waiting for"), Vec::<String>::new(), "wiped: {:#?}", session.lines());
+    wkctl.wait_for_exit().await;
+    assert_eq!(wkctl.lines_with("waiting for"), Vec::<String>::new(), "wiped: {:#?}", wkctl.lines());
 }
 
 #[tokio::test]
 async fn live_view_redraws_in_place_and_restores_screen() {
     let node = TestNode::start().await;
     for args in [&["status", "--watch"][..], &["top"]] {
-        let mut session = PtySession::spawn(&node, args);
-        session.wait_until("a daemon that runs", |pty| pty.shows_state("plugin-host", "ready")).await;
+        let mut wkctl = PtyProcess::spawn(&node, args);
+        wkctl.wait_until("a daemon that runs", |pty| pty.shows_state("plugin-host", "ready")).await;
         node.wkctl_ok(&["stop", "plugin-host"]).await;
-        session.wait_until("a daemon that is down", |pty| pty.shows_state("plugin-host", "down")).await;
-        let lines = session.lines();
+        wkctl.wait_until("a daemon that is down", |pty| pty.shows_state("plugin-host", "down")).await;
+        let lines = wkctl.lines();
         assert!(lines[0].starts_with("wukongim"), "from the first row on: {lines:#?}");
-        assert_eq!(session.lines_with("wukongim  ").len(), 1, "one picture: {lines:#?}");
-        assert!((0..ROWS.get()).all(|row| !session.parser.screen().row_wrapped(row)), "every line fits: {lines:#?}");
-        session.signal(Signal::SIGINT);
-        session.wait_for_exit().await;
-        assert_eq!((session.lines(), session.parser.screen().alternate_screen()), (vec!["$ wkctl".to_owned()], false));
+        assert_eq!(wkctl.lines_with("wukongim  ").len(), 1, "one picture: {lines:#?}");
+        assert!((0..ROWS.get()).all(|row| !wkctl.parser.screen().row_wrapped(row)), "every line fits: {lines:#?}");
+        wkctl.signal(Signal::SIGINT);
+        wkctl.wait_for_exit().await;
+        assert_eq!((wkctl.lines(), wkctl.parser.screen().alternate_screen()), (vec!["$ wkctl".to_owned()], false));
         node.wkctl_ok(&["start", "plugin-host"]).await;
         node.wait_for_instance("plugin-host@0", "back", |i| i.state() == State::Ready).await;
     }
@@ -166,27 +166,27 @@ async fn live_view_restores_terminal_on_every_exit() {
     let node = TestNode::start().await;
     for args in [&["top"][..], &["status", "--watch"]] {
         for signal in [None, Some(Signal::SIGTERM), Some(Signal::SIGHUP), Some(Signal::SIGQUIT)] {
-            let mut session = PtySession::spawn(&node, args);
-            session.wait_until("the view", |pty| pty.shows_state("api", "ready")).await;
+            let mut wkctl = PtyProcess::spawn(&node, args);
+            wkctl.wait_until("the view", |pty| pty.shows_state("api", "ready")).await;
             match signal {
-                Some(signal) => session.signal(signal),
-                None => session.master_input.write_all(b"x\x1b[Aq").unwrap(),
+                Some(signal) => wkctl.signal(signal),
+                None => wkctl.master_input.write_all(b"x\x1b[Aq").unwrap(),
             }
-            session.wait_for_exit().await;
-            assert!(session.is_restored(), "{args:?} {signal:?}: {:#?}", session.lines());
-            assert!(session.child.wait().await.unwrap().success());
+            wkctl.wait_for_exit().await;
+            assert!(wkctl.is_restored(), "{args:?} {signal:?}: {:#?}", wkctl.lines());
+            assert!(wkctl.child.wait().await.unwrap().success());
         }
     }
-    let mut session = PtySession::spawn(&node, &["top"]);
-    session.wait_until("the view", |pty| pty.shows_state("api", "ready")).await;
-    session.signal(Signal::SIGTSTP);
-    session.wait_until("the shell", PtySession::is_restored).await;
-    waitid(Id::Pid(Pid::from_raw(i32::try_from(session.child.id().unwrap()).unwrap())), WaitPidFlag::WSTOPPED).unwrap();
-    session.signal(Signal::SIGCONT);
-    session.wait_until("the view again", |pty| pty.shows_state("api", "ready")).await;
+    let mut wkctl = PtyProcess::spawn(&node, &["top"]);
+    wkctl.wait_until("the view", |pty| pty.shows_state("api", "ready")).await;
+    wkctl.signal(Signal::SIGTSTP);
+    wkctl.wait_until("the shell", PtyProcess::is_restored).await;
+    waitid(Id::Pid(Pid::from_raw(i32::try_from(wkctl.child.id().unwrap()).unwrap())), WaitPidFlag::WSTOPPED).unwrap();
+    wkctl.signal(Signal::SIGCONT);
+    wkctl.wait_until("the view again", |pty| pty.shows_state("api", "ready")).await;
     node.signal_supervisor(Signal::SIGKILL);
-    session.wait_for_exit().await;
-    assert!(session.is_restored(), "after an error: {:#?}", session.lines());
+    wkctl.wait_for_exit().await;
+    assert!(wkctl.is_restored(), "after an error: {:#?}", wkctl.lines());
 }
 
 #[tokio::test]
@@ -198,7 +198,7 @@ async fn views_show_clients_and_message_rates() {
             .is_some_and(|(_, rate)| rate.starts_with(|c| ('1'..='9').contains(&c)))
     };
     for args in [&["top"][..], &["status", "--watch"]] {
-        PtySession::spawn(&node, args)
+        PtyProcess::spawn(&node, args)
             .wait_until("the traffic", |pty| pty.lines().iter().any(|line| has_rate(line)))
             .await;
     }

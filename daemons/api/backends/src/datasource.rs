@@ -17,7 +17,7 @@ use wk_business::node::{Node, NodeError};
 use wk_business::system_accounts;
 use wk_telemetry::IntGauge;
 
-use crate::limits::{DATASOURCE_BYTES_MAX, DATASOURCE_RETRY_DELAY, DATASOURCE_SYNC_INTERVAL};
+use crate::limits::{DATASOURCE_RESPONSE_BYTES_MAX, DATASOURCE_RETRY_DELAY, DATASOURCE_SYNC_INTERVAL};
 use crate::webhook::sender::{SenderError, pooled_client};
 use crate::webhook::signature::Signer;
 
@@ -28,7 +28,7 @@ enum DatasourceError {
     Http(#[source] reqwest::Error),
     #[error("backend answered {0}")]
     Status(StatusCode),
-    #[error("answer is larger than {DATASOURCE_BYTES_MAX} bytes")]
+    #[error("answer is larger than {DATASOURCE_RESPONSE_BYTES_MAX} bytes")]
     TooLarge,
     #[error("answer is not what was asked for")]
     Json(#[from] serde_json::Error),
@@ -70,7 +70,7 @@ impl DatasourceClient {
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await? {
             body.extend_from_slice(&chunk);
-            if body.len() > DATASOURCE_BYTES_MAX {
+            if body.len() > DATASOURCE_RESPONSE_BYTES_MAX {
                 return Err(DatasourceError::TooLarge);
             }
         }

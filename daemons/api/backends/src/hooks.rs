@@ -1,6 +1,6 @@
 //! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`docs/protocol/webhooks.md` §7).
 //!
-//! Channel workers send a check for each message. [`HookDispatcher`] batches the checks into requests. [`mod@format`]
+//! Channel workers send a check for each message. [`HookDispatcher`] batches the checks into requests. [`codec`]
 //! encodes the requests and reads the responses. [`breaker`] is a circuit breaker, so that a backend that is down does
 //! not delay every message.
 //!
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::monotonic_ms;
 use wk_business::config::{ConfigError, validate_url};
-use wk_business::metrics::{ApiMetrics, Verdict};
+use wk_business::metrics::{ApiMetrics, HookVerdict};
 use wk_config::{BeforeSend, OnTimeout};
 use wk_link::hook_responses::{HookResponder, RequestOrigin};
 use wk_link::item::{Body as _, HookDecision, HookRequest};
@@ -80,7 +80,7 @@ pub struct Responder {
     /// Links to the channel workers.
     pub links: LinkSet,
     /// Responses that the workers have not received yet.
-    pub verdicts: HookResponder,
+    pub hook_responder: HookResponder,
 }
 
 /// Receives the checks of all workers.
@@ -95,12 +95,12 @@ impl HookHandler {
     /// briefly have different configurations.
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
         let Ok((requester, request)) = RequestOrigin::decode_hook(peer, item) else {
-            Damaged::Item.count();
+            Damaged::LinkItem.increment();
             tracing::error!(sender = peer.name(), "a hook request cannot be decoded");
             return peer.settle(item.position);
         };
         let Some(tx) = &self.tx else {
-            return self.responder.verdicts.send_verdict(&self.responder.links, requester, HookDecision::Allow);
+            return self.responder.hook_responder.send_verdict(&self.responder.links, requester, HookDecision::Allow);
         };
         let deadline = Instant::now()
             + Duration::from_millis(request.deadline_ms.saturating_sub(monotonic_ms()))
@@ -223,14 +223,14 @@ impl HookDispatcher {
             let checks: Vec<PendingCheck> = self.queue.drain(..count).collect();
             let (client, latency) = (Arc::clone(&self.client), self.metrics.hook_seconds.clone());
             self.in_flight.spawn(async move {
-                let outcome = client.check(&checks).await;
+                let decisions = client.check(&checks).await;
                 latency.observe(now.elapsed().as_secs_f64());
                 checks
                     .iter()
-                    .zip(&outcome)
-                    .filter(|(_, outcome)| matches!(outcome, Some(Decision::Refuse(_))))
+                    .zip(&decisions)
+                    .filter(|(_, decision)| matches!(decision, Some(Decision::Refuse(_))))
                     .for_each(|(check, _)| check.trace_refusal());
-                checks.into_iter().map(|check| check.requester).zip(outcome).collect()
+                checks.into_iter().map(|check| check.requester).zip(decisions).collect()
             });
         }
     }
@@ -256,11 +256,11 @@ impl HookDispatcher {
         let has_decision = decision.is_some();
         let decision = decision.unwrap_or_else(|| self.timeout_decision.clone());
         let (response, verdict) = match &decision {
-            Decision::Allow => (HookDecision::Allow, Verdict::Allowed),
-            Decision::Refuse(reason) => (HookDecision::Refuse(*reason), Verdict::Refused),
-            Decision::Rewrite(payload) => (HookDecision::ReplacePayload(payload), Verdict::Changed),
+            Decision::Allow => (HookDecision::Allow, HookVerdict::Allowed),
+            Decision::Refuse(reason) => (HookDecision::Refuse(*reason), HookVerdict::Refused),
+            Decision::Rewrite(payload) => (HookDecision::ReplacePayload(payload), HookVerdict::Changed),
         };
-        self.metrics.count_verdict(if has_decision { verdict } else { Verdict::NoResponse });
-        self.responder.verdicts.send_verdict(&self.responder.links, requester, response);
+        self.metrics.count_verdict(if has_decision { verdict } else { HookVerdict::NoResponse });
+        self.responder.hook_responder.send_verdict(&self.responder.links, requester, response);
     }
 }

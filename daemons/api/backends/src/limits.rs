@@ -5,14 +5,14 @@ use std::time::Duration;
 /// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an
 /// operator has tested it. A single bad event cannot trigger this, because fewer requests are needed to halve its batch
 /// until it is alone.
-pub const WEBHOOK_GONE_THRESHOLD: usize = 20;
+pub const WEBHOOK_410_THRESHOLD: usize = 20;
 
 /// Interval at which the list of system accounts is read from the datasource. Source: `docs/protocol/webhooks.md` §6.
 pub const DATASOURCE_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before a retry after a failure of the datasource.
 pub const DATASOURCE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Largest response of the datasource. Unit: bytes.
-pub const DATASOURCE_BYTES_MAX: usize = 8 << 20;
+pub const DATASOURCE_RESPONSE_BYTES_MAX: usize = 8 << 20;
 
 /// Channels whose rows are read from the datasource in parallel.
 pub const PULL_CONCURRENCY: usize = 32;
@@ -44,7 +44,7 @@ pub const WEBHOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 pub const WEBHOOK_CONCURRENCY: usize = 100;
 /// Maximum number of notices (`msg.offline` or `user.onlinestatus` events) in one queue that are being retried after
 /// they failed in a request of their own. At this limit, all other notices of the queue wait.
-pub const WEBHOOK_SUSPECTS_MAX: usize = 1_000;
+pub const WEBHOOK_ISOLATED_NOTICES_MAX: usize = 1_000;
 /// Notices are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §4.
 pub const SPOOL_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum bytes of stored notices for one endpoint and event type. Above this limit the oldest are dropped. Source:

@@ -33,13 +33,15 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY};
-use wk_journal::{BatchLimits, ConsumerConfig, Consumers, DeadLetterPolicy, FeedMetrics, Registration, TaskScope};
+use wk_journal::{
+    BatchLimits, ConsumerConfig, ConsumerRegistry, DeadLetterPolicy, FeedMetrics, Registration, TaskScope,
+};
 use wk_rpc::{CallError, ClusterDataClient};
 
 pub use admin::RunningWebhooks;
 use endpoint::Endpoint;
 use notices::ProcessIdentity;
-use wk_business::config::Webhook as Config;
+use wk_business::config::WebhookConfig;
 use wk_business::limits::WEBHOOK_RETENTION_MAX;
 use wk_business::metrics::{ApiMetrics, EndpointMetrics};
 use wk_business::node::owners::Owners;
@@ -70,9 +72,9 @@ pub struct WebhookContext {
     /// Reports the settings of the other nodes. `None`: there are none.
     pub owners: Option<Owners>,
     /// Cursors in the journal.
-    pub followers: Consumers,
+    pub consumers: ConsumerRegistry,
     /// Settings.
-    pub config: Config,
+    pub config: WebhookConfig,
     /// Counters of all endpoints together.
     pub metrics: ApiMetrics,
     /// Gauges of each endpoint.
@@ -116,7 +118,7 @@ impl WebhookContext {
             },
             metrics: FeedMetrics {
                 pending: self.metrics.webhook_pending.clone(),
-                unreadable: self.metrics.webhook_poison.clone(),
+                unreadable: self.metrics.webhook_unreadable_records.clone(),
             },
         }
     }
@@ -148,30 +150,30 @@ impl std::fmt::Debug for PreparedWebhooks {
 /// # Errors
 /// Cursors could not be loaded or saved. The caller should retry.
 pub async fn prepare(ctx: &WebhookContext, endpoints: &[Arc<Endpoint>]) -> Result<PreparedWebhooks, CallError> {
-    let followers = &ctx.followers;
+    let consumers = &ctx.consumers;
     let mut registered = Vec::with_capacity(endpoints.len());
     for endpoint in endpoints {
-        let (consumer, replay) = (consumer_name(endpoint.name()), replay_consumer_name(endpoint.name()));
+        let (consumer, replay_consumer) = (consumer_name(endpoint.name()), replay_consumer_name(endpoint.name()));
         let (live, replay) = if endpoint.settings.wants_notify || endpoint.settings.wants_updated {
-            (Some(followers.register(&consumer).await?), followers.unfinished_replay(&replay).await?)
+            (Some(consumers.register(&consumer).await?), consumers.unfinished_replay(&replay_consumer).await?)
         } else {
-            unregister(followers, &consumer).await?;
-            unregister(followers, &replay).await?;
+            unregister(consumers, &consumer).await?;
+            unregister(consumers, &replay_consumer).await?;
             (None, None)
         };
         registered.push(RegisteredEndpoint { endpoint: Arc::clone(endpoint), live, replay });
     }
     if endpoints.iter().all(|endpoint| endpoint.name() != DEFAULT_ENDPOINT) {
-        unregister(followers, DEFAULT_CONSUMER).await?;
-        unregister(followers, &replay_consumer_name(DEFAULT_ENDPOINT)).await?;
+        unregister(consumers, DEFAULT_CONSUMER).await?;
+        unregister(consumers, &replay_consumer_name(DEFAULT_ENDPOINT)).await?;
     }
     if ctx.config.replay_window == Duration::ZERO || registered.iter().all(|registered| registered.live.is_none()) {
-        unregister(followers, REPLAY_WINDOW_CONSUMER).await?;
+        unregister(consumers, REPLAY_WINDOW_CONSUMER).await?;
     }
     Ok(PreparedWebhooks { ctx: ctx.clone(), endpoints: registered })
 }
 
-async fn unregister(consumers: &Consumers, consumer: &str) -> Result<(), CallError> {
+async fn unregister(consumers: &ConsumerRegistry, consumer: &str) -> Result<(), CallError> {
     let cursors = consumers.remove(consumer).await?;
     if cursors > 0 {
         tracing::info!(consumer, cursors, "webhooks are off: their cursors are removed");
@@ -188,10 +190,10 @@ impl PreparedWebhooks {
         let task_stop = stop.clone();
         tasks.spawn(async move { task_stop.run_until_cancelled(cleanup).await });
         if ctx.config.replay_window > Duration::ZERO && endpoints.iter().any(|registered| registered.live.is_some()) {
-            let followers = ctx.followers.clone();
+            let consumers = ctx.consumers.clone();
             let window = ctx.config.replay_window;
             let task_stop = stop.clone();
-            tasks.spawn(async move { followers.retain_for(REPLAY_WINDOW_CONSUMER, window, &task_stop).await });
+            tasks.spawn(async move { consumers.retain_for(REPLAY_WINDOW_CONSUMER, window, &task_stop).await });
         }
         RunningWebhooks::start(ctx, endpoints, TaskScope { tasks: tasks.clone(), stop: stop.clone() })
     }

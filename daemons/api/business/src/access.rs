@@ -7,15 +7,15 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_rpc::CallError;
 use wk_telemetry::OkOrReport as _;
-use wk_token::{Login, Refusal, UserTokenKeys};
+use wk_token::{LoginAttempt, TokenRefusal, UserTokenKeys};
 use wk_types::channel::{CMD_SUFFIX, Recipients, addressee, internal_id, person_peer, recipients};
 use wk_types::permission::{self, ChannelFlags, PermissionData, PermissionQuery};
 use wk_types::{ChannelKey, ChannelType, DeviceFlag, Reason};
 
-use crate::channel_log::{ChannelView, resolve_log_strict};
+use crate::channel_log::{ChannelView, resolve_channel_strict};
 use crate::channels::ChannelTarget;
 use crate::dto::Conversation;
-use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, Code, internal_error};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, ErrorCode, internal_error};
 use crate::infra::text::constant_time_eq;
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::queries::{channel_ref, conversation_query, lookup_all};
@@ -24,33 +24,33 @@ use crate::restrictions::check_uid;
 
 const INVALID_TOKEN: &str = "this is not the token of this user: log in again";
 
-/// Converts a failed call to the rest of the node into [`Code::Unavailable`], which tells the client to retry.
+/// Converts a failed call to the rest of the node into [`ErrorCode::Unavailable`], which tells the client to retry.
 pub(crate) fn to_unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError {
-    move |err| ApiError::Coded(Code::Unavailable, internal_error(text, &err).to_string().into())
+    move |err| ApiError::Coded(ErrorCode::Unavailable, internal_error(text, &err).to_string().into())
 }
 
 /// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed
 /// with one of the `user_token_keys`.
 ///
 /// # Errors
-/// [`Code::Unauthorized`], [`Code::Banned`] or [`Code::Unavailable`].
+/// [`ErrorCode::Unauthorized`], [`ErrorCode::Banned`] or [`ErrorCode::Unavailable`].
 pub async fn authenticate_user(
     node: &dyn Node,
     uid: &str,
     token: &str,
     user_token_keys: &UserTokenKeys,
 ) -> Result<(), ApiError> {
-    let unauthorized = || ApiError::Coded(Code::Unauthorized, INVALID_TOKEN.into());
+    let unauthorized = || ApiError::Coded(ErrorCode::Unauthorized, INVALID_TOKEN.into());
     if check_uid(uid).is_err() || token.is_empty() {
         return Err(unauthorized());
     }
     let row_query = |table: pb::Table, sub| pb::Query {
         of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
     };
-    let ban_row = row_query(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
-    let queries = [ban_row]
+    let ban_query = row_query(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
+    let queries = [ban_query]
         .into_iter()
-        .chain(DeviceFlag::STANDARD.map(|flag| row_query(pb::Table::Device, flag.0.into())))
+        .chain(DeviceFlag::STANDARD.map(|device_flag| row_query(pb::Table::Device, device_flag.0.into())))
         .collect();
     let mut found = lookup_all(node, queries)
         .await
@@ -60,19 +60,20 @@ pub async fn authenticate_user(
     let ban_row = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default()).ok_or_report_row("channel row", uid);
     let now_ms = unix_ms();
     // Always compare with all tokens, so that the response time reveals nothing about them.
-    let (mut is_valid, mut cause) = (false, Refusal::FlagMismatch);
-    for (flag, row_query) in DeviceFlag::STANDARD.into_iter().zip(found) {
-        let device = pb::DeviceRow::decode(&*row_query).ok_or_report_row("device row", uid);
+    let (mut is_valid, mut cause) = (false, TokenRefusal::FlagMismatch);
+    for (device_flag, value) in DeviceFlag::STANDARD.into_iter().zip(found) {
+        let device = pb::DeviceRow::decode(&*value).ok_or_report_row("device row", uid);
         let Some(pb::DeviceRow { token: stored, quit_ms, .. }) = device else { continue };
-        let signature_check = user_token_keys.verify_login(token, &Login { uid, flag, signed_out_ms: quit_ms, now_ms });
+        let signature_check =
+            user_token_keys.verify_login(token, &LoginAttempt { uid, device_flag, signed_out_ms: quit_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
-        cause = signature_check.err().filter(|refusal| *refusal != Refusal::FlagMismatch).unwrap_or(cause);
+        cause = signature_check.err().filter(|refusal| *refusal != TokenRefusal::FlagMismatch).unwrap_or(cause);
         is_valid |=
             signature_check.is_ok() | (constant_time_eq(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
     }
     if !is_valid && user_token_keys.may_have_signed(token) {
         cause.log(uid);
-        return Err(ApiError::Coded(Code::Unauthorized, format!("{INVALID_TOKEN} ({cause})").into()));
+        return Err(ApiError::Coded(ErrorCode::Unauthorized, format!("{INVALID_TOKEN} ({cause})").into()));
     }
     if !is_valid {
         return Err(unauthorized());
@@ -81,31 +82,31 @@ pub async fn authenticate_user(
         .ok_or_else(|| to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into()))?
         .without_expired(now_ms)
         .ban;
-    if is_banned { Err(ApiError::Coded(Code::Banned, "this user is banned".into())) } else { Ok(()) }
+    if is_banned { Err(ApiError::Coded(ErrorCode::Banned, "this user is banned".into())) } else { Ok(()) }
 }
 
 /// Finds the channel that a user names, and checks that the user may read it. Users who receive the messages of a
 /// channel may read it, unless they are on its deny list. A banned channel can still be read.
 ///
 /// # Errors
-/// [`Code::NotAMember`], also for a channel that does not exist, or [`Code::Unavailable`]. Status 400 for an invalid
-/// id.
+/// [`ErrorCode::NotAMember`], also for a channel that does not exist, or [`ErrorCode::Unavailable`]. Status 400 for an
+/// invalid id.
 pub async fn authorize_read(
     node: &dyn Node,
     uid: &str,
     channel_id: &str,
     channel_type: u8,
 ) -> Result<ChannelView, ApiError> {
-    let kind = resolve_log_strict(uid, channel_id, channel_type)?.kind;
+    let kind = resolve_channel_strict(uid, channel_id, channel_type)?.kind;
     let channel = ChannelKey::new(internal_id(kind, channel_id, uid), kind);
-    let not_a_member = || ApiError::Coded(Code::NotAMember, "you are not in this channel".into());
+    let not_a_member = || ApiError::Coded(ErrorCode::NotAMember, "you are not in this channel".into());
     if channel.is_cmd() || channel_id.ends_with(CMD_SUFFIX) {
         return Err(not_a_member());
     }
-    let conversation = lookup_all(node, vec![conversation_query(uid, &channel)]);
+    let conversation_lookup = lookup_all(node, vec![conversation_query(uid, &channel)]);
     let is_receiver = is_receiver_of(node, uid, std::slice::from_ref(&channel), true);
     let (found, may_read) =
-        tokio::try_join!(conversation, is_receiver).map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
+        tokio::try_join!(conversation_lookup, is_receiver).map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
     if may_read.first() != Some(&true) {
         return Err(not_a_member());
     }
@@ -117,7 +118,7 @@ pub async fn authorize_read(
 /// not prove that the user is a member.
 ///
 /// # Errors
-/// [`Code::Unavailable`].
+/// [`ErrorCode::Unavailable`].
 pub async fn retain_readable(
     node: &dyn Node,
     uid: &str,
@@ -170,15 +171,16 @@ pub(crate) async fn is_receiver_of(
 }
 
 /// Checks that the user may write to a channel now, by the rules for a SEND (`docs/protocol/semantics.md` §4). Edits
-/// need this check too, because other users see the new text. `person_allow_on`: see [`crate::config::Config`].
+/// need this check too, because other users see the new text. `person_allowlist_enabled`: see
+/// [`crate::config::Config`].
 ///
 /// # Errors
-/// [`Code::MayNotWrite`] or [`Code::Unavailable`].
+/// [`ErrorCode::MayNotWrite`] or [`ErrorCode::Unavailable`].
 pub async fn authorize_write(
     node: &dyn Node,
     uid: &str,
     channel: &ChannelKey,
-    person_allow_on: bool,
+    person_allowlist_enabled: bool,
 ) -> Result<(), ApiError> {
     let peer = if channel.kind == ChannelType::PERSON { person_peer(&channel.id, uid) } else { None };
     // In a personal chat, the lists of the receiver apply.
@@ -202,7 +204,7 @@ pub async fn authorize_write(
         .await
         .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
     let decode_error = || to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into());
-    let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, has_allow_list] =
+    let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, allowlist_count] =
         <[pb::Answer; 9]>::try_from(found).map_err(|_| decode_error())?;
     let now_ms = unix_ms();
     let decode_info = |response: pb::Answer, id: &str| {
@@ -212,20 +214,20 @@ pub async fn authorize_write(
     let (is_muted, info) = (decode_info(user, uid)?.send_ban, decode_info(info, &channel.id)?);
     let is_present = |response: pb::Answer| Some(response.number > 0);
     let permission_data = PermissionData {
-        info: Some(ChannelFlags { ban: info.ban, disband: info.disband }),
+        channel_flags: Some(ChannelFlags { ban: info.ban, disband: info.disband }),
         system_sender: is_present(sender),
         system_receiver: is_present(receiver),
-        denied: is_present(denied),
+        on_denylist: is_present(denied),
         blocked_by_addressee: is_present(blocked_by_addressee),
         member: is_present(member),
-        has_allow_list: is_present(has_allow_list),
-        allowed: is_present(allowed),
-        person_allow_list_off: !person_allow_on,
+        has_allowlist: is_present(allowlist_count),
+        on_allowlist: is_present(allowed),
+        person_allowlist_disabled: !person_allowlist_enabled,
     };
     let query = PermissionQuery { kind: channel.kind, channel_id: &channel.id, from_uid: uid, system_device: false };
     match permission::check(&query, &permission_data) {
         Ok(Reason::SUCCESS) if !is_muted => Ok(()),
-        _ => Err(ApiError::Coded(Code::MayNotWrite, "you may not write to this channel now".into())),
+        _ => Err(ApiError::Coded(ErrorCode::MayNotWrite, "you may not write to this channel now".into())),
     }
 }
 
@@ -262,7 +264,7 @@ mod tests {
             .unwrap();
     }
 
-    fn error_code<T>(result: Result<T, ApiError>) -> Option<Code> {
+    fn error_code<T>(result: Result<T, ApiError>) -> Option<ErrorCode> {
         match result {
             Err(ApiError::Coded(code, _)) => Some(code),
             Err(other) => panic!("{other}"),
@@ -284,12 +286,12 @@ mod tests {
         for (uid, presented, expected) in [
             ("ann", "phone", None),
             ("ann", "pc", None),
-            ("ann", "phon", Some(Code::Unauthorized)),
-            ("ann", "", Some(Code::Unauthorized)),
-            ("ben", "phone", Some(Code::Unauthorized)),
-            ("ben", "", Some(Code::Unauthorized)),
-            ("", "phone", Some(Code::Unauthorized)),
-            ("a@b", "phone", Some(Code::Unauthorized)),
+            ("ann", "phon", Some(ErrorCode::Unauthorized)),
+            ("ann", "", Some(ErrorCode::Unauthorized)),
+            ("ben", "phone", Some(ErrorCode::Unauthorized)),
+            ("ben", "", Some(ErrorCode::Unauthorized)),
+            ("", "phone", Some(ErrorCode::Unauthorized)),
+            ("a@b", "phone", Some(ErrorCode::Unauthorized)),
         ] {
             assert_eq!(
                 error_code(authenticate_user(&cluster, uid, presented, &UserTokenKeys::default()).await),
@@ -300,17 +302,17 @@ mod tests {
         put_row(&cluster, pb::Table::Device, "ann", 0, token("new")).await;
         assert_eq!(
             error_code(authenticate_user(&cluster, "ann", "phone", &UserTokenKeys::default()).await),
-            Some(Code::Unauthorized),
+            Some(ErrorCode::Unauthorized),
             "it was replaced"
         );
         put_row(&cluster, pb::Table::ChannelInfo, "ann", 1, ban(0)).await;
         assert_eq!(
             error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await),
-            Some(Code::Banned)
+            Some(ErrorCode::Banned)
         );
         assert_eq!(
             error_code(authenticate_user(&cluster, "ann", "phone", &UserTokenKeys::default()).await),
-            Some(Code::Unauthorized),
+            Some(ErrorCode::Unauthorized),
             "strangers do not learn of the ban"
         );
         put_row(&cluster, pb::Table::ChannelInfo, "ann", 1, ban(1)).await;
@@ -332,14 +334,14 @@ mod tests {
             error_code(authenticate_user(&cluster, uid, &token, user_token_keys).await)
         };
         assert_eq!(auth_error("ann", &user_token_keys).await, None);
-        assert_eq!(auth_error("ben", &user_token_keys).await, Some(Code::Unauthorized));
-        assert_eq!(auth_error("ann", &UserTokenKeys::default()).await, Some(Code::Unauthorized));
+        assert_eq!(auth_error("ben", &user_token_keys).await, Some(ErrorCode::Unauthorized));
+        assert_eq!(auth_error("ann", &UserTokenKeys::default()).await, Some(ErrorCode::Unauthorized));
         for flag in 0..3 {
             assert_eq!(auth_error("ann", &user_token_keys).await, None);
             let quit = pb::DeviceRow { quit_ms: 1_000_001, ..Default::default() };
             put_row(&cluster, pb::Table::Device, "ann", flag, quit.encode_to_vec()).await;
         }
-        assert_eq!(auth_error("ann", &user_token_keys).await, Some(Code::Unauthorized));
+        assert_eq!(auth_error("ann", &user_token_keys).await, Some(ErrorCode::Unauthorized));
     }
 
     #[tokio::test]
@@ -394,8 +396,8 @@ mod tests {
         let group = crate::fake_cluster::group("room");
         let ben = ChannelKey::new("ben", ChannelType::PERSON);
         let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
-        let is_refused = async |channel: &ChannelKey, person_allow_on| {
-            error_code(authorize_write(&cluster, "ann", channel, person_allow_on).await).is_some()
+        let is_refused = async |channel: &ChannelKey, person_allowlist_enabled| {
+            error_code(authorize_write(&cluster, "ann", channel, person_allowlist_enabled).await).is_some()
         };
         set_membership(&cluster, pb::List::Subscribers, &group, "ann", true).await;
         assert_eq!(

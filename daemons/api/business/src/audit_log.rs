@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use wk_base::clock::unix_ms;
 use wk_telemetry::Damaged;
 
-use crate::actions::Action;
+use crate::audit_actions::Action;
 use crate::limits::AUDIT_LOG_BYTES_MAX;
 
 /// One change.
@@ -22,7 +22,7 @@ use crate::limits::AUDIT_LOG_BYTES_MAX;
 #[serde(default)]
 pub struct Entry {
     pub at_ms: i64,
-    /// Name of an operator, or [`BACKEND`].
+    /// Name of an operator, or [`BACKEND_AUTHOR`].
     pub who: String,
     /// Description in English.
     pub what: String,
@@ -43,7 +43,7 @@ fn deserialize_known_action<'de, D: Deserializer<'de>>(deserializer: D) -> Resul
 const BLOCK_BYTES: u64 = 64 << 10;
 
 /// Author of changes over the HTTP API without an operator's name.
-pub const BACKEND: &str = "backend";
+pub const BACKEND_AUTHOR: &str = "backend";
 
 /// Function that describes an action in an English sentence.
 pub type DescribeAction = fn(&Action) -> String;

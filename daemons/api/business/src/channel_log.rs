@@ -1,4 +1,4 @@
-//! The message log of a channel: which log a request names, and how its records become messages.
+//! The message log of a channel: which channel a request names, and how its records become messages.
 
 use wk_link::record::StoredMessage;
 use wk_rpc::CallError;
@@ -11,8 +11,8 @@ use crate::dto::MessageResp;
 use crate::error::ApiError;
 use crate::node::NodeError;
 
-pub(crate) const ID_EMPTY_EXCLAIMED: &str = "channel_id不能为空！";
-pub(crate) const LOGIN_EMPTY_EXCLAIMED: &str = "login_uid不能为空！";
+pub(crate) const CHANNEL_ID_REQUIRED: &str = "channel_id不能为空！";
+pub(crate) const LOGIN_UID_REQUIRED: &str = "login_uid不能为空！";
 
 /// A channel as one reader sees it: without the messages that this reader has deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct ChannelView {
     pub deleted_seq: u32,
 }
 
-pub fn log_key(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelKey {
+pub fn internal_channel_key(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelKey {
     if kind == ChannelType::PERSON {
         ChannelKey::new(person_channel_id(login_uid, channel_id), kind)
     } else {
@@ -30,39 +30,36 @@ pub fn log_key(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelK
     }
 }
 
-/// Returns the log that a request names, for routes that the original does not have. Missing values are refused, never
-/// guessed.
-pub fn resolve_log_strict(login_uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
+/// Returns the channel that a request names, for routes that the original does not have. Missing values are refused,
+/// never guessed.
+pub fn resolve_channel_strict(login_uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
     let kind = ChannelType(channel_type);
     if channel_id.trim().is_empty() {
-        return Err(ApiError::bad_request(ID_EMPTY_EXCLAIMED));
+        return Err(ApiError::bad_request(CHANNEL_ID_REQUIRED));
     }
     if kind.0 == 0 {
         return Err(ApiError::bad_request("channel_type不能为0"));
     }
     if kind == ChannelType::PERSON && login_uid.trim().is_empty() {
-        return Err(ApiError::bad_request(LOGIN_EMPTY_EXCLAIMED));
+        return Err(ApiError::bad_request(LOGIN_UID_REQUIRED));
     }
     if channel_id.len().max(login_uid.len()) > 2 * ID_BYTES_MAX {
         return Err(ApiError::bad_request("频道ID过长！"));
     }
-    Ok(log_key(channel_id, kind, login_uid))
+    Ok(internal_channel_key(channel_id, kind, login_uid))
 }
 
 /// Decodes the messages of a reply.
 ///
 /// # Errors
 /// [`CallError::Mismatch`] for broken records, which must not look like an empty page.
-pub fn decode_page(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageResp>, NodeError> {
-    let stored_message = StoredMessage::read_all(records).map_err(|err| {
-        Damaged::Row.count();
+pub fn decode_messages(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageResp>, NodeError> {
+    let messages = StoredMessage::read_all(records).map_err(|err| {
+        Damaged::Row.increment();
         tracing::error!(%err, ?channel, "cannot decode the records of a read");
         CallError::Mismatch
     })?;
-    Ok(stored_message
-        .iter()
-        .map(|stored_message| MessageResp::new(&channel.id, channel.kind, stored_message))
-        .collect())
+    Ok(messages.iter().map(|stored| MessageResp::new(&channel.id, channel.kind, stored)).collect())
 }
 
 /// Gives messages the channel id from the request. Without this, a message from Ann to Ben has the channel id `ben`,

@@ -13,14 +13,14 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
-use wk_types::channel::{base_id, has_special_chars};
+use wk_types::channel::{has_special_chars, strip_cmd_suffix};
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::dto::{
-    AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Denylist, ListClear, Status, SubscriberAdd,
-    SubscriberRemove, TemporaryMembers,
+    Allowlist, AllowlistEntry, ChannelCreate, ChannelDelete, ChannelInfo, ClearListRequest, Denylist, Status,
+    SubscriberAdd, SubscriberRemove, TemporaryMembers,
 };
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::infra::text::{fnv1a64, rfc3339};
 use crate::node::{Node, NodeError};
 
@@ -86,7 +86,7 @@ impl<'a> ChannelTarget<'a> {
     }
 
     pub fn command(self, change: Change) -> pb::Command {
-        pb::Command { routing_id: base_id(self.id).to_owned(), change: Some(change) }
+        pb::Command { routing_id: strip_cmd_suffix(self.id).to_owned(), change: Some(change) }
     }
 
     pub fn put_command(self, row: &pb::ChannelInfoRow) -> pb::Command {
@@ -102,7 +102,7 @@ impl<'a> ChannelTarget<'a> {
         if self.is_person() {
             node.change_user(self.id, commands).await
         } else {
-            node.change_channel(base_id(self.id), commands).await
+            node.change_channel(strip_cmd_suffix(self.id), commands).await
         }
     }
 
@@ -288,7 +288,7 @@ pub async fn remove_subscribers(node: &dyn Node, request: SubscriberRemove) -> R
 }
 
 /// `POST /channel/subscriber_remove_all`.
-pub async fn clear_subscribers(node: &dyn Node, request: ListClear) -> Result<Status, ApiError> {
+pub async fn clear_subscribers(node: &dyn Node, request: ClearListRequest) -> Result<Status, ApiError> {
     validate_clear(&request)?;
     if request.channel_type == ChannelType::PERSON.0 {
         return Err(ApiError::bad_request("个人频道不支持此操作！"));
@@ -301,18 +301,18 @@ pub async fn clear_subscribers(node: &dyn Node, request: ListClear) -> Result<St
 }
 
 /// `POST /channel/blacklist_remove_all`.
-pub async fn clear_denylist(node: &dyn Node, request: ListClear) -> Result<Status, ApiError> {
+pub async fn clear_denylist(node: &dyn Node, request: ClearListRequest) -> Result<Status, ApiError> {
     validate_clear(&request)?;
     clear_list(node, &request, pb::List::Deny, "移除所有黑名单失败！").await
 }
 
 /// `POST /channel/whitelist_remove_all`.
-pub async fn clear_allowlist(node: &dyn Node, request: ListClear) -> Result<Status, ApiError> {
+pub async fn clear_allowlist(node: &dyn Node, request: ClearListRequest) -> Result<Status, ApiError> {
     validate_clear(&request)?;
     clear_list(node, &request, pb::List::Allow, "移除所有白名单失败！").await
 }
 
-fn validate_clear(request: &ListClear) -> Result<(), ApiError> {
+fn validate_clear(request: &ClearListRequest) -> Result<(), ApiError> {
     if request.channel_id.is_empty() {
         return Err(ApiError::bad_request(ID_FIELD_EMPTY));
     }
@@ -324,7 +324,7 @@ fn validate_clear(request: &ListClear) -> Result<(), ApiError> {
 
 async fn clear_list(
     node: &dyn Node,
-    request: &ListClear,
+    request: &ClearListRequest,
     list: pb::List,
     error_text: &'static str,
 ) -> Result<Status, ApiError> {
@@ -399,7 +399,7 @@ async fn write_list(
     set_error_text: &'static str,
 ) -> Result<Status, ApiError> {
     let commands = if op == ListOp::Set { vec![target.clear_command(list)] } else { Vec::new() };
-    let error_text = if op == ListOp::Set { set_error_text } else { INTERNAL };
+    let error_text = if op == ListOp::Set { set_error_text } else { GENERIC_FAILURE };
     let result = target.change_members(node, commands, list, op != ListOp::Remove, &uids).await;
     result.map_err(|err| internal_error(error_text, &err))?;
     Ok(Status::OK)
@@ -418,7 +418,7 @@ pub async fn put_temp_members(node: &dyn Node, request: TemporaryMembers) -> Res
         return Err(ApiError::bad_request(UIDS_EMPTY));
     }
     // The command channel has the same members, which are stored under the base id.
-    set_temp_members(node, base_id(&request.channel_id), &members).await?;
+    set_temp_members(node, strip_cmd_suffix(&request.channel_id), &members).await?;
     Ok(Status::OK)
 }
 
@@ -431,12 +431,16 @@ pub async fn set_temp_members(node: &dyn Node, channel_id: &str, members: &[Stri
 }
 
 /// `GET /channel/whitelist`: all rows in key order. COMPAT: without an id the list is empty.
-pub async fn read_allowlist(node: &dyn Node, channel_id: &str, channel_type: u8) -> Result<Vec<AllowRow>, ApiError> {
+pub async fn read_allowlist(
+    node: &dyn Node,
+    channel_id: &str,
+    channel_type: u8,
+) -> Result<Vec<AllowlistEntry>, ApiError> {
     if channel_id.is_empty() {
         return Ok(Vec::new());
     }
-    let members = read_list(node, pb::List::Allow, channel_id, channel_type, INTERNAL).await?;
-    let to_dto = |member: pb::Member| AllowRow {
+    let members = read_list(node, pb::List::Allow, channel_id, channel_type, GENERIC_FAILURE).await?;
+    let to_dto = |member: pb::Member| AllowlistEntry {
         id: fnv1a64(member.uid.as_bytes()),
         created_at: rfc3339(member.created_at_ms),
         updated_at: rfc3339(member.updated_at_ms),

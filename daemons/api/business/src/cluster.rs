@@ -17,8 +17,8 @@ use wk_types::{BUCKETS, Bucket};
 use crate::config::Config;
 use crate::conversations::ReadPermits;
 use crate::dto::{
-    ClusterInfo, Counted, InfoNode, InfoSlot, LogLine, LogPage, Migrate, NodeLine, SlotLine, SlotPart, SlotReplica,
-    SlotState, Status,
+    ClusterInfo, ClusterInfoNode, ClusterInfoSlot, CountedList, MigrateRequest, NodeListEntry, RaftLogEntry,
+    RaftLogPage, SlotListEntry, SlotReplica, SlotReplicaRole, SlotState, Status,
 };
 use crate::error::{ApiError, internal_error};
 use crate::infra::text::format_minute;
@@ -26,7 +26,7 @@ use crate::node::Node;
 use crate::node::monitor::Monitor;
 use crate::varz::uptime;
 
-pub use paging::{Paging, bucket_channels as channels_in, bucket_rows as rows_in};
+pub use paging::{Paging, bucket_channels, bucket_rows};
 
 const SLOT_NOT_FOUND: &str = "slot not found";
 const NODE_NOT_FOUND: &str = "node not found";
@@ -70,8 +70,8 @@ impl RaftGroups {
 }
 
 /// Description of this node, from its configuration.
-pub fn node_from_config(config: &Config) -> NodeLine {
-    NodeLine {
+pub fn node_from_config(config: &Config) -> NodeListEntry {
+    NodeListEntry {
         id: config.node.0,
         is_leader: 1,
         cluster_addr: config.monitoring.cluster_addr.clone(),
@@ -82,15 +82,15 @@ pub fn node_from_config(config: &Config) -> NodeLine {
         slot_leader_count: BUCKETS,
         status: 3,
         status_format: "已加入",
-        ..NodeLine::default()
+        ..NodeListEntry::default()
     }
 }
 
 /// `GET /cluster/node`.
-pub async fn node(services: Services<'_>) -> Result<NodeLine, ApiError> {
+pub async fn node(services: Services<'_>) -> Result<NodeListEntry, ApiError> {
     let group = RaftGroups::fetch(services.monitor).await?.config_group();
     let uptime = uptime(&services.monitor.metrics().await, unix_ms());
-    Ok(NodeLine {
+    Ok(NodeListEntry {
         term: Some(group.term),
         uptime: Some(uptime),
         config_version: Some(group.applied),
@@ -104,9 +104,9 @@ pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
     let config_group = groups.config_group();
     let settings = &services.config.monitoring;
     let node_id = services.config.node.0;
-    let slot = |id| {
+    let describe_slot_info = |id| {
         let group = groups.slot_group(id);
-        InfoSlot { id, leader: group.leader, term: group.term, replicas: vec![node_id] }
+        ClusterInfoSlot { id, leader: group.leader, term: group.term, replicas: vec![node_id] }
     };
     Ok(ClusterInfo {
         version: config_group.applied,
@@ -114,7 +114,7 @@ pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
         slot_replica_count: settings.slot_replicas,
         channel_replica_count: settings.channel_replicas,
         term: config_group.term,
-        nodes: vec![InfoNode {
+        nodes: vec![ClusterInfoNode {
             id: node_id,
             cluster_addr: settings.cluster_addr.clone(),
             api_server_addr: settings.api_url.clone(),
@@ -122,28 +122,28 @@ pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
             allow_vote: true,
             status: 3,
         }],
-        slots: (0..BUCKETS).map(slot).collect(),
+        slots: (0..BUCKETS).map(describe_slot_info).collect(),
     })
 }
 
 /// `GET /cluster/slots`: the slots with these numbers. `ids` is separated by commas.
-pub async fn slots(services: Services<'_>, ids: &str) -> Result<Vec<SlotLine>, ApiError> {
+pub async fn slots(services: Services<'_>, ids: &str) -> Result<Vec<SlotListEntry>, ApiError> {
     let ids = ids.split(',').filter(|_| !ids.is_empty()).map(parse_slot_id).collect::<Result<Vec<_>, _>>()?;
     let groups = RaftGroups::fetch(services.monitor).await?;
     Ok(ids.into_iter().map(|id| describe_slot(&groups, id, services.config.node.0)).collect())
 }
 
 /// `GET /cluster/allslot`.
-pub async fn all_slots(services: Services<'_>) -> Result<Counted<SlotLine>, ApiError> {
+pub async fn all_slots(services: Services<'_>) -> Result<CountedList<SlotListEntry>, ApiError> {
     let groups = RaftGroups::fetch(services.monitor).await?;
     let data: Vec<_> = (0..BUCKETS).map(|id| describe_slot(&groups, id, services.config.node.0)).collect();
-    Ok(Counted { total: data.len(), data })
+    Ok(CountedList { total: data.len(), data })
 }
 
-fn describe_slot(groups: &RaftGroups, id: u16, node_id: u16) -> SlotLine {
+fn describe_slot(groups: &RaftGroups, id: u16, node_id: u16) -> SlotListEntry {
     let group = groups.slot_group(id);
     let (status, status_format) = if group.leader == 0 { (1, "候选中") } else { (0, STATUS_NORMAL) };
-    SlotLine {
+    SlotListEntry {
         id,
         leader_id: group.leader,
         term: group.term,
@@ -201,12 +201,16 @@ pub async fn slot_replica(services: Services<'_>, id: &str) -> Result<SlotReplic
 
 /// `GET /cluster/slots/{id}/replicas`.
 pub async fn slot_replicas(services: Services<'_>, id: &str) -> Result<Vec<SlotReplica>, ApiError> {
-    let details = Some(SlotPart { role: 3, role_format: "leader", last_log_time_format: "" });
-    Ok(vec![SlotReplica { part: details, ..slot_replica(services, id).await? }])
+    let role = Some(SlotReplicaRole { role: 3, role_format: "leader", last_log_time_format: "" });
+    Ok(vec![SlotReplica { part: role, ..slot_replica(services, id).await? }])
 }
 
 /// `GET /cluster/logs`: the log of the cluster's configuration, or of a slot.
-pub async fn log(services: Services<'_>, slot: Option<&str>, page: pb::LogRequest) -> Result<LogPage, ApiError> {
+pub async fn raft_log_page(
+    services: Services<'_>,
+    slot: Option<&str>,
+    page: pb::LogRequest,
+) -> Result<RaftLogPage, ApiError> {
     let group = match slot {
         Some(slot) => RaftGroups::fetch(services.monitor).await?.slot_group(parse_slot_id(slot)?).id,
         None => 0,
@@ -216,7 +220,7 @@ pub async fn log(services: Services<'_>, slot: Option<&str>, page: pb::LogReques
         .raft_log(pb::LogRequest { group, ..page })
         .await
         .map_err(|err| internal_error("leader not found", &err))?;
-    let to_entry = |entry: pb::LogEntry| LogLine {
+    let to_entry = |entry: pb::LogEntry| RaftLogEntry {
         id: entry.index.to_string(),
         index: entry.index,
         term: entry.term,
@@ -224,7 +228,7 @@ pub async fn log(services: Services<'_>, slot: Option<&str>, page: pb::LogReques
         data: entry.text,
         time_format: format_minute(entry.at_ms),
     };
-    Ok(LogPage {
+    Ok(RaftLogPage {
         next: reply.entries.last().map_or(0, |entry| entry.index),
         pre: reply.entries.first().map_or(0, |entry| entry.index),
         applied: reply.applied,
@@ -240,17 +244,17 @@ pub fn elect(id: &str) -> Result<Status, ApiError> {
 }
 
 /// `POST /cluster/slots/{id}/migrate`: always fails, because single slots cannot be moved to another node.
-pub fn migrate_slot(config: &Config, id: &str, request: &Migrate) -> Result<Status, ApiError> {
+pub fn migrate_slot(config: &Config, id: &str, request: &MigrateRequest) -> Result<Status, ApiError> {
     parse_slot_id(id)?;
     reject_migration(config, request)
 }
 
 /// `POST /cluster/channels/{id}/{type}/migrate`: always fails, like [`migrate_slot`].
-pub fn migrate_channel(config: &Config, request: &Migrate) -> Result<Status, ApiError> {
+pub fn migrate_channel(config: &Config, request: &MigrateRequest) -> Result<Status, ApiError> {
     reject_migration(config, request)
 }
 
-fn reject_migration(config: &Config, request: &Migrate) -> Result<Status, ApiError> {
+fn reject_migration(config: &Config, request: &MigrateRequest) -> Result<Status, ApiError> {
     Err(ApiError::bad_request(match (request.migrate_from, request.migrate_to) {
         (0, _) | (_, 0) => "migrateFrom or migrateTo is 0",
         (from, to) if from == to => "migrateFrom is equal to migrateTo",

@@ -12,7 +12,7 @@ use crate::client_info::TrustedProxies;
 
 mod webhook;
 
-pub use webhook::{Address, ChannelTypeSet, Endpoint, Webhook};
+pub use webhook::{ChannelTypeSet, Endpoint, EndpointAddress, WebhookConfig};
 
 /// Settings of the api daemon.
 #[derive(Debug, Clone, Default)]
@@ -35,11 +35,11 @@ pub struct Config {
     pub tls_addr: String,
     /// Set if one of the four addresses above uses the machine's IP address, which may change. The addresses are then
     /// computed again for each request.
-    pub dynamic_addrs: Option<Arc<wk_config::Config>>,
+    pub dynamic_addr_config: Option<Arc<wk_config::Config>>,
     /// `intranet.tcpAddr`.
     pub intranet_tcp_addr: String,
     /// Webhooks, which send events to backends.
-    pub webhook: Webhook,
+    pub webhook: WebhookConfig,
     /// `datasource.addr`: the backend that lists the system accounts.
     pub datasource: Option<String>,
     /// `datasource.pull`: the kinds of channel data that are fetched from this backend.
@@ -50,7 +50,7 @@ pub struct Config {
     /// are shown.
     pub conversations_max: usize,
     /// `disableCMDMessageSync`: users get no offline commands.
-    pub commands_off: bool,
+    pub offline_commands_disabled: bool,
     /// `alerts`: receivers of alerts for operators.
     pub alerts: wk_config::Alerts,
     /// Id of this node in the cluster.
@@ -64,7 +64,7 @@ pub struct Config {
     /// `clients`: the port for clients.
     pub clients: wk_config::Clients,
     /// `whitelistOffOfPerson: false`: users get personal messages only from users on their own allow list.
-    pub person_allow_on: bool,
+    pub person_allowlist_enabled: bool,
 }
 
 /// Settings of the chat demo.
@@ -110,7 +110,7 @@ pub struct MonitoringSettings {
     /// `tokenAuthOn`: clients need a token.
     pub token_auth_on: bool,
     /// `demo.kill`: visitors may kill workers from a page.
-    pub demo_kill: bool,
+    pub demo_allows_kill: bool,
     /// `tag.expire`: if a channel has no message for this time, its receivers are no longer cached.
     pub tag_expire: Duration,
 }
@@ -157,9 +157,9 @@ impl Config {
             ws_addr,
             wss_addr,
             tls_addr,
-            dynamic_addrs: uses_machine_ip.then(|| Arc::new(config.clone())),
+            dynamic_addr_config: uses_machine_ip.then(|| Arc::new(config.clone())),
             intranet_tcp_addr: config.intranet.tcp_addr.clone(),
-            webhook: Webhook::new(config)?,
+            webhook: WebhookConfig::new(config)?,
             datasource: Some(&config.datasource.addr)
                 .filter(|addr| !addr.is_empty())
                 .map(|addr| validate_url("datasource.addr", addr))
@@ -167,7 +167,7 @@ impl Config {
             datasource_pulls: config.datasource.pull.clone(),
             before_send: wk_config::BeforeSend { secret: Vec::new(), ..config.hooks.before_send.clone() },
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
-            commands_off: config.disable_cmd_message_sync,
+            offline_commands_disabled: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),
             node: NodeId(config.cluster.node_id),
             monitoring: MonitoringSettings {
@@ -184,7 +184,7 @@ impl Config {
                 data_dirs: data_dirs(config),
                 plugins_dir: config.plugins_path().display().to_string(),
                 token_auth_on: config.token_auth_on,
-                demo_kill: config.demo.kill,
+                demo_allows_kill: config.demo.kill,
                 tag_expire: config.tag.expire,
             },
             proxies: TrustedProxies::parse(&config.proxy_protocol.trusted),
@@ -198,7 +198,7 @@ impl Config {
                 needs_proxy_header: config.proxy_protocol.mode == wk_config::ProxyMode::Required,
             }),
             clients: config.clients.clone(),
-            person_allow_on: !config.whitelist_off_of_person,
+            person_allowlist_enabled: !config.whitelist_off_of_person,
         })
     }
 }
@@ -212,7 +212,7 @@ impl Config {
 
     /// Returns the addresses for clients: TCP, WebSocket, WebSocket with TLS, and TCP with TLS.
     pub fn client_addrs(&self) -> [String; 4] {
-        match &self.dynamic_addrs {
+        match &self.dynamic_addr_config {
             Some(file_config) => file_config.advertised_addrs(wk_config::machine_ip()),
             None => [&self.tcp_addr, &self.ws_addr, &self.wss_addr, &self.tls_addr].map(Clone::clone),
         }
@@ -279,6 +279,6 @@ mod tests {
         assert_eq!(at_startup.client_addrs()[0], format!("{}:5100", wk_config::machine_ip()));
         file_config.external.ip = "1.2.3.4".into();
         let fixed = Config::new(&file_config).unwrap();
-        assert!(fixed.dynamic_addrs.is_none() && fixed.client_addrs()[0] == "1.2.3.4:5100");
+        assert!(fixed.dynamic_addr_config.is_none() && fixed.client_addrs()[0] == "1.2.3.4:5100");
     }
 }

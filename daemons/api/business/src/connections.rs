@@ -5,10 +5,10 @@ use wk_proto::gateway::v1 as pb;
 use wk_proto::worker::v1::KickRequest;
 use wk_types::{ConnId, NodeId};
 
-use crate::dto::{ConnectionEnd, ConnectionInfo, ConnectionList, Status};
+use crate::dto::{CloseConnectionRequest, ConnectionInfo, ConnectionList, Status};
 use crate::error::{ApiError, internal_error};
 use crate::infra::text::{format_duration, rfc3339};
-use crate::limits::{CONNECTIONS_OFFSET_MAX, CONNECTIONS_PAGE, CONNECTIONS_PAGE_MAX};
+use crate::limits::{CONNECTIONS_OFFSET_MAX, CONNECTIONS_PAGE_SIZE, CONNECTIONS_PAGE_SIZE_MAX};
 use crate::node::monitor::Monitor;
 
 /// Parameters of `/connz`.
@@ -20,7 +20,7 @@ pub struct ConnzQuery {
     pub sort: String,
     /// Number of connections to skip.
     pub offset: u32,
-    /// Maximum number of connections; 0: [`CONNECTIONS_PAGE`].
+    /// Maximum number of connections; 0: [`CONNECTIONS_PAGE_SIZE`].
     pub limit: u32,
 }
 
@@ -29,7 +29,7 @@ pub struct ConnzQuery {
 /// # Errors
 /// [`ApiError`] when `offset` is too large, or when a gateway does not respond.
 pub async fn list(monitor: &dyn Monitor, node: NodeId, query: ConnzQuery) -> Result<ConnectionList, ApiError> {
-    let limit = if query.limit == 0 { CONNECTIONS_PAGE } else { query.limit.min(CONNECTIONS_PAGE_MAX) };
+    let limit = if query.limit == 0 { CONNECTIONS_PAGE_SIZE } else { query.limit.min(CONNECTIONS_PAGE_SIZE_MAX) };
     let page_end = query.offset.saturating_add(limit);
     let (sort, descending) = parse_sort_key(&query.sort);
     let uid = if query.uid.trim().is_empty() { String::new() } else { query.uid };
@@ -138,7 +138,7 @@ fn format_device(flag: u32, level: u32) -> String {
 pub async fn close(
     monitor: &dyn Monitor,
     node: NodeId,
-    request: ConnectionEnd,
+    request: CloseConnectionRequest,
     silent: bool,
 ) -> Result<Status, ApiError> {
     let is_this_node = |id: u64| id == 0 || id == u64::from(node.0);

@@ -18,12 +18,12 @@ use wk_types::{ChannelKey, ChannelType};
 
 use crate::channel_log::ChannelView;
 use crate::dto::{ClearUnread, DeleteConversation, InternalChannel, SetUnread, Status};
-use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, INTERNAL, internal_error};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, GENERIC_FAILURE, internal_error};
 use crate::history_start;
 use crate::infra::memory_budget;
 use crate::infra::thread_pool::move_to_pool;
 use crate::limits::{
-    CONVERSATIONS_MAX, CONVERSATIONS_PAGE, HEADS_PER_QUERY, INLINE_CONVERSATIONS_MAX, QUERIES_PER_LOOKUP,
+    CONVERSATIONS_MAX, CONVERSATIONS_PAGE_SIZE, HEADS_PER_QUERY, INLINE_CONVERSATIONS_MAX, QUERIES_PER_LOOKUP,
 };
 use crate::node::queries::{channel_ref, conversation_query, lookup_all, to_channel_key};
 use crate::node::{Node, NodeError};
@@ -95,14 +95,14 @@ impl<'a> ConversationPager<'a> {
         if !self.has_more {
             return Ok(None);
         }
-        let page = self.node.conversations(self.uid, self.after.take(), CONVERSATIONS_PAGE).await?;
+        let page = self.node.conversations(self.uid, self.after.take(), CONVERSATIONS_PAGE_SIZE).await?;
         if page.conversations.len() > INLINE_CONVERSATIONS_MAX {
             move_to_pool().await;
         }
         self.after = page.conversations.last().and_then(|row| row.channel.clone());
         self.has_more = page.more && self.after.is_some();
         let mut rows: Vec<_> = page.conversations.into_iter().filter_map(with_channel_key).collect();
-        history_start::apply(self.node, self.uid, &mut rows).await?;
+        history_start::hide_erased_messages(self.node, self.uid, &mut rows).await?;
         Ok(Some(rows))
     }
 
@@ -169,7 +169,7 @@ async fn load_entries(
     rows: Vec<(ChannelKey, pb::Conversation)>,
 ) -> Result<Vec<ConversationEntry>, NodeError> {
     let floor = |(_, row): &(ChannelKey, pb::Conversation)| row.read.max(row.deleted);
-    let heads = read_recent(node, &rows, |row| head_query(uid, &row.0, floor(row)), 0).await?;
+    let heads = read_recent_messages(node, &rows, |row| head_query(uid, &row.0, floor(row)), 0).await?;
     let to_entry = |((channel, row), recent): (_, pb::Recent)| ConversationEntry {
         channel,
         row,
@@ -184,17 +184,17 @@ pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadOf {
 
 /// Reads heads and newest messages of any number of channels, in the same order. Once the response exceeds
 /// [`memory_budget::response_bytes_max`], each further channel gets at most one message.
-pub async fn read_recent<T: Sync>(
+pub async fn read_recent_messages<T: Sync>(
     node: &dyn Node,
     channels: &[T],
     to_head_query: impl Fn(&T) -> pb::HeadOf + Send + Sync,
     limit: u32,
 ) -> Result<Vec<pb::Recent>, NodeError> {
-    read_remaining_recent(node, channels, Vec::with_capacity(channels.len()), to_head_query, limit).await
+    read_remaining_messages(node, channels, Vec::with_capacity(channels.len()), to_head_query, limit).await
 }
 
-/// Like [`read_recent`], when `found` already has the results for the first channels.
-async fn read_remaining_recent<T: Sync>(
+/// Like [`read_recent_messages`], when `found` already has the results for the first channels.
+async fn read_remaining_messages<T: Sync>(
     node: &dyn Node,
     channels: &[T],
     mut found: Vec<pb::Recent>,
@@ -206,7 +206,7 @@ async fn read_remaining_recent<T: Sync>(
         let read = || {
             node.recent_messages(
                 rest.iter().take(HEADS_PER_QUERY).map(&to_head_query).collect(),
-                limit_for_size(limit, bytes),
+                next_message_limit(limit, bytes),
             )
         };
         let page = memory_budget::read(read, |page: &Vec<pb::Recent>| records_bytes(page)).await?;
@@ -224,7 +224,7 @@ fn records_bytes(page: &[pb::Recent]) -> usize {
 }
 
 /// Maximum number of messages for the next channel, when the response already has this size.
-fn limit_for_size(limit: u32, bytes: usize) -> u32 {
+fn next_message_limit(limit: u32, bytes: usize) -> u32 {
     if bytes < memory_budget::response_bytes_max() { limit } else { limit.min(1) }
 }
 
@@ -248,11 +248,11 @@ pub async fn list_channels(
         .collect_newest(conversations_max)
         .await
         .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
-    let channel = |entry: ConversationEntry| InternalChannel {
+    let to_dto = |entry: ConversationEntry| InternalChannel {
         channel_id: entry.channel.id.into(),
         channel_type: entry.channel.kind.0,
     };
-    Ok(entries.into_iter().map(channel).collect())
+    Ok(entries.into_iter().map(to_dto).collect())
 }
 
 /// The newest [`CONVERSATIONS_MAX`] conversations of a user for operators, except those that are only for commands. A
@@ -296,7 +296,8 @@ pub async fn delete(node: &dyn Node, request: DeleteConversation) -> Result<Stat
 
 /// Like [`delete`], for a channel that the user may read.
 pub async fn delete_for_user(node: &dyn Node, uid: &str, channel: &ChannelKey) -> Result<Status, ApiError> {
-    let last_seq = read_head_and_row(node, uid, channel, 0).await.map_err(|err| internal_error(INTERNAL, &err))?.0.last;
+    let last_seq =
+        read_head_and_row(node, uid, channel, 0).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?.0.last;
     let deletion = pb::ConversationChange {
         deleted: Some(last_seq),
         how: user_change_mode(channel).into(),
@@ -321,10 +322,10 @@ pub async fn mark_read_for_user(
     else {
         return Ok(None);
     };
-    let head = pb::Query { of: Some(pb::query::Of::Head(head_query(uid, channel, read_seq.max(*deleted_seq)))) };
-    let head = lookup_all(node, vec![head])
+    let query = pb::Query { of: Some(pb::query::Of::Head(head_query(uid, channel, read_seq.max(*deleted_seq)))) };
+    let head = lookup_all(node, vec![query])
         .await
-        .map_err(|err| internal_error(INTERNAL, &err))?
+        .map_err(|err| internal_error(GENERIC_FAILURE, &err))?
         .pop()
         .and_then(|response| response.head);
     Ok(Some(ReadPosition { read_seq, deleted_seq: *deleted_seq }.unread_count(&head.unwrap_or_default())))
@@ -352,8 +353,9 @@ async fn advance_read_seq(
     how: pb::How,
 ) -> Result<Option<u32>, ApiError> {
     let unread_count = u32::try_from(unread.max(0)).unwrap_or(u32::MAX);
-    let (head, row) =
-        read_head_and_row(node, uid, channel, unread_count).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let (head, row) = read_head_and_row(node, uid, channel, unread_count)
+        .await
+        .map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     let read_seq = seen_seq.map_or_else(|| read_seq_for_unread(&head, unread), |seen_seq| seen_seq.min(head.last));
     // If there is no conversation, `IfPresent` changes nothing.
     let old_read_seq = row.as_ref().map_or(0, |row| row.read);
@@ -400,7 +402,7 @@ async fn propose_change(
     let kinds = if change.how() == pb::How::IfPresent { pb::Kinds::Unspecified } else { pb::Kinds::Chat }.into();
     let change = pb::ConversationChange { uid: uid.to_owned(), channel: Some(channel_ref(channel)), kinds, ..change };
     let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };
-    node.propose(vec![command]).await.map_err(|err| internal_error(INTERNAL, &err))
+    node.propose(vec![command]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))
 }
 
 #[cfg(test)]

@@ -23,13 +23,13 @@ mod tag;
 
 pub use cluster::*;
 pub use conversation::*;
-pub use decode::{Blob, Decode, DecodeError, FieldPath, base64, decode};
+pub use decode::{Blob, Decode, DecodeError, FieldPath, decode, decode_base64};
 pub use edits::*;
 pub use erase::*;
 pub use event::*;
 pub use json::Json;
 pub use list_entries::*;
-pub use message::{FoundMessage, Header, MessageResp};
+pub use message::{Header, MessageLookupResult, MessageResp};
 pub use monitor::*;
 pub use operator::*;
 pub use plugin::*;
@@ -100,7 +100,8 @@ pub struct OnlineStatus {
 
 /// Response of `/message/send`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct Sent {
+#[schema(as = Sent)]
+pub struct SendResult {
     /// Always 200.
     pub status: u32,
     /// The message that was sent or refused. Missing when a command was sent to a list of users.
@@ -108,7 +109,7 @@ pub struct Sent {
     pub data: SentMessage,
 }
 
-/// See [`Sent`].
+/// Message in the response of `/message/send`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SentMessage {
     /// Client number of the message: the caller's, or one that the server has generated.
@@ -125,7 +126,8 @@ pub struct SentMessage {
 
 /// Response of `/message/sendbatch`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct SentBatch {
+#[schema(as = SentBatch)]
+pub struct BatchSendResult {
     /// Users the message was not sent to.
     pub fail_uids: Vec<String>,
     /// The reason for each of these users, in the same order.
@@ -154,7 +156,8 @@ pub struct MaxSeq {
 
 /// Row of an allow list.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct AllowRow {
+#[schema(as = AllowRow)]
+pub struct AllowlistEntry {
     /// FNV-1a of the uid.
     pub id: u64,
     /// User.

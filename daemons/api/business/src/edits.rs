@@ -11,23 +11,23 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::MessageChange;
 use wk_rpc::CallError;
 use wk_types::channel::{Recipients, external_id, recipients};
-use wk_types::features::{CHANGES, EDITS};
+use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
 
 use crate::access::to_unavailable;
-use crate::channel_log::{ChannelView, decode_page, resolve_log_strict, set_channel_id};
+use crate::channel_log::{ChannelView, decode_messages, resolve_channel_strict, set_channel_id};
 use crate::dto::{
-    Blob, MessageSend, MessageUpdate, MessageUpdates, RequestedId, SendHeader, UpdatedMessage, UpdatedMessages,
-    WithData,
+    Blob, DataResponse, ListUpdatesRequest, MessageSend, MessageUpdate, RequestedId, SendHeader, UpdatedMessage,
+    UpdatedMessages,
 };
-use crate::error::{ApiError, Code};
+use crate::error::{ApiError, ErrorCode};
 use crate::events::SETTING_STREAM;
 use crate::events::append::find_stream;
-use crate::events::view::{fill_stream_state, read_status, stream_messages};
+use crate::events::stream_state::{fill_stream_state, read_stream_status, select_stream_messages};
 use crate::history_start;
 use crate::infra::memory_budget;
-use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT, UPDATES_LIMIT_MAX};
+use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT_DEFAULT, UPDATES_LIMIT_MAX};
 use crate::message_ids::resolve_ids;
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
@@ -36,7 +36,7 @@ use crate::sending::{self, SYNC_ONCE};
 const EDIT_FAILED: &str = "编辑消息失败！";
 const READ_FAILED: &str = "获取消息失败！";
 
-fn coded_error(code: Code, text: impl Into<Cow<'static, str>>) -> ApiError {
+fn coded_error(code: ErrorCode, text: impl Into<Cow<'static, str>>) -> ApiError {
     ApiError::Coded(code, text.into())
 }
 
@@ -49,20 +49,20 @@ pub struct Author<'a> {
 }
 
 impl Author<'_> {
-    fn check_may_edit(self, stored_message: &StoredMessage<'_>, now_s: i64) -> Result<(), ApiError> {
+    fn check_may_edit(self, stored: &StoredMessage<'_>, now_s: i64) -> Result<(), ApiError> {
         // If `client_seq` is 0, a backend sent the message in the name of the user.
-        if stored_message.message.from_uid != self.uid || stored_message.message.client_seq == 0 {
-            return Err(coded_error(Code::NotYours, "only its author can edit this message"));
+        if stored.message.from_uid != self.uid || stored.message.client_seq == 0 {
+            return Err(coded_error(ErrorCode::NotAuthor, "only its author can edit this message"));
         }
-        if self.is_edited_by_backend(stored_message) {
+        if self.is_edited_by_backend(stored) {
             return Err(coded_error(
-                Code::EditedByBackend,
+                ErrorCode::EditedByBackend,
                 "a backend has edited or recalled this message, so you cannot edit it",
             ));
         }
-        let age_s = u64::try_from(now_s.saturating_sub(stored_message.timestamp_s)).unwrap_or(0);
+        let age_s = u64::try_from(now_s.saturating_sub(stored.timestamp_s)).unwrap_or(0);
         if age_s > self.edit_window.as_secs() {
-            Err(coded_error(Code::TooLate, "this message is too old to be edited"))
+            Err(coded_error(ErrorCode::EditWindowExpired, "this message is too old to be edited"))
         } else {
             Ok(())
         }
@@ -70,10 +70,10 @@ impl Author<'_> {
 
     /// Whether a backend made the last edit. Edits from before feature level 7 do not say who made them; of those, only
     /// a recall by somebody else counts.
-    fn is_edited_by_backend(self, stored_message: &StoredMessage<'_>) -> bool {
-        match stored_message.last_edit.map(|last_edit| last_edit.change) {
+    fn is_edited_by_backend(self, stored: &StoredMessage<'_>) -> bool {
+        match stored.last_edit.map(|last_edit| last_edit.change) {
             Some(MessageChange::Unspecified) => {
-                Recall::parse(stored_message.message.payload).is_some_and(|recall| recall.revoker != self.uid)
+                Recall::parse(stored.message.payload).is_some_and(|recall| recall.revoker != self.uid)
             }
             change => change == Some(MessageChange::BackendEdit),
         }
@@ -134,16 +134,19 @@ pub async fn update(
     node: &dyn Node,
     request: MessageUpdate,
     author: Option<Author<'_>>,
-) -> Result<WithData<UpdatedMessage>, ApiError> {
-    let channel = resolve_log_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
+) -> Result<DataResponse<UpdatedMessage>, ApiError> {
+    let channel = resolve_channel_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
     let requested_id = request.message_idstr.unwrap_or(request.message_id);
     let expected_version = validate_request(&request, requested_id)?;
-    if node.feature_level() < EDITS {
+    if node.feature_level() < LEVEL_EDITS {
         let text = "升级后可用！ This comes 10 minutes after the upgrade, with several nodes by `wkctl nodes upgrade`";
-        return Err(coded_error(Code::Unavailable, text));
+        return Err(coded_error(ErrorCode::Unavailable, text));
     }
     if request.expected_content_epoch.0.is_some_and(|epoch| epoch != node.content_epoch()) {
-        return Err(coded_error(Code::ContentEpochConflict, "a backup was restored since: read the message again"));
+        return Err(coded_error(
+            ErrorCode::ContentEpochConflict,
+            "a backup was restored since: read the message again",
+        ));
     }
     let EditTarget { id: message_id, seq: message_seq, error_unless_retry, stream } =
         find_editable(node, &channel, (requested_id, expected_version), author).await?;
@@ -187,7 +190,7 @@ pub async fn update(
     if let Some(author) = author {
         notify_mobile_sdks(node, &channel, author.uid).await;
     }
-    Ok(WithData::new(UpdatedMessage {
+    Ok(DataResponse::new(UpdatedMessage {
         message_id: message_id.to_string(),
         message_seq: message_seq.to_string(),
         version: version.to_string(),
@@ -198,7 +201,7 @@ pub async fn update(
 /// Makes the node refuse all further events of a stream.
 async fn close_stream(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<(), NodeError> {
     let row = find_stream(node, client_msg_no).await?.filter(|row| row.channel == Some(channel_ref(channel)));
-    if let Some(row) = row.filter(|_| node.feature_level() >= CHANGES) {
+    if let Some(row) = row.filter(|_| node.feature_level() >= LEVEL_MESSAGE_CHANGES) {
         node.propose(vec![pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no)]).await?;
         node.announce_deletion(&channel_ref(channel));
     }
@@ -247,7 +250,10 @@ fn channel_id_for_user<'a>(channel: &'a ChannelKey, uid: &str) -> &'a str {
 }
 
 fn version_conflict(version: u32, expected: u32) -> ApiError {
-    coded_error(Code::VersionConflict, format!("the message has the version {version}, not {expected}: read it again"))
+    coded_error(
+        ErrorCode::VersionConflict,
+        format!("the message has the version {version}, not {expected}: read it again"),
+    )
 }
 
 /// Checks the fields of a request, without reading the message. Returns the expected version.
@@ -267,55 +273,57 @@ fn validate_request(request: &MessageUpdate, requested_id: RequestedId) -> Resul
 }
 
 fn message_not_found() -> ApiError {
-    coded_error(Code::MessageNotFound, "the channel has no such message")
+    coded_error(ErrorCode::MessageNotFound, "the channel has no such message")
 }
 
 /// Finds a message, and checks that it can be edited.
 async fn find_editable(
     node: &dyn Node,
     channel: &ChannelKey,
-    (requested_id, expected): (RequestedId, u32),
+    (requested_id, expected_version): (RequestedId, u32),
     author: Option<Author<'_>>,
 ) -> Result<EditTarget, ApiError> {
     let ids = resolve_ids(node, channel, &[requested_id], EDIT_FAILED).await;
     // The cluster did not respond, or the id could mean several messages.
     let ids = ids.map_err(|err| {
-        if err == ApiError::bad_request(EDIT_FAILED) { coded_error(Code::Unavailable, EDIT_FAILED) } else { err }
+        if err == ApiError::bad_request(EDIT_FAILED) { coded_error(ErrorCode::Unavailable, EDIT_FAILED) } else { err }
     })?;
     let request =
         pb::FindRequest { channel: Some(channel_ref(channel)), message_ids: ids, ..pb::FindRequest::default() };
     let to_api_error = to_unavailable(EDIT_FAILED);
-    let reply = memory_budget::read(|| node.find(request.clone()), |reply: &pb::FindReply| reply.records.len())
-        .await
-        .map_err(&to_api_error)?;
-    let stored_message =
-        StoredMessage::read_all(&reply.records).map_err(|_| to_api_error(CallError::Mismatch.into()))?;
-    let Some(found @ StoredMessage { message_seq, message, .. }) = stored_message.first() else {
+    let reply =
+        memory_budget::read(|| node.find_messages(request.clone()), |reply: &pb::FindReply| reply.records.len())
+            .await
+            .map_err(&to_api_error)?;
+    let messages = StoredMessage::read_all(&reply.records).map_err(|_| to_api_error(CallError::Mismatch.into()))?;
+    let Some(found @ StoredMessage { message_seq, message, .. }) = messages.first() else {
         return Err(message_not_found());
     };
     let error_unless_retry = match author.and_then(|author| author.check_may_edit(found, unix_ms() / 1000).err()) {
-        Some(too_late @ ApiError::Coded(Code::TooLate, _)) if expected < found.version() => Some(too_late),
+        Some(too_late @ ApiError::Coded(ErrorCode::EditWindowExpired, _)) if expected_version < found.version() => {
+            Some(too_late)
+        }
         Some(refusal) => return Err(refusal),
         None => None,
     };
     // The checks here are about the version that was read, so the edit must not apply to a later one.
-    if expected > found.version() {
-        return Err(version_conflict(found.version(), expected));
+    if expected_version > found.version() {
+        return Err(version_conflict(found.version(), expected_version));
     }
     // Only commands and streams of backends count. Otherwise a user could set a flag, so that no moderator can recall
     // the message.
     if message.flags & SYNC_ONCE != 0 && message.client_seq == 0 {
-        return Err(coded_error(Code::MessageNotUpdatable, "commands cannot be edited"));
+        return Err(coded_error(ErrorCode::MessageNotUpdatable, "commands cannot be edited"));
     }
     let is_stream =
         message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty() && message.client_seq == 0;
     let mut stream = None;
     if is_stream {
-        let events = read_status(node, channel, message.client_msg_no).await.map_err(&to_api_error)?;
+        let events = read_stream_status(node, channel, message.client_msg_no).await.map_err(&to_api_error)?;
         // An event may have arrived between an earlier edit and its closing of the stream.
         let is_replaced = found.last_edit.is_some_and(|last| last.change == MessageChange::BackendEdit);
         if !events.is_editable() && !is_replaced {
-            return Err(coded_error(Code::MessageNotUpdatable, "the stream has not ended yet"));
+            return Err(coded_error(ErrorCode::MessageNotUpdatable, "the stream has not ended yet"));
         }
         stream = Some((message.client_msg_no.to_owned(), events));
     }
@@ -326,8 +334,8 @@ async fn find_editable(
 ///
 /// # Errors
 /// [`ApiError`].
-pub async fn list(node: &dyn Node, request: MessageUpdates) -> Result<UpdatedMessages, ApiError> {
-    let channel = resolve_log_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
+pub async fn list(node: &dyn Node, request: ListUpdatesRequest) -> Result<UpdatedMessages, ApiError> {
+    let channel = resolve_channel_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
     list_for_view(node, request, &ChannelView { channel, deleted_seq: 0 }).await
 }
 
@@ -337,7 +345,7 @@ pub async fn list(node: &dyn Node, request: MessageUpdates) -> Result<UpdatedMes
 /// [`ApiError`].
 pub async fn list_for_view(
     node: &dyn Node,
-    request: MessageUpdates,
+    request: ListUpdatesRequest,
     ChannelView { channel, deleted_seq }: &ChannelView,
 ) -> Result<UpdatedMessages, ApiError> {
     // The epoch changes when a backup is restored. A client with another epoch may have edits that the restored backup
@@ -350,11 +358,11 @@ pub async fn list_for_view(
     let after_ms = i64::try_from(cursor.unwrap_or(0)).unwrap_or(i64::MAX);
     let limit = match (cursor, request.limit) {
         (None, _) => 0,
-        (_, 0) => UPDATES_LIMIT,
+        (_, 0) => UPDATES_LIMIT_DEFAULT,
         (_, limit) => limit.min(UPDATES_LIMIT_MAX),
     };
     let edited_request = pb::EditedRequest { channel: Some(channel_ref(channel)), after_ms, limit };
-    let reply = if node.feature_level() < EDITS {
+    let reply = if node.feature_level() < LEVEL_EDITS {
         pb::EditedReply { last_ms: after_ms, ..pb::EditedReply::default() }
     } else {
         memory_budget::read(
@@ -364,10 +372,12 @@ pub async fn list_for_view(
         .await
         .map_err(&to_api_error)?
     };
-    let mut updates = decode_page(channel, &reply.records).map_err(&to_api_error)?;
+    let mut updates = decode_messages(channel, &reply.records).map_err(&to_api_error)?;
     let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel).await.map_err(&to_api_error)?;
     updates.retain(|message| message.message_seq > u64::from(hidden_seq.max(*deleted_seq)));
-    fill_stream_state(node, stream_messages(channel, &mut updates).collect(), "").await.map_err(&to_api_error)?;
+    fill_stream_state(node, select_stream_messages(channel, &mut updates).collect(), "")
+        .await
+        .map_err(&to_api_error)?;
     set_channel_id(&mut updates, &request.channel_id);
     let next_update_cursor = format!("{}.{epoch}", reply.last_ms);
     Ok(UpdatedMessages { updates, next_update_cursor, more: reply.more, reset_required: cursor.is_none() })
@@ -393,26 +403,26 @@ mod tests {
             stream_no: "",
             payload: b"x",
         };
-        let stored_message = StoredMessage { message_seq: 1, timestamp_s: 1000, message, last_edit: None };
-        let check_stored = |uid: &str, now_s: i64, stored_message: &StoredMessage<'_>| match (Author {
+        let stored = StoredMessage { message_seq: 1, timestamp_s: 1000, message, last_edit: None };
+        let check_stored = |uid: &str, now_s: i64, stored: &StoredMessage<'_>| match (Author {
             uid,
             edit_window: Duration::from_secs(60),
         })
-        .check_may_edit(stored_message, now_s)
+        .check_may_edit(stored, now_s)
         {
             Err(ApiError::Coded(code, _)) => Some(code),
             other => other.err().map(|err| panic!("{err}")),
         };
-        let check = |uid: &str, now_s: i64| check_stored(uid, now_s, &stored_message);
+        let check = |uid: &str, now_s: i64| check_stored(uid, now_s, &stored);
         assert_eq!(
             [check("ann", 1060), check("ann", 1061), check("ben", 1000)],
-            [None, Some(Code::TooLate), Some(Code::NotYours)]
+            [None, Some(ErrorCode::EditWindowExpired), Some(ErrorCode::NotAuthor)]
         );
         assert_eq!(check("ann", 900), None, "the clock of another node");
-        let by_backend = StoredMessage { message: Message { client_seq: 0, ..message }, ..stored_message };
+        let by_backend = StoredMessage { message: Message { client_seq: 0, ..message }, ..stored };
         assert_eq!(
             check_stored("ann", 1000, &by_backend),
-            Some(Code::NotYours),
+            Some(ErrorCode::NotAuthor),
             "a backend wrote it in the name of ann"
         );
         let check_after_edit = |change, revoker: &str| {
@@ -421,14 +431,10 @@ mod tests {
             check_stored(
                 "ann",
                 1000,
-                &StoredMessage {
-                    message: Message { payload: &payload, ..message },
-                    last_edit: edited,
-                    ..stored_message
-                },
+                &StoredMessage { message: Message { payload: &payload, ..message }, last_edit: edited, ..stored },
             )
         };
-        let backend_edit_error = Some(Code::EditedByBackend);
+        let backend_edit_error = Some(ErrorCode::EditedByBackend);
         assert_eq!(
             [check_after_edit(MessageChange::BackendEdit, "ann"), check_after_edit(MessageChange::UserEdit, "mod")],
             [backend_edit_error, None]

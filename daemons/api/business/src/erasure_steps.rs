@@ -21,7 +21,7 @@ use wk_types::{BUCKETS, ChannelKey, ChannelType, SYSTEM_UID};
 
 use crate::channels::ChannelTarget;
 use crate::cluster::users::read_devices;
-use crate::cluster::{Services, channels_in, rows_in};
+use crate::cluster::{Services, bucket_channels, bucket_rows};
 use crate::infra::row_locks::lock_row;
 use crate::limits::{FIND_MESSAGES_MAX, QUERIES_PER_LOOKUP};
 use crate::node::queries::{channel_ref, lookup_all};
@@ -139,9 +139,9 @@ async fn erase_late_messages(
     deleted: &mut DeletedCounts,
 ) -> Result<bool, NodeError> {
     let mut has_hidden_history = false;
-    let channels = channels_in(services.monitor, bucket).await?;
+    let channels = bucket_channels(services.monitor, bucket).await?;
     for channels in channels.chunks(QUERIES_PER_LOOKUP / 2) {
-        let head = |channel: &pb::ChannelRef, suffix: &str| {
+        let head_query = |channel: &pb::ChannelRef, suffix: &str| {
             let channel = pb::ChannelRef { id: format!("{}{suffix}", channel.id), r#type: channel.r#type };
             pb::Query {
                 of: Some(Of::Head(pb::HeadOf { channel: Some(channel), uid: uid.to_owned(), ..pb::HeadOf::default() })),
@@ -149,21 +149,24 @@ async fn erase_late_messages(
         };
         let heads = lookup_all(
             services.node,
-            channels.iter().flat_map(|channel| [head(channel, ""), head(channel, CMD_SUFFIX)]).collect(),
+            channels.iter().flat_map(|channel| [head_query(channel, ""), head_query(channel, CMD_SUFFIX)]).collect(),
         )
         .await?;
         let mut hide_commands = Vec::new();
         for (channel, heads) in channels.iter().zip(heads.chunks(2)) {
-            for (suffix, head) in ["", CMD_SUFFIX].into_iter().zip(heads).filter(|_| !is_only_human(uid, channel)) {
+            for (suffix, response) in
+                ["", CMD_SUFFIX].into_iter().zip(heads).filter(|_| !has_no_other_human(uid, channel))
+            {
                 let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-                let log = ChannelKey::new(format!("{}{suffix}", channel.id), kind);
+                let channel_key = ChannelKey::new(format!("{}{suffix}", channel.id), kind);
                 hide_commands.extend(history_start::hide_command(
                     uid,
-                    &log,
-                    head.head.as_ref().map_or(0, |head| head.last),
+                    &channel_key,
+                    response.head.as_ref().map_or(0, |head| head.last),
                 ));
             }
-            let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.own > 0 || is_only_human(uid, channel));
+            let is_late =
+                |head: &pb::Head| head.last_ms >= since_ms && (head.own > 0 || has_no_other_human(uid, channel));
             if heads.iter().filter_map(|response| response.head.as_ref()).any(is_late) {
                 deleted.messages += erase_in_channel(services, uid, channel).await?;
             }
@@ -186,7 +189,7 @@ pub(crate) async fn erase_in_bucket(
     // An empty uid would match all users.
     assert!(!uid.is_empty(), "a person has a name");
     let mut list_owners: BTreeSet<(String, u8)> = BTreeSet::new();
-    for channel in channels_in(services.monitor, bucket).await? {
+    for channel in bucket_channels(services.monitor, bucket).await? {
         let Ok(kind) = u8::try_from(channel.r#type) else { continue };
         let messages = erase_in_channel(services, uid, &channel).await?;
         deleted.messages += messages;
@@ -195,7 +198,7 @@ pub(crate) async fn erase_in_bucket(
         let peer = person_peer(&channel.id, uid).filter(|_| kind == ChannelType::PERSON.0);
         list_owners.insert((peer.map_or(channel.id.clone(), str::to_owned), kind));
     }
-    let users = rows_in(services.monitor, pb::Table::User, bucket).await?;
+    let users = bucket_rows(services.monitor, pb::Table::User, bucket).await?;
     list_owners.extend(users.into_iter().filter_map(|row| Some((row.key?.id, ChannelType::PERSON.0))));
     deleted.lists += remove_from_lists(services, uid, &list_owners.into_iter().collect::<Vec<_>>()).await?;
     Ok(())
@@ -203,20 +206,20 @@ pub(crate) async fn erase_in_bucket(
 
 /// Deletes the user's messages in a channel and in its command log. Returns their number.
 async fn erase_in_channel(services: Services<'_>, uid: &str, channel: &pb::ChannelRef) -> Result<u64, NodeError> {
-    let command_log = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), r#type: channel.r#type };
+    let command_channel = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), r#type: channel.r#type };
     let mut deleted = 0;
-    for log in [channel.clone(), command_log] {
-        deleted += if is_only_human(uid, channel) {
-            services.node.clear_messages(pb::ClearRequest { channel: Some(log), before: None }).await?
+    for target in [channel.clone(), command_channel] {
+        deleted += if has_no_other_human(uid, channel) {
+            services.node.clear_messages(pb::ClearRequest { channel: Some(target), before: None }).await?
         } else {
-            erase_in_log(services, uid, log).await?
+            erase_authored_messages(services, uid, target).await?
         };
     }
     Ok(deleted)
 }
 
 /// Whether the user is the only human in this channel.
-fn is_only_human(uid: &str, channel: &pb::ChannelRef) -> bool {
+fn has_no_other_human(uid: &str, channel: &pb::ChannelRef) -> bool {
     let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
     match person_peer(&channel.id, uid) {
         Some(peer) if kind == ChannelType::PERSON => peer == SYSTEM_UID || peer == uid,
@@ -226,24 +229,24 @@ fn is_only_human(uid: &str, channel: &pb::ChannelRef) -> bool {
     }
 }
 
-/// Deletes the user's messages in one log. Their sequences are collected first, because a search cannot continue at a
-/// deleted message.
-async fn erase_in_log(services: Services<'_>, uid: &str, log: pb::ChannelRef) -> Result<u64, NodeError> {
+/// Deletes the user's messages in one channel. Their sequences are collected first, because a search cannot continue at
+/// a deleted message.
+async fn erase_authored_messages(services: Services<'_>, uid: &str, channel: pb::ChannelRef) -> Result<u64, NodeError> {
     let mut deleted = 0;
     loop {
         let mut search = pb::SearchRequest {
-            channel: Some(log.clone()),
+            channel: Some(channel.clone()),
             from_uid: uid.to_owned(),
             limit: SEARCH_PAGE_SIZE,
             ..Default::default()
         };
         let mut seqs: Vec<u32> = Vec::new();
         while seqs.len() < DELETE_BATCH_SIZE {
-            let reply = services.monitor.search(search.clone()).await?;
+            let reply = services.monitor.search_messages(search.clone()).await?;
             for found in &reply.messages {
-                let stored_message = StoredMessage::read_all(&found.record).map_err(|_| CallError::Mismatch)?;
-                let authored = stored_message.iter().filter(|stored_message| stored_message.message.from_uid == uid);
-                seqs.extend(authored.filter_map(|stored_message| u32::try_from(stored_message.message_seq).ok()));
+                let messages = StoredMessage::read_all(&found.record).map_err(|_| CallError::Mismatch)?;
+                let authored = messages.iter().filter(|stored| stored.message.from_uid == uid);
+                seqs.extend(authored.filter_map(|stored| u32::try_from(stored.message_seq).ok()));
             }
             search.from = reply.next;
             if search.from.is_none() {
@@ -251,7 +254,7 @@ async fn erase_in_log(services: Services<'_>, uid: &str, log: pb::ChannelRef) ->
             }
         }
         for seqs in seqs.chunks(FIND_MESSAGES_MAX) {
-            let request = pb::FindRequest { channel: Some(log.clone()), seqs: seqs.to_vec(), ..Default::default() };
+            let request = pb::FindRequest { channel: Some(channel.clone()), seqs: seqs.to_vec(), ..Default::default() };
             deleted += services.node.delete_messages(request).await?;
         }
         if search.from.is_none() {
@@ -364,9 +367,9 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
 
 /// Removes the user from the system accounts, and from the users of plugins.
 async fn remove_from_global_lists(services: Services<'_>, uid: &str) -> Result<u64, NodeError> {
-    let system =
+    let member_key =
         pb::MemberKey { list: Some(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids)), member: uid.to_owned() };
-    let is_system = lookup_all(services.node, vec![pb::Query { of: Some(Of::Contains(system)) }])
+    let is_system = lookup_all(services.node, vec![pb::Query { of: Some(Of::Contains(member_key)) }])
         .await?
         .iter()
         .any(|response| response.number > 0);
@@ -428,7 +431,7 @@ mod tests {
     #[test]
     fn detects_chats_without_another_human() {
         let only_human = |id: &str, kind: ChannelType| {
-            is_only_human("ann", &pb::ChannelRef { id: id.into(), r#type: kind.0.into() })
+            has_no_other_human("ann", &pb::ChannelRef { id: id.into(), r#type: kind.0.into() })
         };
         assert!(
             only_human("ann@____system", ChannelType::PERSON)

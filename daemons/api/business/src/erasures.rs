@@ -15,16 +15,16 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use wk_base::clock::unix_ms;
-use wk_types::features::RETENTION;
+use wk_types::features::LEVEL_RETENTION;
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{BUCKETS, SYSTEM_UID};
 
-use crate::actions::Action;
-use crate::audit_log::{AuditLog, BACKEND};
+use crate::audit_actions::Action;
+use crate::audit_log::{AuditLog, BACKEND_AUTHOR};
 use crate::cluster::Services;
 use crate::config::Config;
 use crate::conversations::ReadPermits;
-use crate::dto::Erased;
+use crate::dto::ErasureReport;
 use crate::erasure_steps::{self, DeletedCounts};
 use crate::error::ApiError;
 use crate::infra::state_file;
@@ -154,9 +154,14 @@ impl Erasures {
     }
 
     /// `POST /user/erase`: responds when the user is erased, or after [`RESPONSE_TIMEOUT`].
-    pub async fn start_and_wait(&self, node: &dyn Node, uid: &str, requested_by: &str) -> Result<Erased, ApiError> {
+    pub async fn start_and_wait(
+        &self,
+        node: &dyn Node,
+        uid: &str,
+        requested_by: &str,
+    ) -> Result<ErasureReport, ApiError> {
         self.start(node, uid, requested_by).await?;
-        Ok(self.report(uid, RESPONSE_TIMEOUT).await)
+        Ok(self.wait_for_report(uid, RESPONSE_TIMEOUT).await)
     }
 
     /// Starts the erasure, unless the uid is invalid or the system account.
@@ -165,7 +170,7 @@ impl Erasures {
         if uid == SYSTEM_UID {
             return Err(ApiError::bad_request("系统账号不能清除！ The system account is no person"));
         }
-        if node.feature_level() < RETENTION {
+        if node.feature_level() < LEVEL_RETENTION {
             return Err(ApiError::bad_request(
                 "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md",
             ));
@@ -185,11 +190,11 @@ impl Erasures {
 
     /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `timeout`. Without an
     /// erasure they are zero.
-    pub async fn report(&self, uid: &str, timeout: Duration) -> Erased {
-        let Some(record) = self.wait(uid, timeout).await else {
-            return Erased { status: 200, uid: uid.to_owned(), ..Erased::default() };
+    pub async fn wait_for_report(&self, uid: &str, timeout: Duration) -> ErasureReport {
+        let Some(record) = self.wait_until_done(uid, timeout).await else {
+            return ErasureReport { status: 200, uid: uid.to_owned(), ..ErasureReport::default() };
         };
-        Erased {
+        ErasureReport {
             status: 200,
             done: record.done_ms != 0,
             asked: record.requested_ms / 1000,
@@ -208,11 +213,11 @@ impl Erasures {
     }
 
     /// Returns the record of a user when the erasure ends, or after `timeout`.
-    pub async fn wait(&self, uid: &str, timeout: Duration) -> Option<ErasureRecord> {
+    pub async fn wait_until_done(&self, uid: &str, timeout: Duration) -> Option<ErasureRecord> {
         let (deadline, mut progress) = (Instant::now() + timeout, self.0.progress.subscribe());
         loop {
-            let (erasures, name) = (self.clone(), uid.to_owned());
-            let record = spawn_blocking(move || erasures.find(&name)).await.ok()??;
+            let (erasures, owned_uid) = (self.clone(), uid.to_owned());
+            let record = spawn_blocking(move || erasures.find(&owned_uid)).await.ok()??;
             if record.done_ms != 0 || !matches!(timeout_at(deadline, progress.changed()).await, Ok(Ok(()))) {
                 return Some(record);
             }
@@ -224,8 +229,8 @@ impl Erasures {
         let _lock = self.lock_folder().await;
         let mut failures = Failures::new();
         loop {
-            let (erasures, failed) = (self.clone(), failures.clone());
-            match spawn_blocking(move || erasures.next_pending(&failed)).await.ok().flatten() {
+            let (erasures, failure_counts) = (self.clone(), failures.clone());
+            match spawn_blocking(move || erasures.next_pending(&failure_counts)).await.ok().flatten() {
                 None => self.0.wake.notified().await,
                 Some(mut record) => {
                     // An erasure that has begun, but has not failed in this process, was interrupted in the previous
@@ -288,7 +293,7 @@ impl Erasures {
         }
         self.save(&record).await;
         let was_online = erasure_steps::disconnect(context, &uid).await?;
-        let settle_deadline = Instant::now() + if was_online { SEND_DEADLINE } else { Duration::ZERO };
+        let in_flight_deadline = Instant::now() + if was_online { SEND_DEADLINE } else { Duration::ZERO };
         while record.buckets_scanned < BUCKETS {
             let before = record.deleted;
             let outcome =
@@ -302,13 +307,12 @@ impl Erasures {
             outcome?;
         }
         // By now, messages that the apps sent before they were disconnected are stored, or never will be.
-        sleep_until(settle_deadline).await;
-        let is_restricted =
-            Box::pin(erasure_steps::finish(context, &uid, record.started_ms, &mut record.deleted)).await;
-        if is_restricted.is_err() {
+        sleep_until(in_flight_deadline).await;
+        let outcome = Box::pin(erasure_steps::finish(context, &uid, record.started_ms, &mut record.deleted)).await;
+        if outcome.is_err() {
             self.save(&record).await;
         }
-        record.is_restricted = is_restricted?;
+        record.is_restricted = outcome?;
         record.backup_ms =
             context.monitor.raft_groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
         record.done_ms = unix_ms();
@@ -318,7 +322,7 @@ impl Erasures {
             format!("messages: {messages}, lists: {lists}, devices: {devices}, conversations: {conversations}");
         let (audit_log, requested_by) = (
             services.audit_log.clone(),
-            if record.requested_by.is_empty() { BACKEND.to_owned() } else { record.requested_by },
+            if record.requested_by.is_empty() { BACKEND_AUTHOR.to_owned() } else { record.requested_by },
         );
         drop(
             spawn_blocking(move || audit_log.record(&requested_by, &Action::Erased { user: uid.into() }, &result))

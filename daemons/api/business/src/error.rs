@@ -16,7 +16,7 @@ use crate::node::NodeError;
 /// Marks a response whose request was carried out, even if the status is an error. This is needed because plugins
 /// choose their own statuses.
 #[derive(Debug, Clone, Copy)]
-pub struct Executed;
+pub struct RequestExecuted;
 
 const FORBIDDEN: &str = "没有权限";
 
@@ -32,7 +32,7 @@ pub enum ApiError {
     /// 413: the body is over [`crate::limits::BODY_BYTES_MAX`].
     #[error("request body is too large")]
     TooLarge,
-    /// 503 with `Retry-After`: the node is not admitted yet, is stopping, or is at a limit.
+    /// 503 with `Retry-After`: the node does not accept clients yet, is stopping, or is at a limit.
     #[error("{0}")]
     Unavailable(&'static str),
     /// 502: the request was passed to another node, and its outcome is unknown.
@@ -40,12 +40,12 @@ pub enum ApiError {
     OutcomeUnknown(&'static str),
     /// An error with a machine-readable code.
     #[error("{1}")]
-    Coded(Code, Cow<'static, str>),
+    Coded(ErrorCode, Cow<'static, str>),
 }
 
 /// Codes of errors. Only routes of version 3 of the original and the port for clients have them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Code {
+pub enum ErrorCode {
     /// 400.
     InvalidRequest,
     /// 401: the token does not belong to this user.
@@ -57,13 +57,13 @@ pub enum Code {
     /// 403: the user may read the channel, but may not write to it.
     MayNotWrite,
     /// 403: somebody else wrote the message.
-    NotYours,
+    NotAuthor,
     /// 403: the message is too old to be edited by its author.
-    TooLate,
+    EditWindowExpired,
     /// 403: a backend has edited or recalled the message, so its author may not change it any more.
     EditedByBackend,
     /// 403: a hook or a plugin checks all messages, but would not see this edit.
-    AskYourBackend,
+    BackendEditRequired,
     /// 404.
     MessageNotFound,
     /// 409: somebody else has edited the message.
@@ -76,7 +76,7 @@ pub enum Code {
     Unavailable,
 }
 
-impl Code {
+impl ErrorCode {
     fn status_and_name(self) -> (StatusCode, &'static str) {
         match self {
             Self::InvalidRequest => (StatusCode::BAD_REQUEST, "invalid_request"),
@@ -84,10 +84,10 @@ impl Code {
             Self::Banned => (StatusCode::FORBIDDEN, "banned"),
             Self::NotAMember => (StatusCode::FORBIDDEN, "not_a_member"),
             Self::MayNotWrite => (StatusCode::FORBIDDEN, "may_not_write"),
-            Self::NotYours => (StatusCode::FORBIDDEN, "not_yours"),
-            Self::TooLate => (StatusCode::FORBIDDEN, "too_late"),
+            Self::NotAuthor => (StatusCode::FORBIDDEN, "not_yours"),
+            Self::EditWindowExpired => (StatusCode::FORBIDDEN, "too_late"),
             Self::EditedByBackend => (StatusCode::FORBIDDEN, "edited_by_backend"),
-            Self::AskYourBackend => (StatusCode::FORBIDDEN, "ask_your_backend"),
+            Self::BackendEditRequired => (StatusCode::FORBIDDEN, "ask_your_backend"),
             Self::MessageNotFound => (StatusCode::NOT_FOUND, "message_not_found"),
             Self::VersionConflict => (StatusCode::CONFLICT, "version_conflict"),
             Self::ContentEpochConflict => (StatusCode::CONFLICT, "content_epoch_conflict"),
@@ -103,22 +103,22 @@ impl ApiError {
         Self::Refused(Cow::Borrowed(text))
     }
 
-    /// Adds [`Code::InvalidRequest`] to an error. For checks that are shared with routes without codes.
+    /// Adds [`ErrorCode::InvalidRequest`] to an error. For checks that are shared with routes without codes.
     #[must_use]
     pub fn with_code(self) -> Self {
         match self {
-            Self::Refused(text) => Self::Coded(Code::InvalidRequest, text),
+            Self::Refused(text) => Self::Coded(ErrorCode::InvalidRequest, text),
             other => other,
         }
     }
 }
 
 /// Text for an internal failure that has no text of its own.
-pub const INTERNAL: &str = "IM服务失败！";
+pub const GENERIC_FAILURE: &str = "IM服务失败！";
 /// Error text when conversations cannot be read.
 pub const CONVERSATIONS_READ_FAILED: &str = "获取conversation失败！";
 pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
-pub(crate) const ID_ILLEGAL: &str = "频道ID不合法！";
+pub(crate) const INVALID_CHANNEL_ID: &str = "频道ID不合法！";
 pub(crate) const PAYLOAD_TOO_LARGE: &str = "payload过大！";
 
 /// Text for a full disk. It is in Chinese and English, because operators may find it in the caller's log.
@@ -137,7 +137,7 @@ pub fn internal_error(text: &'static str, err: &NodeError) -> ApiError {
     };
     let text = if disk_full { DISK_FULL } else { text };
     if memory_budget::is_client_request() {
-        ApiError::Coded(Code::Unavailable, text.into())
+        ApiError::Coded(ErrorCode::Unavailable, text.into())
     } else {
         ApiError::bad_request(text)
     }
@@ -195,8 +195,8 @@ impl IntoResponse for ApiError {
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 413, Cow::Borrowed("request body is too large")),
             Self::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, 503, Cow::Borrowed(text)),
             Self::OutcomeUnknown(text) => (StatusCode::BAD_GATEWAY, 502, Cow::Borrowed(text)),
-            Self::Coded(reason, text) => {
-                let (status, name) = reason.status_and_name();
+            Self::Coded(error_code, text) => {
+                let (status, name) = error_code.status_and_name();
                 code = Some(name);
                 (status, status.as_u16(), text)
             }
@@ -215,12 +215,15 @@ mod tests {
 
     #[tokio::test]
     async fn internal_error_is_retryable_only_for_clients() {
-        let error = || internal_error(INTERNAL, &NodeError::SendFailed);
-        assert_eq!(error(), ApiError::bad_request(INTERNAL));
+        let error = || internal_error(GENERIC_FAILURE, &NodeError::SendFailed);
+        assert_eq!(error(), ApiError::bad_request(GENERIC_FAILURE));
         let for_client = async {
             memory_budget::use_client_budget("ann");
             error()
         };
-        assert_eq!(memory_budget::scope(for_client).await, ApiError::Coded(Code::Unavailable, INTERNAL.into()));
+        assert_eq!(
+            memory_budget::scope(for_client).await,
+            ApiError::Coded(ErrorCode::Unavailable, GENERIC_FAILURE.into())
+        );
     }
 }

@@ -1,9 +1,10 @@
-//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`view`] reads the resulting
-//! state. [`crate::node`] sends events to the owner of their channel, and reads running streams from it.
+//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`stream_state`] reads the
+//! resulting state. [`crate::node`] sends events to the owner of their channel, and reads the state of live streams
+//! from it.
 
 pub mod append;
 pub mod idle;
-pub mod view;
+pub mod stream_state;
 
 /// Bit of the setting byte: stream message.
 pub const SETTING_STREAM: u8 = 0x02;

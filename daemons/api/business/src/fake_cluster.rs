@@ -18,12 +18,12 @@ use wk_proto::cluster::v1::command::Change;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::CallError;
 use wk_types::channel::CMD_SUFFIX;
-use wk_types::history_start::{decode_seq, log_row_sub};
+use wk_types::history_start::{channel_row_subkey, decode_seq};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
 /// (type, id): the sort order of the cluster's keys.
-type Key = (u32, String);
+type SortKey = (u32, String);
 
 #[derive(Debug, Clone)]
 struct LogEntry {
@@ -35,12 +35,12 @@ struct LogEntry {
 #[derive(Debug, Default)]
 struct State {
     clock_ms: i64,
-    logs: BTreeMap<Key, Vec<LogEntry>>,
-    conversations: BTreeMap<(String, Key), pb::Conversation>,
+    logs: BTreeMap<SortKey, Vec<LogEntry>>,
+    conversations: BTreeMap<(String, SortKey), pb::Conversation>,
     recorded_syncs: BTreeMap<String, Vec<Vec<pb::Position>>>,
     /// By table, id and sub number.
     table_rows: BTreeMap<(i32, String, u32), Vec<u8>>,
-    lists: BTreeMap<(i32, Key), BTreeSet<String>>,
+    lists: BTreeMap<(i32, SortKey), BTreeSet<String>>,
 }
 
 /// The cluster.
@@ -53,11 +53,11 @@ pub struct FakeCluster {
     pub is_old_release: AtomicBool,
 }
 
-fn channel_key(channel: &ChannelKey) -> Key {
+fn channel_key(channel: &ChannelKey) -> SortKey {
     (channel.kind.0.into(), channel.id.to_string())
 }
 
-fn ref_key(channel: Option<pb::ChannelRef>) -> Key {
+fn ref_key(channel: Option<pb::ChannelRef>) -> SortKey {
     let channel = channel.unwrap_or_default();
     (channel.r#type, channel.id)
 }
@@ -105,14 +105,14 @@ fn row_key(key: pb::RowKey) -> (i32, String, u32) {
     (key.table, key.id, key.sub)
 }
 
-fn list_key(key: Option<pb::ListKey>) -> (i32, Key) {
+fn list_key(key: Option<pb::ListKey>) -> (i32, SortKey) {
     let key = key.unwrap_or_default();
     (key.list, ref_key(key.channel))
 }
 
 impl State {
     /// Entry for a conversation of the requested kind that has visible messages. For a chat, it includes the messages.
-    fn sync_entry(&self, request: &pb::ConversationSyncRequest, key: &Key) -> Option<pb::SyncEntry> {
+    fn sync_entry(&self, request: &pb::ConversationSyncRequest, key: &SortKey) -> Option<pb::SyncEntry> {
         let (uid, kind) = (request.uid.clone(), ChannelType(u8::try_from(key.0).ok()?));
         let mut row =
             self.conversations.get(&(uid.clone(), key.clone())).filter(|row| row.kinds & request.kinds != 0)?.clone();
@@ -121,12 +121,12 @@ impl State {
             let after_seq = Some(row.commands);
             return Some(pb::SyncEntry { conversation: Some(row), last_seq, after_seq, ..pb::SyncEntry::default() });
         }
-        let user_facing = Some(user_facing_id(&uid, &key.1, kind)).filter(|id| *id != SYSTEM_UID)?;
-        let erased = log_row_sub(&uid, kind, &key.1)
+        let visible_id = Some(user_facing_id(&uid, &key.1, kind)).filter(|id| *id != SYSTEM_UID)?;
+        let history_start_row = channel_row_subkey(&uid, kind, &key.1)
             .and_then(|sub| self.table_rows.get(&(pb::Table::System.into(), key.1.clone(), sub)));
-        row.deleted = row.deleted.max(erased.and_then(|value| decode_seq(value).ok()).unwrap_or(0));
+        row.deleted = row.deleted.max(history_start_row.and_then(|value| decode_seq(value).ok()).unwrap_or(0));
         let filter = SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types);
-        let after_seq = filter.lower_bound(user_facing, kind, row.read).map(|seq| seq.max(row.deleted));
+        let after_seq = filter.lower_bound(visible_id, kind, row.read).map(|seq| seq.max(row.deleted));
         let counted = Some(row.read.max(row.deleted));
         let head = self.head(&pb::HeadOf { channel: row.channel.clone(), uid, counted, ..pb::HeadOf::default() });
         let recent = after_seq.map(|after_seq| {
@@ -181,14 +181,14 @@ impl State {
         }
     }
 
-    fn records(&self, key: &Key, seqs: RangeInclusive<u32>, limit: usize, from_newest: bool) -> (u32, Bytes) {
+    fn records(&self, key: &SortKey, seqs: RangeInclusive<u32>, limit: usize, from_newest: bool) -> (u32, Bytes) {
         let log = self.logs.get(key).map(Vec::as_slice).unwrap_or_default();
         let found: Vec<_> = (1..).zip(log).filter(|(seq, message)| seqs.contains(seq) && !message.is_deleted).collect();
         let found =
             if from_newest { &found[found.len().saturating_sub(limit)..] } else { &found[..limit.min(found.len())] };
         let mut out = BytesMut::new();
         for (seq, message) in found {
-            let encoded = Message {
+            let record = Message {
                 message_id: i64::from(*seq),
                 flags: 0,
                 setting: 0,
@@ -203,7 +203,7 @@ impl State {
             StoredMessage::encode_from_row(
                 &mut out,
                 u64::from(*seq),
-                &encode_row(message.time_ms / 1000, &encode_message(&encoded)),
+                &encode_row(message.time_ms / 1000, &encode_message(&record)),
             );
         }
         (u32::try_from(found.len()).unwrap(), out.freeze())
@@ -257,7 +257,7 @@ impl State {
         let index = by_last_seq.or_else(by_max_seq).unwrap_or(0);
         for position in recorded_syncs.drain(..=index).next_back().unwrap_or_default() {
             let (kind, id) = ref_key(position.channel);
-            let key = (ack.uid.clone(), (kind, wk_types::channel::base_id(&id).to_owned()));
+            let key = (ack.uid.clone(), (kind, wk_types::channel::strip_cmd_suffix(&id).to_owned()));
             if let Some(row) = self.conversations.get_mut(&key) {
                 row.commands = row.commands.max(position.seq);
             }
@@ -297,7 +297,7 @@ impl Node for FakeCluster {
         Ok(queries.into_iter().map(response).collect())
     }
 
-    async fn read(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
+    async fn read_messages(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
         let (channel, limit) = (ref_key(request.channel), request.limit as usize);
         if self.page_size != 0 && limit > self.page_size {
             return Err(CallError::from(pb::Error { code: pb::Code::TooLarge.into(), ..pb::Error::default() }).into());
@@ -336,11 +336,11 @@ impl Node for FakeCluster {
         }
         let state = self.state.lock();
         let after = request.after.clone().map(|after| ref_key(Some(after)));
-        let mut keys: Vec<Key> = request.channels.iter().map(|channel| ref_key(Some(channel.clone()))).collect();
+        let mut keys: Vec<SortKey> = request.channels.iter().map(|channel| ref_key(Some(channel.clone()))).collect();
         let mut next = None;
         if keys.is_empty() {
-            let of_user = state.conversations.keys().filter(|(uid, _)| *uid == request.uid).map(|(_, key)| key);
-            keys = of_user.filter(|key| after.as_ref().is_none_or(|after| *key > after)).cloned().collect();
+            let user_keys = state.conversations.keys().filter(|(uid, _)| *uid == request.uid).map(|(_, key)| key);
+            keys = user_keys.filter(|key| after.as_ref().is_none_or(|after| *key > after)).cloned().collect();
             if self.page_size > 0 && keys.len() > self.page_size {
                 keys.truncate(self.page_size);
                 next = keys.last().map(|(kind, id)| pb::ChannelRef { id: id.clone(), r#type: *kind });
@@ -383,7 +383,7 @@ impl Node for FakeCluster {
         Ok(())
     }
 
-    async fn find(&self, _: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
+    async fn find_messages(&self, _: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
         Err(NodeError::NoMessageId)
     }
 
@@ -409,17 +409,17 @@ impl Node for FakeCluster {
     async fn stored_events(&self, _: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
         Err(NodeError::NoMessageId)
     }
-    async fn running_events(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
+    async fn live_stream_state(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
         Vec::new()
     }
-    async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
+    async fn scan_list(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
         let state = self.state.lock();
         let members =
             state.lists.get(&list_key(request.list)).into_iter().flatten().filter(|uid| **uid > request.after);
         let members = members.map(|uid| pb::Member { uid: uid.clone(), ..pb::Member::default() }).collect();
         Ok(pb::ScanReply { members, more: false })
     }
-    async fn readers(&self, _: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
+    async fn count_readers(&self, _: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
         Ok(pb::ReadersReply::default())
     }
     async fn set_token(&self, _: worker::SetTokenRequest) -> Result<u32, NodeError> {

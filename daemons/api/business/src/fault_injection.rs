@@ -3,7 +3,7 @@
 
 use wk_config::{Config, Env, Mode};
 
-/// Environment variable that selects a [`InjectedBug`] by its name.
+/// Environment variable that selects an [`InjectedBug`] by its name.
 const BUG_ENV: &str = "WK_FAULT_BUG";
 
 /// A bug that was fixed.
@@ -11,7 +11,7 @@ const BUG_ENV: &str = "WK_FAULT_BUG";
 pub enum InjectedBug {
     /// `early-notice`: a notice for backends is acknowledged to the worker as soon as the api receives it, before it is
     /// sent or stored.
-    EarlyNotice,
+    AckNoticeEarly,
 }
 
 impl InjectedBug {
@@ -21,6 +21,6 @@ impl InjectedBug {
     }
 
     fn parse(value: &str) -> Option<Self> {
-        (value == "early-notice").then_some(Self::EarlyNotice)
+        (value == "early-notice").then_some(Self::AckNoticeEarly)
     }
 }

@@ -5,11 +5,11 @@ use wk_rpc::CallError;
 use wk_types::{ChannelKey, ChannelType};
 
 use crate::channel_log::{
-    ChannelView, ID_EMPTY_EXCLAIMED, LOGIN_EMPTY_EXCLAIMED, decode_page, log_key, set_channel_id,
+    CHANNEL_ID_REQUIRED, ChannelView, LOGIN_UID_REQUIRED, decode_messages, internal_channel_key, set_channel_id,
 };
 use crate::dto::{MessageResp, MessageSync, SyncedMessages};
 use crate::error::{ApiError, internal_error};
-use crate::events::view::{fill_stream_state, stream_messages};
+use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::history_start;
 use crate::infra::memory_budget;
 use crate::limits::{READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
@@ -33,7 +33,7 @@ struct SeqRange {
 
 impl SeqRange {
     /// Removes the messages up to `hidden_seq` from the range. `None`: nothing is left.
-    fn after(self, hidden_seq: u32) -> Option<Self> {
+    fn without_hidden(self, hidden_seq: u32) -> Option<Self> {
         let first = self.first.max(u64::from(hidden_seq) + 1);
         (hidden_seq == 0 || self.last == 0 || first <= self.last).then_some(Self { first, ..self })
     }
@@ -115,13 +115,13 @@ impl PageQuery {
 /// `POST /channel/messagesync`.
 pub async fn sync(node: &dyn Node, request: MessageSync) -> Result<SyncedMessages, ApiError> {
     if request.channel_id.trim().is_empty() {
-        return Err(ApiError::bad_request(ID_EMPTY_EXCLAIMED));
+        return Err(ApiError::bad_request(CHANNEL_ID_REQUIRED));
     }
     if request.login_uid.trim().is_empty() {
-        return Err(ApiError::bad_request(LOGIN_EMPTY_EXCLAIMED));
+        return Err(ApiError::bad_request(LOGIN_UID_REQUIRED));
     }
     let kind = ChannelType(request.channel_type);
-    let channel = log_key(&request.channel_id, kind, &request.login_uid);
+    let channel = internal_channel_key(&request.channel_id, kind, &request.login_uid);
     sync_for_view(node, request, &ChannelView { channel, deleted_seq: 0 }).await
 }
 
@@ -141,7 +141,7 @@ pub async fn sync_for_view(
         }
     };
     let (mut messages, is_truncated) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
-    fill_stream_state(node, stream_messages(channel, &mut messages).collect(), &request.event_summary_mode)
+    fill_stream_state(node, select_stream_messages(channel, &mut messages).collect(), &request.event_summary_mode)
         .await
         .map_err(|err| internal_error(READ_FAILED, &err))?;
     if request.uid == request.login_uid {
@@ -151,12 +151,12 @@ pub async fn sync_for_view(
     Ok(SyncedMessages { start_message_seq: page.start, end_message_seq: page.end, more: more.into(), messages })
 }
 
-const ID_EMPTY: &str = "channel_id不能为空";
-const LOGIN_EMPTY: &str = "login_uid不能为空";
+const QUERY_CHANNEL_ID_REQUIRED: &str = "channel_id不能为空";
+const QUERY_LOGIN_UID_REQUIRED: &str = "login_uid不能为空";
 
 /// `GET /channel/max_message_seq`; 0 for a channel without a log.
 pub async fn max_seq(node: &dyn Node, channel_id: &str, kind: ChannelType, login_uid: &str) -> Result<u64, ApiError> {
-    let channel = resolve_query_log(channel_id, kind, login_uid, channel_id.contains('@'))?;
+    let channel = resolve_query_channel(channel_id, kind, login_uid, channel_id.contains('@'))?;
     last_seq(node, &channel).await.map_err(|err| internal_error(READ_FAILED, &err))
 }
 
@@ -167,7 +167,7 @@ pub async fn last_message(
     kind: ChannelType,
     login_uid: &str,
 ) -> Result<Option<MessageResp>, ApiError> {
-    let channel = resolve_query_log(channel_id, kind, login_uid, false)?;
+    let channel = resolve_query_channel(channel_id, kind, login_uid, false)?;
     let range = SeqRange { first: 1, last: 0, limit: 1, from_newest: true };
     let read = async {
         read_visible(node, &channel, range, history_start::hidden_seq(node, login_uid, &channel).await?).await
@@ -201,21 +201,21 @@ pub async fn read_newest(
     read_range(node, channel, range).await.map(|(messages, _)| messages)
 }
 
-/// Returns the log that a query names. `is_internal`: the id of a person channel is already in its stored form.
-fn resolve_query_log(
+/// Returns the channel that a query names. `is_internal`: the id of a person channel is already in its stored form.
+fn resolve_query_channel(
     channel_id: &str,
     kind: ChannelType,
     login_uid: &str,
     is_internal: bool,
 ) -> Result<ChannelKey, ApiError> {
     if channel_id.is_empty() {
-        return Err(ApiError::bad_request(ID_EMPTY));
+        return Err(ApiError::bad_request(QUERY_CHANNEL_ID_REQUIRED));
     }
     if kind == ChannelType::PERSON && !is_internal {
         if login_uid.trim().is_empty() {
-            return Err(ApiError::bad_request(LOGIN_EMPTY));
+            return Err(ApiError::bad_request(QUERY_LOGIN_UID_REQUIRED));
         }
-        return Ok(log_key(channel_id, kind, login_uid));
+        return Ok(internal_channel_key(channel_id, kind, login_uid));
     }
     Ok(ChannelKey::new(channel_id, kind))
 }
@@ -258,7 +258,7 @@ async fn read_visible(
     range: SeqRange,
     hidden_seq: u32,
 ) -> Result<(Vec<MessageResp>, bool), NodeError> {
-    match range.after(hidden_seq) {
+    match range.without_hidden(hidden_seq) {
         Some(range) => read_range(node, channel, range).await,
         None => Ok((Vec::new(), false)),
     }
@@ -286,7 +286,13 @@ async fn read_range(
         let last = rest.last;
         let from_newest = rest.from_newest;
         let read = || {
-            node.read(pb::ReadRequest { channel: Some(channel_ref(channel)), first, last, limit, newest: from_newest })
+            node.read_messages(pb::ReadRequest {
+                channel: Some(channel_ref(channel)),
+                first,
+                last,
+                limit,
+                newest: from_newest,
+            })
         };
         let reply = match memory_budget::read(read, |reply: &pb::ReadReply| reply.records.len()).await {
             Err(err) if page_limit > 1 && is_too_large(&err) => {
@@ -297,7 +303,7 @@ async fn read_range(
         };
         last_seq = last_seq.max(reply.last_seq);
         bytes = bytes.saturating_add(reply.records.len());
-        let page = decode_page(channel, &reply.records)?;
+        let page = decode_messages(channel, &reply.records)?;
         let (Some(first), Some(last)) = (page.first().map(|m| m.message_seq), page.last().map(|m| m.message_seq))
         else {
             break;

@@ -6,7 +6,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelKey;
-use wk_types::history_start::{MARKER_ROW_SUB, decode_seq, log_row_sub};
+use wk_types::history_start::{MARKER_ROW_SUBKEY, channel_row_subkey, decode_seq};
 
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::queries::lookup_all;
@@ -16,24 +16,24 @@ fn row_key(id: &str, sub: u32) -> pb::RowKey {
     pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub }
 }
 
-/// Key of the row which marks that the uid has rows for logs.
+/// Key of the row which marks that the uid has rows for channels.
 fn marker_key(uid: &str) -> pb::RowKey {
-    row_key(uid, MARKER_ROW_SUB)
+    row_key(uid, MARKER_ROW_SUBKEY)
 }
 
-/// Key of the row for this uid and log. `None`: the id of the log does not contain the uid.
-fn log_key(uid: &str, log: &ChannelKey) -> Option<pb::RowKey> {
-    log_row_sub(uid, log.kind, &log.id).map(|sub| row_key(&log.id, sub))
+/// Key of the row for this uid and channel. `None`: the channel id does not contain the uid.
+fn start_row_key(uid: &str, channel: &ChannelKey) -> Option<pb::RowKey> {
+    channel_row_subkey(uid, channel.kind, &channel.id).map(|sub| row_key(&channel.id, sub))
 }
 
 fn put_command(key: pb::RowKey, value: Vec<u8>) -> pb::Command {
     pb::Command { routing_id: key.id.clone(), change: Some(Change::Put(pb::PutRow { key: Some(key), value })) }
 }
 
-/// Command that hides messages up to `last_seq` from later users of this uid. `None`: the log is empty, or its id does
-/// not contain the uid.
-pub fn hide_command(uid: &str, log: &ChannelKey, last_seq: u32) -> Option<pb::Command> {
-    log_key(uid, log).filter(|_| last_seq > 0).map(|key| put_command(key, last_seq.to_le_bytes().to_vec()))
+/// Command that hides messages up to `last_seq` from later users of this uid. `None`: the channel is empty, or its id
+/// does not contain the uid.
+pub fn hide_command(uid: &str, channel: &ChannelKey, last_seq: u32) -> Option<pb::Command> {
+    start_row_key(uid, channel).filter(|_| last_seq > 0).map(|key| put_command(key, last_seq.to_le_bytes().to_vec()))
 }
 
 /// Command which marks that a row of [`hide_command`] exists for this uid.
@@ -51,21 +51,25 @@ fn stored_seq(response: pb::Answer) -> u32 {
 }
 
 /// Last sequence that belongs to an erased user with the same uid; 0: none.
-pub(crate) async fn hidden_seq(node: &dyn Node, uid: &str, log: &ChannelKey) -> Result<u32, NodeError> {
-    let Some(key) = log_key(uid, log) else { return Ok(0) };
+pub(crate) async fn hidden_seq(node: &dyn Node, uid: &str, channel: &ChannelKey) -> Result<u32, NodeError> {
+    let Some(key) = start_row_key(uid, channel) else { return Ok(0) };
     Ok(lookup_all(node, vec![row_query(key)]).await?.pop().map_or(0, stored_seq))
 }
 
-/// Like [`hidden_seq`], for several logs. The results are in the order of `logs`.
-pub(crate) async fn hidden_seqs(node: &dyn Node, uid: &str, logs: &[&ChannelKey]) -> Result<Vec<u32>, NodeError> {
-    let mut seqs = vec![0; logs.len()];
+/// Like [`hidden_seq`], for several channels. The results are in the order of `channels`.
+pub(crate) async fn hidden_seqs(node: &dyn Node, uid: &str, channels: &[&ChannelKey]) -> Result<Vec<u32>, NodeError> {
+    let mut seqs = vec![0; channels.len()];
     if uid.is_empty()
-        || logs.is_empty()
+        || channels.is_empty()
         || lookup_all(node, vec![row_query(marker_key(uid))]).await?.iter().all(|marker| marker.value.is_none())
     {
         return Ok(seqs);
     }
-    let keys: Vec<_> = logs.iter().enumerate().filter_map(|(index, log)| Some((index, log_key(uid, log)?))).collect();
+    let keys: Vec<_> = channels
+        .iter()
+        .enumerate()
+        .filter_map(|(index, channel)| Some((index, start_row_key(uid, channel)?)))
+        .collect();
     for chunk in keys.chunks(QUERIES_PER_LOOKUP) {
         let found = lookup_all(node, chunk.iter().map(|(_, key)| row_query(key.clone())).collect()).await?;
         for ((index, _), response) in chunk.iter().zip(found) {
@@ -78,7 +82,7 @@ pub(crate) async fn hidden_seqs(node: &dyn Node, uid: &str, logs: &[&ChannelKey]
 }
 
 /// Hides messages that belong to an erased user with the same uid.
-pub(crate) async fn apply(
+pub(crate) async fn hide_erased_messages(
     node: &dyn Node,
     uid: &str,
     rows: &mut [(ChannelKey, pb::Conversation)],
@@ -125,20 +129,20 @@ mod tests {
         let newest = history::last_message(cluster, peer, ChannelType::PERSON, uid).await.unwrap();
         let recents = |chats: Vec<Conversation>| chats.iter().flat_map(|chat| seqs(&chat.recents)).collect::<Vec<_>>();
         let list_body = format!(r#"{{"uid":"{uid}","msg_count":9}}"#);
-        let chat =
+        let by_peer_body =
             format!(r#"{{"uid":"{uid}","msg_count":9,"channels":[{{"channel_id":"{peer}","channel_type":1}}]}}"#);
         let id = person_channel_id(uid, peer);
-        let log = format!(
+        let by_id_body = format!(
             r#"{{"uid":"{uid}","msg_count":9,"channels":[{{"channel_id":"{id}","channel_type":1,"last_msg_seq":0}}]}}"#
         );
-        let by_id = sync_messages(cluster, &permits, decode(log.as_bytes()).unwrap()).await.unwrap();
+        let by_id = sync_messages(cluster, &permits, decode(by_id_body.as_bytes()).unwrap()).await.unwrap();
         [
             page(0, 0).await,
             page(1, 1).await,
             newest.iter().map(|message| message.message_seq).collect(),
             recents(sync(cluster, &permits, 100, decode(list_body.as_bytes()).unwrap()).await.unwrap()),
-            recents(sync_channels(cluster, &permits, decode(chat.as_bytes()).unwrap()).await.unwrap()),
-            by_id.iter().flat_map(|log| seqs(&log.messages)).collect(),
+            recents(sync_channels(cluster, &permits, decode(by_peer_body.as_bytes()).unwrap()).await.unwrap()),
+            by_id.iter().flat_map(|recent| seqs(&recent.messages)).collect(),
         ]
     }
 
@@ -173,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_logs_containing_the_uid_get_a_history_start() {
+    fn only_channels_containing_the_uid_get_a_history_start() {
         let has_command =
             |id: &str, kind, last_seq| hide_command("kim", &ChannelKey::new(id, kind), last_seq).is_some();
         assert!(

@@ -6,13 +6,13 @@
 //! | [`sending`], [`channels`], [`users`], … | the logic of each request: what it reads and writes |
 //! | [`dto`], [`error`] | requests and responses |
 //! | [`node`] | the rest of the node: cluster, owners, processes |
-//! | [`operators`], [`audit_log`], [`actions`] | who may do what, and who did what |
+//! | [`operators`], [`audit_log`], [`audit_actions`] | who may do what, and who did what |
 //! | [`erasures`] | erases users, one after the other |
 //! | [`config`], [`limits`], [`metrics`] | shared by all crates of the api |
 //! | [`infra`] | memory budget, thread pool, locks, state files, text functions |
 
 pub mod access;
-pub mod actions;
+pub mod audit_actions;
 pub mod audit_log;
 pub mod channel_log;
 pub mod channels;

@@ -21,7 +21,7 @@ pub const CLIENT_RESPONSE_BUDGET_KIB: u32 = 128 << 10;
 pub const USER_LARGE_RESPONSES_MAX: usize = 2;
 /// Like [`CONCURRENT_READS_MAX`], on the port for clients.
 pub const CLIENT_READS_MAX: usize = 32;
-/// Burst size of the rate limit for each client, see `CLIENT_REQUEST_EVERY`.
+/// Burst size of the rate limit for each client, see `CLIENT_REQUEST_INTERVAL`.
 pub const CLIENT_REQUEST_BURST: u32 = 100;
 /// Timeout of a request, including the upload of its body. After the timeout, the response is 400.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
@@ -32,9 +32,9 @@ pub const SEND_DEADLINE: Duration = wk_types::limits::SEND_DEADLINE;
 /// an event exists.
 pub const DIAGNOSTIC_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of a call to the owner of a key, retries included.
-pub const OWNER_DEADLINE: Duration = Duration::from_secs(5);
+pub const OWNER_CALL_DEADLINE: Duration = Duration::from_secs(5);
 /// Timeout of changes and lookups in the cluster, retries included.
-pub const CLUSTER_DEADLINE: Duration = Duration::from_secs(5);
+pub const CLUSTER_CALL_DEADLINE: Duration = Duration::from_secs(5);
 /// Delay before a retry of a change or lookup, if the cluster does not ask for a longer one.
 pub const CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Delay before a retry of a call to an owner if the node table does not change in the meantime.
@@ -50,10 +50,10 @@ pub const JSON_VALUES_MAX: usize = 500_000;
 /// Larger bodies are parsed on other threads, so that they do not delay other requests. Unit: bytes.
 pub const INLINE_BODY_BYTES_MAX: usize = 64 << 10;
 /// Members in one change of a list; longer lists are written in several changes.
-pub const CHANGE_MEMBERS_MAX: usize = 2000;
+pub const MEMBERS_PER_CHANGE_MAX: usize = 2000;
 /// A request with more members than this may time out. Its retry then skips the members that are already stored.
-pub const LONG_LIST_MEMBERS: usize = 20_000;
-/// The retry of a long list skips members that were added within this time, see [`LONG_LIST_MEMBERS`].
+pub const LONG_LIST_THRESHOLD: usize = 20_000;
+/// The retry of a long list skips members that were added within this time, see [`LONG_LIST_THRESHOLD`].
 pub const LONG_LIST_RETRY_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum size of the uids in one link item that carries a command to online users. Further users go into the next
 /// item. Unit: bytes.
@@ -70,8 +70,8 @@ const _: () = assert!(
 /// Largest `limit` of `/channel/messagesync`. Source: `docs/protocol/semantics.md` §8.
 pub const SYNC_LIMIT_MAX: u64 = 10_000;
 /// Edited messages in a response of `/channel/messageupdates`: default and maximum. The SDK for browsers refuses more.
-pub const UPDATES_LIMIT: u32 = 100;
-/// See [`UPDATES_LIMIT`].
+pub const UPDATES_LIMIT_DEFAULT: u32 = 100;
+/// See [`UPDATES_LIMIT_DEFAULT`].
 pub const UPDATES_LIMIT_MAX: u32 = 200;
 /// Largest `request_id` of `/message/update`. Unit: bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -104,7 +104,7 @@ pub const CONCURRENT_SYNCS_MAX: usize = 64;
 /// such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;
 /// Conversations in one response of the cluster.
-pub const CONVERSATIONS_PAGE: u32 = 10_000;
+pub const CONVERSATIONS_PAGE_SIZE: u32 = 10_000;
 /// Channels in one query for their last messages.
 pub const HEADS_PER_QUERY: usize = 10_000;
 /// Channels that one request for conversations may name.
@@ -127,17 +127,17 @@ pub const STREAMS_PER_QUERY: usize = 100;
 /// Shortest and longest period of the search for idle streams. Within them, it is a tenth of `channel.streamTimeout`.
 pub const IDLE_STREAMS_PERIOD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Number of streams that this search reads at a time.
-pub const IDLE_STREAMS_PAGE: u32 = 256;
+pub const IDLE_STREAMS_PAGE_SIZE: u32 = 256;
 /// Maximum number of idle streams that are ended in parallel.
 pub const IDLE_STREAMS_CONCURRENCY: usize = 32;
 /// Bytes of stream texts in one response. Later messages come without their texts. Unit: bytes.
 pub const EVENTS_BYTES_MAX: usize = 64 << 20;
 /// Default number of events in one response of `/message/eventsync`. Source: `docs/protocol/http.md` §7.
-pub const EVENTS_LIMIT: usize = 200;
-/// Largest number of events, see [`EVENTS_LIMIT`].
+pub const EVENTS_LIMIT_DEFAULT: usize = 200;
+/// Largest number of events, see [`EVENTS_LIMIT_DEFAULT`].
 pub const EVENTS_LIMIT_MAX: usize = 2000;
 /// Timeout of a query for streams to the owner of a channel. After it readers get the stored texts.
-pub const RUNNING_STREAMS_DEADLINE: Duration = Duration::from_secs(1);
+pub const LIVE_STREAMS_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Time to wait for a plugin host that is being replaced.
 pub const PLUGIN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -145,9 +145,9 @@ pub const PLUGIN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const PLUGIN_CALL_DEADLINE: Duration = Duration::from_secs(25);
 
 /// Connections in a response of `/connz` when no number is asked for. Source: `docs/protocol/http.md` §9.
-pub const CONNECTIONS_PAGE: u32 = 20;
+pub const CONNECTIONS_PAGE_SIZE: u32 = 20;
 /// Largest number of connections that a request may ask for.
-pub const CONNECTIONS_PAGE_MAX: u32 = 1_000;
+pub const CONNECTIONS_PAGE_SIZE_MAX: u32 = 1_000;
 /// Largest offset of a page of connections. Each gateway is asked for all connections up to the end of the page.
 pub const CONNECTIONS_OFFSET_MAX: u32 = 10_000;
 
@@ -160,26 +160,26 @@ pub const LIST_SCANNED_ROWS_MAX: usize = 5_000_000;
 /// Buckets that one list reads in parallel.
 pub const LIST_BUCKET_CONCURRENCY: u16 = 8;
 /// Rows, or channels, in one response of the cluster.
-pub const ROWS_PAGE: u32 = 10_000;
+pub const ROWS_PAGE_SIZE: u32 = 10_000;
 /// Queries in one lookup. The cluster takes up to 4,096.
 pub const QUERIES_PER_LOOKUP: usize = 4_000;
 /// Rows in one read of a user's devices.
-pub const DEVICES_PAGE: u32 = 8;
+pub const DEVICES_PAGE_SIZE: u32 = 8;
 /// Users whose details are read in parallel.
 pub const USER_DETAILS_CONCURRENCY: usize = 16;
 /// Largest offset of a page of conversations.
 pub const CONVERSATIONS_OFFSET_MAX: usize = 10_000;
 /// Default number of members in one response about who has read a message.
-pub const READERS_PAGE: u32 = 100;
-/// Largest number of members in such a response, see [`READERS_PAGE`].
-pub const READERS_MAX: u32 = 1_000;
+pub const READERS_PAGE_SIZE: u32 = 100;
+/// Largest number of members in such a response, see [`READERS_PAGE_SIZE`].
+pub const READERS_PAGE_SIZE_MAX: u32 = 1_000;
 /// Messages whose readers are counted in one request. The cluster refuses more.
 pub const READER_COUNT_MESSAGES_MAX: usize = 100;
 /// Time limit of one message search.
 pub const SEARCH_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// Timeout of a request for the metrics of one daemon.
-pub const GATHER_DEADLINE: Duration = Duration::from_secs(2);
+pub const METRICS_FETCH_DEADLINE: Duration = Duration::from_secs(2);
 /// Clock skew of backends that is tolerated. A time that is at most this far in the future counts as now.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// `Retry-After` of a 503. Unit: s.
@@ -207,7 +207,7 @@ pub const SIGN_IN_AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of an operator's session.
 pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 /// Time that a page waits for other processes of the node. After it the page is shown without their data.
-pub const PAGE_DEADLINE: Duration = Duration::from_secs(2);
+pub const MANAGER_PAGE_DEADLINE: Duration = Duration::from_secs(2);
 /// Size at which the audit log begins a new file. One old file is kept. Unit: bytes.
 pub const AUDIT_LOG_BYTES_MAX: u64 = 16 << 20;
 

@@ -69,7 +69,7 @@ async fn find_candidates(
         return Ok(Vec::new());
     }
     let request = pb::FindRequest { channel: Some(channel_ref(channel)), ranges, ..pb::FindRequest::default() };
-    let mut candidates = node.find(request).await.map_err(|err| internal_error(error_text, &err))?.ids;
+    let mut candidates = node.find_messages(request).await.map_err(|err| internal_error(error_text, &err))?.ids;
     candidates.sort_unstable();
     candidates.dedup();
     Ok(candidates)

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{ChannelKey, ChannelType};
 
-use crate::channel_log::{decode_page, log_key};
+use crate::channel_log::{decode_messages, internal_channel_key};
 use crate::dto::{FindMessage, FindMessages, MessageResp, SyncedMessages};
 use crate::error::{ApiError, internal_error};
 use crate::history_start;
@@ -32,7 +32,7 @@ pub async fn find_all(node: &dyn Node, request: FindMessages) -> Result<SyncedMe
     if request.channel_id.trim().is_empty() {
         return Err(ApiError::bad_request(ID_EMPTY));
     }
-    let channel = log_key(&request.channel_id, ChannelType(request.channel_type), &request.login_uid);
+    let channel = internal_channel_key(&request.channel_id, ChannelType(request.channel_type), &request.login_uid);
     let seqs = request.message_seqs.into_iter().map(LookupKey::Seq);
     let requested = [request.message_ids, request.message_idstrs].concat();
     let ids = resolve_ids(node, &channel, &requested, READ_FAILED).await?.into_iter().map(LookupKey::Id);
@@ -72,7 +72,7 @@ pub async fn find_one(node: &dyn Node, request: FindMessage) -> Result<Option<Me
     if kind == ChannelType::PERSON && request.login_uid.trim().is_empty() {
         return Err(ApiError::bad_request("login_uid不能为空！"));
     }
-    let channel = log_key(&request.channel_id, kind, &request.login_uid);
+    let channel = internal_channel_key(&request.channel_id, kind, &request.login_uid);
     let (client_msg_no, requested) = (request.client_msg_no, request.message_idstr.unwrap_or(request.message_id));
     let key = match resolve_ids(node, &channel, &[requested], READ_FAILED).await?.first() {
         None | Some(0) if client_msg_no.is_empty() => return Ok(None),
@@ -136,11 +136,13 @@ async fn find(node: &dyn Node, channel: &ChannelKey, keys: &[LookupKey]) -> Resu
     let mut found = Vec::new();
     let mut bytes = 0;
     while !rest.is_empty() && bytes < SYNC_BYTES_MAX {
-        let reply =
-            memory_budget::read(|| node.find(find_request(channel, rest)), |reply: &pb::FindReply| reply.records.len())
-                .await?;
+        let reply = memory_budget::read(
+            || node.find_messages(find_request(channel, rest)),
+            |reply: &pb::FindReply| reply.records.len(),
+        )
+        .await?;
         bytes += reply.records.len();
-        found.extend(decode_page(channel, &reply.records)?);
+        found.extend(decode_messages(channel, &reply.records)?);
         let processed = usize::try_from(reply.done).unwrap_or(usize::MAX).clamp(1, rest.len());
         rest = rest.get(processed..).unwrap_or_default();
     }

@@ -15,7 +15,7 @@ const VERDICT_LABELS: [&str; 4] = ["allowed", "refused", "changed", "unanswered"
 
 /// Result of the hook for one message. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
-pub enum Verdict {
+pub enum HookVerdict {
     /// The message may be sent.
     Allowed,
     /// The message may not be sent.
@@ -44,7 +44,7 @@ pub enum ResponseClass {
 /// Reason for a 503. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
 pub enum UnavailableReason {
-    /// Not admitted yet.
+    /// The node does not accept clients yet.
     Starting,
     /// The node is stopping.
     Quiescing,
@@ -124,11 +124,11 @@ pub struct ApiMetrics {
     /// Notices of workers that the backend has confirmed.
     pub webhook_notices: IntCounter,
     /// Notices that were dropped: too old, or too many.
-    pub webhook_lost: IntCounter,
+    pub webhook_notices_dropped: IntCounter,
     /// Failed webhook requests. Each is retried.
     pub webhook_failures: IntCounter,
     /// Journal records that were skipped because they could not be read.
-    pub webhook_poison: IntCounter,
+    pub webhook_unreadable_records: IntCounter,
     /// Messages that were read from the journal and are not confirmed yet.
     pub webhook_pending: IntGauge,
     /// Time of one webhook request. Unit: s.
@@ -217,13 +217,13 @@ impl ApiMetrics {
                 "wk_api_webhook_notices_total",
                 "Notices about users that webhooks have accepted: offline, online status.",
             ),
-            webhook_lost: metrics.counter(
+            webhook_notices_dropped: metrics.counter(
                 "wk_api_webhook_lost_total",
                 "Notices about users that no webhook will get: too old, or too many.",
             ),
             webhook_failures: metrics
                 .counter("wk_api_webhook_failures_total", "Requests to webhooks that failed. Each is retried."),
-            webhook_poison: metrics.counter(
+            webhook_unreadable_records: metrics.counter(
                 "wk_api_webhook_poison_total",
                 "Records of stored messages that could not be read for webhooks.",
             ),
@@ -275,11 +275,11 @@ impl ApiMetrics {
     }
 
     /// Counts a message that was sent to the hook.
-    pub fn count_verdict(&self, verdict: Verdict) {
+    pub fn count_verdict(&self, verdict: HookVerdict) {
         self.hook_messages.at(verdict as usize).inc();
     }
 
-    /// Returns the number of messages for each result of the hook, in the order of [`Verdict`].
+    /// Returns the number of messages for each result of the hook, in the order of [`HookVerdict`].
     pub fn verdict_counts(&self) -> [u64; 4] {
         std::array::from_fn(|verdict| self.hook_messages.at(verdict).get())
     }

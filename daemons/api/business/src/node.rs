@@ -1,31 +1,31 @@
 //! Access to the rest of the node for requests: reads from the cluster, writes through [`owners`], message ids, and
-//! sent messages with their [`pending_sends`]. [`monitor`] shows the processes of the node to operators, and [`gather`]
-//! collects the metrics of all of them.
+//! sent messages with their [`pending_sends`]. [`monitor`] shows the processes of the node to operators, and
+//! [`diagnostics`] collects the metrics of all of them.
 
-pub mod gather;
+pub mod diagnostics;
+pub mod live_stream_state;
 pub mod monitor;
 pub mod owners;
 pub mod pending_events;
 pub mod pending_sends;
 pub mod queries;
-pub mod running_events;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, MessagesDeleted, Sendack};
-use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::{CallError, ClusterDataClient, IdAllocator};
 use wk_telemetry::trace::{self, Step};
-use wk_types::features::{CONVERSATIONS, RETENTION};
+use wk_types::features::{LEVEL_CONVERSATIONS, LEVEL_RETENTION};
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, Reason};
 
-use crate::limits::{CLUSTER_DEADLINE, CLUSTER_RETRY_DELAY, SEND_DEADLINE};
+use crate::limits::{CLUSTER_CALL_DEADLINE, CLUSTER_RETRY_DELAY, SEND_DEADLINE};
+use live_stream_state::fetch_live_stream_state;
 use owners::{OwnerError, Owners};
 use pending_events::{EventOutcome, PendingEvents};
 use pending_sends::PendingSends;
-use running_events::fetch_running_events;
 
 /// Failed call to the rest of the node.
 #[derive(Debug, thiserror::Error)]
@@ -69,13 +69,13 @@ pub trait Node: Send + Sync + 'static {
     /// Point reads. The responses are in the order of the queries.
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError>;
     /// Messages of a channel.
-    async fn read(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
+    async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
     /// Finds single messages of a channel by sequence, id or client number.
-    async fn find(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError>;
+    async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError>;
     /// Members of a list.
-    async fn scan(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError>;
+    async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError>;
     /// Number of members who have read each of these messages.
-    async fn readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError>;
+    async fn count_readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError>;
     /// Conversations of a user that follow `after`, in key order.
     async fn conversations(
         &self,
@@ -100,7 +100,7 @@ pub trait Node: Send + Sync + 'static {
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Feature level of the cluster, see [`wk_types::features`].
     fn feature_level(&self) -> u32 {
-        RETENTION
+        LEVEL_RETENTION
     }
     /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was
     /// ever restored.
@@ -141,7 +141,7 @@ pub trait Node: Send + Sync + 'static {
     /// Stored state of streams.
     async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError>;
     /// Current state of streams, in the same order. If an entry has no keys, the stored state is current.
-    async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events>;
+    async fn live_stream_state(&self, request: cluster::EventsRequest) -> Vec<cluster::Events>;
     /// A fresh message id.
     async fn next_message_id(&self) -> Result<MessageId, NodeError>;
     /// Sends an encoded `ChannelSend` with this id to the owner of the bucket. Returns whether the message was stored
@@ -153,11 +153,11 @@ pub trait Node: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct LiveNode {
     /// Client of the cluster daemon.
-    pub data: ClusterDataClient,
+    pub cluster_client: ClusterDataClient,
     /// Control calls to the workers.
     pub owners: Owners,
     /// Message ids.
-    pub ids: IdAllocator,
+    pub id_allocator: IdAllocator,
     /// Links for sending to the channel workers.
     pub links: LinkSet,
     /// Responses of channel workers to messages.
@@ -175,23 +175,23 @@ impl std::fmt::Debug for LiveNode {
 #[tonic::async_trait]
 impl Node for LiveNode {
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError> {
-        with_retries(|| self.data.lookup(queries.clone())).await
+        with_retries(|| self.cluster_client.lookup(queries.clone())).await
     }
 
-    async fn read(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError> {
-        Ok(self.data.read(request).await?)
+    async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError> {
+        Ok(self.cluster_client.read_messages(request).await?)
     }
 
-    async fn find(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError> {
-        Ok(self.data.find(request).await?)
+    async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError> {
+        Ok(self.cluster_client.find_messages(request).await?)
     }
 
-    async fn scan(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError> {
-        Ok(self.data.scan(request).await?)
+    async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError> {
+        Ok(self.cluster_client.scan_list(request).await?)
     }
 
-    async fn readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError> {
-        Ok(self.data.count_readers(request).await?)
+    async fn count_readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError> {
+        Ok(self.cluster_client.count_readers(request).await?)
     }
 
     async fn conversations(
@@ -200,14 +200,14 @@ impl Node for LiveNode {
         after: Option<cluster::ChannelRef>,
         limit: u32,
     ) -> Result<cluster::ConversationsReply, NodeError> {
-        Ok(self.data.conversations(uid, after, limit).await?)
+        Ok(self.cluster_client.list_conversations(uid, after, limit).await?)
     }
 
     async fn sync_conversations(
         &self,
         request: cluster::ConversationSyncRequest,
     ) -> Result<cluster::ConversationSyncReply, NodeError> {
-        Ok(self.data.sync_conversations(request).await?)
+        Ok(self.cluster_client.sync_conversations(request).await?)
     }
 
     async fn recent_messages(
@@ -215,37 +215,37 @@ impl Node for LiveNode {
         channels: Vec<cluster::HeadOf>,
         limit: u32,
     ) -> Result<Vec<cluster::Recent>, NodeError> {
-        Ok(self.data.recent_messages(channels, limit).await?)
+        Ok(self.cluster_client.recent_messages(channels, limit).await?)
     }
 
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError> {
-        with_retries(|| self.data.propose(commands.clone())).await.map(drop)
+        with_retries(|| self.cluster_client.propose(commands.clone())).await.map(drop)
     }
 
     fn feature_level(&self) -> u32 {
-        self.data.feature_level()
+        self.cluster_client.feature_level()
     }
 
     fn content_epoch(&self) -> u64 {
-        self.data.content_epoch()
+        self.cluster_client.content_epoch()
     }
 
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError> {
-        with_retries(|| self.data.edit(request.clone())).await
+        with_retries(|| self.cluster_client.edit_message(request.clone())).await
     }
 
     async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError> {
-        Ok(self.data.edited_messages(request).await?)
+        Ok(self.cluster_client.edited_messages(request).await?)
     }
 
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {
-        let outcome = with_retries(|| self.data.delete_messages(request.clone())).await;
+        let outcome = with_retries(|| self.cluster_client.delete_messages(request.clone())).await;
         self.announce_deletion(&request.channel.unwrap_or_default());
         outcome
     }
 
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError> {
-        let outcome = with_retries(|| self.data.clear_messages(request.clone())).await;
+        let outcome = with_retries(|| self.cluster_client.clear_messages(request.clone())).await;
         self.announce_deletion(&request.channel.unwrap_or_default());
         outcome
     }
@@ -255,7 +255,7 @@ impl Node for LiveNode {
         if self.links.supports(Kind::MessagesDeleted) {
             let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
             let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
-            self.links.push(key.bucket(), Kind::MessagesDeleted, body, Keep::UntilReceived, 0);
+            self.links.push(key.bucket(), Kind::MessagesDeleted, body, RetainUntil::Received, 0);
         }
     }
 
@@ -284,7 +284,7 @@ impl Node for LiveNode {
     }
 
     fn supports_events(&self) -> bool {
-        self.data.feature_level() >= CONVERSATIONS && self.links.supports(Kind::Event)
+        self.cluster_client.feature_level() >= LEVEL_CONVERSATIONS && self.links.supports(Kind::Event)
     }
 
     async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError> {
@@ -296,22 +296,22 @@ impl Node for LiveNode {
             return;
         }
         let bucket = ChannelKey::new(notice.channel_id, notice.channel_type).bucket();
-        self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(notice), Keep::UntilReceived, 0);
+        self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(notice), RetainUntil::Received, 0);
     }
 
     async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError> {
-        if self.data.feature_level() < CONVERSATIONS {
+        if self.cluster_client.feature_level() < LEVEL_CONVERSATIONS {
             return Ok(vec![cluster::Events::default(); request.of.len()]);
         }
-        Ok(self.data.events_with_limits(request).await?)
+        Ok(self.cluster_client.stream_events_with_limits(request).await?)
     }
 
-    async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events> {
-        fetch_running_events(&self.owners, request).await
+    async fn live_stream_state(&self, request: cluster::EventsRequest) -> Vec<cluster::Events> {
+        fetch_live_stream_state(&self.owners, request).await
     }
 
     async fn next_message_id(&self) -> Result<MessageId, NodeError> {
-        self.ids.generate_or_wait(SEND_DEADLINE).await.ok_or(NodeError::NoMessageId)
+        self.id_allocator.generate_or_wait(SEND_DEADLINE).await.ok_or(NodeError::NoMessageId)
     }
 
     async fn send(&self, bucket: Bucket, message_id: MessageId, body: Bytes) -> Result<Sendack, NodeError> {
@@ -324,7 +324,7 @@ impl Node for LiveNode {
             bucket,
             kind: Kind::ChannelSend,
             body,
-            keep: Keep::UntilSettled,
+            retain_until: RetainUntil::Settled,
         });
         match timeout(SEND_DEADLINE, waiter.wait(settled)).await {
             Ok(Some(ApiSendack { ack, .. })) if ack.reason != Reason::SYSTEM_ERROR => {
@@ -335,8 +335,8 @@ impl Node for LiveNode {
             // message.
             Ok(Some(ApiSendack { code: None, .. })) => {
                 let is_full = matches!(
-                    gather::cluster_problem(&self.owners.table()).await,
-                    Some(gather::ClusterProblem::DiskFull(_))
+                    diagnostics::cluster_problem(&self.owners.table()).await,
+                    Some(diagnostics::ClusterProblem::DiskFull(_))
                 );
                 Err(if is_full { NodeError::DiskFull } else { NodeError::SendFailedLegacy })
             }
@@ -357,7 +357,7 @@ where
     T: Send,
     F: Future<Output = Result<T, CallError>> + Send,
 {
-    let deadline = Instant::now() + CLUSTER_DEADLINE;
+    let deadline = Instant::now() + CLUSTER_CALL_DEADLINE;
     loop {
         match call().await {
             Ok(response) => return Ok(response),

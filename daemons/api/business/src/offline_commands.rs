@@ -15,7 +15,7 @@ use crate::access::{is_receiver_of, to_unavailable};
 use crate::conversations::{ReadPermits, next_sync_batch, with_channel_key};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
-use crate::events::view::{fill_stream_state, stream_messages};
+use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::history;
 use crate::infra::memory_budget;
 use crate::limits::{COMMAND_LOG_CONCURRENCY, COMMAND_SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
@@ -53,10 +53,12 @@ async fn sync_inner(
     let Ok(limit) = u64::try_from(request.limit) else { return Err(ApiError::bad_request("limit不能为负数！")) };
     let limit = if limit == 0 { LIMIT_DEFAULT } else { limit.min(SYNC_LIMIT_MAX) };
     let _permit = permits.acquire(&request.uid).await;
-    let mut pending =
-        pending_logs(node, &request.uid).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
+    let mut pending = pending_command_channels(node, &request.uid)
+        .await
+        .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     if check_membership {
-        let channels: Vec<_> = pending.iter().map(|(log, _)| ChannelKey::new(log.routing_id(), log.kind)).collect();
+        let channels: Vec<_> =
+            pending.iter().map(|(channel, _)| ChannelKey::new(channel.routing_id(), channel.kind)).collect();
         let mut is_receiver = is_receiver_of(node, &request.uid, &channels, false)
             .await
             .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
@@ -99,17 +101,17 @@ async fn propose(node: &dyn Node, uid: String, change: Change) -> Result<(), Nod
 }
 
 /// Finds the command logs with messages above the user's position. Returns each log with this position.
-async fn pending_logs(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
+async fn pending_command_channels(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
     let kinds = pb::Kinds::Commands.into();
     let mut query = pb::ConversationSyncRequest { uid: uid.to_owned(), kinds, ..Default::default() };
-    let mut logs = Vec::new();
+    let mut pending = Vec::new();
     loop {
         let entries = next_sync_batch(node, &mut query).await?;
         for (channel, row) in entries.into_iter().filter_map(|entry| with_channel_key(entry.conversation?)) {
-            logs.push((ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands));
+            pending.push((ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands));
         }
         if query.after.is_none() {
-            return Ok(logs);
+            return Ok(pending);
         }
     }
 }
@@ -122,8 +124,8 @@ async fn read_commands(
     limit: u64,
 ) -> Result<(Vec<MessageResp>, Vec<pb::Position>), NodeError> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let read = |(channel, floor): (ChannelKey, u32)| async move {
-        let page = history::read_oldest(node, &channel, u64::from(floor) + 1, limit).await;
+    let read = |(channel, acked_seq): (ChannelKey, u32)| async move {
+        let page = history::read_oldest(node, &channel, u64::from(acked_seq) + 1, limit).await;
         page.map(|page| (channel, page))
     };
     let mut pages = stream::iter(pending).map(read).buffered(COMMAND_LOG_CONCURRENCY);
@@ -142,7 +144,7 @@ async fn read_commands(
             channel: Some(channel_ref(&channel)),
             seq: u32::try_from(last.message_seq).unwrap_or(u32::MAX),
         });
-        fill_stream_state(node, stream_messages(&channel, &mut page).collect(), "").await?;
+        fill_stream_state(node, select_stream_messages(&channel, &mut page).collect(), "").await?;
         bytes += page.iter().map(|message| message.payload.len()).sum::<usize>();
         messages.extend(page);
     }

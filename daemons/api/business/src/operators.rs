@@ -4,9 +4,9 @@
 //! [`ADMIN`], whose password is `manager.password`, or is generated at the first start. [`manage`] changes operators.
 
 pub mod access_service;
-mod attempts;
 pub mod manage;
 pub mod rights;
+mod sign_in_limiter;
 pub mod stored_operators;
 mod token;
 
@@ -26,13 +26,13 @@ use wk_config::Secret;
 use wk_node::password::{self, PasswordFile};
 use wk_telemetry::LogRateLimiter;
 
-use crate::actions::Action;
+use crate::audit_actions::Action;
 use crate::audit_log::{AuditLog, DescribeAction};
 use crate::infra::text::{constant_time_eq, fnv1a64, hex};
 use crate::limits::{KNOWN_BROWSER_TTL, SESSION_TTL, SIGN_IN_AUDIT_INTERVAL};
-pub use attempts::Origin;
-use attempts::SignInLimiter;
 pub use rights::Rights;
+use sign_in_limiter::SignInLimiter;
+pub use sign_in_limiter::SignInOrigin;
 use stored_operators::{OperatorStore, StoredOperator};
 use token::{Claims, verify};
 pub use wk_token::TokenError;
@@ -65,7 +65,7 @@ pub enum SignInError {
     RateLimited(Duration),
 }
 
-struct ConfiguredUser {
+struct ConfiguredOperator {
     name: Arc<str>,
     password: String,
     rights: Rights,
@@ -74,7 +74,7 @@ struct ConfiguredUser {
 /// Source of an operator's account.
 enum Account<'a> {
     /// `auth.users`.
-    Configured(&'a ConfiguredUser),
+    Configured(&'a ConfiguredOperator),
     /// [`ADMIN`].
     Admin,
     /// Created in the pages.
@@ -83,15 +83,15 @@ enum Account<'a> {
 
 /// Operators and their sessions.
 pub struct Authenticator {
-    users: Vec<ConfiguredUser>,
-    stored: OperatorStore,
+    configured: Vec<ConfiguredOperator>,
+    store: OperatorStore,
     /// `manager.password`. Empty: the password in `password_file` is used.
     admin_password: Secret,
     password_file: PasswordFile,
     signing_key: Key,
     issuer: String,
     token_ttl: Duration,
-    attempts: Mutex<SignInLimiter>,
+    limiter: Mutex<SignInLimiter>,
     /// Limits how many refused attempts the audit log records.
     refusal_audit_limit: LogRateLimiter,
     /// Record of the operators' actions.
@@ -102,7 +102,7 @@ pub struct Authenticator {
 
 impl std::fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authenticator").field("users", &self.users.len()).finish_non_exhaustive()
+        f.debug_struct("Authenticator").field("users", &self.configured.len()).finish_non_exhaustive()
     }
 }
 
@@ -115,7 +115,7 @@ impl Authenticator {
             let name = parts.next()?;
             let password = parts.next()?;
             let rights = parts.next()?;
-            Some(ConfiguredUser { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
+            Some(ConfiguredOperator { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
         };
         let folder = config.data_path().join("api");
         let secret = match config.jwt.secret.expose() {
@@ -127,14 +127,14 @@ impl Authenticator {
             configured => configured.to_owned(),
         };
         Self {
-            users: config.auth.users.iter().filter_map(user).collect(),
+            configured: config.auth.users.iter().filter_map(user).collect(),
             admin_password: config.manager.password.clone(),
             password_file: PasswordFile::in_data_dir(&config.data_path()),
-            stored: OperatorStore::open(&config.data_path()),
+            store: OperatorStore::open(&config.data_path()),
             signing_key: Key::new(HMAC_SHA256, secret.as_bytes()),
             issuer: config.jwt.issuer.clone(),
             token_ttl: config.jwt.expire,
-            attempts: Mutex::default(),
+            limiter: Mutex::default(),
             refusal_audit_limit: LogRateLimiter::every(SIGN_IN_AUDIT_INTERVAL),
             audit_log: AuditLog::open(&config.data_path(), describe),
             hash_permits: Arc::new(Semaphore::new(1)),
@@ -142,10 +142,15 @@ impl Authenticator {
     }
 
     /// Signs in the operator with this name and password. A wrong name takes as long as a wrong password.
-    pub async fn sign_in(&self, from: impl Into<Origin>, name: &str, candidate: &str) -> Result<Operator, SignInError> {
-        let origin = from.into();
+    pub async fn sign_in(
+        &self,
+        origin: impl Into<SignInOrigin>,
+        name: &str,
+        provided_password: &str,
+    ) -> Result<Operator, SignInError> {
+        let origin = origin.into();
         let from = origin.address;
-        if let Err(err) = self.verify_credentials(origin, name, candidate).await {
+        if let Err(err) = self.verify_credentials(origin, name, provided_password).await {
             if err == SignInError::InvalidCredentials {
                 tracing::warn!(operator = name, %from, "sign in refused");
                 self.audit_refusal(from, name);
@@ -171,20 +176,25 @@ impl Authenticator {
     }
 
     /// Checks name and password without creating a record of the sign-in. The limits on attempts apply here too.
-    pub async fn verify_credentials(&self, origin: Origin, name: &str, candidate: &str) -> Result<(), SignInError> {
-        self.attempts.lock().try_attempt(Instant::now(), origin).map_err(SignInError::RateLimited)?;
+    pub async fn verify_credentials(
+        &self,
+        origin: SignInOrigin,
+        name: &str,
+        provided_password: &str,
+    ) -> Result<(), SignInError> {
+        self.limiter.lock().try_attempt(Instant::now(), origin).map_err(SignInError::RateLimited)?;
         let account = self.account(name);
         // Also compare a hash if the name does not exist, so that the response time does not reveal which names exist.
         let hash = match &account {
             Some(Account::Stored(stored)) => stored.hash.clone(),
             _ if self.admin_password.is_empty() => self.admin_hash(),
-            _ => self.stored.all().into_iter().next().map(|stored| stored.hash).unwrap_or_default(),
+            _ => self.store.all().into_iter().next().map(|stored| stored.hash).unwrap_or_default(),
         };
-        let hash_matches = self.verify_hash(hash, candidate).await;
+        let hash_matches = self.verify_hash(hash, provided_password).await;
         let is_valid = match account {
-            Some(Account::Configured(user)) => constant_time_eq(user.password.as_bytes(), candidate.as_bytes()),
+            Some(Account::Configured(user)) => constant_time_eq(user.password.as_bytes(), provided_password.as_bytes()),
             Some(Account::Admin) if !self.admin_password.is_empty() => {
-                constant_time_eq(self.admin_password.expose().as_bytes(), candidate.as_bytes())
+                constant_time_eq(self.admin_password.expose().as_bytes(), provided_password.as_bytes())
             }
             Some(Account::Stored(_) | Account::Admin) => hash_matches,
             None => false,
@@ -192,15 +202,16 @@ impl Authenticator {
         if !is_valid {
             return Err(SignInError::InvalidCredentials);
         }
-        self.attempts.lock().record_success(origin);
+        self.limiter.lock().record_success(origin);
         Ok(())
     }
 
-    async fn verify_hash(&self, hash: String, candidate: &str) -> bool {
-        let (candidate, permit) = (candidate.to_owned(), Arc::clone(&self.hash_permits).acquire_owned().await);
+    async fn verify_hash(&self, hash: String, provided_password: &str) -> bool {
+        let (provided_password, permit) =
+            (provided_password.to_owned(), Arc::clone(&self.hash_permits).acquire_owned().await);
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            password::verify(&hash, &candidate)
+            password::verify(&hash, &provided_password)
         });
         task.await.unwrap_or(false)
     }
@@ -216,24 +227,24 @@ impl Authenticator {
 
     /// Returns whether no operator has a password yet.
     pub fn has_no_operators(&self) -> bool {
-        self.users.is_empty() && !self.has_admin() && self.stored.all().is_empty()
+        self.configured.is_empty() && !self.has_admin() && self.store.all().is_empty()
     }
 
     /// Returns whether [`ADMIN`] has a password, and is not an entry of `auth.users`.
     fn has_admin(&self) -> bool {
-        !self.users.iter().any(|user| &*user.name == ADMIN)
+        !self.configured.iter().any(|user| &*user.name == ADMIN)
             && (!self.admin_password.is_empty() || !self.admin_hash().is_empty())
     }
 
     /// Returns the account with this name. The configuration has priority.
     fn account(&self, name: &str) -> Option<Account<'_>> {
-        if let Some(user) = self.users.iter().find(|user| &*user.name == name) {
+        if let Some(user) = self.configured.iter().find(|user| &*user.name == name) {
             return Some(Account::Configured(user));
         }
         if name == ADMIN {
             return Some(Account::Admin);
         }
-        self.stored.all().into_iter().find(|stored| stored.name == name).map(Account::Stored)
+        self.store.all().into_iter().find(|stored| stored.name == name).map(Account::Stored)
     }
 
     fn operator(&self, name: &str) -> Option<Operator> {
@@ -265,7 +276,7 @@ impl Authenticator {
     /// COMPAT: programs that know `jwt.secret` sign tokens for names in `auth.users`, without a fingerprint. Earlier
     /// releases did the same.
     fn allows_external_tokens(&self, name: &str) -> bool {
-        self.users.iter().any(|user| &*user.name == name)
+        self.configured.iter().any(|user| &*user.name == name)
     }
 
     fn issue(&self, operator: &Operator, ttl: Duration, fingerprint: String) -> (String, u64) {
@@ -431,7 +442,7 @@ mod tests {
         let cookie = auth.issue_browser_cookie(&ann);
         assert!(auth.verify_session(&cookie).is_none() && auth.verify_token(&cookie).is_err(), "it gives no access");
         assert_eq!(auth.browser_id(&cookie, "guest"), None);
-        let known_origin = Origin { address: LOCALHOST, browser: auth.browser_id(&cookie, "ann") };
+        let known_origin = SignInOrigin { address: LOCALHOST, browser: auth.browser_id(&cookie, "ann") };
         assert!(
             auth.sign_in(known_origin, "ann", "pwd").await.is_ok(),
             "in the browser of an operator, behind the same proxy"

@@ -9,15 +9,17 @@ use std::future::Future;
 
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status as Refusal};
+use tonic::{Code, Response, Status as GrpcStatus};
 use wk_base::clock::unix_ms;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::{LocalDaemon, TableWatch};
+use wk_rpc::{LocalDaemon, NodeTableWatch};
 use wk_types::{Daemon, NodeId};
 
-use crate::dto::{Configured, InstalledPlugin, Json, PluginCalls, PluginField, PluginInfo, PluginTemplate, Status};
+use crate::dto::{
+    ConfigureResult, InstalledPlugin, Json, PluginCallStats, PluginField, PluginInfo, PluginTemplate, Status,
+};
 use crate::error::ApiError;
 use crate::infra::text::rfc3339;
 use crate::limits::{PLUGIN_CALL_DEADLINE, PLUGIN_HOST_CONNECT_TIMEOUT};
@@ -28,17 +30,17 @@ pub struct PluginHost(LocalDaemon);
 
 impl PluginHost {
     /// Finds the plugin host in `table`.
-    pub fn new(table: TableWatch) -> Self {
+    pub fn new(table: NodeTableWatch) -> Self {
         Self(LocalDaemon::new(Daemon::PluginHost, table))
     }
 
     /// Makes one call. If the plugin host is being replaced, waits up to [`PLUGIN_HOST_CONNECT_TIMEOUT`] for the new
     /// one.
-    pub async fn call<T, F>(&self, call: impl FnOnce(HostClient<Channel>) -> F + Send) -> Result<T, Refusal>
+    pub async fn call<T, F>(&self, call: impl FnOnce(HostClient<Channel>) -> F + Send) -> Result<T, GrpcStatus>
     where
-        F: Future<Output = Result<Response<T>, Refusal>> + Send,
+        F: Future<Output = Result<Response<T>, GrpcStatus>> + Send,
     {
-        let unavailable = || Refusal::unavailable("the plugin host does not run");
+        let unavailable = || GrpcStatus::unavailable("the plugin host does not run");
         let channel = timeout(PLUGIN_HOST_CONNECT_TIMEOUT, self.0.connect())
             .await
             .map_err(|_| unavailable())?
@@ -48,36 +50,36 @@ impl PluginHost {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let response = timeout(PLUGIN_CALL_DEADLINE, call(client)).await;
         response
-            .map_err(|_| Refusal::deadline_exceeded("the plugin host does not answer in time"))?
+            .map_err(|_| GrpcStatus::deadline_exceeded("the plugin host does not answer in time"))?
             .map(Response::into_inner)
     }
 }
 
 /// Notifies the plugin host that the bindings of users to plugins have changed. When this returns, the next message
-/// uses the change. A plugin host that is not running reads the change when it starts. `no`: the plugin to which a user
-/// was just bound; empty after an unbind.
-pub async fn notify_bindings_changed(host: &PluginHost, no: &str) {
+/// uses the change. A plugin host that is not running reads the change when it starts. `plugin_no`: the plugin to which
+/// a user was just bound; empty after an unbind.
+pub async fn notify_bindings_changed(host: &PluginHost, plugin_no: &str) {
     if !host.0.is_running() {
         return;
     }
-    if let Err(err) = host.call(|mut host| async move { host.rebound(pb::ReboundRequest {}).await }).await {
+    if let Err(err) = host.call(|mut client| async move { client.rebound(pb::ReboundRequest {}).await }).await {
         tracing::warn!(%err, "cannot notify the plugin host of changed bindings");
     }
-    let request = pb::ListRequest { no: no.to_owned() };
+    let request = pb::ListRequest { no: plugin_no.to_owned() };
     // COMPAT: the plugin may be installed later, so the caller gets no error.
-    if !no.is_empty()
-        && let Ok(found) = host.call(|mut host| async move { host.list(request).await }).await
+    if !plugin_no.is_empty()
+        && let Ok(found) = host.call(|mut client| async move { client.list(request).await }).await
         && found.plugins.is_empty()
     {
         tracing::warn!(
-            no,
+            no = plugin_no,
             "a user was bound to a missing plugin: nothing answers until it is installed (`wkctl plugins`)"
         );
     }
 }
 
 /// Converts a refusal of the plugin host. Its text is for people, so the caller gets it unchanged.
-fn to_api_error(refusal: &Refusal) -> ApiError {
+fn to_api_error(refusal: &GrpcStatus) -> ApiError {
     tracing::warn!(code = ?refusal.code(), reason = refusal.message(), "request about plugins failed");
     ApiError::Refused(Cow::Owned(refusal.message().to_owned()))
 }
@@ -86,7 +88,7 @@ fn to_api_error(refusal: &Refusal) -> ApiError {
 pub async fn list(host: &PluginHost, node: NodeId, only_ai: bool) -> Result<Vec<PluginInfo>, ApiError> {
     let request = pb::ListRequest::default();
     let reply =
-        host.call(|mut host| async move { host.list(request).await }).await.map_err(|err| to_api_error(&err))?;
+        host.call(|mut client| async move { client.list(request).await }).await.map_err(|err| to_api_error(&err))?;
     let now_ms = unix_ms();
     let plugins = reply.plugins.into_iter().map(|plugin| describe_plugin(plugin, node, now_ms));
     Ok(plugins.filter(|plugin| !only_ai || plugin.is_ai == 1).collect())
@@ -94,15 +96,15 @@ pub async fn list(host: &PluginHost, node: NodeId, only_ai: bool) -> Result<Vec<
 
 fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo {
     let format_time = |ms: i64| if ms == 0 { String::new() } else { rfc3339(ms) };
-    let call_stats = |call_stats: pb::Calls| PluginCalls {
-        method: call_stats.method,
-        calls: call_stats.calls,
-        failed: call_stats.failed,
-        median_us: call_stats.median_us,
-        p99_us: call_stats.p99_us,
-        waiting: call_stats.waiting,
-        dropped: call_stats.dropped,
-        paused: call_stats.paused,
+    let to_call_stats = |stats: pb::Calls| PluginCallStats {
+        method: stats.method,
+        calls: stats.calls,
+        failed: stats.failed,
+        median_us: stats.median_us,
+        p99_us: stats.p99_us,
+        waiting: stats.waiting,
+        dropped: stats.dropped,
+        paused: stats.paused,
     };
     let uptime_ms = if plugin.pid == 0 { 0 } else { now_ms - plugin.started_at_ms };
     PluginInfo {
@@ -137,23 +139,25 @@ fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo 
         last_seen_at: format_time(plugin.last_seen_at_ms),
         external: plugin.external,
         enabled: plugin.enabled,
-        stats: plugin.calls.into_iter().map(call_stats).collect(),
+        stats: plugin.calls.into_iter().map(to_call_stats).collect(),
     }
 }
 
 /// `POST /pluginconfig/{no}`.
-pub async fn configure(host: &PluginHost, plugin_no: &str, config: Json) -> Result<Configured, ApiError> {
+pub async fn configure(host: &PluginHost, plugin_no: &str, config: Json) -> Result<ConfigureResult, ApiError> {
     let config = if matches!(config.0.as_str(), "" | "null") { "{}".to_owned() } else { config.0 };
     let request = pb::ConfigureRequest { no: plugin_no.to_owned(), config };
-    let reply =
-        host.call(|mut host| async move { host.configure(request).await }).await.map_err(|err| to_api_error(&err))?;
-    Ok(Configured { status: 200, pushed: reply.pushed })
+    let reply = host
+        .call(|mut client| async move { client.configure(request).await })
+        .await
+        .map_err(|err| to_api_error(&err))?;
+    Ok(ConfigureResult { status: 200, pushed: reply.pushed })
 }
 
 /// `POST /plugin/uninstall`.
 pub async fn uninstall(host: &PluginHost, plugin_no: String, purge: bool) -> Result<Status, ApiError> {
     let request = pb::UninstallRequest { no: require_plugin_no(plugin_no)?, purge };
-    host.call(|mut host| async move { host.uninstall(request).await }).await.map_err(|err| to_api_error(&err))?;
+    host.call(|mut client| async move { client.uninstall(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Status::OK)
 }
 
@@ -161,28 +165,28 @@ pub async fn uninstall(host: &PluginHost, plugin_no: String, purge: bool) -> Res
 pub async fn install(host: &PluginHost, url: String) -> Result<InstalledPlugin, ApiError> {
     let request = pb::InstallRequest { url };
     let reply =
-        host.call(|mut host| async move { host.install(request).await }).await.map_err(|err| to_api_error(&err))?;
+        host.call(|mut client| async move { client.install(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(InstalledPlugin { status: 200, name: reply.name })
 }
 
 /// `POST /plugin/restart`.
 pub async fn restart(host: &PluginHost, plugin_no: String) -> Result<Status, ApiError> {
     let request = pb::RestartRequest { no: require_plugin_no(plugin_no)? };
-    host.call(|mut host| async move { host.restart(request).await }).await.map_err(|err| to_api_error(&err))?;
+    host.call(|mut client| async move { client.restart(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Status::OK)
 }
 
 /// `POST /plugin/enable` and `/plugin/disable`.
 pub async fn enable(host: &PluginHost, plugin_no: String, enabled: bool) -> Result<Status, ApiError> {
     let request = pb::EnableRequest { no: require_plugin_no(plugin_no)?, enabled };
-    host.call(|mut host| async move { host.enable(request).await }).await.map_err(|err| to_api_error(&err))?;
+    host.call(|mut client| async move { client.enable(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Status::OK)
 }
 
 /// `GET /plugin/log`.
-pub async fn log(host: &PluginHost, plugin_no: &str, lines: u32) -> Result<Vec<String>, ApiError> {
+pub async fn read_log(host: &PluginHost, plugin_no: &str, lines: u32) -> Result<Vec<String>, ApiError> {
     let request = pb::LogRequest { no: require_plugin_no(plugin_no.to_owned())?, lines };
-    Ok(host.call(|mut host| async move { host.log(request).await }).await.map_err(|err| to_api_error(&err))?.lines)
+    Ok(host.call(|mut client| async move { client.log(request).await }).await.map_err(|err| to_api_error(&err))?.lines)
 }
 
 fn require_plugin_no(plugin_no: String) -> Result<String, ApiError> {
@@ -190,6 +194,6 @@ fn require_plugin_no(plugin_no: String) -> Result<String, ApiError> {
 }
 
 /// Whether a refusal means that the plugin is missing or not running.
-fn is_plugin_absent(refusal: &Refusal) -> bool {
+fn is_plugin_absent(refusal: &GrpcStatus) -> bool {
     matches!(refusal.code(), Code::NotFound | Code::Unavailable | Code::FailedPrecondition)
 }

@@ -12,7 +12,7 @@ use wk_types::channel::has_special_chars;
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::channels::ChannelTarget;
-use crate::dto::{BarUser, BarredUser, BarredUsers, Status};
+use crate::dto::{RestrictUserRequest, Status, UserRestriction, UserRestrictionPage};
 use crate::error::{ApiError, internal_error};
 use crate::infra::row_locks::lock_row;
 use crate::node::monitor::Monitor;
@@ -27,7 +27,7 @@ const PAGE_SIZE: u32 = 200;
 
 /// Kind of restriction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RestrictionKind {
     /// Prevents logins.
     Ban,
     /// Prevents sending messages.
@@ -40,7 +40,7 @@ pub struct ActiveRestriction {
     /// Id of the channel. For a user, the uid.
     pub id: String,
     pub channel_type: u32,
-    pub kind: Kind,
+    pub kind: RestrictionKind,
     pub restriction: pb::Bar,
 }
 
@@ -51,8 +51,8 @@ pub struct ActiveRestriction {
 pub async fn impose(
     node: &dyn Node,
     monitor: &dyn Monitor,
-    kind: Kind,
-    request: BarUser,
+    kind: RestrictionKind,
+    request: RestrictUserRequest,
     operator: &str,
 ) -> Result<Status, ApiError> {
     check_uid(&request.uid)?;
@@ -68,7 +68,7 @@ pub async fn impose(
 ///
 /// # Errors
 /// Same as [`impose`].
-pub async fn lift(node: &dyn Node, kind: Kind, uid: &str) -> Result<Status, ApiError> {
+pub async fn lift(node: &dyn Node, kind: RestrictionKind, uid: &str) -> Result<Status, ApiError> {
     check_uid(uid)?;
     store(node, kind, user_target(uid), None).await.map_err(|err| internal_error("解除封禁或禁言失败！", &err))?;
     Ok(Status::OK)
@@ -108,11 +108,11 @@ pub fn new_restriction(seconds: Option<u64>, reason: &str, operator: &str, now_m
 pub async fn set(
     node: &dyn Node,
     monitor: &dyn Monitor,
-    kind: Kind,
+    kind: RestrictionKind,
     uid: &str,
     restriction: Option<pb::Bar>,
 ) -> Result<(), NodeError> {
-    let disconnects = kind == Kind::Ban && restriction.is_some();
+    let disconnects = kind == RestrictionKind::Ban && restriction.is_some();
     store(node, kind, user_target(uid), restriction).await?;
     if disconnects {
         // A ban prevents only new logins, so disconnect a user who is online.
@@ -129,7 +129,7 @@ fn user_target(uid: &str) -> ChannelTarget<'_> {
 /// Stores or lifts a ban or mute, also of a channel. Other settings in the row stay.
 pub async fn store(
     node: &dyn Node,
-    kind: Kind,
+    kind: RestrictionKind,
     target: ChannelTarget<'_>,
     restriction: Option<pb::Bar>,
 ) -> Result<(), NodeError> {
@@ -140,8 +140,8 @@ pub async fn store(
     }
     let (mut info, now_ms) = (stored.unwrap_or_default(), unix_ms());
     match kind {
-        Kind::Ban => (info.ban, info.banned) = (restriction.is_some(), restriction),
-        Kind::Mute => (info.send_ban, info.muted) = (restriction.is_some(), restriction),
+        RestrictionKind::Ban => (info.ban, info.banned) = (restriction.is_some(), restriction),
+        RestrictionKind::Mute => (info.send_ban, info.muted) = (restriction.is_some(), restriction),
     }
     info.updated_at_ms = now_ms;
     if info.created_at_ms == 0 {
@@ -157,7 +157,7 @@ pub async fn kick_all(monitor: &dyn Monitor, conns: impl Iterator<Item = &Online
 }
 
 /// `GET /user/bans`. `cursor`: `next` of the previous response; 0 starts with the newest.
-pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<BarredUsers, ApiError> {
+pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<UserRestrictionPage, ApiError> {
     if cursor < 0 {
         return Err(ApiError::bad_request("from is the number that the answer before had as next"));
     }
@@ -165,9 +165,9 @@ pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<BarredUser
     let found = list(monitor, cursor, PAGE_SIZE, Some(person_type))
         .await
         .map_err(|err| internal_error("读取封禁名单失败！", &err))?;
-    let to_dto = |entry: ActiveRestriction| BarredUser {
+    let to_dto = |entry: ActiveRestriction| UserRestriction {
         uid: entry.id,
-        kind: if entry.kind == Kind::Ban { "ban" } else { "mute" },
+        kind: if entry.kind == RestrictionKind::Ban { "ban" } else { "mute" },
         since: entry.restriction.since_ms / 1000,
         // Round up: the user is restricted until the end of this second.
         until: entry.restriction.until_ms.saturating_add(999) / 1000,
@@ -175,7 +175,7 @@ pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<BarredUser
         by: entry.restriction.by,
     };
     let bans = found.entries.into_iter().filter(|entry| entry.channel_type == person_type).map(to_dto).collect();
-    Ok(BarredUsers { status: 200, bans, next: found.next })
+    Ok(UserRestrictionPage { status: 200, bans, next: found.next })
 }
 
 /// Page of the bans and mutes in force, newest first.
@@ -197,7 +197,7 @@ pub async fn list(
 ) -> Result<RestrictionPage, NodeError> {
     let page = Some(pb::AgePage { beside: cursor, newer: false });
     let reply = monitor
-        .newest(pb::NewestRequest {
+        .newest_rows(pb::NewestRequest {
             table: pb::Table::Barred.into(),
             page,
             limit,
@@ -223,8 +223,8 @@ fn decode_row(row: pb::PutRow, now_ms: i64) -> Vec<ActiveRestriction> {
         restriction: restriction.unwrap_or_else(|| pb::Bar { since_ms, ..pb::Bar::default() }),
     };
     let is_person = key.sub == u32::from(ChannelType::PERSON.0);
-    let ban = info.ban.then(|| to_entry(Kind::Ban, info.banned));
-    let mute = (info.send_ban && is_person).then(|| to_entry(Kind::Mute, info.muted));
+    let ban = info.ban.then(|| to_entry(RestrictionKind::Ban, info.banned));
+    let mute = (info.send_ban && is_person).then(|| to_entry(RestrictionKind::Mute, info.muted));
     ban.into_iter().chain(mute).collect()
 }
 
@@ -266,7 +266,10 @@ mod tests {
                 .map(|entry| (entry.kind, entry.restriction.since_ms))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(active_at(1, 9), [(Kind::Ban, 3), (Kind::Mute, 0)]);
-        assert_eq!((active_at(1, 10), active_at(2, 9)), (vec![(Kind::Ban, 3)], vec![(Kind::Ban, 3)]));
+        assert_eq!(active_at(1, 9), [(RestrictionKind::Ban, 3), (RestrictionKind::Mute, 0)]);
+        assert_eq!(
+            (active_at(1, 10), active_at(2, 9)),
+            (vec![(RestrictionKind::Ban, 3)], vec![(RestrictionKind::Ban, 3)])
+        );
     }
 }

@@ -6,10 +6,12 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelKey;
-use wk_types::features::RETENTION;
+use wk_types::features::LEVEL_RETENTION;
 
-use crate::channel_log::resolve_log_strict;
-use crate::dto::{ChannelLimits, ChannelRetention, ClearMessages, DeleteMessages, DeletedMessages, Limits, Status};
+use crate::channel_log::resolve_channel_strict;
+use crate::dto::{
+    ChannelRetention, ChannelRetentionInfo, ClearMessages, DeleteMessages, DeletedMessages, RetentionLimits, Status,
+};
 use crate::error::{ApiError, internal_error};
 use crate::limits::{CLOCK_SKEW_MAX, FIND_MESSAGES_MAX};
 use crate::message_ids::resolve_ids;
@@ -21,19 +23,20 @@ const DELETE_FAILED: &str = "删除消息失败！";
 const SET_FAILED: &str = "设置消息保留策略失败！";
 const READ_FAILED: &str = "读取消息保留策略失败！";
 
-/// Returns the log that a request names. Fails until the cluster allows deletion, which is 10 minutes after an upgrade.
-fn resolve_log(
+/// Returns the channel that a request names. Fails until the cluster allows deletion, which is 10 minutes after an
+/// upgrade.
+fn resolve_channel(
     node: &dyn Node,
     (login_uid, channel_id): (&str, &str),
     channel_type: u8,
 ) -> Result<ChannelKey, ApiError> {
-    let log = resolve_log_strict(login_uid, channel_id, channel_type)?;
-    if node.feature_level() < RETENTION {
+    let channel = resolve_channel_strict(login_uid, channel_id, channel_type)?;
+    if node.feature_level() < LEVEL_RETENTION {
         return Err(ApiError::bad_request(
             "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md",
         ));
     }
-    Ok(log)
+    Ok(channel)
 }
 
 fn deletion_response(outcome: Result<u64, NodeError>) -> Result<DeletedMessages, ApiError> {
@@ -45,7 +48,7 @@ fn deletion_response(outcome: Result<u64, NodeError>) -> Result<DeletedMessages,
 /// # Errors
 /// [`ApiError`]. Some messages may be deleted then, and the request can be repeated.
 pub async fn delete(node: &dyn Node, request: DeleteMessages) -> Result<DeletedMessages, ApiError> {
-    let channel = resolve_log(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
+    let channel = resolve_channel(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
     let requested = [request.message_ids, request.message_idstrs].concat();
     match request.message_seqs.len() + requested.len() + request.client_msg_nos.len() {
         0 => return Ok(DeletedMessages { status: 200, deleted: 0 }),
@@ -70,7 +73,9 @@ fn reject_future_time(name: &str, time_s: i64, now_s: i64) -> Result<(), ApiErro
     }
     let units = [(1_000, "milliseconds"), (1_000_000, "microseconds"), (1_000_000_000, "nanoseconds")];
     let hint = match units.into_iter().find(|(unit, _)| time_s / unit <= now_s.saturating_mul(2)) {
-        Some((unit, name)) if time_s / unit > now_s / 2 => format!(", these are {name}: give {}", time_s / unit),
+        Some((unit, unit_name)) if time_s / unit > now_s / 2 => {
+            format!(", these are {unit_name}: give {}", time_s / unit)
+        }
         _ => format!(", now it is {now_s}"),
     };
     Err(ApiError::Refused(format!("{name}: {time_s} lies in the future. Seconds since 1970 are expected{hint}").into()))
@@ -82,7 +87,7 @@ fn reject_future_time(name: &str, time_s: i64, now_s: i64) -> Result<(), ApiErro
 /// [`ApiError`]. The request can be repeated.
 pub async fn clear(node: &dyn Node, request: ClearMessages) -> Result<DeletedMessages, ApiError> {
     use pb::clear_request::Before;
-    let channel = resolve_log(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
+    let channel = resolve_channel(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
     reject_future_time("before_time", request.before_time.unwrap_or(0), unix_ms() / 1000)?;
     let before = match (request.before_seq, request.before_time) {
         (None, None) => None,
@@ -108,7 +113,7 @@ const BYTES_MIN: u64 = 1_000_000;
 /// `POST /channel/retention`: sets the limits of one channel. If the request has no limits, the configured ones apply
 /// again.
 pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, ApiError> {
-    let channel = resolve_log(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
+    let channel = resolve_channel(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
     if let Some(age) = request.max_age.filter(|age| *age > unix_ms().unsigned_abs() / 1000) {
         let text = format!(
             "max_age: {age} s ago was before 1970. Seconds are expected, are these milliseconds? 0 is no limit"
@@ -117,7 +122,7 @@ pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, A
     }
     // COMPAT: a limit below the minimum is accepted, and raised to the minimum. 0 means no limit.
     let at_least = |limit: Option<u64>, min: u64| limit.map(|limit| if limit == 0 { 0 } else { limit.max(min) });
-    let (id, key) = (channel.routing_id().to_owned(), row_key(&channel));
+    let (routing_id, key) = (channel.routing_id().to_owned(), row_key(&channel));
     let row = pb::RetentionRow {
         max_age_s: at_least(request.max_age, AGE_MIN_S),
         max_count: request.max_count,
@@ -128,7 +133,7 @@ pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, A
     } else {
         Change::Put(pb::PutRow { key: Some(key), value: row.encode_to_vec() })
     };
-    let command = pb::Command { routing_id: id, change: Some(change) };
+    let command = pb::Command { routing_id, change: Some(change) };
     node.propose(vec![command]).await.map_err(|err| internal_error(SET_FAILED, &err))?;
     Ok(Status::OK)
 }
@@ -144,8 +149,8 @@ pub async fn get_limits(
     monitor: &dyn Monitor,
     ids: (&str, &str),
     channel_type: u8,
-) -> Result<ChannelLimits, ApiError> {
-    let channel = resolve_log(node, ids, channel_type)?;
+) -> Result<ChannelRetentionInfo, ApiError> {
+    let channel = resolve_channel(node, ids, channel_type)?;
     let query = pb::Query { of: Some(pb::query::Of::Row(row_key(&channel))) };
     let to_api_error = |err: NodeError| internal_error(READ_FAILED, &err);
     let response = node.lookup(vec![query]).await.map_err(to_api_error)?.pop().unwrap_or_default();
@@ -157,16 +162,19 @@ pub async fn get_limits(
         .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &channel.id))
         .unwrap_or_default();
     let effective =
-        monitor.channel_extent(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
-    let to_dto =
-        |row: pb::RetentionRow| Limits { max_age: row.max_age_s, max_count: row.max_count, max_bytes: row.max_bytes };
+        monitor.channel_disk_usage(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
+    let to_dto = |row: pb::RetentionRow| RetentionLimits {
+        max_age: row.max_age_s,
+        max_count: row.max_count,
+        max_bytes: row.max_bytes,
+    };
     let or_zero = |limit: Option<u64>| Some(limit.unwrap_or(0));
     let effective = pb::RetentionRow {
         max_age_s: or_zero(effective.max_age_s),
         max_count: or_zero(effective.max_count),
         max_bytes: or_zero(effective.max_bytes),
     };
-    Ok(ChannelLimits { status: 200, set: to_dto(overrides), holds: to_dto(effective) })
+    Ok(ChannelRetentionInfo { status: 200, set: to_dto(overrides), holds: to_dto(effective) })
 }
 
 #[cfg(test)]

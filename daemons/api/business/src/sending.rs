@@ -6,21 +6,21 @@ use tokio::time::{Instant, timeout};
 use wk_link::item::{Body as _, ChannelSend, Receivers};
 use wk_link::record::Message;
 use wk_types::channel::{
-    CMD_SUFFIX, ONLINE_CMD_CHANNEL, SYSTEM_DEVICE_ID, has_special_chars, internal_id, person_parts,
+    CMD_SUFFIX, ONLINE_CMD_CHANNEL, SYSTEM_DEVICE_ID, has_special_chars, internal_id, split_person_id,
 };
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, Reason, SYSTEM_UID};
 
 use crate::channels::set_temp_members;
-use crate::dto::{MessageSend, MessageSendBatch, SendHeader, Sent, SentBatch, SentMessage, Status};
-use crate::error::{ApiError, BUSY, ID_ILLEGAL, PAYLOAD_TOO_LARGE, internal_error};
+use crate::dto::{BatchSendResult, MessageSend, MessageSendBatch, SendHeader, SendResult, SentMessage, Status};
+use crate::error::{ApiError, BUSY, INVALID_CHANNEL_ID, PAYLOAD_TOO_LARGE, internal_error};
 use crate::events::append::register_stream;
 use crate::events::{SETTING_STREAM, idle};
 use crate::infra::text::{fnv1a64, hex};
 use crate::limits::{COMMAND_RECEIVERS_BYTES, DIAGNOSTIC_TIMEOUT, SENDBATCH_CONCURRENCY, SENDBATCH_TIME_LIMIT};
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::tags::{decode_key as channel_of_tag, read_receivers};
+use crate::tags::{self, read_receivers};
 
 const INVALID_TARGET: &str = "无法处理发送消息请求！";
 const PAYLOAD_EMPTY: &str = "payload不能为空！";
@@ -43,7 +43,7 @@ const _: () = assert!(!SYSTEM_DEVICE_ID.is_empty(), "a ChannelSend with system_d
 #[derive(Debug, PartialEq, Eq)]
 pub enum SendResponse {
     /// The message went to a channel, or was refused.
-    Channel(Sent),
+    Channel(SendResult),
     /// The message went to a list of users.
     Subscribers(Status),
 }
@@ -120,7 +120,7 @@ pub async fn send_idempotent(
             let (message_id, reason) = dispatch(node, &message, &[]).await.map_err(|err| send_error(&err))?;
             if message.setting & SETTING_STREAM != 0 && reason.is_none() {
                 let needs_idle_timeout =
-                    message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content(&message.payload);
+                    message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content_field(&message.payload);
                 let register = register_stream(
                     node,
                     &message.channel,
@@ -152,7 +152,7 @@ pub async fn send_idempotent(
 
 fn channel_response(client_msg_no: String, message_id: i64, reason: Option<u8>) -> SendResponse {
     let data = SentMessage { client_msg_no, message_id, message_idstr: message_id.to_string(), reason };
-    SendResponse::Channel(Sent { status: 200, data })
+    SendResponse::Channel(SendResult { status: 200, data })
 }
 
 /// COMPAT: the response about a command to users has no `data`, except when the command was refused.
@@ -170,7 +170,11 @@ fn subscribers_response(client_msg_no: String, (message_id, reason): (MessageId,
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request.
-pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, base_msg_no: &str) -> Result<SentBatch, ApiError> {
+pub async fn send_batch(
+    node: &dyn Node,
+    request: MessageSendBatch,
+    base_msg_no: &str,
+) -> Result<BatchSendResult, ApiError> {
     let refuse = |text| Err(ApiError::bad_request(text));
     if request.from_uid.trim().is_empty() {
         return refuse("from_uid不能为空！");
@@ -193,10 +197,10 @@ pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, base_msg_no:
     let uids: Vec<String> = request.subscribers.iter().filter(|uid| !uid.trim().is_empty()).cloned().collect();
     let deadline = Instant::now() + SENDBATCH_TIME_LIMIT;
     let sends = uids.into_iter().enumerate().map(|(index, uid)| {
-        let (message, base_msg_no) = (request_for(&uid), batch_client_msg_no(base_msg_no, index));
+        let (message, client_msg_no) = (request_for(&uid), batch_client_msg_no(base_msg_no, index));
         async move {
             let sent = if Instant::now() < deadline {
-                send_idempotent(node, message, base_msg_no).await
+                send_idempotent(node, message, client_msg_no).await
             } else {
                 Err(ApiError::bad_request(BUSY))
             };
@@ -208,7 +212,7 @@ pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, base_msg_no:
         }
     });
     let results: Vec<_> = stream::iter(sends).buffered(SENDBATCH_CONCURRENCY).collect().await;
-    let mut response = SentBatch::default();
+    let mut response = BatchSendResult::default();
     for (uid, reason) in results.into_iter().filter_map(|(uid, failure)| Some((uid, failure?))) {
         response.fail_uids.push(uid);
         response.reason.push(reason);
@@ -237,7 +241,7 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
         || request.client_msg_no.len() > ID_BYTES_MAX
         || request.channel_id.len() > ID_BYTES_MAX
     {
-        return refuse(ID_ILLEGAL);
+        return refuse(INVALID_CHANNEL_ID);
     }
     // The caller's number is used only for a message to a channel. Commands to users get a new number.
     let use_caller_msg_no = has_channel && !request.client_msg_no.trim().is_empty();
@@ -262,8 +266,8 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
         message.channel = channel;
         message.external_id = external_id;
         // COMPAT: only this channel can use a tag. All others use their members.
-        let is_online = request.header.no_persist == 1 && &*message.channel.id == ONLINE_CMD_CHANNEL;
-        return Ok(match channel_of_tag(&request.tag_key).filter(|_| is_online) {
+        let is_online_command = request.header.no_persist == 1 && &*message.channel.id == ONLINE_CMD_CHANNEL;
+        return Ok(match tags::decode_key(&request.tag_key).filter(|_| is_online_command) {
             Some(tag) => DeliveryPlan::Tagged { tag, message },
             None => DeliveryPlan::Channel(message),
         });
@@ -316,17 +320,17 @@ fn resolve_channel(
 ) -> Result<(ChannelKey, String), ApiError> {
     // An agent answers with the internal id of the channel, which contains an `@` (`docs/protocol/semantics.md` §1).
     let is_internal_agent_id =
-        kind == ChannelType::AGENT && person_parts(external_id).is_some_and(|(a, b)| a == from_uid || b == from_uid);
+        kind == ChannelType::AGENT && split_person_id(external_id).is_some_and(|(a, b)| a == from_uid || b == from_uid);
     if has_special_chars(external_id) && !is_internal_agent_id {
-        return Err(ApiError::bad_request(ID_ILLEGAL));
+        return Err(ApiError::bad_request(INVALID_CHANNEL_ID));
     }
     let mut id = internal_id(kind, external_id, from_uid).into_owned();
     let has_command_log = kind != ChannelType::TEMP && external_id != ONLINE_CMD_CHANNEL;
     if sync_once && has_command_log && !id.ends_with(CMD_SUFFIX) {
         id.push_str(CMD_SUFFIX);
     }
-    let kept_external_id = if kind == ChannelType::AGENT { external_id.to_owned() } else { String::new() };
-    Ok((ChannelKey::new(id, kind), kept_external_id))
+    let sender_channel_id = if kind == ChannelType::AGENT { external_id.to_owned() } else { String::new() };
+    Ok((ChannelKey::new(id, kind), sender_channel_id))
 }
 
 /// Header flags as stored in the log: 1 noPersist, 2 redDot, 4 syncOnce. A flag is set only by the value 1.
@@ -344,7 +348,7 @@ pub fn new_client_msg_no() -> String {
     format!("{}0", hex(&bytes))
 }
 
-/// Client number of the message at index `index` of a batch. It contains the index, because a batch may list a user
+/// Client number of the message at `index` of a batch. It contains the index, because a batch may list a user
 /// twice.
 fn batch_client_msg_no(base_msg_no: &str, index: usize) -> String {
     format!("{base_msg_no:.24}{index:08x}0")
@@ -387,10 +391,8 @@ async fn dispatch_chunked(
 async fn is_importing(node: &dyn Node, channel: &ChannelKey) -> bool {
     use wk_proto::cluster::v1 as pb;
     let query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
-    let responses = timeout(DIAGNOSTIC_TIMEOUT, node.lookup(vec![query])).await;
-    responses.is_ok_and(|responses| {
-        responses.is_ok_and(|responses| responses.first().is_some_and(|response| response.claimed))
-    })
+    let timed = timeout(DIAGNOSTIC_TIMEOUT, node.lookup(vec![query])).await;
+    timed.is_ok_and(|result| result.is_ok_and(|responses| responses.first().is_some_and(|response| response.claimed)))
 }
 
 /// Encodes the item for the channel's owner.

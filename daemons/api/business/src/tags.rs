@@ -5,13 +5,13 @@ use std::cmp::Reverse;
 use wk_base::clock::millis_i64;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as pb;
-use wk_types::channel::{Recipients, base_id, recipients};
+use wk_types::channel::{Recipients, recipients, strip_cmd_suffix};
 use wk_types::{Bucket, ChannelKey, ChannelType, NodeId};
 
 use crate::channels::read_list;
 use crate::config::Config;
-use crate::dto::{Status, TagInfo, TagLine, TagNode, TagRemove};
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::dto::{Status, TagInfo, TagListEntry, TagNode, TagRemove};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::infra::text::{format_minute, hex, rfc3339};
 use crate::limits::TAGS_MAX;
 use crate::node::Node;
@@ -50,7 +50,7 @@ pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey
     let tag = monitor
         .tags(request)
         .await
-        .map_err(|err| internal_error(INTERNAL, &err))?
+        .map_err(|err| internal_error(GENERIC_FAILURE, &err))?
         .pop()
         .ok_or(ApiError::bad_request(NOT_FOUND))?;
     Ok(TagInfo {
@@ -70,14 +70,14 @@ pub async fn list(
     monitor: &dyn Monitor,
     config: &Config,
     channel: Option<ChannelKey>,
-) -> Result<Vec<TagLine>, ApiError> {
+) -> Result<Vec<TagListEntry>, ApiError> {
     let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
-    let mut tags = monitor.tags(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let mut tags = monitor.tags(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     tags.sort_by_key(|tag| Reverse(tag.made_at_ms));
     let expire_ms = millis_i64(config.monitoring.tag_expire);
     let to_entry = |tag: pb::Tag| {
         let channel = to_channel_key(tag.channel.as_ref()?);
-        Some(TagLine {
+        Some(TagListEntry {
             key: encode_key(&channel),
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,
@@ -102,7 +102,7 @@ fn to_tag_node(node: NodeId, tag: pb::Tag) -> TagNode {
 /// `POST /tag/remove`: the receivers are read again for the next message. COMPAT: a missing tag is no error.
 pub async fn remove(monitor: &dyn Monitor, request: &TagRemove) -> Result<Status, ApiError> {
     if let Some(channel) = resolve_channel(&request.tag_key, &request.channel_id, request.channel_type) {
-        monitor.drop_tag(channel_ref(&channel)).await.map_err(|err| internal_error(INTERNAL, &err))?;
+        monitor.drop_tag(channel_ref(&channel)).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     }
     Ok(Status::OK)
 }
@@ -112,8 +112,14 @@ pub async fn read_receivers(node: &dyn Node, channel: &ChannelKey) -> Result<Vec
     match recipients(channel.kind, &channel.id) {
         Recipients::Fixed(uids) => Ok(uids.into_iter().map(str::to_owned).collect()),
         Recipients::Members(embedded_uid) => {
-            let members =
-                read_list(node, cluster::List::Subscribers, base_id(&channel.id), channel.kind.0, INTERNAL).await?;
+            let members = read_list(
+                node,
+                cluster::List::Subscribers,
+                strip_cmd_suffix(&channel.id),
+                channel.kind.0,
+                GENERIC_FAILURE,
+            )
+            .await?;
             let mut uids: Vec<String> = members.into_iter().map(|member| member.uid).collect();
             if let Some(uid) = embedded_uid.filter(|uid| !uids.iter().any(|member| member == uid)) {
                 uids.push(uid.to_owned());

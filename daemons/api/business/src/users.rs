@@ -9,7 +9,7 @@ use wk_types::SYSTEM_UID;
 use wk_types::channel::has_special_chars;
 
 use crate::dto::{DeviceQuit, OnlineStatus, Status, UpdateToken};
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::node::Node;
 use crate::restrictions::check_uid;
 
@@ -25,7 +25,7 @@ pub async fn set_token(node: &dyn Node, request: UpdateToken) -> Result<Status, 
         device_flag: request.device_flag.into(),
         device_level: request.device_level.into(),
     };
-    let status = node.set_token(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let status = node.set_token(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     Ok(Status { status })
 }
 
@@ -58,7 +58,7 @@ pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) 
     match node
         .sign_out(pb::QuitRequest { uid: request.uid, device_flag })
         .await
-        .map_err(|err| internal_error(INTERNAL, &err))
+        .map_err(|err| internal_error(GENERIC_FAILURE, &err))
     {
         Ok(()) if revokes => sleep_to_next_second().await,
         Err(_) if revokes => {

@@ -2,7 +2,7 @@
 //! (`docs/protocol/http.md` §9).
 
 use crate::config::Config;
-use crate::dto::Variables;
+use crate::dto::VarzResponse;
 use crate::infra::text::format_duration;
 use crate::node::monitor::ProcessMetrics;
 
@@ -50,13 +50,13 @@ pub(crate) fn uptime(pages: &[ProcessMetrics], now_ms: i64) -> String {
 }
 
 /// `GET /varz`, without connections. `now_ms`: since 1970.
-pub fn build(config: &Config, pages: &[ProcessMetrics], now_ms: i64) -> Variables {
+pub fn build(config: &Config, pages: &[ProcessMetrics], now_ms: i64) -> VarzResponse {
     let sums = MetricSums(pages);
     let uptime_s = sums.uptime_s(now_ms);
     let cpu_s: f64 = sums.values("process_cpu_seconds_total").sum();
     let slow_reasons = ["output_full", "output_budget", "output_stalled"];
     let [tcp_addr, ws_addr, wss_addr, _] = config.client_addrs();
-    Variables {
+    VarzResponse {
         server_id: config.node.to_string(),
         server_name: "WuKongIM",
         version: env!("CARGO_PKG_VERSION"),
@@ -104,7 +104,7 @@ pub fn build(config: &Config, pages: &[ProcessMetrics], now_ms: i64) -> Variable
         api_url: config.monitoring.api_url.clone(),
         manager_uid: config.monitoring.manager_uid.clone(),
         manager_token_on: (!config.manager_token.is_empty()).into(),
-        ..Variables::default()
+        ..VarzResponse::default()
     }
 }
 
@@ -122,9 +122,9 @@ mod tests {
                      process_start_time_seconds 150\nprocess_cpu_seconds_total 7\n";
         let pages =
             [("gateway@0".parse().unwrap(), gateway.to_owned()), ("gateway@1".parse().unwrap(), other.to_owned())];
-        let found = build(&Config::default(), &pages, 200_500);
-        assert_eq!((found.connections, found.slow_clients, found.in_msgs), (5, 1, 9));
-        assert_eq!((found.uptime.as_str(), found.cpu), ("1m40s", 10.0));
+        let varz = build(&Config::default(), &pages, 200_500);
+        assert_eq!((varz.connections, varz.slow_clients, varz.in_msgs), (5, 1, 9));
+        assert_eq!((varz.uptime.as_str(), varz.cpu), ("1m40s", 10.0));
         assert_eq!(build(&Config::default(), &[], 5).uptime, "0s");
     }
 }

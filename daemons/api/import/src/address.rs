@@ -36,7 +36,7 @@ pub(super) fn parse(input: &str) -> Result<Url, String> {
 }
 
 /// Explains which other service may answer at this address.
-pub(super) fn hint(url: &Url) -> String {
+pub(super) fn wrong_address_hint(url: &Url) -> String {
     let host = url.host_str().unwrap_or("old-server");
     let explanation = match url.port() {
         Some(5300) => "port 5300 has the pages for operators",
@@ -81,7 +81,7 @@ mod tests {
             let text = parse(input).unwrap_err();
             assert!(text.contains("http://old") && text.contains("5001"), "{input}: {text}");
         }
-        let hint = |input: &str| hint(&parse(input).unwrap());
+        let hint = |input: &str| wrong_address_hint(&parse(input).unwrap());
         assert!(hint("old:5300").ends_with("wkctl import http://old:5001") && hint("old:5100").contains("for clients"));
         assert!(hint("http://old:5001/web").contains("has no path") && !hint("old").contains("wkctl"));
     }

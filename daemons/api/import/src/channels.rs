@@ -5,12 +5,12 @@ use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{How, Kinds, List};
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::{Recipients as Receivers, base_id, recipients};
+use wk_types::channel::{Recipients, recipients, strip_cmd_suffix};
 use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::fingerprints::Fingerprint;
 use super::progress::Category;
-use super::responses::{Channel, ChannelLog};
+use super::responses::{Channel, SourceChannel};
 use super::run::{ImportError, ImportRun, try_for_each};
 use super::source::ListPosition;
 use super::users::{conversation_command, put_command, to_internal_id};
@@ -25,7 +25,8 @@ impl ImportRun {
                 channels.retain(|channel| self.check_id(&channel.channel_id));
                 self.write_channels(&channels).await?;
                 let channels = channels.into_iter().map(|channel| (channel.channel_id, channel.channel_type)).collect();
-                try_for_each(channels, self.concurrency, |(id, kind)| self.import_lists(id, kind)).await?;
+                try_for_each(channels, self.concurrency, |(id, channel_type)| self.import_lists(id, channel_type))
+                    .await?;
             }
             self.save_position(&position).await?;
         }
@@ -48,7 +49,7 @@ impl ImportRun {
             channels.iter().filter(|channel| !self.fingerprints.is_unchanged(fingerprint(channel))).collect();
         let stored = self.target.read_rows(changed.iter().map(|channel| key(channel)).collect()).await?;
         let mut replaced = 0;
-        let row = |(channel, stored): (&&Channel, Option<Vec<u8>>)| {
+        let to_command = |(channel, stored): (&&Channel, Option<Vec<u8>>)| {
             let old = stored
                 .and_then(|row| pb::ChannelInfoRow::decode(&*row).ok_or_report_row("channel row", &channel.channel_id));
             let row = pb::ChannelInfoRow {
@@ -61,9 +62,9 @@ impl ImportRun {
                 ..old.clone().unwrap_or_default()
             };
             replaced += usize::from(old.is_some_and(|old| (old.ban, old.disband) != (row.ban, row.disband)));
-            put_command(base_id(&channel.channel_id), key(channel), row.encode_to_vec())
+            put_command(strip_cmd_suffix(&channel.channel_id), key(channel), row.encode_to_vec())
         };
-        let rows: Vec<pb::Command> = changed.iter().zip(stored).map(row).collect();
+        let rows: Vec<pb::Command> = changed.iter().zip(stored).map(to_command).collect();
         self.target.write(&rows).await?;
         self.progress.add_imported(Category::Channels, rows.len(), replaced);
         changed.iter().for_each(|channel| self.fingerprints.insert(fingerprint(channel)));
@@ -72,12 +73,12 @@ impl ImportRun {
 
     /// Imports the members, the deny list and the allow list of a channel, at most once per run. The lists of a person
     /// channel are imported with the user.
-    pub(super) async fn import_lists(&self, id: String, kind: u8) -> Result<(), ImportError> {
-        let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: kind.into() };
-        if ChannelType(kind) == ChannelType::PERSON {
+    pub(super) async fn import_lists(&self, id: String, channel_type: u8) -> Result<(), ImportError> {
+        let channel = pb::ChannelRef { id: strip_cmd_suffix(&id).to_owned(), r#type: channel_type.into() };
+        if ChannelType(channel_type) == ChannelType::PERSON {
             return self.import_user_data(&[id]).await;
         }
-        if !self.first_visit(&format!("channel {kind}"), &channel.id) {
+        if !self.mark_visited(&format!("channel {channel_type}"), &channel.id) {
             return Ok(());
         }
         let members = self.fetch_list(&channel, "subscribers").await?;
@@ -85,23 +86,29 @@ impl ImportRun {
         // Import conversations first. A new member without a conversation would get one in which all messages are read.
         self.import_user_data(members.as_deref().unwrap_or_default()).await?;
         self.write_list(Category::Members, List::Subscribers, &channel, members).await?;
-        self.write_list(Category::Denied, List::Deny, &channel, denied).await?;
-        self.write_list(Category::Allowed, List::Allow, &channel, allowed).await?;
+        self.write_list(Category::DeniedUsers, List::Deny, &channel, denied).await?;
+        self.write_list(Category::AllowedUsers, List::Allow, &channel, allowed).await?;
         self.progress.add_done(1);
         Ok(())
     }
 
     /// Imports channels that have messages but may have no row in the channel table: one-to-one chats, and channels for
     /// which the old server stores only member lists.
-    pub(super) async fn import_log_channels(&self, node: u64, mut position: ListPosition) -> Result<(), ImportError> {
+    pub(super) async fn import_implicit_channels(
+        &self,
+        node: u64,
+        mut position: ListPosition,
+    ) -> Result<(), ImportError> {
         let node = node.to_string();
         let path = ["cluster", "nodes", &*node, "channels"];
-        while let Some(logs) = self.source.next_page::<ChannelLog>(&path, &mut position).await? {
-            try_for_each(logs, self.concurrency, |log| async move {
-                if has_members(&log) && to_internal_id(&log.channel_id, log.channel_type).is_some() {
-                    self.import_lists(log.channel_id.clone(), log.channel_type).await?;
+        while let Some(source_channels) = self.source.next_page::<SourceChannel>(&path, &mut position).await? {
+            try_for_each(source_channels, self.concurrency, |source_channel| async move {
+                if has_member_list(&source_channel)
+                    && to_internal_id(&source_channel.channel_id, source_channel.channel_type).is_some()
+                {
+                    self.import_lists(source_channel.channel_id.clone(), source_channel.channel_type).await?;
                 }
-                self.create_conversations(log).await
+                self.create_conversations(source_channel).await
             })
             .await?;
             self.save_position(&position).await?;
@@ -111,34 +118,38 @@ impl ImportRun {
 
     /// Creates the conversations that a channel's messages or commands imply. The channel's members must already be
     /// imported.
-    pub(super) async fn create_conversations(&self, log: ChannelLog) -> Result<(), ImportError> {
-        let kind = ChannelType(log.channel_type);
-        let Some(id) = to_internal_id(&log.channel_id, log.channel_type) else { return Ok(()) };
-        let mut users: Vec<String> = match recipients(kind, &id) {
-            Receivers::Fixed(uids) => uids.into_iter().map(str::to_owned).collect(),
-            Receivers::Members(embedded) => embedded.into_iter().map(str::to_owned).collect(),
+    pub(super) async fn create_conversations(&self, source_channel: SourceChannel) -> Result<(), ImportError> {
+        let channel_type = ChannelType(source_channel.channel_type);
+        let Some(id) = to_internal_id(&source_channel.channel_id, source_channel.channel_type) else { return Ok(()) };
+        let mut users: Vec<String> = match recipients(channel_type, &id) {
+            Recipients::Fixed(uids) => uids.into_iter().map(str::to_owned).collect(),
+            Recipients::Members(embedded) => embedded.into_iter().map(str::to_owned).collect(),
         };
         self.import_user_data(&users).await?;
-        let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: kind.0.into() };
-        let is_command_log = channel.id != id;
+        let channel = pb::ChannelRef { id: strip_cmd_suffix(&id).to_owned(), r#type: channel_type.0.into() };
+        let is_command_channel = channel.id != id;
         // COMPAT: the original keeps new one-to-one and command conversations in memory at first, and stores only 100
         // of them per minute. The stored ones are already imported. This creates the rest, with all messages unread.
-        let last_command_seq = if is_command_log { log.last_message_seq } else { 0 };
-        let fingerprint = Fingerprint::new("conversations of", &id, kind.0.into(), &last_command_seq.to_string());
-        let is_new =
-            log.last_message_seq > 0 && kind != ChannelType::LIVE && !self.fingerprints.is_unchanged(fingerprint);
-        if !is_new || !(is_command_log || matches!(kind, ChannelType::PERSON | ChannelType::CUSTOMER_SERVICE)) {
+        let last_command_seq = if is_command_channel { source_channel.last_message_seq } else { 0 };
+        let fingerprint =
+            Fingerprint::new("conversations of", &id, channel_type.0.into(), &last_command_seq.to_string());
+        let is_new = source_channel.last_message_seq > 0
+            && channel_type != ChannelType::LIVE
+            && !self.fingerprints.is_unchanged(fingerprint);
+        if !is_new
+            || !(is_command_channel || matches!(channel_type, ChannelType::PERSON | ChannelType::CUSTOMER_SERVICE))
+        {
             return Ok(());
         }
-        if is_command_log && has_members(&log) {
+        if is_command_channel && has_member_list(&source_channel) {
             users.extend(
                 self.target
                     .read_members(&pb::ListKey { list: List::Subscribers.into(), channel: Some(channel.clone()) })
                     .await?,
             );
         }
-        let kinds = if is_command_log { Kinds::Commands } else { Kinds::Chat }.into();
-        let missing = |uid: &String| {
+        let kinds = if is_command_channel { Kinds::Commands } else { Kinds::Chat }.into();
+        let create_if_missing = |uid: &String| {
             let change = pb::ConversationChange {
                 channel: Some(channel.clone()),
                 kinds,
@@ -147,15 +158,15 @@ impl ImportRun {
             };
             conversation_command(uid, change)
         };
-        let missing: Vec<pb::Command> =
-            users.iter().filter(|uid| *uid != SYSTEM_UID && self.check_id(uid)).map(missing).collect();
-        self.target.write(&missing).await?;
+        let commands: Vec<pb::Command> =
+            users.iter().filter(|uid| *uid != SYSTEM_UID && self.check_id(uid)).map(create_if_missing).collect();
+        self.target.write(&commands).await?;
         self.fingerprints.insert(fingerprint);
         Ok(())
     }
 }
 
 /// Whether the channel has a member list. Person and agent channels have none: their id contains both users.
-fn has_members(log: &ChannelLog) -> bool {
-    !matches!(ChannelType(log.channel_type), ChannelType::PERSON | ChannelType::AGENT)
+fn has_member_list(source_channel: &SourceChannel) -> bool {
+    !matches!(ChannelType(source_channel.channel_type), ChannelType::PERSON | ChannelType::AGENT)
 }

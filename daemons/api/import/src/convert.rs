@@ -72,7 +72,7 @@ pub(super) fn append_record(out: &mut BytesMut, old: &responses::Message) -> Res
 
 /// Converts the state of a stream message. Returns `None` if the message has no events. `channel` is the stream's
 /// channel, never its command channel. `revision` is the revision of the events that this server has stored so far.
-pub(super) fn events_change(
+pub(super) fn to_events_change(
     old: &responses::Message,
     channel: &pb::ChannelRef,
     revision: u64,
@@ -171,10 +171,10 @@ mod tests {
                 {"event_key":"main","status":"closed","last_msg_event_seq":2,"snapshot":{"kind":"text","text":"ab"},"end_reason":1}]}}"#,
         );
         let channel = pb::ChannelRef { id: "g".to_owned(), r#type: 2 };
-        let change = events_change(&old, &channel, 4).unwrap();
+        let change = to_events_change(&old, &channel, 4).unwrap();
         let events = change.events.unwrap();
         assert_eq!((events.revision, events.last_seq, events.keys.len(), events.all_keys_terminal()), (5, 2, 2, true));
         assert_eq!((&*events.keys[0].snapshot, events.keys[0].end_reason), (r#"{"kind":"text","text":"ab"}"#, 1));
-        assert_eq!(super::events_change(&message(r#"{"client_msg_no":"s"}"#), &channel, 0), None);
+        assert_eq!(super::to_events_change(&message(r#"{"client_msg_no":"s"}"#), &channel, 0), None);
     }
 }

@@ -32,10 +32,10 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     /// `kind` distinguishes objects with the same id.
-    pub(super) fn new(kind: &str, id: &str, sub_id: u64, content_hash: &str) -> Self {
+    pub(super) fn new(kind: &str, id: &str, sub_id: u64, content: &str) -> Self {
         Self {
             key_hash: hash_payload(format!("{kind}\n{sub_id}\n{id}").as_bytes()),
-            content_hash: hash_payload(content_hash.as_bytes()),
+            content_hash: hash_payload(content.as_bytes()),
         }
     }
 }

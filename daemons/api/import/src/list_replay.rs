@@ -54,10 +54,10 @@ impl ImportRun {
     }
 
     /// Reads a list from the logs, for a channel that cannot be requested. `None`: the logs cannot be read.
-    pub(super) async fn list_from_logs(
+    pub(super) async fn list_from_metadata_log(
         &self,
         id: &str,
-        kind: u8,
+        channel_type: u8,
         list_name: &'static str,
     ) -> Result<Option<Vec<String>>, ImportError> {
         // Parallel calls wait here, and then use the same result.
@@ -66,7 +66,7 @@ impl ImportRun {
             *cached = Some(self.replay_lists().await?);
         }
         let Some(Some(lists)) = cached.as_ref() else { return Ok(None) };
-        Ok(Some(lists.0.get(&(id.to_owned(), kind, list_name)).into_iter().flatten().cloned().collect()))
+        Ok(Some(lists.0.get(&(id.to_owned(), channel_type, list_name)).into_iter().flatten().cloned().collect()))
     }
 
     async fn replay_lists(&self) -> Result<Option<ReplayedLists>, ImportError> {

@@ -80,21 +80,21 @@ pub(super) struct ChannelFlags {
 
 /// Data that the entries have changed.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct MetadataChanges {
     pub(super) users: BTreeSet<String>,
     pub(super) devices: BTreeMap<(String, u64), Device>,
     /// Channels with changes in their row, members or lists.
     pub(super) channels: BTreeSet<SourceChannelKey>,
     pub(super) flags: BTreeMap<SourceChannelKey, ChannelFlags>,
     /// Channels where users were added to the deny or allow list.
-    pub(super) list_channels: BTreeSet<SourceChannelKey>,
+    pub(super) access_list_channels: BTreeSet<SourceChannelKey>,
     /// Sequence up to which a conversation was deleted, by user and channel.
     pub(super) deleted_seqs: BTreeMap<(String, SourceChannelKey), u64>,
     /// Changed stream messages: channel and `client_msg_no`.
     pub(super) streams: BTreeSet<(SourceChannelKey, String)>,
 }
 
-impl Changes {
+impl MetadataChanges {
     /// Adds the changes of an entry. Returns false if the entry is of an unknown kind: changes may then be missed.
     fn add_entry(&mut self, entry: &LogEntry) -> bool {
         let Ok(value) = serde_json::from_str::<Value>(&entry.data) else {
@@ -114,7 +114,7 @@ impl Changes {
         let channel = (data.channel_id.clone(), data.channel_type);
         let cmd = cmd.trim_start_matches("CMD");
         if matches!(cmd, "AddDenylist" | "AddAllowlist") {
-            self.list_channels.insert(channel.clone());
+            self.access_list_channels.insert(channel.clone());
         }
         match cmd {
             "AddUser" | "UpdateUser" => drop(self.users.insert(data.uid)),
@@ -295,7 +295,7 @@ impl ImportRun {
         &self,
         slots: &[Slot],
         since: &LogPositions,
-    ) -> Result<Option<Changes>, ImportError> {
+    ) -> Result<Option<MetadataChanges>, ImportError> {
         let is_known = |id: &u32| slots.iter().any(|slot| slot.id == *id);
         if since.slots.is_empty()
             || !since.slots.keys().all(is_known)
@@ -303,7 +303,7 @@ impl ImportRun {
         {
             return Ok(None);
         }
-        let mut changes = Changes::default();
+        let mut changes = MetadataChanges::default();
         for slot in slots {
             let mut after = since.index_for(slot);
             while after < slot.log_index {
@@ -320,12 +320,14 @@ impl ImportRun {
 
     /// Finds the channels that ever had a user on the deny or allow list, and returns their hashes
     /// ([`ImportRun::channel_hash`]). `None`: the logs cannot be read.
-    pub(super) async fn channels_with_lists(&self, slots: &[Slot]) -> Result<Option<HashSet<u64>>, ImportError> {
+    pub(super) async fn channels_with_access_lists(&self, slots: &[Slot]) -> Result<Option<HashSet<u64>>, ImportError> {
         let mut hashes = HashSet::new();
         for slot in slots {
             let mut after = 0;
             while let Some((changes, last)) = self.next_changes(slot, after).await? {
-                hashes.extend(changes.list_channels.iter().map(|(id, kind)| Self::channel_hash(id, *kind)));
+                hashes.extend(
+                    changes.access_list_channels.iter().map(|(id, channel_type)| Self::channel_hash(id, *channel_type)),
+                );
                 after = last;
             }
             if after < slot.log_index {
@@ -336,8 +338,8 @@ impl ImportRun {
     }
 
     /// Hash of a channel's id and type. It takes less memory than the id.
-    pub(super) fn channel_hash(id: &str, kind: u8) -> u64 {
-        hash_payload(format!("{kind}\n{id}").as_bytes())
+    pub(super) fn channel_hash(id: &str, channel_type: u8) -> u64 {
+        hash_payload(format!("{channel_type}\n{id}").as_bytes())
     }
 
     /// Reads the next entries in the log of a slot, in ascending order. Empty: there are no more, or they cannot be
@@ -352,10 +354,14 @@ impl ImportRun {
 
     /// Reads the next changes in the log of a slot, and the index of the last entry. `None`: there are no more, or they
     /// cannot be read.
-    pub(super) async fn next_changes(&self, slot: &Slot, after: u64) -> Result<Option<(Changes, u64)>, ImportError> {
+    pub(super) async fn next_changes(
+        &self,
+        slot: &Slot,
+        after: u64,
+    ) -> Result<Option<(MetadataChanges, u64)>, ImportError> {
         let entries = self.next_entries(slot, after).await?;
         let Some(last) = entries.last().map(|entry| entry.index) else { return Ok(None) };
-        let mut changes = Changes::default();
+        let mut changes = MetadataChanges::default();
         // Unknown entries can be skipped: the callers need only certain known kinds.
         for entry in &entries {
             changes.add_entry(entry);
@@ -368,8 +374,8 @@ impl ImportRun {
 mod tests {
     use super::*;
 
-    fn changes(entries: &[(&str, &str)]) -> (Changes, bool) {
-        let mut changes = Changes::default();
+    fn changes(entries: &[(&str, &str)]) -> (MetadataChanges, bool) {
+        let mut changes = MetadataChanges::default();
         let all_known = entries.iter().all(|(cmd, data)| {
             changes.add_entry(&LogEntry { index: 1, cmd: (*cmd).to_owned(), data: (*data).to_owned() })
         });

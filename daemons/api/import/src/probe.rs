@@ -7,7 +7,7 @@ use serde_json::Value;
 use wk_business::infra::text::redact_url;
 use wk_types::{Exit, NodeId};
 
-use super::address::hint;
+use super::address::wrong_address_hint;
 use super::responses::{ListPage, Node};
 use super::source::{Source, SourceError};
 
@@ -36,7 +36,7 @@ pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Res
     let display_url = redact_url(url.as_str());
     let nodes = match source.get::<ListPage<Node>>(&["cluster", "nodes"], &[]).await {
         Ok(nodes) if !nodes.data.is_empty() => nodes.data,
-        Ok(_) => return Err((Exit::Usage, format!("{display_url} names no nodes: {}", hint(url)))),
+        Ok(_) => return Err((Exit::Usage, format!("{display_url} names no nodes: {}", wrong_address_hint(url)))),
         // The old server's web console has this route too, and also answers 401. Only the console serves `/metrics` as
         // plain text without a password, so that route tells them apart.
         Err(SourceError::Unauthorized) => match source.get::<Value>(&["metrics"], &[]).await {
@@ -51,18 +51,24 @@ pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Res
         Err(SourceError::Unresponsive(text)) => {
             return Err((
                 Exit::Unreachable,
-                format!("{display_url} does not answer as an HTTP API ({text}): {}", hint(url)),
+                format!("{display_url} does not answer as an HTTP API ({text}): {}", wrong_address_hint(url)),
             ));
         }
         Err(err) => {
-            return Err((Exit::Usage, format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", hint(url))));
+            return Err((
+                Exit::Usage,
+                format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", wrong_address_hint(url)),
+            ));
         }
     };
     match source.get::<Option<Vec<String>>>(&["user", "systemuids"], &[]).await {
         Ok(_) => {}
         Err(SourceError::NotFound(_)) => return Err(manager_port_error(url)),
         Err(err) => {
-            return Err((Exit::Usage, format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", hint(url))));
+            return Err((
+                Exit::Usage,
+                format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", wrong_address_hint(url)),
+            ));
         }
     }
     let version = source.get::<Varz>(&["varz"], &[]).await.unwrap_or_default().version;
@@ -119,8 +125,11 @@ mod tests {
 
     #[test]
     fn warns_about_node_id_clash_and_clock_skew() {
-        let text = collect_warnings(&[1, 2, 7], NodeId(7), 90_500);
-        assert!(text[0].contains("nodeId 7") && text[0].contains("3 is free") && text[1].contains("90 s"), "{text:?}");
+        let warnings = collect_warnings(&[1, 2, 7], NodeId(7), 90_500);
+        assert!(
+            warnings[0].contains("nodeId 7") && warnings[0].contains("3 is free") && warnings[1].contains("90 s"),
+            "{warnings:?}"
+        );
         assert!(collect_warnings(&[1], NodeId(7), -5_000).is_empty());
     }
 

@@ -23,8 +23,8 @@ pub(super) enum Category {
     Conversations,
     Channels,
     Members,
-    Denied,
-    Allowed,
+    DeniedUsers,
+    AllowedUsers,
     SystemAccounts,
     PluginUsers,
     Messages,
@@ -40,8 +40,8 @@ impl Category {
         Self::Conversations,
         Self::Channels,
         Self::Members,
-        Self::Denied,
-        Self::Allowed,
+        Self::DeniedUsers,
+        Self::AllowedUsers,
         Self::SystemAccounts,
         Self::PluginUsers,
         Self::Messages,
@@ -56,8 +56,8 @@ impl Category {
             Self::Conversations => "conversations",
             Self::Channels => "channels",
             Self::Members => "members",
-            Self::Denied => "denied users",
-            Self::Allowed => "allowed users",
+            Self::DeniedUsers => "denied users",
+            Self::AllowedUsers => "allowed users",
             Self::SystemAccounts => "system accounts",
             Self::PluginUsers => "users with plugins",
             Self::Messages => "messages",
@@ -72,7 +72,7 @@ impl Category {
 pub(super) struct Progress {
     state: Arc<Mutex<ImportState>>,
     /// Hashes of objects that were left out, so that each of them counts once.
-    skipped: Arc<Mutex<HashSet<u64>>>,
+    skipped_hashes: Arc<Mutex<HashSet<u64>>>,
 }
 
 impl Progress {
@@ -89,7 +89,7 @@ impl Progress {
             .left
             .iter()
             .flat_map(|skipped| skipped.examples.iter().map(|example| skip_hash(&skipped.why, example)));
-        self.skipped.lock().extend(hashes);
+        self.skipped_hashes.lock().extend(hashes);
         *self.state.lock() = state;
     }
 
@@ -150,9 +150,9 @@ impl Progress {
     }
 
     /// Reports an object that is left out.
-    pub(super) fn skipped(&self, reason: &str, example: &str) {
-        let mut existing = self.skipped.lock();
-        if existing.len() < SKIPPED_TRACKED_MAX && !existing.insert(skip_hash(reason, example)) {
+    pub(super) fn record_skipped(&self, reason: &str, example: &str) {
+        let mut hashes = self.skipped_hashes.lock();
+        if hashes.len() < SKIPPED_TRACKED_MAX && !hashes.insert(skip_hash(reason, example)) {
             return;
         }
         let mut state = self.state.lock();
@@ -163,7 +163,7 @@ impl Progress {
         });
         if let Some(skipped) = state.left.get_mut(index) {
             skipped.count += 1;
-            if skipped.examples.len() < EXAMPLES_MAX && !skipped.examples.iter().any(|existing| existing == example) {
+            if skipped.examples.len() < EXAMPLES_MAX && !skipped.examples.iter().any(|other| other == example) {
                 skipped.examples.push(example.to_owned());
             }
         }
@@ -194,9 +194,9 @@ mod tests {
     fn skipped_objects_are_counted_once() {
         let progress = Progress::default();
         for name in (0..9).chain(0..9) {
-            progress.skipped("too long", &name.to_string());
+            progress.record_skipped("too long", &name.to_string());
         }
-        progress.skipped("another", "a");
+        progress.record_skipped("another", "a");
         let skipped = progress.state().left;
         assert_eq!((skipped.len(), skipped[0].count, skipped[0].examples.len()), (2, 9, EXAMPLES_MAX));
     }

@@ -23,7 +23,7 @@ pub(super) trait ListEntry {
     /// Position in the list. Unit: ns since 1970; 0: the entry has no position.
     fn created_at(&self) -> i64;
     /// Distinguishes entries that have the same creation time.
-    fn name(&self) -> (&str, u64);
+    fn key(&self) -> (&str, u64);
 }
 
 /// A node of the old cluster.
@@ -81,10 +81,10 @@ pub(super) struct Channel {
     pub(super) updated_at: i64,
 }
 
-/// `GET /cluster/nodes/ID/channels`.
+/// `GET /cluster/nodes/ID/channels`: a channel that stores messages. It may have no row ([`Channel`]).
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct ChannelLog {
+pub(super) struct SourceChannel {
     /// Internal id.
     pub(super) channel_id: String,
     pub(super) channel_type: u8,
@@ -224,26 +224,26 @@ fn int_or_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::E
     }
 }
 
-macro_rules! listed {
-    ($($entry:ident: $name:ident, $sub:expr;)*) => {
+macro_rules! impl_list_entry {
+    ($($entry:ident: $id:ident, $sub_id:expr;)*) => {
         $(impl ListEntry for $entry {
             fn created_at(&self) -> i64 {
                 self.created_at
             }
 
-            fn name(&self) -> (&str, u64) {
-                let sub: fn(&Self) -> u64 = $sub;
-                (&self.$name, sub(self))
+            fn key(&self) -> (&str, u64) {
+                let sub_id: fn(&Self) -> u64 = $sub_id;
+                (&self.$id, sub_id(self))
             }
         })*
     };
 }
 
-listed! {
+impl_list_entry! {
     User: uid, |_| 0;
     Device: uid, |device| device.device_flag;
     Channel: channel_id, |channel| channel.channel_type.into();
-    ChannelLog: channel_id, |log| log.channel_type.into();
+    SourceChannel: channel_id, |channel| channel.channel_type.into();
 }
 
 #[cfg(test)]

@@ -84,16 +84,16 @@ impl ImportError {
 pub(super) enum Step {
     /// Blocks writes to channels that still lack messages. Covers the channels whose leader is the given node of the
     /// old cluster.
-    ClaimLogs(u64),
+    CloseIncomplete(u64),
     Users,
     Devices,
     /// System accounts and users with plugins.
     Accounts,
     Channels,
     /// Member lists of channels that have no row in the channel table, and one-to-one conversations.
-    LogChannels(u64),
-    /// Data that only the logs of the old server have.
-    LogDetails,
+    ImplicitChannels(u64),
+    /// Data that only the metadata logs of the old server have.
+    FlagsAndDeletions,
     Messages(u64),
 }
 
@@ -102,19 +102,19 @@ impl Step {
     fn all(nodes: &[u64]) -> Vec<Self> {
         let per_node = |step: fn(u64) -> Self| nodes.iter().copied().map(step);
         let global_steps = [Self::Users, Self::Devices, Self::Accounts, Self::Channels];
-        per_node(Self::ClaimLogs)
+        per_node(Self::CloseIncomplete)
             .chain(global_steps)
-            .chain(per_node(Self::LogChannels))
-            .chain([Self::LogDetails])
+            .chain(per_node(Self::ImplicitChannels))
+            .chain([Self::FlagsAndDeletions])
             .chain(per_node(Self::Messages))
             .collect()
     }
 
     fn phase(self) -> ImportPhase {
         match self {
-            Self::ClaimLogs(_) => ImportPhase::Claim,
+            Self::CloseIncomplete(_) => ImportPhase::Claim,
             Self::Users | Self::Devices | Self::Accounts => ImportPhase::People,
-            Self::Channels | Self::LogChannels(_) | Self::LogDetails => ImportPhase::Channels,
+            Self::Channels | Self::ImplicitChannels(_) | Self::FlagsAndDeletions => ImportPhase::Channels,
             Self::Messages(_) => ImportPhase::Messages,
         }
     }
@@ -129,19 +129,19 @@ pub(super) struct ImportRun {
     /// Only counts the data, and writes nothing.
     pub(super) is_dry_run: bool,
     /// Channels stay closed for writing.
-    pub(super) hold: bool,
-    /// Maximum number of users, channels and logs that are imported in parallel.
+    pub(super) keep_closed: bool,
+    /// Maximum number of users and channels that are imported in parallel.
     pub(super) concurrency: usize,
     /// Retention limits of this node.
     pub(super) retention: Retention,
     pub(super) folder: ImportFolder,
     /// Held until the last write to the folder has ended.
-    pub(super) lock: Arc<File>,
+    pub(super) folder_lock: Arc<File>,
     pub(super) checkpoint: Mutex<Checkpoint>,
     /// Users and channels that this process has already handled.
     pub(super) visited: Mutex<HashSet<u64>>,
     /// Channels and users whose deny and allow lists have to be requested; `None`: all of them.
-    pub(super) list_channels: Mutex<Option<HashSet<u64>>>,
+    pub(super) access_list_channels: Mutex<Option<HashSet<u64>>>,
     /// Member lists that cannot be requested by id. All of them are rebuilt from the old server's logs when the first
     /// one is needed.
     pub(super) replayed_lists: tokio::sync::Mutex<Option<Option<ReplayedLists>>>,
@@ -168,10 +168,10 @@ impl ImportRun {
         if is_fresh_run && self.import_incremental(&slots, &since).await? {
             self.progress.begin_phase(ImportPhase::Check, 0);
         } else {
-            let list_channels = self.channels_with_lists(&slots).await?;
-            *self.list_channels.lock() = list_channels;
+            let channel_hashes = self.channels_with_access_lists(&slots).await?;
+            *self.access_list_channels.lock() = channel_hashes;
             self.run_steps(&slots).await?;
-            *self.list_channels.lock() = None;
+            *self.access_list_channels.lock() = None;
             self.progress.begin_phase(ImportPhase::Check, 0);
             self.catch_up().await?;
         }
@@ -218,15 +218,15 @@ impl ImportRun {
             let position =
                 if cursor_created_at == 0 { ListPosition::default() } else { ListPosition::after(cursor_created_at) };
             match step {
-                Step::ClaimLogs(node) => self.claim_logs(node, position).await?,
+                Step::CloseIncomplete(node) => self.close_incomplete_channels(node, position).await?,
                 Step::Users => self.import_users(position).await?,
                 Step::Devices => self.import_devices(position).await?,
                 Step::Accounts => self.import_accounts().await?,
                 Step::Channels => self.import_channels(position).await?,
-                Step::LogChannels(_) | Step::LogDetails | Step::Messages(_) if self.is_dry_run => {}
-                Step::LogChannels(node) => self.import_log_channels(node, position).await?,
-                Step::LogDetails => {
-                    self.import_log_details(slots).await?;
+                Step::ImplicitChannels(_) | Step::FlagsAndDeletions | Step::Messages(_) if self.is_dry_run => {}
+                Step::ImplicitChannels(node) => self.import_implicit_channels(node, position).await?,
+                Step::FlagsAndDeletions => {
+                    self.import_flags_and_deletions(slots).await?;
                     // From now on channels are opened, so their workers must know the new lists.
                     self.target.invalidate_caches().await?;
                 }
@@ -253,7 +253,7 @@ impl ImportRun {
         let checkpoint = Checkpoint { state: self.progress.state(), ..self.checkpoint.lock().clone() };
         let fingerprints = Arc::clone(&self.fingerprints);
         let folder = self.folder.clone();
-        let lock = Arc::clone(&self.lock);
+        let lock = Arc::clone(&self.folder_lock);
         let task = tokio::task::spawn_blocking(move || {
             let _lock = lock;
             fingerprints.flush().and_then(|()| folder.write(&checkpoint))
@@ -274,7 +274,7 @@ impl ImportRun {
     }
 
     /// Whether this process handles the object for the first time.
-    pub(super) fn first_visit(&self, kind: &str, id: &str) -> bool {
+    pub(super) fn mark_visited(&self, kind: &str, id: &str) -> bool {
         self.visited.lock().insert(hash_payload(format!("{kind}\n{id}").as_bytes()))
     }
 }
@@ -309,7 +309,7 @@ mod tests {
         let steps = Step::all(&[1, 2]);
         assert_eq!(steps.len(), 11);
         assert!(steps.is_sorted_by_key(|step| i32::from(step.phase())));
-        assert_eq!((steps.first(), steps.last()), (Some(&Step::ClaimLogs(1)), Some(&Step::Messages(2))));
+        assert_eq!((steps.first(), steps.last()), (Some(&Step::CloseIncomplete(1)), Some(&Step::Messages(2))));
     }
 
     #[tokio::test]

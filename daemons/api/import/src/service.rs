@@ -36,7 +36,7 @@ use crate::limits::{IMPORT_CONCURRENCY, IMPORT_CONCURRENCY_MAX, IMPORT_PROBE_TIM
 
 /// Interval between attempts to lock the folder, while the previous process still uses it.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of closed channels that the notice in `wkctl status` lists.
+/// Maximum number of closed channels that the warning in `wkctl status` lists.
 const CLOSED_LISTED_MAX: usize = 3;
 /// Maximum wait for a run to end after it was told to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,10 +53,10 @@ pub struct ImportDeps {
     pub advice: Option<String>,
     /// Retention limits of this node, which also delete imported messages.
     pub retention: Retention,
-    /// Sets the notice of the import in `wkctl status`.
-    pub set_notice: Arc<dyn Fn(Option<String>) + Send + Sync>,
+    /// Sets the text of the import in `wkctl status`.
+    pub set_status_text: Arc<dyn Fn(Option<String>) + Send + Sync>,
     /// Threads that do the work, because the thread that serves the sockets must not be blocked.
-    pub pool: ThreadPool,
+    pub thread_pool: ThreadPool,
 }
 
 impl std::fmt::Debug for ImportDeps {
@@ -123,7 +123,7 @@ impl ImportService {
 
     /// Continues the run of the previous process, or shows how the last run ended.
     pub fn resume(&self) {
-        // A new run may have been started before clients were admitted.
+        // A new run may have been started before clients were allowed.
         if self.active_run().is_some_and(|(progress, ..)| !progress.state().dry_run) {
             return;
         }
@@ -153,7 +153,7 @@ impl ImportService {
         let generation = self.0.generation.load(Ordering::Relaxed);
         match target.closed_channels(CLOSED_LISTED_MAX + 1).await {
             Ok(closed) if self.0.generation.load(Ordering::Relaxed) == generation => {
-                (self.0.deps.set_notice)(closed_channels_notice(&closed))
+                (self.0.deps.set_status_text)(closed_channels_warning(&closed))
             }
             Ok(_) => {}
             Err(err) => tracing::warn!(%err, "cannot tell whether an import has left channels closed for writing"),
@@ -171,8 +171,8 @@ impl ImportService {
         let (shared, stop) = (Arc::clone(&self.0), self.0.stop.child_token());
         *self.0.current.lock() =
             CurrentRun { progress: progress.clone(), address: checkpoint.address.clone(), stop: Some(stop.clone()) };
-        self.0.clear_notice();
-        let pool = self.0.deps.pool.clone();
+        self.0.clear_status_text();
+        let pool = self.0.deps.thread_pool.clone();
         let work = async move {
             let outcome = match stop.run_until_cancelled(shared.run(checkpoint, &progress)).await {
                 Some(Ok(text)) => text.map(|text| (final_exit_code(&progress.state()), text)),
@@ -200,8 +200,8 @@ impl ImportService {
     }
 }
 
-/// Notice about channels that are closed for writing. `None`: all are open.
-fn closed_channels_notice(channels: &[String]) -> Option<String> {
+/// Warning about channels that are closed for writing. `None`: all are open.
+fn closed_channels_warning(channels: &[String]) -> Option<String> {
     let more = if channels.len() > CLOSED_LISTED_MAX { " and others" } else { "" };
     let listed = channels.iter().take(CLOSED_LISTED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     (!channels.is_empty()).then(|| {
@@ -219,16 +219,16 @@ fn final_exit_code(state: &pb::ImportState) -> Exit {
 }
 
 impl Shared {
-    /// Removes the notice about closed channels, at a start or after a stop.
-    fn clear_notice(&self) {
+    /// Removes the warning about closed channels, at a start or after a stop.
+    fn clear_status_text(&self) {
         self.generation.fetch_add(1, Ordering::Relaxed);
-        (self.deps.set_notice)(None);
+        (self.deps.set_status_text)(None);
     }
 
     /// Returns the final text for the operator, which may be empty. `None`: the previous process has already ended the
     /// run and saved the result.
     async fn run(&self, checkpoint: Checkpoint, progress: &Progress) -> Result<Option<String>, ImportError> {
-        let lock = Arc::new(self.acquire_lock(progress).await?);
+        let folder_lock = Arc::new(self.acquire_lock(progress).await?);
         let (fingerprints, stored) = {
             let folder = self.folder.clone();
             let read = move || Fingerprints::open(folder.path()).map(|fingerprints| (fingerprints, folder.read()));
@@ -253,14 +253,14 @@ impl Shared {
             fingerprints: Arc::new(fingerprints),
             progress: progress.clone(),
             is_dry_run: checkpoint.state.dry_run,
-            hold: checkpoint.hold,
+            keep_closed: checkpoint.hold,
             concurrency,
             retention: self.deps.retention.clone(),
             folder: self.folder.clone(),
-            lock,
+            folder_lock,
             checkpoint: Mutex::new(checkpoint),
             visited: Mutex::default(),
-            list_channels: Mutex::default(),
+            access_list_channels: Mutex::default(),
             replayed_lists: tokio::sync::Mutex::default(),
             time_per_user: Mutex::default(),
         };
@@ -362,9 +362,9 @@ impl Import for ImportService {
         if !checkpoint.state.dry_run {
             // Once this is written, the run continues after any crash.
             let (folder, checkpoint) = (self.0.folder.clone(), checkpoint.clone());
-            let task =
+            let write_result =
                 tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
-            if let Err(err) = task.unwrap_or_else(|err| Err(io::Error::other(err))) {
+            if let Err(err) = write_result.unwrap_or_else(|err| Err(io::Error::other(err))) {
                 return refused((Exit::Incomplete, format!("{}: {err}", self.0.folder.path().display())));
             }
         }
@@ -393,9 +393,9 @@ impl Import for ImportService {
         let to_status = |err: &dyn std::error::Error| {
             with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"))
         };
-        let opened = target.open_all().await.map_err(|err| to_status(&err))?;
+        let opened = target.open_all_channels().await.map_err(|err| to_status(&err))?;
         target.invalidate_caches().await.map_err(|err| to_status(&err))?;
-        self.0.clear_notice();
+        self.0.clear_status_text();
         tracing::info!(opened, "import was stopped");
         Ok(Response::new(progress.state()))
     }
@@ -408,18 +408,18 @@ mod tests {
 
     use tokio::sync::watch;
     use wk_business::fake_cluster::FakeCluster;
-    use wk_rpc::{Table, TableWatch};
+    use wk_rpc::{NodeTableWatch, Table};
     use wk_telemetry::Metrics;
 
     use super::*;
 
     #[test]
-    fn notice_lists_closed_channels_and_the_remedy() {
-        let notice =
-            |channels: &[&str]| closed_channels_notice(&channels.iter().map(ToString::to_string).collect::<Vec<_>>());
-        assert_eq!(notice(&[]), None);
-        assert!(notice(&["a", "b"]).is_some_and(|text| text.contains(": a, b. `wkctl import --stop`")));
-        assert!(notice(&["a", "b", "c", "d"]).is_some_and(|text| text.contains(": a, b, c and others.")));
+    fn warning_lists_closed_channels_and_the_remedy() {
+        let warning =
+            |channels: &[&str]| closed_channels_warning(&channels.iter().map(ToString::to_string).collect::<Vec<_>>());
+        assert_eq!(warning(&[]), None);
+        assert!(warning(&["a", "b"]).is_some_and(|text| text.contains(": a, b. `wkctl import --stop`")));
+        assert!(warning(&["a", "b", "c", "d"]).is_some_and(|text| text.contains(": a, b, c and others.")));
     }
 
     /// The previous process may still use the folder, and complete the run.
@@ -427,7 +427,7 @@ mod tests {
     async fn resume_is_idempotent_and_keeps_a_saved_result() {
         let (dir, metrics) = (tempfile::tempdir().unwrap(), ApiMetrics::new(&Metrics::new()));
         let (_table_tx, table) = watch::channel(Arc::new(Table::default()));
-        let table = TableWatch::from_channel(table);
+        let table = NodeTableWatch::from_channel(table);
         let deps = ImportDeps {
             cluster: ClusterDataClient::connect(table.clone()),
             owners: Owners::new(table, metrics.owner_retries),
@@ -439,8 +439,8 @@ mod tests {
             node_id: NodeId(1),
             advice: None,
             retention: Retention::default(),
-            pool: ThreadPool::start(1).unwrap(),
-            set_notice: Arc::new(|_| ()),
+            thread_pool: ThreadPool::start(1).unwrap(),
+            set_status_text: Arc::new(|_| ()),
         };
         let service = ImportService::new(deps, dir.path());
         let folder = service.0.folder.clone();

@@ -96,7 +96,7 @@ impl SourceRequest {
 #[derive(Debug)]
 pub(super) struct Source {
     client: Client,
-    base: Url,
+    base_url: Url,
     token: Secret,
     /// Limits parallel requests.
     limiter: AdaptiveLimiter,
@@ -109,21 +109,26 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// `parallel`: maximum number of parallel requests.
+    /// `concurrency`: maximum number of parallel requests.
     ///
     /// # Errors
     /// [`SourceError::Client`].
-    pub(super) fn new(base: Url, token: Secret, parallel: usize, progress: Progress) -> Result<Self, SourceError> {
+    pub(super) fn new(
+        base_url: Url,
+        token: Secret,
+        concurrency: usize,
+        progress: Progress,
+    ) -> Result<Self, SourceError> {
         // Redirects are not followed. They would send the token to another host, and change each POST to a GET.
         let builder = || {
             let builder = Client::builder().connect_timeout(WEBHOOK_DIAL_TIMEOUT).timeout(IMPORT_REQUEST_TIMEOUT);
             builder.redirect(Policy::none()).no_proxy()
         };
-        let client = sender::build_client(&[base.as_str()], builder).map_err(SourceError::Client)?;
-        let (limiter, last_success) = (AdaptiveLimiter::new(parallel), Mutex::new(Instant::now()));
+        let client = sender::build_client(&[base_url.as_str()], builder).map_err(SourceError::Client)?;
+        let (limiter, last_success) = (AdaptiveLimiter::new(concurrency), Mutex::new(Instant::now()));
         Ok(Self {
             client,
-            base,
+            base_url,
             token,
             limiter,
             last_success,
@@ -173,7 +178,7 @@ impl Source {
     }
 
     fn build_request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> SourceRequest {
-        let mut url = self.base.clone();
+        let mut url = self.base_url.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(path);
         }
@@ -280,7 +285,7 @@ impl Source {
     /// it leads to something else, such as a sign-in page.
     fn redirect_base(&self, request: &SourceRequest, response: &Response) -> Option<String> {
         let location = request.url.join(response.headers().get(LOCATION)?.to_str().ok()?).ok()?;
-        let route = request.url.path().strip_prefix(self.base.path().trim_end_matches('/'))?;
+        let route = request.url.path().strip_prefix(self.base_url.path().trim_end_matches('/'))?;
         redact_url(location.as_str()).strip_suffix(route).map(str::to_owned)
     }
 
@@ -335,7 +340,7 @@ impl ListPosition {
 
     /// Returns the new entries in a page of the list. `None`: there are none, so another page has to be requested.
     fn advance<T: ListEntry>(&mut self, page: ListPage<T>) -> Option<Vec<T>> {
-        let owned_key = |entry: &T| (entry.name().0.to_owned(), entry.name().1);
+        let owned_key = |entry: &T| (entry.key().0.to_owned(), entry.key().1);
         let previous_time = self.created_at;
         let offset = self.next_offset();
         let page_len = page.data.len();
@@ -344,7 +349,7 @@ impl ListPosition {
         entries.retain(|entry| {
             let is_duplicate = entry.created_at() == previous_time && self.boundary_keys.contains(&owned_key(entry));
             let is_in_range = offset == 0 || entry.created_at() < offset;
-            is_in_range && !is_duplicate && !entry.name().0.is_empty()
+            is_in_range && !is_duplicate && !entry.key().0.is_empty()
         });
         self.is_exhausted = page.more == 0 || page_len == 0;
         let Some(last_time) = entries.last().map(ListEntry::created_at) else {

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
-use wk_business::limits::{CHANGE_MEMBERS_MAX, CONVERSATIONS_PAGE, QUERIES_PER_LOOKUP, ROWS_PAGE, SCAN_PAGE_MEMBERS};
+use wk_business::limits::{
+    CONVERSATIONS_PAGE_SIZE, MEMBERS_PER_CHANGE_MAX, QUERIES_PER_LOOKUP, ROWS_PAGE_SIZE, SCAN_PAGE_MEMBERS,
+};
 use wk_business::node::owners::{OwnerError, Owners};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
@@ -18,7 +20,7 @@ use wk_proto::cluster::v1::Code;
 use wk_proto::cluster::v1::command::Change;
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::features;
 
 use super::progress::Progress;
@@ -56,14 +58,14 @@ pub(super) struct Target {
     progress: Progress,
 }
 
-/// End of a log.
+/// End of a channel.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct LogHead {
-    /// Sequence of the newest message; 0: the log is empty.
+pub(super) struct ChannelHead {
+    /// Sequence of the newest message; 0: the channel is empty.
     pub(super) seq: u64,
     /// Id of the newest message.
     pub(super) message_id: i64,
-    /// The log is closed for writing.
+    /// The channel is closed for writing.
     pub(super) is_closed: bool,
 }
 
@@ -76,14 +78,14 @@ impl Target {
     pub(super) async fn wait_ready(&self) -> Result<(), TargetError> {
         let started = Instant::now();
         self.cluster.ready().await;
-        while self.cluster.feature_level() < features::IMPORT {
+        while self.cluster.feature_level() < features::LEVEL_IMPORT {
             if started.elapsed() > UPGRADE_TIMEOUT {
                 return Err(TargetError::UpgradePending);
             }
             self.progress.set_problem("this node cannot import until 10 minutes after its upgrade".to_owned());
             sleep(Duration::from_secs(1)).await;
             // Any request will do: each reply updates the known feature level of the cluster.
-            drop(self.log_heads(vec![pb::ChannelRef { id: "any".to_owned(), r#type: 2 }]).await);
+            drop(self.channel_heads(vec![pb::ChannelRef { id: "any".to_owned(), r#type: 2 }]).await);
         }
         self.progress.set_problem(String::new());
         Ok(())
@@ -122,12 +124,12 @@ impl Target {
         Ok(responses.into_iter().map(|response| response.conversation.map_or(0, |row| row.kinds)).collect())
     }
 
-    /// Reads the ends of logs, in the order of `channels`.
-    pub(super) async fn log_heads(&self, channels: Vec<pb::ChannelRef>) -> Result<Vec<LogHead>, TargetError> {
+    /// Reads the ends of channels, in the order of `channels`.
+    pub(super) async fn channel_heads(&self, channels: Vec<pb::ChannelRef>) -> Result<Vec<ChannelHead>, TargetError> {
         let responses = self.lookup(channels.into_iter().map(pb::query::Of::LastSeq).collect()).await?;
         Ok(responses
             .into_iter()
-            .map(|response| LogHead {
+            .map(|response| ChannelHead {
                 seq: response.number,
                 message_id: response.message_id,
                 is_closed: response.claimed,
@@ -164,7 +166,7 @@ impl Target {
         let (mut members, mut after) = (HashSet::new(), String::new());
         loop {
             let request = pb::ScanRequest { list: Some(list.clone()), after, limit: SCAN_PAGE_MEMBERS };
-            let page = self.with_retries(|| self.cluster.scan(request.clone())).await?;
+            let page = self.with_retries(|| self.cluster.scan_list(request.clone())).await?;
             let last = page.members.last().filter(|_| page.more).map(|member| member.uid.clone());
             members.extend(page.members.into_iter().map(|member| member.uid));
             let Some(last) = last else { return Ok(members) };
@@ -179,8 +181,9 @@ impl Target {
         is_add: bool,
         members: &[String],
     ) -> Result<(), TargetError> {
-        let routing_id = list.channel.as_ref().map_or_else(String::new, |channel| base_id(&channel.id).to_owned());
-        for chunk in members.chunks(CHANGE_MEMBERS_MAX) {
+        let routing_id =
+            list.channel.as_ref().map_or_else(String::new, |channel| strip_cmd_suffix(&channel.id).to_owned());
+        for chunk in members.chunks(MEMBERS_PER_CHANGE_MAX) {
             let change = pb::ListChange { list: Some(list.clone()), members: chunk.to_vec() };
             let change = if is_add { Change::Add(change) } else { Change::Remove(change) };
             self.write(&[pb::Command { routing_id: routing_id.clone(), change: Some(change) }]).await?;
@@ -193,7 +196,9 @@ impl Target {
         let mut all: Vec<pb::Conversation> = Vec::new();
         loop {
             let after = all.last().and_then(|row| row.channel.clone());
-            let page = self.with_retries(|| self.cluster.conversations(uid, after.clone(), CONVERSATIONS_PAGE)).await?;
+            let page = self
+                .with_retries(|| self.cluster.list_conversations(uid, after.clone(), CONVERSATIONS_PAGE_SIZE))
+                .await?;
             let more = page.more && !page.conversations.is_empty();
             all.extend(page.conversations);
             if !more {
@@ -204,7 +209,7 @@ impl Target {
 
     /// Reads the stored events of streams, in the same order.
     pub(super) async fn read_events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, TargetError> {
-        self.with_retries(|| self.cluster.events(streams.clone())).await
+        self.with_retries(|| self.cluster.stream_events(streams.clone())).await
     }
 
     /// Counts the members of channels, in the same order. Numbers above 1,000 are not exact.
@@ -223,30 +228,30 @@ impl Target {
     pub(super) async fn message_id_at(&self, channel: &pb::ChannelRef, seq: u64) -> Result<Option<i64>, TargetError> {
         let request =
             pb::ReadRequest { channel: Some(channel.clone()), first: seq, last: seq, limit: 1, newest: false };
-        let reply = self.with_retries(|| self.cluster.read(request.clone())).await?;
+        let reply = self.with_retries(|| self.cluster.read_messages(request.clone())).await?;
         let messages = StoredMessage::read_all(&reply.records).ok_or_report_row("message row", &channel.id);
         Ok(messages.and_then(|all| Some(all.first()?.message.message_id)))
     }
 
-    /// Stores messages, or closes or opens a log, depending on the request.
+    /// Stores messages, or closes or opens a channel, depending on the request.
     pub(super) async fn import(&self, request: pb::ImportRequest) -> Result<pb::ImportReply, TargetError> {
-        self.with_retries(|| self.cluster.import(request.clone())).await
+        self.with_retries(|| self.cluster.import_messages(request.clone())).await
     }
 
-    /// Closes logs for writing, even if they have messages that are not from the old server.
-    pub(super) async fn close_logs(&self, channels: Vec<pb::ChannelRef>) -> Result<(), TargetError> {
-        let logs: Vec<_> = channels.iter().zip(self.log_heads(channels.clone()).await?).collect();
-        for chunk in logs.chunks(IMPORT_CONCURRENCY_MAX) {
-            try_join_all(chunk.iter().map(|(channel, head)| self.close_log(channel, *head))).await?;
+    /// Closes channels for writing, even if they have messages that are not from the old server.
+    pub(super) async fn close_channels(&self, channels: Vec<pb::ChannelRef>) -> Result<(), TargetError> {
+        let with_heads: Vec<_> = channels.iter().zip(self.channel_heads(channels.clone()).await?).collect();
+        for chunk in with_heads.chunks(IMPORT_CONCURRENCY_MAX) {
+            try_join_all(chunk.iter().map(|(channel, head)| self.close_channel(channel, *head))).await?;
         }
         Ok(())
     }
 
-    async fn close_log(&self, channel: &pb::ChannelRef, mut head: LogHead) -> Result<(), TargetError> {
+    async fn close_channel(&self, channel: &pb::ChannelRef, mut head: ChannelHead) -> Result<(), TargetError> {
         while !head.is_closed {
-            let reply = self.import(pb::ImportRequest { more: true, ..request_after(channel, head) }).await?;
-            // If the log was not closed, a new message has arrived. Try again after it.
-            head = LogHead { seq: reply.last_seq.into(), message_id: reply.last_id, is_closed: reply.done };
+            let reply = self.import(pb::ImportRequest { more: true, ..import_request_after(channel, head) }).await?;
+            // If the channel was not closed, a new message has arrived. Try again after it.
+            head = ChannelHead { seq: reply.last_seq.into(), message_id: reply.last_id, is_closed: reply.done };
         }
         Ok(())
     }
@@ -257,10 +262,10 @@ impl Target {
         let (mut after, mut closed) = (Vec::new(), Vec::new());
         while closed.len() < limit {
             let request =
-                pb::ChannelsRequest { after, limit: ROWS_PAGE, claimed: true, ..pb::ChannelsRequest::default() };
-            let page = self.with_retries(|| self.cluster.channels(request.clone())).await?;
+                pb::ChannelsRequest { after, limit: ROWS_PAGE_SIZE, claimed: true, ..pb::ChannelsRequest::default() };
+            let page = self.with_retries(|| self.cluster.list_channels(request.clone())).await?;
             for channel in page.channels {
-                let id = base_id(&channel.id).to_owned();
+                let id = strip_cmd_suffix(&channel.id).to_owned();
                 if !closed.contains(&id) {
                     closed.push(id);
                 }
@@ -274,16 +279,18 @@ impl Target {
         Ok(closed)
     }
 
-    /// Opens all logs that an import has closed for writing; returns how many there were.
-    pub(super) async fn open_all(&self) -> Result<usize, TargetError> {
+    /// Opens all channels that an import has closed for writing; returns how many there were.
+    pub(super) async fn open_all_channels(&self) -> Result<usize, TargetError> {
         let (mut after, mut opened) = (Vec::new(), 0);
         loop {
             let request =
-                pb::ChannelsRequest { after, limit: ROWS_PAGE, claimed: true, ..pb::ChannelsRequest::default() };
-            let page = self.with_retries(|| self.cluster.channels(request.clone())).await?;
-            let logs: Vec<_> = page.channels.iter().zip(self.log_heads(page.channels.clone()).await?).collect();
-            for chunk in logs.chunks(IMPORT_CONCURRENCY_MAX) {
-                let results = try_join_all(chunk.iter().map(|(channel, head)| self.open_log(channel, *head))).await?;
+                pb::ChannelsRequest { after, limit: ROWS_PAGE_SIZE, claimed: true, ..pb::ChannelsRequest::default() };
+            let page = self.with_retries(|| self.cluster.list_channels(request.clone())).await?;
+            let with_heads: Vec<_> =
+                page.channels.iter().zip(self.channel_heads(page.channels.clone()).await?).collect();
+            for chunk in with_heads.chunks(IMPORT_CONCURRENCY_MAX) {
+                let results =
+                    try_join_all(chunk.iter().map(|(channel, head)| self.open_channel(channel, *head))).await?;
                 opened += results.into_iter().filter(|has_opened| *has_opened).count();
             }
             if page.next.is_empty() {
@@ -293,9 +300,9 @@ impl Target {
         }
     }
 
-    /// Opens a log for writing. False: it was already open, or has changed in the meantime.
-    pub(super) async fn open_log(&self, channel: &pb::ChannelRef, head: LogHead) -> Result<bool, TargetError> {
-        let request = pb::ImportRequest { more: false, ..request_after(channel, head) };
+    /// Opens a channel for writing. False: it was already open, or has changed in the meantime.
+    pub(super) async fn open_channel(&self, channel: &pb::ChannelRef, head: ChannelHead) -> Result<bool, TargetError> {
+        let request = pb::ImportRequest { more: false, ..import_request_after(channel, head) };
         Ok(head.is_closed && self.import(request).await?.done)
     }
 
@@ -316,8 +323,8 @@ impl Target {
     }
 }
 
-/// Creates an import request that applies only if the log still ends at `head`.
-pub(super) fn request_after(channel: &pb::ChannelRef, head: LogHead) -> pb::ImportRequest {
+/// Creates an import request that applies only if the channel still ends at `head`.
+pub(super) fn import_request_after(channel: &pb::ChannelRef, head: ChannelHead) -> pb::ImportRequest {
     pb::ImportRequest {
         channel: Some(channel.clone()),
         after_seq: u32::try_from(head.seq).unwrap_or(u32::MAX),

@@ -15,7 +15,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{How, Kinds, List};
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::{base_id, person_channel_id, person_parts};
+use wk_types::channel::{person_channel_id, split_person_id, strip_cmd_suffix};
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelType, SYSTEM_UID};
 
@@ -68,7 +68,7 @@ impl ImportRun {
     /// Whether this server accepts an id. An id that is too long is reported.
     pub(super) fn check_id(&self, id: &str) -> bool {
         if !is_valid_id(id) {
-            self.progress.skipped(ID_TOO_LONG, &id.chars().take(40).collect::<String>());
+            self.progress.record_skipped(ID_TOO_LONG, &id.chars().take(40).collect::<String>());
         }
         is_valid_id(id)
     }
@@ -78,22 +78,22 @@ impl ImportRun {
         let key = |user: &User| pb::RowKey { table: pb::Table::User.into(), id: user.uid.clone(), sub: 0 };
         let stored = self.target.read_rows(users.iter().map(key).collect()).await?;
         let missing: Vec<&User> =
-            users.iter().zip(stored).filter(|(_, row)| row.is_none()).map(|(user, _)| user).collect();
-        let row = |user: &&User| {
+            users.iter().zip(stored).filter(|(_, to_command)| to_command.is_none()).map(|(user, _)| user).collect();
+        let to_command = |user: &&User| {
             put_command(
                 &user.uid,
                 key(user),
                 pb::UserRow { created_at_ms: user.created_at / 1_000_000 }.encode_to_vec(),
             )
         };
-        self.target.write(&missing.iter().map(row).collect::<Vec<_>>()).await?;
+        self.target.write(&missing.iter().map(to_command).collect::<Vec<_>>()).await?;
         self.progress.add_imported(Category::Users, missing.len(), 0);
         Ok(missing.into_iter().map(|user| user.uid.clone()).collect())
     }
 
     /// Imports the data of these users, at most once per run.
     pub(super) async fn import_user_data(&self, uids: &[String]) -> Result<(), ImportError> {
-        let is_pending = |uid: &&String| **uid != SYSTEM_UID && self.check_id(uid) && self.first_visit("person", uid);
+        let is_pending = |uid: &&String| **uid != SYSTEM_UID && self.check_id(uid) && self.mark_visited("person", uid);
         let uids: Vec<&String> = uids.iter().filter(is_pending).collect();
         try_for_each(uids, self.concurrency, |uid| self.import_one_user(uid)).await
     }
@@ -107,8 +107,8 @@ impl ImportRun {
             conversations.iter().filter(|row| read_position_command(uid, row).is_some()).count(),
         );
         self.write_conversations(uid, &conversations).await?;
-        self.write_list(Category::Denied, List::Deny, &channel, denied).await?;
-        self.write_list(Category::Allowed, List::Allow, &channel, allowed).await?;
+        self.write_list(Category::DeniedUsers, List::Deny, &channel, denied).await?;
+        self.write_list(Category::AllowedUsers, List::Allow, &channel, allowed).await?;
         self.progress.add_done(1);
         Ok(())
     }
@@ -204,7 +204,7 @@ impl ImportRun {
             is_chat && was_imported && !retained.contains(&(channel.r#type, &*channel.id))
         };
         let local = self.target.read_conversations(uid).await?;
-        let leave = |row: pb::Conversation| {
+        let leave_command = |row: pb::Conversation| {
             let change = pb::ConversationChange {
                 channel: row.channel,
                 kinds: Kinds::Chat.into(),
@@ -213,7 +213,7 @@ impl ImportRun {
             };
             conversation_command(uid, change)
         };
-        Ok(local.into_iter().filter(is_removed).map(leave).collect())
+        Ok(local.into_iter().filter(is_removed).map(leave_command).collect())
     }
 
     /// Reads the deny list and the allow list of a channel or user.
@@ -222,7 +222,7 @@ impl ImportRun {
         channel: &pb::ChannelRef,
     ) -> Result<(Option<Vec<String>>, Option<Vec<String>>), ImportError> {
         let hash = Self::channel_hash(&channel.id, u8::try_from(channel.r#type).unwrap_or(0));
-        if self.list_channels.lock().as_ref().is_some_and(|hashes| !hashes.contains(&hash)) {
+        if self.access_list_channels.lock().as_ref().is_some_and(|hashes| !hashes.contains(&hash)) {
             return Ok((Some(Vec::new()), Some(Vec::new())));
         }
         try_join(self.fetch_list(channel, "denylist"), self.fetch_list(channel, "allowlist")).await
@@ -235,18 +235,19 @@ impl ImportRun {
         list: &'static str,
     ) -> Result<Option<Vec<String>>, ImportError> {
         if !self.is_path_safe(&channel.id) {
-            let replayed = self.list_from_logs(&channel.id, u8::try_from(channel.r#type).unwrap_or(0), list).await?;
+            let replayed =
+                self.list_from_metadata_log(&channel.id, u8::try_from(channel.r#type).unwrap_or(0), list).await?;
             if replayed.is_none() {
-                self.progress.skipped(ID_NOT_PATH_SAFE, &channel.id);
+                self.progress.record_skipped(ID_NOT_PATH_SAFE, &channel.id);
             }
             return Ok(replayed);
         }
-        let kind = channel.r#type.to_string();
-        let path = ["cluster", "channels", &*channel.id, &*kind, list];
+        let channel_type = channel.r#type.to_string();
+        let path = ["cluster", "channels", &*channel.id, &*channel_type, list];
         match self.source.get::<Option<Vec<String>>>(&path, &[]).await {
             Ok(uids) => Ok(Some(uids.unwrap_or_default())),
             Err(err @ (SourceError::Refused { .. } | SourceError::NotFound(_))) => {
-                self.progress.skipped(LIST_REFUSED, &format!("{} ({err})", channel.id));
+                self.progress.record_skipped(LIST_REFUSED, &format!("{} ({err})", channel.id));
                 self.checkpoint.lock().had_refusal = true;
                 Ok(None)
             }
@@ -311,7 +312,7 @@ impl ImportRun {
                     changed.push((key, device, fingerprint))
                 }
                 Some(_) => {}
-                None => self.progress.skipped("devices of a type that this server does not know", &device.uid),
+                None => self.progress.record_skipped("devices of a type that this server does not know", &device.uid),
             }
         }
         let stored = self.target.read_rows(changed.iter().map(|(key, ..)| key.clone()).collect()).await?;
@@ -342,7 +343,7 @@ impl ImportRun {
         let accounts = self.source.get::<Option<Vec<String>>>(&["user", "systemuids"], &[]).await?.unwrap_or_default();
         let plugins: Vec<Plugin> = empty_if_missing(self.source.get::<Option<Vec<Plugin>>>(&["plugins"], &[]).await)?;
         for Plugin { no: plugin_no, version } in plugins {
-            self.progress.skipped(
+            self.progress.record_skipped(
                 "programs of plugins: install them by hand, with `wkctl plugin install`",
                 &format!("{plugin_no} {version}"),
             );
@@ -367,8 +368,8 @@ impl ImportRun {
             .into_iter()
             .map(|PluginBinding { uid, plugin_no }| Binding { uid, plugin_no }.to_member())
             .collect();
-        let list_channel = Binding::list_key().channel.unwrap_or_default();
-        self.write_list(Category::PluginUsers, List::Plugins, &list_channel, Some(members)).await
+        let bindings_channel = Binding::list_key().channel.unwrap_or_default();
+        self.write_list(Category::PluginUsers, List::Plugins, &bindings_channel, Some(members)).await
     }
 }
 
@@ -403,13 +404,13 @@ pub(super) fn conversation_command(uid: &str, change: pb::ConversationChange) ->
 
 /// Converts a channel id of the old server to the internal id on this server. `None`: the id is not valid. The id of a
 /// one-to-one chat can change, because the original does not sort two uids that have equal checksums.
-pub(super) fn to_internal_id(id: &str, kind: u8) -> Option<String> {
-    let (kind, base) = (ChannelType(kind), base_id(id));
-    if kind != ChannelType::PERSON {
-        let len_max = if kind == ChannelType::AGENT { 2 * ID_BYTES_MAX } else { ID_BYTES_MAX };
+pub(super) fn to_internal_id(id: &str, channel_type: u8) -> Option<String> {
+    let (channel_type, base) = (ChannelType(channel_type), strip_cmd_suffix(id));
+    if channel_type != ChannelType::PERSON {
+        let len_max = if channel_type == ChannelType::AGENT { 2 * ID_BYTES_MAX } else { ID_BYTES_MAX };
         return (1..=len_max).contains(&base.len()).then(|| id.to_owned());
     }
-    let (a, b) = person_parts(id).filter(|(a, b)| a.len().max(b.len()) <= ID_BYTES_MAX)?;
+    let (a, b) = split_person_id(id).filter(|(a, b)| a.len().max(b.len()) <= ID_BYTES_MAX)?;
     Some(person_channel_id(a, b) + id.get(base.len()..).unwrap_or_default())
 }
 
@@ -417,7 +418,7 @@ pub(super) fn to_internal_id(id: &str, kind: u8) -> Option<String> {
 /// id contains only one user. They belong to no channel, so the result is `None`.
 fn read_position_command(uid: &str, row: &Conversation) -> Option<pb::Command> {
     let channel = pb::ChannelRef {
-        id: base_id(&to_internal_id(&row.channel_id, row.channel_type)?).to_owned(),
+        id: strip_cmd_suffix(&to_internal_id(&row.channel_id, row.channel_type)?).to_owned(),
         r#type: row.channel_type.into(),
     };
     let seq = Some(u32::try_from(row.readed_to_msg_seq).unwrap_or(u32::MAX));
@@ -452,8 +453,8 @@ mod tests {
 
     #[test]
     fn chat_and_command_positions_share_a_conversation() {
-        let row = |kind, id: &str| Conversation {
-            r#type: kind,
+        let row = |conversation_type, id: &str| Conversation {
+            r#type: conversation_type,
             channel_id: id.to_owned(),
             channel_type: 2,
             readed_to_msg_seq: 5,

@@ -9,7 +9,7 @@ use wk_business::dto::{Conversation, ConversationSync};
 use wk_business::node::Node;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::List;
-use wk_types::channel::{base_id, person_channel_id};
+use wk_types::channel::{person_channel_id, strip_cmd_suffix};
 use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::metadata_log::SourceChannelKey;
@@ -59,8 +59,8 @@ struct ReadState {
 type ReadStates = BTreeMap<SourceChannelKey, ReadState>;
 
 impl ImportRun {
-    /// Opens all channels for writing, or closes all of them if `hold` is set. The first run compares all data before
-    /// that. Finally checks the unread counts of a sample of users.
+    /// Opens all channels for writing, or closes all of them if `keep_closed` is set. The first run compares all data
+    /// before that. Finally checks the unread counts of a sample of users.
     pub(super) async fn verify_and_finish(&self) -> Result<(), ImportError> {
         // After the first run, users may have moved to this server and changed data here.
         let is_first_run = !self.checkpoint.lock().has_completed_run;
@@ -68,10 +68,10 @@ impl ImportRun {
             self.compare_all().await?;
         }
         self.target.invalidate_caches().await?;
-        if self.hold {
-            self.close_all().await?;
+        if self.keep_closed {
+            self.close_all_channels().await?;
         } else {
-            self.target.open_all().await?;
+            self.target.open_all_channels().await?;
         }
         let users = self
             .source
@@ -101,7 +101,7 @@ impl ImportRun {
             devices.retain(|device| is_valid_id(&device.uid) && device_key(device).is_some());
             let rows = self.target.read_rows(devices.iter().filter_map(device_key).collect()).await?;
             let missing = devices.iter().zip(rows).filter(|(_, row)| row.is_none());
-            missing.for_each(|(device, _)| self.progress.skipped(TOKENS_MISSING, &device.uid));
+            missing.for_each(|(device, _)| self.progress.record_skipped(TOKENS_MISSING, &device.uid));
             self.progress.add_done(devices.len());
         }
         let nodes = self.checkpoint.lock().nodes.clone();
@@ -114,7 +114,7 @@ impl ImportRun {
             let channels =
                 channels.into_iter().filter(|channel| ChannelType(channel.channel_type) != ChannelType::PERSON);
             let with_count = |channel: Channel| {
-                let id = base_id(&channel.channel_id).to_owned();
+                let id = strip_cmd_suffix(&channel.channel_id).to_owned();
                 let remote = channel.subscriber_count.filter(|_| is_valid_id(&id))?;
                 Some((pb::ChannelRef { id, r#type: channel.channel_type.into() }, remote))
             };
@@ -141,7 +141,7 @@ impl ImportRun {
             .read_members(&pb::ListKey { list: List::Subscribers.into(), channel: Some(channel.clone()) })
             .await?;
         if remote.iter().any(|uid| is_valid_id(uid) && !local.contains(uid)) {
-            self.progress.skipped(MEMBERS_MISSING, &channel.id);
+            self.progress.record_skipped(MEMBERS_MISSING, &channel.id);
         }
         Ok(())
     }
@@ -164,8 +164,8 @@ impl ImportRun {
                 break;
             }
         }
-        if let Some((channel, kind)) = mismatch {
-            self.progress.skipped(UNREAD_MISMATCH, &format!("{uid} in {channel} (type {kind})"));
+        if let Some((channel, channel_type)) = mismatch {
+            self.progress.record_skipped(UNREAD_MISMATCH, &format!("{uid} in {channel} (type {channel_type})"));
         }
         self.progress.add_done(1);
         Ok(())
@@ -217,12 +217,13 @@ impl ImportRun {
             rows.iter().filter_map(|row| row.channel.as_ref()).map(|channel| (&*channel.id, channel.r#type)).collect();
         let missing: Vec<(&SourceChannelKey, &ReadState)> =
             remote.iter().filter(|(key, _)| !local.contains_key(*key)).collect();
-        let channel = |(id, kind): &SourceChannelKey| {
-            let id = if ChannelType(*kind) == ChannelType::PERSON { person_channel_id(uid, id) } else { id.clone() };
-            pb::ChannelRef { id, r#type: (*kind).into() }
+        let channel = |(id, channel_type): &SourceChannelKey| {
+            let id =
+                if ChannelType(*channel_type) == ChannelType::PERSON { person_channel_id(uid, id) } else { id.clone() };
+            pb::ChannelRef { id, r#type: (*channel_type).into() }
         };
         let channels: Vec<pb::ChannelRef> = missing.iter().map(|(key, _)| channel(key)).collect();
-        let heads = self.target.log_heads(channels.clone()).await?;
+        let heads = self.target.channel_heads(channels.clone()).await?;
         let mismatch = missing.into_iter().zip(channels.iter().zip(heads)).find(|((_, state), (channel, head))| {
             head.seq == state.last_seq && !stored.contains(&(&*channel.id, channel.r#type))
         });

@@ -38,9 +38,9 @@ use wk_telemetry::IntCounter;
 
 use super::pages::lang::Lang;
 use crate::limits::{ALERT_BACKOFF, HISTORY_INTERVAL};
-use message::Sender;
+use message::AlertContext;
 use source::CheckResult;
-pub use source::Source;
+pub use source::ProblemSource;
 use tracker::ProblemTracker;
 
 /// Sends alerts to the configured receivers. Clones share the state.
@@ -52,14 +52,14 @@ struct Inner {
     receivers: Vec<Receiver>,
     /// Problems shorter than this are not reported.
     min_duration: Duration,
-    sender: Sender,
+    context: AlertContext,
     /// File with the state of the tracker.
     state_file: PathBuf,
     tracker: Mutex<ProblemTracker>,
     /// Held while the file is written.
     write_lock: tokio::sync::Mutex<()>,
     /// Changes after each check of the node.
-    checks: watch::Sender<()>,
+    check_done: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -99,11 +99,11 @@ impl Alerts {
         Self(Arc::new(Inner {
             receivers: settings.receivers.iter().map(receiver).collect(),
             min_duration: settings.after,
-            sender: Sender::new(t, config),
+            context: AlertContext::new(t, config),
             state_file,
             tracker: Mutex::default(),
             write_lock: tokio::sync::Mutex::default(),
-            checks: watch::Sender::default(),
+            check_done: watch::Sender::default(),
         }))
     }
 
@@ -114,13 +114,13 @@ impl Alerts {
 
     /// Sends alerts for ever, beginning with the state of the last process. Cancel-safe: an alert that is not yet saved
     /// as sent is sent again. `failures` counts failed messages.
-    pub async fn run(self, source: Source, failures: IntCounter) {
+    pub async fn run(self, source: ProblemSource, failures: IntCounter) {
         let (inner, state_file) = (&*self.0, self.0.state_file.clone());
         let loaded = tokio::task::spawn_blocking(move || state_file::read::<ProblemTracker>(&state_file)).await;
         let mut tracker = loaded.ok().flatten().unwrap_or_default();
         tracker.resume(
             unix_ms(),
-            inner.sender.node(),
+            inner.context.node(),
             inner.receivers.iter().map(|receiver| receiver.settings.name.clone()).collect(),
         );
         *inner.tracker.lock() = tracker;
@@ -133,31 +133,31 @@ impl Alerts {
 }
 
 impl Inner {
-    async fn watch_problems(&self, source: &Source) {
+    async fn watch_problems(&self, source: &ProblemSource) {
         let mut tick = interval(self.min_duration.min(HISTORY_INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let Some(CheckResult { problems, is_complete }) = source.check(self.sender.t).await else { continue };
+            let Some(CheckResult { problems, is_complete }) = source.check(self.context.t).await else { continue };
             let changed = self.tracker.lock().update(unix_ms(), problems, is_complete, self.min_duration_ms());
             if changed {
                 self.save().await;
             }
-            self.checks.send_replace(());
+            self.check_done.send_replace(());
         }
     }
 
     async fn notify_receiver(&self, receiver: &Receiver, failures: &IntCounter) {
         let name = &receiver.settings.name;
-        let mut checks = self.checks.subscribe();
+        let mut check_done = self.check_done.subscribe();
         let mut backoff = ALERT_BACKOFF;
-        while checks.changed().await.is_ok() {
+        while check_done.changed().await.is_ok() {
             let pending = self.tracker.lock().pending_for(name, self.min_duration_ms());
             let Some(pending) = pending else { continue };
-            match self.send(receiver, &message::build_alert(&self.sender, &pending)).await {
-                Ok(missed) => {
-                    if !missed.is_empty() {
-                        tracing::warn!(receiver = name, missed, "an alert did not reach all addresses");
+            match self.send(receiver, &message::build_alert(&self.context, &pending)).await {
+                Ok(undelivered) => {
+                    if !undelivered.is_empty() {
+                        tracing::warn!(receiver = name, missed = undelivered, "an alert did not reach all addresses");
                     }
                     tracing::info!(
                         receiver = name,
@@ -186,7 +186,7 @@ impl Inner {
         let result = send::send(&receiver.settings, message).await;
         let mut state = receiver.state.lock();
         match &result {
-            Ok(missed) => *state = DeliveryState { delivered_ms: unix_ms(), error: missed.clone() },
+            Ok(undelivered) => *state = DeliveryState { delivered_ms: unix_ms(), error: undelivered.clone() },
             Err(err) => state.error.clone_from(err),
         }
         result

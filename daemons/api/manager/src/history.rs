@@ -5,8 +5,8 @@
 
 pub mod disk_usage;
 mod file;
-mod meter;
 mod ring;
+mod sampler;
 pub(crate) mod series;
 
 use std::path::PathBuf;
@@ -17,22 +17,22 @@ use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use wk_base::clock::{millis_i64, unix_ms};
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::monitor::Monitor;
 use wk_config::DiskSpace;
 use wk_proto::gateway::v1::ConnectionsRequest;
 use wk_proto::supervisor::v1::StatusRequest;
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::HISTORY_INTERVAL;
-use crate::pages::control::Control;
+use crate::pages::supervisor_client::SupervisorConnection;
 use disk_usage::disk_usage;
-use file::Store;
-pub(crate) use meter::DROPPED_METRICS;
-use meter::Meter;
-use ring::{COARSE, FINE, Ring, Tier};
-use series::{Series, Values};
+use file::HistoryFile;
+use ring::{COARSE_TIER, FINE_TIER, Ring, Tier};
+pub(crate) use sampler::DROPPED_CONN_METRICS;
+use sampler::Sampler;
+use series::{Series, SeriesValues};
 
 /// Daemons whose metrics are read. Other data comes from the supervisor.
 const SCRAPED_DAEMONS: [Daemon; 3] = [Daemon::Cluster, Daemon::Gateway, Daemon::Api];
@@ -48,9 +48,9 @@ pub struct History(Arc<Mutex<Inner>>);
 struct Inner {
     ring: Ring,
     /// Time of the last row that this process has written. Unit: s since 1970.
-    last_s: u32,
+    last_row_s: u32,
     /// Time of the last row of the previous process. Unit: s since 1970.
-    previous_last_s: u32,
+    previous_last_row_s: u32,
     /// When this process began to record. Unit: ms since 1970.
     started_ms: i64,
 }
@@ -60,7 +60,7 @@ struct Inner {
 pub(crate) struct Window {
     /// Time that each value covers. Unit: s.
     pub(crate) step_s: u32,
-    pub values: Vec<Values>,
+    pub values: Vec<SeriesValues>,
 }
 
 impl Window {
@@ -83,17 +83,17 @@ impl Window {
 
 impl History {
     /// Returns the last values. `None`: they are too old.
-    pub fn latest(&self, now_ms: i64) -> Option<Values> {
+    pub fn latest(&self, now_ms: i64) -> Option<SeriesValues> {
         let inner = self.0.lock();
-        let is_stale = to_seconds(now_ms).abs_diff(inner.last_s) > 3 * FINE.step_s;
-        if is_stale { None } else { inner.ring.get(FINE, inner.last_s) }
+        let is_stale = to_seconds(now_ms).abs_diff(inner.last_row_s) > 3 * FINE_TIER.step_s;
+        if is_stale { None } else { inner.ring.get(FINE_TIER, inner.last_row_s) }
     }
 
     /// Returns when the last values were read, by this process or the previous one. `None`: not recently. Unit: ms
     /// since 1970.
     pub(crate) fn last_sample_ms(&self) -> Option<i64> {
         let inner = self.0.lock();
-        Some(inner.last_s.max(inner.previous_last_s))
+        Some(inner.last_row_s.max(inner.previous_last_row_s))
             .filter(|last_s| *last_s > 0)
             .map(|last_s| i64::from(last_s) * 1000)
     }
@@ -106,13 +106,13 @@ impl History {
     /// Returns at most `count` values for the span of length `span_ms` that ends at `to_ms`.
     pub(crate) fn window(&self, to_ms: i64, span_ms: i64, count: u32) -> Window {
         let (to_s, span_s) = (to_seconds(to_ms), to_seconds(span_ms));
-        let tier: Tier = if span_s <= 6 * 3600 { FINE } else { COARSE };
+        let tier: Tier = if span_s <= 6 * 3600 { FINE_TIER } else { COARSE_TIER };
         let rows_per_step = (span_s / tier.step_s).div_ceil(count).max(1);
         let step_s = rows_per_step * tier.step_s;
         // Steps begin at fixed times, so that the points of a chart shift left over time but keep their values.
         let begin_s = (to_s.saturating_sub(span_s) / step_s + 1) * step_s;
         let rows: Vec<_> = self.0.lock().ring.range(tier, begin_s, to_s).collect();
-        let fold = |rows: &[Option<Values>]| Values::aggregate(rows.iter().flatten());
+        let fold = |rows: &[Option<SeriesValues>]| SeriesValues::aggregate(rows.iter().flatten());
         Window { step_s, values: rows.chunks(rows_per_step as usize).map(fold).collect() }
     }
 }
@@ -123,9 +123,10 @@ fn to_seconds(ms: i64) -> u32 {
 }
 
 /// Returns time and values of the last row. `None`: there is none in the last hour.
-fn last_row(ring: &Ring, now_s: u32) -> Option<(u32, Values)> {
-    let mut times = (0..3600 / FINE.step_s).map(|samples| FINE.row_time(now_s).saturating_sub(samples * FINE.step_s));
-    times.find_map(|at_s| Some((at_s, ring.get(FINE, at_s)?)))
+fn last_row(ring: &Ring, now_s: u32) -> Option<(u32, SeriesValues)> {
+    let mut times = (0..3600 / FINE_TIER.step_s)
+        .map(|steps_back| FINE_TIER.row_time(now_s).saturating_sub(steps_back * FINE_TIER.step_s));
+    times.find_map(|at_s| Some((at_s, ring.get(FINE_TIER, at_s)?)))
 }
 
 /// Records the history.
@@ -134,8 +135,8 @@ pub struct Recorder {
     /// Folder of the ring's file.
     pub folder: PathBuf,
     pub monitor: Arc<dyn Monitor>,
-    pub table: TableWatch,
-    pub control: Control,
+    pub node_table: NodeTableWatch,
+    pub supervisor: SupervisorConnection,
     /// Folders to which the node writes. The first one is the data folder.
     pub disk_folders: Vec<PathBuf>,
 }
@@ -150,25 +151,27 @@ impl Recorder {
     /// Takes and stores a sample every [`HISTORY_INTERVAL`], forever. Cancel-safe: a write that has begun is completed.
     pub async fn run(self) {
         let started = Instant::now();
-        let mut meter = Meter::default();
+        let mut sampler = Sampler::default();
         let folder = self.folder.clone();
-        let Ok((mut store, ring)) = tokio::task::spawn_blocking(move || Store::open(&folder)).await else { return };
+        let Ok((mut store, ring)) = tokio::task::spawn_blocking(move || HistoryFile::open(&folder)).await else {
+            return;
+        };
         let last = last_row(&ring, to_seconds(unix_ms()));
-        meter.previous_clients = last
+        sampler.previous_clients = last
             .map(|(at_s, values)| (values.get(Series::Clients).into(), at_s.into()))
             .filter(|(clients, _): &(f64, f64)| !clients.is_nan());
         *self.history.0.lock() =
-            Inner { ring, last_s: 0, previous_last_s: last.map_or(0, |(at_s, _)| at_s), started_ms: unix_ms() };
+            Inner { ring, last_row_s: 0, previous_last_row_s: last.map_or(0, |(at_s, _)| at_s), started_ms: unix_ms() };
         // Rates need a first value for comparison.
-        self.sample(&mut meter, started).await;
+        self.sample(&mut sampler, started).await;
         let mut disk = [f64::NAN; 3];
-        for sample in 0_u64.. {
+        for sample_index in 0_u64.. {
             let interval_ms = millis_i64(HISTORY_INTERVAL);
             let delay_ms = interval_ms - unix_ms().rem_euclid(interval_ms);
             tokio::time::sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
             let at_s = to_seconds(unix_ms());
-            let mut values = self.sample(&mut meter, started).await;
-            if sample.is_multiple_of(DISK_SAMPLE_INTERVAL) {
+            let mut values = self.sample(&mut sampler, started).await;
+            if sample_index.is_multiple_of(DISK_SAMPLE_INTERVAL) {
                 disk = self.measure_disk().await;
             }
             for (series, bytes) in [Series::NodeDiskUsage, Series::DiskSize, Series::DiskUsed].into_iter().zip(disk) {
@@ -177,7 +180,7 @@ impl Recorder {
             let pending = {
                 let mut inner = self.history.0.lock();
                 let changed = inner.ring.put(at_s, &values);
-                inner.last_s = at_s;
+                inner.last_row_s = at_s;
                 store.pending_writes(&inner.ring, &changed)
             };
             // A disk that hangs delays only the next sample.
@@ -198,31 +201,31 @@ impl Recorder {
         let folders = self.disk_folders.clone();
         let task = tokio::task::spawn_blocking(move || {
             let disk_space = folders.first().and_then(|data_dir| DiskSpace::for_folder(data_dir).ok());
-            let (total_bytes, used_bytes) = (
-                disk_space.as_ref().map(|disk_space| disk_space.total_bytes),
-                disk_space.as_ref().map(|disk_space| disk_space.used_bytes),
-            );
+            let (total_bytes, used_bytes) =
+                (disk_space.as_ref().map(|space| space.total_bytes), disk_space.as_ref().map(|space| space.used_bytes));
             [disk_usage(&folders), total_bytes, used_bytes].map(|bytes| bytes.map_or(f64::NAN, |bytes| bytes as f64))
         });
         task.await.unwrap_or([f64::NAN; 3])
     }
 
-    async fn sample(&self, meter: &mut Meter, started: Instant) -> Values {
-        let mut supervisor = self.control.anonymous_client();
-        let status = timeout(PAGE_DEADLINE, supervisor.status(StatusRequest::default()));
+    async fn sample(&self, sampler: &mut Sampler, started: Instant) -> SeriesValues {
+        let mut supervisor = self.supervisor.anonymous_client();
+        let status = timeout(MANAGER_PAGE_DEADLINE, supervisor.status(StatusRequest::default()));
         let (metrics, status) = join(self.monitor.metrics_for(&SCRAPED_DAEMONS), status).await;
         let status = status.ok().and_then(Result::ok).map(tonic::Response::into_inner);
-        let table = self.table.get();
+        let table = self.node_table.get();
         let alive: Vec<InstanceName> = table.instances().filter(|row| row.is_dialable()).map(|row| row.name).collect();
-        let mut values = meter.sample(&metrics, &alive, status.as_ref(), started.elapsed().as_secs_f64());
+        let mut values = sampler.sample(&metrics, &alive, status.as_ref(), started.elapsed().as_secs_f64());
         if table.rows_on_all_nodes(Daemon::Gateway).any(|(address, _)| !address.is_local()) {
-            let result =
-                timeout(PAGE_DEADLINE, self.monitor.connections(ConnectionsRequest { limit: 1, ..Default::default() }))
-                    .await;
+            let result = timeout(
+                MANAGER_PAGE_DEADLINE,
+                self.monitor.connections(ConnectionsRequest { limit: 1, ..Default::default() }),
+            )
+            .await;
             let gateways = result.ok().and_then(Result::ok);
             let total = gateways.as_ref().map(|gateways| gateways.iter().map(|gateway| f64::from(gateway.total)).sum());
             values.set(Series::ClusterClients, total.unwrap_or(f64::NAN));
-            meter.traffic(&mut values, &gateways.unwrap_or_default(), started.elapsed().as_secs_f64());
+            sampler.add_cluster_traffic(&mut values, &gateways.unwrap_or_default(), started.elapsed().as_secs_f64());
         }
         values
     }

@@ -18,7 +18,7 @@ pub const NAME_SEARCH_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time limit of a search for a message by its id alone. When it is reached, the page offers to continue the search.
 pub const ID_SEARCH_TIMEOUT: Duration = Duration::from_millis(1_500);
 const _: () = assert!(
-    ID_SEARCH_TIMEOUT.as_millis() < wk_business::limits::PAGE_DEADLINE.as_millis(),
+    ID_SEARCH_TIMEOUT.as_millis() < wk_business::limits::MANAGER_PAGE_DEADLINE.as_millis(),
     "the page has time for the answer"
 );
 /// Rows of a list on one page. A link leads to the next ones.

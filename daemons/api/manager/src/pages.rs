@@ -12,7 +12,6 @@ pub mod chart;
 pub mod cluster;
 mod commands;
 pub mod context;
-pub mod control;
 mod exit_reasons;
 pub mod extensions;
 pub mod lang;
@@ -30,6 +29,7 @@ mod restrictions;
 pub mod root_cause;
 mod search;
 pub(crate) mod settings;
+pub mod supervisor_client;
 pub mod timeline;
 pub mod users;
 
@@ -52,14 +52,14 @@ use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 
 use crate::history::History;
 use crate::limits::FORM_BYTES_MAX;
 use context::PageContext;
-use control::Control;
 use overview::state_cache::StateCache;
+use supervisor_client::SupervisorConnection;
 
 /// Content security policy: scripts, styles and images only from this server, and no inline ones. No other site may
 /// frame a page or receive its forms.
@@ -72,17 +72,17 @@ pub struct Pages {
     pub node: Arc<dyn Node>,
     pub monitor: Arc<dyn Monitor>,
     pub config: Arc<Config>,
-    pub node_table: TableWatch,
+    pub node_table: NodeTableWatch,
     pub metrics: ApiMetrics,
     /// Registry of [`Pages::metrics`].
     pub registry: Metrics,
-    pub permits: ReadPermits,
+    pub read_permits: ReadPermits,
     pub plugins: PluginHost,
     pub webhooks: EndpointService,
-    pub sign_in: Arc<Authenticator>,
+    pub authenticator: Arc<Authenticator>,
     pub history: History,
     pub erasures: Erasures,
-    pub control: Control,
+    pub supervisor: SupervisorConnection,
     /// The last state of the node, shared by all viewers.
     pub state_cache: StateCache,
 }
@@ -94,8 +94,8 @@ impl std::fmt::Debug for Pages {
 }
 
 impl Pages {
-    pub fn sources(&self) -> Services<'_> {
-        Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.permits }
+    pub fn services(&self) -> Services<'_> {
+        Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.read_permits }
     }
 }
 

@@ -17,7 +17,7 @@ use super::{Demo, DemoUser};
 const WORD_INTERVAL: Duration = Duration::from_millis(55);
 
 texts! {
-    struct Words;
+    struct Texts;
 
     reply(processes) = "Your question went through {processes} processes and was on disk before I saw it. I am no \
         language model, only a small program of this demo; but my answer travels as theirs do. It is one message that \
@@ -38,7 +38,7 @@ pub(super) async fn start_reply(demo: &Demo, user: &DemoUser, lang: Lang) -> Res
     let message = MessageSend {
         header: SendHeader { red_dot: 1, ..SendHeader::default() },
         is_stream: 1,
-        from_uid: make_id(ASSISTANT, &user.session),
+        from_uid: make_id(ASSISTANT, &user.session_id),
         channel_id: user.uid(),
         channel_type: ChannelType::PERSON.0,
         payload: Blob(br#"{"type":1,"content":""}"#.to_vec()),
@@ -52,7 +52,7 @@ pub(super) async fn start_reply(demo: &Demo, user: &DemoUser, lang: Lang) -> Res
             ));
         }
     };
-    let text = Words(lang).reply(demo.api.table.get().instances().count());
+    let text = Texts(lang).reply(demo.api.node_table.get().instances().count());
     let event = MessageEvent {
         channel_id: message.channel_id,
         channel_type: message.channel_type,
@@ -101,12 +101,12 @@ mod tests {
     #[test]
     fn split_words_preserves_the_text() {
         for lang in [Lang::English, Lang::Chinese] {
-            let text = Words(lang).reply(7);
+            let text = Texts(lang).reply(7);
             assert!(
                 split_words(&text).count() > 30 && split_words(&text).collect::<String>() == text.replace('|', ""),
                 "{text}"
             );
         }
-        assert!(Words(Lang::Chinese).reply(7).replace('|', "").contains("经过了 7 个进程，"));
+        assert!(Texts(Lang::Chinese).reply(7).replace('|', "").contains("经过了 7 个进程，"));
     }
 }

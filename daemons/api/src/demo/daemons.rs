@@ -12,10 +12,10 @@ use futures_util::{SinkExt as _, StreamExt as _, stream};
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_tungstenite::tungstenite::{Error, Message};
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::operators::{Operator, Rights};
 use wk_proto::supervisor::v1::{NamesRequest, SignalRequest};
-use wk_rpc::{RowState, Table, TableWatch};
+use wk_rpc::{NodeTableWatch, RowState, Table};
 use wk_types::{Daemon, Pool};
 
 use super::websocket::{PageSocket, accept_upgrade};
@@ -38,10 +38,11 @@ struct DaemonStatus {
     name: String,
     ready: usize,
     /// Number of processes. 0: all were stopped.
-    of: usize,
+    #[serde(rename = "of")]
+    total: usize,
     /// Duration of the last outage. Unit: ms.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    back_after: Option<u128>,
+    #[serde(rename = "backAfter", skip_serializing_if = "Option::is_none")]
+    outage_ms: Option<u128>,
     #[serde(skip)]
     down_since: Option<Instant>,
 }
@@ -50,26 +51,26 @@ struct DaemonStatus {
 fn daemon_statuses(previous: &[DaemonStatus], table: &Table, now: Instant) -> Vec<DaemonStatus> {
     let status_of = |(i, daemon): (usize, Daemon)| {
         let (ready, total) = table
-            .instances_of(daemon)
+            .local_instances(daemon)
             .fold((0, 0), |(ready, total), row| (ready + usize::from(row.state == RowState::Ready), total + 1));
         let (last, is_all_ready) = (previous.get(i), ready == total && total > 0);
         let (down_since, outage_ms) = match last.and_then(|last| last.down_since) {
             Some(down_since) if is_all_ready => (None, Some((now - down_since).as_millis())),
             Some(down_since) => (Some(down_since), None),
-            None => ((!is_all_ready).then_some(now), last.and_then(|last| last.back_after).filter(|_| is_all_ready)),
+            None => ((!is_all_ready).then_some(now), last.and_then(|last| last.outage_ms).filter(|_| is_all_ready)),
         };
-        DaemonStatus { name: daemon.to_string(), ready, of: total, back_after: outage_ms, down_since }
+        DaemonStatus { name: daemon.to_string(), ready, total, outage_ms, down_since }
     };
     PIPELINE_DAEMONS.into_iter().enumerate().map(status_of).collect()
 }
 
 /// Returns the names of stopped daemons. Nothing restarts them.
 pub(super) fn stopped_daemons(table: &Table) -> String {
-    if table.instances_of(Daemon::Api).next().is_none() {
+    if table.local_instances(Daemon::Api).next().is_none() {
         // The node table has not arrived yet.
         return String::new();
     }
-    let stopped = PIPELINE_DAEMONS.into_iter().filter(|daemon| table.instances_of(*daemon).next().is_none());
+    let stopped = PIPELINE_DAEMONS.into_iter().filter(|daemon| table.local_instances(*daemon).next().is_none());
     stopped.map(|daemon| daemon.to_string()).collect::<Vec<_>>().join(", ")
 }
 
@@ -78,11 +79,11 @@ pub(super) fn stopped_daemons(table: &Table) -> String {
 ///
 /// A plain HTTP request gets the states once. It comes from a page behind a proxy without WebSockets, or from a page of
 /// version 0.1.
-pub(super) async fn watch(State(demo): State<Demo>, _: DemoUser, mut request: Request) -> Response {
-    let mut table = demo.api.table.clone();
+pub(super) async fn watch_statuses(State(demo): State<Demo>, _: DemoUser, mut request: Request) -> Response {
+    let mut table = demo.api.node_table.clone();
     let (response, socket) = match accept_upgrade(&mut request) {
         Ok(upgrade) => upgrade,
-        Err(_) => return single_event(&daemon_statuses(&[], &table.get(), Instant::now())),
+        Err(_) => return single_sse_event(&daemon_statuses(&[], &table.get(), Instant::now())),
     };
     let Ok(permit) = demo.stream_permits.clone().try_acquire_owned() else {
         return StatusCode::TOO_MANY_REQUESTS.into_response();
@@ -99,13 +100,13 @@ pub(super) async fn watch(State(demo): State<Demo>, _: DemoUser, mut request: Re
 }
 
 /// Sends the states as the only event of an `EventSource`.
-fn single_event(statuses: &[DaemonStatus]) -> Response {
+fn single_sse_event(statuses: &[DaemonStatus]) -> Response {
     let event = Event::default().json_data(statuses).unwrap_or_default();
     Sse::new(stream::iter([Ok::<_, Infallible>(event)])).into_response()
 }
 
 /// Sends the states until the page closes the connection.
-async fn stream_statuses(mut socket: PageSocket, table: &mut TableWatch) -> Result<(), Error> {
+async fn stream_statuses(mut socket: PageSocket, table: &mut NodeTableWatch) -> Result<(), Error> {
     let (mut current, mut last_sent) = (table.get(), Vec::new());
     loop {
         let statuses = daemon_statuses(&last_sent, &current, Instant::now());
@@ -116,7 +117,7 @@ async fn stream_statuses(mut socket: PageSocket, table: &mut TableWatch) -> Resu
         }
         // Cancel-safe: a table or message that was not returned is returned again by the next call.
         tokio::select! {
-            table = table.changed() => current = table,
+            changed = table.changed() => current = changed,
             message = socket.next() => match message.transpose()? {
                 None | Some(Message::Close(_)) => return Ok(()),
                 Some(_) => {}
@@ -144,7 +145,7 @@ fn visitor_operator() -> Operator {
 pub(super) async fn revive(State(demo): State<Demo>, user: DemoUser) -> StatusCode {
     let Some(worker) = killable_pool(&demo, &user) else { return StatusCode::FORBIDDEN };
     match timeout(
-        PAGE_DEADLINE,
+        MANAGER_PAGE_DEADLINE,
         demo.supervisor.client_for(&visitor_operator()).reset(NamesRequest { names: vec![worker.to_string()] }),
     )
     .await
@@ -170,7 +171,7 @@ pub(super) async fn kill(State(demo): State<Demo>, user: DemoUser) -> Response {
         supervisor.reset(NamesRequest { names: names.clone() }).await?;
         supervisor.signal(SignalRequest { names, signal: 9, back_after_ms: Some(seconds * 1000) }).await
     };
-    match timeout(PAGE_DEADLINE, kill_request).await {
+    match timeout(MANAGER_PAGE_DEADLINE, kill_request).await {
         Ok(Ok(reply)) if reply.get_ref().code == 0 => StatusCode::NO_CONTENT.into_response(),
         failure => {
             tracing::warn!(?failure, %worker, "cannot kill a worker for a visitor of the demo");
@@ -201,7 +202,7 @@ mod tests {
             statuses
                 .iter()
                 .find(|status| status.name == "worker.channel")
-                .map(|status| (status.ready, status.of, status.back_after))
+                .map(|status| (status.ready, status.total, status.outage_ms))
         };
         let ready = daemon_statuses(&[], &table(&[(name, State::Ready)]), now);
         assert_eq!(channel_worker(&ready), Some((1, 1, None)));

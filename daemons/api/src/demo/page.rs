@@ -29,7 +29,7 @@ const ASSETS: &[Asset] = &[
 ];
 
 texts! {
-    struct Words;
+    struct Texts;
 
     demo_title = "Chat demo", "聊天演示";
     demo_lead = "An instant-messaging server, and two people who use it. Write, then take parts of it away.",
@@ -87,7 +87,7 @@ texts! {
 #[derive(Template)]
 #[template(path = "demo.html")]
 struct DemoPage<'a> {
-    t: Words,
+    t: Texts,
     visitor: &'a RequestInfo,
     /// Addresses of the gateway for pages without and with TLS. Empty: the page uses the relay on this port.
     ws_url: &'a str,
@@ -147,7 +147,7 @@ pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body:
         !config.is_release_mode && config.manager_token.is_empty() && (is_local_visitor || !api_url.contains("//127."));
     let docs_url = if has_public_docs { format!("{api_url}/docs/") } else { String::new() };
     let page = DemoPage {
-        t: Words(visitor.t),
+        t: Texts(visitor.t),
         visitor: &visitor,
         ws_url: &ws_url,
         wss_url,

@@ -10,7 +10,7 @@ use crate::limits::{DEMO_BIND_RETRY_DELAYS, DEMO_BIND_WARN_AFTER};
 ///
 /// # Cancel safety
 /// Dropping the future closes the port.
-pub(crate) async fn open(addr: Option<SocketAddr>) -> TcpListener {
+pub(crate) async fn bind_with_retry(addr: Option<SocketAddr>) -> TcpListener {
     let Some(addr) = addr else { return std::future::pending().await };
     let (started, (mut delay, long_delay), mut has_warned) = (Instant::now(), DEMO_BIND_RETRY_DELAYS, false);
     loop {
@@ -36,14 +36,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn open_retries_until_port_is_free() {
+    async fn bind_retries_until_port_is_free() {
         let reserved = wk_testkit::reserved_port::ReservedPort::new().unwrap();
         let addr = reserved.addr();
-        let occupant = TcpListener::bind(addr).unwrap();
-        let opened = tokio::spawn(open(Some(addr)));
+        let other_listener = TcpListener::bind(addr).unwrap();
+        let opened = tokio::spawn(bind_with_retry(Some(addr)));
         sleep(DEMO_BIND_WARN_AFTER * 3).await;
         assert!(!opened.is_finished());
-        drop(occupant);
+        drop(other_listener);
         assert_eq!(opened.await.unwrap().local_addr().unwrap(), addr);
     }
 }

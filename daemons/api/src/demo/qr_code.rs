@@ -19,7 +19,7 @@ pub(super) async fn render(State(demo): State<Demo>, user: DemoUser, request: Re
         &parts.headers,
         RequestInfo::from_parts(&parts, &demo.api.config.proxies).is_https,
         user.role,
-        &demo.session_key(&user.session),
+        &demo.session_key(&user.session_id),
     );
     let Some(code) = url.and_then(|url| QrCode::new(url).ok()) else { return StatusCode::BAD_REQUEST.into_response() };
     let image = code.render::<svg::Color<'_>>().min_dimensions(SIDE_PIXELS_MIN, SIDE_PIXELS_MIN).build();

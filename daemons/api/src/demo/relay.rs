@@ -26,24 +26,25 @@ type GatewaySocket = WebSocketStream<TcpStream>;
 
 /// Accepts the page's WebSocket and opens one to the gateway.
 pub(super) async fn open(State(demo): State<Demo>, user: DemoUser, mut request: Request) -> Response {
-    let (response, page) = match accept_upgrade(&mut request) {
+    let (response, page_socket) = match accept_upgrade(&mut request) {
         Ok(upgrade) => upgrade,
         Err(status) => return status.into_response(),
     };
     let Ok(permit) = demo.relay_permits.clone().try_acquire_owned() else {
         return StatusCode::TOO_MANY_REQUESTS.into_response();
     };
-    let gateway = match timeout(DEMO_DIAL_DEADLINE, dial(demo.config.gateway, demo.config.needs_proxy_header)).await {
-        Ok(Ok(gateway)) => gateway,
-        failure => {
-            tracing::warn!(err = ?failure.err(), "the demo cannot connect to the gateway");
-            return StatusCode::BAD_GATEWAY.into_response();
-        }
-    };
+    let gateway_socket =
+        match timeout(DEMO_DIAL_DEADLINE, dial(demo.config.gateway, demo.config.needs_proxy_header)).await {
+            Ok(Ok(gateway_socket)) => gateway_socket,
+            failure => {
+                tracing::warn!(err = ?failure.err(), "the demo cannot connect to the gateway");
+                return StatusCode::BAD_GATEWAY.into_response();
+            }
+        };
     let stop = demo.stop.clone();
     demo.tasks.spawn(async move {
         let _permit = permit;
-        let relayed = async { relay(page.await?, gateway, &user.session).await };
+        let relayed = async { relay(page_socket.await?, gateway_socket, &user.session_id).await };
         if let Some(Err(err)) = stop.run_until_cancelled(relayed).await {
             tracing::debug!(%err, "a relayed connection of the demo ended");
         }
@@ -51,24 +52,26 @@ pub(super) async fn open(State(demo): State<Demo>, user: DemoUser, mut request: 
     response
 }
 
-async fn dial(gateway_socket: SocketAddr, use_proxy_header: bool) -> Result<GatewaySocket, Error> {
-    let mut stream = TcpStream::connect(gateway_socket).await?;
+async fn dial(gateway_addr: SocketAddr, use_proxy_header: bool) -> Result<GatewaySocket, Error> {
+    let mut stream = TcpStream::connect(gateway_addr).await?;
     stream.set_nodelay(true)?;
     if use_proxy_header {
         stream.write_all(b"PROXY UNKNOWN\r\n").await?;
     }
-    Ok(client_async_with_config(format!("ws://{gateway_socket}/"), stream, None).await?.0)
+    Ok(client_async_with_config(format!("ws://{gateway_addr}/"), stream, None).await?.0)
 }
 
 /// Relays messages in both directions until one side closes the connection, or the page is idle for too long.
-async fn relay(mut page: PageSocket, mut gateway_socket: GatewaySocket, session_id: &str) -> Result<(), Error> {
-    let first = timeout(DEMO_DIAL_DEADLINE, page.next()).await.ok().flatten().transpose()?;
-    let Some(login) = first.and_then(|first| checked_login(&first, session_id)) else { return page.close(None).await };
+async fn relay(mut page_socket: PageSocket, mut gateway_socket: GatewaySocket, session_id: &str) -> Result<(), Error> {
+    let first = timeout(DEMO_DIAL_DEADLINE, page_socket.next()).await.ok().flatten().transpose()?;
+    let Some(login) = first.and_then(|first| checked_login(&first, session_id)) else {
+        return page_socket.close(None).await;
+    };
     gateway_socket.send(login).await?;
     loop {
         // Cancel-safe: a message that was not returned stays in its stream.
         let (message, from_page) = tokio::select! {
-            message = timeout(DEMO_RELAY_IDLE_TIMEOUT, page.next()) => (message, true),
+            message = timeout(DEMO_RELAY_IDLE_TIMEOUT, page_socket.next()) => (message, true),
             message = gateway_socket.next() => (Ok(message), false),
         };
         let Ok(Some(message)) = message else { break };
@@ -79,11 +82,11 @@ async fn relay(mut page: PageSocket, mut gateway_socket: GatewaySocket, session_
                 timeout(DEMO_RELAY_IDLE_TIMEOUT, gateway_socket.send(message)).await.map_err(io::Error::from)??
             }
             (message, false) => {
-                timeout(DEMO_RELAY_IDLE_TIMEOUT, page.send(message)).await.map_err(io::Error::from)??
+                timeout(DEMO_RELAY_IDLE_TIMEOUT, page_socket.send(message)).await.map_err(io::Error::from)??
             }
         }
     }
-    let (page_closed, gateway_closed) = tokio::join!(page.close(None), gateway_socket.close(None));
+    let (page_closed, gateway_closed) = tokio::join!(page_socket.close(None), gateway_socket.close(None));
     page_closed.and(gateway_closed)
 }
 

@@ -14,8 +14,8 @@ use serde::Serialize;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
 use wk_business::dto::{
-    ChannelName, ConversationsOfChannels, CountReaders, Decode, MessageSync, MessageUpdate, MessageUpdates, SetUnread,
-    decode,
+    CountReaders, Decode, ListUpdatesRequest, MessageSync, MessageUpdate, RequestedChannel, SetUnread,
+    SyncByChannelsRequest, decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
@@ -29,9 +29,9 @@ use wk_types::demo::{NAMES, SESSION_DIGITS, make_id};
 
 use super::daemons::stopped_daemons;
 use super::sessions::{AddError, visitor_key};
-use super::users::{ASSISTANT, TEAM, create_users};
+use super::users::{ASSISTANT, GROUP_NAME, create_users};
 use super::{Demo, DemoUser, assistant};
-use crate::http::status::Phase;
+use crate::http::readiness::Phase;
 use crate::limits::{DEMO_FRAME_BYTES_MAX, DEMO_HISTORY_MAX, DEMO_SESSION_TTL_S};
 
 type HandlerResult = Result<Response, ApiError>;
@@ -51,11 +51,11 @@ pub(super) async fn create_session(State(demo): State<Demo>, request: Request) -
     if parts.headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin") {
         return Ok(StatusCode::FORBIDDEN.into_response());
     }
-    let stopped = stopped_daemons(&demo.api.table.get());
+    let stopped = stopped_daemons(&demo.api.node_table.get());
     if !stopped.is_empty() {
         return Ok((StatusCode::FAILED_DEPENDENCY, stopped).into_response());
     }
-    if demo.api.gate.phase() != Phase::Open {
+    if demo.api.request_gate.phase() != Phase::Open {
         return Err(ApiError::Unavailable("server is starting"));
     }
     let mut random = [0; SESSION_DIGITS / 2];
@@ -92,13 +92,13 @@ fn disk_full() -> Response {
 }
 
 /// Returns the channel of this user with `peer`.
-fn channel_with(user: &DemoUser, peer: &str) -> ChannelName {
-    let kind = if peer == TEAM { ChannelType::GROUP } else { ChannelType::PERSON };
-    ChannelName { channel_id: make_id(peer, &user.session), channel_type: kind.0 }
+fn channel_with(user: &DemoUser, peer: &str) -> RequestedChannel {
+    let channel_type = if peer == GROUP_NAME { ChannelType::GROUP } else { ChannelType::PERSON };
+    RequestedChannel { channel_id: make_id(peer, &user.session_id), channel_type: channel_type.0 }
 }
 
 /// Returns the channel that a request names.
-fn requested_channel(user: &DemoUser) -> Result<ChannelName, ApiError> {
+fn requested_channel(user: &DemoUser) -> Result<RequestedChannel, ApiError> {
     let peer = NAMES.into_iter().find(|peer| *peer == user.param("with") && *peer != user.role);
     peer.map(|peer| channel_with(user, peer)).ok_or(ApiError::bad_request("with: ann, ben, team or assistant"))
 }
@@ -106,7 +106,7 @@ fn requested_channel(user: &DemoUser) -> Result<ChannelName, ApiError> {
 /// Returns all conversations with their newest messages and unread counts.
 pub(super) async fn conversations(State(demo): State<Demo>, user: DemoUser) -> HandlerResult {
     let channels = NAMES.into_iter().filter(|peer| *peer != user.role).map(|peer| channel_with(&user, peer)).collect();
-    let request = ConversationsOfChannels { uid: user.uid(), channels, msg_count: DEMO_HISTORY_MAX / 2 };
+    let request = SyncByChannelsRequest { uid: user.uid(), channels, msg_count: DEMO_HISTORY_MAX / 2 };
     Ok(json_response(
         StatusCode::OK,
         &conversations::sync_channels(&*demo.api.node, &demo.api.read_permits, request).await?,
@@ -115,7 +115,7 @@ pub(super) async fn conversations(State(demo): State<Demo>, user: DemoUser) -> H
 
 /// Returns messages from a sequence on, oldest first.
 pub(super) async fn history(State(demo): State<Demo>, user: DemoUser) -> HandlerResult {
-    let ChannelName { channel_id, channel_type } = requested_channel(&user)?;
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
     let request = MessageSync {
         login_uid: user.uid(),
         channel_id,
@@ -135,13 +135,13 @@ pub(super) async fn mark_read(State(demo): State<Demo>, user: DemoUser) -> Handl
 
 /// Like [`mark_read`], for the assistant in the group.
 pub(super) async fn mark_read_by_assistant(State(demo): State<Demo>, user: DemoUser) -> HandlerResult {
-    read_up_to(&demo, make_id(ASSISTANT, &user.session), channel_with(&user, TEAM), &user).await
+    read_up_to(&demo, make_id(ASSISTANT, &user.session_id), channel_with(&user, GROUP_NAME), &user).await
 }
 
 async fn read_up_to(
     demo: &Demo,
     uid: String,
-    ChannelName { channel_id, channel_type }: ChannelName,
+    RequestedChannel { channel_id, channel_type }: RequestedChannel,
     user: &DemoUser,
 ) -> HandlerResult {
     let request =
@@ -159,7 +159,7 @@ async fn decode_body<T: Decode>(body: Body) -> Result<T, ApiError> {
 
 /// `POST /message/update`: edits or recalls one of the user's own messages.
 pub(super) async fn update_message(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let (ChannelName { channel_id, channel_type }, uid) = (requested_channel(&user)?, user.uid());
+    let (RequestedChannel { channel_id, channel_type }, uid) = (requested_channel(&user)?, user.uid());
     let request = MessageUpdate { login_uid: uid.clone(), channel_id, channel_type, ..decode_body(body).await? };
     let author = Author { uid: &uid, edit_window: Duration::from_secs(DEMO_SESSION_TTL_S.unsigned_abs()) };
     Ok(json_response(
@@ -170,15 +170,15 @@ pub(super) async fn update_message(State(demo): State<Demo>, user: DemoUser, bod
 
 /// `POST /channel/messageupdates`: returns the messages that were edited after a cursor.
 pub(super) async fn list_updates(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let ChannelName { channel_id, channel_type } = requested_channel(&user)?;
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
     let request =
-        MessageUpdates { login_uid: user.uid(), channel_id, channel_type, limit: 0, ..decode_body(body).await? };
+        ListUpdatesRequest { login_uid: user.uid(), channel_id, channel_type, limit: 0, ..decode_body(body).await? };
     Ok(json_response(StatusCode::OK, &edits::list(&*demo.api.node, request).await?))
 }
 
 /// `POST /message/readers`: counts the readers of messages.
 pub(super) async fn count_readers(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let ChannelName { channel_id, channel_type } = requested_channel(&user)?;
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
     let request = CountReaders { login_uid: user.uid(), channel_id, channel_type, ..decode_body(body).await? };
     Ok(json_response(StatusCode::OK, &conversations::readers::count_readers(&*demo.api.node, request).await?))
 }

@@ -95,7 +95,7 @@ impl Sessions {
                 return Err(AddError::TotalLimit);
             }
             if visitor.is_some()
-                && sessions.values().filter(|sessions| sessions.visitor == visitor).count() >= DEMO_VISITOR_SESSIONS_MAX
+                && sessions.values().filter(|session| session.visitor == visitor).count() >= DEMO_VISITOR_SESSIONS_MAX
             {
                 return Err(AddError::VisitorLimit);
             }
@@ -113,7 +113,7 @@ impl Sessions {
     /// # Errors
     /// The file cannot be read or written.
     pub(super) fn expire(&self, id: &str) -> io::Result<()> {
-        self.update(|sessions| sessions.get_mut(id).into_iter().for_each(|sessions| sessions.created_at_s = 0))
+        self.update(|sessions| sessions.get_mut(id).into_iter().for_each(|session| session.created_at_s = 0))
     }
 
     /// Removes a session after its users were removed.
@@ -131,7 +131,7 @@ impl Sessions {
         let sessions = self.by_id.lock();
         sessions
             .iter()
-            .filter(|(_, sessions)| now_s >= sessions.created_at_s + DEMO_SESSION_TTL_S)
+            .filter(|(_, session)| now_s >= session.created_at_s + DEMO_SESSION_TTL_S)
             .map(|(id, _)| id.clone())
             .collect()
     }
@@ -165,7 +165,7 @@ impl Sessions {
             let result = mutate(&mut sessions);
             (
                 result,
-                sessions.iter().map(|(id, sessions)| format!("{id} {}\n", sessions.created_at_s)).collect::<String>(),
+                sessions.iter().map(|(id, session)| format!("{id} {}\n", session.created_at_s)).collect::<String>(),
             )
         };
         file::replace(&self.file, MODE_DEFAULT, text)?;
@@ -178,11 +178,11 @@ impl Sessions {
             Err(err) if err.kind() == io::ErrorKind::NotFound => String::new(),
             text => text?,
         };
-        let line = |line: &str| {
+        let parse_line = |line: &str| {
             let (id, created_at) = line.split_once(' ').unwrap_or_default();
             Some((id.to_owned(), created_at.parse::<i64>().ok_or_report(Damaged::File, self.file.display())?))
         };
-        Ok(text.lines().filter_map(line).collect())
+        Ok(text.lines().filter_map(parse_line).collect())
     }
 }
 

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::infra::text::constant_time_eq;
 use wk_business::operators::Rights;
-use wk_business::operators::rights::{may_expose_texts, written_manager_resource, written_resource};
+use wk_business::operators::rights::{may_expose_messages, written_manager_resource, written_resource};
 use wk_config::Secret;
 
 use crate::http::cross_origin::is_forbidden_origin;
@@ -28,7 +28,7 @@ pub fn is_probe(path: &str) -> bool {
 
 /// Name of the operator whose token was in a request.
 #[derive(Debug, Clone)]
-pub struct Caller(pub Arc<str>);
+pub struct OperatorName(pub Arc<str>);
 
 /// Marks a request of another process of this node, which needs no token. Requests from the network never have it.
 #[derive(Debug, Clone, Copy)]
@@ -99,9 +99,9 @@ fn has_basic_auth_token(headers: &HeaderMap, token: &Secret) -> bool {
 /// Sets the rights of a request on the business port: a session token gives the rights of its owner, the manager token
 /// those of a backend.
 pub async fn identify_caller(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let rights = match api.sign_in.verify_token(&session_token(&request)) {
+    let rights = match api.authenticator.verify_token(&session_token(&request)) {
         Ok(operator) => {
-            request.extensions_mut().insert(Caller(operator.name));
+            request.extensions_mut().insert(OperatorName(operator.name));
             operator.rights
         }
         Err(_) if api.config.manager_token.is_empty() => Rights::default(),
@@ -123,9 +123,9 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
         if token.is_empty() && !request.headers().contains_key(header::AUTHORIZATION) {
             return unauthorized("Authorization header is required");
         }
-        match api.sign_in.verify_token(&token) {
+        match api.authenticator.verify_token(&token) {
             Ok(operator) => {
-                request.extensions_mut().insert(Caller(operator.name));
+                request.extensions_mut().insert(OperatorName(operator.name));
                 operator.rights
             }
             Err(err) => return unauthorized(&err.to_string()),
@@ -134,7 +134,7 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
     let path = request.uri().path();
     let changed_resource = written_manager_resource(request.method(), path);
     if changed_resource.is_some_and(|resource| !rights.can_write(resource))
-        || may_expose_texts(path) && !rights.can_read_texts()
+        || may_expose_messages(path) && !rights.can_read_messages()
     {
         return ApiError::Forbidden.into_response();
     }
@@ -143,7 +143,7 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
 }
 
 /// Refuses changes on the business port for which the caller has no right.
-pub async fn require_right(request: Request, next: Next) -> Response {
+pub async fn require_write_right(request: Request, next: Next) -> Response {
     let rights = request.extensions().get::<Rights>();
     let is_forbidden = written_resource(request.method(), request.uri().path())
         .is_some_and(|resource| !rights.is_some_and(|rights| rights.can_write(resource)));

@@ -23,7 +23,7 @@ pub(crate) fn is_forbidden_origin(request: &Request, allowed: &[String]) -> bool
 fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[String]) -> bool {
     let header_text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("null"));
     let Some(origin) = header_text(header::ORIGIN) else { return false };
-    let origin_host = authority(origin);
+    let origin_host = parse_authority(origin);
     // An entry without a scheme allows both.
     let without_scheme = origin.split_once("://").map_or(origin, |(_, rest)| rest);
     let is_listed = |entry: &String| {
@@ -35,9 +35,11 @@ fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[Stri
         return false;
     }
     // A page of the API itself, such as its description. A proxy may have removed the port from `Host`.
-    let is_same_origin = origin_host
-        .zip(header_text(header::HOST).and_then(authority))
-        .is_some_and(|(origin_host, api)| origin_host.0 == api.0 && (api.1.is_none() || origin_host.1 == api.1));
+    let is_same_origin = origin_host.zip(header_text(header::HOST).and_then(parse_authority)).is_some_and(
+        |(origin_host, request_host)| {
+            origin_host.0 == request_host.0 && (request_host.1.is_none() || origin_host.1 == request_host.1)
+        },
+    );
     // On loopback, such a name has been pointed to this machine (DNS rebinding). From other addresses that cannot be
     // told.
     !is_same_origin || peer.is_some_and(|peer| peer.to_canonical().is_loopback())
@@ -45,7 +47,7 @@ fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[Stri
 
 /// Returns the host and port of `http://host:port` or `host:port`. `None`: there is none, as in `null`, the origin of a
 /// file.
-fn authority(address: &str) -> Option<(String, Option<u16>)> {
+fn parse_authority(address: &str) -> Option<(String, Option<u16>)> {
     let uri: Uri =
         if address.contains("://") { address.parse().ok()? } else { format!("http://{address}").parse().ok()? };
     uri.host().filter(|host| *host != "null").map(|host| (host.to_ascii_lowercase(), uri.port_u16()))

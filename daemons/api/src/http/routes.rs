@@ -1,5 +1,5 @@
 //! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their
-//! middleware is in [`mod@before`].
+//! middleware is in [`layers`].
 
 mod audit;
 mod body;
@@ -46,25 +46,25 @@ use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
 use wk_manager::history::History;
-use wk_manager::pages::control::Control;
 use wk_manager::pages::overview::state_cache::StateCache;
+use wk_manager::pages::supervisor_client::SupervisorConnection;
 use wk_manager::pages::{self, Pages};
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
 use crate::http::auth;
-use crate::http::status::AdmissionGate;
+use crate::http::readiness::RequestGate;
 pub(crate) use body::drain_body;
 use body::{Utf8Body, parse_body, parse_or_malformed};
 
 /// State of the handlers. Each request clones it several times, so it has a single reference count.
 #[derive(Debug, Clone)]
-pub struct Api(Arc<Shared>);
+pub struct Api(Arc<ApiState>);
 
 /// Parts of [`Api`].
 #[derive(Clone)]
-pub struct Shared {
+pub struct ApiState {
     /// Access to the other daemons.
     pub node: Arc<dyn Node>,
     /// Processes and connections, for operators.
@@ -72,21 +72,21 @@ pub struct Shared {
     /// Settings.
     pub config: Arc<Config>,
     /// Tells whether requests are accepted.
-    pub gate: AdmissionGate,
+    pub request_gate: RequestGate,
     /// The node table, for `/readyz` and the metrics of other daemons.
-    pub table: TableWatch,
+    pub node_table: NodeTableWatch,
     /// Metrics of this daemon.
     pub metrics: ApiMetrics,
-    /// Registry behind [`Shared::metrics`].
+    /// Registry behind [`ApiState::metrics`].
     pub registry: Metrics,
     /// Name of this instance.
     pub instance: InstanceName,
     /// Limits for requests in flight.
     pub request_limits: layers::RequestLimits,
     /// Threads for requests that may take long.
-    pub threads: ThreadPool,
+    pub thread_pool: ThreadPool,
     /// Reads members from the backend before users read a channel. `None`: `datasource.pull` is not set.
-    pub reader_pulls: Option<Arc<OnReadPuller>>,
+    pub member_puller: Option<Arc<OnReadPuller>>,
     /// Permits for reads of conversations.
     pub read_permits: ReadPermits,
     /// Plugins of this node.
@@ -94,74 +94,77 @@ pub struct Shared {
     /// Webhook endpoints, for operators.
     pub webhooks: EndpointService,
     /// Sign-in of operators.
-    pub sign_in: Arc<Authenticator>,
+    pub authenticator: Arc<Authenticator>,
     /// History of the node, for charts.
-    pub history: History,
+    pub metrics_history: History,
     /// Erasures of users.
     pub(crate) erasures: Erasures,
 }
 
-impl From<Shared> for Api {
-    fn from(shared: Shared) -> Self {
-        Self(Arc::new(shared))
+impl From<ApiState> for Api {
+    fn from(state: ApiState) -> Self {
+        Self(Arc::new(state))
     }
 }
 
 impl Deref for Api {
-    type Target = Shared;
+    type Target = ApiState;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &ApiState {
         &self.0
     }
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for ApiState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("instance", &self.instance).field("gate", &self.gate).finish_non_exhaustive()
+        f.debug_struct("ApiState")
+            .field("instance", &self.instance)
+            .field("request_gate", &self.request_gate)
+            .finish_non_exhaustive()
     }
 }
 
 impl Api {
     /// Returns the state that the pages need.
     pub(crate) fn pages(&self, runtime_dir: &Path) -> Pages {
-        let Shared {
+        let ApiState {
             node,
             monitor,
             config,
-            table,
+            node_table,
             metrics,
             registry,
             read_permits,
             plugins,
             webhooks,
-            sign_in,
-            history,
+            authenticator,
+            metrics_history: history,
             erasures,
             ..
-        } = Shared::clone(self);
-        let (control, state_cache) = (Control::new(runtime_dir), StateCache::default());
+        } = ApiState::clone(self);
+        let (supervisor, state_cache) = (SupervisorConnection::new(runtime_dir), StateCache::default());
         Pages {
             node,
             monitor,
             config,
-            node_table: table,
+            node_table,
             metrics,
             registry,
-            permits: read_permits,
+            read_permits,
             plugins,
             webhooks,
-            sign_in,
+            authenticator,
             history,
             erasures,
-            control,
+            supervisor,
             state_cache,
         }
     }
 
     /// Returns the parts that erasures use.
-    pub(crate) fn erasure_context(&self) -> ErasureServices {
-        let Shared { node, monitor, config, read_permits, sign_in, .. } = Shared::clone(self);
-        ErasureServices { node, monitor, config, permits: read_permits, audit_log: sign_in.audit_log.clone() }
+    pub(crate) fn erasure_services(&self) -> ErasureServices {
+        let ApiState { node, monitor, config, read_permits, authenticator, .. } = ApiState::clone(self);
+        ErasureServices { node, monitor, config, permits: read_permits, audit_log: authenticator.audit_log.clone() }
     }
 }
 
@@ -186,7 +189,7 @@ pub fn business_router(api: Api) -> Router {
     let router = router.with_state(api.clone()).merge(docs::router(document, api.config.is_release_mode));
     let unmatched = move |method: Method, uri: Uri| std::future::ready(route_table.redirect_or_404(&method, &uri));
     let router = router.fallback(unmatched).method_not_allowed_fallback(not_found);
-    with_middleware(router.layer(middleware::from_fn_with_state(api.clone(), layers::offload)), &api)
+    with_middleware(router.layer(middleware::from_fn_with_state(api.clone(), layers::offload_to_pool)), &api)
 }
 
 /// All routes of the OpenAPI document.
@@ -205,7 +208,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(user::mute))
         .routes(routes!(user::unmute))
         .routes(routes!(user::bans))
-        .routes(routes!(user::erase, user::erased))
+        .routes(routes!(user::erase, user::erasure_report))
         .routes(routes!(user::systemuids_add))
         .routes(routes!(user::systemuids_remove))
         .routes(routes!(user::systemuids))
@@ -217,7 +220,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(channel::subscriber_add))
         .routes(routes!(channel::subscriber_remove))
         .routes(routes!(channel::subscriber_remove_all))
-        .routes(routes!(channel::temporary))
+        .routes(routes!(channel::set_temp_members))
         .routes(routes!(channel::blacklist_add))
         .routes(routes!(channel::blacklist_set))
         .routes(routes!(channel::blacklist_remove))
@@ -237,7 +240,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(message::last_message))
         .routes(routes!(message::find_all))
         .routes(routes!(message::find_one))
-        .routes(routes!(message::by_number))
+        .routes(routes!(message::find_by_client_msg_no))
         .routes(routes!(edits::update))
         .routes(routes!(edits::list))
         .routes(routes!(message::readers))
@@ -329,7 +332,7 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
         .fallback(not_found)
         .method_not_allowed_fallback(not_found)
         .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(api.clone(), layers::admit))
+        .layer(middleware::from_fn_with_state(api.clone(), layers::enforce_limits_after_auth))
         .layer(middleware::from_fn_with_state(api.clone(), audit::record_change))
         .layer(middleware::from_fn_with_state(api.clone(), auth::require_operator))
         .layer(middleware::from_fn(layers::cors));
@@ -338,7 +341,7 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
         .merge(protected)
         .with_state(api.clone())
         .merge(pages::router(pages))
-        .layer(middleware::from_fn_with_state(api, layers::offload))
+        .layer(middleware::from_fn_with_state(api, layers::offload_to_pool))
         .layer(middleware::from_fn_with_state(metrics, layers::record_metrics))
 }
 
@@ -353,9 +356,9 @@ fn with_middleware(router: Router, api: &Api) -> Router {
     };
     router
         .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(api.clone(), layers::admit))
+        .layer(middleware::from_fn_with_state(api.clone(), layers::enforce_limits_after_auth))
         .layer(middleware::from_fn_with_state(api.clone(), audit::record_change))
-        .layer(middleware::from_fn(auth::require_right))
+        .layer(middleware::from_fn(auth::require_write_right))
         .layer(middleware::from_fn_with_state(api.clone(), auth::identify_caller))
         .layer(middleware::from_fn_with_state(auth_config, auth::require_token))
         .layer(middleware::from_fn(layers::cors))

@@ -75,7 +75,11 @@ impl Conn {
     }
 
     /// Handles the result of a write.
-    fn poll_written(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn handle_write_result(
+        &mut self,
+        cx: &mut Context<'_>,
+        written: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
         let deadline = self.write_deadline();
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -102,7 +106,7 @@ impl Conn {
     }
 
     /// Counts received bytes. False: there are too many large heads.
-    fn on_read(&mut self, bytes: usize) -> bool {
+    fn try_record_read(&mut self, bytes: usize) -> bool {
         if self.slot.state.has_request() {
             self.partial_head = None;
             return true;
@@ -152,7 +156,7 @@ impl AsyncRead for Conn {
         match Pin::new(&mut this.stream).poll_read(cx, buf) {
             Poll::Ready(result) => {
                 this.silent_guard = None;
-                if !this.on_read(buf.filled().len() - filled_before) {
+                if !this.try_record_read(buf.filled().len() - filled_before) {
                     return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
                 }
                 this.reset_timer();
@@ -166,7 +170,7 @@ impl AsyncRead for Conn {
 impl AsyncWrite for Conn {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.poll_written(cx, written)
+        self.handle_write_result(cx, written)
     }
 
     fn poll_write_vectored(
@@ -175,7 +179,7 @@ impl AsyncWrite for Conn {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.poll_written(cx, written)
+        self.handle_write_result(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -77,7 +77,7 @@ impl ConnectionLimit {
             limit: Arc::clone(&self.0),
             accepted_at: Instant::now(),
             last_active: AtomicU64::new(id),
-            trust: AuthFlag::default(),
+            auth_flag: AuthFlag::default(),
             has_request: AtomicBool::new(false),
             has_large_response: AtomicBool::new(false),
             is_write_blocked: AtomicBool::new(false),
@@ -125,7 +125,7 @@ pub(crate) struct ConnState {
     accepted_at: Instant,
     /// Time of the accept or of the last answer, by [`Inner::clock`].
     last_active: AtomicU64,
-    trust: AuthFlag,
+    auth_flag: AuthFlag,
     /// A request is in flight.
     has_request: AtomicBool,
     /// The last answer has at least [`LARGE_RESPONSE_BYTES`] bytes.
@@ -139,7 +139,7 @@ pub(crate) struct ConnState {
 impl ConnState {
     /// Unauthenticated connections first, and idle ones before busy ones.
     fn eviction_order(&self) -> (bool, bool, u64) {
-        (self.trust.is_set(), self.is_busy(), self.last_active.load(Ordering::Relaxed))
+        (self.auth_flag.is_set(), self.is_busy(), self.last_active.load(Ordering::Relaxed))
     }
 
     fn evict(&self) {
@@ -179,11 +179,12 @@ impl ConnState {
         self.last_active.load(Ordering::Relaxed)
     }
 
-    /// Records the start of a request. Its route may [trust](wk_business::client_info::mark_authenticated) the client.
+    /// Records the start of a request. Its route may [mark](wk_business::client_info::mark_authenticated) the client as
+    /// authenticated.
     pub(super) fn begin_request(&self, extensions: &mut Extensions) {
         self.has_request.store(true, Ordering::Relaxed);
-        if !self.trust.is_set() {
-            extensions.insert(self.trust.clone());
+        if !self.auth_flag.is_set() {
+            extensions.insert(self.auth_flag.clone());
         }
     }
 
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn evicts_untrusted_before_trusted_and_idle_before_busy() {
+    async fn evicts_unauthenticated_first_and_idle_before_busy() {
         let limit = ConnectionLimit::new(4, true);
         let mut slots = Vec::new();
         for _ in 0..4 {
@@ -216,10 +217,10 @@ mod tests {
         // 0 is an idle backend, 1 a stranger with a request in flight, 2 a stranger with an answer, 3 a silent
         // connection.
         for (n, slot) in slots.iter().enumerate().take(3) {
-            let mut request = Extensions::new();
-            slot.state.begin_request(&mut request);
+            let mut extensions = Extensions::new();
+            slot.state.begin_request(&mut extensions);
             if n == 0 {
-                mark_authenticated(&request);
+                mark_authenticated(&extensions);
             }
             if n != 1 {
                 slot.state.end_request(0);

@@ -1,6 +1,6 @@
 //! Gives the body of a response to hyper in small chunks. For a connection with TLS, hyper copies each chunk. If a
-//! large response were one chunk, it would be copied whole, and the memory budget of [`wk_business::infra::memory_budget`]
-//! would not count the copy.
+//! large response were one chunk, it would be copied whole, and the memory budget of
+//! [`wk_business::infra::memory_budget`] would not count the copy.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

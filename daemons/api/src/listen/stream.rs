@@ -36,12 +36,12 @@ impl MaybeTlsStream {
     /// Returns the stream for plaintext, after the handshake.
     fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         if let Self::Handshaking(accept) = self {
-            let session = ready!(accept.as_mut().poll(cx)).map_err(|_| io::ErrorKind::TimedOut)??;
-            *self = Self::Tls(Box::new(session));
+            let tls_stream = ready!(accept.as_mut().poll(cx)).map_err(|_| io::ErrorKind::TimedOut)??;
+            *self = Self::Tls(Box::new(tls_stream));
         }
         match self {
             Self::Plain(conn) => Poll::Ready(Ok(Pin::new(conn))),
-            Self::Tls(session) => Poll::Ready(Ok(Pin::new(&mut **session))),
+            Self::Tls(tls_stream) => Poll::Ready(Ok(Pin::new(&mut **tls_stream))),
             Self::Handshaking(_) => Poll::Pending,
         }
     }

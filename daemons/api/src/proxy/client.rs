@@ -26,7 +26,7 @@ use wk_business::limits::REQUESTS_MAX;
 use wk_business::metrics::{ApiMetrics, UnavailableReason};
 use wk_business::sending::new_client_msg_no;
 use wk_rpc::limits::RECONNECT_BACKOFF;
-use wk_rpc::{Row, TableWatch};
+use wk_rpc::{InstanceRow, NodeTableWatch};
 use wk_types::NodeId;
 
 use super::Port;
@@ -124,7 +124,7 @@ impl Proxy {
     ///
     /// # Cancel safety
     /// After a cancellation the last node stays in use.
-    pub async fn track_upstream(&self, mut table: TableWatch) -> Infallible {
+    pub async fn track_upstream(&self, mut table: NodeTableWatch) -> Infallible {
         let mut current = table.get();
         loop {
             self.upstream.send_if_modified(|upstream| upstream.update(Upstream::find_in_table(&current)));
@@ -133,7 +133,7 @@ impl Proxy {
     }
 
     /// Sends waiting requests to the api of this node, because it serves now.
-    pub fn switch_to_local(&self, local_api: &Row) {
+    pub fn switch_to_local(&self, local_api: &InstanceRow) {
         self.upstream.send_if_modified(|upstream| upstream.update(Some((NodeId(0), local_api))));
     }
 

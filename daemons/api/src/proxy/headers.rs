@@ -35,7 +35,11 @@ pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Prepares the headers of a request for the node that serves.
-pub(super) fn prepare_request(headers: &mut HeaderMap, client: SocketAddr, client_msg_no: &str) -> Option<HeaderValue> {
+pub(super) fn prepare_request(
+    headers: &mut HeaderMap,
+    client_addr: SocketAddr,
+    client_msg_no: &str,
+) -> Option<HeaderValue> {
     let is_chunked = headers.contains_key(TRANSFER_ENCODING);
     let upgrade = strip_hop_by_hop(headers);
     if is_chunked {
@@ -47,9 +51,8 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, client: SocketAddr, clien
     for name in [CLIENT_ADDR_HEADER, CLIENT_MSG_NO_HEADER] {
         headers.remove(name);
     }
-    let header_value =
-        |header_value: &str| HeaderValue::try_from(header_value).expect("addresses and numbers are ASCII");
-    headers.insert(CLIENT_ADDR_HEADER, header_value(&client.to_string()));
+    let header_value = |text: &str| HeaderValue::try_from(text).expect("addresses and numbers are ASCII");
+    headers.insert(CLIENT_ADDR_HEADER, header_value(&client_addr.to_string()));
     if !client_msg_no.is_empty() {
         headers.insert(CLIENT_MSG_NO_HEADER, header_value(client_msg_no));
     }

@@ -251,8 +251,8 @@ mod tests {
 
     #[tokio::test]
     async fn large_body_streams_without_buffering() {
-        for (budget_kib, chunks) in [(1 << 20, REPLAY_BODY_BYTES_MAX / 1000 + 1), (4, 5)] {
-            let budget_kib = Arc::new(Semaphore::new(budget_kib));
+        for (permits, chunks) in [(1 << 20, REPLAY_BODY_BYTES_MAX / 1000 + 1), (4, 5)] {
+            let budget_kib = Arc::new(Semaphore::new(permits));
             let body = ReplayBody::new(chunked_body(chunks, 1000), &budget_kib);
             let before = budget_kib.available_permits();
             assert_eq!(to_bytes(Body::new(body.start_upload()), 1 << 30).await.unwrap().len(), chunks * 1000);

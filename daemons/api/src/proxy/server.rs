@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 use wk_business::client_info::{ForwardedBy, PeerAddr};
-use wk_business::error::Executed;
+use wk_business::error::RequestExecuted;
 use wk_business::limits::REQUEST_DEADLINE;
 use wk_rpc::{RawHandler, Socket};
 use wk_types::NodeId;
@@ -32,8 +32,8 @@ use wk_types::limits::ID_BYTES_MAX;
 
 use super::headers::{CLIENT_ADDR_HEADER, CLIENT_MSG_NO_HEADER, NODE_ID_HEADER, UNPROCESSED_HEADER, take_header};
 use super::{PREFACE, Port};
+use crate::http::readiness::{Phase, RequestGate};
 use crate::http::routes::drain_body;
-use crate::http::status::{AdmissionGate, Phase};
 use crate::limits::{CONNECTIONS_MAX, PROXY_TIMEOUT};
 
 /// Default for a message that has no `client_msg_no`. A retry has the same one. Only requests through a [`ProxyServer`]
@@ -48,7 +48,7 @@ pub struct ClientMsgNo(pub Arc<str>);
 #[derive(Debug, Clone)]
 pub struct ProxyServer {
     routers: watch::Sender<[Option<Router>; Port::ALL.len()]>,
-    gate: AdmissionGate,
+    request_gate: RequestGate,
     /// Permits for connections, by port. So traffic on the port for clients cannot block backends.
     permits: Arc<[Semaphore; Port::ALL.len()]>,
     stop: CancellationToken,
@@ -56,11 +56,11 @@ pub struct ProxyServer {
 }
 
 impl ProxyServer {
-    /// `gate` tells whether this process accepts requests.
-    pub fn new(gate: AdmissionGate) -> Self {
+    /// `request_gate` tells whether this process accepts requests.
+    pub fn new(request_gate: RequestGate) -> Self {
         let (routers, permits) =
             (watch::channel(Default::default()).0, Arc::new(Port::ALL.map(|_| Semaphore::new(CONNECTIONS_MAX))));
-        Self { routers, gate, permits, stop: CancellationToken::new(), connections: TaskTracker::new() }
+        Self { routers, request_gate, permits, stop: CancellationToken::new(), connections: TaskTracker::new() }
     }
 
     /// Accepts requests for this port from now on.
@@ -89,7 +89,7 @@ impl ProxyServer {
 
     /// Number of connections of other nodes.
     #[cfg(test)]
-    pub(super) fn connections(&self) -> usize {
+    pub(super) fn connection_count(&self) -> usize {
         self.connections.len()
     }
 
@@ -136,20 +136,20 @@ impl ProxyServer {
         if port >= Port::ALL.len() {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let ready = routers
+        let current = routers
             .wait_for(|routers| routers.get(port).is_some_and(Option::is_some))
             .await
             .map_err(io::Error::other)?;
-        ready.get(port).cloned().flatten().ok_or_else(|| io::ErrorKind::NotConnected.into())
+        current.get(port).cloned().flatten().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
     async fn handle(&self, router: Router, request: hyper::Request<Incoming>) -> Result<Response, Infallible> {
         let request = request.map(|body| Body::new(DrainOnDrop { body: Some(body), stop: self.stop.clone() }));
         let mut response = router.oneshot(restore_request(request)).await?;
         // The request was not carried out, so the next process or node can take it.
-        let is_refused =
-            response.status() == StatusCode::SERVICE_UNAVAILABLE && response.extensions().get::<Executed>().is_none();
-        if is_refused && self.gate.phase() == Phase::Quiescing {
+        let is_refused = response.status() == StatusCode::SERVICE_UNAVAILABLE
+            && response.extensions().get::<RequestExecuted>().is_none();
+        if is_refused && self.request_gate.phase() == Phase::Quiescing {
             response.headers_mut().insert(UNPROCESSED_HEADER, HeaderValue::from_static("1"));
         }
         Ok(response)
@@ -158,11 +158,12 @@ impl ProxyServer {
 
 /// Restores the request as a port would have received it from its client.
 fn restore_request(mut request: Request) -> Request {
-    let client = take_header(request.headers_mut(), CLIENT_ADDR_HEADER).and_then(|client| client.parse().ok());
-    let client = client.unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
+    let client_addr =
+        take_header(request.headers_mut(), CLIENT_ADDR_HEADER).and_then(|client_addr| client_addr.parse().ok());
+    let client_addr = client_addr.unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
     let client_msg_no = take_header(request.headers_mut(), CLIENT_MSG_NO_HEADER)
         .filter(|client_msg_no| client_msg_no.len() <= ID_BYTES_MAX);
-    request.extensions_mut().insert(ConnectInfo(PeerAddr(client)));
+    request.extensions_mut().insert(ConnectInfo(PeerAddr(client_addr)));
     if let Some(node) = take_header(request.headers_mut(), NODE_ID_HEADER).and_then(|node| node.parse().ok()) {
         request.extensions_mut().insert(ForwardedBy(NodeId(node)));
     }

@@ -27,13 +27,13 @@ use wk_config::Secret;
 use wk_lifecycle::ServingLease;
 use wk_proto::cluster::v1::ClusterTable;
 use wk_proto::node::v1 as pb;
-use wk_rpc::{ServeOptions, Table, TableWatch};
+use wk_rpc::{NodeTableWatch, ServeOptions, Table};
 use wk_telemetry::Metrics;
 use wk_testkit::TEST_TIMEOUT;
 
 use super::*;
+use crate::http::readiness::RequestGate;
 use crate::http::routes::follower::{FollowerState, router};
-use crate::http::status::AdmissionGate;
 use crate::limits::PROXY_TIMEOUT;
 use crate::listen;
 
@@ -45,7 +45,7 @@ struct ServingNode {
     id: u32,
     folder: TempDir,
     server: ProxyServer,
-    gate: AdmissionGate,
+    request_gate: RequestGate,
     runtime_thread: Option<(oneshot::Sender<()>, std::thread::JoinHandle<()>)>,
 }
 
@@ -61,10 +61,10 @@ impl ServingNode {
 
     /// Starts a node that accepts no requests yet.
     fn start_without_routes(id: u32) -> Self {
-        let (folder, gate, (stop_tx, stop_rx)) =
-            (tempfile::tempdir().unwrap(), AdmissionGate::default(), oneshot::channel());
-        gate.open();
-        let server = ProxyServer::new(gate.clone());
+        let (folder, request_gate, (stop_tx, stop_rx)) =
+            (tempfile::tempdir().unwrap(), RequestGate::default(), oneshot::channel());
+        request_gate.open();
+        let server = ProxyServer::new(request_gate.clone());
         let (listener, handlers) =
             (UnixListener::bind(folder.path().join("link.sock")).unwrap(), vec![server.socket_handler()]);
         let thread = std::thread::spawn(move || {
@@ -78,7 +78,7 @@ impl ServingNode {
                 }
             });
         });
-        Self { id, folder, server, gate, runtime_thread: Some((stop_tx, thread)) }
+        Self { id, folder, server, request_gate, runtime_thread: Some((stop_tx, thread)) }
     }
 
     fn socket(&self) -> PathBuf {
@@ -128,10 +128,10 @@ impl Follower {
         let folder = tempfile::tempdir().unwrap();
         let stop = CancellationToken::new();
         let (table_tx, table) = watch::channel(Arc::new(Table::default()));
-        let (metrics, table) = (ApiMetrics::new(&registry), TableWatch::from_channel(table));
+        let (metrics, table) = (ApiMetrics::new(&registry), NodeTableWatch::from_channel(table));
         let proxy = Proxy::new(metrics.clone());
-        let (tracking_task, tracked_table) = (proxy.clone(), table.clone());
-        let tracking_task = tokio::spawn(async move { tracking_task.track_upstream(tracked_table).await });
+        let (tracking_proxy, tracked_table) = (proxy.clone(), table.clone());
+        let tracking_task = tokio::spawn(async move { tracking_proxy.track_upstream(tracked_table).await });
         write_serving_lease(folder.path(), true, u64::MAX);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let runtime_dir = Arc::new(folder.path().to_owned());

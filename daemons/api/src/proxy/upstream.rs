@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use wk_rpc::{Row, Socket, Table};
+use wk_rpc::{InstanceRow, Socket, Table};
 use wk_types::{Daemon, Incarnation, NodeId};
 
 use super::{PREFACE, Port};
@@ -26,22 +26,22 @@ pub(super) struct Upstream {
     /// Api of that node. `None`: it is not known, or does not run.
     api: Option<(Incarnation, PathBuf)>,
     /// Cancelled when another node serves, because the old one may never answer.
-    replaced: CancellationToken,
+    on_failover: CancellationToken,
 }
 
 impl Upstream {
     /// Finds the api of the serving node in the node table. The api of this node is ignored.
-    pub(super) fn find_in_table(table: &Table) -> Option<(NodeId, &Row)> {
+    pub(super) fn find_in_table(table: &Table) -> Option<(NodeId, &InstanceRow)> {
         let rows =
             table.rows_on_all_nodes(Daemon::Api).filter(|(location, row)| !location.is_local() && row.is_dialable());
         rows.map(|(location, row)| (location.node(), row)).next()
     }
 
     /// Uses this api from now on. True: something has changed.
-    pub(super) fn update(&mut self, target: Option<(NodeId, &Row)>) -> bool {
+    pub(super) fn update(&mut self, target: Option<(NodeId, &InstanceRow)>) -> bool {
         let Some((node, row)) = target else { return self.api.take().is_some() };
         if self.node != node {
-            std::mem::take(&mut self.replaced).cancel();
+            std::mem::take(&mut self.on_failover).cancel();
         }
         let api = Some((row.incarnation, row.link_socket.clone()));
         let has_changed = self.node != node || self.api != api;
@@ -78,9 +78,9 @@ impl tower::Service<Uri> for Connector {
                 .find(|port| upstream.host(*port).as_deref() == uri.host())
                 .ok_or_else(not_connected)?;
             let (_, path) = upstream.api.ok_or_else(not_connected)?;
-            let connected = upstream.replaced.run_until_cancelled(timeout(PROXY_TIMEOUT, connect(path, port))).await;
+            let connected = upstream.on_failover.run_until_cancelled(timeout(PROXY_TIMEOUT, connect(path, port))).await;
             let socket = connected.ok_or_else(not_connected)???;
-            Ok(TokioIo::new(ApiConnection { socket, replaced: Box::pin(upstream.replaced.cancelled_owned()) }))
+            Ok(TokioIo::new(ApiConnection { socket, on_failover: Box::pin(upstream.on_failover.cancelled_owned()) }))
         })
     }
 }
@@ -99,7 +99,7 @@ async fn connect(path: PathBuf, port: Port) -> io::Result<Socket> {
 /// A connection to the api. It breaks when another node serves, because the old node may hang without an error.
 pub(super) struct ApiConnection {
     socket: Socket,
-    replaced: Pin<Box<WaitForCancellationFutureOwned>>,
+    on_failover: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl Connection for ApiConnection {
@@ -110,7 +110,7 @@ impl Connection for ApiConnection {
 
 impl AsyncRead for ApiConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.replaced.as_mut().poll(cx).is_ready() {
+        if self.on_failover.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Pin::new(&mut self.socket).poll_read(cx, buf)

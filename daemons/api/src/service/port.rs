@@ -10,7 +10,7 @@ use tokio_util::task::TaskTracker;
 use wk_lifecycle::{Context, Exit, Failure};
 use wk_telemetry::IntGauge;
 
-use super::TLS;
+use super::TLS_COMPONENT;
 use crate::{listen, proxy};
 
 /// A listener with its settings for TLS.
@@ -18,16 +18,16 @@ pub(super) type PublicListener = (proxy::Port, TcpListener, Option<Arc<ServerCon
 
 /// Takes the listeners of the business API and of the port for clients.
 pub(super) fn take_public_listeners(context: &Context) -> Result<Vec<PublicListener>, Failure> {
-    let listener = |port: proxy::Port| Some((port, TcpListener::from(context.take_listener(port.name())?)));
-    let http =
-        listener(proxy::Port::Http).ok_or_else(|| Failure::new(Exit::Usage, "the descriptor http was not passed"))?;
-    let optional = [proxy::Port::Https, proxy::Port::Clients].into_iter().filter_map(listener);
+    let take_listener = |port: proxy::Port| Some((port, TcpListener::from(context.take_listener(port.name())?)));
+    let http = take_listener(proxy::Port::Http)
+        .ok_or_else(|| Failure::new(Exit::Usage, "the descriptor http was not passed"))?;
+    let optional = [proxy::Port::Https, proxy::Port::Clients].into_iter().filter_map(take_listener);
     let listeners: Vec<_> = std::iter::once(http).chain(optional).collect();
     let has_tls = |port: proxy::Port| port.has_tls(context.config());
     let tls_config = listeners
         .iter()
         .any(|(port, _)| has_tls(*port))
-        .then(|| context.certificates(TLS).server_config(&["http/1.1"]));
+        .then(|| context.certificates(TLS_COMPONENT).server_config(&["http/1.1"]));
     Ok(listeners
         .into_iter()
         .map(|(port, listener)| (port, listener, tls_config.clone().filter(|_| has_tls(port))))
@@ -65,6 +65,6 @@ impl RunningPort {
     /// Stops accepting connections. Returns when no further connection can be accepted.
     pub(super) async fn stop_accepting(&mut self) {
         self.stop.cancel();
-        self.shutdown.accept_stopped().await;
+        self.shutdown.wait_accept_stopped().await;
     }
 }

@@ -20,7 +20,7 @@ use wk_base::clock::unix_ms;
 use wk_link::item::{Body as _, ChannelSend, Encoder, Sendack};
 use wk_link::record::{StoredMessage, encode_message, encode_row};
 use wk_link::{
-    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent,
+    Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, RetainUntil,
 };
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::cluster::v1::data_server::{Data, DataServer};
@@ -29,7 +29,7 @@ use wk_proto::node::v1::node_table_server::{NodeTable, NodeTableServer};
 use wk_proto::worker::v1 as worker;
 use wk_proto::worker::v1::channel_admin_server::{ChannelAdmin, ChannelAdminServer};
 use wk_proto::worker::v1::user_admin_server::{UserAdmin, UserAdminServer};
-use wk_rpc::{RawHandler, ServeOptions, Table, TableWatch, serve};
+use wk_rpc::{NodeTableWatch, RawHandler, ServeOptions, Table, serve};
 use wk_types::message_ids::first_id;
 use wk_types::{Bucket, Daemon, InstanceName, NodeId, ProcessAddr, Reason};
 
@@ -39,8 +39,8 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 type LogEntry = (String, u32, u64, Vec<u8>, i64);
 
 #[derive(Default)]
-pub(crate) struct State {
-    pub(crate) log: Mutex<Vec<LogEntry>>,
+pub(crate) struct PeerState {
+    pub(crate) message_log: Mutex<Vec<LogEntry>>,
     pub(crate) log_appended: Notify,
     /// By consumer and group.
     pub(crate) cursors: Mutex<BTreeMap<(String, u32), u64>>,
@@ -48,9 +48,9 @@ pub(crate) struct State {
     pub(crate) changes: Mutex<Vec<cluster::Command>>,
     /// Number of calls to workers that fail with FENCED before one succeeds.
     pub(crate) fenced_calls: AtomicU32,
-    /// While true, the channel worker holds received items without processing them.
-    pub(crate) is_holding: AtomicBool,
-    held_items: Mutex<Vec<(Peer, Delivery)>>,
+    /// While true, the channel worker queues received items without processing them.
+    pub(crate) is_paused: AtomicBool,
+    queued_items: Mutex<Vec<(Peer, Delivery)>>,
     /// While true, the channel worker reports every item as failed.
     pub(crate) is_failing: AtomicBool,
     /// Links from the channel worker to the api that was started last.
@@ -68,7 +68,7 @@ fn open_api_links(worker: InstanceName, dir: &Path) -> LinkSet {
         ..Default::default()
     };
     let table = Table::from(node::Table { epoch: 1, node_id: 1001, instances: vec![row], ..Default::default() });
-    let table = TableWatch::from_channel(watch::channel(Arc::new(table)).1);
+    let table = NodeTableWatch::from_channel(watch::channel(Arc::new(table)).1);
     let hooks = LinkHooks {
         preamble: None,
         on_done: Arc::new(|_| {}),
@@ -88,7 +88,7 @@ fn open_api_links(worker: InstanceName, dir: &Path) -> LinkSet {
 /// Cheap to clone; clones share the state.
 #[derive(Clone)]
 pub(crate) struct FakePeers {
-    pub(crate) state: Arc<State>,
+    pub(crate) state: Arc<PeerState>,
 }
 
 impl FakePeers {
@@ -141,22 +141,22 @@ impl FakePeers {
         serve_on("channel.sock", Routes::new(ChannelAdminServer::new(self.clone())), vec![link.raw_handler()]);
     }
 
-    /// Processes the items that were held, and stops holding new ones.
-    pub(crate) fn release(&self) {
-        self.state.is_holding.store(false, Ordering::SeqCst);
-        for (peer, item) in std::mem::take(&mut *self.state.held_items.lock()) {
+    /// Processes the queued items, and ends the pause.
+    pub(crate) fn resume(&self) {
+        self.state.is_paused.store(false, Ordering::SeqCst);
+        for (peer, item) in std::mem::take(&mut *self.state.queued_items.lock()) {
             self.store(&peer, &item);
         }
     }
 
-    pub(crate) fn held_count(&self) -> usize {
-        self.state.held_items.lock().len()
+    pub(crate) fn queued_count(&self) -> usize {
+        self.state.queued_items.lock().len()
     }
 
     /// Appends one message as the channel worker and the cluster would, once per message id.
     fn store(&self, peer: &Peer, item: &Delivery) {
         let send = ChannelSend::decode(&item.body).unwrap();
-        let mut log = self.state.log.lock();
+        let mut log = self.state.message_log.lock();
         if send.message.flags & 1 == 0 && !log.iter().any(|(.., id)| *id == send.message.message_id) {
             let kind = u32::from(send.channel_type.0);
             let seq = log.iter().filter(|(id, k, ..)| id == send.channel_id && *k == kind).count() as u64 + 1;
@@ -168,7 +168,8 @@ impl FakePeers {
         let id = send.message.message_id;
         let ack = Sendack { message_id: id, stored_id: id, message_seq: 1, reason: Reason::SUCCESS };
         let body = Encoder::default().encode(&ack);
-        let outgoing = Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, keep: Keep::UntilReceived };
+        let outgoing =
+            Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until: RetainUntil::Received };
         let links = self.state.api_links.lock().clone().expect("the links are open");
         let (peer, position) = (peer.clone(), item.position);
         tokio::spawn(async move {
@@ -185,20 +186,20 @@ impl FakePeers {
     }
 
     async fn handle(&self, request: cluster::Request) -> cluster::Reply {
-        use cluster::reply::Result as R;
+        use cluster::reply::Result as OpResult;
         use cluster::request::Op;
         let result = match request.op.unwrap() {
-            Op::Lookup(lookup) => {
-                R::Lookup(cluster::LookupReply { answers: lookup.queries.iter().map(|q| self.lookup(q)).collect() })
-            }
-            Op::Read(read) => R::Read(self.read(&read)),
+            Op::Lookup(lookup) => OpResult::Lookup(cluster::LookupReply {
+                answers: lookup.queries.iter().map(|q| self.lookup(q)).collect(),
+            }),
+            Op::Read(read) => OpResult::Read(self.read(&read)),
             Op::AllocIds(alloc) => {
                 // Each incarnation of the api gets its own range (lane) of ids, as in a real node.
                 let lane = usize::try_from(alloc.owner % 8).unwrap();
                 let [first, end] = [0, 8_000].map(|ms| first_id(unix_ms() + ms, NodeId(1), lane));
-                R::AllocIds(cluster::AllocIdsReply { lease: Some(cluster::IdLease { first, end }) })
+                OpResult::AllocIds(cluster::AllocIdsReply { lease: Some(cluster::IdLease { first, end }) })
             }
-            Op::Journal(journal) => R::Journal(self.journal(&journal).await),
+            Op::Journal(journal) => OpResult::Journal(self.journal(&journal).await),
             Op::SaveCursors(save) => {
                 let mut cursors = self.state.cursors.lock();
                 for cursor in save.cursors {
@@ -209,7 +210,7 @@ impl FakePeers {
                         cursors.insert(key, cursor.index)
                     };
                 }
-                R::SaveCursors(cluster::SaveCursorsReply::default())
+                OpResult::SaveCursors(cluster::SaveCursorsReply::default())
             }
             Op::LoadCursors(load) => {
                 let cursor = |((consumer, group), &index): (&(String, u32), &u64)| cluster::Cursor {
@@ -222,10 +223,13 @@ impl FakePeers {
                 let cursors = self.state.cursors.lock();
                 let cursors =
                     cursors.iter().filter(|((consumer, _), _)| *consumer == load.consumer).map(cursor).collect();
-                R::LoadCursors(cluster::LoadCursorsReply { cursors, applied: vec![self.state.log.lock().len() as u64] })
+                OpResult::LoadCursors(cluster::LoadCursorsReply {
+                    cursors,
+                    applied: vec![self.state.message_log.lock().len() as u64],
+                })
             }
-            Op::Spool(_) => R::Spool(cluster::SpoolReply::default()),
-            Op::Channels(_) => R::Channels(cluster::ChannelsReply::default()),
+            Op::Spool(_) => OpResult::Spool(cluster::SpoolReply::default()),
+            Op::Channels(_) => OpResult::Channels(cluster::ChannelsReply::default()),
             other => unreachable!("{other:?}"),
         };
         cluster::Reply { id: request.id, result: Some(result), ..cluster::Reply::default() }
@@ -235,7 +239,7 @@ impl FakePeers {
         let number = match query.of.as_ref().unwrap() {
             cluster::query::Of::LastSeq(channel) => self
                 .state
-                .log
+                .message_log
                 .lock()
                 .iter()
                 .filter(|(id, kind, ..)| *id == channel.id && *kind == channel.r#type)
@@ -247,7 +251,7 @@ impl FakePeers {
 
     fn read(&self, read: &cluster::ReadRequest) -> cluster::ReadReply {
         let channel = read.channel.clone().unwrap();
-        let log = self.state.log.lock();
+        let log = self.state.message_log.lock();
         let all: Vec<_> = log.iter().filter(|(id, kind, ..)| *id == channel.id && *kind == channel.r#type).collect();
         let last_seq = all.len() as u64;
         let in_range: Vec<_> = all
@@ -266,7 +270,7 @@ impl FakePeers {
             loop {
                 let log_appended = self.state.log_appended.notified();
                 let entries: Vec<_> = {
-                    let log = self.state.log.lock();
+                    let log = self.state.message_log.lock();
                     let log_entry = |(index, (id, kind, _, frame, _)): (u64, &LogEntry)| cluster::JournalEntry {
                         index,
                         channel: Some(cluster::ChannelRef { id: id.clone(), r#type: *kind }),
@@ -334,8 +338,8 @@ impl Handler for FakePeers {
         for item in items {
             if self.state.is_failing.load(Ordering::SeqCst) {
                 peer.fail(item.position);
-            } else if self.state.is_holding.load(Ordering::SeqCst) {
-                self.state.held_items.lock().push((peer.clone(), item));
+            } else if self.state.is_paused.load(Ordering::SeqCst) {
+                self.state.queued_items.lock().push((peer.clone(), item));
             } else {
                 self.store(peer, &item);
             }

@@ -14,7 +14,7 @@ use wk_business::metrics::ApiMetrics;
 use wk_config::Secret;
 use wk_proto::cluster::v1::ClusterTable;
 use wk_proto::node::v1 as node;
-use wk_rpc::{Table, TableWatch};
+use wk_rpc::{NodeTableWatch, Table};
 use wk_telemetry::Metrics;
 use wk_testkit::http::Api;
 
@@ -30,10 +30,10 @@ struct Follower {
 impl Follower {
     fn start() -> Self {
         let (registry, (table_tx, table)) = (Metrics::new(), watch::channel(Arc::default()));
-        let (metrics, table) = (ApiMetrics::new(&registry), TableWatch::from_channel(table));
+        let (metrics, table) = (ApiMetrics::new(&registry), NodeTableWatch::from_channel(table));
         let proxy = Proxy::new(metrics.clone());
-        let (tracker, tracked_table) = (proxy.clone(), table.clone());
-        tokio::spawn(async move { tracker.track_upstream(tracked_table).await });
+        let (tracking_proxy, tracked_table) = (proxy.clone(), table.clone());
+        tokio::spawn(async move { tracking_proxy.track_upstream(tracked_table).await });
         let token = Secret::default();
         let runtime_dir = Arc::default();
         let instance = "api@0".parse().unwrap();
@@ -46,7 +46,7 @@ impl Follower {
             metrics,
             registry,
         };
-        let port = |port| {
+        let serve_port = |port| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let (router, connections) = (router(port, state.clone()), state.metrics.connections.clone());
             let (server, _) = listen::serve(
@@ -61,7 +61,7 @@ impl Follower {
             tokio::spawn(server);
             Api::new(format!("http://{}", listener.local_addr().unwrap())).unwrap()
         };
-        Self { table_tx, http: port(Port::Http), manager: port(Port::Manager) }
+        Self { table_tx, http: serve_port(Port::Http), manager: serve_port(Port::Manager) }
     }
 
     fn follow(&self, serving_node: &ApiProcess, node_id: u32) {
@@ -77,26 +77,26 @@ impl Follower {
 async fn forwarded_send_survives_failover() {
     let (mut first, follower) = (ApiProcess::start("").await, Follower::start());
     follower.follow(&first, 1002);
-    first.admit().await;
+    first.allow_clients().await;
     assert_eq!(follower.http.get("/health").await.unwrap(), first.http.get("/health").await.unwrap());
     follower.http.set_token("u1", "t1", 0).await.unwrap();
     assert_eq!(first.peers.state.tokens.lock()[0].token, "t1");
-    let session =
+    let login =
         follower.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
-    assert_eq!(session["username"], "ann");
+    assert_eq!(login["username"], "ann");
 
     let peers = first.peers.clone();
-    peers.state.is_holding.store(true, Ordering::SeqCst);
+    peers.state.is_paused.store(true, Ordering::SeqCst);
     let sending = tokio::spawn({
         let http = follower.http.clone();
         async move { http.post("/message/send", &json!({"channel_id": "g1", "channel_type": 2, "payload": "aGk="})).await }
     });
-    eventually(|| (peers.held_count() == 1).then_some(())).await;
+    eventually(|| (peers.queued_count() == 1).then_some(())).await;
     let mut next = first.kill_and_restart("").await;
     follower.follow(&next, 1003);
-    next.admit().await;
-    eventually(|| (peers.held_count() == 2).then_some(())).await;
-    peers.release();
+    next.allow_clients().await;
+    eventually(|| (peers.queued_count() == 2).then_some(())).await;
+    peers.resume();
     let (status, response) = sending.await.unwrap().unwrap();
     assert_eq!(status, 200, "{response}");
     // The real cluster stores only one of two messages with the same sender, `client_msg_no` and text. The fake cluster

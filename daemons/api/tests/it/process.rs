@@ -16,7 +16,7 @@ use wk_proto::lifecycle::v1 as pb;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::node::v1 as node;
 use wk_proto::node::v1::{Instance, State};
-use wk_rpc::{ApiHttpClient, Table, TableWatch};
+use wk_rpc::{ApiHttpClient, NodeTableWatch, Table};
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 
@@ -34,7 +34,7 @@ pub(crate) struct ApiProcess {
 }
 
 impl ApiProcess {
-    /// Starts the fake peers and the process. The process is activated, but not yet admitted.
+    /// Starts the fake peers and the process. The process is activated, but does not accept clients yet.
     pub(crate) async fn start(webhook_url: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let peers = FakePeers::start(dir.path());
@@ -42,19 +42,19 @@ impl ApiProcess {
     }
 
     async fn start_with_peers(dir: TempDir, peers: FakePeers, webhook_url: &str) -> Self {
-        let mut node = Self::spawn(dir, peers, webhook_url);
-        node.lifecycle.activate(pb::ActivateRequest {}).await.unwrap();
-        node
+        let mut process = Self::spawn(dir, peers, webhook_url);
+        process.lifecycle.activate(pb::ActivateRequest {}).await.unwrap();
+        process
     }
 
     /// Starts a process with a webhook URL that it should refuse, and returns its exit code.
     pub(crate) async fn startup_exit_code(webhook_url: &str) -> Option<i32> {
         let dir = tempfile::tempdir().unwrap();
         let peers = FakePeers::start(dir.path());
-        let mut node = Self::spawn(dir, peers, webhook_url);
+        let mut process = Self::spawn(dir, peers, webhook_url);
         // The api may end before it has answered.
-        drop(node.lifecycle.activate(pb::ActivateRequest {}).await);
-        node.exit_code().await
+        drop(process.lifecycle.activate(pb::ActivateRequest {}).await);
+        process.exit_code().await
     }
 
     fn spawn(dir: TempDir, peers: FakePeers, webhook_url: &str) -> Self {
@@ -69,15 +69,15 @@ impl ApiProcess {
         let config_fd = memfd_create("config", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC).unwrap();
         rustix::io::write(&config_fd, config.to_json().as_bytes()).unwrap();
         fcntl_add_seals(&config_fd, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL).unwrap();
-        let unix = |name: &str| UnixListener::bind(dir.path().join(name)).unwrap();
-        let tcp = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (http, manager) = (tcp(), tcp());
+        let bind_unix = |name: &str| UnixListener::bind(dir.path().join(name)).unwrap();
+        let bind_tcp = || TcpListener::bind("127.0.0.1:0").unwrap();
+        let (http, manager) = (bind_tcp(), bind_tcp());
         let addr_of = |listener: &TcpListener| -> SocketAddr { listener.local_addr().unwrap() };
         let (http_addr, manager_addr) = (addr_of(&http), addr_of(&manager));
         let fds = [
             config_fd,
-            unix("api-health.sock").into(),
-            unix("api-link.sock").into(),
+            bind_unix("api-health.sock").into(),
+            bind_unix("api-link.sock").into(),
             http.try_clone().unwrap().into(),
             manager.try_clone().unwrap().into(),
         ];
@@ -125,10 +125,10 @@ impl ApiProcess {
     /// The business port as other processes of the node reach it.
     pub(crate) fn internal_client(&self) -> ApiHttpClient {
         let table = Table::from(self.table(1));
-        ApiHttpClient::new(TableWatch::from_channel(watch::channel(Arc::new(table)).1))
+        ApiHttpClient::new(NodeTableWatch::from_channel(watch::channel(Arc::new(table)).1))
     }
 
-    pub(crate) async fn admit(&mut self) {
+    pub(crate) async fn allow_clients(&mut self) {
         // The manager port is served once the process is ready. Until then, this request waits in the listener's queue.
         assert_eq!(self.manager.get("/readyz").await.unwrap().0, 503);
         self.lifecycle.admit(pb::AdmitRequest {}).await.unwrap();

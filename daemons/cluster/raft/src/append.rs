@@ -10,8 +10,8 @@
 //!   new leader also uses such requests to find the point where the logs differ. So after a restart, this node answers
 //!   such mismatches with an error until the leader has sent a request without entries.
 //! - **This node has applied entries that the leader does not have.** Then nodes with old disks have formed a majority,
-//!   and messages are lost. This node accepts no more entries of the group until [`crate::Groups::abandon_diverged`]
-//!   and a restart have prepared it for a full snapshot.
+//!   and messages are lost. This node accepts no more entries of the group until
+//!   [`crate::Groups::mark_diverged_for_reset`] and a restart have prepared it for a full snapshot.
 
 use std::cmp::Ordering;
 use std::future::ready;

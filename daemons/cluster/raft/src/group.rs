@@ -423,9 +423,9 @@ impl Group {
             return Ok(());
         }
         let fatal = |_| GroupError::Fatal;
-        let is_covered = move |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|id| id.index >= upto);
+        let has_snapshot = move |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|id| id.index >= upto);
         self.inner.raft.trigger().snapshot().await.map_err(fatal)?;
-        self.wait_for_metrics(PURGE_TIMEOUT, is_covered).await?;
+        self.wait_for_metrics(PURGE_TIMEOUT, has_snapshot).await?;
         self.inner.raft.trigger().purge_log(upto).await.map_err(fatal)?;
         self.wait_for_metrics(PURGE_TIMEOUT, move |metrics| metrics.purged.is_some_and(|id| id.index >= upto))
             .await

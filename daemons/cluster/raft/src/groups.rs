@@ -20,7 +20,7 @@ use crate::append;
 use crate::codec;
 use crate::error::{GroupError, OpenError};
 use crate::group::{Group, Inner, Raft, is_sole_member};
-use crate::limits::{CORE_CHANNEL_SPARE, FINAL_PURGE_STEP_ENTRIES, OPEN_CONCURRENCY, SNAPSHOT_TIMEOUT};
+use crate::limits::{API_CHANNEL_HEADROOM, FINAL_PURGE_STEP_ENTRIES, OPEN_CONCURRENCY, SNAPSHOT_TIMEOUT};
 use crate::log_store::GroupLog;
 use crate::log_store::defects::{ReplicaDefects, unknown_log_id};
 use crate::network::{Frames, Network, NetworkError, Replies, RpcKind};
@@ -78,12 +78,12 @@ impl Groups {
     /// [`OpenError::InvalidOptions`], [`OpenError::SpawnThreads`].
     pub fn new(
         node: NodeId,
-        log: Arc<dyn LogBackend>,
+        backend: Arc<dyn LogBackend>,
         writer: LogWriter,
         network: Arc<dyn Network>,
         options: &RaftOptions,
     ) -> Result<Self, OpenError> {
-        Self::with_fatal_hook(node, log, writer, network, options, Arc::new(abort))
+        Self::with_fatal_hook(node, backend, writer, network, options, Arc::new(abort))
     }
 
     /// Like [`Groups::new`], but calls `on_fatal` when a state machine fails. Outside of tests it must end the process.
@@ -92,7 +92,7 @@ impl Groups {
     /// See [`Groups::new`].
     pub fn with_fatal_hook(
         node: NodeId,
-        log: Arc<dyn LogBackend>,
+        backend: Arc<dyn LogBackend>,
         writer: LogWriter,
         network: Arc<dyn Network>,
         options: &RaftOptions,
@@ -101,7 +101,7 @@ impl Groups {
         let config = openraft_config(options)?;
         let shared = Shared {
             node,
-            backend: log,
+            backend,
             writer,
             network,
             options: Arc::new(options.clone()),
@@ -123,13 +123,13 @@ impl Groups {
     /// # Cancel safety
     /// After a cancelled call, this process cannot open the group any more.
     pub async fn open(&self, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, OpenError> {
-        let prior_flushed = self.reserve(id)?;
+        let prior_flushed = self.mark_opening(id)?;
         let opened = match self.shared.threads.runtime_for(id) {
             None => self.build(id, machine, prior_flushed.clone()).await,
             // All tasks of the group must start on its thread, because they stay on the thread on which they start.
-            Some(thread) => {
+            Some(runtime) => {
                 let (this, prior_flushed) = (self.clone(), prior_flushed.clone());
-                let built = thread.spawn(async move { this.build(id, machine, prior_flushed).await }).await;
+                let built = runtime.spawn(async move { this.build(id, machine, prior_flushed).await }).await;
                 built.unwrap_or_else(|error| Err(OpenError::UnreadableState { group: id, detail: error.to_string() }))
             }
         };
@@ -148,7 +148,7 @@ impl Groups {
     }
 
     /// Marks a group as being opened. If the group was open before, returns its last position on disk.
-    fn reserve(&self, id: GroupId) -> Result<Option<Position>, OpenError> {
+    fn mark_opening(&self, id: GroupId) -> Result<Option<Position>, OpenError> {
         let mut states = self.shared.states.lock();
         let prior_flushed = match states.get(&id) {
             None => None,
@@ -202,7 +202,7 @@ impl Groups {
             .map_err(|error| MachineError::new("remove a state that the others do not have", error))?
             .map_err(map_error)?;
         machine.on_snapshot_installed()?;
-        let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: false, ..log.defects() };
+        let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), needs_reset: false, ..log.defects() };
         log.clear(defects).await.map_err(|error| MachineError::new("remove a log that the others do not have", error))
     }
 
@@ -216,7 +216,7 @@ impl Groups {
         let state_error =
             |detail: &dyn std::fmt::Display| OpenError::UnreadableState { group: id, detail: detail.to_string() };
         let rows = machine.rows();
-        let map_error = |error| state_error(&format!("{error}: {}", snapshot::source_text(&error)));
+        let map_error = |error| state_error(&format!("{error}: {}", snapshot::error_cause(&error)));
         if rows.has_pending_install().map_err(map_error)? {
             let owned_rows = rows.clone();
             let resumed = tokio::task::spawn_blocking(move || owned_rows.resume_install())
@@ -226,7 +226,7 @@ impl Groups {
         }
         let log = GroupLog::open(id, Arc::clone(&shared.backend), shared.writer.clone())
             .map_err(|error| state_error(&error))?;
-        if log.defects().is_abandoned {
+        if log.defects().needs_reset {
             Self::reset_replica(&log, &mut *machine).await.map_err(|error| state_error(&error))?;
             prior_flushed = None;
         }
@@ -259,9 +259,7 @@ impl Groups {
         raft.run();
         let node = shared.node;
         let sole_member = raft
-            .with_raft_state(move |state_error| {
-                is_sole_member(state_error.membership_state.effective().membership(), node)
-            })
+            .with_raft_state(move |state| is_sole_member(state.membership_state.effective().membership(), node))
             .await;
         let inner = Inner {
             id,
@@ -289,9 +287,9 @@ impl Groups {
     /// Opens many groups, up to 64 in parallel, and returns them in the order of the list. Stops at the first failure.
     pub async fn open_all(
         &self,
-        list: impl IntoIterator<Item = (GroupId, Box<dyn StateMachine>)>,
+        machines: impl IntoIterator<Item = (GroupId, Box<dyn StateMachine>)>,
     ) -> Result<Vec<Group>, OpenError> {
-        let opens = list.into_iter().map(|(id, machine)| self.open(id, machine));
+        let opens = machines.into_iter().map(|(id, machine)| self.open(id, machine));
         futures_util::stream::iter(opens).buffered(OPEN_CONCURRENCY).try_collect().await
     }
 
@@ -424,10 +422,10 @@ impl Groups {
     ///
     /// # Errors
     /// [`GroupError::Fatal`]: the log cannot be written. The next process will find the difference again.
-    pub async fn abandon_diverged(&self, now_ms: i64) -> Result<(), GroupError> {
+    pub async fn mark_diverged_for_reset(&self, now_ms: i64) -> Result<(), GroupError> {
         for group in self.list().into_iter().filter(Group::has_diverged) {
             let defects =
-                ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: true, diverged_at_ms: now_ms };
+                ReplicaDefects { required_log_id: Some(unknown_log_id()), needs_reset: true, diverged_at_ms: now_ms };
             group.inner.log.set_defects(defects).await.map_err(|_| GroupError::Fatal)?;
         }
         Ok(())
@@ -457,7 +455,7 @@ fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
         election_timeout_max: millis(options.election_timeout_max),
         enable_pre_vote: Some(options.pre_vote),
         max_payload_entries: options.append_entries_max,
-        api_channel_size: Some((options.proposals_in_flight_max + CORE_CHANNEL_SPARE) as u64),
+        api_channel_size: Some((options.proposals_in_flight_max + API_CHANNEL_HEADROOM) as u64),
         // Snapshots and purges are only triggered by [`Groups::flush_and_purge`].
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -49,7 +49,7 @@ pub use codec::RestoredGroup;
 pub use error::{GroupError, OpenError, ProposeError, ReadError};
 pub use group::{Follower, Group, LogEntryInfo, Role, Status};
 pub use groups::{Groups, ThreadProbe};
-pub use log_store::defects::is_abandoned;
+pub use log_store::defects::needs_reset;
 pub use network::{Frames, Network, NetworkError, NoNetwork, Replies, RpcKind};
 pub use options::RaftOptions;
 pub use proposal::{AppliedProposal, ProposeCallback};

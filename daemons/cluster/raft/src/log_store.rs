@@ -222,8 +222,8 @@ impl GroupLog {
 
     /// Writes to the log, and returns when the write is on disk.
     async fn write_synced(&self, write: LogWrite) -> io::Result<()> {
-        let (done, result_rx) = tokio::sync::oneshot::channel();
-        let done = Box::new(move |result| drop(done.send(result)));
+        let (result_tx, result_rx) = tokio::sync::oneshot::channel();
+        let done = Box::new(move |result| drop(result_tx.send(result)));
         self.submit(LogItem { write, done: Some(done) }).await?;
         result_rx.await.map_err(io::Error::other)?.map_err(io::Error::other)
     }

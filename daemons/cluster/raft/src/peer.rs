@@ -72,7 +72,7 @@ impl PeerClient {
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // This node lacks entries that it had confirmed, so it must not become the leader.
-        if !self.factory.log.is_sufficient_log(rpc.last_log_id.as_ref()) {
+        if !self.factory.log.has_required_entries(rpc.last_log_id.as_ref()) {
             return Err(rpc_error(NetworkError::Unreachable));
         }
         let reply = self.call(kind, vote_request_encode(rpc), option).await.map_err(rpc_error)?;
@@ -313,7 +313,7 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
     let refused = |_| NetworkError::Refused;
     match kind {
         RpcKind::Vote => {
-            let request = admit_vote_request(reader, group)?;
+            let request = check_vote_request(reader, group)?;
             let term = request.vote.leader_id.term;
             let reply = raft.vote(request).await.map_err(|_| NetworkError::Refused)?;
             if reply.vote_granted {
@@ -324,7 +324,7 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
             Ok(vote_reply_encode(&reply))
         }
         RpcKind::PreVote => {
-            let request = admit_vote_request(reader, group)?;
+            let request = check_vote_request(reader, group)?;
             if request.leadership_transfer {
                 return Ok(vote_reply_encode(&group.pre_vote_response(&request)));
             }
@@ -341,11 +341,11 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
 /// Decodes a request for a vote, and checks whether this node may vote now. Normally it has promised its leader not to
 /// vote for others. The promise does not apply if that leader transfers its leadership, or is itself the candidate
 /// after a restart.
-fn admit_vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<TypeConfig>, NetworkError> {
+fn check_vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<TypeConfig>, NetworkError> {
     let mut request = vote_request_decode(reader).ok_or(NetworkError::Refused)?;
     request.leadership_transfer |= group.is_current_leader(request.vote.leader_id.voted_for);
-    let is_unbound = request.leadership_transfer || group.can_vote();
-    if is_unbound && group.can_vote_for(request.last_log_id.as_ref()) {
+    let is_free_to_vote = request.leadership_transfer || group.can_vote();
+    if is_free_to_vote && group.can_vote_for(request.last_log_id.as_ref()) {
         Ok(request)
     } else {
         Err(NetworkError::Refused)

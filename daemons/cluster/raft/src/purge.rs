@@ -64,12 +64,12 @@ impl PurgeBounds {
 pub(crate) fn plan_within_budget(mut all_bounds: Vec<PurgeBounds>, budget_bytes: u64) -> Vec<(GroupId, u64)> {
     let mut used_bytes: u64 = all_bounds.iter().map(|bounds| bounds.retained_bytes).sum();
     all_bounds.sort_by_key(|bounds| std::cmp::Reverse(bounds.retained_bytes));
-    let bounds = |bounds: PurgeBounds| {
+    let choose_index = |bounds: PurgeBounds| {
         let is_over_budget = used_bytes > budget_bytes;
         used_bytes -= if is_over_budget { bounds.retained_bytes } else { 0 };
         (bounds.group, if is_over_budget { bounds.max_index } else { bounds.safe_index })
     };
-    all_bounds.into_iter().map(bounds).collect()
+    all_bounds.into_iter().map(choose_index).collect()
 }
 
 #[cfg(test)]

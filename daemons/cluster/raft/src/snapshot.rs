@@ -46,12 +46,12 @@ fn read_rows(rows: &GroupRows, sender: &mpsc::Sender<Bytes>) {
         }
         Ok(None) => {}
         // Without the last frame the other node discards the snapshot.
-        Err(err) => tracing::error!(%err, cause = source_text(&err), "cannot read a group for its snapshot"),
+        Err(err) => tracing::error!(%err, cause = error_cause(&err), "cannot read a group for its snapshot"),
     }
 }
 
 /// Error text of the database.
-pub(crate) fn source_text(error: &StoreError) -> String {
+pub(crate) fn error_cause(error: &StoreError) -> String {
     std::error::Error::source(error).map(ToString::to_string).unwrap_or_default()
 }
 
@@ -60,9 +60,9 @@ pub(crate) fn source_text(error: &StoreError) -> String {
 pub(crate) async fn serve(group: &Group, mut frames: Frames) -> Result<Bytes, NetworkError> {
     let mut header = Reader::new(frames.next().await.ok_or(NetworkError::Lost)?);
     let vote = header.check_version().and_then(|()| header.vote()).ok_or(NetworkError::Refused)?;
-    let (sender, mut staged) = mpsc::channel::<Bytes>(SNAPSHOT_FRAMES_BUFFERED);
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(SNAPSHOT_FRAMES_BUFFERED);
     let rows = group.inner.rows.clone();
-    let staging = spawn_blocking(move || rows.stage_frames(|| staged.blocking_recv()));
+    let staging = spawn_blocking(move || rows.stage_frames(|| receiver.blocking_recv()));
     let record = loop {
         // If this future is dropped here, staging ends, and the staged rows are removed.
         let frame = frames.next().await.ok_or(NetworkError::Lost)?;
@@ -75,7 +75,7 @@ pub(crate) async fn serve(group: &Group, mut frames: Frames) -> Result<Bytes, Ne
     };
     drop(sender);
     let staged: StagedSnapshot = staging.await.map_err(|_| NetworkError::Lost)?.map_err(|err| {
-        tracing::error!(group = group.id().0, %err, cause = source_text(&err), "cannot store the snapshot of a group");
+        tracing::error!(group = group.id().0, %err, cause = error_cause(&err), "cannot store the snapshot of a group");
         NetworkError::Refused
     })?;
     let (log_id, membership) = record.and_then(codec::applied_decode).ok_or(NetworkError::Refused)?;

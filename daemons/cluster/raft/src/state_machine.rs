@@ -55,8 +55,8 @@ pub trait StateMachine: Send + 'static {
     /// The record cannot be read.
     fn applied_record(&mut self) -> Result<Option<Bytes>, MachineError>;
 
-    /// Applies committed commands in order, and returns one response for each. Rows and `context.record` must be
-    /// written in one batch. If `entries` is empty, only the record is stored.
+    /// Applies committed commands in order, and returns one response for each. Rows and `context.applied_record` must
+    /// be written in one batch. If `entries` is empty, only the record is stored.
     ///
     /// An invalid command must get a refusal as its response, not an error. The result must not depend on a clock, on
     /// random numbers, or on the order of a hash map.

@@ -86,9 +86,9 @@ impl InFlight {
         // Count before the check, because other threads may enter at the same moment. If the permit is refused,
         // dropping it here corrects the counters.
         let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let held_bytes = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let in_flight_bytes = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { owner: Arc::clone(self), bytes };
-        (count < count_max && (count == 0 || held_bytes + bytes <= bytes_max)).then_some(permit)
+        (count < count_max && (count == 0 || in_flight_bytes + bytes <= bytes_max)).then_some(permit)
     }
 
     pub(crate) fn count(&self) -> usize {

@@ -15,7 +15,7 @@ use super::pending::PendingAppend;
 use super::queue::{Item, ReplyTo};
 use super::write_gate::WriteGate;
 use crate::channel::command::HEADER_BYTES;
-use crate::channel::state_machine::{check_channel, check_messages};
+use crate::channel::state_machine::{check_channel_id, check_messages};
 use crate::error::Refusal;
 use crate::limits::ENTRY_BYTES_MAX;
 use crate::metrics::{Metrics, RefusalReason};
@@ -27,30 +27,30 @@ use crate::response::PendingResponse;
 pub struct Appender {
     shards: Shards,
     fences: Fences,
-    gate: Arc<WriteGate>,
+    write_gate: Arc<WriteGate>,
     metrics: Metrics,
 }
 
 /// Frame of one channel in a request, with the result of its check.
 struct CheckedFrame {
     frame: Bytes,
-    verdict: Result<(Bucket, usize), Refusal>,
+    check_result: Result<(Bucket, usize), Refusal>,
 }
 
 impl Appender {
-    pub fn new(shards: Shards, gate: Arc<WriteGate>, metrics: Metrics) -> Self {
-        Self { shards, fences: Fences::default(), gate, metrics }
+    pub fn new(shards: Shards, write_gate: Arc<WriteGate>, metrics: Metrics) -> Self {
+        Self { shards, fences: Fences::default(), write_gate, metrics }
     }
 
     /// Decides whether this node accepts writes, of messages and of other data.
-    pub fn gate(&self) -> &WriteGate {
-        &self.gate
+    pub fn write_gate(&self) -> &WriteGate {
+        &self.write_gate
     }
 
     /// Accepts a request. It is answered when every channel has a result. One channel may be refused while others are
     /// stored.
     pub fn append(&self, request: &pb::AppendRequest, response: PendingResponse) {
-        if let Err(refusal) = self.gate.check() {
+        if let Err(refusal) = self.write_gate.check() {
             self.metrics.count_refusal(if refusal.code == Code::DiskFull {
                 RefusalReason::DiskFull
             } else {
@@ -67,7 +67,7 @@ impl Appender {
         };
         let pending = Arc::new(PendingAppend::new(frames.len(), response));
         for (index, checked) in frames.into_iter().enumerate() {
-            match self.admit(checked.verdict, request.owner.as_ref()) {
+            match self.check_owner(checked.check_result, request.owner.as_ref()) {
                 Ok((bucket, message_count)) => {
                     let reply_to = ReplyTo::Append(Arc::clone(&pending), index);
                     self.shards.started_channel_group(bucket).push(Item {
@@ -86,19 +86,20 @@ impl Appender {
     /// # Errors
     /// A newer owner is known.
     pub fn claim_bucket(&self, bucket: Bucket, owner: &pb::Owner) -> Result<(), Refusal> {
-        if self.fences.admit(bucket, owner) {
+        if self.fences.try_claim(bucket, owner) {
             return Ok(());
         }
         self.metrics.count_refusal(RefusalReason::Fenced);
         Err(Refusal::fenced("a newer owner of the bucket was seen"))
     }
 
-    fn admit(
+    fn check_owner(
         &self,
-        verdict: Result<(Bucket, usize), Refusal>,
+        check_result: Result<(Bucket, usize), Refusal>,
         owner: Option<&pb::Owner>,
     ) -> Result<(Bucket, usize), Refusal> {
-        let (bucket, message_count) = verdict.inspect_err(|_| self.metrics.count_refusal(RefusalReason::Invalid))?;
+        let (bucket, message_count) =
+            check_result.inspect_err(|_| self.metrics.count_refusal(RefusalReason::Invalid))?;
         owner.map_or(Ok(()), |owner| self.claim_bucket(bucket, owner))?;
         Ok((bucket, message_count))
     }
@@ -116,8 +117,10 @@ fn split_frames(request: &pb::AppendRequest) -> Result<Vec<CheckedFrame>, Refusa
         let unread = reader.rest();
         let batch = ChannelBatch::read(&mut reader).map_err(|_| malformed())?;
         let frame = unread.get(..unread.len() - reader.rest().len()).ok_or_else(malformed)?;
-        frames
-            .push(CheckedFrame { frame: request.batches.slice_ref(frame), verdict: check_batch(&batch, frame.len()) });
+        frames.push(CheckedFrame {
+            frame: request.batches.slice_ref(frame),
+            check_result: check_batch(&batch, frame.len()),
+        });
     }
     if frames.is_empty() || frames.len() != usize::try_from(request.channels).unwrap_or(usize::MAX) {
         return Err(Refusal::rejected("number of channels does not fit the frames"));
@@ -129,6 +132,6 @@ fn check_batch(batch: &ChannelBatch<'_>, frame_bytes: usize) -> Result<(Bucket, 
     if HEADER_BYTES + frame_bytes > ENTRY_BYTES_MAX {
         return Err(Refusal::too_large("batch of the channel is larger than an entry"));
     }
-    let bucket = check_channel(batch.channel_id)?;
+    let bucket = check_channel_id(batch.channel_id)?;
     Ok((bucket, check_messages(batch)?.len()))
 }

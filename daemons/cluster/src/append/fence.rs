@@ -28,7 +28,7 @@ impl Fences {
     /// Returns true if `owner` is at least as new as the newest known owner, which it then replaces. Only the epoch at
     /// which an owner was first seen counts. So an owner that has lost the bucket does not become newer when it learns
     /// a later epoch.
-    pub fn admit(&self, bucket: Bucket, owner: &Owner) -> bool {
+    pub fn try_claim(&self, bucket: Bucket, owner: &Owner) -> bool {
         let mut owners = self.owners.lock();
         let Some(newest) = owners.get_mut(usize::from(bucket.index())) else { return false };
         if newest.as_ref().is_some_and(|current| is_same_incarnation(owner, current)) {
@@ -70,16 +70,16 @@ mod tests {
     fn older_owners_are_refused() {
         let fences = Fences::default();
         let bucket = Bucket::for_key("g");
-        assert!(fences.admit(bucket, &owner(0, 3, 5)));
-        assert!(fences.admit(bucket, &owner(0, 3, 5)), "the same owner again");
-        assert!(!fences.admit(bucket, &owner(0, 2, 5)), "an earlier process");
-        assert!(!fences.admit(bucket, &owner(0, 2, 6)), "an earlier process with a newer table");
-        assert!(!fences.admit(bucket, &owner(1, 9, 5)), "another slot at the same epoch");
-        assert!(!fences.admit(bucket, &owner(1, 9, 4)));
-        assert!(fences.admit(bucket, &owner(1, 1, 6)), "the bucket moved");
-        assert!(!fences.admit(bucket, &owner(0, 3, 5)), "the old owner is refused");
-        assert!(fences.admit(bucket, &owner(1, 2, 6)), "the next process of the slot");
-        assert!(fences.admit(Bucket::for_key("other"), &owner(0, 1, 1)), "buckets are independent");
+        assert!(fences.try_claim(bucket, &owner(0, 3, 5)));
+        assert!(fences.try_claim(bucket, &owner(0, 3, 5)), "the same owner again");
+        assert!(!fences.try_claim(bucket, &owner(0, 2, 5)), "an earlier process");
+        assert!(!fences.try_claim(bucket, &owner(0, 2, 6)), "an earlier process with a newer table");
+        assert!(!fences.try_claim(bucket, &owner(1, 9, 5)), "another slot at the same epoch");
+        assert!(!fences.try_claim(bucket, &owner(1, 9, 4)));
+        assert!(fences.try_claim(bucket, &owner(1, 1, 6)), "the bucket moved");
+        assert!(!fences.try_claim(bucket, &owner(0, 3, 5)), "the old owner is refused");
+        assert!(fences.try_claim(bucket, &owner(1, 2, 6)), "the next process of the slot");
+        assert!(fences.try_claim(Bucket::for_key("other"), &owner(0, 1, 1)), "buckets are independent");
     }
 
     /// A slot that has lost a bucket still sends its queued appends, with the epoch at which it got the bucket.
@@ -87,32 +87,32 @@ mod tests {
     fn late_appends_of_old_slot_do_not_fence_the_new_owner() {
         let fences = Fences::default();
         let bucket = Bucket::for_key("g");
-        assert!(fences.admit(bucket, &owner(0, 1, 5)));
-        assert!(fences.admit(bucket, &owner(0, 1, 5)), "after the scale, before the new owner is up");
-        assert!(fences.admit(bucket, &owner(2, 1, 6)));
-        assert!(!fences.admit(bucket, &owner(0, 1, 5)));
+        assert!(fences.try_claim(bucket, &owner(0, 1, 5)));
+        assert!(fences.try_claim(bucket, &owner(0, 1, 5)), "after the scale, before the new owner is up");
+        assert!(fences.try_claim(bucket, &owner(2, 1, 6)));
+        assert!(!fences.try_claim(bucket, &owner(0, 1, 5)));
     }
 
     #[test]
     fn later_epoch_does_not_make_the_old_owner_newer() {
         let fences = Fences::default();
         let bucket = Bucket::for_key("g");
-        assert!(fences.admit(bucket, &owner(0, 1, 5)));
-        assert!(fences.admit(bucket, &owner(0, 1, 6)), "the owner has seen the table that moves its bucket");
-        assert!(fences.admit(bucket, &owner(1, 1, 6)), "the next owner");
-        assert!(!fences.admit(bucket, &owner(0, 1, 6)), "the former owner is refused from now on");
-        assert!(fences.admit(bucket, &owner(0, 1, 9)), "until it gets the bucket back");
+        assert!(fences.try_claim(bucket, &owner(0, 1, 5)));
+        assert!(fences.try_claim(bucket, &owner(0, 1, 6)), "the owner has seen the table that moves its bucket");
+        assert!(fences.try_claim(bucket, &owner(1, 1, 6)), "the next owner");
+        assert!(!fences.try_claim(bucket, &owner(0, 1, 6)), "the former owner is refused from now on");
+        assert!(fences.try_claim(bucket, &owner(0, 1, 9)), "until it gets the bucket back");
     }
 
     #[test]
     fn owners_under_a_restarted_supervisor_are_newer() {
         let fences = Fences::default();
         let bucket = Bucket::for_key("g");
-        assert!(fences.admit(bucket, &owner(0, 7, 5)));
+        assert!(fences.try_claim(bucket, &owner(0, 7, 5)));
         let next = Owner { born: 6, ..owner(0, 1, 6) };
-        assert!(fences.admit(bucket, &next), "first process under the new supervisor");
-        assert!(!fences.admit(bucket, &owner(0, 7, 6)), "the old process, which has seen the new epoch");
+        assert!(fences.try_claim(bucket, &next), "first process under the new supervisor");
+        assert!(!fences.try_claim(bucket, &owner(0, 7, 6)), "the old process, which has seen the new epoch");
         let impostor = Owner { incarnation: 99, ..next };
-        assert!(!fences.admit(bucket, &impostor), "two processes cannot have the same generation");
+        assert!(!fences.try_claim(bucket, &impostor), "two processes cannot have the same generation");
     }
 }

@@ -12,11 +12,11 @@ use wk_base::clock::unix_ms;
 use wk_link::codec::Reader;
 use wk_proto::cluster::v1 as pb;
 use wk_raft::{AppliedProposal, Group, ProposeError};
-use wk_types::features::CONVERSATIONS;
+use wk_types::features::LEVEL_CONVERSATIONS;
 
 use super::pending::PendingAppend;
-use super::queue::{Entry, Item, Queue, ReplyTo};
-use crate::channel::command::{ChannelResult, SENDERS_VERSION, VERSION};
+use super::queue::{Item, PreparedEntry, Queue, ReplyTo};
+use crate::channel::command::{BASE_VERSION, ChannelResult, TRACK_SENDERS_VERSION};
 use crate::error::Refusal;
 use crate::limits::ENTRIES_IN_FLIGHT_MAX;
 use crate::metrics::{Metrics, RefusalReason};
@@ -34,8 +34,8 @@ pub struct ChannelGroup {
     wake: Notify,
     /// Number of proposed entries without a result.
     in_flight: AtomicUsize,
-    group: OnceLock<Group>,
-    /// Wakes callers when `group` is set.
+    raft_group: OnceLock<Group>,
+    /// Wakes callers when the raft group is open.
     opened: Notify,
     /// Newest journal index that can be read. Long polls wait for it.
     journal_head: watch::Sender<u64>,
@@ -60,7 +60,7 @@ impl ChannelGroup {
             state: Mutex::default(),
             wake: Notify::new(),
             in_flight: AtomicUsize::new(0),
-            group: OnceLock::new(),
+            raft_group: OnceLock::new(),
             opened: Notify::new(),
             journal_head: watch::channel(0).0,
         }
@@ -76,8 +76,8 @@ impl ChannelGroup {
     }
 
     /// Raft group. `None`: it is not open yet.
-    pub fn group(&self) -> Option<&Group> {
-        self.group.get()
+    pub fn raft_group(&self) -> Option<&Group> {
+        self.raft_group.get()
     }
 
     /// Waits until the group is open.
@@ -87,8 +87,8 @@ impl ChannelGroup {
     pub async fn wait_open(&self) -> Group {
         loop {
             let opened = self.opened.notified();
-            if let Some(group) = self.group.get() {
-                return group.clone();
+            if let Some(raft_group) = self.raft_group.get() {
+                return raft_group.clone();
             }
             opened.await;
         }
@@ -96,10 +96,10 @@ impl ChannelGroup {
 
     /// Last applied index. 0: the group is not open.
     pub fn applied_index(&self) -> u64 {
-        let Some(group) = self.group.get() else { return 0 };
+        let Some(raft_group) = self.raft_group.get() else { return 0 };
         // The journal may be ahead. Readers are notified as soon as a journal row is written, but the applied index is
         // updated a moment later, perhaps on another thread.
-        group.status().applied.unwrap_or(0).max(*self.journal_head.borrow())
+        raft_group.status().applied.unwrap_or(0).max(*self.journal_head.borrow())
     }
 
     /// Whether opening the group has begun. If not, the group has no data and no queued work, because groups with data
@@ -111,7 +111,7 @@ impl ChannelGroup {
 
     /// Marks the group as started. If it returns true, the caller has to open the group and run its task.
     #[must_use]
-    pub fn claim_start(&self) -> bool {
+    pub fn try_mark_started(&self) -> bool {
         !std::mem::replace(&mut self.state.lock().started, true)
     }
 
@@ -149,12 +149,12 @@ impl ChannelGroup {
     }
 
     /// Proposes entries until `stop`, and then until the queue is empty. Must run on the thread of the raft group.
-    pub async fn run(self: Arc<Self>, group: Group, stop: CancellationToken) {
-        if self.group.set(group.clone()).is_err() {
+    pub async fn run(self: Arc<Self>, raft_group: Group, stop: CancellationToken) {
+        if self.raft_group.set(raft_group.clone()).is_err() {
             return;
         }
         self.opened.notify_waiters();
-        self.metrics.channel_active.inc();
+        self.metrics.open_channel_groups.inc();
         self.wake.notify_one();
         let mut closed = false;
         loop {
@@ -169,13 +169,13 @@ impl ChannelGroup {
             }
             while self.in_flight.load(Ordering::Relaxed) < ENTRIES_IN_FLIGHT_MAX {
                 let Some(entry) = self.next_entry() else { break };
-                self.propose(&group, entry);
+                self.propose(&raft_group, entry);
             }
             if closed && self.in_flight.load(Ordering::Relaxed) == 0 && self.state.lock().queue.is_empty() {
                 break;
             }
         }
-        self.metrics.channel_active.dec();
+        self.metrics.open_channel_groups.dec();
     }
 
     /// Refuses all queued work, because the group could not be opened. The next request tries again.
@@ -191,15 +191,16 @@ impl ChannelGroup {
         }
     }
 
-    fn next_entry(&self) -> Option<Entry> {
-        let version = if self.cluster_state.features() < CONVERSATIONS { VERSION } else { SENDERS_VERSION };
-        let batch = self.state.lock().queue.pop_entry_items()?;
-        let entry = batch.into_entry(version, unix_ms());
+    fn next_entry(&self) -> Option<PreparedEntry> {
+        let version =
+            if self.cluster_state.feature_level() < LEVEL_CONVERSATIONS { BASE_VERSION } else { TRACK_SENDERS_VERSION };
+        let entry_items = self.state.lock().queue.pop_entry_items()?;
+        let entry = entry_items.into_entry(version, unix_ms());
         self.metrics.queue_messages.sub(i64::try_from(entry.message_count).unwrap_or(0));
         Some(entry)
     }
 
-    fn propose(self: &Arc<Self>, group: &Group, entry: Entry) {
+    fn propose(self: &Arc<Self>, raft_group: &Group, entry: PreparedEntry) {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         self.metrics.entry_messages.observe(f64::from(u32::try_from(entry.message_count).unwrap_or(u32::MAX)));
         let this = Arc::clone(self);
@@ -211,7 +212,7 @@ impl ChannelGroup {
             this.in_flight.fetch_sub(1, Ordering::Relaxed);
             this.wake.notify_one();
         });
-        group.propose_with(entry.command, callback);
+        raft_group.propose_with(entry.command, callback);
     }
 
     /// Gives each request its results from a proposed entry.

@@ -104,23 +104,23 @@ pub(super) struct EntryItems {
 
 impl EntryItems {
     /// Builds the entry. `version`: format version of an append command.
-    pub(super) fn into_entry(self, version: u8, now_ms: i64) -> Entry {
+    pub(super) fn into_entry(self, version: u8, now_ms: i64) -> PreparedEntry {
         let Self { items, bytes, message_count } = self;
         let command = match items.as_slice() {
             [only] if only.is_command() => only.frame.clone(),
-            frames => {
+            append_items => {
                 let mut command: BytesMut = begin_append(version, now_ms, bytes);
-                frames.iter().for_each(|item| command.extend_from_slice(&item.frame));
+                append_items.iter().for_each(|item| command.extend_from_slice(&item.frame));
                 command.freeze()
             }
         };
-        Entry { command, items, message_count }
+        PreparedEntry { command, items, message_count }
     }
 }
 
 /// A raft entry that is ready to be proposed.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct PreparedEntry {
     pub(super) command: Bytes,
     pub(super) items: Vec<Item>,
     pub(super) message_count: usize,
@@ -131,11 +131,11 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::channel::command::VERSION;
+    use crate::channel::command::BASE_VERSION;
     use crate::response::{NodeStatus, PendingResponse};
 
-    fn next_entry(queue: &mut Queue) -> Option<Entry> {
-        queue.pop_entry_items().map(|items| items.into_entry(VERSION, 1))
+    fn next_entry(queue: &mut Queue) -> Option<PreparedEntry> {
+        queue.pop_entry_items().map(|items| items.into_entry(BASE_VERSION, 1))
     }
 
     fn item(bytes: usize, message_count: usize) -> Item {

@@ -25,13 +25,13 @@ pub struct ExtraFiles {
     pub plugin_data_dir: PathBuf,
     pub config_file: Option<PathBuf>,
     /// Security settings of this node, which a restored node needs too.
-    pub protections: Vec<String>,
+    pub security_settings: Vec<String>,
 }
 
 /// File in a backup, with its path on this machine.
 #[derive(Debug)]
 pub(super) struct SourceFile {
-    pub(super) file: FileEntry,
+    pub(super) entry: FileEntry,
     pub(super) path: PathBuf,
 }
 
@@ -41,7 +41,7 @@ impl SourceFile {
     pub(super) fn open(&self) -> Result<Box<dyn Read>, BackupError> {
         match FsFile::open(&self.path) {
             Ok(file) => Ok(Box::new(file)),
-            Err(err) if err.kind() == io::ErrorKind::NotFound && !self.file.name.starts_with(DB_PREFIX) => {
+            Err(err) if err.kind() == io::ErrorKind::NotFound && !self.entry.name.starts_with(DB_PREFIX) => {
                 Ok(Box::new(io::empty()))
             }
             Err(err) => Err(file_error("read", &self.path)(err)),
@@ -50,8 +50,8 @@ impl SourceFile {
 }
 
 impl ExtraFiles {
-    /// Takes the paths from a configuration. `file` stays empty, because the configuration does not contain its own
-    /// path.
+    /// Takes the paths from a configuration. `config_file` stays empty, because the configuration does not contain its
+    /// own path.
     pub fn from_config(config: &wk_config::Config) -> Self {
         Self {
             data_dir: config.data_path(),
@@ -59,7 +59,7 @@ impl ExtraFiles {
             plugins_dir: config.plugins_path(),
             plugin_data_dir: config.plugin_data_path(),
             config_file: None,
-            protections: config.protections(),
+            security_settings: config.security_settings(),
         }
     }
 
@@ -76,7 +76,7 @@ impl ExtraFiles {
             files.extend(list_folder("plugins", &self.plugins_dir)?);
             if !self.plugin_data_dir.starts_with(&self.plugins_dir) {
                 // The default folder of the plugin data is not in use.
-                files.retain(|source| !source.file.name.starts_with("plugins/plugindata/"));
+                files.retain(|source| !source.entry.name.starts_with("plugins/plugindata/"));
                 files.extend(list_folder("plugins/plugindata", &self.plugin_data_dir)?);
             }
         }
@@ -93,8 +93,8 @@ pub(super) fn copy_audit_files(data_dir: &Path, temp_dir: &Path) -> Result<Vec<S
     for audit_log in audit_logs {
         sources.extend(audit_log?);
     }
-    for SourceFile { file, path } in sources {
-        let destination = temp_dir.join(&file.name);
+    for SourceFile { entry, path } in sources {
+        let destination = temp_dir.join(&entry.name);
         let copied =
             fs::create_dir_all(destination.parent().unwrap_or(temp_dir)).and_then(|()| fs::copy(&path, &destination));
         match copied {
@@ -114,7 +114,7 @@ fn stat_file(name: String, path: PathBuf) -> Result<Option<SourceFile>, BackupEr
     match fs::metadata(&path) {
         Ok(meta) if meta.is_file() => {
             let executable = meta.permissions().mode() & 0o111 != 0;
-            Ok(Some(SourceFile { file: FileEntry { name, bytes: meta.len(), executable }, path }))
+            Ok(Some(SourceFile { entry: FileEntry { name, bytes: meta.len(), executable }, path }))
         }
         Ok(_) => Ok(None),
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -145,7 +145,7 @@ fn list_folder(name: &str, folder: &Path) -> Result<Vec<SourceFile>, BackupError
             }
         }
     }
-    files.sort_by(|a, b| a.file.name.cmp(&b.file.name));
+    files.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
     Ok(files)
 }
 
@@ -177,17 +177,17 @@ mod tests {
             plugins_dir: plugins_dir.clone(),
             plugin_data_dir: plugins_dir.join("plugindata"),
             config_file: Some(write_file("my.yaml")),
-            protections: Vec::new(),
+            security_settings: Vec::new(),
         };
         let names = |extra_files: &ExtraFiles, with_plugins| {
             let files = extra_files.list(with_plugins).unwrap();
-            files.into_iter().map(|source| (source.file.name, source.file.executable)).collect::<Vec<_>>()
+            files.into_iter().map(|source| (source.entry.name, source.entry.executable)).collect::<Vec<_>>()
         };
         let base_files =
             ["config/wukongim.yaml", "api/password", "plugin-host/a.json"].map(|name| (name.to_owned(), false));
         assert_eq!(names(&extra_files, false), base_files);
-        let expected_with = |data_dir: &str| {
-            [base_files.to_vec(), vec![(data_dir.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat()
+        let expected_with = |data_file: &str| {
+            [base_files.to_vec(), vec![(data_file.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat()
         };
         assert_eq!(names(&extra_files, true), expected_with("plugins/plugindata/old"));
         let mut relocated = names(&ExtraFiles { plugin_data_dir: root_dir.path().join("kept"), ..extra_files }, true);
@@ -208,7 +208,7 @@ mod tests {
         }
         let sources = copy_audit_files(&data_dir, &temp_dir).unwrap();
         fs::write(data_dir.join("api/erased/a.json"), "after the state").unwrap();
-        let names: Vec<&str> = sources.iter().map(|source| source.file.name.as_str()).collect();
+        let names: Vec<&str> = sources.iter().map(|source| source.entry.name.as_str()).collect();
         assert_eq!(names, ["api/erased/a.json", "api/ledger", "api/ledger.1"]);
         assert_eq!(io::read_to_string(sources[0].open().unwrap()).unwrap(), "before");
         assert!(copy_audit_files(&root.path().join("none"), &root.path().join("other")).unwrap().is_empty());

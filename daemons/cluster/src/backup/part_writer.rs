@@ -79,7 +79,7 @@ impl DiskGuard {
                 );
                 Err(io::Error::new(io::ErrorKind::StorageFull, text))
             }
-            // If the free space cannot be read, the backup continues. The upkeep task also monitors the disk.
+            // If the free space cannot be read, the backup continues. The maintenance task also monitors the disk.
             _ => Ok(()),
         }
     }

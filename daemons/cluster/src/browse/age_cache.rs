@@ -20,10 +20,10 @@ use wk_types::channel::CMD_SUFFIX;
 use wk_types::hash::list_sort_key;
 use wk_types::{BUCKETS, Bucket};
 
-use super::list::row_kind_prefix;
+use super::list::{ROW_KIND_LOG, row_kind_prefix};
 use crate::channel::rows::ChannelRow;
 use crate::error::Refusal;
-use crate::limits::{AGE_CACHE_BYTES_MAX, RESPONSE_BYTES_MAX, ROWS_MAX, SEARCH_TIMEOUT};
+use crate::limits::{AGE_CACHE_BYTES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, SEARCH_TIMEOUT};
 use crate::shard::keys;
 
 /// Flag of a banned channel.
@@ -33,10 +33,10 @@ const FLAG_DISBAND: u8 = 2;
 
 /// Cached fields of a list entry.
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+struct CachedEntry {
     /// Sort key, see [`list_sort_key`].
     sort_key: i64,
-    /// Position of the id in `BucketEntries::names`.
+    /// Position of the id in the `ids` of its bucket.
     id_offset: u32,
     id_bytes: u16,
     /// Channel type or device flag.
@@ -49,8 +49,8 @@ struct Entry {
 pub(super) struct BucketEntries {
     /// Value of [`DataDb::list_version`] before the entries were read. `None`: they were never read.
     list_version: Option<u64>,
-    entries: Vec<Entry>,
-    names: String,
+    entries: Vec<CachedEntry>,
+    ids: String,
     /// For channels with messages: time of the newest message. Unit: ms since 1970.
     newest_ms: i64,
     /// For bans and mutes: time at which each entry expires. [`i64::MAX`]: never. Unit: ms since 1970.
@@ -58,15 +58,15 @@ pub(super) struct BucketEntries {
 }
 
 impl BucketEntries {
-    fn load(db: &DataDb, list: ListKind, bucket: Bucket) -> Result<Self, Refusal> {
+    fn load(db: &DataDb, list_kind: ListKind, bucket: Bucket) -> Result<Self, Refusal> {
         let (mut cached, mut result) =
-            (Self { list_version: Some(db.list_version(list, bucket)), ..Self::default() }, Ok(()));
-        let (cf, prefix) = match keys::table_of(list) {
+            (Self { list_version: Some(db.list_version(list_kind, bucket)), ..Self::default() }, Ok(()));
+        let (cf, prefix) = match keys::table_of_list(list_kind) {
             Some(table) => (Cf::Meta, keys::table_prefix(bucket, table)),
-            None => row_kind_prefix(bucket, 0),
+            None => row_kind_prefix(bucket, ROW_KIND_LOG),
         };
         db.scan(cf, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
-            match summarize_row(list, key.get(prefix.len()..).unwrap_or_default(), value) {
+            match summarize_row(list_kind, key.get(prefix.len()..).unwrap_or_default(), value) {
                 Ok(Some(row)) => {
                     cached.newest_ms = cached.newest_ms.max(row.last_message_ms);
                     cached.push(&row);
@@ -78,17 +78,17 @@ impl BucketEntries {
         })?;
         result?;
         cached.entries.shrink_to_fit();
-        cached.names.shrink_to_fit();
+        cached.ids.shrink_to_fit();
         cached.expiry_times_ms.shrink_to_fit();
         Ok(cached)
     }
 
     fn push(&mut self, row: &RowSummary<'_>) {
-        let (id_offset, id_bytes) = (u32::try_from(self.names.len()), u16::try_from(row.id.len()));
+        let (id_offset, id_bytes) = (u32::try_from(self.ids.len()), u16::try_from(row.id.len()));
         if let (Ok(id_offset), Ok(id_bytes)) = (id_offset, id_bytes) {
             let sort_key = list_sort_key(row.time_ms, row.id, row.sub_id.into());
-            self.entries.push(Entry { sort_key, id_offset, id_bytes, sub_id: row.sub_id, flags: row.flags });
-            self.names.push_str(row.id);
+            self.entries.push(CachedEntry { sort_key, id_offset, id_bytes, sub_id: row.sub_id, flags: row.flags });
+            self.ids.push_str(row.id);
             self.expiry_times_ms.extend(row.expires_at_ms);
         }
     }
@@ -99,13 +99,13 @@ impl BucketEntries {
         self.expiry_times_ms.get(index).is_none_or(|expires_at_ms| *expires_at_ms > now_ms)
     }
 
-    fn id(&self, entry: &Entry) -> &str {
+    fn id(&self, entry: &CachedEntry) -> &str {
         let id_offset = usize::try_from(entry.id_offset).unwrap_or(usize::MAX);
-        self.names.get(id_offset..id_offset.saturating_add(entry.id_bytes.into())).unwrap_or_default()
+        self.ids.get(id_offset..id_offset.saturating_add(entry.id_bytes.into())).unwrap_or_default()
     }
 
     /// Ids and channel types of the entries.
-    pub(super) fn names(&self) -> impl Iterator<Item = (&str, u8)> {
+    pub(super) fn ids_and_types(&self) -> impl Iterator<Item = (&str, u8)> {
         self.entries.iter().map(|entry| (self.id(entry), entry.sub_id))
     }
 
@@ -126,7 +126,7 @@ impl BucketEntries {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.names.len() + size_of_val(&*self.entries) + size_of_val(&*self.expiry_times_ms)
+        self.ids.len() + size_of_val(&*self.entries) + size_of_val(&*self.expiry_times_ms)
     }
 }
 
@@ -144,26 +144,26 @@ struct RowSummary<'a> {
 }
 
 /// Decodes a row. `None`: it belongs to no list.
-fn summarize_row<'a>(list: ListKind, key: &'a [u8], value: &[u8]) -> Result<Option<RowSummary<'a>>, StoreError> {
+fn summarize_row<'a>(list_kind: ListKind, key: &'a [u8], value: &[u8]) -> Result<Option<RowSummary<'a>>, StoreError> {
     let malformed = || StoreError::Malformed { what: "key of a list" };
-    if list == ListKind::ChannelLogs {
+    if list_kind == ListKind::ChannelLogs {
         let (sub_id, id) = key
             .split_first()
             .and_then(|(sub_id, id)| Some((*sub_id, std::str::from_utf8(id).ok()?)))
             .ok_or_else(malformed)?;
         let row = ChannelRow::decode(value)?;
-        let log = RowSummary {
+        let summary = RowSummary {
             id,
             sub_id,
             time_ms: i64::from(row.first_time_s) * 1000,
             last_message_ms: row.last_time_ms,
             ..RowSummary::default()
         };
-        return Ok((!id.ends_with(CMD_SUFFIX)).then_some(log));
+        return Ok((!id.ends_with(CMD_SUFFIX)).then_some(summary));
     }
     let (id, sub_id) = keys::decode_row_key(key).ok_or_else(malformed)?;
     let with_time = |time_ms| RowSummary { time_ms, ..RowSummary::default() };
-    let row = match list {
+    let row = match list_kind {
         ListKind::Users => {
             pb::UserRow::decode(value).ok_or_report_row("user row", id).map(|row| with_time(row.created_at_ms))
         }
@@ -194,12 +194,12 @@ fn summarize_restrictions(row: &pb::ChannelInfoRow) -> RowSummary<'static> {
     let times = restrictions.map(|(_, restriction)| {
         restriction.as_ref().map_or((row.updated_at_ms, 0), |restriction| (restriction.since_ms, restriction.until_ms))
     });
-    times.fold(RowSummary { expires_at_ms: Some(0), ..RowSummary::default() }, |all, (since_ms, until_ms)| {
+    times.fold(RowSummary { expires_at_ms: Some(0), ..RowSummary::default() }, |combined, (since_ms, until_ms)| {
         let expires_at_ms = if until_ms == 0 { i64::MAX } else { until_ms };
         RowSummary {
-            time_ms: all.time_ms.max(since_ms),
-            expires_at_ms: all.expires_at_ms.max(Some(expires_at_ms)),
-            ..all
+            time_ms: combined.time_ms.max(since_ms),
+            expires_at_ms: combined.expires_at_ms.max(Some(expires_at_ms)),
+            ..combined
         }
     })
 }
@@ -229,7 +229,7 @@ impl AgeCache {
     /// # Errors
     /// [`Refusal`], also when there are too many entries, or when the table has no times.
     pub fn list_newest(&self, db: &DataDb, request: &pb::NewestRequest) -> Result<pb::NewestReply, Refusal> {
-        let list = match request.table() {
+        let list_kind = match request.table() {
             pb::Table::Unspecified => ListKind::ChannelLogs,
             pb::Table::User => ListKind::Users,
             pb::Table::Device => ListKind::Devices,
@@ -237,9 +237,9 @@ impl AgeCache {
             pb::Table::Barred => ListKind::Restricted,
             _ => return Err(Refusal::rejected("rows of this table have no age")),
         };
-        let table = keys::table_of(list);
+        let table = keys::table_of_list(list_kind);
         let KeyPage { keys: page_keys, last_sort_key: cursor, total, has_more } =
-            self.select_page(db, list, request)?;
+            self.select_page(db, list_kind, request)?;
         let to_row_key =
             |(id, sub_id): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() };
         let row_keys: Vec<pb::RowKey> = page_keys.into_iter().map(to_row_key).collect();
@@ -275,19 +275,19 @@ impl AgeCache {
         refresh(&mut lists, db, ListKind::ChannelLogs, deadline)?;
         refresh(&mut lists, db, ListKind::ChannelSettings, deadline)?;
         match (lists.get(&ListKind::ChannelLogs), lists.get(&ListKind::ChannelSettings)) {
-            (Some(logs), Some(settings)) => Ok(read_lists((logs, settings))),
+            (Some(with_messages), Some(with_settings)) => Ok(read_lists((with_messages, with_settings))),
             _ => Err(Refusal::too_large("there are too many channels to keep their list in memory")),
         }
     }
 
-    fn select_page(&self, db: &DataDb, list: ListKind, request: &pb::NewestRequest) -> Result<KeyPage, Refusal> {
-        let limit = usize::try_from(request.limit).ok().filter(|_| (1..=ROWS_MAX).contains(&request.limit));
+    fn select_page(&self, db: &DataDb, list_kind: ListKind, request: &pb::NewestRequest) -> Result<KeyPage, Refusal> {
+        let limit = usize::try_from(request.limit).ok().filter(|_| (1..=ROWS_PER_READ_MAX).contains(&request.limit));
         let (page, limit) =
             (request.page.unwrap_or_default(), limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?);
         let mut lists = self.lists.lock();
-        refresh(&mut lists, db, list, Instant::now() + SEARCH_TIMEOUT)?;
-        let (cached, now_ms) = (lists.get(&list).map_or(&[][..], Vec::as_slice), unix_ms());
-        let matches = |entry: &Entry| {
+        refresh(&mut lists, db, list_kind, Instant::now() + SEARCH_TIMEOUT)?;
+        let (cached, now_ms) = (lists.get(&list_kind).map_or(&[][..], Vec::as_slice), unix_ms());
+        let matches = |entry: &CachedEntry| {
             let flags = (u8::from(request.ban) * FLAG_BAN) | (u8::from(request.disband) * FLAG_DISBAND);
             request.sub.is_none_or(|sub_id| sub_id == u32::from(entry.sub_id)) && entry.flags & flags == flags
         };
@@ -335,19 +335,24 @@ impl AgeCache {
 
 /// Reloads the buckets that have changed, and returns their number. If the deadline passes, fails but keeps the buckets
 /// that were already reloaded.
-fn refresh(cached_lists: &mut CachedLists, db: &DataDb, list: ListKind, deadline: Instant) -> Result<usize, Refusal> {
-    let (buckets, mut reloaded) = (cached_lists.entry(list).or_default(), 0);
+fn refresh(
+    cached_lists: &mut CachedLists,
+    db: &DataDb,
+    list_kind: ListKind,
+    deadline: Instant,
+) -> Result<usize, Refusal> {
+    let (buckets, mut reloaded) = (cached_lists.entry(list_kind).or_default(), 0);
     buckets.resize_with(usize::from(BUCKETS), BucketEntries::default);
     let mut bytes: usize = buckets.iter().map(BucketEntries::memory_bytes).sum();
     for (bucket, cached) in (0..BUCKETS).filter_map(Bucket::from_index).zip(buckets.iter_mut()) {
-        if cached.list_version == Some(db.list_version(list, bucket)) {
+        if cached.list_version == Some(db.list_version(list_kind, bucket)) {
             continue;
         }
         if Instant::now() > deadline {
             return Err(Refusal::too_large("the list took too long: repeat the request to continue"));
         }
         bytes -= cached.memory_bytes();
-        *cached = BucketEntries::load(db, list, bucket)?;
+        *cached = BucketEntries::load(db, list_kind, bucket)?;
         bytes += cached.memory_bytes();
         reloaded += 1;
         if bytes > AGE_CACHE_BYTES_MAX {
@@ -357,7 +362,7 @@ fn refresh(cached_lists: &mut CachedLists, db: &DataDb, list: ListKind, deadline
     }
     // The memory limit also applies to all lists together. If it is exceeded, the other lists are dropped.
     if cached_lists.values().flatten().map(BucketEntries::memory_bytes).sum::<usize>() > AGE_CACHE_BYTES_MAX {
-        cached_lists.retain(|other, _| *other == list);
+        cached_lists.retain(|other, _| *other == list_kind);
     }
     Ok(reloaded)
 }
@@ -405,15 +410,15 @@ mod tests {
             let reply = age_cache
                 .list_newest(&db, &pb::NewestRequest { sub: sub_id, page: Some(page), limit: 7, ..Default::default() })
                 .unwrap();
-            let names: Vec<_> = reply.rows.into_iter().filter_map(|row| row.key).map(|key| (key.id, key.sub)).collect();
-            (names, reply.more, reply.total)
+            let ids: Vec<_> = reply.rows.into_iter().filter_map(|row| row.key).map(|key| (key.id, key.sub)).collect();
+            (ids, reply.more, reply.total)
         };
         for (sub_id, count) in [(None, 300), (Some(2), 150), (Some(4), 0)] {
             let (mut pages, mut page) = (Vec::new(), pb::AgePage::default());
             loop {
-                let (names, has_more, total) = fetch_page(sub_id, page);
+                let (ids, has_more, total) = fetch_page(sub_id, page);
                 assert_eq!(total, count);
-                pages.push(names);
+                pages.push(ids);
                 if !has_more {
                     break;
                 }
@@ -431,8 +436,8 @@ mod tests {
     fn put_channel_info(batch: &mut Batch, id: &str, sub_id: u32, row: &pb::ChannelInfoRow) {
         let key = keys::row(&pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.into(), sub: sub_id }).unwrap();
         batch.put(Cf::Meta, &key, row.encode_to_vec());
-        let (list, bucket) = keys::list_of_key(&key).unwrap();
-        batch.mark_list_changed(list, bucket);
+        let (list_kind, bucket) = keys::list_of_key(&key).unwrap();
+        batch.mark_list_changed(list_kind, bucket);
     }
 
     #[test]

@@ -11,11 +11,11 @@ use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, StoreError, keys as store_keys};
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::{CMD_SUFFIX, person_parts};
+use wk_types::channel::{CMD_SUFFIX, split_person_id};
 use wk_types::{BUCKETS, Bucket, demo};
 
 use super::age_cache::{AgeCache, BucketEntries};
-use super::list::{check_bucket_and_limit, row_kind_prefix};
+use super::list::{ROW_KIND_LOG, ROW_KIND_SETTINGS, check_bucket_and_limit, row_kind_prefix};
 use super::sorted_scan::{BucketRange, KeyLayout, SUB_ID_BYTES};
 use crate::channel::rows::ChannelRow;
 use crate::error::Refusal;
@@ -71,7 +71,7 @@ impl PageBuilder {
         time_ms: i64,
         id: &str,
         channel_type: u32,
-        is_unlisted: impl Fn() -> Result<bool, StoreError>,
+        is_unique: impl Fn() -> Result<bool, StoreError>,
     ) -> Result<(), Refusal> {
         let sorts_before =
             |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) < (sort_key.0, sort_key.1.as_str(), sort_key.2);
@@ -83,11 +83,11 @@ impl PageBuilder {
         if self.selected.len() == self.limit
             && !self.selected.last_key_value().is_some_and(|(last, ())| sorts_before(last))
         {
-            // A channel with a log is already counted, so its settings row does not count again.
-            self.has_more = self.has_more || is_unlisted()?;
+            // A channel with messages is already counted, so its settings row does not count again.
+            self.has_more = self.has_more || is_unique()?;
             return Ok(());
         }
-        if is_unlisted()? {
+        if is_unique()? {
             self.selected.insert((Reverse(time_ms), id.to_owned(), channel_type), ());
             if self.selected.len() > self.limit {
                 (self.has_more, _) = (true, self.selected.pop_last());
@@ -112,29 +112,30 @@ impl PageBuilder {
     }
 }
 
-/// Passes the logs of these buckets to `on_log`: time of the newest message ([`i64::MIN`] for a command log), id, type.
-fn scan_logs(
+/// Passes the channels with messages in these buckets to `on_channel`: time of the newest message ([`i64::MIN`] for a
+/// command channel), id, type.
+fn scan_channel_rows(
     db: &DataDb,
     request: &pb::ChannelsRequest,
     buckets: &BucketRange,
-    mut on_log: impl FnMut(i64, &str, u32) -> Result<(), Refusal>,
+    mut on_channel: impl FnMut(i64, &str, u32) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
     let layout = KeyLayout {
         cf: Cf::Chan,
-        bucket_prefix: &|bucket| row_kind_prefix(bucket, 0).1,
+        bucket_prefix: &|bucket| row_kind_prefix(bucket, ROW_KIND_LOG).1,
         header_bytes: 1,
         suffix_bytes: 0,
         timeout: LIST_PAGE_TIMEOUT,
     };
     layout.scan(db, buckets, &request.prefix, &request.prefix, |_, key, value| {
-        let split = key
+        let type_and_id = key
             .split_first()
             .and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
-        let (channel_type, id) = split.ok_or_else(malformed_key)?;
+        let (channel_type, id) = type_and_id.ok_or_else(malformed_key)?;
         if ![0, channel_type].contains(&request.r#type) {
             return Ok(false);
         }
-        on_log(
+        on_channel(
             if id.ends_with(CMD_SUFFIX) { i64::MIN } else { ChannelRow::decode(value)?.last_time_ms },
             id,
             channel_type,
@@ -159,13 +160,13 @@ fn list_with_prefix(
             Ok(())
         }
     };
-    scan_logs(db, request, buckets, |time_ms, id, channel_type| {
+    scan_channel_rows(db, request, buckets, |time_ms, id, channel_type| {
         count_scanned()?;
         if time_ms == i64::MIN { Ok(()) } else { page.consider(time_ms, id, channel_type, || Ok(true)) }
     })?;
     let layout = KeyLayout {
         cf: Cf::Meta,
-        bucket_prefix: &|bucket| row_kind_prefix(bucket, 2).1,
+        bucket_prefix: &|bucket| row_kind_prefix(bucket, ROW_KIND_SETTINGS).1,
         header_bytes: 2,
         suffix_bytes: SUB_ID_BYTES,
         timeout: LIST_PAGE_TIMEOUT,
@@ -175,8 +176,8 @@ fn list_with_prefix(
         count_scanned()?;
         if [0, channel_type].contains(&request.r#type) {
             let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", id).unwrap_or_default();
-            let log_key = store_keys::chan(bucket, u8::try_from(channel_type).unwrap_or(0), id.as_bytes());
-            page.consider(row.created_at_ms, id, channel_type, || Ok(db.get(Cf::Chan, &log_key)?.is_none()))?;
+            let channel_key = store_keys::chan(bucket, u8::try_from(channel_type).unwrap_or(0), id.as_bytes());
+            page.consider(row.created_at_ms, id, channel_type, || Ok(db.get(Cf::Chan, &channel_key)?.is_none()))?;
         }
         Ok(true)
     })?;
@@ -199,24 +200,24 @@ fn list_all(
     let cached = (0..BUCKETS).filter_map(Bucket::from_index).zip(channel_lists.0.iter().zip(channel_lists.1));
     let cached: Vec<_> = cached.filter(|(bucket, _)| buckets.0.contains(&bucket.index())).collect();
     // Buckets are read in order of their newest message.
-    let mut order: Vec<(Reverse<i64>, u16)> = Vec::new();
+    let mut buckets_by_time: Vec<(Reverse<i64>, u16)> = Vec::new();
     for (bucket, (with_messages, _)) in &cached {
         let (mut has_match, mut excluded) = (false, 0);
-        for (id, _) in with_messages.names().filter(|(_, channel_type)| matches_type(*channel_type)) {
+        for (id, _) in with_messages.ids_and_types().filter(|(_, channel_type)| matches_type(*channel_type)) {
             if is_excluded(id) { excluded += 1 } else { has_match = true }
         }
         demo_count += excluded;
-        order.extend(
+        buckets_by_time.extend(
             has_match.then(|| (Reverse(with_messages.newest_ms().max(db.last_message_ms(*bucket))), bucket.index())),
         );
     }
-    order.sort_unstable();
-    for (Reverse(newest_ms), bucket) in order {
+    buckets_by_time.sort_unstable();
+    for (Reverse(newest_ms), bucket) in buckets_by_time {
         if newest_ms < page.cutoff_ms() {
             page.has_more = true;
             break;
         }
-        scan_logs(db, request, &BucketRange(bucket..=bucket), |time_ms, id, channel_type| {
+        scan_channel_rows(db, request, &BucketRange(bucket..=bucket), |time_ms, id, channel_type| {
             if time_ms == i64::MIN || is_excluded(id) {
                 Ok(())
             } else {
@@ -230,11 +231,11 @@ fn list_all(
         for (id, channel_type, time_ms) in
             with_settings.creation_times().filter(|(_, channel_type, _)| matches_type(*channel_type))
         {
-            let is_unlisted = || !with_messages.contains(id, channel_type);
+            let has_no_messages = || !with_messages.contains(id, channel_type);
             if is_excluded(id) {
-                demo_count += u64::from(is_unlisted());
+                demo_count += u64::from(has_no_messages());
             } else if time_ms >= cutoff_ms || !page.has_more {
-                page.consider(time_ms, id, channel_type.into(), || Ok(is_unlisted()))?;
+                page.consider(time_ms, id, channel_type.into(), || Ok(has_no_messages()))?;
                 cutoff_ms = page.cutoff_ms();
             }
         }
@@ -244,7 +245,7 @@ fn list_all(
 
 fn is_demo_channel(id: &str) -> bool {
     // The prefix check rejects most channels quickly. The names of demo users have the same prefix.
-    id.starts_with("demo-") && demo::parse_session(person_parts(id).map_or(id, |(uid, _)| uid)).is_some()
+    id.starts_with("demo-") && demo::parse_session(split_person_id(id).map_or(id, |(uid, _)| uid)).is_some()
 }
 
 fn malformed_key() -> StoreError {

@@ -8,7 +8,7 @@ use wk_store::{Cf, DataDb, StoreError};
 use wk_types::channel::CMD_SUFFIX;
 use wk_types::hash::list_sort_key;
 
-use super::list::row_kind_prefix;
+use super::list::{ROW_KIND_LOG, row_kind_prefix};
 use super::sorted_scan::{BucketRange, KeyLayout};
 use crate::channel::rows::ChannelRow;
 use crate::error::Refusal;
@@ -30,16 +30,16 @@ pub(super) fn list_channels(
     let mut has_more = false;
     let layout = KeyLayout {
         cf: Cf::Chan,
-        bucket_prefix: &|bucket| row_kind_prefix(bucket, 0).1,
+        bucket_prefix: &|bucket| row_kind_prefix(bucket, ROW_KIND_LOG).1,
         header_bytes: 1,
         suffix_bytes: 0,
         timeout: LIST_PAGE_TIMEOUT,
     };
     layout.scan(db, buckets, &request.prefix, &request.prefix, |_, key, value| {
-        let split = key
+        let type_and_id = key
             .split_first()
             .and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
-        let (channel_type, id) = split.ok_or(StoreError::Malformed { what: "key of a channel" })?;
+        let (channel_type, id) = type_and_id.ok_or(StoreError::Malformed { what: "key of a channel" })?;
         if ![0, channel_type].contains(&request.r#type) {
             return Ok(false);
         }

@@ -10,7 +10,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, StoreError};
 use wk_types::Bucket;
 
-use super::list::{ROW_KINDS, decode_unique_channel, parse_bucket, row_kind_prefix};
+use super::list::{ROW_KIND_SETTINGS, ROW_KINDS, decode_unique_channel, parse_bucket, row_kind_prefix};
 use super::sorted_scan::{BucketRange, IdKey, KeyLayout, PageCollector, SUB_ID_BYTES};
 use crate::error::Refusal;
 use crate::limits::LIST_PAGE_TIMEOUT;
@@ -73,27 +73,27 @@ fn scan_buckets(
 ) -> Result<(), Refusal> {
     for row_kind in 0..ROW_KINDS {
         // A channel that has only a command log is sorted by the key of that log.
-        let (header, suffix_bytes) = [(1, 0), (3, 0), (2, SUB_ID_BYTES)][usize::from(row_kind)];
+        let (header_bytes, suffix_bytes) = [(1, 0), (3, 0), (2, SUB_ID_BYTES)][usize::from(row_kind)];
         let layout = KeyLayout {
             cf: row_kind_prefix(Bucket::for_key(""), row_kind).0,
             bucket_prefix: &|bucket| row_kind_prefix(bucket, row_kind).1,
-            header_bytes: header,
+            header_bytes,
             suffix_bytes,
             timeout: LIST_PAGE_TIMEOUT,
         };
         layout.scan(db, buckets, &request.prefix, &page.start_id.clone(), |bucket, key, _| {
             let malformed = || StoreError::Malformed { what: "key of a channel" };
             let (id, channel_type) = match row_kind {
-                2 => keys::decode_row_key(key).ok_or_else(malformed)?,
+                ROW_KIND_SETTINGS => keys::decode_row_key(key).ok_or_else(malformed)?,
                 _ => key
-                    .split_at_checked(header)
+                    .split_at_checked(header_bytes)
                     .and_then(|(header, id)| Some((std::str::from_utf8(id).ok()?, u32::from(*header.first()?))))
                     .ok_or_else(malformed)?,
             };
             if request.r#type != 0 && request.r#type != channel_type {
-                // In row kinds 0 and 1 (see `ROW_KINDS`) the key begins with the channel type, so the other rows of
+                // In all kinds of rows except settings, the key begins with the channel type, so the other rows of
                 // this type can be skipped.
-                return Ok(row_kind == 2);
+                return Ok(row_kind == ROW_KIND_SETTINGS);
             }
             page.consider(id, channel_type, id.len(), || {
                 Ok(decode_unique_channel(db, bucket, row_kind, key)?.map(|(_, id)| id))
@@ -115,8 +115,8 @@ fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRang
     };
     let (&[a, b, c, d], after) =
         range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
-    let bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
-    Ok((BucketRange(bucket(a, b)?..=bucket(c, d)?), decode_key(after)))
+    let decode_bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
+    Ok((BucketRange(decode_bucket(a, b)?..=decode_bucket(c, d)?), decode_key(after)))
 }
 
 fn encode_cursor((id, channel_type): &IdKey) -> Vec<u8> {

@@ -10,12 +10,12 @@ use super::message_log::MessageLog;
 use crate::channel::read::read_channel;
 use crate::channel::rows::decode_seq;
 use crate::error::Refusal;
-use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 /// Messages that were edited after a time, in the order of their last edits.
 pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::EditedReply, Refusal> {
     let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
-    if request.limit > ROWS_MAX || request.after_ms < 0 {
+    if request.limit > ROWS_PER_READ_MAX || request.after_ms < 0 {
         return Err(Refusal::rejected("limit or time is out of range"));
     }
     let mut reply = pb::EditedReply { last_ms: request.after_ms, ..pb::EditedReply::default() };
@@ -37,7 +37,7 @@ pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::Edite
             reply.count += 1;
         }
         (reply.last_ms, scanned) = (time_ms, scanned + 1);
-        Ok(reply.count < request.limit && scanned < ROWS_MAX && records.len() <= RESPONSE_BYTES_MAX)
+        Ok(reply.count < request.limit && scanned < ROWS_PER_READ_MAX && records.len() <= RESPONSE_BYTES_MAX)
     };
     let (mut has_capacity, mut has_more) = (true, false);
     let (from, to) = (

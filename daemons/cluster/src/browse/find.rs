@@ -10,7 +10,9 @@ use super::msg_no_lookup::find_by_client_msg_nos;
 use crate::channel::read::read_channel;
 use crate::channel::rows::len_u32;
 use crate::error::Refusal;
-use crate::limits::{EXACT_SIZE_ROWS_MAX, LOOKUP_ROWS_MAX, QUICK_LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, ROWS_MAX};
+use crate::limits::{
+    EXACT_SIZE_ROWS_MAX, LOOKUP_ROWS_MAX, QUICK_LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX,
+};
 
 /// Finds single messages.
 pub fn find_messages(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindReply, Refusal> {
@@ -24,7 +26,7 @@ pub fn try_find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option
 }
 
 /// Size of a channel's messages. Unit: bytes.
-pub fn channel_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, Refusal> {
+pub fn channel_size_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, Refusal> {
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(0) };
     let (log, end) = (MessageLog { db, bucket, row }, row.last_seq + 1);
     if end.saturating_sub(row.first_seq) > EXACT_SIZE_ROWS_MAX {
@@ -46,7 +48,7 @@ fn find_with_limit(
     let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
     let pb::FindRequest { seqs, message_ids, client_msg_nos, ranges, .. } = request;
     let key_count = len_u32(seqs.len() + message_ids.len() + client_msg_nos.len() + ranges.len());
-    if key_count == 0 || key_count > ROWS_MAX {
+    if key_count == 0 || key_count > ROWS_PER_READ_MAX {
         return Err(Refusal::rejected("request names no message or too many"));
     }
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else {

@@ -49,7 +49,7 @@ pub(super) struct IdRanges {
     /// unusually long.
     passed_count: usize,
     /// Number of passed ranges in which no message was found.
-    missing: usize,
+    missing_count: usize,
     /// Id and sequence number of each message that was found.
     found: Vec<(i64, u64)>,
     /// If set, messages with ids of other nodes are ignored.
@@ -66,7 +66,7 @@ impl IdRanges {
                 _ => merged.push((range, 0)),
             }
         }
-        Self { ranges: merged, passed_count: 0, missing: 0, found: Vec::new(), node: None }
+        Self { ranges: merged, passed_count: 0, missing_count: 0, found: Vec::new(), node: None }
     }
 
     /// First id of the first range that the scan has not passed yet.
@@ -75,7 +75,7 @@ impl IdRanges {
     }
 
     /// First id of the first passed range in which no message was found.
-    fn missing(&self) -> Option<i64> {
+    fn first_missing_id(&self) -> Option<i64> {
         let passed = self.ranges.iter().take(self.passed_count);
         passed.filter(|(_, hits)| *hits == 0).map(|(range, _)| *range.start()).next()
     }
@@ -94,12 +94,12 @@ impl IdRanges {
     fn observe(&mut self, id: i64, seq: u64) {
         let is_passed = |range: &RangeInclusive<i64>| range.end().saturating_add(REORDER_WINDOW) < id;
         while let Some((_, hits)) = self.ranges.get(self.passed_count).filter(|(range, _)| is_passed(range)) {
-            self.missing += usize::from(*hits == 0);
+            self.missing_count += usize::from(*hits == 0);
             self.passed_count += 1;
         }
         let index = self.ranges.partition_point(|(range, _)| *range.start() <= id).wrapping_sub(1);
         if let Some((_, hits)) = self.ranges.get_mut(index).filter(|(range, _)| range.contains(&id)) {
-            self.missing -= usize::from(index < self.passed_count && *hits == 0);
+            self.missing_count -= usize::from(index < self.passed_count && *hits == 0);
             *hits += 1;
             self.found.push((id, seq));
         }
@@ -118,7 +118,7 @@ impl MessageLog<'_> {
     pub(super) fn find_by_ids(&self, ids: &[i64], scan_limit: usize) -> Result<Lookup<i64>, StoreError> {
         let mut lookup = Lookup { found: self.find_indexed(ids)?, keys_searched: ids.len(), is_truncated: false };
         let use_binary_search = ids.len().saturating_mul(BINARY_SEARCH_COST_ROWS) < self.len();
-        let (mut budget, mut rest) = (scan_limit, Vec::new());
+        let (mut budget, mut unresolved) = (scan_limit, Vec::new());
         for (id, keys_searched) in ids.iter().zip(1..) {
             if lookup.found.contains_key(id) {
                 continue;
@@ -127,14 +127,14 @@ impl MessageLog<'_> {
             let nearby = if use_binary_search { self.find_nearby(*id)? } else { None };
             match nearby {
                 Some(seq) => drop(lookup.found.insert(*id, seq)),
-                None => rest.push(*id..=*id),
+                None => unresolved.push(*id..=*id),
             }
             if budget == 0 {
                 lookup.keys_searched = keys_searched;
                 break;
             }
         }
-        let mut targets = IdRanges::new(rest);
+        let mut targets = IdRanges::new(unresolved);
         lookup.is_truncated = !(self.search_ranges(&mut targets, &mut { scan_limit }, true)?
             & self.search_ranges_by_node(&mut targets, scan_limit)?);
         lookup.found.extend(targets.found);
@@ -156,7 +156,7 @@ impl MessageLog<'_> {
 
     /// Like [`Self::find_in_ranges`], but assumes that the clocks of all nodes agreed. Most channels then need no read
     /// at all.
-    pub(super) fn find_in_range_quickly(
+    pub(super) fn find_assuming_synced_clocks(
         &self,
         range: RangeInclusive<i64>,
         scan_limit: usize,
@@ -216,13 +216,13 @@ impl MessageLog<'_> {
         let (mut low, mut high, mut step) = (self.row.first_seq, self.row.last_seq + 1, NEARBY_ROWS);
         while low < high && *budget > 0 {
             let from = high.saturating_sub(step).max(low + (high - low) / 2);
-            let mut earlier = None;
+            let mut earlier_seq = None;
             self.scan_ids(from, budget, |row_id, seq| {
                 let is_same_node = node_of(row_id) == node;
-                earlier = (is_same_node && row_id < id).then_some(seq);
+                earlier_seq = (is_same_node && row_id < id).then_some(seq);
                 !is_same_node && seq + 1 < high
             })?;
-            match earlier {
+            match earlier_seq {
                 Some(seq) => low = seq + 1,
                 None => high = from,
             }
@@ -253,7 +253,7 @@ impl MessageLog<'_> {
 
     /// Searches the parts of the log where the wanted ids are expected. If `include_delayed` is set, a second scan
     /// looks for the ids that are still missing, because a message may have been in flight for hours. Returns false if
-    /// no rows are `budget`.
+    /// `budget` is used up.
     fn search_ranges(
         &self,
         targets: &mut IdRanges,
@@ -273,14 +273,14 @@ impl MessageLog<'_> {
             let Some(last) = self.match_while(targets, from, budget, is_near)? else { break };
             from = last + 1;
         }
-        if include_delayed && let Some(first) = targets.missing() {
-            self.match_while(targets, self.expected_seq(first)?, budget, |targets, _| targets.missing > 0)?;
+        if include_delayed && let Some(first) = targets.first_missing_id() {
+            self.match_while(targets, self.expected_seq(first)?, budget, |targets, _| targets.missing_count > 0)?;
         }
         Ok(*budget > 0)
     }
 
-    /// Searches again for the ranges in which no message was found, among the ids of their nodes. Returns false if the
-    /// limit of `budget` was reached.
+    /// Searches again for the ranges in which no message was found, among the ids of their nodes. Returns false if
+    /// `budget` is used up.
     fn search_ranges_by_node(&self, targets: &mut IdRanges, mut budget: usize) -> Result<bool, StoreError> {
         for mut node_targets in targets.missing_by_node() {
             self.search_ranges(&mut node_targets, &mut budget, false)?;

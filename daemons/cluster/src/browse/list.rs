@@ -3,17 +3,20 @@
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::Bucket;
-use wk_types::channel::{CMD_SUFFIX, base_id};
+use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 
 use super::sorted_scan::{self, BucketRange};
-use super::{by_age, by_id, claimed};
+use super::{by_age, by_id, import_claims};
 use crate::error::Refusal;
-use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 use crate::shard::keys::{self, ListKeys};
 
-/// Number of kinds of rows in which a channel can appear. Kind 0 is the row of its log, 1 its subscriber count, and 2
-/// its settings.
+/// Number of kinds of rows in which a channel can appear. The kind is part of a page cursor.
 pub(super) const ROW_KINDS: u8 = 3;
+/// The channel's row in the message log.
+pub(super) const ROW_KIND_LOG: u8 = 0;
+const ROW_KIND_SUBSCRIBER_COUNT: u8 = 1;
+pub(super) const ROW_KIND_SETTINGS: u8 = 2;
 
 /// Channel type and id.
 pub(super) type TypeAndId = (u8, String);
@@ -22,7 +25,7 @@ pub(super) type TypeAndId = (u8, String);
 pub fn list_channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::ChannelsReply, Refusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
     if request.claimed {
-        return claimed::list_claimed(db, request, bucket, limit);
+        return import_claims::list_claimed_by_import(db, request, bucket, limit);
     }
     if request.through.is_some() || !request.prefix.is_empty() {
         let buckets = BucketRange::new(bucket, request.through)?;
@@ -67,8 +70,8 @@ pub fn list_channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::C
 /// Column family and key prefix of the rows of one kind, see [`ROW_KINDS`].
 pub(super) fn row_kind_prefix(bucket: Bucket, row_kind: u8) -> (Cf, Vec<u8>) {
     match row_kind {
-        0 => (Cf::Chan, bucket.index().to_be_bytes().to_vec()),
-        1 => (Cf::Meta, keys::subscriber_counts_prefix(bucket)),
+        ROW_KIND_LOG => (Cf::Chan, bucket.index().to_be_bytes().to_vec()),
+        ROW_KIND_SUBSCRIBER_COUNT => (Cf::Meta, keys::subscriber_counts_prefix(bucket)),
         _ => (Cf::Meta, keys::table_prefix(bucket, pb::Table::ChannelInfo)),
     }
 }
@@ -83,22 +86,24 @@ pub(super) fn decode_unique_channel(
 ) -> Result<Option<TypeAndId>, Refusal> {
     let malformed = || StoreError::Malformed { what: "key of a channel" };
     let found = match row_kind {
-        0 => key.split_first().map(|(channel_type, id)| (*channel_type, id)),
-        1 => key.split_first().and_then(|(channel_type, id)| Some((*channel_type, id.get(2..)?))),
+        ROW_KIND_LOG => key.split_first().map(|(channel_type, id)| (*channel_type, id)),
+        ROW_KIND_SUBSCRIBER_COUNT => {
+            key.split_first().and_then(|(channel_type, id)| Some((*channel_type, id.get(2..)?)))
+        }
         _ => keys::decode_row_key(key).and_then(|(id, sub_id)| Some((u8::try_from(sub_id).ok()?, id.as_bytes()))),
     };
     let (channel_type, id) = found
         .and_then(|(channel_type, id)| Some((channel_type, std::str::from_utf8(id).ok()?)))
         .ok_or_else(malformed)?;
-    let has_log =
+    let has_channel_row =
         |id: &str| db.get(Cf::Chan, store_keys::chan(bucket, channel_type, id.as_bytes())).map(|row| row.is_some());
-    let base = base_id(id);
+    let base = strip_cmd_suffix(id);
     let is_duplicate = match row_kind {
-        0 => base != id && has_log(base)?,
+        ROW_KIND_LOG => base != id && has_channel_row(base)?,
         _ => {
-            has_log(base)?
-                || has_log(&format!("{base}{CMD_SUFFIX}"))?
-                || row_kind == 2 && has_subscribers(db, channel_type, base)?
+            has_channel_row(base)?
+                || has_channel_row(&format!("{base}{CMD_SUFFIX}"))?
+                || row_kind == ROW_KIND_SETTINGS && has_subscribers(db, channel_type, base)?
         }
     };
     Ok((!is_duplicate && !base.is_empty()).then(|| (channel_type, base.to_owned())))
@@ -152,7 +157,7 @@ pub(super) fn parse_bucket(index: u32) -> Result<Bucket, Refusal> {
 
 pub(super) fn check_bucket_and_limit(bucket: u32, limit: u32) -> Result<(Bucket, usize), Refusal> {
     let bucket = parse_bucket(bucket)?;
-    if limit == 0 || limit > ROWS_MAX {
+    if limit == 0 || limit > ROWS_PER_READ_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
     Ok((bucket, usize::try_from(limit).unwrap_or(usize::MAX)))

@@ -9,7 +9,7 @@ use wk_types::Bucket;
 use crate::channel::rows::{ChannelRow, decode_seq};
 use crate::channel::tombstones;
 use crate::ids::EPOCH_MS;
-use crate::limits::SAME_MSG_NO_MAX;
+use crate::limits::SAME_MSG_NO_ROWS_MAX;
 
 /// Maximum amount by which the timestamp of a message may be earlier than that of the previous message. This happens
 /// with messages imported from the original server, which assigned timestamps before sequence numbers. Unit: s.
@@ -163,7 +163,8 @@ impl MessageLog<'_> {
     pub(crate) fn find_by_client_msg_no(&self, uid: &str, client_msg_no: &str) -> Result<Option<SeqRow>, StoreError> {
         let msg_no_hash = keys::ClientMsgHash::hash_msg_no(uid, client_msg_no);
         let prefix = keys::idx_client_msg_no_prefix(self.bucket, ChannelNumber(self.row.channel_number), msg_no_hash);
-        let rows = self.db.range(Cf::Idx, prefix, keys::prefix_end(&prefix), Direction::Forward, SAME_MSG_NO_MAX)?;
+        let rows =
+            self.db.range(Cf::Idx, prefix, keys::prefix_end(&prefix), Direction::Forward, SAME_MSG_NO_ROWS_MAX)?;
         let mut seqs = rows.iter().map(|(_, value)| decode_seq(value)).collect::<Result<Vec<_>, _>>()?;
         seqs.sort_unstable();
         for seq in seqs.into_iter().rev() {

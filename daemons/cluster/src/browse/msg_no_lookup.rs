@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Direction, StoreError};
-use wk_types::channel::{SYSTEM_UID, base_id, person_parts};
+use wk_types::channel::{SYSTEM_UID, split_person_id, strip_cmd_suffix};
 
 use super::id_lookup::Lookup;
 use super::message_log::{MessageLog, decode_message};
@@ -31,7 +31,7 @@ pub(super) fn find_by_client_msg_nos<'a>(
 ) -> Result<Lookup<&'a str>, Refusal> {
     let mut lookup = Lookup { keys_searched: client_msg_nos.len(), ..Lookup::default() };
     let mut unresolved: HashSet<&str> = client_msg_nos.iter().map(String::as_str).collect();
-    let participants = person_parts(&channel.id);
+    let participants = split_person_id(&channel.id);
     let senders = match participants {
         Some((a, b)) => vec![a.to_owned(), b.to_owned()],
         None => list_member_uids(log, channel, LOOKUP_ROWS_MAX / unresolved.len().max(1))?,
@@ -58,14 +58,14 @@ pub(super) fn find_by_client_msg_nos<'a>(
 }
 
 fn list_member_uids(log: &MessageLog<'_>, channel: &pb::ChannelRef, count_max: usize) -> Result<Vec<String>, Refusal> {
-    let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
+    let base = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
     let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(base) });
     let limit = len_u32(count_max.clamp(1, TRIED_SENDERS_MAX));
     let members = scan_members(log.db, &pb::ScanRequest { list, after: String::new(), limit })?.members;
     Ok(members.into_iter().map(|member| member.uid).collect())
 }
 
-/// Searches the log backwards until every number was found. Returns false if the limit of `scan_limit` was reached.
+/// Searches the log backwards until every number was found. Returns false if `scan_limit` was reached.
 fn scan_backwards<'a>(
     log: &MessageLog<'_>,
     mut unresolved: HashSet<&'a str>,

@@ -12,13 +12,13 @@ use crate::channel::channel_heads::last_seq_of_sender;
 use crate::channel::read::row_key;
 use crate::channel::rows::ChannelRow;
 use crate::error::Refusal;
-use crate::limits::{QUERIES_MAX, RESPONSE_BYTES_MAX};
+use crate::limits::{QUERIES_PER_LOOKUP_MAX, RESPONSE_BYTES_MAX};
 use crate::shard::conversation::ConversationRow;
 
 /// Returns the state of each message. Ends early when the response gets too large.
 pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest) -> Result<pb::CurrentReply, Refusal> {
     let (mut reply, mut bytes) = (pb::CurrentReply::default(), 0);
-    for message in request.copies.iter().take(QUERIES_MAX) {
+    for message in request.copies.iter().take(QUERIES_PER_LOOKUP_MAX) {
         let state = revalidate_one(db, message)?;
         bytes += state.record.len();
         if bytes > RESPONSE_BYTES_MAX && !reply.messages.is_empty() {
@@ -48,7 +48,7 @@ fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::Current,
         }
     }
     for uid in message.receivers.iter().filter(|_| !channel_ref.id.ends_with(CMD_SUFFIX)) {
-        if u64::from(read_seq(db, channel_ref, (bucket, &row), uid)?) >= message.seq {
+        if u64::from(last_read_seq(db, channel_ref, (bucket, &row), uid)?) >= message.seq {
             state.readers.push(uid.clone());
         }
     }
@@ -63,7 +63,7 @@ fn edit_version(row: &[u8]) -> Result<u32, StoreError> {
 }
 
 /// Newest sequence number that the user has read or written.
-fn read_seq(
+fn last_read_seq(
     db: &DataDb,
     channel: &pb::ChannelRef,
     (bucket, row): (Bucket, &ChannelRow),

@@ -60,7 +60,7 @@ pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::S
     }
     let can_use_index =
         !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
-    if can_use_index { search.by_client_msg_no() } else { search.merge_logs() }
+    if can_use_index { search.by_client_msg_no() } else { search.merge_channels() }
 }
 
 struct Search<'a> {
@@ -70,29 +70,29 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Passes every log that may have results to `on_log`.
-    fn for_each_log(
+    /// Passes every channel that may have results to `on_channel`.
+    fn for_each_channel(
         &self,
-        mut on_log: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), Refusal>,
+        mut on_channel: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
-        let resume_after = self.for_each_log_after(None, |log, channel| on_log(log, channel).map(|()| true))?;
+        let resume_after = self.for_each_channel_after(None, |log, channel| on_channel(log, channel).map(|()| true))?;
         resume_after.map_or(Ok(()), |_| {
             Err(Refusal::too_large("there are too many channels to search through all of them: name one"))
         })
     }
 
-    /// Passes logs to `on_log` while it returns true. Begins after the channel `after`, unless the request names a
-    /// channel. If the time limit is reached, returns the last channel that was searched.
-    fn for_each_log_after(
+    /// Passes channels to `on_channel` while it returns true. Begins after the channel `after`, unless the request
+    /// names a channel. If the time limit is reached, returns the last channel that was searched.
+    fn for_each_channel_after(
         &self,
         after: Option<&pb::ChannelRef>,
-        mut on_log: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<bool, Refusal>,
+        mut on_channel: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<bool, Refusal>,
     ) -> Result<Option<pb::ChannelRef>, Refusal> {
         let db = self.db;
         if let Some(channel_ref) = &self.request.channel {
             let (bucket, row) = read_channel(db, channel_ref)?;
             return row
-                .map_or(Ok(true), |row| on_log(MessageLog { db, bucket, row }, channel_ref.clone()))
+                .map_or(Ok(true), |row| on_channel(MessageLog { db, bucket, row }, channel_ref.clone()))
                 .map(|_| None);
         }
         let from = after.map(channel_row_key).transpose()?.map_or_else(Vec::new, |(_, key)| [&key[..], &[0]].concat());
@@ -108,7 +108,7 @@ impl<'a> Search<'a> {
             let should_continue =
                 decode_channel(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
                     last_searched = Some(channel.clone());
-                    on_log(MessageLog { db, bucket, row }, channel)
+                    on_channel(MessageLog { db, bucket, row }, channel)
                 });
             should_continue.unwrap_or_else(|refusal| {
                 result = Err(refusal);
@@ -137,13 +137,13 @@ impl<'a> Search<'a> {
             (id_range.first == id_range.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
         let after = self.request.from.as_ref().and_then(|cursor| cursor.channel.as_ref());
-        let resume_after = self.for_each_log_after(after, |log, channel| {
+        let resume_after = self.for_each_channel_after(after, |log, channel| {
             let range = id_range.first..=id_range.last;
             let hits = match self.request.channel {
                 Some(_) if is_single_id => {
                     log.find_by_ids(&[id_range.first], LOOKUP_ROWS_MAX)?.found.into_iter().collect()
                 }
-                None if assume_synced_clocks => log.find_in_range_quickly(range, LOOKUP_ROWS_MAX)?,
+                None if assume_synced_clocks => log.find_assuming_synced_clocks(range, LOOKUP_ROWS_MAX)?,
                 _ => log.find_in_ranges(vec![range], LOOKUP_ROWS_MAX)?,
             };
             for (_, seq) in hits {
@@ -154,17 +154,18 @@ impl<'a> Search<'a> {
             }
             Ok(found.is_empty() || !is_single_id && found.len() < limit && bytes < RESPONSE_BYTES_MAX)
         })?;
-        let messages = found.into_values().rev().take(limit).map(|(channel, row)| to_found(channel, &row)).collect();
+        let messages =
+            found.into_values().rev().take(limit).map(|(channel, row)| to_search_hit(channel, &row)).collect();
         Ok(pb::SearchReply {
             messages,
             next: resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() }),
         })
     }
 
-    /// Finds messages by client number, at most one in each log.
+    /// Finds messages by client number, at most one in each channel.
     fn by_client_msg_no(&self) -> Result<pb::SearchReply, Refusal> {
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        self.for_each_log(|log, channel| {
+        self.for_each_channel(|log, channel| {
             let request = self.request;
             let row = if request.from_uid.is_empty() {
                 let lookup = find_by_client_msg_nos(
@@ -187,12 +188,13 @@ impl<'a> Search<'a> {
             Ok(())
         })?;
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
-        let messages = found.into_values().rev().take(limit).map(|(channel, row)| to_found(channel, &row)).collect();
+        let messages =
+            found.into_values().rev().take(limit).map(|(channel, row)| to_search_hit(channel, &row)).collect();
         Ok(pb::SearchReply { messages, next: None })
     }
 
     /// Reads the messages in their sort order.
-    fn merge_logs(&self) -> Result<pb::SearchReply, Refusal> {
+    fn merge_channels(&self) -> Result<pb::SearchReply, Refusal> {
         let (newer, (mut sources, is_truncated)) = (self.request.newer, self.open_sources()?);
         let mut reply = pb::SearchReply::default();
         let mut scanned = 0;
@@ -202,7 +204,7 @@ impl<'a> Search<'a> {
             (scanned, reply.next) = (scanned + 1, Some(to_cursor(&source.channel, &row)));
             if self.matches_filter(&row.1) {
                 bytes += row.1.len();
-                reply.messages.push(to_found(source.channel.clone(), &row));
+                reply.messages.push(to_search_hit(source.channel.clone(), &row));
             }
             if let Some(row) = source.buffer.front() {
                 sources.insert(sort_key(&source.log, row)?, source);
@@ -234,7 +236,7 @@ impl<'a> Search<'a> {
         // Without a filter every log yields at least one result, so at most `limit` logs are needed.
         let sources_max =
             if is_unfiltered { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { SEARCH_ROWS_MAX };
-        self.for_each_log(|log, channel| {
+        self.for_each_channel(|log, channel| {
             let Some(first) = first_key_after(&log, from, newer)? else { return Ok(()) };
             if sources.len() == sources_max {
                 is_truncated = true;
@@ -279,7 +281,7 @@ impl<'a> Search<'a> {
                 }
             }
             None => {
-                self.for_each_log_after(None, |log, _| {
+                self.for_each_channel_after(None, |log, _| {
                     found = if log.may_contain(cursor.message_id) { find_key(log)? } else { None };
                     Ok(found.is_none())
                 })?;
@@ -363,7 +365,7 @@ fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::Place {
     pb::Place { message_id, seq: seq_u32(*seq), channel: Some(channel.clone()) }
 }
 
-fn to_found(channel: pb::ChannelRef, (seq, row): &SeqRow) -> pb::Found {
+fn to_search_hit(channel: pb::ChannelRef, (seq, row): &SeqRow) -> pb::Found {
     let mut record = BytesMut::with_capacity(12 + row.len());
     StoredMessage::encode_from_row(&mut record, *seq, row);
     pb::Found { channel: Some(channel), record: record.freeze() }

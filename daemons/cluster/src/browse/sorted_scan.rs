@@ -105,13 +105,13 @@ impl<T> PageCollector<T> {
     }
 }
 
-/// Format of the keys in a list: a prefix for each bucket, `header` bytes, the id, `suffix_bytes` bytes.
+/// Format of the keys in a list: a prefix for each bucket, a header, the id, a suffix.
 pub(super) struct KeyLayout<'a> {
     pub(super) cf: Cf,
     pub(super) bucket_prefix: &'a dyn Fn(Bucket) -> Vec<u8>,
     pub(super) header_bytes: usize,
     pub(super) suffix_bytes: usize,
-    /// Time limit of a walk.
+    /// Time limit of a scan.
     pub(super) timeout: Duration,
 }
 
@@ -130,11 +130,11 @@ impl KeyLayout<'_> {
         let mut result = Ok(());
         let mut index = *buckets.0.start();
         let prefix_for = |index| Bucket::from_index(index).map(|bucket| (bucket, (self.bucket_prefix)(bucket)));
-        let first_key = |prefix_for: &[u8]| [prefix_for, &vec![0; self.header_bytes], start.as_bytes()].concat();
-        let (Some(mut current), Some((_, last))) = (prefix_for(index), prefix_for(*buckets.0.end())) else {
+        let first_key = |bucket_prefix: &[u8]| [bucket_prefix, &vec![0; self.header_bytes], start.as_bytes()].concat();
+        let (Some(mut current), Some((_, last_prefix))) = (prefix_for(index), prefix_for(*buckets.0.end())) else {
             return Ok(());
         };
-        db.scan_with_seek(self.cf, &first_key(&current.1), &store_keys::prefix_end(&last), |key, value| {
+        db.scan_with_seek(self.cf, &first_key(&current.1), &store_keys::prefix_end(&last_prefix), |key, value| {
             let Some(rest) = key.strip_prefix(&current.1[..]) else {
                 if Instant::now() > deadline {
                     result = Err(Refusal::too_large("the list took too long: use a longer id prefix"));
@@ -186,7 +186,7 @@ mod tests {
 
     use super::*;
 
-    const INFO: pb::Table = pb::Table::ChannelInfo;
+    const INFO_TABLE: pb::Table = pb::Table::ChannelInfo;
 
     fn db(ids: &[String]) -> (tempfile::TempDir, DataDb) {
         let folder = tempfile::tempdir().unwrap();
@@ -194,7 +194,7 @@ mod tests {
         let mut batch = Batch::new();
         for id in ids {
             for sub_id in [1, 2] {
-                let key = pb::RowKey { table: INFO.into(), id: id.clone(), sub: sub_id };
+                let key = pb::RowKey { table: INFO_TABLE.into(), id: id.clone(), sub: sub_id };
                 batch.put(Cf::Meta, keys::row(&key).unwrap(), id.clone().into_bytes());
             }
         }
@@ -204,7 +204,7 @@ mod tests {
 
     fn rows_request(prefix: &str, limit: u32) -> pb::RowsRequest {
         pb::RowsRequest {
-            table: INFO.into(),
+            table: INFO_TABLE.into(),
             prefix: prefix.into(),
             through: Some(u32::from(BUCKETS) - 1),
             limit,

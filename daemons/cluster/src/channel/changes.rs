@@ -54,9 +54,9 @@ impl<'a> ChangeRow<'a> {
 /// Time at which this process last edited or removed messages, see `Reply.changed_ms`. Clones share it. Unit: ms
 /// since 1970.
 #[derive(Debug, Clone, Default)]
-pub struct LastChange(Arc<AtomicI64>);
+pub struct LastChangeTime(Arc<AtomicI64>);
 
-impl LastChange {
+impl LastChangeTime {
     /// Records a change. Call it when readers can see the change, and before it is acknowledged.
     pub fn record(&self, now_ms: i64) {
         self.0.fetch_add(1, Ordering::AcqRel);
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn last_change_grows_when_the_clock_does_not() {
-        let last = LastChange::default();
+        let last = LastChangeTime::default();
         let times = [100, 100, 50, 200].map(|now_ms| {
             last.record(now_ms);
             last.get()

@@ -8,7 +8,7 @@ use super::read::{SeqRange, read_channel, read_newest, row_key};
 use super::rows::{ChannelRow, decode_seq, len_u32, seq_u32};
 use super::tombstones;
 use crate::error::Refusal;
-use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX, UNREAD_TOMBSTONES_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, UNREAD_TOMBSTONES_MAX};
 
 /// State of a channel's log, as a user sees it.
 pub fn read_head(db: &DataDb, query: &pb::HeadOf) -> Result<pb::Head, Refusal> {
@@ -20,19 +20,22 @@ pub fn read_head(db: &DataDb, query: &pb::HeadOf) -> Result<pb::Head, Refusal> {
 fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadOf) -> Result<pb::Head, StoreError> {
     let last_sent_seq =
         if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
-    let (first, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
-    let floor = query.counted.unwrap_or(query.floor).max(last_sent_seq).max(first.saturating_sub(1));
-    let missing = tombstones::count_from(db, bucket, row, u64::from(floor) + 1, UNREAD_TOMBSTONES_MAX)?;
-    let from =
-        if query.newest == 0 { 0 } else { tombstones::first_of_newest_sent(db, bucket, row, query.newest.into())? };
+    let (first_seq, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
+    let count_after_seq = query.counted.unwrap_or(query.floor).max(last_sent_seq).max(first_seq.saturating_sub(1));
+    let missing_count = tombstones::count_from(db, bucket, row, u64::from(count_after_seq) + 1, UNREAD_TOMBSTONES_MAX)?;
+    let newest_start_seq = if query.newest == 0 {
+        0
+    } else {
+        tombstones::first_seq_of_newest_with_deleted(db, bucket, row, query.newest.into())?
+    };
     Ok(pb::Head {
-        first,
+        first: first_seq,
         last: seq_u32(row.last_seq),
         last_ms: row.last_time_ms,
         own: last_sent_seq,
-        gone: seq_u32(missing),
+        gone: seq_u32(missing_count),
         first_ms,
-        from: seq_u32(from),
+        from: seq_u32(newest_start_seq),
     })
 }
 
@@ -58,7 +61,10 @@ pub(crate) fn last_seq_of_sender(
 /// States of several channels, with their newest messages. If the response gets too large, it omits the remaining
 /// channels, but always contains the first one.
 pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::RecentReply, Refusal> {
-    if request.channels.is_empty() || len_u32(request.channels.len()) > ROWS_MAX || request.limit > ROWS_MAX {
+    if request.channels.is_empty()
+        || len_u32(request.channels.len()) > ROWS_PER_READ_MAX
+        || request.limit > ROWS_PER_READ_MAX
+    {
         return Err(Refusal::rejected("number of channels or limit is out of range"));
     }
     let (mut reply, mut bytes) = (pb::RecentReply::default(), 0);

@@ -13,10 +13,10 @@ use crate::error::Refusal;
 
 /// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command,
 /// its state would differ from that of the other nodes.
-pub const VERSION: u8 = 1;
+pub const BASE_VERSION: u8 = 1;
 /// Version of appends that store the last senders in the channel's row. Used only after the cluster has enabled the
 /// feature.
-pub const SENDERS_VERSION: u8 = 2;
+pub const TRACK_SENDERS_VERSION: u8 = 2;
 /// Version of the commands for retention. Used only after the cluster has enabled the feature.
 pub const RETENTION_VERSION: u8 = 3;
 /// Version of imports. Used only after the cluster has enabled the feature.
@@ -24,7 +24,7 @@ pub const IMPORT_VERSION: u8 = 4;
 /// Version of edits. Used only after the cluster has enabled the feature.
 pub const EDIT_VERSION: u8 = 5;
 /// Version of edits and deletions that write a journal row. Used only after the cluster has enabled the feature.
-pub const CHANGE_VERSION: u8 = 6;
+pub const JOURNALED_CHANGE_VERSION: u8 = 6;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
 
@@ -35,7 +35,7 @@ const KIND_DELETE: u8 = 4;
 const KIND_REMOVE_CHANNEL: u8 = 5;
 const KIND_IMPORT: u8 = 6;
 const KIND_EDIT: u8 = 7;
-const KIND_LOSS: u8 = 8;
+const KIND_RECORD_LOSS: u8 = 8;
 const KIND_STREAM_END: u8 = 9;
 
 /// A decoded command.
@@ -69,7 +69,7 @@ pub enum Command<'a> {
     Edit(Edit<'a>),
     /// Records the end of a stream in the journal, if that has not changed the message.
     StreamEnd(StreamEnd<'a>),
-    /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::Restores::record_loss`].
+    /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::RestoreHistory::record_loss`].
     RecordLoss {
         /// Time at which a node noticed it. Unit: ms since 1970.
         at_ms: i64,
@@ -210,14 +210,14 @@ pub enum CommandError {
     Malformed,
 }
 
-/// Begins an append command of [`VERSION`] or [`SENDERS_VERSION`]. The caller adds the frames.
+/// Begins an append command of [`BASE_VERSION`] or [`TRACK_SENDERS_VERSION`]. The caller adds the frames.
 pub fn begin_append(version: u8, now_ms: i64, capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + capacity);
     put_header(&mut out, version, KIND_APPEND, now_ms);
     out
 }
 
-/// Encodes a command of [`VERSION`] or [`RETENTION_VERSION`] that saves cursors.
+/// Encodes a command of [`BASE_VERSION`] or [`RETENTION_VERSION`] that saves cursors.
 pub fn encode_cursors<'a>(version: u8, changes: impl Iterator<Item = CursorChange<'a>>) -> Bytes {
     encode(version, KIND_CURSORS, &changes.collect::<Vec<_>>())
 }
@@ -233,15 +233,15 @@ pub fn encode_delete(delete: &Delete<'_>) -> Bytes {
 }
 
 /// Like [`encode_delete`], for a deletion that the journal records.
-pub fn encode_recorded_delete(delete: &Delete<'_>, deleted: &DeletedRecords<'_>) -> Bytes {
-    let mut out = BytesMut::from(encode(CHANGE_VERSION, KIND_DELETE, delete));
+pub fn encode_journaled_delete(delete: &Delete<'_>, deleted: &DeletedRecords<'_>) -> Bytes {
+    let mut out = BytesMut::from(encode(JOURNALED_CHANGE_VERSION, KIND_DELETE, delete));
     deleted.encode(&mut out);
     out.freeze()
 }
 
 /// Encodes a command that records the end of a stream.
 pub fn encode_stream_end(end: &StreamEnd<'_>) -> Bytes {
-    encode(CHANGE_VERSION, KIND_STREAM_END, end)
+    encode(JOURNALED_CHANGE_VERSION, KIND_STREAM_END, end)
 }
 
 /// Encodes a command that removes a channel.
@@ -257,14 +257,14 @@ pub fn encode_import(import: &Import<'_>) -> Bytes {
 /// Encodes a command that edits a message.
 pub fn encode_edit(edit: &Edit<'_>) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + 24 + edit.channel_id.len() + edit.row.len());
-    let is_recorded = edit.change != MessageChange::Unspecified;
-    put_header(&mut out, if is_recorded { CHANGE_VERSION } else { EDIT_VERSION }, KIND_EDIT, edit.now_ms);
+    let is_journaled = edit.change != MessageChange::Unspecified;
+    put_header(&mut out, if is_journaled { JOURNALED_CHANGE_VERSION } else { EDIT_VERSION }, KIND_EDIT, edit.now_ms);
     out.put_u8(edit.channel_type);
     put_text(&mut out, edit.channel_id);
     out.put_u64_le(edit.seq);
     out.put_u32_le(edit.expected_version);
     out.put_u64_le(edit.request_hash);
-    if is_recorded {
+    if is_journaled {
         edit.change.encode(&mut out);
     }
     out.put_slice(edit.row);
@@ -280,9 +280,9 @@ fn encode<'a>(version: u8, kind: u8, body: &impl Body<'a>) -> Bytes {
 
 /// Encodes a command that records a loss.
 #[must_use]
-pub fn encode_loss(at_ms: i64) -> Bytes {
+pub fn encode_record_loss(at_ms: i64) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_BYTES);
-    put_header(&mut out, EDIT_VERSION, KIND_LOSS, at_ms);
+    put_header(&mut out, EDIT_VERSION, KIND_RECORD_LOSS, at_ms);
     out.freeze()
 }
 
@@ -296,7 +296,7 @@ fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
     let mut reader = Reader::new(command);
     match reader.u8("version") {
-        Ok(version @ VERSION..=CHANGE_VERSION) => {
+        Ok(version @ BASE_VERSION..=JOURNALED_CHANGE_VERSION) => {
             decode_body(&mut reader, version).map_err(|_| CommandError::Malformed)
         }
         Ok(version) => Err(CommandError::UnsupportedVersion(version)),
@@ -308,7 +308,9 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
     let kind = reader.u8("kind")?;
     let now_ms = reader.i64("now_ms")?;
     match kind {
-        KIND_APPEND => Ok(Command::Append { now_ms, track_senders: version >= SENDERS_VERSION, frames: reader.rest() }),
+        KIND_APPEND => {
+            Ok(Command::Append { now_ms, track_senders: version >= TRACK_SENDERS_VERSION, frames: reader.rest() })
+        }
         KIND_CURSORS => Ok(Command::SaveCursors {
             changes: Body::read(reader, "cursors")?,
             save_summary: version >= RETENTION_VERSION,
@@ -316,7 +318,7 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
         KIND_TRIM if version >= RETENTION_VERSION => Body::read(reader, "trims").map(Command::Trim),
         KIND_DELETE if version >= RETENTION_VERSION => Ok(Command::Delete(
             Body::read(reader, "delete")?,
-            (version >= CHANGE_VERSION).then(|| Body::read(reader, "remains")).transpose()?,
+            (version >= JOURNALED_CHANGE_VERSION).then(|| Body::read(reader, "remains")).transpose()?,
         )),
         KIND_REMOVE_CHANNEL if version >= RETENTION_VERSION => Body::read(reader, "forget").map(Command::RemoveChannel),
         KIND_IMPORT if version >= IMPORT_VERSION => Body::read(reader, "import").map(Command::Import),
@@ -327,11 +329,17 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
             seq: reader.u64("sequence")?,
             expected_version: reader.u32("expected version")?,
             request_hash: reader.u64("request")?,
-            change: if version >= CHANGE_VERSION { Body::read(reader, "change")? } else { MessageChange::Unspecified },
+            change: if version >= JOURNALED_CHANGE_VERSION {
+                Body::read(reader, "change")?
+            } else {
+                MessageChange::Unspecified
+            },
             row: reader.rest(),
         })),
-        KIND_LOSS if version >= EDIT_VERSION => Ok(Command::RecordLoss { at_ms: now_ms }),
-        KIND_STREAM_END if version >= CHANGE_VERSION => Body::read(reader, "stream end").map(Command::StreamEnd),
+        KIND_RECORD_LOSS if version >= EDIT_VERSION => Ok(Command::RecordLoss { at_ms: now_ms }),
+        KIND_STREAM_END if version >= JOURNALED_CHANGE_VERSION => {
+            Body::read(reader, "stream end").map(Command::StreamEnd)
+        }
         _ => Err(DecodeError::OutOfRange("kind")),
     }
 }
@@ -517,7 +525,7 @@ mod tests {
         assert_eq!(decode(&remove_command), Ok(Command::RemoveChannel(removal)));
         for command in [trim, delete_command, remove_command] {
             let mut older = command.to_vec();
-            older[0] = SENDERS_VERSION;
+            older[0] = TRACK_SENDERS_VERSION;
             assert_eq!(decode(&older), Err(CommandError::Malformed));
             assert_eq!(decode(&command[..command.len() - 1]), Err(CommandError::Malformed));
         }
@@ -566,7 +574,7 @@ mod tests {
             (decode(&older), decode(&command[..command.len() - 4])),
             (Err(CommandError::Malformed), Err(CommandError::Malformed))
         );
-        assert_eq!(decode(&encode_loss(5)), Ok(Command::RecordLoss { at_ms: 5 }));
+        assert_eq!(decode(&encode_record_loss(5)), Ok(Command::RecordLoss { at_ms: 5 }));
         for result in [EditResult::Done { version: 2, time_ms: 8 }, EditResult::Conflict(3), EditResult::Missing] {
             assert_eq!(EditResult::decode(&result.encode()), Ok(result));
         }
@@ -575,19 +583,19 @@ mod tests {
 
     #[test]
     fn commands_and_responses_round_trip() {
-        for (version, track_senders) in [(VERSION, false), (SENDERS_VERSION, true)] {
+        for (version, track_senders) in [(BASE_VERSION, false), (TRACK_SENDERS_VERSION, true)] {
             let mut append = begin_append(version, 5, 3);
             append.put_slice(b"abc");
             assert_eq!(decode(&append), Ok(Command::Append { now_ms: 5, track_senders, frames: b"abc" }));
         }
         let change = CursorChange { consumer: "webhook", bucket: 0xffff, index: 9, remove: true };
-        for (version, save_summary) in [(VERSION, false), (RETENTION_VERSION, true)] {
+        for (version, save_summary) in [(BASE_VERSION, false), (RETENTION_VERSION, true)] {
             let command = encode_cursors(version, [change.clone()].into_iter());
             assert_eq!(decode(&command), Ok(Command::SaveCursors { changes: vec![change.clone()], save_summary }));
         }
         assert_eq!(decode(&[9, 1]), Err(CommandError::UnsupportedVersion(9)));
         assert_eq!(decode(&[]), Err(CommandError::Malformed));
-        assert_eq!(decode(&[VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(CommandError::Malformed));
+        assert_eq!(decode(&[BASE_VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(CommandError::Malformed));
         let results = [
             ChannelResult::Stored {
                 timestamp_s: 4,
@@ -605,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_changes_round_trip_and_stop_older_programs() {
+    fn journaled_changes_round_trip_and_stop_older_programs() {
         let edit = Edit {
             now_ms: 5,
             channel_type: 2,
@@ -623,10 +631,10 @@ mod tests {
         let end = StreamEnd { now_ms: 5, channel_type: 2, channel_id: "g", seq: 7 };
         for (encoded, command) in [
             (encode_edit(&edit), Command::Edit(edit)),
-            (encode_recorded_delete(&delete, &deleted), Command::Delete(delete, Some(deleted))),
+            (encode_journaled_delete(&delete, &deleted), Command::Delete(delete, Some(deleted))),
             (encode_stream_end(&end), Command::StreamEnd(end)),
         ] {
-            assert_eq!((encoded[0], decode(&encoded)), (CHANGE_VERSION, Ok(command)));
+            assert_eq!((encoded[0], decode(&encoded)), (JOURNALED_CHANGE_VERSION, Ok(command)));
         }
     }
 }

@@ -16,7 +16,7 @@ use super::rows::{CursorRow, CursorsRow, JournalSummaryRow, decode_journal};
 use crate::limits::{CURSORS_PER_GROUP_MAX, JOURNAL_SUMMARY_STEP, JOURNAL_TRUNCATE_STEP};
 
 /// Consumer that distributes messages. It has one cursor for each bucket.
-pub const DISPATCH: &str = "dispatch";
+pub const DISPATCH_CONSUMER: &str = "dispatch";
 /// Bucket number of a cursor for the whole group.
 pub const WHOLE_GROUP: u16 = 0xffff;
 
@@ -28,10 +28,10 @@ pub struct Cursors {
     /// Journal rows up to this index were removed.
     truncated_upto: u64,
     /// Newest journal row of each bucket. Rows that were removed may be missing.
-    newest: BTreeMap<u16, u64>,
+    newest_by_bucket: BTreeMap<u16, u64>,
     /// Newest journal row.
     newest_index: u64,
-    /// Journal index up to which `newest` was saved.
+    /// Journal index up to which `newest_by_bucket` was saved.
     summary_upto: u64,
     /// Whether something has changed since the cursors were last saved.
     dirty: bool,
@@ -77,7 +77,7 @@ impl Cursors {
 
     /// Records that the journal has a row at `index` with messages of `bucket`.
     pub fn record_row(&mut self, bucket: u16, index: u64) {
-        self.newest.insert(bucket, index);
+        self.newest_by_bucket.insert(bucket, index);
         self.newest_index = self.newest_index.max(index);
     }
 
@@ -91,8 +91,8 @@ impl Cursors {
     /// cursor of the bucket.
     pub fn record_write(&mut self, bucket: u16, index: u64) {
         self.record_row(bucket, index);
-        if self.positions.get(DISPATCH).is_none_or(|buckets| !buckets.contains_key(&bucket)) {
-            self.positions.entry(DISPATCH.into()).or_default().insert(bucket, index.saturating_sub(1));
+        if self.positions.get(DISPATCH_CONSUMER).is_none_or(|buckets| !buckets.contains_key(&bucket)) {
+            self.positions.entry(DISPATCH_CONSUMER.into()).or_default().insert(bucket, index.saturating_sub(1));
             self.dirty = true;
         }
     }
@@ -123,17 +123,20 @@ impl Cursors {
     /// Journal index up to which every consumer has read all rows of its buckets.
     pub fn consumed_upto(&self) -> u64 {
         let blocking_position = |(bucket, position): (&u16, &u64)| {
-            let newest =
-                if *bucket == WHOLE_GROUP { self.newest_index } else { self.newest.get(bucket).copied().unwrap_or(0) };
-            // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart `newest` lacks
-            // them.
+            let newest = if *bucket == WHOLE_GROUP {
+                self.newest_index
+            } else {
+                self.newest_by_bucket.get(bucket).copied().unwrap_or(0)
+            };
+            // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart they are
+            // missing from `newest_by_bucket`.
             (newest > self.truncated_upto.max(*position)).then_some(*position)
         };
         self.positions.values().flatten().filter_map(blocking_position).min().unwrap_or(self.newest_index)
     }
 
     /// Newest journal row.
-    pub fn newest(&self) -> u64 {
+    pub fn newest_index(&self) -> u64 {
         self.newest_index
     }
 
@@ -145,7 +148,7 @@ impl Cursors {
             return None;
         }
         self.summary_upto = index;
-        let retained = self.newest.iter().filter(|(_, newest)| **newest > self.truncated_upto);
+        let retained = self.newest_by_bucket.iter().filter(|(_, newest)| **newest > self.truncated_upto);
         Some(JournalSummaryRow { upto: index, newest: retained.map(|(bucket, newest)| (*bucket, *newest)).collect() })
     }
 
@@ -198,16 +201,16 @@ mod tests {
             cursors.record_write(if index == 1 { 7 } else { 8 }, index);
         }
         assert_eq!(cursors.take_truncation(), None, "both dispatch cursors are still at the start");
-        assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 900), 1001));
+        assert!(cursors.apply_change(&cursor_change(DISPATCH_CONSUMER, 8, 900), 1001));
         assert_eq!(cursors.take_truncation(), None, "bucket 7 has a row at 1");
-        assert!(cursors.apply_change(&cursor_change(DISPATCH, 7, 1), 1002));
+        assert!(cursors.apply_change(&cursor_change(DISPATCH_CONSUMER, 7, 1), 1002));
         assert_eq!(
             cursors.take_truncation(),
             Some((1, 900)),
             "bucket 7 has no newer rows, so its cursor does not prevent the removal"
         );
-        assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 5), 1003), "a smaller position is accepted");
-        assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 9_999_999), 1004));
+        assert!(cursors.apply_change(&cursor_change(DISPATCH_CONSUMER, 8, 5), 1003), "a smaller position is accepted");
+        assert!(cursors.apply_change(&cursor_change(DISPATCH_CONSUMER, 8, 9_999_999), 1004));
         let row = cursors.take_dirty_row().expect("changed");
         assert_eq!(row.truncated_upto, 900);
         assert_eq!(row.cursors.iter().map(|c| (c.bucket, c.index)).collect::<Vec<_>>(), [(7, 1), (8, 1004)]);
@@ -219,7 +222,7 @@ mod tests {
         let mut cursors = Cursors::default();
         assert!(cursors.apply_change(&cursor_change("webhook", WHOLE_GROUP, 0), 1));
         (2..600).for_each(|index| cursors.record_write(3, index));
-        assert!(cursors.apply_change(&cursor_change(DISPATCH, 3, 599), 600));
+        assert!(cursors.apply_change(&cursor_change(DISPATCH_CONSUMER, 3, 599), 600));
         assert_eq!(cursors.take_truncation(), None);
         assert!(cursors.apply_change(&CursorChange { remove: true, ..cursor_change("webhook", WHOLE_GROUP, 0) }, 601));
         assert_eq!(cursors.take_truncation(), Some((1, 599)));

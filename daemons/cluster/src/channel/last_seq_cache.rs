@@ -38,17 +38,17 @@ impl LastSeqCache {
     /// Last sequence number of a channel. `None`: unknown. Never waits for the lock, because a thread with low priority
     /// may hold it.
     pub fn get(&self, db: &DataDb, channel_key: &[u8]) -> Option<u32> {
-        let (slot, tag) = self.locate(channel_key, db.channel_version(channel_key));
-        u32::try_from(self.slots.try_lock()?.get(slot)? ^ tag).ok()
+        let (slot, entry_prefix) = self.locate(channel_key, db.channel_version(channel_key));
+        u32::try_from(self.slots.try_lock()?.get(slot)? ^ entry_prefix).ok()
     }
 
     /// Stores a last sequence number. `version`: version of the row before the number was read.
     pub fn put(&self, channel_key: &[u8], version: u32, last_seq: u32) {
-        let (slot, tag) = self.locate(channel_key, version);
+        let (slot, entry_prefix) = self.locate(channel_key, version);
         if let Some(mut slots) = self.slots.try_lock()
             && let Some(slot) = slots.get_mut(slot)
         {
-            *slot = tag | u128::from(last_seq);
+            *slot = entry_prefix | u128::from(last_seq);
         }
     }
 }

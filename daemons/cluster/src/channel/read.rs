@@ -8,12 +8,12 @@ use wk_store::{Cf, ChannelNumber, DataDb, Direction, GroupId, StoreError};
 use wk_types::Bucket;
 
 use super::changes::ChangeRow;
-use super::restore_gap::Restores;
+use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, CursorsRow, JournalItem, decode_journal, decode_location, decode_seq, len_u32};
 use super::tombstones::deleted_message_id;
-use super::writer::check_channel;
+use super::writer::check_channel_id;
 use crate::error::Refusal;
-use crate::limits::{JOURNAL_ENTRIES_MAX, RESPONSE_BYTES_MAX, ROWS_MAX, SAME_MSG_NO_MAX};
+use crate::limits::{JOURNAL_ENTRIES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, SAME_MSG_NO_ROWS_MAX};
 
 /// Bucket and row of a channel. `None`: the channel has no messages.
 ///
@@ -30,7 +30,7 @@ pub fn read_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<(Bucket, Op
 /// # Errors
 /// [`Refusal`]: the id or the type is invalid.
 pub(crate) fn row_key(channel: &pb::ChannelRef) -> Result<(Bucket, Vec<u8>), Refusal> {
-    let bucket = check_channel(&channel.id)?;
+    let bucket = check_channel_id(&channel.id)?;
     Ok((bucket, keys::chan(bucket, channel_type(channel)?, channel.id.as_bytes())))
 }
 
@@ -69,7 +69,9 @@ pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Ref
             channel_number,
             ClientMsgHash::hash_msg_no(&query.from_uid, &query.client_msg_no),
         );
-        for (_, value) in db.range(Cf::Idx, prefix, keys::prefix_end(&prefix), Direction::Forward, SAME_MSG_NO_MAX)? {
+        for (_, value) in
+            db.range(Cf::Idx, prefix, keys::prefix_end(&prefix), Direction::Forward, SAME_MSG_NO_ROWS_MAX)?
+        {
             seqs.push(decode_seq(&value)?);
         }
     }
@@ -88,7 +90,7 @@ pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Ref
         let Some((message, bytes)) = decoded else { return Err(malformed.into()) };
         let is_match = match &query.payload {
             Some(payload) => original_payload_hash(&message, bytes)
-                .map_or(*message.payload == **payload, |sent| sent == hash_payload(payload)),
+                .map_or(*message.payload == **payload, |sent_hash| sent_hash == hash_payload(payload)),
             None => message.message_id == query.message_id,
         };
         if is_match && message.from_uid == query.from_uid && message.client_msg_no == query.client_msg_no {
@@ -101,7 +103,7 @@ pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Ref
 /// Messages of a channel, in ascending order. Ends early when the response gets too large.
 pub fn read_range(db: &DataDb, request: &pb::ReadRequest) -> Result<pb::ReadReply, Refusal> {
     let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("read has no channel"))?;
-    if request.limit == 0 || request.limit > ROWS_MAX {
+    if request.limit == 0 || request.limit > ROWS_PER_READ_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::ReadReply::default()) };
@@ -241,7 +243,7 @@ pub fn read_journal(
         return Err(Refusal::rejected("limit is out of range"));
     }
     let (from, to) = (keys::jrnl(query.group, query.after.saturating_add(1)), keys::jrnl(query.group, u64::MAX));
-    let mut items: Vec<(u64, JournalPart)> = Vec::new();
+    let mut parts: Vec<(u64, JournalPart)> = Vec::new();
     let mut scanned_upto = query.after;
     let mut remaining = query.limit;
     let mut result = Ok(());
@@ -253,10 +255,10 @@ pub fn read_journal(
         }
         match keys::jrnl_decode(key)
             .ok_or(StoreError::Malformed { what: "journal key" })
-            .and_then(|(_, i)| Ok((i, decode_journal(value)?)))
+            .and_then(|(_, index)| Ok((index, decode_journal(value)?)))
         {
-            Ok((index, row)) => {
-                let after = |bucket| {
+            Ok((index, row_items)) => {
+                let find_bucket = |bucket| {
                     query
                         .buckets
                         .binary_search_by_key(&bucket, |(bucket, _)| *bucket)
@@ -264,15 +266,17 @@ pub fn read_journal(
                         .and_then(|position| query.buckets.get(position))
                 };
                 let is_requested = |item: &JournalItem| {
-                    query.buckets.is_empty() || after(item.bucket).is_some_and(|(_, after)| index > *after)
+                    query.buckets.is_empty() || find_bucket(item.bucket).is_some_and(|(_, after)| index > *after)
                 };
-                let previous_len = items.len();
-                if query.include_changes && row.is_empty() {
-                    items.push((index, JournalPart::Change(Bytes::copy_from_slice(value))));
+                let previous_len = parts.len();
+                if query.include_changes && row_items.is_empty() {
+                    parts.push((index, JournalPart::Change(Bytes::copy_from_slice(value))));
                 }
-                items.extend(row.into_iter().filter(is_requested).map(|item| (index, JournalPart::Messages(item))));
+                parts.extend(
+                    row_items.into_iter().filter(is_requested).map(|item| (index, JournalPart::Messages(item))),
+                );
                 scanned_upto = index;
-                remaining -= u32::from(items.len() > previous_len);
+                remaining -= u32::from(parts.len() > previous_len);
                 true
             }
             Err(error) => {
@@ -283,8 +287,8 @@ pub fn read_journal(
     })?;
     result?;
     let upto = if reached_end { scanned_upto.max(applied_index) } else { scanned_upto };
-    let (mut entries, upto) = build_entries(db, items, query.omit_messages, upto)?;
-    let restored_upto = Restores::load(db, query.group)?.applied_index();
+    let (mut entries, upto) = build_entries(db, parts, query.omit_messages, upto)?;
+    let restored_upto = RestoreHistory::load(db, query.group)?.applied_index();
     entries.iter_mut().for_each(|entry| entry.delivered = entry.index <= restored_upto);
     Ok((entries, upto))
 }
@@ -308,14 +312,14 @@ fn entry_without_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<
 /// Converts the items. If the response gets too large, it ends before the entry that does not fit.
 fn build_entries(
     db: &DataDb,
-    items: Vec<(u64, JournalPart)>,
+    parts: Vec<(u64, JournalPart)>,
     omit_messages: bool,
     upto: u64,
 ) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
-    let mut entries: Vec<pb::JournalEntry> = Vec::with_capacity(items.len());
+    let mut entries: Vec<pb::JournalEntry> = Vec::with_capacity(parts.len());
     let mut bytes = 0;
-    for (index, item) in items {
-        let entry = match item {
+    for (index, part) in parts {
+        let entry = match part {
             JournalPart::Messages(item) if omit_messages => entry_without_messages(db, index, item)?,
             JournalPart::Messages(item) => entry_with_messages(db, index, item)?,
             JournalPart::Change(row) => change_entry(db, index, &row, omit_messages)?,
@@ -344,20 +348,20 @@ fn entry_with_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb:
         usize::MAX,
         usize::MAX,
     )?;
-    let (senders, external_ids) = if len_u32(count) == item.count {
-        (item.sender_conns, item.external_ids)
+    let (sender_conns, sender_channel_ids) = if len_u32(count) == item.count {
+        (item.sender_conns, item.sender_channel_ids)
     } else {
         filter_to_remaining(&item, &records)?
     };
     let channel = Some(pb::ChannelRef { id: item.channel_id.into(), r#type: u32::from(item.channel_type) });
-    let external_ids = external_ids.into_iter().map(Into::into).collect();
+    let sender_channel_ids = sender_channel_ids.into_iter().map(Into::into).collect();
     Ok(pb::JournalEntry {
         index,
         channel,
         count: len_u32(count),
         records,
-        senders,
-        named: external_ids,
+        senders: sender_conns,
+        named: sender_channel_ids,
         ..pb::JournalEntry::default()
     })
 }
@@ -375,7 +379,7 @@ fn change_entry(db: &DataDb, index: u64, value: &[u8], omit_messages: bool) -> R
         read_newest(
             db,
             &SeqRange {
-                bucket: check_channel(row.channel_id)?,
+                bucket: check_channel_id(row.channel_id)?,
                 channel_number: row.channel_number,
                 first: row.seq,
                 last: row.seq,
@@ -388,13 +392,13 @@ fn change_entry(db: &DataDb, index: u64, value: &[u8], omit_messages: bool) -> R
     Ok(pb::JournalEntry { index, channel, count, records, timestamp, change, ..pb::JournalEntry::default() })
 }
 
-/// Returns `item.senders` and `item.named` without the elements of messages that were removed.
+/// Returns `item.sender_conns` and `item.sender_channel_ids` without the elements of messages that were removed.
 fn filter_to_remaining(item: &JournalItem, records: &[u8]) -> Result<(Vec<u64>, Vec<Box<str>>), StoreError> {
     let remaining = StoredMessage::read_all(records).map_err(|_| StoreError::Malformed { what: "message row" })?;
     let offsets =
         || remaining.iter().filter_map(|stored| usize::try_from(stored.message_seq.checked_sub(item.first_seq)?).ok());
     let sender_conns = offsets().filter_map(|offset| item.sender_conns.get(offset).copied());
-    Ok((sender_conns.collect(), offsets().filter_map(|offset| item.external_ids.get(offset).cloned()).collect()))
+    Ok((sender_conns.collect(), offsets().filter_map(|offset| item.sender_channel_ids.get(offset).cloned()).collect()))
 }
 
 /// Saved positions of a consumer in a group.

@@ -15,7 +15,7 @@ use super::changes::ChangeRow;
 use super::command::{Delete, DeletedRecords, RemoveChannel, Trim, removed_response};
 use super::rows::{ChannelRow, Tombstone, seq_u32};
 use super::tombstones;
-use super::writer::{Overlay, check_channel, load_channel, mark_list_changed};
+use super::writer::{BatchOverlay, check_channel_id, load_channel, mark_list_changed};
 use crate::browse::MessageLog;
 use crate::limits::INDEX_ROW_BYTES;
 
@@ -35,18 +35,18 @@ pub struct TrimmedChannel {
 
 /// State that is needed to remove messages.
 #[derive(Debug)]
-pub(super) struct Remover<'a> {
+pub(super) struct MessageRemover<'a> {
     pub(super) db: &'a DataDb,
     pub(super) batch: &'a mut Batch,
-    pub(super) overlay: &'a mut Overlay,
+    pub(super) overlay: &'a mut BatchOverlay,
     pub(super) cache: &'a mut ChannelCache,
-    pub(super) trimmed: &'a mut Vec<TrimmedChannel>,
+    pub(super) trimmed_channels: &'a mut Vec<TrimmedChannel>,
     pub(super) freed_bytes: &'a mut Vec<(Bucket, u64)>,
     /// Shard of the group, and number of shards.
     pub(super) shard_and_count: (u16, u16),
 }
 
-impl Remover<'_> {
+impl MessageRemover<'_> {
     /// Removes the oldest messages of channels, and returns how many. Invalid requests are ignored.
     ///
     /// # Errors
@@ -73,7 +73,7 @@ impl Remover<'_> {
             let row = ChannelRow { first_seq, first_time_s, ..old };
             mark_list_changed(self.batch, bucket, &old, &row);
             self.put_row(&key, row);
-            self.trimmed.push(TrimmedChannel { bucket, channel: channel_number, first_seq });
+            self.trimmed_channels.push(TrimmedChannel { bucket, channel: channel_number, first_seq });
         }
         Ok(removed_response(removed))
     }
@@ -147,7 +147,7 @@ impl Remover<'_> {
     ) -> Result<Bytes, StoreError> {
         let found = self
             .find_channel(removal.channel_type, removal.channel_id)?
-            .filter(|(.., row)| row.last_seq == removal.last_seq && !row.claimed);
+            .filter(|(.., row)| row.last_seq == removal.last_seq && !row.claimed_by_import);
         let Some((bucket, key, row)) = found else { return Ok(removed_response(0)) };
         let (channel_number, removed) =
             (ChannelNumber(row.channel_number), self.count_below(bucket, &row, row.last_seq + 1)?);
@@ -158,7 +158,7 @@ impl Remover<'_> {
         removal
             .message_ids
             .iter()
-            .for_each(|channel_id| self.batch.delete(Cf::Idx, keys::idx_message_id(bucket, *channel_id)));
+            .for_each(|message_id| self.batch.delete(Cf::Idx, keys::idx_message_id(bucket, *message_id)));
         self.batch.delete(Cf::Chan, &key);
         mark_list_changed(self.batch, bucket, &row, &ChannelRow::default());
         self.cache.put(&key, ChannelRow::default());
@@ -188,8 +188,9 @@ impl Remover<'_> {
         channel_type: u8,
         id: &str,
     ) -> Result<Option<(Bucket, Vec<u8>, ChannelRow)>, StoreError> {
-        let Some(bucket) =
-            check_channel(id).ok().filter(|bucket| bucket.index() % self.shard_and_count.1 == self.shard_and_count.0)
+        let Some(bucket) = check_channel_id(id)
+            .ok()
+            .filter(|bucket| bucket.index() % self.shard_and_count.1 == self.shard_and_count.0)
         else {
             return Ok(None);
         };
@@ -258,18 +259,18 @@ mod tests {
         (1..=3).for_each(|n| batch.put(Cf::Idx, index_key(n), n.to_be_bytes()));
         db.write(&batch).expect("written");
         batch = Batch::new();
-        let mut overlay = Overlay::default();
+        let mut overlay = BatchOverlay::default();
         let mut cache = ChannelCache::new(2);
-        let mut trimmed = Vec::new();
+        let mut trimmed_channels = Vec::new();
         let overlay = &mut overlay;
         let cache = &mut cache;
-        let trimmed = &mut trimmed;
-        let mut remover = Remover {
+        let trimmed_channels = &mut trimmed_channels;
+        let mut remover = MessageRemover {
             db: &db,
             batch: &mut batch,
             overlay,
             cache,
-            trimmed,
+            trimmed_channels,
             freed_bytes: &mut Vec::new(),
             shard_and_count: (0, 1),
         };

@@ -79,9 +79,9 @@ impl Restore {
 
 /// All restores of a channel group, the oldest first. Stored in the group's `sys` row of kind Restores.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Restores(Vec<Restore>);
+pub struct RestoreHistory(Vec<Restore>);
 
-impl Restores {
+impl RestoreHistory {
     /// Reads the restores of a group.
     pub fn load(db: &DataDb, group: GroupId) -> Result<Self, StoreError> {
         db.get(Cf::Sys, sys(SysKind::Restores, group))?.map_or(Ok(Self::default()), |value| Self::decode(&value))
@@ -154,15 +154,15 @@ impl Restores {
     pub fn gap_for_new_channel(&self, now_ms: i64) -> u64 {
         // Clients may know a channel that was created after the backup, and then lost. If it was created soon after an
         // earlier restore, it began after the gap of that restore. So the gaps of such earlier restores are added.
-        let (mut skipped, mut known_ms) = (0, now_ms);
+        let (mut skipped, mut created_ms) = (0, now_ms);
         for restore in self.0.iter().rev() {
             let window_ms = (restore.restored_at_ms - restore.backup_ms)
                 .clamp(*NEW_CHANNEL_WINDOW_MS.start(), *NEW_CHANNEL_WINDOW_MS.end());
-            if known_ms >= restore.restored_at_ms.saturating_add(window_ms) {
+            if created_ms >= restore.restored_at_ms.saturating_add(window_ms) {
                 break;
             }
             skipped += gap_size(restore.lost_ms(), 0);
-            known_ms = restore.backup_ms;
+            created_ms = restore.backup_ms;
         }
         skipped
     }
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn a_channel_skips_the_gaps_of_all_restores_since_its_newest_message() {
         let (first, second) = (restore(NOW_MS, NOW_MS + HOUR_MS), restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS));
-        let restores = Restores(vec![first, second]);
+        let restores = RestoreHistory(vec![first, second]);
         let gap = |row: &ChannelRow| restores.gap_for_channel(row, 5);
         let before = row(1000, NOW_MS - 1);
         let between = row(1000, first.restored_at_ms);
@@ -232,12 +232,15 @@ mod tests {
         assert_eq!(gap(&ChannelRow { last_time_ms: second.restored_at_ms + HOUR_MS, ..between }), 13_600);
         // Now the clock is behind.
         assert_eq!(restores.clamp_time_ms(NOW_MS), second.restored_at_ms);
-        assert_eq!((Restores::default().clamp_time_ms(5), Restores::default().gap_for_channel(&before, 5)), (5, 0));
+        assert_eq!(
+            (RestoreHistory::default().clamp_time_ms(5), RestoreHistory::default().gap_for_channel(&before, 5)),
+            (5, 0)
+        );
     }
 
     #[test]
     fn repeated_first_start_keeps_the_later_time() {
-        let mut restores = Restores::default();
+        let mut restores = RestoreHistory::default();
         for hours in [1, 5] {
             restores.add(restore(NOW_MS, NOW_MS + hours * HOUR_MS));
         }
@@ -246,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_loss_counts_as_one_restore() {
-        let mut restores = Restores(vec![restore(NOW_MS, NOW_MS + HOUR_MS)]);
+        let mut restores = RestoreHistory(vec![restore(NOW_MS, NOW_MS + HOUR_MS)]);
         let (at_ms, before) = (NOW_MS + DAY_MS, restores.content_epoch());
         assert_eq!([at_ms, at_ms, NOW_MS].map(|at_ms| restores.record_loss(at_ms)), [true, false, false]);
         assert!(restores.content_epoch() > before && restores.content_epoch() > at_ms.unsigned_abs());
@@ -258,8 +261,10 @@ mod tests {
     #[test]
     fn fast_clock_at_earlier_restore_causes_only_one_gap() {
         // The clock was correct again when the next backup was made.
-        let restores =
-            Restores(vec![restore(NOW_MS, NOW_MS + 300 * DAY_MS), restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS)]);
+        let restores = RestoreHistory(vec![
+            restore(NOW_MS, NOW_MS + 300 * DAY_MS),
+            restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS),
+        ]);
         let now_ms = NOW_MS + 2 * DAY_MS;
         let before = row(NOW_MS - DAY_MS, NOW_MS - 1);
         let sent = ChannelRow { last_time_ms: restores.clamp_time_ms(now_ms), ..row(NOW_MS - DAY_MS, now_ms) };
@@ -269,7 +274,7 @@ mod tests {
 
     #[test]
     fn message_rate_is_averaged_over_channel_age() {
-        let restores = Restores(vec![restore(NOW_MS, NOW_MS + HOUR_MS)]);
+        let restores = RestoreHistory(vec![restore(NOW_MS, NOW_MS + HOUR_MS)]);
         let gap = |first_ms, message_count| restores.gap_for_channel(&row(first_ms, NOW_MS - 1), message_count);
         assert_eq!(gap(NOW_MS - 100 * HOUR_MS, 100_000), 20_000, "1,000 an hour");
         assert_eq!(gap(NOW_MS - 1_000, 1_000), 20_000, "a young channel");
@@ -280,19 +285,19 @@ mod tests {
     fn new_channels_get_a_gap_only_within_the_window() {
         let hour = |hours| NOW_MS + hours * HOUR_MS;
         let restores =
-            Restores(vec![restore(hour(0), hour(1)), restore(hour(22), hour(23)), restore(hour(100), hour(101))]);
+            RestoreHistory(vec![restore(hour(0), hour(1)), restore(hour(22), hour(23)), restore(hour(100), hour(101))]);
         // The third backup was made long after the second restore, so only the third gap counts. The second backup was
         // made within a day of the first restore, so both gaps count.
         assert_eq!([101, 124, 125, 500].map(|hours| restores.gap_for_new_channel(hour(hours))), [13_600, 13_600, 0, 0]);
-        let two = Restores(restores.0[..2].to_vec());
+        let two = RestoreHistory(restores.0[..2].to_vec());
         assert_eq!([23, 46, 47].map(|hours| two.gap_for_new_channel(hour(hours))), [27_200, 27_200, 0]);
-        let long = Restores(vec![restore(hour(0), hour(100))]);
+        let long = RestoreHistory(vec![restore(hour(0), hour(100))]);
         assert_eq!([100, 199, 200].map(|hours| long.gap_for_new_channel(hour(hours)) > 0), [true, true, false]);
     }
 
     #[test]
     fn golden_row_v1() {
-        let mut restores = Restores::default();
+        let mut restores = RestoreHistory::default();
         restores.add(Restore {
             backup_ms: 1_700_000_000_000,
             restored_at_ms: 1_700_000_060_000,
@@ -302,7 +307,7 @@ mod tests {
         restores.add(Restore { restored_at_ms: 9, ..restores.0[0] });
         let hex: String = restores.encode().iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, include_str!("../../testdata/rows/v1/restored.hex").trim());
-        assert_eq!(Restores::decode(&restores.encode()).unwrap(), restores);
-        assert!(Restores::decode(&restores.encode()[..9]).is_err());
+        assert_eq!(RestoreHistory::decode(&restores.encode()).unwrap(), restores);
+        assert!(RestoreHistory::decode(&restores.encode()[..9]).is_err());
     }
 }

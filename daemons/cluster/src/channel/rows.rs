@@ -36,17 +36,18 @@ macro_rules! row {
 pub(crate) use row;
 
 const VERSION: u8 = 1;
-/// Version of journal rows without [`JournalItem::external_ids`]. Version 1 also lacks [`JournalItem::sender_conns`].
+/// Version of journal rows without [`JournalItem::sender_channel_ids`]. Version 1 also lacks
+/// [`JournalItem::sender_conns`].
 const JOURNAL_VERSION: u8 = 2;
-/// Version of journal rows with [`JournalItem::external_ids`]. Used only if that field is not empty.
-const EXTERNAL_IDS_VERSION: u8 = 3;
+/// Version of journal rows with [`JournalItem::sender_channel_ids`]. Used only if that field is not empty.
+const SENDER_CHANNEL_IDS_VERSION: u8 = 3;
 
 /// Version of channel rows with the last senders.
-const SENDERS_VERSION: u8 = 2;
+const RECENT_SENDERS_VERSION: u8 = 2;
 /// Version of channel rows with the time of the last edit. Used only if a message of the channel was edited.
 const EDITED_VERSION: u8 = 3;
 
-/// State of one channel: value of a `channel_row` row.
+/// State of one channel: value of a `chan` row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ChannelRow {
     /// Number of the channel in the keys of its messages. Unique in its group.
@@ -59,7 +60,7 @@ pub struct ChannelRow {
     pub last_time_ms: i64,
     pub last_message_id: i64,
     /// An import has claimed the channel, so it accepts no other messages.
-    pub claimed: bool,
+    pub claimed_by_import: bool,
     /// Time at which the oldest kept message was stored. 0: unknown. Unit: s since 1970.
     pub first_time_s: u32,
     /// Newest sequence number that was individually deleted or skipped. 0: none.
@@ -78,7 +79,7 @@ impl ChannelRow {
         let mut out = Vec::with_capacity(59 + 12 * SENDERS_MAX);
         out.put_u8(match &self.senders {
             None => VERSION,
-            Some(_) if self.last_edit_ms == 0 => SENDERS_VERSION,
+            Some(_) if self.last_edit_ms == 0 => RECENT_SENDERS_VERSION,
             Some(_) => EDITED_VERSION,
         });
         out.put_u64_le(self.channel_number);
@@ -86,7 +87,7 @@ impl ChannelRow {
         out.put_u64_le(self.first_seq);
         out.put_i64_le(self.last_time_ms);
         out.put_i64_le(self.last_message_id);
-        out.put_u8(u8::from(self.claimed));
+        out.put_u8(u8::from(self.claimed_by_import));
         if let Some(senders) = &self.senders {
             out.put_u32_le(self.first_time_s);
             out.put_u32_le(self.last_tombstone_seq);
@@ -103,7 +104,7 @@ impl ChannelRow {
         let version = value
             .first()
             .copied()
-            .filter(|version| [SENDERS_VERSION, EDITED_VERSION].contains(version))
+            .filter(|version| [RECENT_SENDERS_VERSION, EDITED_VERSION].contains(version))
             .unwrap_or(VERSION);
         decode_version(value, version, "channel row", |reader| {
             let row = Self {
@@ -112,7 +113,7 @@ impl ChannelRow {
                 first_seq: reader.u64("first_seq")?,
                 last_time_ms: reader.i64("last_ms")?,
                 last_message_id: reader.i64("last_message_id")?,
-                claimed: reader.u8("claimed")? != 0,
+                claimed_by_import: reader.u8("claimed")? != 0,
                 ..Self::default()
             };
             if version == VERSION {
@@ -144,14 +145,14 @@ pub struct JournalItem {
     pub sender_conns: Vec<u64>,
     /// For each message, the channel id as its sender wrote it. Set only if receivers cannot derive that id. Empty
     /// list: no message needs it.
-    pub external_ids: Vec<Box<str>>,
+    pub sender_channel_ids: Vec<Box<str>>,
 }
 
 /// Encodes a `jrnl` row: the messages that one applied entry has stored, by channel, in order.
 pub fn encode_journal(items: &[JournalItem]) -> BytesMut {
     let mut out = BytesMut::with_capacity(5 + items.iter().map(|item| 52 + item.sender_conns.len() * 8).sum::<usize>());
-    let has_external_ids = items.iter().any(|item| !item.external_ids.is_empty());
-    out.put_u8(if has_external_ids { EXTERNAL_IDS_VERSION } else { JOURNAL_VERSION });
+    let has_sender_channel_ids = items.iter().any(|item| !item.sender_channel_ids.is_empty());
+    out.put_u8(if has_sender_channel_ids { SENDER_CHANNEL_IDS_VERSION } else { JOURNAL_VERSION });
     out.put_u32_le(len_u32(items.len()));
     for item in items {
         out.put_u16_le(item.bucket);
@@ -162,9 +163,9 @@ pub fn encode_journal(items: &[JournalItem]) -> BytesMut {
         out.put_u32_le(item.count);
         out.put_u32_le(len_u32(item.sender_conns.len()));
         item.sender_conns.iter().for_each(|conn| out.put_u64_le(*conn));
-        if has_external_ids {
-            out.put_u32_le(len_u32(item.external_ids.len()));
-            item.external_ids.iter().for_each(|external_id| put_text(&mut out, external_id));
+        if has_sender_channel_ids {
+            out.put_u32_le(len_u32(item.sender_channel_ids.len()));
+            item.sender_channel_ids.iter().for_each(|channel_id| put_text(&mut out, channel_id));
         }
     }
     out
@@ -175,7 +176,7 @@ pub fn decode_journal(value: &[u8]) -> Result<Vec<JournalItem>, StoreError> {
     if ChangeRow::decode(value)?.is_some() {
         return Ok(Vec::new());
     }
-    let is_supported = |version: &u8| [VERSION, JOURNAL_VERSION, EXTERNAL_IDS_VERSION].contains(version);
+    let is_supported = |version: &u8| [VERSION, JOURNAL_VERSION, SENDER_CHANNEL_IDS_VERSION].contains(version);
     let version = value.first().copied().filter(is_supported).unwrap_or(JOURNAL_VERSION);
     decode_version(value, version, "journal row", |reader| {
         (0..reader.u32("count")?)
@@ -188,7 +189,11 @@ pub fn decode_journal(value: &[u8]) -> Result<Vec<JournalItem>, StoreError> {
                     first_seq: reader.u64("first_seq")?,
                     count: reader.u32("messages")?,
                     sender_conns: if version == VERSION { Vec::new() } else { read_sender_conns(reader)? },
-                    external_ids: if version == EXTERNAL_IDS_VERSION { read_external_ids(reader)? } else { Vec::new() },
+                    sender_channel_ids: if version == SENDER_CHANNEL_IDS_VERSION {
+                        read_sender_channel_ids(reader)?
+                    } else {
+                        Vec::new()
+                    },
                 })
             })
             .collect()
@@ -199,7 +204,7 @@ fn read_sender_conns(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
     (0..reader.u32("senders")?).map(|_| reader.u64("sender")).collect()
 }
 
-fn read_external_ids(reader: &mut Reader<'_>) -> Result<Vec<Box<str>>, DecodeError> {
+fn read_sender_channel_ids(reader: &mut Reader<'_>) -> Result<Vec<Box<str>>, DecodeError> {
     (0..reader.u32("names")?).map(|_| Ok(reader.text("named")?.into())).collect()
 }
 
@@ -371,7 +376,7 @@ mod tests {
             first_seq: 9,
             count: 2,
             sender_conns,
-            external_ids: Vec::new(),
+            sender_channel_ids: Vec::new(),
         }
     }
 
@@ -451,7 +456,7 @@ mod tests {
     #[test]
     fn golden_rows_of_imports_v2() {
         let claimed = ChannelRow {
-            claimed: true,
+            claimed_by_import: true,
             last_tombstone_seq: 2,
             senders: Some(RecentSenders::default()),
             ..channel_row()
@@ -474,25 +479,25 @@ mod tests {
         assert_eq!(decode_journal(&encode_journal(&[item()])).expect("own row"), [item()]);
     }
 
-    fn item_with_external_ids() -> JournalItem {
+    fn item_with_sender_channel_ids() -> JournalItem {
         JournalItem {
             channel_type: 11,
             channel_id: "ann@bot".into(),
-            external_ids: vec!["bot".into(), "".into()],
+            sender_channel_ids: vec!["bot".into(), "".into()],
             ..item()
         }
     }
 
     #[test]
     fn golden_journal_v3() {
-        let items = [item(), item_with_external_ids()];
+        let items = [item(), item_with_sender_channel_ids()];
         assert_eq!(hex(&encode_journal(&items)), include_str!("../../testdata/rows/v3/journal.hex").trim());
         assert_eq!(decode_journal(&encode_journal(&items)).expect("own row"), items);
     }
 
     #[test]
     fn rejects_truncated_rows_and_unknown_versions() {
-        for row in [encode_journal(&[item()]), encode_journal(&[item_with_external_ids()])] {
+        for row in [encode_journal(&[item()]), encode_journal(&[item_with_sender_channel_ids()])] {
             for len in 0..row.len() {
                 assert!(decode_journal(&row[..len]).is_err());
             }

@@ -11,13 +11,13 @@ use wk_types::{Bucket, MessageId};
 use super::cache::ChannelCache;
 use super::command::{self, ChannelResult, Command, CommandError, CursorChange, refusal_response};
 use super::cursors::Cursors;
-use super::remove::{Remover, TrimmedChannel};
-use super::restore_gap::Restores;
+use super::remove::{MessageRemover, TrimmedChannel};
+use super::restore_gap::RestoreHistory;
 use super::rows::{decode_number, encode_journal, encode_number};
-use super::writer::{MessageWriter, Overlay};
-pub(crate) use super::writer::{check_channel, check_edit, check_import, check_messages};
+use super::writer::{BatchOverlay, MessageWriter};
+pub(crate) use super::writer::{check_channel_id, check_edit, check_import, check_messages};
 use crate::error::Refusal;
-use crate::ids::NewestId;
+use crate::ids::NewestIdTracker;
 use crate::limits::CONSUMER_NAME_BYTES_MAX;
 use crate::metrics::ApplyMetrics;
 use crate::node::GroupPlacement;
@@ -32,21 +32,21 @@ const FIRST_CHANNEL_NUMBER: u64 = 1;
 /// INVARIANT: the result of a command depends only on the commands before it, never on how entries are batched. Cached
 /// rows are either written or part of the current batch.
 #[derive(Debug)]
-pub struct ChannelMachine {
+pub struct ChannelStateMachine {
     placement: GroupPlacement,
     db: DataDb,
     state: Option<State>,
     cache: ChannelCache,
-    overlay: Overlay,
+    overlay: BatchOverlay,
     batch: Batch,
     /// Channels that the current batch trims.
-    trimmed: Vec<TrimmedChannel>,
+    trimmed_channels: Vec<TrimmedChannel>,
     /// Size in files of the messages that the current batch removes. Unit: bytes.
     freed_bytes: Vec<(Bucket, u64)>,
-    reclaim: Option<Reclaimer>,
+    reclaimer: Option<Reclaimer>,
     /// Newest journal index that readers can see.
     journal_head: watch::Sender<u64>,
-    newest_id: NewestId,
+    newest_id: NewestIdTracker,
     metrics: ApplyMetrics,
 }
 
@@ -58,13 +58,13 @@ struct State {
     stored_channel_number: u64,
     /// Largest sequence number of all removed channels. New temporary channels begin after it.
     removed_seq_max: u64,
-    restores: Restores,
+    restores: RestoreHistory,
     cursors: Cursors,
     /// Newest message id that was stored since the rows were read. 0: none.
     newest_id: MessageId,
 }
 
-impl ChannelMachine {
+impl ChannelStateMachine {
     /// Creates a state machine over `db`. `journal_head` receives the index of each journal row as soon as it can be
     /// read, and `newest_id` receives the ids of stored messages.
     pub fn new(
@@ -72,11 +72,11 @@ impl ChannelMachine {
         db: DataDb,
         cache_rows: usize,
         journal_head: watch::Sender<u64>,
-        newest_id: NewestId,
+        newest_id: NewestIdTracker,
         metrics: ApplyMetrics,
     ) -> Self {
         let cache = ChannelCache::new(cache_rows);
-        let overlay = Overlay::default();
+        let overlay = BatchOverlay::default();
         let batch = Batch::new();
         Self {
             placement,
@@ -85,20 +85,20 @@ impl ChannelMachine {
             cache,
             overlay,
             batch,
-            trimmed: Vec::new(),
+            trimmed_channels: Vec::new(),
             freed_bytes: Vec::new(),
-            reclaim: None,
+            reclaimer: None,
             journal_head,
             newest_id,
             metrics,
         }
     }
 
-    /// Reports the size of removed messages to `reclaim`. Every node applies the removal, so every node frees the
+    /// Reports the size of removed messages to `reclaimer`. Every node applies the removal, so every node frees the
     /// space.
     #[must_use]
-    pub fn with_reclaim(self, reclaim: Reclaimer) -> Self {
-        Self { reclaim: Some(reclaim), ..self }
+    pub fn with_reclaimer(self, reclaimer: Reclaimer) -> Self {
+        Self { reclaimer: Some(reclaimer), ..self }
     }
 
     /// Returns the state, which is read from its rows at first use.
@@ -107,7 +107,7 @@ impl ChannelMachine {
             return Ok(state);
         }
         let group = self.placement.group;
-        let next_channel_number = match self.db.get(Cf::Sys, keys::sys(SysKind::Allocator, group))? {
+        let next_channel_number = match self.db.get(Cf::Sys, keys::sys(SysKind::NextChannelNumber, group))? {
             Some(value) => decode_number(&value)?,
             None => FIRST_CHANNEL_NUMBER,
         };
@@ -115,8 +115,8 @@ impl ChannelMachine {
             .db
             .get(Cf::Sys, keys::sys(SysKind::RemovedSeqMax, group))?
             .map_or(Ok(0), |value| decode_number(&value))?;
-        let (restores, cursors) = (Restores::load(&self.db, group)?, Cursors::load(&self.db, group)?);
-        self.journal_head.send_replace(cursors.newest());
+        let (restores, cursors) = (RestoreHistory::load(&self.db, group)?, Cursors::load(&self.db, group)?);
+        self.journal_head.send_replace(cursors.newest_index());
         self.newest_id.queue_scan(self.placement);
         Ok(State {
             next_channel_number,
@@ -134,7 +134,7 @@ impl ChannelMachine {
         self.batch.clear();
         self.overlay.clear();
         let mut responses = Vec::with_capacity(entries.len());
-        let previous_head = state.cursors.newest();
+        let previous_head = state.cursors.newest_index();
         for entry in entries {
             responses.push(match command::decode(&entry.command) {
                 Ok(command) => self.execute(&mut state, entry, command)?,
@@ -158,13 +158,13 @@ impl ChannelMachine {
         self.db.write(&self.batch).map_err(to_error("write the batch of a channel group"))?;
         self.metrics.record(entries.len(), self.batch.bytes());
         self.newest_id.record(state.newest_id);
-        for trimmed in self.trimmed.drain(..) {
+        for trimmed in self.trimmed_channels.drain(..) {
             self.db.record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
         }
         for (bucket, bytes) in self.freed_bytes.drain(..) {
-            self.reclaim.iter().for_each(|reclaim| reclaim.add_garbage(bucket, bytes));
+            self.reclaimer.iter().for_each(|reclaimer| reclaimer.add_garbage(bucket, bytes));
         }
-        let head = state.cursors.newest();
+        let head = state.cursors.newest_index();
         self.state = Some(state);
         self.cache.trim();
         if head > previous_head {
@@ -283,13 +283,13 @@ impl ChannelMachine {
         }
     }
 
-    fn remover(&mut self) -> Remover<'_> {
-        Remover {
+    fn remover(&mut self) -> MessageRemover<'_> {
+        MessageRemover {
             db: &self.db,
             batch: &mut self.batch,
             overlay: &mut self.overlay,
             cache: &mut self.cache,
-            trimmed: &mut self.trimmed,
+            trimmed_channels: &mut self.trimmed_channels,
             freed_bytes: &mut self.freed_bytes,
             shard_and_count: (self.placement.shard, self.placement.shard_count),
         }
@@ -314,7 +314,11 @@ impl ChannelMachine {
     fn put_sys_rows(&mut self, state: &mut State, context: &ApplyContext) {
         let group = self.placement.group;
         if std::mem::replace(&mut state.stored_channel_number, state.next_channel_number) != state.next_channel_number {
-            self.batch.put(Cf::Sys, keys::sys(SysKind::Allocator, group), encode_number(state.next_channel_number));
+            self.batch.put(
+                Cf::Sys,
+                keys::sys(SysKind::NextChannelNumber, group),
+                encode_number(state.next_channel_number),
+            );
         }
         if let Some(row) = state.cursors.take_dirty_row() {
             self.batch.put(Cf::Sys, keys::sys(SysKind::Cursors, group), row.encode());
@@ -323,7 +327,7 @@ impl ChannelMachine {
     }
 }
 
-impl StateMachine for ChannelMachine {
+impl StateMachine for ChannelStateMachine {
     fn applied_record(&mut self) -> Result<Option<Bytes>, MachineError> {
         let to_error = |error: StoreError| MachineError::new("read the applied record of a channel group", error);
         let state = self.take_state().map_err(to_error)?;
@@ -336,7 +340,7 @@ impl StateMachine for ChannelMachine {
     }
 
     fn rows(&self) -> GroupRows {
-        GroupKind::Messages.rows(&self.db, self.placement)
+        GroupKind::Channel.rows(&self.db, self.placement)
     }
 
     fn on_snapshot_installed(&mut self) -> Result<(), MachineError> {

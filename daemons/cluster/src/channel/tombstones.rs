@@ -64,7 +64,7 @@ pub(crate) fn count_from(
 /// Number of sequence numbers in `seqs` that have no message, according to the newest [`RESTORE_SCAN_ROWS_MAX`] index
 /// rows. `pending`: rows of the current batch, which are counted with the stored ones. Older deletions count as
 /// messages.
-pub(super) fn count_newest(
+pub(super) fn count_missing_in_newest(
     db: &DataDb,
     bucket: Bucket,
     row: &ChannelRow,
@@ -88,21 +88,27 @@ pub(super) fn overlap(left: &Range<u64>, right: &Range<u64>) -> u64 {
 
 /// Sequence number of the oldest among the newest `count` messages. If the channel has fewer messages, returns its
 /// first kept sequence number.
-pub(crate) fn first_of_newest(db: &DataDb, bucket: Bucket, row: &ChannelRow, count: u64) -> Result<u64, StoreError> {
-    first_of_newest_by(db, bucket, row, count, |_| true)
-}
-
-/// Like [`first_of_newest`], but individually deleted messages count as messages. Skipped numbers still do not count.
-pub(crate) fn first_of_newest_sent(
+pub(crate) fn first_seq_of_newest(
     db: &DataDb,
     bucket: Bucket,
     row: &ChannelRow,
     count: u64,
 ) -> Result<u64, StoreError> {
-    first_of_newest_by(db, bucket, row, count, |missing| missing.deleted_id().is_none())
+    first_seq_of_newest_by(db, bucket, row, count, |_| true)
 }
 
-fn first_of_newest_by(
+/// Like [`first_seq_of_newest`], but individually deleted messages count as messages. Skipped numbers still do not
+/// count.
+pub(crate) fn first_seq_of_newest_with_deleted(
+    db: &DataDb,
+    bucket: Bucket,
+    row: &ChannelRow,
+    count: u64,
+) -> Result<u64, StoreError> {
+    first_seq_of_newest_by(db, bucket, row, count, |tombstone| tombstone.deleted_id().is_none())
+}
+
+fn first_seq_of_newest_by(
     db: &DataDb,
     bucket: Bucket,
     row: &ChannelRow,
@@ -111,13 +117,13 @@ fn first_of_newest_by(
 ) -> Result<u64, StoreError> {
     let (mut end, mut remaining) = (row.last_seq + 1, count);
     if end.saturating_sub(row.first_seq) > count {
-        scan(db, bucket, row, row.first_seq, Direction::Backward, |row, missing| {
+        scan(db, bucket, row, row.first_seq, Direction::Backward, |tombstone, missing| {
             let messages = end.saturating_sub(missing.end);
             // The messages after this gap are enough to reach `count`.
             if messages >= remaining {
                 return false;
             }
-            if is_excluded(row) {
+            if is_excluded(tombstone) {
                 (end, remaining) = (missing.start, remaining - messages);
             }
             true
@@ -182,7 +188,7 @@ mod tests {
             db.write(&batch).unwrap();
             let pending = seqs[stored..].iter().map(|seq| tombstone_at(*seq).seqs(*seq));
             assert_eq!(
-                count_newest(&db, bucket, &row, &(1..13_001), pending).unwrap(),
+                count_missing_in_newest(&db, bucket, &row, &(1..13_001), pending).unwrap(),
                 10_000 + count,
                 "{stored} are stored"
             );
@@ -215,9 +221,9 @@ mod tests {
             [12, 12, 11, 9, 1, 0],
             "the newest rows count first"
         );
-        let first_seq = |messages| first_of_newest(&db, bucket, &row, messages).unwrap();
+        let first_seq = |messages| first_seq_of_newest(&db, bucket, &row, messages).unwrap();
         assert_eq!([1, 3, 4, 5, 6, 7, 8, 99].map(first_seq), [20, 18, 16, 5, 4, 2, 1, 1]);
-        let first_seq = |messages| first_of_newest_sent(&db, bucket, &row, messages).unwrap();
+        let first_seq = |messages| first_seq_of_newest_with_deleted(&db, bucket, &row, messages).unwrap();
         assert_eq!([1, 3, 4, 5, 6, 7, 8, 9, 10, 99].map(first_seq), [20, 18, 17, 16, 5, 4, 3, 2, 1, 1]);
         let scanned = std::cell::Cell::new(0);
         let is_excluded = |_: Tombstone| {
@@ -225,11 +231,11 @@ mod tests {
             false
         };
         assert_eq!(
-            (first_of_newest_by(&db, bucket, &row, 3, is_excluded).unwrap(), scanned.get()),
+            (first_seq_of_newest_by(&db, bucket, &row, 3, is_excluded).unwrap(), scanned.get()),
             (18, 0),
             "older deletions do not matter"
         );
         let trimmed = ChannelRow { first_seq: 9, ..row };
-        assert_eq!(first_of_newest(&db, bucket, &trimmed, 9).unwrap(), 9);
+        assert_eq!(first_seq_of_newest(&db, bucket, &trimmed, 9).unwrap(), 9);
     }
 }

@@ -17,10 +17,10 @@ use wk_types::{Bucket, ChannelType, MessageId};
 
 use super::cache::ChannelCache;
 use super::command::{ChannelResult, StoredAt};
-use super::restore_gap::Restores;
+use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_seq, encode_location, len_u32, seq_u32};
 use super::senders::LastSent;
-use super::tombstones::{count_newest, deleted_message_id, overlap};
+use super::tombstones::{count_missing_in_newest, deleted_message_id, overlap};
 use crate::error::Refusal;
 use crate::limits::{CHANNEL_ID_BYTES_MAX, MESSAGE_BYTES_MAX, MESSAGE_SEQ_MAX};
 
@@ -30,9 +30,9 @@ pub(crate) use import::check_import;
 /// Key by which a duplicate is recognized. `None`: it has no client number, so its id is used.
 fn dedup_key((message, bytes): &DecodedMessage<'_>) -> Option<ClientMsgHash> {
     let hash = || match original_payload_hash(message, bytes) {
-        Some(payload) => ClientMsgHash {
+        Some(payload_hash) => ClientMsgHash {
             msg_no_hash: ClientMsgHash::hash_msg_no(message.from_uid, message.client_msg_no),
-            payload_hash: payload,
+            payload_hash,
         },
         None => ClientMsgHash::for_message(message.from_uid, message.client_msg_no, message.payload),
     };
@@ -41,12 +41,12 @@ fn dedup_key((message, bytes): &DecodedMessage<'_>) -> Option<ClientMsgHash> {
 
 /// Whether two messages were sent with the same payload. If a hook has changed the payload, only the hash of the
 /// original is stored.
-fn is_same_payload(first: &DecodedMessage<'_>, candidate: &DecodedMessage<'_>) -> bool {
+fn is_same_payload(stored: &DecodedMessage<'_>, candidate: &DecodedMessage<'_>) -> bool {
     let sent_hash = |(message, bytes): &DecodedMessage<'_>| original_payload_hash(message, bytes);
-    match (sent_hash(first), sent_hash(candidate)) {
-        (None, None) => first.0.payload == candidate.0.payload,
-        (first_hash, candidate_hash) => {
-            first_hash.unwrap_or_else(|| hash_payload(first.0.payload))
+    match (sent_hash(stored), sent_hash(candidate)) {
+        (None, None) => stored.0.payload == candidate.0.payload,
+        (stored_hash, candidate_hash) => {
+            stored_hash.unwrap_or_else(|| hash_payload(stored.0.payload))
                 == candidate_hash.unwrap_or_else(|| hash_payload(candidate.0.payload))
         }
     }
@@ -55,7 +55,7 @@ fn is_same_payload(first: &DecodedMessage<'_>, candidate: &DecodedMessage<'_>) -
 /// Index rows and messages of the current batch. Reads look here first, so that the result of a command does not depend
 /// on where the batch began.
 #[derive(Debug, Default)]
-pub(super) struct Overlay {
+pub(super) struct BatchOverlay {
     /// (channel number, client number) → sequence.
     seq_by_hash: HashMap<(u64, ClientMsgHash), u64>,
     /// (bucket, message id) → (channel number, sequence).
@@ -71,7 +71,7 @@ pub(super) struct Overlay {
     pub(super) change_row: Option<BytesMut>,
 }
 
-impl Overlay {
+impl BatchOverlay {
     pub(super) fn clear(&mut self) {
         self.seq_by_hash.clear();
         self.location_by_id.clear();
@@ -144,7 +144,7 @@ pub(super) struct CheckedFrame<'f> {
     hashes: Vec<Option<ClientMsgHash>>,
 }
 
-/// Index row by client number: its key in [`Overlay::prefetched`], and its database key.
+/// Index row by client number: its key in [`BatchOverlay::prefetched`], and its database key.
 type PrefetchKey = ((u64, ClientMsgHash), [u8; IDX_CLIENT_MSG_NO_BYTES]);
 
 impl CheckedFrame<'_> {
@@ -161,7 +161,7 @@ impl CheckedFrame<'_> {
 pub(super) struct MessageWriter<'a> {
     pub(super) db: &'a DataDb,
     pub(super) batch: &'a mut Batch,
-    pub(super) overlay: &'a mut Overlay,
+    pub(super) overlay: &'a mut BatchOverlay,
     pub(super) cache: &'a mut ChannelCache,
     /// Next channel number of the group.
     pub(super) next_channel_number: &'a mut u64,
@@ -170,7 +170,7 @@ pub(super) struct MessageWriter<'a> {
     /// New temporary channels begin after this sequence number, see [`super::remove`].
     pub(super) removed_seq_max: u64,
     /// Restores of the group, see [`super::restore_gap`].
-    pub(super) restores: &'a Restores,
+    pub(super) restores: &'a RestoreHistory,
     /// Shard of the group, and number of shards.
     pub(super) shard_and_count: (u16, u16),
     /// Bytes of the command. The overlay keeps slices of it instead of copies.
@@ -249,7 +249,7 @@ impl MessageWriter<'_> {
 
     /// Bucket of a channel, if it belongs to this group.
     fn check_bucket(&self, id: &str) -> Result<Bucket, Refusal> {
-        let bucket = check_channel(id)?;
+        let bucket = check_channel_id(id)?;
         if bucket.index() % self.shard_and_count.1 != self.shard_and_count.0 {
             return Err(Refusal::rejected("channel belongs to another shard"));
         }
@@ -275,14 +275,16 @@ impl MessageWriter<'_> {
         // Always use the time of the entry, even if an earlier message has a later time because the clock was ahead.
         let timestamp_s = self.now_ms.div_euclid(1000);
         let (mut stored, mut sender_conns) = (Vec::with_capacity(messages.len()), Vec::with_capacity(messages.len()));
-        let mut external_ids: Vec<Box<str>> = Vec::new();
-        for ((decoded, hash), (conn, external_id)) in messages.iter().zip(hashes.iter().copied()).zip(frame.senders()) {
+        let mut sender_channel_ids: Vec<Box<str>> = Vec::new();
+        for ((decoded, hash), (conn, sender_channel_id)) in
+            messages.iter().zip(hashes.iter().copied()).zip(frame.senders())
+        {
             let (message, bytes) = decoded;
             if let Some(original) = self.find_duplicate(bucket, &row, decoded, hash)? {
                 stored.push(original);
                 continue;
             }
-            if row.claimed {
+            if row.claimed_by_import {
                 stored.push(StoredAt { message_id: message.message_id, seq: 0, duplicate: false });
                 continue;
             }
@@ -300,13 +302,13 @@ impl MessageWriter<'_> {
             self.put_index(bucket, &row, message, bytes, hash);
             self.put_sender(bucket, &mut row, message.from_uid);
             stored.push(StoredAt { message_id: message.message_id, seq: row.last_seq, duplicate: false });
-            if !external_id.is_empty() {
-                external_ids.resize(sender_conns.len(), "".into());
-                external_ids.push(external_id.into());
+            if !sender_channel_id.is_empty() {
+                sender_channel_ids.resize(sender_conns.len(), "".into());
+                sender_channel_ids.push(sender_channel_id.into());
             }
             sender_conns.push(conn.0);
         }
-        if row.claimed && stored.iter().all(|message| message.seq == 0) {
+        if row.claimed_by_import && stored.iter().all(|message| message.seq == 0) {
             return Ok((ChannelResult::Refused(Refusal::importing()), None));
         }
         let result = ChannelResult::Stored { timestamp_s, messages: stored };
@@ -320,8 +322,8 @@ impl MessageWriter<'_> {
         if !frame.channel_id.ends_with(CMD_SUFFIX) {
             self.batch.record_message_time(bucket, row.last_time_ms);
         }
-        if !external_ids.is_empty() {
-            external_ids.resize(sender_conns.len(), "".into());
+        if !sender_channel_ids.is_empty() {
+            sender_channel_ids.resize(sender_conns.len(), "".into());
         }
         if sender_conns.iter().all(|conn| *conn == 0) {
             sender_conns.clear();
@@ -334,7 +336,7 @@ impl MessageWriter<'_> {
             first_seq: old.last_seq + 1,
             count: len_u32(usize::try_from(count).unwrap_or(usize::MAX)),
             sender_conns,
-            external_ids,
+            sender_channel_ids,
         };
         Ok((result, Some(item)))
     }
@@ -377,7 +379,7 @@ impl MessageWriter<'_> {
             self.restores.gap_for_new_channel(self.now_ms)
         } else if self.restores.affects(row) {
             let retained = row.first_seq..row.last_seq + 1;
-            let missing = count_newest(
+            let missing = count_missing_in_newest(
                 self.db,
                 bucket,
                 row,
@@ -423,7 +425,7 @@ impl MessageWriter<'_> {
 
     /// Records the sender of the newest message in the channel's row, which is written anyway. The row has space for
     /// four senders. A fifth one replaces the oldest, which then gets an index row.
-    fn put_sender(&mut self, bucket: Bucket, row: &mut ChannelRow, uid_hash: &str) {
+    fn put_sender(&mut self, bucket: Bucket, row: &mut ChannelRow, uid: &str) {
         // Once a row stores senders, they are always kept up to date.
         if !self.track_senders && row.senders.is_none() {
             return;
@@ -431,12 +433,10 @@ impl MessageWriter<'_> {
         // Converts the row even if this sender is not recorded: the version of a row must not depend on whether it was
         // read or cached.
         let senders = row.senders.get_or_insert_default();
-        if uid_hash.is_empty() || uid_hash == SYSTEM_UID {
+        if uid.is_empty() || uid == SYSTEM_UID {
             return;
         }
-        if let Some(evicted) =
-            senders.record(LastSent { uid_hash: keys::hash_uid(uid_hash), seq: seq_u32(row.last_seq) })
-        {
+        if let Some(evicted) = senders.record(LastSent { uid_hash: keys::hash_uid(uid), seq: seq_u32(row.last_seq) }) {
             let key = keys::idx_sender_seq(bucket, ChannelNumber(row.channel_number), evicted.uid_hash);
             self.batch.put(Cf::Idx, key, u64::from(evicted.seq).to_be_bytes());
         }
@@ -478,10 +478,10 @@ impl MessageWriter<'_> {
             return Ok(Some(StoredAt { message_id, seq, duplicate: true }));
         }
         let match_duplicate = |bytes: &[u8]| {
-            let first = Message::decode(bytes).map_err(|_| StoreError::Malformed { what: "message row" })?;
-            let same_msg_no = first.from_uid == message.from_uid && first.client_msg_no == message.client_msg_no;
-            let equal = same_msg_no && is_same_payload(&(first, bytes), candidate);
-            Ok(equal.then_some(StoredAt { message_id: first.message_id, seq, duplicate: true }))
+            let stored = Message::decode(bytes).map_err(|_| StoreError::Malformed { what: "message row" })?;
+            let same_msg_no = stored.from_uid == message.from_uid && stored.client_msg_no == message.client_msg_no;
+            let equal = same_msg_no && is_same_payload(&(stored, bytes), candidate);
+            Ok(equal.then_some(StoredAt { message_id: stored.message_id, seq, duplicate: true }))
         };
         if let Some(bytes) = self.overlay.messages.get(&(channel_number, seq)) {
             return match_duplicate(bytes);
@@ -515,14 +515,14 @@ impl MessageWriter<'_> {
 ///
 /// # Errors
 /// The id is empty or too long.
-pub(crate) fn check_channel(id: &str) -> Result<Bucket, Refusal> {
+pub(crate) fn check_channel_id(id: &str) -> Result<Bucket, Refusal> {
     if id.is_empty() {
         return Err(Refusal::rejected("channel id is empty"));
     }
     if id.len() > CHANNEL_ID_BYTES_MAX {
         return Err(Refusal::too_large("channel id is too long"));
     }
-    Ok(Bucket::for_key(wk_types::channel::base_id(id)))
+    Ok(Bucket::for_key(wk_types::channel::strip_cmd_suffix(id)))
 }
 
 /// Checks the messages of a frame: at least one, each complete, with an id, and within the size limits.

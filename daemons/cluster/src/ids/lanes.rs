@@ -5,16 +5,16 @@
 
 use bytes::{Buf, BufMut};
 use wk_store::StoreError;
-use wk_types::limits::ID_LEASE;
-use wk_types::message_ids::{EPOCH_MS, LANES, SPAN_MS, first_id, time_ms};
+use wk_types::limits::ID_LEASE_DURATION;
+use wk_types::message_ids::{EPOCH_MS, LANES, TIME_RANGE_MS, first_id, time_ms};
 use wk_types::{IdLease, Incarnation, MessageId, NodeId};
 
-/// [`ID_LEASE`] in ms.
-const LEASE_MS: i64 = ID_LEASE.as_secs().cast_signed() * 1000;
+/// [`ID_LEASE_DURATION`] in ms.
+const LEASE_MS: i64 = ID_LEASE_DURATION.as_secs().cast_signed() * 1000;
 /// COMPAT: the last row belongs to no lane. Earlier releases used it for the time up to which they had reserved ids.
-const ROWS: usize = LANES + 1;
+const TABLE_ROWS: usize = LANES + 1;
 /// Size of a stored table: its ceiling, then the owner and the end of each row. Unit: bytes.
-const TABLE_BYTES: usize = 8 + ROWS * 16;
+const TABLE_BYTES: usize = 8 + TABLE_ROWS * 16;
 
 /// A lane with its last owner. Times from `end_ms` on were never leased. Unit: ms since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,14 +36,14 @@ pub struct LeaseRequest {
 
 /// The lanes of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lanes {
+pub struct LaneTable {
     node: NodeId,
-    rows: [Lane; ROWS],
+    rows: [Lane; TABLE_ROWS],
     /// Ids up to this time may exist. New ids get a later time, even if the clock was set back. Unit: ms since 1970.
     newest_ms: i64,
 }
 
-impl Lanes {
+impl LaneTable {
     /// Loads the stored table. The *ceiling* is the time from which on no ids exist. If the ceiling in the table
     /// differs from `ceiling_ms`, the last program that ran was an earlier release, which updates only `ceiling_ms`.
     /// Then all lanes begin at `ceiling_ms`.
@@ -61,11 +61,11 @@ impl Lanes {
             }
         }
         // Earlier releases wrapped around to the epoch when they reached the end of the time range of ids.
-        let end_ms = (EPOCH_MS + ceiling_ms.saturating_sub(EPOCH_MS) % SPAN_MS).cast_signed();
-        Ok(Self::new(node, [Lane { owner: 0, end_ms }; ROWS]))
+        let end_ms = (EPOCH_MS + ceiling_ms.saturating_sub(EPOCH_MS) % TIME_RANGE_MS).cast_signed();
+        Ok(Self::new(node, [Lane { owner: 0, end_ms }; TABLE_ROWS]))
     }
 
-    fn new(node: NodeId, rows: [Lane; ROWS]) -> Self {
+    fn new(node: NodeId, rows: [Lane; TABLE_ROWS]) -> Self {
         let newest_ms = rows.iter().map(|row| row.end_ms).max().unwrap_or(0) - LEASE_MS;
         Self { node, rows, newest_ms }
     }
@@ -87,7 +87,7 @@ impl Lanes {
     }
 
     /// Makes new ids larger than `newest_id`, an id that another node has created.
-    pub fn begin_above(&mut self, newest_id: MessageId) {
+    pub fn advance_past(&mut self, newest_id: MessageId) {
         self.newest_ms = self.newest_ms.max(time_ms(newest_id) + 1);
     }
 
@@ -110,7 +110,7 @@ impl Lanes {
 
     /// Time from which new ids may be leased.
     fn lease_start_ms(&self, now_ms: i64) -> i64 {
-        let (min_ms, max_ms) = (EPOCH_MS.cast_signed(), (EPOCH_MS + SPAN_MS).cast_signed());
+        let (min_ms, max_ms) = (EPOCH_MS.cast_signed(), (EPOCH_MS + TIME_RANGE_MS).cast_signed());
         // The clock is ignored if its time is outside the range of ids.
         (if now_ms < max_ms { now_ms } else { min_ms }).max(min_ms).max(self.newest_ms)
     }

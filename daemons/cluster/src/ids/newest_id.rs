@@ -15,7 +15,7 @@ use crate::node::GroupPlacement;
 
 /// Newest message id of all channel groups. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct NewestId {
+pub struct NewestIdTracker {
     shared: Arc<Shared>,
 }
 
@@ -29,7 +29,7 @@ struct Shared {
     scan_lock: Mutex<()>,
 }
 
-impl NewestId {
+impl NewestIdTracker {
     /// Adds a group with rows that this process has not applied itself, because the group was just opened or replaced
     /// by a snapshot.
     pub fn queue_scan(&self, placement: GroupPlacement) {

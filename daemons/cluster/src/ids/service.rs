@@ -9,7 +9,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{Durability, GroupId, LogBackend, LogItem, LogWrite, LogWriter, MetaTag, StoreError};
 use wk_types::{IdLease, MessageId, NodeId};
 
-use super::lanes::{Lanes, LeaseRequest};
+use super::lanes::{LaneTable, LeaseRequest};
 use super::recovery;
 use crate::error::Refusal;
 
@@ -17,9 +17,9 @@ use crate::error::Refusal;
 #[derive(Debug, Clone)]
 pub struct IdService {
     /// Locked while the table is written, so that the newest table is stored last.
-    lanes: Arc<Mutex<Lanes>>,
+    lanes: Arc<Mutex<LaneTable>>,
     /// Writes the table into the metadata of the raft log.
-    writer: LogWriter,
+    log_writer: LogWriter,
 }
 
 impl IdService {
@@ -27,13 +27,13 @@ impl IdService {
     ///
     /// # Errors
     /// The table cannot be read.
-    pub fn open(node: NodeId, writer: LogWriter, backend: &dyn LogBackend) -> Result<Self, StoreError> {
-        let lanes = Lanes::load(
+    pub fn open(node: NodeId, log_writer: LogWriter, backend: &dyn LogBackend) -> Result<Self, StoreError> {
+        let lanes = LaneTable::load(
             node,
             recovery::read_ceiling_ms(backend)?,
             backend.meta(GroupId(0), MetaTag::IdLanes)?.as_deref(),
         )?;
-        Ok(Self { lanes: Arc::new(Mutex::new(lanes)), writer })
+        Ok(Self { lanes: Arc::new(Mutex::new(lanes)), log_writer })
     }
 
     /// Returns the time from which on no ids exist. Blocks while a lease is being stored, so it must not be called on
@@ -43,8 +43,8 @@ impl IdService {
     }
 
     /// Makes new ids larger than `newest_id`, an id that another node has created.
-    pub async fn begin_above(&self, newest_id: MessageId) {
-        self.lanes.lock().await.begin_above(newest_id);
+    pub async fn advance_past(&self, newest_id: MessageId) {
+        self.lanes.lock().await.advance_past(newest_id);
     }
 
     /// Gives a lease to a process.
@@ -67,16 +67,16 @@ impl IdService {
     }
 
     /// Stores the table, and returns when it is synced to disk.
-    async fn store(&self, lanes: &Lanes) -> Result<(), Refusal> {
-        let (on_done, result_rx) = oneshot::channel();
+    async fn store(&self, lanes: &LaneTable) -> Result<(), Refusal> {
+        let (result_tx, result_rx) = oneshot::channel();
         let mut write = LogWrite::new(GroupId(0), Durability::Synced);
         write.meta.push((MetaTag::IdCeiling, Bytes::copy_from_slice(&lanes.ceiling_ms().to_be_bytes())));
         write.meta.push((MetaTag::IdLanes, lanes.encode().into()));
         let on_done = Box::new(move |result: Result<(), StoreError>| {
             // The error is ignored: it means that the caller is gone, and the table is stored anyway.
-            let _ignored = on_done.send(result.is_ok());
+            let _ignored = result_tx.send(result.is_ok());
         });
-        self.writer
+        self.log_writer
             .submit(LogItem { write, done: Some(on_done) })
             .await
             .map_err(|_| Refusal::not_ready("log writer is stopped"))?;

@@ -32,11 +32,11 @@ fn reaches_majority(
 }
 
 /// Whether the serving node has begun its work, and this node has applied all entries of the node group that the
-/// serving node has applied. A missing entry could declare the clients of this node lost. `applied`: last entry of the
-/// node group that was applied here.
-fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerStatus, applied: u64) -> bool {
+/// serving node has applied. A missing entry could declare the clients of this node lost. `applied_index`: last entry
+/// of the node group that was applied here.
+fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerStatus, applied_index: u64) -> bool {
     let is_ready = |state: &State| {
-        state.table.is_some() && !state.begins && state.applied.first().is_none_or(|last| *last <= applied)
+        state.table.is_some() && !state.begins && state.applied.first().is_none_or(|last| *last <= applied_index)
     };
     silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_ref().is_some_and(is_ready)
 }
@@ -68,8 +68,8 @@ impl Reconciler {
     }
 
     /// Whether the disk of the log is too slow for the local gateway to get message ids in time.
-    pub fn is_log_slow(&self) -> bool {
-        self.local().gate.is_log_slow()
+    pub fn is_raft_log_slow(&self) -> bool {
+        self.local().write_gate.is_log_slow()
     }
 
     /// Clocks of all members.
@@ -82,7 +82,10 @@ impl Reconciler {
     pub fn served_gateway(&self) -> Option<Incarnation> {
         let local = self.local();
         let serving_state = self.links().peer_status(local.cluster_state.members().serving_node()?).last_state?;
-        self.links().processes().gateway().filter(|gateway| delivers_to(&serving_state, local.node, *gateway))
+        self.links()
+            .processes()
+            .gateway_incarnation()
+            .filter(|gateway| delivers_to(&serving_state, local.node, *gateway))
     }
 }
 
@@ -103,7 +106,7 @@ mod tests {
                 ..PeerStatus::default()
             };
             reaches_majority(
-                &Members::sample(count),
+                &Members::for_test(count),
                 LOCAL_ID,
                 status_of,
                 Duration::from_secs(5),
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_admitted_only_after_node_group_catches_up() {
+    fn clients_are_allowed_only_after_node_group_catches_up() {
         let status = |starting, silent_ms| {
             let state =
                 State { table: Some(Table::default()), begins: starting, applied: vec![9, 70], ..State::default() };

@@ -29,10 +29,10 @@ use super::reconciler::{LocalNode, Reconciler, can_lead_now, is_caught_up};
 use crate::ids::IdService;
 use crate::limits::{
     ANNOUNCE_STOP_TIMEOUT, CAMPAIGN_RETRY_DELAY, CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT, FAILOVER_POLL_INTERVAL,
-    LEADERLESS_TIMEOUT, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, NO_QUORUM_LEASES, PEER_STATE_INTERVAL,
-    RESTART_GRACE, STALL_THRESHOLD,
+    LEADERLESS_TIMEOUT, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, NO_QUORUM_GRACE_LEASES, PEER_STATE_INTERVAL,
+    PROCESS_STALL_THRESHOLD, RESTART_GRACE,
 };
-use candidates::{CampaignScope, Defects, campaign_scope, is_late, is_lost, leader_timeout, successors};
+use candidates::{CampaignScope, Defects, campaign_scope, is_lost, is_restart_overdue, leader_timeout, successors};
 
 pub(crate) use candidates::session_loss_change;
 
@@ -40,13 +40,13 @@ pub(crate) use candidates::session_loss_change;
 #[derive(Debug, Clone)]
 pub struct Failover {
     reconciler: Reconciler,
-    ids: IdService,
+    id_service: IdService,
     /// `raft.electionMax`. Followers vote for no other node for this time after each contact with their leader.
-    lease: Duration,
+    raft_lease: Duration,
     /// Progress of this node in its current serving term.
     term_progress: Arc<Mutex<TermProgress>>,
     /// Cancelled when this node is about to stop.
-    leaving: CancellationToken,
+    leave_token: CancellationToken,
 }
 
 /// Progress of a node that starts to serve.
@@ -70,7 +70,7 @@ struct LeaderlessGroup {
 /// State kept between two rounds.
 #[derive(Debug, Default)]
 struct MonitorState {
-    /// When the serving node was lost, or became late after a restart.
+    /// When the serving node was lost, or its restart became overdue.
     lost_since: Option<Instant>,
     /// Groups without a living leader.
     leaderless: HashMap<GroupId, LeaderlessGroup>,
@@ -85,7 +85,7 @@ struct MonitorState {
     /// Lost nodes whose clients were already declared lost.
     declared_lost: HashSet<NodeId>,
     /// Lost nodes, each with the time from which its clients may be declared lost.
-    suspects: HashMap<NodeId, Instant>,
+    declare_lost_at: HashMap<NodeId, Instant>,
     /// Start of the previous round.
     previous_round: Option<Instant>,
     /// Time since which the clock of this node has been wrong.
@@ -94,9 +94,15 @@ struct MonitorState {
 
 impl Failover {
     /// Does nothing until [`Failover::run`] is called.
-    pub fn new(reconciler: Reconciler, ids: IdService) -> Self {
-        let lease = reconciler.links().lease();
-        Self { reconciler, ids, lease, term_progress: Arc::default(), leaving: CancellationToken::new() }
+    pub fn new(reconciler: Reconciler, id_service: IdService) -> Self {
+        let raft_lease = reconciler.links().raft_lease();
+        Self {
+            reconciler,
+            id_service,
+            raft_lease,
+            term_progress: Arc::default(),
+            leave_token: CancellationToken::new(),
+        }
     }
 
     pub fn reconciler(&self) -> &Reconciler {
@@ -104,8 +110,8 @@ impl Failover {
     }
 
     /// How long this node certainly keeps serving after contact with a majority. `None`: no other node can take over.
-    pub fn lease_duration(&self) -> Option<Duration> {
-        (self.local().cluster_state.members().voters().len() > 1).then(|| self.lease * NO_QUORUM_LEASES)
+    pub fn serving_lease_duration(&self) -> Option<Duration> {
+        (self.local().cluster_state.members().voters().len() > 1).then(|| self.raft_lease * NO_QUORUM_GRACE_LEASES)
     }
 
     fn local(&self) -> &LocalNode {
@@ -114,9 +120,9 @@ impl Failover {
 
     /// Reasons why a node should not serve next.
     fn defects_of(&self, members: &Members, id: NodeId) -> Defects {
-        let LocalNode { node: local_id, gate, .. } = self.local();
+        let LocalNode { node: local_id, write_gate, .. } = self.local();
         let cannot_store = match id == *local_id {
-            true => gate.outage_reason().is_some(),
+            true => write_gate.outage_reason().is_some(),
             false => {
                 self.reconciler.links().peer_status(id).last_state.is_some_and(|state| !state.cannot_store.is_empty())
             }
@@ -132,7 +138,7 @@ impl Failover {
             let round_start = Instant::now();
             // Cancel-safe: an interrupted step is repeated in the next round.
             tokio::select! {
-                () = self.check(&mut monitor, started) => {}
+                () = self.run_round(&mut monitor, started) => {}
                 () = stop.cancelled() => return,
             }
             monitor.previous_round = Some(round_start);
@@ -161,10 +167,10 @@ impl Failover {
         }
     }
 
-    async fn check(&self, monitor: &mut MonitorState, started: Instant) {
-        let LocalNode { node: local_id, shards, node_group, cluster_state, gate } = self.local();
+    async fn run_round(&self, monitor: &mut MonitorState, started: Instant) {
+        let LocalNode { node: local_id, shards, node_group, cluster_state, write_gate } = self.local();
         let (members, groups) = (cluster_state.members(), shards.groups().list());
-        gate.set_clocks_differ(self.reconciler.clock_offsets().has_large_skew());
+        write_gate.set_clocks_differ(self.reconciler.clock_offsets().has_large_skew());
         let Some(serving_node) = members.serving_node() else { return };
         // Disable elections by raft timers, because several candidates would split the votes.
         groups.iter().for_each(|group| group.set_auto_election(false));
@@ -173,21 +179,21 @@ impl Failover {
             monitor.first_seen.entry(member.id).or_insert_with(Instant::now);
         }
         let first_seen = monitor.first_seen.clone();
-        let uptime_of = |id: NodeId| first_seen.get(&id).unwrap_or(&started).elapsed();
-        let is_serving_late =
-            serving_node != *local_id && is_late(&self.reconciler.links().peer_status(serving_node), self.lease);
-        // A late node that leads the node group keeps its serving term. The others only campaign in the groups that it
-        // could not win, and hand them back.
-        let too_late = is_serving_late && !self.is_led_by(node_group, serving_node).await;
+        let known_for = |id: NodeId| first_seen.get(&id).unwrap_or(&started).elapsed();
+        let is_serving_overdue = serving_node != *local_id
+            && is_restart_overdue(&self.reconciler.links().peer_status(serving_node), self.raft_lease);
+        // An overdue node that leads the node group keeps its serving term. The others only campaign in the groups that
+        // it could not win, and hand them back.
+        let has_missed_election = is_serving_overdue && !self.is_led_by(node_group, serving_node).await;
         let is_node_lost = |id: NodeId| {
             id != *local_id
-                && (is_lost(&self.reconciler.links().peer_status(id), self.lease, uptime_of(id))
-                    || (too_late && id == serving_node))
+                && (is_lost(&self.reconciler.links().peer_status(id), self.raft_lease, known_for(id))
+                    || (has_missed_election && id == serving_node))
         };
         monitor.transferring.retain(|id| groups.iter().any(|group| group.id() == *id && group.is_leader()));
         let is_serving_lost = is_node_lost(serving_node);
         monitor.lost_since =
-            (is_serving_lost || is_serving_late).then(|| monitor.lost_since.unwrap_or_else(Instant::now));
+            (is_serving_lost || is_serving_overdue).then(|| monitor.lost_since.unwrap_or_else(Instant::now));
         let defects_of = |id: NodeId| self.defects_of(&members, id);
         monitor.clock_wrong_since =
             defects_of(*local_id).has_wrong_clock.then(|| monitor.clock_wrong_since.unwrap_or_else(Instant::now));
@@ -212,9 +218,9 @@ impl Failover {
             if let Some(successor) = successors.first() {
                 // This node has begun to transfer these groups, so they accept no writes here. Complete the transfer
                 // first. The other node then hands the groups back.
-                let stuck: Vec<Group> =
+                let half_transferred: Vec<Group> =
                     groups.iter().filter(|group| monitor.transferring.contains(&group.id())).cloned().collect();
-                transfer_leadership(stuck, *successor, monitor).await;
+                transfer_leadership(half_transferred, *successor, monitor).await;
             }
             self.declare_sessions_lost(&members, is_node_lost, monitor).await;
             return self.step_down_if_unfit(&members, &groups, monitor).await;
@@ -222,9 +228,10 @@ impl Failover {
 
         monitor.leading_since = node_group.is_leader().then(|| monitor.leading_since.unwrap_or_else(Instant::now));
         let cannot_lead = monitor.leading_since.is_some_and(|since| since.elapsed() > CANNOT_LEAD_TIMEOUT);
-        let is_better = |next: NodeId| defects_of(serving_node).cannot_store && !defects_of(next).cannot_store;
+        let fixes_storage_outage =
+            |next: NodeId| defects_of(serving_node).cannot_store && !defects_of(next).cannot_store;
         match successors.first() {
-            Some(next) if node_group.is_leader() && (is_serving_lost || cannot_lead || is_better(*next)) => {
+            Some(next) if node_group.is_leader() && (is_serving_lost || cannot_lead || fixes_storage_outage(*next)) => {
                 self.propose_serving_node(*next, &members, false).await
             }
             _ => {
@@ -251,14 +258,16 @@ impl Failover {
         monitor: &mut MonitorState,
     ) {
         monitor.declared_lost.retain(|id| is_node_lost(*id));
-        monitor.suspects.retain(|id, _| is_node_lost(*id));
+        monitor.declare_lost_at.retain(|id, _| is_node_lost(*id));
         let now = Instant::now();
-        let grace = if monitor.previous_round.is_some_and(|previous_round| now - previous_round > STALL_THRESHOLD) {
-            STALL_THRESHOLD
-        } else {
-            Duration::ZERO
-        };
-        let mut is_due = |id: NodeId| is_node_lost(id) && *monitor.suspects.entry(id).or_insert(now + grace) <= now;
+        let grace =
+            if monitor.previous_round.is_some_and(|previous_round| now - previous_round > PROCESS_STALL_THRESHOLD) {
+                PROCESS_STALL_THRESHOLD
+            } else {
+                Duration::ZERO
+            };
+        let mut is_due =
+            |id: NodeId| is_node_lost(id) && *monitor.declare_lost_at.entry(id).or_insert(now + grace) <= now;
         let silent_member =
             members.list().iter().find(|member| is_due(member.id) && !monitor.declared_lost.contains(&member.id));
         let Some(Member { id, session_losses, .. }) = silent_member else { return };
@@ -267,7 +276,7 @@ impl Failover {
         let change = MemberChange::LoseSessions { node: *id, session_losses: session_losses + 1 };
         // Without a majority the proposal gets no answer. The timeout keeps it from delaying elections. If it succeeds
         // later, it still counts only once.
-        match timeout(self.lease, self.local().node_group.propose(change.encode())).await {
+        match timeout(self.raft_lease, self.local().node_group.propose(change.encode())).await {
             Ok(Ok(_)) => tracing::warn!(node = %id, "a node does not respond: the others continue without its clients"),
             _ => return tracing::debug!(node = %id, "clients not declared lost yet, will retry"),
         }
@@ -278,7 +287,7 @@ impl Failover {
     /// restart, because the other nodes then do not elect it.
     async fn has_stopped_leading(&self, group: &Group, leader: Option<NodeId>) -> bool {
         let Some(limit) =
-            leader.and_then(|leader| leader_timeout(&self.reconciler.links().peer_status(leader), self.lease))
+            leader.and_then(|leader| leader_timeout(&self.reconciler.links().peer_status(leader), self.raft_lease))
         else {
             return false;
         };
@@ -286,16 +295,16 @@ impl Failover {
     }
 
     async fn is_led_by(&self, group: &Group, node: NodeId) -> bool {
-        group.leader() == Some(node) && leader_silence(group).await.is_some_and(|silence| silence <= self.lease)
+        group.leader() == Some(node) && leader_silence(group).await.is_some_and(|silence| silence <= self.raft_lease)
     }
 
     /// Lets another node with all data serve, if this node stops, was drained, cannot store, or has a wrong clock.
     async fn step_down_if_unfit(&self, members: &Members, groups: &[Group], monitor: &MonitorState) {
-        let LocalNode { node: local_id, gate, .. } = self.local();
-        let (is_leaving, is_drained) = (self.leaving(), members.get(*local_id).is_some_and(|member| member.drained));
+        let LocalNode { node: local_id, write_gate, .. } = self.local();
+        let (is_leaving, is_drained) = (self.is_leaving(), members.get(*local_id).is_some_and(|member| member.drained));
         let has_wrong_clock = monitor.clock_wrong_since.is_some_and(|since| since.elapsed() > CLOCK_SKEW_TIMEOUT);
         let local_defects = Defects {
-            cannot_store: is_leaving || gate.should_fail_over(),
+            cannot_store: is_leaving || write_gate.should_fail_over(),
             is_drained: is_leaving || is_drained,
             has_wrong_clock,
         };
@@ -308,7 +317,7 @@ impl Failover {
         if let Some(next) =
             successors(members, can_serve, defects_of).first().filter(|next| defects_of(**next) < local_defects)
         {
-            if let Some(reason) = gate.outage_reason() {
+            if let Some(reason) = write_gate.outage_reason() {
                 tracing::warn!(reason, "this node cannot store messages: failing over to another node");
             } else if has_wrong_clock {
                 tracing::warn!("the clock of this node differs from all others: failing over to another node");
@@ -349,18 +358,18 @@ impl Failover {
                 return Err(no_quorum());
             }
             if members.serving_node().is_some() {
-                self.advance_ids().await;
+                self.advance_message_ids().await;
             }
             self.term_progress.lock().serving_term = Some(serving_term);
             tracing::info!(serving_term, "this node is the serving node and leads all groups");
         }
-        let is_confirmed = match timeout(2 * self.lease, node_group.read_barrier()).await {
+        let is_confirmed = match timeout(2 * self.raft_lease, node_group.read_barrier()).await {
             Ok(Ok(())) => true,
             // Another node leads the node group, and will soon hand the leadership back. This node cannot know whether
             // it still serves until it has caught up with the log.
             Ok(Err(ReadError::NotLeader { leader_hint: Some(leader) })) => {
                 node_group.has_applied_current_term()
-                    && !is_lost(&self.reconciler.links().peer_status(leader), self.lease, Duration::MAX)
+                    && !is_lost(&self.reconciler.links().peer_status(leader), self.raft_lease, Duration::MAX)
             }
             _ => false,
         };
@@ -392,10 +401,10 @@ impl Failover {
     }
 
     /// Makes new message ids larger than those of the previous serving node, even if the clocks differ.
-    async fn advance_ids(&self) {
+    async fn advance_message_ids(&self) {
         let shards = self.local().shards.clone();
         match spawn_blocking(move || shards.newest_id().get(shards.db())).await {
-            Ok(Ok(newest)) => self.ids.begin_above(newest).await,
+            Ok(Ok(newest)) => self.id_service.advance_past(newest).await,
             Ok(Err(err)) => tracing::error!(%err, "the newest message id cannot be read"),
             Err(err) => tracing::error!(%err, "the newest message id was not read"),
         }
@@ -403,12 +412,12 @@ impl Failover {
 
     /// Announces that this node is about to stop, so that another one takes over as soon as possible.
     pub fn begin_leaving(&self) {
-        self.leaving.cancel();
+        self.leave_token.cancel();
     }
 
     /// Whether this node is about to stop.
-    pub fn leaving(&self) -> bool {
-        self.leaving.is_cancelled()
+    pub fn is_leaving(&self) -> bool {
+        self.leave_token.is_cancelled()
     }
 
     /// Prepares the end of this process: the other nodes take over, or wait for its restart. Returns when they are
@@ -421,7 +430,7 @@ impl Failover {
         if !leads_any
             || successors(
                 &members,
-                |id| !is_lost(&links.peer_status(id), self.lease, Duration::MAX),
+                |id| !is_lost(&links.peer_status(id), self.raft_lease, Duration::MAX),
                 |_| Defects::default(),
             )
             .is_empty()
@@ -429,7 +438,7 @@ impl Failover {
             return;
         }
         let acknowledged = async {
-            if self.leaving.is_cancelled() {
+            if self.leave_token.is_cancelled() {
                 while shards.groups().list().iter().any(Group::is_leader) {
                     sleep(FAILOVER_POLL_INTERVAL).await;
                 }

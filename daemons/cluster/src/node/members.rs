@@ -58,7 +58,7 @@ pub struct Members {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Lets a node join. If the list is empty, `first` is added before it.
+    /// Lets a node join. If the list is empty, `founder` is added before it.
     Join {
         /// The node that created the cluster.
         founder: Member,
@@ -328,18 +328,18 @@ impl MemberChange {
 
     /// Decodes a command without its version byte. `None`: it comes from a newer program.
     pub(super) fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        let id = |r: &mut Reader<'_>| r.u16("node").ok().map(NodeId);
+        let read_id = |r: &mut Reader<'_>| r.u16("node").ok().map(NodeId);
         match r.u8("kind").ok()? {
             KIND_JOIN => Some(Self::Join { founder: decode_member(r).ok()?, joiner: decode_member(r).ok()? }),
-            KIND_SYNCED => id(r).map(Self::Synced),
+            KIND_SYNCED => read_id(r).map(Self::Synced),
             KIND_SET_SERVING => Some(Self::SetServing {
-                node: id(r)?,
+                node: read_id(r)?,
                 serving_term: r.u64("turn").ok()?,
                 graceful: r.u8("handed over").ok()? != 0,
             }),
-            KIND_LOSE_SESSIONS => Some(Self::LoseSessions { node: id(r)?, session_losses: r.u32("losses").ok()? }),
-            KIND_DRAIN => Some(Self::Drain { node: id(r)?, drained: r.u8("drained").ok()? != 0 }),
-            KIND_LEAVE => id(r).map(Self::Leave),
+            KIND_LOSE_SESSIONS => Some(Self::LoseSessions { node: read_id(r)?, session_losses: r.u32("losses").ok()? }),
+            KIND_DRAIN => Some(Self::Drain { node: read_id(r)?, drained: r.u8("drained").ok()? != 0 }),
+            KIND_LEAVE => read_id(r).map(Self::Leave),
             _ => None,
         }
     }
@@ -359,12 +359,12 @@ impl MemberChange {
 }
 
 /// Lowest feature level that supports several nodes.
-pub(super) const MULTI_NODE_FEATURES: u32 = features::MULTI_NODE;
+pub(super) const MULTI_NODE_LEVEL: u32 = features::LEVEL_MULTI_NODE;
 
 #[cfg(test)]
 impl Members {
     /// Nodes 1 to `count`. Node 1 serves.
-    pub(crate) fn sample(count: u16) -> Self {
+    pub(crate) fn for_test(count: u16) -> Self {
         let member = |id| Member {
             id: NodeId(id),
             address: "a:1".into(),
@@ -453,9 +453,12 @@ mod tests {
         assert!(after_graceful.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 2, graceful: true }));
         assert_eq!(after_graceful.get(NodeId(4)).unwrap().session_losses, 0, "it has handed its work over");
         assert!(members.apply(MemberChange::Leave(NodeId(1))) && !members.apply(MemberChange::Leave(NodeId(4))));
-        let lose = |node, session_losses| MemberChange::LoseSessions { node: NodeId(node), session_losses };
-        assert!(members.apply(lose(2, 1)) && !members.apply(lose(2, 1)), "a repeated command counts once");
-        assert!(!members.apply(lose(4, 1)), "clients of the serving node cannot be declared lost");
+        let lose_sessions = |node, session_losses| MemberChange::LoseSessions { node: NodeId(node), session_losses };
+        assert!(
+            members.apply(lose_sessions(2, 1)) && !members.apply(lose_sessions(2, 1)),
+            "a repeated command counts once"
+        );
+        assert!(!members.apply(lose_sessions(4, 1)), "clients of the serving node cannot be declared lost");
         let drain = |drained| MemberChange::Drain { node: NodeId(2), drained };
         assert!(members.apply(drain(true)) && !members.apply(drain(true)));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);

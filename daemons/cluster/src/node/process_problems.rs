@@ -9,25 +9,29 @@ pub(crate) fn process_problems(table: &Table) -> Vec<(String, String)> {
     if table.quiescing {
         return Vec::new();
     }
-    let stopped =
+    let required =
         Daemon::ALL.into_iter().filter(|daemon| table.admitted && wk_node::dependencies::is_required(*daemon));
     let is_running = |daemon: Daemon| {
-        table.instances.iter().filter_map(|row| row.name.parse::<InstanceName>().ok()).any(|name| name.daemon == daemon)
+        table
+            .instances
+            .iter()
+            .filter_map(|instance| instance.name.parse::<InstanceName>().ok())
+            .any(|name| name.daemon == daemon)
     };
-    let stopped = stopped
+    let stopped = required
         .filter(|daemon| !is_running(*daemon))
         .map(|daemon| (daemon.to_string(), format!("{daemon} was stopped")));
     table.instances.iter().filter_map(process_problem).chain(stopped).collect()
 }
 
-fn process_problem(row: &Instance) -> Option<(String, String)> {
-    let problem = match row.state() {
-        _ if row.crash_loop => "keeps crashing",
+fn process_problem(instance: &Instance) -> Option<(String, String)> {
+    let problem = match instance.state() {
+        _ if instance.crash_loop => "keeps crashing",
         State::Failed => "does not run",
         State::Stuck => "does not end, and cannot be replaced",
         _ => return None,
     };
-    Some((row.name.clone(), format!("{} {problem}", row.name)))
+    Some((instance.name.clone(), format!("{} {problem}", instance.name)))
 }
 
 #[cfg(test)]
@@ -36,26 +40,28 @@ mod tests {
 
     #[test]
     fn reports_failed_processes_but_not_restarting_ones() {
-        let row = |name: &str, state: State| Instance { name: name.into(), state: state.into(), ..Instance::default() };
+        let instance =
+            |name: &str, state: State| Instance { name: name.into(), state: state.into(), ..Instance::default() };
         let healthy = ["api@0", "cluster@0", "worker.channel@0", "worker.push@0", "worker.user@0"]
-            .map(|name| row(name, State::Ready));
-        let texts = |table: &Table| process_problems(table).into_iter().map(|(_, text)| text).collect::<Vec<_>>();
+            .map(|name| instance(name, State::Ready));
+        let problem_texts =
+            |table: &Table| process_problems(table).into_iter().map(|(_, text)| text).collect::<Vec<_>>();
         let problems_with = |gateway: Option<Instance>| {
             let instances = healthy.iter().cloned().chain(gateway).collect();
-            texts(&Table { admitted: true, instances, ..Table::default() })
+            problem_texts(&Table { admitted: true, instances, ..Table::default() })
         };
         for transient in [State::Ready, State::Backoff, State::Starting, State::Blocked] {
-            assert_eq!(problems_with(Some(row("gateway@0", transient))), [""; 0], "{transient:?}");
+            assert_eq!(problems_with(Some(instance("gateway@0", transient))), [""; 0], "{transient:?}");
         }
         assert_eq!(
-            problems_with(Some(Instance { crash_loop: true, ..row("gateway@0", State::Starting) })),
+            problems_with(Some(Instance { crash_loop: true, ..instance("gateway@0", State::Starting) })),
             ["gateway@0 keeps crashing"]
         );
-        assert_eq!(problems_with(Some(row("gateway@0", State::Failed))), ["gateway@0 does not run"]);
+        assert_eq!(problems_with(Some(instance("gateway@0", State::Failed))), ["gateway@0 does not run"]);
         assert_eq!(problems_with(None), ["gateway was stopped"]);
-        assert_eq!(texts(&Table::default()), [""; 0], "the node is starting");
+        assert_eq!(problem_texts(&Table::default()), [""; 0], "the node is starting");
         assert_eq!(
-            texts(&Table { admitted: true, quiescing: true, ..Table::default() }),
+            problem_texts(&Table { admitted: true, quiescing: true, ..Table::default() }),
             [""; 0],
             "the whole node is stopping"
         );

@@ -23,8 +23,8 @@ use super::members::{Member, MemberChange, Members};
 use super::shards::Shards;
 use super::state_machine::ClusterState;
 use crate::append::WriteGate;
-use crate::channel::command::encode_loss;
-use crate::channel::restore_gap::Restores;
+use crate::channel::command::encode_record_loss;
+use crate::channel::restore_gap::RestoreHistory;
 use crate::config::PeerConfig;
 use crate::limits::{
     CATCH_UP_TIMEOUT, CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT,
@@ -32,7 +32,7 @@ use crate::limits::{
     VOTER_SILENCE_MAX,
 };
 use crate::maintenance::blocking_flush;
-use crate::peer::{Links, PeerAddress, PeerHandler, PeerStatus, ReportedMismatches};
+use crate::peer::{PeerAddress, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
 
 /// The groups of this node, and the state that all nodes share.
 #[derive(Debug, Clone)]
@@ -43,13 +43,13 @@ pub struct LocalNode {
     /// Layout and members of the cluster.
     pub cluster_state: ClusterState,
     /// Whether this node can write to its disk.
-    pub gate: Arc<WriteGate>,
+    pub write_gate: Arc<WriteGate>,
 }
 
 #[derive(Debug)]
 struct Inner {
     local: LocalNode,
-    links: Links,
+    links: PeerLinks,
     peer_config: PeerConfig,
 }
 
@@ -69,9 +69,9 @@ pub fn peer_addresses(members: &Members, except: NodeId) -> Vec<PeerAddress> {
 pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl Fn(NodeId) -> PeerStatus) -> String {
     let voters = members.voters();
     let others = voters.iter().filter(|id| **id != local_id).filter_map(|id| members.get(*id));
-    let describe = |peer_status: PeerStatus| match peer_status.connect_error.is_empty() {
+    let describe = |status: PeerStatus| match status.connect_error.is_empty() {
         true => "is reached".to_owned(),
-        false => peer_status.connect_error,
+        false => status.connect_error,
     };
     let details: String = others
         .map(|member| format!(" node {} at {}: {};", member.id, member.address, describe(peer_status(member.id))))
@@ -85,7 +85,7 @@ pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl 
 
 /// Next change that a group needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum MembershipStep {
     /// Add a member as a learner, which then gets all data.
     AddLearner(NodeId),
     /// Make these nodes the voters.
@@ -95,19 +95,19 @@ enum Step {
 }
 
 /// Returns the next step for a group that node `local_id` leads. Only the serving node changes groups.
-fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Step> {
+fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
     if members.serving_node()? != local_id {
         return None;
     }
     let is_in_group = |id: &NodeId| status.voters.contains(id) || status.learners.contains(id);
     if let Some(joiner) = members.list().iter().find(|member| !is_in_group(&member.id)) {
-        return Some(Step::AddLearner(joiner.id));
+        return Some(MembershipStep::AddLearner(joiner.id));
     }
     let voters = members.voters();
     if status.voters != voters && voters.iter().all(|id| is_responsive(status, *id, local_id, VOTER_SILENCE_MAX)) {
-        return Some(Step::SetVoters(voters));
+        return Some(MembershipStep::SetVoters(voters));
     }
-    status.learners.iter().find(|id| members.get(**id).is_none()).map(|id| Step::RemoveLearner(*id))
+    status.learners.iter().find(|id| members.get(**id).is_none()).map(|id| MembershipStep::RemoveLearner(*id))
 }
 
 /// Whether a node has nearly all log entries of a group that `local_id` leads.
@@ -135,7 +135,7 @@ fn is_responsive(status: &Status, node: NodeId, local_id: NodeId, silence_max: D
 
 impl Reconciler {
     /// Creates the reconciler. It also answers requests of other nodes.
-    pub fn new(local: LocalNode, links: Links, peer_config: PeerConfig) -> Self {
+    pub fn new(local: LocalNode, links: PeerLinks, peer_config: PeerConfig) -> Self {
         let reconciler = Self { inner: Arc::new(Inner { local, links, peer_config }) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
         reconciler.inner.links.set_handler(Arc::new(RequestHandler(Arc::downgrade(&reconciler.inner))));
@@ -143,7 +143,7 @@ impl Reconciler {
     }
 
     /// Connections to the other nodes.
-    pub fn links(&self) -> &Links {
+    pub fn links(&self) -> &PeerLinks {
         &self.inner.links
     }
 
@@ -194,11 +194,12 @@ impl Reconciler {
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let (mut changes, mut reported) = (self.inner.local.cluster_state.subscribe(), ReportedMismatches::default());
+        let (mut members_rx, mut reported) =
+            (self.inner.local.cluster_state.subscribe(), ReportedMismatches::default());
         let mut ticks = tokio::time::interval(RECONCILE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let members = Arc::clone(&changes.borrow_and_update());
+            let members = Arc::clone(&members_rx.borrow_and_update());
             self.update_peers(&members);
             self.compare_settings(&members, &mut reported);
             // Cancel-safe: an interrupted step is repeated in the next round.
@@ -208,7 +209,7 @@ impl Reconciler {
             }
             tokio::select! {
                 _ = ticks.tick() => {}
-                _ = changes.changed() => {}
+                _ = members_rx.changed() => {}
                 () = stop.cancelled() => return,
             }
         }
@@ -246,10 +247,10 @@ impl Reconciler {
     }
 
     async fn reconcile(&self, members: &Members) {
-        let LocalNode { node, shards, node_group: group, .. } = &self.inner.local;
+        let LocalNode { node, shards, node_group, .. } = &self.inner.local;
         let Some(serving_node) = members.serving_node() else { return };
         // Open all channel groups now. A group opened by its first message would store this message on one disk only.
-        shards.channel_groups().iter().for_each(|channel| shards.start_opening(channel));
+        shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
         let groups = shards.groups();
         let led_groups: Vec<(Group, Status)> = groups
             .list()
@@ -257,7 +258,7 @@ impl Reconciler {
             .map(|group| (group.clone(), group.status()))
             .filter(|(group, _)| group.is_leader())
             .collect();
-        let steps: Vec<(Group, Step)> = led_groups
+        let steps: Vec<(Group, MembershipStep)> = led_groups
             .iter()
             .filter_map(|(group, status)| Some((group.clone(), next_step(status, members, *node)?)))
             .collect();
@@ -272,19 +273,19 @@ impl Reconciler {
         };
         let synced = members.list().iter().find(|member| !member.is_synced && is_synced(member.id));
         if let Some(synced) = synced.filter(|_| serving_node == *node) {
-            match group.propose(MemberChange::Synced(synced.id).encode()).await {
+            match node_group.propose(MemberChange::Synced(synced.id).encode()).await {
                 Ok(_) => tracing::info!(node = %synced.id, "the replicas of a node are in sync"),
                 Err(err) => tracing::debug!(%err, "proposal failed, will retry"),
             }
         }
-        if serving_node == *node && shards.features() >= features::EDITS {
-            self.record_loss(members).await;
+        if serving_node == *node && shards.feature_level() >= features::LEVEL_EDITS {
+            self.record_message_loss(members).await;
         }
     }
 
     /// Records in each channel group that messages were lost because a majority of the nodes restarted with outdated
     /// disks. Clients then read all messages again.
-    async fn record_loss(&self, members: &Members) {
+    async fn record_message_loss(&self, members: &Members) {
         let Inner { local: LocalNode { shards, .. }, links, .. } = &*self.inner;
         let loss_times =
             members.list().iter().filter_map(|member| Some(links.peer_status(member.id).last_state?.lost_ms));
@@ -293,15 +294,18 @@ impl Reconciler {
         if at_ms == 0 {
             return;
         }
-        for channel in shards.channel_groups() {
-            let is_recorded = Restores::load(shards.db(), channel.placement().group)
+        for channel_group in shards.channel_groups() {
+            let is_recorded = RestoreHistory::load(shards.db(), channel_group.placement().group)
                 .is_ok_and(|mut restores| !restores.record_loss(at_ms));
             if !is_recorded
-                && tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, channel.propose_in_order(encode_loss(at_ms), 0))
-                    .await
-                    .is_err()
+                && tokio::time::timeout(
+                    MEMBER_CHANGE_TIMEOUT,
+                    channel_group.propose_in_order(encode_record_loss(at_ms), 0),
+                )
+                .await
+                .is_err()
             {
-                tracing::debug!(group = channel.placement().group.0, "lost entries are not recorded yet");
+                tracing::debug!(group = channel_group.placement().group.0, "lost entries are not recorded yet");
             }
         }
     }
@@ -339,7 +343,7 @@ impl Reconciler {
         if members.list().len() >= CLUSTER_NODES_MAX {
             return Err(format!("the cluster has {CLUSTER_NODES_MAX} nodes already, and more are not supported"));
         }
-        if request.features < layout.features.max(features::MULTI_NODE) {
+        if request.features < layout.features.max(features::LEVEL_MULTI_NODE) {
             return Err("its program is older than those of the cluster: upgrade it".to_owned());
         }
         if request.slot_groups != u32::from(layout.shard_count) {
@@ -408,11 +412,11 @@ impl LocalNode {
         let version = env!("CARGO_PKG_VERSION").into();
         let state_bytes = self.shards.db().stored_and_staged_bytes();
         let snapshot_refusal = self.shards.db().snapshot_refusal().unwrap_or_default();
-        let storage_problem = self.gate.outage_reason().unwrap_or_default();
+        let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
         let unix_ms = unix_ms();
         let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
         pb::State {
-            features: features::NEWEST,
+            features: features::LEVEL_NEWEST,
             version,
             unix_ms,
             applied,
@@ -428,13 +432,13 @@ impl LocalNode {
 }
 
 /// Makes one step. If it fails, the next round repeats it.
-async fn execute_step(group: Group, step: Step) {
+async fn execute_step(group: Group, step: MembershipStep) {
     let id = group.id().0;
     let change = async {
         match &step {
-            Step::AddLearner(node) => group.add_learner(*node).await,
-            Step::SetVoters(voters) => group.change_voters(voters).await,
-            Step::RemoveLearner(node) => group.remove_learner(*node).await,
+            MembershipStep::AddLearner(node) => group.add_learner(*node).await,
+            MembershipStep::SetVoters(voters) => group.change_voters(voters).await,
+            MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
         }
     };
     match tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, change).await.unwrap_or(Err(GroupError::Timeout)) {
@@ -532,10 +536,13 @@ mod tests {
         let local_id = NodeId(1);
         let next = |status: &Status, members: &Members| next_step(status, members, local_id);
         assert_eq!(next(&status(&[1], &[], &[]), &Members::default()), None, "a node alone");
-        assert_eq!(next(&status(&[1], &[], &[]), &members_with(&[1], &[2, 3])), Some(Step::AddLearner(NodeId(2))));
+        assert_eq!(
+            next(&status(&[1], &[], &[]), &members_with(&[1], &[2, 3])),
+            Some(MembershipStep::AddLearner(NodeId(2)))
+        );
         assert_eq!(
             next(&status(&[1], &[2], &[(2, 0)]), &members_with(&[1], &[2, 3])),
-            Some(Step::AddLearner(NodeId(3)))
+            Some(MembershipStep::AddLearner(NodeId(3)))
         );
         assert_eq!(
             next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members_with(&[1, 2], &[3])),
@@ -549,13 +556,16 @@ mod tests {
             "a lagging voter would delay the others"
         );
         let voters = [1, 2, 3].map(NodeId).to_vec();
-        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 990)]), &all), Some(Step::SetVoters(voters)));
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 990)]), &all),
+            Some(MembershipStep::SetVoters(voters))
+        );
         let three = status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]);
         assert_eq!(next(&three, &all), None);
-        assert_eq!(next(&three, &members_with(&[1, 2], &[])), Some(Step::SetVoters(vec![local_id])));
+        assert_eq!(next(&three, &members_with(&[1, 2], &[])), Some(MembershipStep::SetVoters(vec![local_id])));
         assert_eq!(
             next(&status(&[1], &[2, 3], &[]), &members_with(&[1, 2], &[])),
-            Some(Step::RemoveLearner(NodeId(3)))
+            Some(MembershipStep::RemoveLearner(NodeId(3)))
         );
     }
 

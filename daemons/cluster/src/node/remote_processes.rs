@@ -13,7 +13,7 @@ use wk_proto::peer::v1::State;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId};
 
 use super::members::{Member, Members};
-use crate::limits::SUSPECT_AFTER;
+use crate::limits::SERVING_NODE_SUSPECT_AFTER;
 use crate::peer::processes::is_gateway;
 use crate::peer::{PeerStatus, RemoteProcessId};
 
@@ -29,18 +29,18 @@ pub struct RemoteProcesses {
 }
 
 /// Name of a process that other nodes can connect to.
-fn connectable_name(row: &Instance) -> Option<InstanceName> {
-    row.name.parse().ok().filter(|_| !row.link_socket.is_empty())
+fn connectable_name(instance: &Instance) -> Option<InstanceName> {
+    instance.name.parse().ok().filter(|_| !instance.link_socket.is_empty())
 }
 
 impl RemoteProcesses {
-    /// Builds the table for node `local_id`. `peer_status`: the last known state of another node; `folder`: folder of
-    /// the local sockets.
+    /// Builds the table for node `local_id`. `peer_status`: the last known state of another node; `socket_dir`: folder
+    /// of the local sockets.
     #[must_use]
     pub fn build(
         members: &Members,
         local_id: NodeId,
-        folder: &Path,
+        socket_dir: &Path,
         peer_status: impl Fn(NodeId) -> PeerStatus,
     ) -> Self {
         let Some(serving_node) = members.serving_node() else { return Self::default() };
@@ -73,11 +73,11 @@ impl RemoteProcesses {
                 continue;
             };
             if *id == serving_node {
-                if silence.is_none_or(|silence| silence > SUSPECT_AFTER) {
+                if silence.is_none_or(|silence| silence > SERVING_NODE_SUSPECT_AFTER) {
                     // New logins wait until a node serves again.
-                    table.instances.iter_mut().for_each(|row| row.set_state(InstanceState::Suspect));
+                    table.instances.iter_mut().for_each(|instance| instance.set_state(InstanceState::Suspect));
                 }
-                remote.add_node(*id, table, folder, |row| connectable_name(row).is_some());
+                remote.add_node(*id, table, socket_dir, |instance| connectable_name(instance).is_some());
             } else if reported_losses == u64::from(*session_losses) {
                 // The counters differ if the clients of the node were declared lost and the node does not know this
                 // yet. Its gateway is not listed then: it will restart, and get new clients.
@@ -85,7 +85,7 @@ impl RemoteProcesses {
                     remote.table.met =
                         remote.table.met.min(applied_epochs.get(&local_id.0.into()).copied().unwrap_or(0));
                 }
-                remote.add_node(*id, Table { pools: Vec::new(), ..table }, folder, is_gateway);
+                remote.add_node(*id, Table { pools: Vec::new(), ..table }, socket_dir, is_gateway);
             }
         }
         remote
@@ -93,19 +93,23 @@ impl RemoteProcesses {
 
     /// Gateways of other nodes, by node id.
     pub fn gateways(&self) -> HashMap<u32, Incarnation> {
-        let rows = self.table.nodes.iter().flat_map(|table| table.instances.iter().map(|row| (table.node_id, row)));
-        rows.filter(|(_, row)| is_gateway(row)).map(|(node, row)| (node, row.incarnation)).collect()
+        let instances =
+            self.table.nodes.iter().flat_map(|table| table.instances.iter().map(|instance| (table.node_id, instance)));
+        instances
+            .filter(|(_, instance)| is_gateway(instance))
+            .map(|(node, instance)| (node, instance.incarnation))
+            .collect()
     }
 
-    fn add_node(&mut self, node: NodeId, mut table: Table, folder: &Path, filter: impl Fn(&Instance) -> bool) {
+    fn add_node(&mut self, node: NodeId, mut table: Table, socket_dir: &Path, filter: impl Fn(&Instance) -> bool) {
         table.instances.retain(filter);
         table.settings.clear();
-        for row in &mut table.instances {
-            row.health_socket.clear();
-            row.pid = 0;
-            if let Some(name) = connectable_name(row) {
-                let socket = folder.join(format!("{node}.{name}.sock"));
-                row.link_socket = socket.display().to_string();
+        for instance in &mut table.instances {
+            instance.health_socket.clear();
+            instance.pid = 0;
+            if let Some(name) = connectable_name(instance) {
+                let socket = socket_dir.join(format!("{node}.{name}.sock"));
+                instance.link_socket = socket.display().to_string();
                 self.sockets.insert((node, name), socket);
             }
         }
@@ -123,7 +127,7 @@ mod tests {
     use super::*;
 
     fn members_with(serving_node: u16) -> Members {
-        let mut members = Members::sample(3);
+        let mut members = Members::for_test(3);
         assert!(
             serving_node == 1
                 || members.apply(MemberChange::SetServing {
@@ -136,7 +140,7 @@ mod tests {
     }
 
     fn peer_status(id: NodeId, session_losses: u64, applied_epoch: u64) -> PeerStatus {
-        let row = |name: &str| Instance {
+        let instance = |name: &str| Instance {
             name: name.into(),
             incarnation: 7,
             link_socket: format!("/far/{name}"),
@@ -144,7 +148,7 @@ mod tests {
             ..Instance::default()
         };
         let pools = vec![PoolSlots { daemon: "worker.user".into(), slots: vec![0], ..PoolSlots::default() }];
-        let instances = ["gateway@0", "worker.user@0"].map(row).to_vec();
+        let instances = ["gateway@0", "worker.user@0"].map(instance).to_vec();
         let table = Table { epoch: 4, node_id: id.0.into(), instances, pools, ..Table::default() };
         let state = State {
             table: Some(table),
@@ -161,20 +165,20 @@ mod tests {
             .table
             .nodes
             .iter()
-            .map(|node| (node.node_id, node.instances.iter().map(|row| row.link_socket.clone()).collect()))
+            .map(|node| (node.node_id, node.instances.iter().map(|instance| instance.link_socket.clone()).collect()))
             .collect()
     }
 
     #[test]
     fn serving_node_lists_gateways_and_followers_list_its_processes() {
-        let folder = Path::new("/run");
+        let socket_dir = Path::new("/run");
         let build = |members: &Members, local_id, session_losses: u64| {
-            RemoteProcesses::build(members, NodeId(local_id), folder, |id| {
+            RemoteProcesses::build(members, NodeId(local_id), socket_dir, |id| {
                 peer_status(id, session_losses, u64::from(id.0))
             })
         };
         assert_eq!(
-            RemoteProcesses::build(&Members::default(), NodeId(1), folder, |_| PeerStatus::default()),
+            RemoteProcesses::build(&Members::default(), NodeId(1), socket_dir, |_| PeerStatus::default()),
             RemoteProcesses::default(),
             "a node alone"
         );

@@ -17,10 +17,10 @@ use wk_store::keys::{self, SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Options, RaftDb, StoreError};
 use wk_types::{NodeId, features};
 
-use super::state_machine::{FEATURE_VERSION, Layout};
-use super::{Identity, NODE_GROUP, channel_group};
-use crate::channel::cursors::{Cursors, DISPATCH};
-use crate::channel::restore_gap::{Restore, Restores};
+use super::state_machine::{ClusterLayout, FEATURE_LEVEL_MAX};
+use super::{Identity, NODE_GROUP, channel_group_id};
+use crate::channel::cursors::{Cursors, DISPATCH_CONSUMER};
+use crate::channel::restore_gap::{Restore, RestoreHistory};
 use crate::channel::rows::{CursorsRow, decode_number, encode_number};
 use crate::config::Config;
 use crate::engine::OpenError;
@@ -29,7 +29,7 @@ use crate::retention::safeguards::next_message_time;
 use crate::shard::spool;
 
 /// File in the folder of the raft log. It contains the id of the cluster for which the log was created.
-const LOG_OWNER_FILE: &str = "restored";
+const RAFT_LOG_OWNER_FILE: &str = "restored";
 /// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The
 /// old node is then assumed to have delivered the consumer's remaining entries after the backup. Unit: ms.
 const CONSUMER_LAG_MAX_MS: i64 = 60_000;
@@ -63,7 +63,7 @@ pub enum RestoreError {
     /// The log folder contains the log of other data.
     #[error("{} has the raft log of other data, not of those that were restored: move its files away, or set \
         storage.raftDir to an empty folder", folder.display())]
-    ForeignLog {
+    ForeignRaftLog {
         /// Folder of the log.
         folder: PathBuf,
     },
@@ -105,21 +105,21 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
     if now_ms < backup_ms {
         return Err(RestoreError::ClockBehind { now: format_time(now_ms), backup_time: format_time(backup_ms) }.into());
     }
-    let missing = marker.missing_protections(&config.backup_files.protections);
+    let missing = marker.missing_security_settings(&config.backup_files.security_settings);
     if !missing.is_empty() {
         return Err(RestoreError::MissingSettings { missing }.into());
     }
     let identity = Identity::load_or_create(&config.folder, config.node, false)?;
-    claim_log(&config.raft_folder, &identity.cluster_id)?;
+    claim_raft_folder(&config.raft_folder, &identity.cluster_id)?;
     let id_time_max_ms = i64::try_from(marker.id_time_max_ms).unwrap_or(i64::MAX);
     let restore = Restore { backup_ms, restored_at_ms: now_ms, id_boundary_ms: id_time_max_ms, applied_index: 0 };
     let log_writes = adopt_database(config, options, (&marker, restore), &identity)?;
-    let log = RaftDb::open(&config.raft_folder, options).map_err(OpenError::Store)?;
-    log.write(&log_writes.iter().collect::<Vec<_>>(), Durability::Synced).map_err(OpenError::Read)?;
-    recovery::raise_ceiling(&log, marker.id_time_max_ms, 0, now_ms).map_err(OpenError::Read)?;
-    drop(log);
+    let raft_db = RaftDb::open(&config.raft_folder, options).map_err(OpenError::Store)?;
+    raft_db.write(&log_writes.iter().collect::<Vec<_>>(), Durability::Synced).map_err(OpenError::Read)?;
+    recovery::raise_ceiling(&raft_db, marker.id_time_max_ms, 0, now_ms).map_err(OpenError::Read)?;
+    drop(raft_db);
     file::remove(&marker_path).map_err(io_error("remove", &marker_path))?;
-    let owner_file = config.raft_folder.join(LOG_OWNER_FILE);
+    let owner_file = config.raft_folder.join(RAFT_LOG_OWNER_FILE);
     file::remove(&owner_file).map_err(io_error("remove", &owner_file))?;
     tracing::info!(
         backup_time = format_time(backup_ms),
@@ -141,13 +141,13 @@ pub(super) fn format_time(ms: i64) -> String {
 
 /// Claims the log folder for the restored data, and refuses it if it has a log of other data. The folder may be on
 /// another disk that the restore left as it was.
-fn claim_log(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
-    let owner_file = folder.join(LOG_OWNER_FILE);
+fn claim_raft_folder(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
+    let owner_file = folder.join(RAFT_LOG_OWNER_FILE);
     if fs::read_to_string(&owner_file).is_ok_and(|owner| owner == cluster_id) {
         return Ok(());
     }
     if folder.join("CURRENT").exists() {
-        return Err(RestoreError::ForeignLog { folder: folder.to_owned() });
+        return Err(RestoreError::ForeignRaftLog { folder: folder.to_owned() });
     }
     fs::create_dir_all(folder)
         .and_then(|()| file::replace(&owner_file, MODE_DEFAULT, cluster_id))
@@ -158,27 +158,27 @@ fn claim_log(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
 fn adopt_database(
     config: &Config,
     options: &Options,
-    source: (&RestoreMarker, Restore),
+    (marker, restore): (&RestoreMarker, Restore),
     identity: &Identity,
 ) -> Result<Vec<LogWrite>, OpenError> {
-    let ((marker, restore), folder) = (source, config.folder.join("data"));
+    let folder = config.folder.join("data");
     if marker.salvage {
         tracing::warn!(folder = %folder.display(), "the database is repaired, which reads all of it");
         DataDb::repair(&folder, options).map_err(OpenError::Store)?;
     }
     let db = DataDb::open(&folder, options).map_err(OpenError::Store)?;
-    let layout = Layout::load(&db).map_err(OpenError::Read)?.ok_or(RestoreError::MissingLayout { folder })?;
-    if layout.features > FEATURE_VERSION {
-        return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_VERSION });
+    let layout = ClusterLayout::load(&db).map_err(OpenError::Read)?.ok_or(RestoreError::MissingLayout { folder })?;
+    if layout.features > FEATURE_LEVEL_MAX {
+        return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_LEVEL_MAX });
     }
     let mut batch = Batch::new();
     // No older program has to read these data, so newer features can be enabled at once.
-    let features = layout.features.max(features::SINGLE_NODE_AUTO);
-    let layout = Layout { cluster_id: identity.cluster_id.as_str().into(), features, ..layout };
+    let features = layout.features.max(features::LEVEL_SINGLE_NODE_AUTO);
+    let layout = ClusterLayout { cluster_id: identity.cluster_id.as_str().into(), features, ..layout };
     batch.delete(Cf::Sys, sys(SysKind::Members, NODE_GROUP));
     batch.put(Cf::Sys, sys(SysKind::Identity, NODE_GROUP), layout.encode_row());
     let groups = reset_memberships(&db, &mut batch, config.node).map_err(OpenError::Read)?;
-    for group in (0..layout.shard_count).map(channel_group) {
+    for group in (0..layout.shard_count).map(channel_group_id) {
         let applied_index = groups
             .iter()
             .find(|restored| restored.log_write.group == group)
@@ -211,7 +211,7 @@ fn reset_memberships(db: &DataDb, batch: &mut Batch, node: NodeId) -> Result<Vec
 
 /// Records the restore in a channel group, and moves its consumers past the entries that the old node has delivered.
 fn record_restore(db: &DataDb, batch: &mut Batch, group: GroupId, restore: Restore) -> Result<(), StoreError> {
-    let mut restores = Restores::load(db, group)?;
+    let mut restores = RestoreHistory::load(db, group)?;
     restores.add(restore);
     batch.put(Cf::Sys, sys(SysKind::Restores, group), restores.encode());
     if let Some(cursors) = restored_cursors(db, group, &restore)? {
@@ -221,12 +221,12 @@ fn record_restore(db: &DataDb, batch: &mut Batch, group: GroupId, restore: Resto
 }
 
 /// Makes the rows of a channel group consistent after a repair, which may bring back older versions of some rows.
-fn fix_salvaged_rows(db: &DataDb, batch: &mut Batch, group: GroupId, applied: u64) -> Result<(), StoreError> {
-    let allocator = sys(SysKind::Allocator, group);
-    let next = db.get(Cf::Sys, allocator)?.map_or(Ok(1), |value| decode_number(&value))?;
-    batch.put(Cf::Sys, allocator, encode_number(next + CHANNEL_NUMBER_GAP));
+fn fix_salvaged_rows(db: &DataDb, batch: &mut Batch, group: GroupId, applied_index: u64) -> Result<(), StoreError> {
+    let next_number_key = sys(SysKind::NextChannelNumber, group);
+    let next = db.get(Cf::Sys, next_number_key)?.map_or(Ok(1), |value| decode_number(&value))?;
+    batch.put(Cf::Sys, next_number_key, encode_number(next + CHANNEL_NUMBER_GAP));
     batch.delete(Cf::Sys, sys(SysKind::JournalHeads, group));
-    batch.delete_range(Cf::Jrnl, keys::jrnl(group, applied + 1), keys::jrnl(group, u64::MAX));
+    batch.delete_range(Cf::Jrnl, keys::jrnl(group, applied_index + 1), keys::jrnl(group, u64::MAX));
     Ok(())
 }
 
@@ -236,16 +236,17 @@ fn fix_salvaged_rows(db: &DataDb, batch: &mut Batch, group: GroupId, applied: u6
 /// marked as delivered.
 fn restored_cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Option<CursorsRow>, StoreError> {
     let Some(value) = db.get(Cf::Sys, sys(SysKind::Cursors, group))? else { return Ok(None) };
-    let (mut row, end) = (CursorsRow::decode(&value)?, Cursors::load(db, group)?.newest().min(restore.applied_index));
+    let (mut row, journal_end) =
+        (CursorsRow::decode(&value)?, Cursors::load(db, group)?.newest_index().min(restore.applied_index));
     // A position can be beyond the end of the log only after a repair.
     row.truncated_upto = row.truncated_upto.min(restore.applied_index);
     for cursor in &mut row.cursors {
         cursor.index = cursor.index.min(restore.applied_index);
         let was_behind = |timestamp_s: i64| timestamp_s * 1000 < restore.backup_ms - CONSUMER_LAG_MAX_MS;
-        let keeps_position =
-            &*cursor.consumer == DISPATCH || next_message_time(db, group, cursor.index)?.is_some_and(was_behind);
+        let keeps_position = &*cursor.consumer == DISPATCH_CONSUMER
+            || next_message_time(db, group, cursor.index)?.is_some_and(was_behind);
         if !keeps_position {
-            cursor.index = cursor.index.max(end);
+            cursor.index = cursor.index.max(journal_end);
         }
     }
     Ok(Some(row))

@@ -11,14 +11,14 @@ use wk_raft::{Group, GroupError, Groups, OpenError, StateMachine};
 use wk_store::{DataDb, GroupId, StoreError};
 use wk_types::{Bucket, NodeId};
 
-use super::state_machine::{ClusterState, Layout};
-use super::{channel_group, slot_group};
+use super::state_machine::{ClusterLayout, ClusterState};
+use super::{channel_group_id, slot_group_id};
 use crate::append::ChannelGroup;
-use crate::channel::ChannelMachine;
-use crate::channel::changes::LastChange;
-use crate::channel::restore_gap::Restores;
+use crate::channel::ChannelStateMachine;
+use crate::channel::changes::LastChangeTime;
+use crate::channel::restore_gap::RestoreHistory;
 use crate::error::Refusal;
-use crate::ids::NewestId;
+use crate::ids::NewestIdTracker;
 use crate::limits::{OPEN_CONCURRENCY, STARTUP_ELECTION_TIMEOUT};
 use crate::metrics::Metrics;
 use crate::node::GroupPlacement;
@@ -49,7 +49,7 @@ pub struct GroupContext {
     pub groups: Groups,
     pub db: DataDb,
     /// First members of a new group. Empty: the leader of the group will add this node.
-    pub members: Vec<NodeId>,
+    pub initial_members: Vec<NodeId>,
     pub metrics: Metrics,
     /// Layout and members of the cluster.
     pub cluster_state: ClusterState,
@@ -64,13 +64,13 @@ pub struct GroupContext {
 #[derive(Debug)]
 struct Inner {
     context: GroupContext,
-    layout: Layout,
+    layout: ClusterLayout,
     slot_groups: Vec<OnceLock<Group>>,
     channel_groups: Vec<Arc<ChannelGroup>>,
-    newest_id: NewestId,
+    newest_id: NewestIdTracker,
     reclaimer: Reclaimer,
     content_epoch: AtomicU64,
-    last_change: LastChange,
+    last_change: LastChangeTime,
 }
 
 /// Groups of this node, by shard. Cheap to clone.
@@ -87,11 +87,11 @@ pub async fn open_group(
     machine: Box<dyn StateMachine>,
 ) -> Result<Group, OpenGroupError> {
     let group = context.groups.open(id, machine).await.map_err(|source| OpenGroupError::Open { group: id, source })?;
-    if context.members.is_empty() {
+    if context.initial_members.is_empty() {
         return Ok(group);
     }
     let start_error = |source| OpenGroupError::Start { group: id, source };
-    match group.initialize(&context.members).await {
+    match group.initialize(&context.initial_members).await {
         Ok(()) | Err(GroupError::AlreadyInitialized) => {}
         Err(source) => return Err(start_error(source)),
     }
@@ -103,15 +103,16 @@ pub async fn open_group(
 
 impl Shards {
     /// Creates the groups of a layout. None of them is open yet.
-    pub fn new(context: GroupContext, layout: Layout) -> Self {
+    pub fn new(context: GroupContext, layout: ClusterLayout) -> Self {
         let shard_count = layout.shard_count;
         let new_channel_group = |shard| {
-            let placement = GroupPlacement { group: channel_group(shard), shard, shard_count };
+            let placement = GroupPlacement { group: channel_group_id(shard), shard, shard_count };
             Arc::new(ChannelGroup::new(placement, context.metrics.clone(), context.cluster_state.clone()))
         };
         let channel_groups = (0..shard_count).map(new_channel_group).collect();
         let slot_groups = (0..shard_count).map(|_| OnceLock::new()).collect();
-        let (newest_id, content_epoch, last_change) = (NewestId::default(), AtomicU64::new(0), LastChange::default());
+        let (newest_id, content_epoch, last_change) =
+            (NewestIdTracker::default(), AtomicU64::new(0), LastChangeTime::default());
         // Changes of an earlier process are not known.
         last_change.record(unix_ms());
         let reclaimer = Reclaimer::new(
@@ -137,17 +138,17 @@ impl Shards {
         &self.inner.reclaimer
     }
 
-    pub fn last_change(&self) -> &LastChange {
+    pub fn last_change(&self) -> &LastChangeTime {
         &self.inner.last_change
     }
 
-    pub fn layout(&self) -> &Layout {
+    pub fn layout(&self) -> &ClusterLayout {
         &self.inner.layout
     }
 
-    /// Features in use, see [`ClusterState::features`].
-    pub fn features(&self) -> u32 {
-        self.inner.context.cluster_state.features()
+    /// Features in use, see [`ClusterState::feature_level`].
+    pub fn feature_level(&self) -> u32 {
+        self.inner.context.cluster_state.feature_level()
     }
 
     pub fn shard_count(&self) -> u16 {
@@ -159,19 +160,20 @@ impl Shards {
     }
 
     /// Newest message id of all channel groups.
-    pub fn newest_id(&self) -> &NewestId {
+    pub fn newest_id(&self) -> &NewestIdTracker {
         &self.inner.newest_id
     }
 
-    /// Largest [`Restores::content_epoch`] of the channel groups, as read by the last [`Self::refresh_content_epoch`].
+    /// Largest [`RestoreHistory::content_epoch`] of the channel groups, as read by the last
+    /// [`Self::refresh_content_epoch`].
     pub fn content_epoch(&self) -> u64 {
         self.inner.content_epoch.load(Ordering::Relaxed)
     }
 
     /// Reads the restores of the channel groups again. Data copied from another node may contain newer ones.
     pub fn refresh_content_epoch(&self) -> Result<(), StoreError> {
-        for channel in self.channel_groups() {
-            let epoch = Restores::load(self.db(), channel.placement().group)?.content_epoch();
+        for channel_group in self.channel_groups() {
+            let epoch = RestoreHistory::load(self.db(), channel_group.placement().group)?.content_epoch();
             self.inner.content_epoch.fetch_max(epoch, Ordering::Relaxed);
         }
         Ok(())
@@ -197,54 +199,64 @@ impl Shards {
 
     async fn open_slot_group(&self, shard: u16) -> Result<(), OpenGroupError> {
         let context = &self.inner.context;
-        let placement = GroupPlacement { group: slot_group(shard), shard, shard_count: self.shard_count() };
+        let placement = GroupPlacement { group: slot_group_id(shard), shard, shard_count: self.shard_count() };
         let machine = SlotStateMachine::new(placement, context.db.clone(), context.metrics.slot_apply.clone());
         let group = open_group(context, placement.group, Box::new(machine)).await?;
-        if let Some(placement) = self.inner.slot_groups.get(usize::from(shard)) {
+        if let Some(cell) = self.inner.slot_groups.get(usize::from(shard)) {
             // The result is ignored: a group can only be opened once, so a second attempt has failed above.
-            drop(placement.set(group));
+            drop(cell.set(group));
         }
         Ok(())
     }
 
-    /// Opens the channel groups that are listed in `with_data`.
+    /// Opens the channel groups that are listed in `groups_with_data`.
     ///
     /// # Errors
     /// The first failure.
-    pub async fn open_channel_groups(&self, with_data: &[GroupId]) -> Result<(), OpenGroupError> {
-        let selected =
-            self.inner.channel_groups.iter().filter(|channel| with_data.contains(&channel.placement().group));
-        let claimed: Vec<_> = selected.filter(|channel| channel.claim_start()).cloned().collect();
-        let mut opening =
-            stream::iter(claimed).map(|channel| self.open_channel_group(channel)).buffer_unordered(OPEN_CONCURRENCY);
+    pub async fn open_channel_groups(&self, groups_with_data: &[GroupId]) -> Result<(), OpenGroupError> {
+        let selected = self
+            .inner
+            .channel_groups
+            .iter()
+            .filter(|channel_group| groups_with_data.contains(&channel_group.placement().group));
+        let claimed: Vec<_> = selected.filter(|channel_group| channel_group.try_mark_started()).cloned().collect();
+        let mut opening = stream::iter(claimed)
+            .map(|channel_group| self.open_channel_group(channel_group))
+            .buffer_unordered(OPEN_CONCURRENCY);
         while let Some(result) = opening.next().await {
-            let (channel, group) = result?;
-            self.spawn_queue(channel, group);
+            let (channel_group, group) = result?;
+            self.spawn_queue(channel_group, group);
         }
         Ok(())
     }
 
     /// Runs the queue of an open group on the thread of the group.
-    fn spawn_queue(&self, channel: Arc<ChannelGroup>, group: Group) {
+    fn spawn_queue(&self, channel_group: Arc<ChannelGroup>, group: Group) {
         // Each group has its own token, so that groups on different threads do not compete for one lock.
         let (runtime, stop) = (group.runtime().clone(), self.inner.context.stop.child_token());
-        self.inner.context.tasks.spawn_on(channel.run(group, stop), &runtime);
+        self.inner.context.tasks.spawn_on(channel_group.run(group, stop), &runtime);
     }
 
     async fn open_channel_group(
         &self,
-        channel: Arc<ChannelGroup>,
+        channel_group: Arc<ChannelGroup>,
     ) -> Result<(Arc<ChannelGroup>, Group), OpenGroupError> {
         let context = &self.inner.context;
-        let placement = channel.placement();
-        let journal = channel.journal_head().clone();
+        let placement = channel_group.placement();
+        let journal_head = channel_group.journal_head().clone();
         let newest_id = self.inner.newest_id.clone();
         let metrics = context.metrics.channel_apply.clone();
-        let machine =
-            ChannelMachine::new(placement, context.db.clone(), context.cache_rows_max, journal, newest_id, metrics)
-                .with_reclaim(self.reclaimer().clone());
+        let machine = ChannelStateMachine::new(
+            placement,
+            context.db.clone(),
+            context.cache_rows_max,
+            journal_head,
+            newest_id,
+            metrics,
+        )
+        .with_reclaimer(self.reclaimer().clone());
         let group = open_group(context, placement.group, Box::new(machine)).await?;
-        Ok((channel, group))
+        Ok((channel_group, group))
     }
 
     /// Slot group of a bucket.
@@ -278,24 +290,24 @@ impl Shards {
     /// Channel group of a bucket. If it is not open, this starts to open it, and requests wait in its queue.
     #[must_use]
     pub fn started_channel_group(&self, bucket: Bucket) -> &Arc<ChannelGroup> {
-        let channel = self.channel_group(bucket);
-        self.start_opening(channel);
-        channel
+        let channel_group = self.channel_group(bucket);
+        self.start_opening(channel_group);
+        channel_group
     }
 
     /// Starts to open a channel group, unless this has already begun.
-    pub fn start_opening(&self, channel: &Arc<ChannelGroup>) {
-        if channel.group().is_some() || !channel.claim_start() {
+    pub fn start_opening(&self, channel_group: &Arc<ChannelGroup>) {
+        if channel_group.raft_group().is_some() || !channel_group.try_mark_started() {
             return;
         }
-        let (this, channel) = (self.clone(), Arc::clone(channel));
+        let (this, channel_group) = (self.clone(), Arc::clone(channel_group));
         self.inner.context.tasks.spawn(async move {
-            match this.open_channel_group(Arc::clone(&channel)).await {
-                Ok((channel, group)) => this.spawn_queue(channel, group),
+            match this.open_channel_group(Arc::clone(&channel_group)).await {
+                Ok((channel_group, group)) => this.spawn_queue(channel_group, group),
                 Err(error) => {
-                    tracing::error!(group = channel.placement().group.0, err = %error,
+                    tracing::error!(group = channel_group.placement().group.0, err = %error,
                         "channel group cannot be opened");
-                    channel.fail_queued(&Refusal::not_ready("channel group cannot be opened"));
+                    channel_group.fail_queued(&Refusal::not_ready("channel group cannot be opened"));
                 }
             }
         });
@@ -308,9 +320,9 @@ impl Shards {
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn wait_until_open(&self, channel: &Arc<ChannelGroup>) -> Result<Group, Refusal> {
-        self.start_opening(channel);
-        match tokio::time::timeout(STARTUP_ELECTION_TIMEOUT, channel.wait_open()).await {
+    pub async fn wait_until_open(&self, channel_group: &Arc<ChannelGroup>) -> Result<Group, Refusal> {
+        self.start_opening(channel_group);
+        match tokio::time::timeout(STARTUP_ELECTION_TIMEOUT, channel_group.wait_open()).await {
             Ok(group) => Ok(group),
             Err(_) => Err(Refusal::not_ready("channel group is not open")),
         }

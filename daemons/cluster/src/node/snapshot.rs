@@ -10,16 +10,16 @@ use crate::node::{GroupPlacement, NODE_GROUP};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GroupKind {
     /// Rows of a slot group.
-    Metadata,
+    Slot,
     /// Rows of a channel group.
-    Messages,
+    Channel,
 }
 
 impl GroupKind {
     fn column_families(self) -> &'static [Cf] {
         match self {
-            Self::Metadata => &[Cf::Meta],
-            Self::Messages => &[Cf::Chan, Cf::Msg, Cf::Idx],
+            Self::Slot => &[Cf::Meta],
+            Self::Channel => &[Cf::Chan, Cf::Msg, Cf::Idx],
         }
     }
 
@@ -32,16 +32,20 @@ impl GroupKind {
             let prefix = bucket.index().to_be_bytes();
             ranges.extend(self.column_families().iter().map(|cf| (*cf, prefix.to_vec(), keys::prefix_end(&prefix))));
         }
-        if self == Self::Messages {
+        if self == Self::Channel {
             ranges.push((
                 Cf::Jrnl,
                 keys::jrnl(placement.group, 0).to_vec(),
                 keys::jrnl(placement.group, u64::MAX).to_vec(),
             ));
         }
-        for kind in
-            [SysKind::Allocator, SysKind::Cursors, SysKind::JournalHeads, SysKind::RemovedSeqMax, SysKind::Restores]
-        {
+        for kind in [
+            SysKind::NextChannelNumber,
+            SysKind::Cursors,
+            SysKind::JournalHeads,
+            SysKind::RemovedSeqMax,
+            SysKind::Restores,
+        ] {
             let key = keys::sys(kind, placement.group);
             ranges.push((Cf::Sys, key.to_vec(), keys::prefix_end(&key)));
         }

@@ -46,7 +46,7 @@ impl WaitStatus {
     }
 
     /// Completes when the process is asked to stop and the start waits for other nodes.
-    async fn cancelled(&self) {
+    async fn wait_cancelled(&self) {
         self.context.shutdown_token().cancelled().await;
         while self.reason.borrow().is_empty() {
             sleep(STOP_POLL_INTERVAL).await;
@@ -59,14 +59,14 @@ pub(crate) async fn open<T, F>(
     context: &Context,
     config: &Config,
     wait_status: &WaitStatus,
-    open: impl Fn() -> F,
+    try_open: impl Fn() -> F,
 ) -> Result<T, OpenError>
 where
     F: Future<Output = Result<T, OpenError>>,
 {
     let (stop, report) = (context.shutdown_token(), |reason: &str| context.extend_start_timeout(reason));
     let (mut opening, mut cancelled) =
-        (pin!(open_with_clock_retry(open, &stop, report)), pin!(wait_status.cancelled()));
+        (pin!(open_with_clock_retry(try_open, &stop, report)), pin!(wait_status.wait_cancelled()));
     loop {
         // Cancel-safe: the first two futures are kept and polled again, the third only sleeps.
         tokio::select! {
@@ -82,7 +82,7 @@ where
 
 /// Opens the node, and retries for at most [`CLOCK_WAIT_TIMEOUT`] while the clock is earlier than the restored backup.
 async fn open_with_clock_retry<T, F>(
-    open: impl Fn() -> F,
+    try_open: impl Fn() -> F,
     stop: &CancellationToken,
     report: impl Fn(&str),
 ) -> Result<T, OpenError>
@@ -91,7 +91,7 @@ where
 {
     let deadline = Instant::now() + CLOCK_WAIT_TIMEOUT;
     loop {
-        let result = open().await;
+        let result = try_open().await;
         let Err(error @ OpenError::Restore(RestoreError::ClockBehind { .. })) = result else { return result };
         report(&error.to_string());
         if Instant::now() >= deadline || stop.run_until_cancelled(sleep(CLOCK_POLL_INTERVAL)).await.is_none() {

@@ -27,11 +27,11 @@ const KIND_RAISE_FEATURES: u8 = 2;
 
 /// Newest features that this program knows (`docs/storage.md` §6). A cluster enables only features that all its nodes
 /// know. Programs that do not know them refuse its data.
-pub const FEATURE_VERSION: u32 = features::NEWEST;
+pub const FEATURE_LEVEL_MAX: u32 = features::LEVEL_NEWEST;
 
 /// Layout of a cluster, fixed at bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Layout {
+pub struct ClusterLayout {
     /// Cluster id, as in the identity files.
     pub cluster_id: Box<str>,
     /// Number of buckets: always [`BUCKETS`].
@@ -44,14 +44,14 @@ pub struct Layout {
     pub epoch: u64,
 }
 
-impl Layout {
+impl ClusterLayout {
     /// The layout of a new cluster.
     pub fn new(cluster_id: &str, shard_count: u16) -> Self {
         Self {
             cluster_id: cluster_id.into(),
             bucket_count: BUCKETS,
             shard_count,
-            features: features::SINGLE_NODE_AUTO,
+            features: features::LEVEL_SINGLE_NODE_AUTO,
             epoch: 1,
         }
     }
@@ -122,7 +122,7 @@ impl Layout {
 pub fn describe_command(command: &[u8]) -> String {
     let mut r = Reader::new(command);
     match (r.u8("version"), r.u8("kind")) {
-        (Ok(VERSION), Ok(KIND_BOOTSTRAP)) => Layout::decode(&mut r)
+        (Ok(VERSION), Ok(KIND_BOOTSTRAP)) => ClusterLayout::decode(&mut r)
             .map(|layout| format!("groups {}, features {}", layout.shard_count, layout.features))
             .unwrap_or_default(),
         (Ok(RAISE_FEATURES_VERSION), Ok(KIND_RAISE_FEATURES)) => {
@@ -143,22 +143,22 @@ pub struct ClusterState {
 
 #[derive(Debug, Default)]
 struct Inner {
-    layout: RwLock<Option<Layout>>,
-    /// Copy of [`Layout::features`] that is read without a lock, because each request needs it.
-    features: AtomicU32,
+    layout: RwLock<Option<ClusterLayout>>,
+    /// Copy of [`ClusterLayout::features`] that is read without a lock, because each request needs it.
+    feature_level: AtomicU32,
     /// Notifies when the members or the layout change.
     members: watch::Sender<Arc<Members>>,
 }
 
 impl ClusterState {
     /// `None`: the cluster has no layout yet.
-    pub fn layout(&self) -> Option<Layout> {
+    pub fn layout(&self) -> Option<ClusterLayout> {
         self.inner.layout.read().clone()
     }
 
     /// Enabled features. 0: the cluster has no layout yet.
-    pub fn features(&self) -> u32 {
-        self.inner.features.load(Ordering::Relaxed)
+    pub fn feature_level(&self) -> u32 {
+        self.inner.feature_level.load(Ordering::Relaxed)
     }
 
     /// The members. Empty: there are no other nodes.
@@ -177,18 +177,18 @@ impl ClusterState {
     /// # Cancel safety
     /// Safe.
     pub async fn wait_for_member(&self, node: NodeId) {
-        let mut changes = self.subscribe();
+        let mut members_rx = self.subscribe();
         loop {
             if self.layout().is_some() && self.members().get(node).is_some() {
                 return;
             }
             // This never fails, because the sender lives as long as `self`.
-            drop(changes.changed().await);
+            drop(members_rx.changed().await);
         }
     }
 
-    fn set_layout(&self, layout: Layout) {
-        self.inner.features.store(layout.features, Ordering::Relaxed);
+    fn set_layout(&self, layout: ClusterLayout) {
+        self.inner.feature_level.store(layout.features, Ordering::Relaxed);
         *self.inner.layout.write() = Some(layout);
         self.inner.members.send_modify(|_| {});
     }
@@ -221,7 +221,7 @@ impl NodeStateMachine {
 
     /// Publishes the stored rows to the rest of the daemon.
     fn load(&self) -> Result<(), MachineError> {
-        if let Some(layout) = Layout::load(&self.db).map_err(read_error)? {
+        if let Some(layout) = ClusterLayout::load(&self.db).map_err(read_error)? {
             self.cluster_state.set_layout(layout);
         }
         self.cluster_state.set_members(Members::load(&self.db).map_err(read_error)?);
@@ -233,12 +233,12 @@ impl NodeStateMachine {
         let Ok(version) = r.u8("version") else { return Ok(false) };
         let layout = match (version, r.u8("kind"), self.cluster_state.layout()) {
             (VERSION, Ok(KIND_BOOTSTRAP), None) => {
-                Layout::decode(&mut r).ok_or_report(Damaged::Row, "entry of the raft log")
+                ClusterLayout::decode(&mut r).ok_or_report(Damaged::Row, "entry of the raft log")
             }
             (VERSION, ..) => None,
             (RAISE_FEATURES_VERSION, Ok(KIND_RAISE_FEATURES), layout) => {
                 let features = r.u32("features").unwrap_or(0);
-                layout.filter(|layout| layout.features < features).map(|layout| Layout { features, ..layout })
+                layout.filter(|layout| layout.features < features).map(|layout| ClusterLayout { features, ..layout })
             }
             (members::VERSION, Ok(_), Some(layout)) => {
                 match MemberChange::decode(&mut Reader::new(command.get(1..).unwrap_or_default())) {
@@ -249,7 +249,7 @@ impl NodeStateMachine {
                         }
                         batch.put(Cf::Sys, sys(SysKind::Members, NODE_GROUP), members.encode_row());
                         self.cluster_state.set_members(members);
-                        Some(Layout { features: layout.features.max(members::MULTI_NODE_FEATURES), ..layout })
+                        Some(ClusterLayout { features: layout.features.max(members::MULTI_NODE_LEVEL), ..layout })
                     }
                     None => return Err(newer_version_error()),
                 }
@@ -306,29 +306,33 @@ mod tests {
                 .apply(&context, vec![Entry { index: 1, term: 1, command }])
                 .map(|responses| responses[0] == b"1"[..])
         };
-        assert!(!apply(Layout::raise_features_command(features::SINGLE_NODE_AUTO)).unwrap(), "there is no cluster yet");
-        let old = Layout { features: features::INITIAL, ..Layout::new("c", 4) };
+        assert!(
+            !apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap(),
+            "there is no cluster yet"
+        );
+        let old = ClusterLayout { features: features::LEVEL_INITIAL, ..ClusterLayout::new("c", 4) };
         assert_eq!(
-            [old.bootstrap_command(), Layout::raise_features_command(features::SINGLE_NODE_AUTO)]
+            [old.bootstrap_command(), ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)]
                 .map(|command| describe_command(&command)),
             ["groups 4, features 1", "features 7"]
         );
         assert_eq!([&[3, 1][..], &[], &[1, 1, 9]].map(describe_command), ["", "", ""]);
         assert!(
-            apply(old.bootstrap_command()).unwrap() && !apply(Layout::new("other", 8).bootstrap_command()).unwrap()
+            apply(old.bootstrap_command()).unwrap()
+                && !apply(ClusterLayout::new("other", 8).bootstrap_command()).unwrap()
         );
-        assert_eq!(state.features(), features::INITIAL);
+        assert_eq!(state.feature_level(), features::LEVEL_INITIAL);
         assert!(
-            apply(Layout::raise_features_command(features::SINGLE_NODE_AUTO)).unwrap()
-                && !apply(Layout::raise_features_command(features::SINGLE_NODE_AUTO)).unwrap()
+            apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap()
+                && !apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap()
         );
-        assert_eq!(state.features(), features::SINGLE_NODE_AUTO);
+        assert_eq!(state.feature_level(), features::LEVEL_SINGLE_NODE_AUTO);
         assert!(
             apply(Bytes::from_static(&[4, 1])).is_err() && apply(Bytes::from_static(&[3, 99])).is_err(),
             "a newer command stops the machine"
         );
         let reloaded = ClusterState::default();
         NodeStateMachine::new(db, reloaded.clone()).applied_record().unwrap();
-        assert_eq!(reloaded.layout(), Some(Layout { features: features::SINGLE_NODE_AUTO, ..old }));
+        assert_eq!(reloaded.layout(), Some(ClusterLayout { features: features::LEVEL_SINGLE_NODE_AUTO, ..old }));
     }
 }

@@ -14,18 +14,18 @@ use wk_telemetry::LogRateLimiter;
 use wk_types::NodeId;
 
 use super::handshake::{self, HandshakeError};
-use super::links::{Shared, lease_ms, set_socket_timeouts};
+use super::links::{SharedLinkState, raft_lease_ms, set_socket_timeouts};
 use super::tls::{ChannelBinding, PeerStream};
 use super::tunnel::move_to_current_runtime;
 use super::{server, snapshot, tunnel};
 use crate::limits::{PEER_CONNECTIONS_MAX, PEER_HANDSHAKE_TIMEOUT, PEER_HANDSHAKES_MAX};
 use crate::node::members::removed_message;
 
-static UNKNOWN_CLIENT_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
-static REFUSED_NODE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
+static UNKNOWN_CLIENT_LIMITER: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
+static REFUSED_NODE_LIMITER: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
 /// Accepts connections until the listener fails.
-pub(super) async fn accept_loop(shared: &Arc<Shared>, listener: std::net::TcpListener) {
+pub(super) async fn accept_loop(shared: &Arc<SharedLinkState>, listener: std::net::TcpListener) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(err) => return tracing::error!(%err, "the port for other nodes cannot be used"),
@@ -42,8 +42,8 @@ pub(super) async fn accept_loop(shared: &Arc<Shared>, listener: std::net::TcpLis
                 }
             },
             Some(outcome) = handshakes.tasks.join_next(), if !handshakes.tasks.is_empty() => match outcome {
-                Ok(Some(node)) if connections.len() < PEER_CONNECTIONS_MAX =>
-                    drop(connections.spawn(serve_node(Arc::clone(shared), node))),
+                Ok(Some(conn)) if connections.len() < PEER_CONNECTIONS_MAX =>
+                    drop(connections.spawn(serve_peer(Arc::clone(shared), conn))),
                 // Dropping the connection makes the node dial again.
                 _ => {}
             },
@@ -70,7 +70,7 @@ struct PendingHandshakes {
 impl PendingHandshakes {
     /// Begins a handshake. If too many are in progress, first aborts the oldest handshake that does not come from a
     /// member's address. If all come from members, aborts the oldest of them.
-    fn start(&mut self, shared: &Arc<Shared>, socket: TcpStream, remote: SocketAddr) {
+    fn start(&mut self, shared: &Arc<SharedLinkState>, socket: TcpStream, remote: SocketAddr) {
         self.by_age.retain(|(handshake, _)| !handshake.is_finished());
         if self.by_age.len() >= PEER_HANDSHAKES_MAX {
             let oldest = self.by_age.iter().position(|(_, is_member)| !is_member).unwrap_or(0);
@@ -88,15 +88,15 @@ impl PendingHandshakes {
 
 /// Does the handshake. `None`: the connection is refused.
 async fn handshake_inbound(
-    shared: Arc<Shared>,
+    shared: Arc<SharedLinkState>,
     mut socket: TcpStream,
     remote: SocketAddr,
 ) -> Option<AuthenticatedConn> {
-    let outcome = async {
+    let authenticating = async {
         move_to_current_runtime(&mut socket)?;
         handshake::exchange_preamble(&mut socket, false, shared.settings.insecure).await?;
         set_socket_timeouts(&socket, Purpose::Copy)?;
-        let allowed_ids = shared.listed_ids_at(remote.ip()).await;
+        let allowed_ids = shared.init_node_ids_at(remote.ip()).await;
         let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &shared.tls {
             Some(tls) => tls.accept(socket).await?,
             None => (Box::new(socket), ChannelBinding::default()),
@@ -105,8 +105,8 @@ async fn handshake_inbound(
         let hello = shared.new_handshake(Purpose::Unspecified, channel_binding).accept(&mut conn, authorize).await?;
         Ok::<_, HandshakeError>(AuthenticatedConn { hello, conn, remote })
     };
-    match tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, outcome).await {
-        Ok(Ok(outcome)) => return Some(outcome),
+    match tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, authenticating).await {
+        Ok(Ok(authenticated)) => return Some(authenticated),
         // Usually a program that checks whether the port is open.
         Ok(Err(HandshakeError::NotANode)) => tracing::debug!(%remote, "a connection did not come from a node"),
         Ok(Err(HandshakeError::Io(err))) if is_disconnect(&err) => {
@@ -115,8 +115,9 @@ async fn handshake_inbound(
         Ok(Err(err)) => {
             // Nodes with the right token have their own log rate limit, so that warnings about unknown clients do not
             // suppress warnings about these nodes.
-            let limit = if matches!(err, HandshakeError::Refused(_)) { &REFUSED_NODE_LOG } else { &UNKNOWN_CLIENT_LOG };
-            if let Some(suppressed) = limit.check() {
+            let limiter =
+                if matches!(err, HandshakeError::Refused(_)) { &REFUSED_NODE_LIMITER } else { &UNKNOWN_CLIENT_LIMITER };
+            if let Some(suppressed) = limiter.check() {
                 tracing::warn!(%remote, %err, suppressed, "the connection of a node was refused");
             }
         }
@@ -126,7 +127,7 @@ async fn handshake_inbound(
 }
 
 /// Serves the connection of a node.
-async fn serve_node(shared: Arc<Shared>, AuthenticatedConn { hello, mut conn, remote }: AuthenticatedConn) {
+async fn serve_peer(shared: Arc<SharedLinkState>, AuthenticatedConn { hello, mut conn, remote }: AuthenticatedConn) {
     if let Err(err) = move_to_current_runtime(conn.socket()) {
         return tracing::warn!(%remote, %err, "the connection of a node cannot be served");
     }
@@ -153,7 +154,7 @@ fn is_disconnect(err: &io::Error) -> bool {
     matches!(err.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe)
 }
 
-impl Shared {
+impl SharedLinkState {
     /// Ends the older connection of a node. The new connection must take the returned lock before it begins, which
     /// waits for the older connection to end.
     fn replace_inbound(&self, node: NodeId) -> (CancellationToken, Arc<tokio::sync::Mutex<()>>) {
@@ -179,8 +180,8 @@ impl Shared {
                 "give each its own id (cluster.nodeId); if the address is that of this node itself, correct it";
             return Err(format!("both nodes have the id {node}: {advice}"));
         }
-        if hello.lease_ms != lease_ms(settings) {
-            let (ours, theirs) = (lease_ms(settings), hello.lease_ms);
+        if hello.lease_ms != raft_lease_ms(settings) {
+            let (ours, theirs) = (raft_lease_ms(settings), hello.lease_ms);
             return Err(format!(
                 "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set the same value",
                 settings.node
@@ -221,7 +222,7 @@ impl Shared {
 
     /// Ids of the nodes in `cluster.initNodes` whose host has this address. `None`: there is a token, so the address
     /// does not matter.
-    async fn listed_ids_at(&self, remote: IpAddr) -> Option<Vec<u16>> {
+    async fn init_node_ids_at(&self, remote: IpAddr) -> Option<Vec<u16>> {
         if !self.settings.token.is_empty() {
             return None;
         }
@@ -241,22 +242,22 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use wk_config::Secret;
 
-    use super::super::{LinkSettings, Links};
+    use super::super::{LinkSettings, PeerLinks};
     use super::*;
 
-    fn open_links(node: u16) -> Links {
+    fn open_links(node: u16) -> PeerLinks {
         let settings = LinkSettings {
             node: NodeId(node),
             listen: "127.0.0.1:0".parse().unwrap(),
             token: Secret::new("sixteen letters."),
             insecure: false,
-            lease: Duration::from_secs(3),
+            raft_lease: Duration::from_secs(3),
             init_nodes: Vec::new(),
             seeds: Vec::new(),
             server_addr: None,
             address_file: None,
         };
-        Links::open(settings, "c").unwrap()
+        PeerLinks::open(settings, "c").unwrap()
     }
 
     /// Half of the unknown clients send nothing. The others send only the first bytes of a handshake.
@@ -265,12 +266,12 @@ mod tests {
         let (local, remote) = (open_links(1), open_links(2));
         let mut idle_clients = Vec::new();
         for n in 0..2 * PEER_HANDSHAKES_MAX + 2 {
-            let mut client = TcpStream::connect(local.address()).await.unwrap();
+            let mut client = TcpStream::connect(local.listen_addr()).await.unwrap();
             if n % 2 == 0 {
                 client.write_all(b"wkn1\x01").await.unwrap();
             }
             idle_clients.push(client);
         }
-        assert_eq!(remote.cluster_id_at(&local.address().to_string()).await.unwrap(), "c");
+        assert_eq!(remote.cluster_id_at(&local.listen_addr().to_string()).await.unwrap(), "c");
     }
 }

@@ -16,7 +16,7 @@ use crate::limits::CLUSTER_NODES_MAX;
 
 /// Number of reported addresses that are kept for each node. This is more than all other nodes can report at one time,
 /// so a current address is never dropped.
-const REPORTED_MAX: usize = 2 * CLUSTER_NODES_MAX;
+const REPORTED_ADDRESSES_MAX: usize = 2 * CLUSTER_NODES_MAX;
 
 /// Learnt addresses of other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,12 +30,12 @@ pub(super) struct AddressBook {
 impl AddressBook {
     /// Reads the file of an earlier process. Invalid lines are ignored.
     pub(super) fn parse(text: &str) -> Self {
-        let line = |line: &str| {
+        let parse_line = |line: &str| {
             let (node, address) = line.split_once(' ').unwrap_or_default();
             let node = node.parse::<u16>().ok_or_report(Damaged::File, "saved addresses of other nodes")?;
             Some((NodeId(node), address.to_owned()))
         };
-        Self { last_good: text.lines().filter_map(line).collect(), reported: BTreeMap::new() }
+        Self { last_good: text.lines().filter_map(parse_line).collect(), reported: BTreeMap::new() }
     }
 
     /// Content of the file for the next process, which needs it to find nodes that have changed their addresses.
@@ -54,7 +54,7 @@ impl AddressBook {
         let is_new = !address.is_empty() && !reported.contains(&address);
         if is_new {
             reported.insert(0, address);
-            reported.truncate(REPORTED_MAX);
+            reported.truncate(REPORTED_ADDRESSES_MAX);
         }
         is_new
     }
@@ -86,8 +86,12 @@ impl AddressBook {
 /// Address of this node for the others. It is taken from the configuration, or else from the local end of a connection
 /// to one of them.
 pub(super) fn advertised_address(settings: &LinkSettings, listen_addr: SocketAddr, local_ip: IpAddr) -> String {
-    let listed = settings.init_nodes.iter().find(|listed| listed.id == settings.node.0).map(|listed| &listed.addr);
-    match settings.server_addr.as_ref().or(listed) {
+    let configured = settings
+        .init_nodes
+        .iter()
+        .find(|configured| configured.id == settings.node.0)
+        .map(|configured| &configured.addr);
+    match settings.server_addr.as_ref().or(configured) {
         Some(address) => address.to_string(),
         None if !listen_addr.ip().is_unspecified() => listen_addr.to_string(),
         None => SocketAddr::new(local_ip.to_canonical(), listen_addr.port()).to_string(),
@@ -102,9 +106,10 @@ pub(super) fn observed_address(remote_ip: IpAddr, advertised: &str) -> Option<St
     Some(SocketAddr::new(remote_ip.to_canonical(), port).to_string())
 }
 
-/// Explains why a node does not answer at any of its addresses. `listed`: the address that is shown before this text.
-pub(super) fn describe_failures(listed: &str, mut failures: Vec<(String, HandshakeError)>) -> String {
-    failures.sort_by_key(|(address, _)| address != listed);
+/// Explains why a node does not answer at any of its addresses. `member_address`: the address that is shown before this
+/// text.
+pub(super) fn describe_failures(member_address: &str, mut failures: Vec<(String, HandshakeError)>) -> String {
+    failures.sort_by_key(|(address, _)| address != member_address);
     let mut failures = failures.into_iter();
     let first = failures.next().map(|(_, err)| err.to_string()).unwrap_or_default();
     failures.fold(first, |text, (address, err)| format!("{text}; at {address}: {err}"))
@@ -112,14 +117,18 @@ pub(super) fn describe_failures(listed: &str, mut failures: Vec<(String, Handsha
 
 /// Explains why a member does not answer. If another node answers at its address, the text says how to remove the
 /// member.
-pub(super) fn explain_unreachable(node: NodeId, listed: &str, failures: Vec<(String, HandshakeError)>) -> String {
+pub(super) fn explain_unreachable(
+    node: NodeId,
+    member_address: &str,
+    failures: Vec<(String, HandshakeError)>,
+) -> String {
     let is_replaced = failures.iter().any(|(_, err)| matches!(err, HandshakeError::WrongNode { .. }));
     let advice = if is_replaced {
         format!(". If node {node} is lost for good: `wkctl nodes remove {node}`")
     } else {
         String::new()
     };
-    describe_failures(listed, failures) + &advice
+    describe_failures(member_address, failures) + &advice
 }
 
 #[cfg(test)]
@@ -154,7 +163,7 @@ mod tests {
         for number in 0..100 {
             book.record_reported(NODE, format!("another:{number}"));
         }
-        assert_eq!(book.candidates(NODE, []).len(), REPORTED_MAX + 1);
+        assert_eq!(book.candidates(NODE, []).len(), REPORTED_ADDRESSES_MAX + 1);
         book.remove(NODE);
         assert_eq!(book, AddressBook::default());
     }
@@ -168,7 +177,7 @@ mod tests {
             listen: wildcard,
             token: Secret::default(),
             insecure: false,
-            lease: Duration::ZERO,
+            raft_lease: Duration::ZERO,
             init_nodes: Vec::new(),
             seeds: Vec::new(),
             server_addr: None,
@@ -188,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_text_starts_with_listed_address_and_advises_removal() {
+    fn failure_text_starts_with_member_address_and_advises_removal() {
         let no_response = || HandshakeError::Refused("no answer".into());
         let failures = vec![
             ("moved:1".to_owned(), no_response()),

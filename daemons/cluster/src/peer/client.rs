@@ -22,9 +22,9 @@ use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Frames, GroupId, Network, NetworkError, PeerProgress, Replies, RpcKind};
 use wk_types::NodeId;
 
-use super::frame::{self, APPEND, Frame, JOIN, PROPOSE, REFUSAL_BITS, STATE};
+use super::frame::{self, Frame, KIND_APPEND, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS};
 use super::handshake::HandshakeError;
-use super::links::Shared;
+use super::links::SharedLinkState;
 use super::snapshot;
 use super::tls::PeerStream;
 use super::tracker::PeerStatus;
@@ -96,22 +96,27 @@ impl Drop for Call {
     fn drop(&mut self) {
         let Inner { frame_tx, pending, runtime, .. } = &*self.client.inner;
         pending.lock().remove(&self.stream_id);
-        if self.kind == APPEND {
-            let end = Frame { kind: APPEND, stream_id: self.stream_id, group: self.group, body: Bytes::new() };
-            if let Err(mpsc::error::TrySendError::Full(end)) = frame_tx.try_send(end) {
+        if self.kind == KIND_APPEND {
+            let end_frame =
+                Frame { kind: KIND_APPEND, stream_id: self.stream_id, group: self.group, body: Bytes::new() };
+            if let Err(mpsc::error::TrySendError::Full(end_frame)) = frame_tx.try_send(end_frame) {
                 let frame_tx = frame_tx.clone();
                 // This task ends when the connection ends, or earlier.
-                drop(runtime.spawn(async move { frame_tx.send(end).await }));
+                drop(runtime.spawn(async move { frame_tx.send(end_frame).await }));
             }
         }
     }
 }
 
 /// Sends requests and the state of this node on a connection, until the connection ends.
-pub(super) async fn run(shared: &Arc<Shared>, node: NodeId, mut conn: Box<dyn PeerStream>) -> std::io::Result<()> {
+pub(super) async fn run(
+    shared: &Arc<SharedLinkState>,
+    node: NodeId,
+    mut conn: Box<dyn PeerStream>,
+) -> std::io::Result<()> {
     let address = shared.advertised_address(&mut conn);
     let (reader, writer) = tokio::io::split(conn);
-    let (frame_tx, frames) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
+    let (frame_tx, frame_rx) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
     let inner = Inner {
         frame_tx: frame_tx.clone(),
         pending: Mutex::default(),
@@ -122,7 +127,7 @@ pub(super) async fn run(shared: &Arc<Shared>, node: NodeId, mut conn: Box<dyn Pe
     shared.clients.lock().insert(node, client.clone());
     let guard = ConnGuard { shared, node, client };
     tokio::select! {
-        result = frame::write_loop(frames, writer) => result,
+        result = frame::write_loop(frame_rx, writer) => result,
         result = guard.client.read_responses(reader) => result,
         () = send_state_loop(shared, &address, frame_tx) => Ok(()),
     }
@@ -130,7 +135,7 @@ pub(super) async fn run(shared: &Arc<Shared>, node: NodeId, mut conn: Box<dyn Pe
 
 /// Open connection. Dropping it fails all its open requests.
 struct ConnGuard<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedLinkState,
     node: NodeId,
     client: RpcClient,
 }
@@ -148,10 +153,10 @@ impl Drop for ConnGuard<'_> {
 }
 
 /// Sends the state and the address of this node at regular intervals.
-async fn send_state_loop(shared: &Shared, address: &str, frame_tx: mpsc::Sender<Frame>) {
+async fn send_state_loop(shared: &SharedLinkState, address: &str, frame_tx: mpsc::Sender<Frame>) {
     let mut ticks = tokio::time::interval(PEER_STATE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut changed_rx = shared.processes.local_changed();
+    let mut changed_rx = shared.processes.subscribe_local();
     loop {
         // These never fail, because the sender lives in `shared`.
         tokio::select! {
@@ -161,7 +166,7 @@ async fn send_state_loop(shared: &Shared, address: &str, frame_tx: mpsc::Sender<
         // Read the state before taking the lock, because this looks at all groups and takes a while.
         let local_state = pb::State { address: address.to_owned(), ..shared.local_state() };
         let state = shared.tracker.lock().next_message(Instant::now(), local_state);
-        let frame = Frame { kind: STATE, stream_id: 0, group: GroupId(0), body: state.encode_to_vec().into() };
+        let frame = Frame { kind: KIND_STATE, stream_id: 0, group: GroupId(0), body: state.encode_to_vec().into() };
         if frame_tx.send(frame).await.is_err() {
             return;
         }
@@ -170,7 +175,7 @@ async fn send_state_loop(shared: &Shared, address: &str, frame_tx: mpsc::Sender<
 
 /// Network over which raft sends its messages.
 #[derive(Clone)]
-pub(super) struct PeerNetwork(pub(super) Arc<Shared>);
+pub(super) struct PeerNetwork(pub(super) Arc<SharedLinkState>);
 
 impl PeerNetwork {
     fn client(&self, target: NodeId) -> Result<RpcClient, NetworkError> {
@@ -202,7 +207,7 @@ impl Network for PeerNetwork {
         match self.client(target) {
             Err(error) => Box::pin(futures_util::stream::iter([Err(error)])),
             Ok(client) => {
-                let call = client.start_call(APPEND, group, APPENDS_IN_FLIGHT_MAX);
+                let call = client.start_call(KIND_APPEND, group, APPENDS_IN_FLIGHT_MAX);
                 Box::pin(unfold(AppendStream { call, frames: Some(frames), in_flight: 0 }, AppendStream::next))
             }
         }
@@ -234,15 +239,15 @@ impl Network for PeerNetwork {
 
 /// Asks a node to propose a command of the node group. Returns the response. `None`: the node does not lead the group,
 /// or does not answer.
-pub(super) async fn forward_proposal(shared: &Shared, node: NodeId, command: Bytes) -> Option<Bytes> {
-    let mut call = shared.clients.lock().get(&node).cloned()?.start_call(PROPOSE, GroupId(0), 1);
+pub(super) async fn forward_proposal(shared: &SharedLinkState, node: NodeId, command: Bytes) -> Option<Bytes> {
+    let mut call = shared.clients.lock().get(&node).cloned()?.start_call(KIND_PROPOSE, GroupId(0), 1);
     call.send(command).await.ok()?;
     tokio::time::timeout(JOIN_TIMEOUT, call.next_response()).await.ok()?.ok()
 }
 
 /// Asks the node at an address to let this node join. Adds the address of this node to the request.
 pub(super) async fn request_join(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedLinkState>,
     address: &str,
     request: pb::JoinRequest,
 ) -> Result<pb::JoinReply, HandshakeError> {
@@ -250,7 +255,7 @@ pub(super) async fn request_join(
     let request = pb::JoinRequest { address: shared.advertised_address(&mut conn), ..request };
     frame::write(
         &mut conn,
-        &Frame { kind: JOIN, stream_id: 0, group: GroupId(0), body: request.encode_to_vec().into() },
+        &Frame { kind: KIND_JOIN, stream_id: 0, group: GroupId(0), body: request.encode_to_vec().into() },
     )
     .await?;
     conn.flush().await?;

@@ -18,12 +18,12 @@ use wk_types::NodeId;
 use super::address_book::{self, AddressBook, advertised_address};
 use super::client;
 use super::handshake::HandshakeError;
-use super::links::{HandshakeLock, LinkSettings, Shared};
+use super::links::{HandshakeLock, LinkSettings, SharedLinkState};
 use super::tls::PeerStream;
-use crate::limits::NEXT_ADDRESS_DELAY;
+use crate::limits::PARALLEL_DIAL_DELAY;
 
 /// Starts dialling new members, and stops dialling removed ones. Never returns.
-pub(super) async fn run(shared: &Arc<Shared>) {
+pub(super) async fn run(shared: &Arc<SharedLinkState>) {
     let mut peers = shared.peers.subscribe();
     let (mut tasks, mut dial_tasks) = (JoinSet::new(), HashMap::<NodeId, AbortHandle>::new());
     loop {
@@ -48,7 +48,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
 }
 
 /// Keeps one node connected. Never returns.
-async fn dial_loop(shared: Arc<Shared>, node: NodeId) {
+async fn dial_loop(shared: Arc<SharedLinkState>, node: NodeId) {
     let (mut backoff, mut book_rx) = (RECONNECT_BACKOFF, shared.address_book.subscribe());
     loop {
         let addresses = shared.addresses_of(node);
@@ -81,7 +81,7 @@ async fn dial_loop(shared: Arc<Shared>, node: NodeId) {
 
 /// Returns when the known addresses of a node have changed.
 async fn wait_for_address_change(
-    shared: &Shared,
+    shared: &SharedLinkState,
     node: NodeId,
     addresses: &[String],
     book_rx: &mut watch::Receiver<AddressBook>,
@@ -90,7 +90,7 @@ async fn wait_for_address_change(
     while book_rx.changed().await.is_ok() && shared.addresses_of(node) == addresses {}
 }
 
-impl Shared {
+impl SharedLinkState {
     /// Best known address of a node.
     pub(super) fn address_of(&self, node: NodeId) -> Option<String> {
         self.addresses_of(node).into_iter().next()
@@ -116,7 +116,7 @@ impl Shared {
     /// Address of this node, as the node at the other end of a connection can reach it.
     pub(super) fn advertised_address(&self, conn: &mut Box<dyn PeerStream>) -> String {
         let local_ip = conn.socket().local_addr().map_or_else(|_| wk_config::machine_ip(), |address| address.ip());
-        advertised_address(&self.settings, self.address, local_ip)
+        advertised_address(&self.settings, self.listen_addr, local_ip)
     }
 
     /// Records an address that was reported for a node. Does nothing if `cluster.token` is not set, because then
@@ -139,7 +139,7 @@ impl Shared {
         let dial = |(index, address): (u32, &String)| {
             let address = address.clone();
             async move {
-                sleep(NEXT_ADDRESS_DELAY * index).await;
+                sleep(PARALLEL_DIAL_DELAY * index).await;
                 match self.dial(&address, Some(node), (purpose, ""), handshake_lock).await {
                     Ok((conn, _)) => Ok((address, conn)),
                     Err(err) => Err((address, err)),
@@ -165,7 +165,7 @@ pub(super) fn load_address_book(file: Option<&Path>) -> AddressBook {
 }
 
 /// Saves the addresses of other nodes for the next process. Never returns.
-pub(super) async fn persist_address_book(shared: &Shared) {
+pub(super) async fn persist_address_book(shared: &SharedLinkState) {
     let Some(file) = &shared.settings.address_file else { return std::future::pending().await };
     let mut book_rx = shared.address_book.subscribe();
     let mut saved_text = book_rx.borrow_and_update().to_text();

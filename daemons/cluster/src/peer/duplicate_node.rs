@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use wk_proto::peer::v1::{Hello, Purpose};
 use wk_types::NodeId;
 
-use super::links::Shared;
+use super::links::SharedLinkState;
 use crate::limits::DUPLICATE_NODE_REPORT_DELAY;
 
 /// Random numbers that identify cluster daemons. 0: an earlier release, which has no such number.
@@ -60,7 +60,7 @@ impl Incarnations {
     }
 }
 
-impl Shared {
+impl SharedLinkState {
     /// Refuses a second machine while the accepted one is connected.
     pub(super) fn refuse_duplicate(&self, hello: &Hello, ip: IpAddr) -> Result<(), String> {
         let node = NodeId(u16::try_from(hello.node).unwrap_or(0));

@@ -9,15 +9,15 @@ use tokio::sync::mpsc;
 use wk_raft::GroupId;
 
 /// Frame of an append stream. An empty body ends the stream. Kinds 1 to 4 are defined by [`wk_raft::RpcKind`].
-pub(crate) const APPEND: u8 = 5;
+pub(crate) const KIND_APPEND: u8 = 5;
 /// `wk.peer.v1.State`, which has no answer.
-pub(crate) const STATE: u8 = 8;
+pub(crate) const KIND_STATE: u8 = 8;
 /// `wk.peer.v1.JoinRequest`. The answer is a `JoinReply`.
-pub(crate) const JOIN: u8 = 9;
+pub(crate) const KIND_JOIN: u8 = 9;
 /// Command of the node group, sent to its leader. The answer is the response of the group.
-pub(crate) const PROPOSE: u8 = 10;
+pub(crate) const KIND_PROPOSE: u8 = 10;
 /// Frame of a snapshot. An empty body ends the snapshot, which has one answer.
-pub(crate) const SNAPSHOT: u8 = 11;
+pub(crate) const KIND_SNAPSHOT: u8 = 11;
 /// Bit that is set in the kind of an answer. The other bits are the kind of the request.
 pub(crate) const RESPONSE_BIT: u8 = 0x80;
 /// Bits that are set in the kind of a refusal.
@@ -72,14 +72,17 @@ pub(crate) async fn write<W: AsyncWrite + Unpin>(writer: &mut W, frame: &Frame) 
 }
 
 /// Writes frames until all senders are dropped. Queued frames are written together.
-pub(crate) async fn write_loop<W: AsyncWrite + Unpin>(mut frames: mpsc::Receiver<Frame>, writer: W) -> io::Result<()> {
+pub(crate) async fn write_loop<W: AsyncWrite + Unpin>(
+    mut frame_rx: mpsc::Receiver<Frame>,
+    writer: W,
+) -> io::Result<()> {
     let mut writer = BufWriter::with_capacity(WRITE_BUFFER_BYTES, writer);
     loop {
-        let frame = match frames.try_recv() {
+        let frame = match frame_rx.try_recv() {
             Ok(frame) => frame,
             Err(_) => {
                 writer.flush().await?;
-                let Some(frame) = frames.recv().await else { return Ok(()) };
+                let Some(frame) = frame_rx.recv().await else { return Ok(()) };
                 frame
             }
         };
@@ -94,17 +97,17 @@ mod tests {
     #[tokio::test]
     async fn frames_round_trip_and_invalid_lengths_are_rejected() {
         let (client, mut server) = tokio::io::duplex(1 << 10);
-        let (out, frames) = mpsc::channel(4);
-        let write_task = tokio::spawn(write_loop(frames, client));
+        let (frame_tx, frame_rx) = mpsc::channel(4);
+        let write_task = tokio::spawn(write_loop(frame_rx, client));
         let sent = [0, 3, 100_000].map(|size| Frame {
-            kind: APPEND,
+            kind: KIND_APPEND,
             stream_id: 7,
             group: GroupId(33),
             body: Bytes::from(vec![5; size]),
         });
         let sending = async {
             for frame in &sent {
-                out.send(frame.clone()).await.unwrap();
+                frame_tx.send(frame.clone()).await.unwrap();
             }
         };
         let reading = async {
@@ -113,7 +116,7 @@ mod tests {
             }
         };
         tokio::join!(sending, reading);
-        drop(out);
+        drop(frame_tx);
         write_task.await.unwrap().unwrap();
         for invalid in [[0, 0, 0, 8], [0xff; 4], [0, 1, 0, 0]] {
             assert_eq!(read(&mut &invalid[..], 100).await.unwrap_err().kind(), io::ErrorKind::InvalidData);

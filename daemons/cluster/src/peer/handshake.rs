@@ -105,7 +105,7 @@ pub struct HelloPair {
 }
 
 impl Handshake<'_> {
-    fn hello(&self) -> Result<pb::Hello, HandshakeError> {
+    fn hello_with_nonce(&self) -> Result<pb::Hello, HandshakeError> {
         let mut random = vec![0; 32];
         getrandom::fill(&mut random).map_err(io::Error::other)?;
         Ok(pb::Hello { protocol: PROTOCOL_VERSION, random, ..self.hello.clone() })
@@ -138,7 +138,7 @@ impl Handshake<'_> {
         &self,
         socket: &mut S,
     ) -> Result<HelloPair, HandshakeError> {
-        let ours = send(socket, &self.hello()?).await?;
+        let ours = send(socket, &self.hello_with_nonce()?).await?;
         let (peer_hello, theirs) = receive(socket).await?;
         Ok(HelloPair { ours, theirs, peer_hello })
     }
@@ -172,7 +172,7 @@ impl Handshake<'_> {
         authorize: impl FnOnce(&pb::Hello) -> Result<(), String>,
     ) -> Result<pb::Hello, HandshakeError> {
         let (hello, theirs): (pb::Hello, _) = receive(socket).await?;
-        let ours = send(socket, &self.hello()?).await?;
+        let ours = send(socket, &self.hello_with_nonce()?).await?;
         let (proof, _): (pb::Proof, _) = receive(socket).await?;
         if !self.verify(DIALER_LABEL, [&theirs, &ours], &proof) {
             send(socket, &pb::Verdict { refusal: HandshakeError::TokenMismatch.to_string(), proof: None }).await?;
@@ -245,7 +245,7 @@ mod tests {
                 exchange_preamble(&mut client, true, insecure[0]),
                 exchange_preamble(&mut server, false, insecure[1])
             );
-            [dialer_result, acceptor_result].map(|negotiate| negotiate.map_err(|err| err.to_string()))
+            [dialer_result, acceptor_result].map(|result| result.map_err(|err| err.to_string()))
         };
         assert_eq!(negotiate([false, false]).await, [Ok(()), Ok(())]);
         let mismatch = || Err(HandshakeError::EncryptionMismatch.to_string());

@@ -11,7 +11,7 @@ use wk_proto::peer::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
 use wk_types::{NodeId, features};
 
-use super::Links;
+use super::PeerLinks;
 use crate::config::Config;
 use crate::limits::{JOIN_RETRY_DELAY, WAIT_REPORT_INTERVAL};
 
@@ -44,41 +44,41 @@ pub enum JoinError {
 #[derive(Debug, Default)]
 struct JoinRound {
     /// Number of nodes that have no cluster yet.
-    empty_nodes: usize,
+    nodes_without_cluster: usize,
     /// Each address that was asked, with the reason why it has not let this node in.
-    details: String,
+    wait_reasons: String,
 }
 
 /// Joins a node with an empty folder to its cluster. Returns the id of the cluster. `None`: there is no cluster, and
 /// this node has to create it. Retries until it is let in or refused, because other nodes may start later. `on_wait` is
 /// called with the reason for waiting.
 pub async fn find_cluster(
-    links: &Links,
+    links: &PeerLinks,
     config: &Config,
     on_wait: impl Fn(String),
 ) -> Result<Option<String>, JoinError> {
-    let peers = &config.peers;
+    let peer_config = &config.peers;
     let node = config.node;
     let nonce = load_or_create_nonce(&config.folder)?;
     // Only `cluster.initNodes` decides which node creates the cluster: the node with the lowest id, after all others
     // have answered that they have no cluster.
-    let is_founder = peers.seeds.is_empty() && peers.init_nodes.iter().all(|other| other.id >= node.0);
-    let (mut reported, mut next_report_at) = (String::new(), Instant::now());
+    let is_founder = peer_config.seeds.is_empty() && peer_config.init_nodes.iter().all(|other| other.id >= node.0);
+    let (mut last_reasons, mut next_report_at) = (String::new(), Instant::now());
     loop {
-        let mut join_round = JoinRound::default();
-        for other in peers.other_nodes(node) {
-            if let Some(cluster) = request_join(links, config, nonce, &other.addr.to_string(), &mut join_round).await? {
+        let mut round = JoinRound::default();
+        for other in peer_config.other_nodes(node) {
+            if let Some(cluster) = request_join(links, config, nonce, &other.addr.to_string(), &mut round).await? {
                 tracing::info!(cluster, "this node has joined a cluster");
                 return Ok(Some(cluster));
             }
         }
-        if is_founder && join_round.empty_nodes == peers.other_nodes(node).count() {
+        if is_founder && round.nodes_without_cluster == peer_config.other_nodes(node).count() {
             tracing::info!("no node of cluster.initNodes has a cluster: this one creates it");
             return Ok(None);
         }
-        if join_round.details != reported || Instant::now() >= next_report_at {
-            on_wait(format!("waits for other nodes to let it in:{}", join_round.details));
-            (reported, next_report_at) = (join_round.details, Instant::now() + WAIT_REPORT_INTERVAL);
+        if round.wait_reasons != last_reasons || Instant::now() >= next_report_at {
+            on_wait(format!("waits for other nodes to let it in:{}", round.wait_reasons));
+            (last_reasons, next_report_at) = (round.wait_reasons, Instant::now() + WAIT_REPORT_INTERVAL);
         }
         sleep(JOIN_RETRY_DELAY).await;
     }
@@ -86,25 +86,25 @@ pub async fn find_cluster(
 
 /// Asks one node, and then the leader that this node names.
 async fn request_join(
-    links: &Links,
+    links: &PeerLinks,
     config: &Config,
     nonce: u64,
     address: &str,
-    join_round: &mut JoinRound,
+    round: &mut JoinRound,
 ) -> Result<Option<String>, JoinError> {
     let mut address = address.to_owned();
     for _ in 0..2 {
         let request = pb::JoinRequest {
             node: config.node.0.into(),
             born: nonce,
-            features: features::NEWEST,
+            features: features::LEVEL_NEWEST,
             unix_ms: unix_ms(),
             slot_groups: config.slot_groups.into(),
             ..pb::JoinRequest::default()
         };
         let reply = match links.request_join(&address, request).await {
             Ok(reply) => reply,
-            Err(err) => return Ok(record_wait_reason(join_round, &address, &err.to_string())),
+            Err(err) => return Ok(record_wait_reason(round, &address, &err.to_string())),
         };
         match reply {
             pb::JoinReply { refusal, .. } if !refusal.is_empty() => {
@@ -112,18 +112,18 @@ async fn request_join(
             }
             pb::JoinReply { cluster, .. } if !cluster.is_empty() => return Ok(Some(cluster)),
             pb::JoinReply { empty: true, .. } => {
-                join_round.empty_nodes += 1;
-                return Ok(record_wait_reason(join_round, &address, "has no cluster yet"));
+                round.nodes_without_cluster += 1;
+                return Ok(record_wait_reason(round, &address, "has no cluster yet"));
             }
             pb::JoinReply { ask: redirect, .. } if !redirect.is_empty() => address = redirect,
-            _ => return Ok(record_wait_reason(join_round, &address, "is starting")),
+            _ => return Ok(record_wait_reason(round, &address, "is starting")),
         }
     }
-    Ok(record_wait_reason(join_round, &address, "does not lead the cluster now"))
+    Ok(record_wait_reason(round, &address, "does not lead the cluster now"))
 }
 
-fn record_wait_reason(join_round: &mut JoinRound, address: &str, reason: &str) -> Option<String> {
-    join_round.details.push_str(&format!(" {address}: {reason};"));
+fn record_wait_reason(round: &mut JoinRound, address: &str, reason: &str) -> Option<String> {
+    round.wait_reasons.push_str(&format!(" {address}: {reason};"));
     None
 }
 

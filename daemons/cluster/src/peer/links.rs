@@ -48,7 +48,7 @@ pub struct LinkSettings {
     /// `cluster.insecure`: connections are not encrypted.
     pub insecure: bool,
     /// `raft.electionMax`.
-    pub lease: Duration,
+    pub raft_lease: Duration,
     /// `cluster.initNodes`.
     pub init_nodes: Vec<PeerNode>,
     /// `cluster.seed`.
@@ -78,16 +78,16 @@ pub trait PeerHandler: Send + Sync + 'static {
 }
 
 /// The port for other nodes, with all connections. Its thread ends when this value is dropped.
-pub struct Links {
-    shared: Arc<Shared>,
+pub struct PeerLinks {
+    shared: Arc<SharedLinkState>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// State that all connections share.
-pub(super) struct Shared {
+pub(super) struct SharedLinkState {
     pub(super) settings: LinkSettings,
     /// Address on which this node listens.
-    pub(super) address: SocketAddr,
+    pub(super) listen_addr: SocketAddr,
     pub(super) tls: Option<TlsContext>,
     /// Id of the cluster. Empty: this node has no cluster yet.
     pub(super) cluster_id: Mutex<String>,
@@ -104,7 +104,7 @@ pub(super) struct Shared {
     pub(super) processes: ProcessDirectory,
     pub(super) tunnels: Tunnels,
     pub(super) incarnations: Incarnations,
-    /// See [`Links::shift_clock`].
+    /// See [`PeerLinks::shift_clock`].
     clock_shift_ms: AtomicI64,
     /// Removed when the links close. Otherwise the groups and this value would keep each other alive.
     groups: Mutex<Option<Groups>>,
@@ -124,13 +124,13 @@ pub(super) struct InboundConn {
     pub(super) running: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl fmt::Debug for Links {
+impl fmt::Debug for PeerLinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Links").field("address", &self.shared.address).finish_non_exhaustive()
+        f.debug_struct("PeerLinks").field("address", &self.shared.listen_addr).finish_non_exhaustive()
     }
 }
 
-impl Links {
+impl PeerLinks {
     /// Opens the port, but dials nothing yet. `cluster_id`: id of the cluster, or empty if this node has none yet.
     ///
     /// # Errors
@@ -138,14 +138,14 @@ impl Links {
     pub fn open(settings: LinkSettings, cluster_id: &str) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(settings.listen)?;
         listener.set_nonblocking(true)?;
-        let address = listener.local_addr()?;
+        let listen_addr = listener.local_addr()?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let incarnations = Incarnations::new()?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedLinkState {
             tls: (!settings.insecure).then(TlsContext::new).transpose()?,
             address_book: watch::channel(dialer::load_address_book(settings.address_file.as_deref())).0,
             settings,
-            address,
+            listen_addr,
             cluster_id: Mutex::new(cluster_id.to_owned()),
             peers: watch::channel(None).0,
             tracker: Mutex::new(PeerTracker::for_incarnation(incarnations.local)),
@@ -183,8 +183,8 @@ impl Links {
     }
 
     /// Address on which this node listens.
-    pub fn address(&self) -> SocketAddr {
-        self.shared.address
+    pub fn listen_addr(&self) -> SocketAddr {
+        self.shared.listen_addr
     }
 
     /// Best known address of another node.
@@ -266,7 +266,7 @@ impl Links {
     pub fn differing_settings(&self, node: NodeId, other: NodeId) -> Vec<&'static str> {
         let fingerprints = |node: NodeId| {
             let state = if node == self.shared.settings.node {
-                Some(self.shared.processes.fill_state(pb::State::default()))
+                Some(self.shared.processes.add_processes_to(pb::State::default()))
             } else {
                 self.peer_status(node).last_state
             };
@@ -281,8 +281,8 @@ impl Links {
     }
 
     /// `raft.electionMax`, which is equal on all nodes.
-    pub fn lease(&self) -> Duration {
-        self.shared.settings.lease
+    pub fn raft_lease(&self) -> Duration {
+        self.shared.settings.raft_lease
     }
 
     /// Processes of this node and of the others.
@@ -354,7 +354,7 @@ impl Links {
     }
 }
 
-impl Drop for Links {
+impl Drop for PeerLinks {
     fn drop(&mut self) {
         self.shared.stop.cancel();
         if let Some(thread) = self.thread.take()
@@ -367,7 +367,7 @@ impl Drop for Links {
     }
 }
 
-impl Shared {
+impl SharedLinkState {
     /// Clock of this node. Unit: ms since 1970.
     pub(super) fn unix_ms(&self) -> i64 {
         unix_ms() + self.clock_shift_ms.load(Ordering::Relaxed)
@@ -385,7 +385,7 @@ impl Shared {
         let address_entry =
             |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
         let last_good = connected.into_iter().filter_map(address_entry).collect();
-        self.processes.fill_state(pb::State {
+        self.processes.add_processes_to(pb::State {
             life: self.incarnations.local,
             reached: last_good,
             unix_ms: self.unix_ms(),
@@ -417,7 +417,7 @@ impl Shared {
             cluster: self.cluster_id.lock().clone(),
             node: settings.node.0.into(),
             purpose: purpose.into(),
-            lease_ms: lease_ms(settings),
+            lease_ms: raft_lease_ms(settings),
             life: self.incarnations.local,
             ..pb::Hello::default()
         };
@@ -431,11 +431,11 @@ impl Shared {
         target: Option<NodeId>,
         purpose: Purpose,
     ) -> Result<Box<dyn PeerStream>, HandshakeError> {
-        self.connect_with(address, target, (purpose, "")).await
+        self.connect_to_process(address, target, (purpose, "")).await
     }
 
-    /// Like [`Shared::connect`]. `purpose` also names the process to which a tunnel leads.
-    pub(super) async fn connect_with(
+    /// Like [`SharedLinkState::connect`]. `purpose` also names the process to which a tunnel leads.
+    pub(super) async fn connect_to_process(
         &self,
         address: &str,
         target: Option<NodeId>,
@@ -444,7 +444,7 @@ impl Shared {
         self.dial(address, target, purpose, &HandshakeLock::default()).await.map(|(conn, _)| conn)
     }
 
-    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share the lock
+    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share
     /// `handshake_lock`, so that only one at a time completes the handshake. This is needed because the other side
     /// closes older connections from this node when it accepts a new one.
     pub(super) async fn dial(
@@ -500,8 +500,8 @@ fn explain_connect_error(err: io::Error) -> io::Error {
     io::Error::new(err.kind(), text)
 }
 
-pub(super) fn lease_ms(settings: &LinkSettings) -> u64 {
-    millis(settings.lease)
+pub(super) fn raft_lease_ms(settings: &LinkSettings) -> u64 {
+    millis(settings.raft_lease)
 }
 
 /// Sets timeouts that end the connection when the other machine acknowledges nothing for a while, for example because

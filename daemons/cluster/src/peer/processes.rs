@@ -32,9 +32,9 @@ struct LocalProcesses {
     /// yet.
     lease_info: Option<LeaseInfo>,
     /// Gateways on other nodes to which this node delivers.
-    gateways: HashMap<u32, Incarnation>,
+    remote_gateways: HashMap<u32, Incarnation>,
     /// Last report of each process, by incarnation. It may arrive after the process has ended.
-    reports: HashMap<Incarnation, MetRequest>,
+    epoch_reports: HashMap<Incarnation, MetRequest>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,15 +46,15 @@ struct LeaseInfo {
 }
 
 /// Whether a row is a gateway that may have clients.
-pub(crate) fn is_gateway(row: &Instance) -> bool {
-    row.incarnation != 0 && row.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == Daemon::Gateway)
+pub(crate) fn is_gateway(instance: &Instance) -> bool {
+    instance.incarnation != 0 && instance.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == Daemon::Gateway)
 }
 
 impl LocalProcesses {
     /// Incarnation of this node's gateway. A node has only one gateway.
-    fn gateway(&self) -> Option<Incarnation> {
-        let mut rows = self.table.iter().flat_map(|table| &table.instances);
-        rows.find(|row| is_gateway(row) && row.pid != 0).map(|row| row.incarnation)
+    fn gateway_incarnation(&self) -> Option<Incarnation> {
+        let mut instances = self.table.iter().flat_map(|table| &table.instances);
+        instances.find(|instance| is_gateway(instance) && instance.pid != 0).map(|instance| instance.incarnation)
     }
 }
 
@@ -62,10 +62,11 @@ impl ProcessDirectory {
     /// Sets the table of processes of this node.
     pub fn set_table(&self, table: Table) {
         let mut local = self.local.lock();
-        let contains =
-            |table: &Table, incarnation: Incarnation| table.instances.iter().any(|row| row.incarnation == incarnation);
-        let LocalProcesses { table: previous, reports, .. } = &mut *local;
-        reports.retain(|incarnation, _| {
+        let contains = |table: &Table, incarnation: Incarnation| {
+            table.instances.iter().any(|instance| instance.incarnation == incarnation)
+        };
+        let LocalProcesses { table: previous, epoch_reports, .. } = &mut *local;
+        epoch_reports.retain(|incarnation, _| {
             contains(&table, *incarnation)
                 || !previous.as_ref().is_some_and(|previous| contains(previous, *incarnation))
         });
@@ -86,12 +87,12 @@ impl ProcessDirectory {
     }
 
     /// Records which tables of other nodes a process has applied.
-    pub fn record_report(&self, mut report: MetRequest) {
+    pub fn record_epoch_report(&self, mut report: MetRequest) {
         let mut local = self.local.lock();
-        let previous = local.reports.get(&report.incarnation).and_then(|previous| previous.losses);
+        let previous = local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses);
         // UNTIL 0.4: a gateway of an earlier release does not report `losses`.
         report.losses = report.losses.or(previous).or(local.lease_info.map(|lease_info| lease_info.session_losses));
-        local.reports.insert(report.incarnation, report);
+        local.epoch_reports.insert(report.incarnation, report);
         drop(local);
         self.local_changed.send_replace(());
     }
@@ -101,9 +102,9 @@ impl ProcessDirectory {
     /// A gateway is listed only if it started after the clients of this node were last declared lost. An older gateway
     /// is about to end. Until then it must get no new messages: its clients will later fetch only messages after their
     /// newest one, so they would never get the messages that they missed.
-    pub(super) fn fill_state(&self, state: State) -> State {
+    pub(super) fn add_processes_to(&self, state: State) -> State {
         let local = self.local.lock();
-        let (mut table, gateways) = (local.table.clone(), local.gateways.clone());
+        let (mut table, gateways) = (local.table.clone(), local.remote_gateways.clone());
         let (troubled_processes, troubles) = local.table.iter().flat_map(process_problems).unzip();
         let state = State { troubles, troubled_processes, ..state };
         let (Some(LeaseInfo { is_serving, session_losses }), Some(local_table)) = (local.lease_info, &mut table) else {
@@ -111,12 +112,12 @@ impl ProcessDirectory {
         };
         // After a restart of this daemon the gateway has to report `session_losses` again. Until then it is unknown
         // whether its clients were declared lost.
-        let gateway = local.gateway();
-        let gateway_report = gateway.and_then(|incarnation| local.reports.get(&incarnation));
+        let gateway = local.gateway_incarnation();
+        let gateway_report = gateway.and_then(|incarnation| local.epoch_reports.get(&incarnation));
         let starting = !is_serving && gateway.is_some() && gateway_report.is_none();
         let is_listed =
             starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
-        local_table.instances.retain(|row| is_listed || !is_gateway(row));
+        local_table.instances.retain(|instance| is_listed || !is_gateway(instance));
         let applied_epochs =
             gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
         State { table, losses: session_losses, met: applied_epochs, begins: starting, gateways, ..state }
@@ -124,23 +125,27 @@ impl ProcessDirectory {
 
     /// Records the gateways on other nodes to which this node now delivers.
     pub fn set_remote_gateways(&self, gateways: HashMap<u32, Incarnation>) {
-        let previous = std::mem::replace(&mut self.local.lock().gateways, gateways.clone());
+        let previous = std::mem::replace(&mut self.local.lock().remote_gateways, gateways.clone());
         if previous != gateways {
             self.local_changed.send_replace(());
         }
     }
 
     #[must_use]
-    pub fn gateway(&self) -> Option<Incarnation> {
-        self.local.lock().gateway()
+    pub fn gateway_incarnation(&self) -> Option<Incarnation> {
+        self.local.lock().gateway_incarnation()
     }
 
     /// Link socket of a process on this node.
     pub(super) fn socket_of(&self, process: &str) -> Option<PathBuf> {
         let local = self.local.lock();
-        let row =
-            local.table.as_ref()?.instances.iter().find(|row| row.name == process && !row.link_socket.is_empty())?;
-        Some(PathBuf::from(&row.link_socket))
+        let instance = local
+            .table
+            .as_ref()?
+            .instances
+            .iter()
+            .find(|instance| instance.name == process && !instance.link_socket.is_empty())?;
+        Some(PathBuf::from(&instance.link_socket))
     }
 
     /// Signals that another node has reported a change.
@@ -149,13 +154,13 @@ impl ProcessDirectory {
     }
 
     /// Signals when the other nodes should get our state at once.
-    pub(super) fn local_changed(&self) -> watch::Receiver<()> {
+    pub(super) fn subscribe_local(&self) -> watch::Receiver<()> {
         self.local_changed.subscribe()
     }
 
     /// Signals when another node has reported a change of its processes.
     #[must_use]
-    pub fn remote_changed(&self) -> watch::Receiver<()> {
+    pub fn subscribe_remote(&self) -> watch::Receiver<()> {
         self.remote_changed.subscribe()
     }
 }
@@ -169,15 +174,19 @@ mod tests {
     /// Returns what this node reports about its gateway: how often its clients were declared lost, its incarnation if
     /// it is listed, and whether the report is still provisional.
     fn summary(processes: &ProcessDirectory) -> (u64, Option<u64>, bool) {
-        let State { table, losses: session_losses, begins: starting, .. } = processes.fill_state(State::default());
-        let gateway_row = table.iter().flat_map(|table| &table.instances).find(|row| is_gateway(row));
-        (session_losses, gateway_row.map(|row| row.incarnation), starting)
+        let State { table, losses: session_losses, begins: starting, .. } =
+            processes.add_processes_to(State::default());
+        let gateway = table.iter().flat_map(|table| &table.instances).find(|instance| is_gateway(instance));
+        (session_losses, gateway.map(|instance| instance.incarnation), starting)
     }
 
     fn set_gateway(processes: &ProcessDirectory, incarnation: u64) {
-        let row = |name: &str, incarnation| Instance { name: name.into(), incarnation, pid: 5, ..Instance::default() };
-        processes
-            .set_table(Table { instances: vec![row("api@0", 5), row("gateway@0", incarnation)], ..Table::default() });
+        let instance =
+            |name: &str, incarnation| Instance { name: name.into(), incarnation, pid: 5, ..Instance::default() };
+        processes.set_table(Table {
+            instances: vec![instance("api@0", 5), instance("gateway@0", incarnation)],
+            ..Table::default()
+        });
     }
 
     fn set_lease(processes: &ProcessDirectory, serving_node: u16, session_losses: u32) {
@@ -185,7 +194,7 @@ mod tests {
     }
 
     fn send_report(processes: &ProcessDirectory, incarnation: u64, session_losses: Option<u64>) {
-        processes.record_report(MetRequest {
+        processes.record_epoch_report(MetRequest {
             instance: "gateway@0".into(),
             incarnation,
             losses: session_losses,

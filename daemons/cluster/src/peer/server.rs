@@ -17,30 +17,30 @@ use wk_raft::{Groups, NetworkError, Replies, RpcKind};
 use wk_types::NodeId;
 
 use super::address_book::observed_address;
-use super::frame::{self, APPEND, Frame, JOIN, PROPOSE, REFUSAL_BITS, RESPONSE_BIT, STATE};
-use super::links::Shared;
+use super::frame::{self, Frame, KIND_APPEND, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS, RESPONSE_BIT};
+use super::links::SharedLinkState;
 use super::tls::PeerStream;
 use crate::limits::{APPENDS_IN_FLIGHT_MAX, PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, PEER_QUEUE_FRAMES_MAX};
 
 /// Answers a node until its connection ends. Requests in flight are then dropped.
 pub(super) async fn run(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedLinkState>,
     node: NodeId,
     ip: IpAddr,
     purpose: Purpose,
     conn: Box<dyn PeerStream>,
 ) -> std::io::Result<()> {
     let (reader, writer) = tokio::io::split(conn);
-    let (frame_tx, frames) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
+    let (frame_tx, frame_rx) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
     let server = ServerConn { shared, node, ip, frame_tx, append_streams: HashMap::new(), tasks: JoinSet::new() };
     tokio::select! {
-        result = frame::write_loop(frames, writer) => result,
+        result = frame::write_loop(frame_rx, writer) => result,
         result = server.read_requests(reader, purpose) => result,
     }
 }
 
 struct ServerConn<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<SharedLinkState>,
     node: NodeId,
     ip: IpAddr,
     frame_tx: mpsc::Sender<Frame>,
@@ -61,18 +61,18 @@ impl ServerConn<'_> {
             };
             while self.tasks.try_join_next().is_some() {}
             let is_allowed = match purpose {
-                Purpose::Peer => frame.kind != JOIN,
-                Purpose::Join => frame.kind == JOIN,
-                // Handled in [`super::copy`] and [`super::tunnel`].
+                Purpose::Peer => frame.kind != KIND_JOIN,
+                Purpose::Join => frame.kind == KIND_JOIN,
+                // Handled in [`super::snapshot`] and [`super::tunnel`].
                 Purpose::Copy | Purpose::Tunnel | Purpose::Unspecified => false,
             };
             match (frame.kind, RpcKind::from_byte(frame.kind)) {
                 _ if !is_allowed => self.refuse(frame).await,
-                (STATE, _) => self.on_state(&frame.body),
-                (APPEND, _) => self.on_append(frame).await,
-                (JOIN, _) => self.on_join(frame),
-                (PROPOSE, _) => self.on_propose(frame),
-                (_, Some(kind)) => self.on_call(kind, frame),
+                (KIND_STATE, _) => self.on_state(&frame.body),
+                (KIND_APPEND, _) => self.on_append(frame).await,
+                (KIND_JOIN, _) => self.on_join(frame),
+                (KIND_PROPOSE, _) => self.on_propose(frame),
+                (_, Some(kind)) => self.on_raft_rpc(kind, frame),
                 (_, None) => self.refuse(frame).await,
             }
         }
@@ -83,9 +83,9 @@ impl ServerConn<'_> {
         if let Ok(state) = pb::State::decode(body.as_ref()) {
             self.record_addresses(&state.address);
             for (node, address) in &state.reached {
-                let subject = NodeId(u16::try_from(*node).unwrap_or(0));
-                if subject != self.shared.settings.node {
-                    self.shared.record_reported_address(subject, address.clone());
+                let reported_node = NodeId(u16::try_from(*node).unwrap_or(0));
+                if reported_node != self.shared.settings.node {
+                    self.shared.record_reported_address(reported_node, address.clone());
                 }
             }
             let changed = self.shared.tracker.lock().record_message(
@@ -138,10 +138,10 @@ impl ServerConn<'_> {
         drop(sender.try_send(frame.body));
     }
 
-    fn on_call(&mut self, kind: RpcKind, frame: Frame) {
+    fn on_raft_rpc(&mut self, kind: RpcKind, frame: Frame) {
         let (groups, frame_tx) = (self.shared.groups(), self.frame_tx.clone());
         self.tasks.spawn(async move {
-            let response = serve_call(groups, kind, &frame).await;
+            let response = serve_raft_rpc(groups, kind, &frame).await;
             // The error is ignored: it means that the connection has ended.
             drop(frame_tx.send(response_frame(&frame, response)).await);
         });
@@ -173,7 +173,7 @@ impl ServerConn<'_> {
     }
 }
 
-async fn serve_call(groups: Option<Groups>, kind: RpcKind, frame: &Frame) -> Result<Bytes, NetworkError> {
+async fn serve_raft_rpc(groups: Option<Groups>, kind: RpcKind, frame: &Frame) -> Result<Bytes, NetworkError> {
     groups.ok_or(NetworkError::Refused)?.serve(frame.group, kind, frame.body.clone()).await
 }
 

@@ -17,8 +17,8 @@ use wk_proto::peer::v1::Purpose;
 use wk_raft::{Frames, GroupId, NetworkError};
 use wk_types::NodeId;
 
-use super::frame::{self, Frame, REFUSAL_BITS, SNAPSHOT};
-use super::links::Shared;
+use super::frame::{self, Frame, KIND_SNAPSHOT, REFUSAL_BITS};
+use super::links::SharedLinkState;
 use super::server::response_frame;
 use super::tls::PeerStream;
 use crate::limits::{
@@ -59,7 +59,7 @@ impl SnapshotLimiter {
 }
 
 /// Whether a node has announced that it accepts no snapshots now.
-fn refuses_snapshots(shared: &Shared, target: NodeId) -> bool {
+fn refuses_snapshots(shared: &SharedLinkState, target: NodeId) -> bool {
     let status = shared.tracker.lock().peer_status(std::time::Instant::now(), target);
     status.last_state.is_some_and(|state| !state.refuses_copies.is_empty())
 }
@@ -67,7 +67,7 @@ fn refuses_snapshots(shared: &Shared, target: NodeId) -> bool {
 /// Sends a snapshot. If too many others are in progress, it fails soon, and a later attempt sends newer rows. Waiting
 /// longer would prevent old log entries from being purged.
 pub(super) async fn send(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedLinkState>,
     target: NodeId,
     group: GroupId,
     mut frames: Frames,
@@ -88,7 +88,7 @@ pub(super) async fn send(
             shared.snapshot_limiter.throttle(body.len()).await;
             bytes += body.len();
             let is_last = body.is_empty();
-            frame::write(&mut writer, &Frame { kind: SNAPSHOT, stream_id: 0, group, body }).await?;
+            frame::write(&mut writer, &Frame { kind: KIND_SNAPSHOT, stream_id: 0, group, body }).await?;
             if is_last {
                 writer.flush().await?;
                 // The answer comes when the other node has installed the snapshot.
@@ -106,13 +106,13 @@ pub(super) async fn send(
         tracing::debug!(node = %target, group = group.0, "a snapshot of a group was refused");
         return Err(NetworkError::Unreachable);
     }
-    tracing::info!(node = %target, group = group.0, bytes, took = ?started.elapsed(), "received a snapshot of a group");
+    tracing::info!(node = %target, group = group.0, bytes, took = ?started.elapsed(), "sent a snapshot of a group");
     Ok(response.body)
 }
 
 /// Returns when a node has been silent for too long. An open connection is no proof of life, because it stays open
 /// while a process hangs.
-async fn wait_for_silence(shared: &Shared, node: NodeId) {
+async fn wait_for_silence(shared: &SharedLinkState, node: NodeId) {
     loop {
         sleep(LIVENESS_POLL_INTERVAL).await;
         let status = shared.tracker.lock().peer_status(std::time::Instant::now(), node);
@@ -123,11 +123,11 @@ async fn wait_for_silence(shared: &Shared, node: NodeId) {
 }
 
 /// Receives a snapshot on a connection, and answers it.
-pub(super) async fn receive(shared: &Arc<Shared>, conn: Box<dyn PeerStream>) -> std::io::Result<()> {
+pub(super) async fn receive(shared: &Arc<SharedLinkState>, conn: Box<dyn PeerStream>) -> std::io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(conn);
     let first = frame::read(&mut reader, PEER_FRAME_BYTES_MAX).await?;
     let request = Frame { body: Bytes::new(), ..first.clone() };
-    let response = match shared.groups().filter(|_| first.kind == SNAPSHOT) {
+    let response = match shared.groups().filter(|_| first.kind == KIND_SNAPSHOT) {
         Some(groups) => {
             let frames = stream::unfold((reader, Some(first)), |(mut reader, first)| async move {
                 let frame = match first {

@@ -12,7 +12,7 @@ use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
 use super::processes::is_gateway;
-use crate::limits::FIRST_STATE_TIMEOUT;
+use crate::limits::FIRST_PEER_STATE_TIMEOUT;
 
 /// Number of sent messages whose send time is remembered. This covers the last few seconds.
 const SENT_HISTORY_MAX: usize = 64;
@@ -21,7 +21,7 @@ const SENT_HISTORY_MAX: usize = 64;
 #[derive(Debug, Clone)]
 struct PeerRecord {
     last_state: pb::State,
-    /// When `said` arrived.
+    /// When `last_state` arrived.
     received_at: Instant,
     /// How much the clock of the other node is ahead of ours. Unit: ms.
     clock_offset_ms: i64,
@@ -49,7 +49,7 @@ impl PeerRecord {
 
     /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
     /// yet.
-    fn restart(&self, next: &pb::State) -> Option<Restart> {
+    fn detect_restart(&self, next: &pb::State) -> Option<Restart> {
         // UNTIL 0.4: a cluster daemon of an earlier release does not send `life`, and starts its message numbers at 1.
         let is_restarted =
             next.life != self.last_state.life || (next.life == 0 && next.number < self.last_state.number);
@@ -66,10 +66,12 @@ impl PeerRecord {
 /// before, because no other gateway can have clients yet.
 fn merge_after_restart(previous: &pb::State, message: pb::State) -> pb::State {
     let was_listed = |incarnation| {
-        previous.table.iter().flat_map(|table| &table.instances).any(|row| row.incarnation == incarnation)
+        previous.table.iter().flat_map(|table| &table.instances).any(|instance| instance.incarnation == incarnation)
     };
     let mut table = message.table.or_else(|| previous.table.clone());
-    table.iter_mut().for_each(|table| table.instances.retain(|row| !is_gateway(row) || was_listed(row.incarnation)));
+    table
+        .iter_mut()
+        .for_each(|table| table.instances.retain(|instance| !is_gateway(instance) || was_listed(instance.incarnation)));
     pb::State { table, losses: previous.losses, met: previous.met.clone(), begins: previous.begins, ..message }
 }
 
@@ -95,16 +97,16 @@ pub struct PeerStatus {
 impl PeerStatus {
     /// Whether the node is alive, and may still be connecting to this process, which started `uptime` ago.
     pub fn is_connecting(&self, uptime: Duration) -> bool {
-        self.silence.is_none() && self.is_connected && uptime < FIRST_STATE_TIMEOUT
+        self.silence.is_none() && self.is_connected && uptime < FIRST_PEER_STATE_TIMEOUT
     }
 }
 
 /// States of all other nodes, as this node knows them.
 #[derive(Debug, Default)]
 pub struct PeerTracker {
-    seq: u64,
+    last_sent_seq: u64,
     /// Numbers of our newest messages, with the times when they were sent.
-    sent: VecDeque<(u64, Instant)>,
+    send_times: VecDeque<(u64, Instant)>,
     peers: BTreeMap<NodeId, PeerRecord>,
     connect_errors: BTreeMap<NodeId, String>,
     /// Length of the absence that this node announces. 0: none. Unit: ms.
@@ -115,21 +117,21 @@ impl PeerTracker {
     /// `incarnation`: random number of this process. It determines the first message number, so that confirmations for
     /// an earlier process do not count.
     pub fn for_incarnation(incarnation: u64) -> Self {
-        Self { seq: incarnation >> 16, ..Self::default() }
+        Self { last_sent_seq: incarnation >> 16, ..Self::default() }
     }
 
     /// Creates the next message about this node. `local_state` supplies all fields that this module does not track.
     pub fn next_message(&mut self, now: Instant, local_state: pb::State) -> pb::State {
-        self.seq += 1;
-        self.sent.push_back((self.seq, now));
-        if self.sent.len() > SENT_HISTORY_MAX {
-            self.sent.pop_front();
+        self.last_sent_seq += 1;
+        self.send_times.push_back((self.last_sent_seq, now));
+        if self.send_times.len() > SENT_HISTORY_MAX {
+            self.send_times.pop_front();
         }
         let acks = self.peers.iter().map(|(node, peer)| (u32::from(node.0), peer.last_state.number)).collect();
         let connect_errors =
             self.connect_errors.iter().map(|(node, reason)| (u32::from(node.0), reason.clone())).collect();
         pb::State {
-            number: self.seq,
+            number: self.last_sent_seq,
             heard: acks,
             unreached: connect_errors,
             back_within_ms: self.absence_ms,
@@ -148,9 +150,9 @@ impl PeerTracker {
         message: pb::State,
     ) -> bool {
         let acked_seq = message.heard.get(&u32::from(local_id.0)).copied().unwrap_or(0);
-        let acked_at = self.sent.iter().find(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
+        let acked_at = self.send_times.iter().find(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
-        let restart = previous.and_then(|peer| peer.restart(&message));
+        let restart = previous.and_then(|peer| peer.detect_restart(&message));
         // Keep the newest confirmation.
         let acked_at = acked_at.max(previous.and_then(|peer| peer.acked_at));
         let message = match previous {
@@ -279,12 +281,15 @@ mod tests {
         let node = NodeId(3);
         let now = Instant::now();
         let table = |gateway| {
-            let row = |name: &str, incarnation| Instance { name: name.into(), incarnation, ..Instance::default() };
-            Some(Table { instances: vec![row("api@0", gateway), row("gateway@0", gateway)], ..Table::default() })
+            let instance = |name: &str, incarnation| Instance { name: name.into(), incarnation, ..Instance::default() };
+            Some(Table {
+                instances: vec![instance("api@0", gateway), instance("gateway@0", gateway)],
+                ..Table::default()
+            })
         };
         let incarnations = |tracker: &PeerTracker| {
             let table = tracker.peer_status(now, node).last_state.and_then(|message| message.table).unwrap_or_default();
-            table.instances.iter().map(|row| row.incarnation).collect::<Vec<_>>()
+            table.instances.iter().map(|instance| instance.incarnation).collect::<Vec<_>>()
         };
         let mut receive = |message: pb::State| {
             let changed = tracker.record_message(now, NodeId(1), 0, node, message);
@@ -306,7 +311,7 @@ mod tests {
     fn restart_time_counts_from_last_message_until_ready() {
         let (node, started) = (NodeId(3), Instant::now());
         // In the first run, restarts are detected only by message numbers, as with an earlier release. In the second
-        // run, each process has its own `process`.
+        // run, each process has its own incarnation.
         for incarnations in [[0, 0, 0], [7, 5, 9]] {
             let mut tracker = PeerTracker::default();
             let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {

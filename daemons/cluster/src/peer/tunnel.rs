@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use wk_proto::peer::v1::Purpose;
 use wk_types::{InstanceName, NodeId};
 
-use super::links::Shared;
+use super::links::SharedLinkState;
 use super::tls::PeerStream;
 use crate::limits::{TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
 
@@ -80,7 +80,10 @@ impl Tunnels {
 }
 
 /// Opens all wanted sockets that are missing, and closes the others.
-pub(super) fn sync_sockets(shared: &Arc<Shared>, desired: HashMap<RemoteProcessId, PathBuf>) -> io::Result<()> {
+pub(super) fn sync_sockets(
+    shared: &Arc<SharedLinkState>,
+    desired: HashMap<RemoteProcessId, PathBuf>,
+) -> io::Result<()> {
     let tunnels = &shared.tunnels;
     let mut sockets = tunnels.sockets.lock();
     sockets.retain(|target, socket| desired.get(target) == Some(&socket.path));
@@ -100,22 +103,22 @@ pub(super) fn sync_sockets(shared: &Arc<Shared>, desired: HashMap<RemoteProcessI
     Ok(())
 }
 
-async fn accept_loop(shared: Arc<Shared>, target: RemoteProcessId, listener: UnixListener) {
+async fn accept_loop(shared: Arc<SharedLinkState>, target: RemoteProcessId, listener: UnixListener) {
     let listener = match tokio::net::UnixListener::from_std(listener) {
         Ok(listener) => listener,
         Err(err) => return tracing::error!(%err, "a tunnel cannot be used"),
     };
-    let mut incoming = Box::pin(wk_rpc::serve::accept_allowed(listener));
+    let mut incoming = Box::pin(wk_rpc::serve::accept_allowed_peers(listener));
     // If all connections of a burst began their handshakes at once, the other node would abort most of them.
-    let handshakes = Arc::new(Semaphore::new(TUNNEL_HANDSHAKES_MAX));
-    while let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await
-        && let Some(Ok(local)) = incoming.next().await
+    let handshake_permits = Arc::new(Semaphore::new(TUNNEL_HANDSHAKES_MAX));
+    while let Ok(handshake_permit) = Arc::clone(&handshake_permits).acquire_owned().await
+        && let Some(Ok(local_conn)) = incoming.next().await
     {
         // If there are too many tunnels, the connection is dropped, and the client dials again.
         let Ok(permit) = Arc::clone(&shared.tunnels.permits).try_acquire_owned() else { continue };
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
-            let result = forward_outbound(&shared, target, local, handshake).await;
+            let result = forward_outbound(&shared, target, local_conn, handshake_permit).await;
             tracing::debug!(node = %target.0, process = %target.1, ?result, "a tunnel has ended");
             drop(permit);
         });
@@ -124,16 +127,16 @@ async fn accept_loop(shared: Arc<Shared>, target: RemoteProcessId, listener: Uni
 
 /// Forwards one local connection to the other node.
 async fn forward_outbound(
-    shared: &Shared,
+    shared: &SharedLinkState,
     (node, process): RemoteProcessId,
-    mut local: UnixStream,
-    handshake: OwnedSemaphorePermit,
+    mut local_conn: UnixStream,
+    handshake_permit: OwnedSemaphorePermit,
 ) -> io::Result<(u64, u64)> {
     let address = shared.address_of(node).ok_or(io::ErrorKind::HostUnreachable)?;
-    let conn = shared.connect_with(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
-    drop(handshake);
+    let conn = shared.connect_to_process(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
+    drop(handshake_permit);
     let mut conn = conn.map_err(io::Error::other)?;
-    copy_bidirectional_with_sizes(&mut local, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
+    copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
 }
 
 /// Moves a socket to the runtime of the calling thread.
@@ -144,7 +147,7 @@ pub(super) fn move_to_current_runtime(socket: &mut TcpStream) -> io::Result<()> 
 }
 
 /// Forwards a connection of another node to a process on this node.
-pub(super) fn forward_inbound(shared: &Arc<Shared>, process: &str, mut conn: Box<dyn PeerStream>) {
+pub(super) fn forward_inbound(shared: &Arc<SharedLinkState>, process: &str, mut conn: Box<dyn PeerStream>) {
     let (Some(socket), Ok(permit)) =
         (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.permits).try_acquire_owned())
     else {
@@ -154,8 +157,8 @@ pub(super) fn forward_inbound(shared: &Arc<Shared>, process: &str, mut conn: Box
     shared.tunnels.runtime.spawn(async move {
         let forwarding = async {
             move_to_current_runtime(conn.socket())?;
-            let mut local = UnixStream::connect(socket).await?;
-            copy_bidirectional_with_sizes(&mut local, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
+            let mut local_conn = UnixStream::connect(socket).await?;
+            copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
         };
         let result = forwarding.await;
         tracing::debug!(process, ?result, "a tunnel of another node has ended");

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wk_config::{ByteSize, Exact, Retention};
+use wk_config::{ByteSize, KeepZero, Retention};
 use wk_proto::cluster::v1 as pb;
 
 /// Limits of a channel. `None`: not set, so the more general setting applies; 0: no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Limits {
+pub struct RetentionLimits {
     /// Messages that were stored longer ago are removed. Unit: s.
     pub age_s: Option<u64>,
     /// Number of newest messages that are kept.
@@ -17,7 +17,7 @@ pub struct Limits {
     pub bytes: Option<u64>,
 }
 
-impl Limits {
+impl RetentionLimits {
     /// Fills limits that are not set with those of `fallback`.
     #[must_use]
     pub fn or(self, fallback: Self) -> Self {
@@ -34,14 +34,14 @@ impl Limits {
     }
 }
 
-impl From<pb::RetentionRow> for Limits {
+impl From<pb::RetentionRow> for RetentionLimits {
     fn from(row: pb::RetentionRow) -> Self {
         Self { age_s: row.max_age_s, count: row.max_count, bytes: row.max_bytes }
     }
 }
 
-impl From<Limits> for pb::RetentionRow {
-    fn from(limits: Limits) -> Self {
+impl From<RetentionLimits> for pb::RetentionRow {
+    fn from(limits: RetentionLimits) -> Self {
         Self { max_age_s: limits.age_s, max_count: limits.count, max_bytes: limits.bytes }
     }
 }
@@ -50,13 +50,13 @@ impl From<Limits> for pb::RetentionRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetentionSettings {
     /// Limits of every channel.
-    pub global: Limits,
+    pub global: RetentionLimits,
     /// Limits of channels of a type.
-    pub by_type: BTreeMap<u8, Limits>,
+    pub by_type: BTreeMap<u8, RetentionLimits>,
     /// Limit for the size of all messages in files. 0: no limit. Unit: bytes.
     pub total_bytes_max: u64,
     /// Limits never remove messages younger than this, because senders may still resend them. One hour, except in
-    /// tests. The channels are checked six times in this period, or 60 times while `total_bytes` is exceeded.
+    /// tests. The channels are checked six times in this period, or 60 times while `total_bytes_max` is exceeded.
     pub min_age: Duration,
     /// A temporary channel that was not used for this time is removed with all its rows.
     pub temp_channel_ttl: Duration,
@@ -72,7 +72,9 @@ impl Default for RetentionSettings {
 impl RetentionSettings {
     /// Takes the settings from a configuration.
     pub fn from_config(config: &Retention) -> Self {
-        let limits = |age: Option<Exact<Duration>>, count: Option<Exact<u64>>, bytes: Option<Exact<ByteSize>>| Limits {
+        let limits = |age: Option<KeepZero<Duration>>,
+                      count: Option<KeepZero<u64>>,
+                      bytes: Option<KeepZero<ByteSize>>| RetentionLimits {
             age_s: age.map(|age| age.0.as_secs()),
             count: count.map(|count| count.0),
             bytes: bytes.map(|bytes| bytes.0.0),
@@ -82,7 +84,12 @@ impl RetentionSettings {
         };
         Self {
             global: limits(config.max_age, config.max_count, config.max_bytes),
-            by_type: config.types.iter().map(type_limits).filter(|(_, limits)| *limits != Limits::default()).collect(),
+            by_type: config
+                .types
+                .iter()
+                .map(type_limits)
+                .filter(|(_, limits)| *limits != RetentionLimits::default())
+                .collect(),
             total_bytes_max: config.total_bytes.map_or(0, |bytes| bytes.0.0),
             min_age: Duration::from_secs(3600),
             temp_channel_ttl: Duration::from_secs(30 * 86_400),
@@ -95,17 +102,17 @@ impl RetentionSettings {
     }
 
     /// Limits of a channel. `overrides`: limits that were set for this channel alone.
-    pub fn limits_for(&self, channel_type: u8, overrides: Option<Limits>) -> Limits {
+    pub fn limits_for(&self, channel_type: u8, overrides: Option<RetentionLimits>) -> RetentionLimits {
         let type_limits = self.by_type.get(&channel_type).copied().unwrap_or_default();
         overrides.unwrap_or_default().or(type_limits).or(self.global)
     }
 
     /// Whether a channel keeps everything because its own settings, or those of its type, say so. Then the general
-    /// limits do not apply, and the channel does not count for `total_bytes`. `overrides`: limits that were set for
+    /// limits do not apply, and the channel does not count for `total_bytes_max`. `overrides`: limits that were set for
     /// this channel alone.
-    pub fn is_exempt(&self, channel_type: u8, overrides: Option<Limits>) -> bool {
+    pub fn is_exempt(&self, channel_type: u8, overrides: Option<RetentionLimits>) -> bool {
         let explicit = overrides.unwrap_or_default().or(self.by_type.get(&channel_type).copied().unwrap_or_default());
-        explicit != Limits::default() && self.limits_for(channel_type, overrides).is_unlimited()
+        explicit != RetentionLimits::default() && self.limits_for(channel_type, overrides).is_unlimited()
     }
 
     /// Channel types for which every channel has to be checked. `None`: all types.
@@ -129,17 +136,24 @@ mod tests {
 
     #[test]
     fn most_specific_limit_wins() {
-        let mut config = Retention { max_age: Some(Exact(Duration::from_secs(90 * 86_400))), ..Retention::default() };
-        config.types.group.max_count = Some(Exact(1000));
-        config.types.live.max_age = Some(Exact(Duration::ZERO));
+        let mut config =
+            Retention { max_age: Some(KeepZero(Duration::from_secs(90 * 86_400))), ..Retention::default() };
+        config.types.group.max_count = Some(KeepZero(1000));
+        config.types.live.max_age = Some(KeepZero(Duration::ZERO));
         let settings = RetentionSettings::from_config(&config);
-        assert_eq!(settings.limits_for(1, None), Limits { age_s: Some(7_776_000), ..Limits::default() });
-        assert_eq!(settings.limits_for(2, None), Limits { age_s: Some(7_776_000), count: Some(1000), bytes: None });
+        assert_eq!(
+            settings.limits_for(1, None),
+            RetentionLimits { age_s: Some(7_776_000), ..RetentionLimits::default() }
+        );
+        assert_eq!(
+            settings.limits_for(2, None),
+            RetentionLimits { age_s: Some(7_776_000), count: Some(1000), bytes: None }
+        );
         assert!(settings.limits_for(9, None).is_unlimited(), "0 disables a limit");
-        let overrides = Limits { count: Some(0), bytes: Some(5), age_s: None };
+        let overrides = RetentionLimits { count: Some(0), bytes: Some(5), age_s: None };
         assert_eq!(
             settings.limits_for(2, Some(overrides)),
-            Limits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) }
+            RetentionLimits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) }
         );
         assert_eq!(settings.limited_types(), None);
         config.max_age = None;
@@ -149,17 +163,17 @@ mod tests {
 
     #[test]
     fn only_explicitly_unlimited_channels_are_exempt() {
-        let zeros = Some(Limits { age_s: Some(0), count: Some(0), bytes: Some(0) });
-        let mut config = Retention { max_age: Some(Exact(Duration::from_secs(90))), ..Retention::default() };
-        config.types.live.max_age = Some(Exact(Duration::ZERO));
+        let zeros = Some(RetentionLimits { age_s: Some(0), count: Some(0), bytes: Some(0) });
+        let mut config = Retention { max_age: Some(KeepZero(Duration::from_secs(90))), ..Retention::default() };
+        config.types.live.max_age = Some(KeepZero(Duration::ZERO));
         let settings = RetentionSettings::from_config(&config);
         assert!(settings.is_exempt(2, zeros) && settings.is_exempt(9, None));
         assert!(
             !settings.is_exempt(2, None)
-                && !settings.is_exempt(9, Some(Limits { count: Some(5), ..Limits::default() }))
+                && !settings.is_exempt(9, Some(RetentionLimits { count: Some(5), ..RetentionLimits::default() }))
         );
         assert!(
-            !settings.is_exempt(2, Some(Limits { count: Some(0), ..Limits::default() })),
+            !settings.is_exempt(2, Some(RetentionLimits { count: Some(0), ..RetentionLimits::default() })),
             "the age still limits it"
         );
         assert!(!RetentionSettings::default().is_exempt(2, None), "no explicit setting");

@@ -7,10 +7,10 @@ use wk_link::record::decode_row;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::Bucket;
-use wk_types::channel::{CMD_SUFFIX, base_id};
+use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 use wk_types::message_ids::time_ms;
 
-use super::limits::{Limits, RetentionSettings};
+use super::limits::{RetentionLimits, RetentionSettings};
 use super::streams;
 use crate::browse::{MessageLog, decode_channel, decode_message};
 use crate::channel::command::Trim;
@@ -80,24 +80,24 @@ impl PlannedTrim {
 
 /// Settings of one sweep through the channels.
 #[derive(Debug, Clone)]
-pub struct Planner {
+pub struct TrimPlanner {
     pub settings: RetentionSettings,
     /// Additional age limit for all channels. Set only while the limit for the total size of messages is exceeded.
     /// Unit: s.
-    pub forced_age_s: Option<u64>,
+    pub forced_age_limit_s: Option<u64>,
     /// Current time. Unit: s since 1970.
     pub now_s: i64,
     /// Only messages that were stored before this second may be removed.
     pub cutoff_s: i64,
 }
 
-impl Planner {
+impl TrimPlanner {
     /// Finds the messages over a limit in one bucket.
     pub fn plan_bucket(&self, db: &DataDb, bucket: Bucket) -> Result<Vec<PlannedTrim>, StoreError> {
         let overrides = load_overrides(db, bucket)?;
         let bucket_prefix = vec![bucket.index().to_be_bytes().to_vec()];
-        let type_prefix = |kind: u8| store_keys::chan(bucket, kind, &[]);
-        let types = if self.forced_age_s.is_some() { None } else { self.settings.limited_types() };
+        let type_prefix = |channel_type: u8| store_keys::chan(bucket, channel_type, &[]);
+        let types = if self.forced_age_limit_s.is_some() { None } else { self.settings.limited_types() };
         let prefixes = types.as_ref().map_or(bucket_prefix, |types| types.iter().copied().map(type_prefix).collect());
         let (mut trims, mut outcome) = (Vec::new(), Ok(()));
         let mut visit = |key: &[u8], value: &[u8]| {
@@ -110,10 +110,12 @@ impl Planner {
             db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, &mut visit)?;
         }
         // Also check channels that have their own limits although their type has no limit.
-        for (kind, id) in overrides.keys().filter(|(kind, _)| types.as_ref().is_some_and(|types| !types.contains(kind)))
+        for (channel_type, id) in overrides
+            .keys()
+            .filter(|(channel_type, _)| types.as_ref().is_some_and(|types| !types.contains(channel_type)))
         {
             for id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
-                let key = store_keys::chan(bucket, *kind, id.as_bytes());
+                let key = store_keys::chan(bucket, *channel_type, id.as_bytes());
                 if let Some(value) = db.get(Cf::Chan, &key)? {
                     visit(&key, &value);
                 }
@@ -130,12 +132,12 @@ impl Planner {
         overrides: &LimitOverrides,
     ) -> Result<Option<PlannedTrim>, StoreError> {
         let (bucket, row, channel) = decode_channel(key, value)?;
-        let kind = u8::try_from(channel.r#type).unwrap_or(0);
-        let overrides = overrides.get(&(kind, base_id(&channel.id).to_owned())).copied();
-        if row.claimed || self.settings.is_exempt(kind, overrides) {
+        let channel_type = u8::try_from(channel.r#type).unwrap_or(0);
+        let overrides = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
+        if row.claimed_by_import || self.settings.is_exempt(channel_type, overrides) {
             return Ok(None);
         }
-        let limits = self.settings.limits_for(kind, overrides);
+        let limits = self.settings.limits_for(channel_type, overrides);
         let message_log = MessageLog { db, bucket, row };
         let first_retained = self.first_retained_seq(&message_log, limits)?;
         if first_retained <= row.first_seq {
@@ -151,19 +153,19 @@ impl Planner {
     }
 
     /// Sequence number of the first message that the limits keep.
-    fn first_retained_seq(&self, message_log: &MessageLog<'_>, limits: Limits) -> Result<u64, StoreError> {
-        let (row, active) = (&message_log.row, |limit: Option<u64>| limit.filter(|limit| *limit > 0));
+    fn first_retained_seq(&self, message_log: &MessageLog<'_>, limits: RetentionLimits) -> Result<u64, StoreError> {
+        let (row, non_zero) = (&message_log.row, |limit: Option<u64>| limit.filter(|limit| *limit > 0));
         let mut first_seq = row.first_seq;
-        if let Some(count) = active(limits.count) {
-            first_seq = first_seq.max(tombstones::first_of_newest(message_log.db, message_log.bucket, row, count)?);
+        if let Some(count) = non_zero(limits.count) {
+            first_seq = first_seq.max(tombstones::first_seq_of_newest(message_log.db, message_log.bucket, row, count)?);
         }
-        if let Some(age_s) = active(limits.age_s).into_iter().chain(self.forced_age_s).min() {
+        if let Some(age_s) = non_zero(limits.age_s).into_iter().chain(self.forced_age_limit_s).min() {
             let cutoff_s = self.now_s.saturating_sub_unsigned(age_s);
             if i64::from(row.first_time_s) < cutoff_s {
                 first_seq = first_seq.max(first_seq_not_before(message_log, cutoff_s)?);
             }
         }
-        if let Some(bytes) = active(limits.bytes) {
+        if let Some(bytes) = non_zero(limits.bytes) {
             first_seq = first_seq.max(first_seq_within_bytes(message_log, first_seq, bytes));
         }
         Ok(first_seq)
@@ -215,7 +217,7 @@ fn first_seq_within_bytes(message_log: &MessageLog<'_>, first_seq: u64, bytes: u
 }
 
 /// Limits that were set for single channels, by type and id.
-pub(super) type LimitOverrides = BTreeMap<(u8, String), Limits>;
+pub(super) type LimitOverrides = BTreeMap<(u8, String), RetentionLimits>;
 
 /// Reads the limits of single channels in a bucket.
 pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrides, StoreError> {
@@ -224,8 +226,8 @@ pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrid
     db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         let row_key = keys::decode_row_key(key.get(prefix.len()..).unwrap_or_default());
         match (row_key, pb::RetentionRow::decode(value)) {
-            (Some((id, kind)), Ok(row)) => {
-                overrides.insert((u8::try_from(kind).unwrap_or(0), id.to_owned()), row.into());
+            (Some((id, channel_type)), Ok(row)) => {
+                overrides.insert((u8::try_from(channel_type).unwrap_or(0), id.to_owned()), row.into());
             }
             _ => outcome = Err(StoreError::Malformed { what: "row with the limits of a channel" }),
         }
@@ -241,14 +243,14 @@ pub fn exempt_bytes(db: &DataDb, settings: &RetentionSettings) -> Result<u64, St
         let (overrides, prefix) = (load_overrides(db, bucket)?, bucket.index().to_be_bytes());
         let exempt_size = |key: &[u8], value: &[u8]| {
             let (bucket, row, channel) = decode_channel(key, value)?;
-            let kind = u8::try_from(channel.r#type).unwrap_or(0);
-            let overrides = overrides.get(&(kind, base_id(&channel.id).to_owned())).copied();
-            let is_exempt = row.claimed || settings.is_exempt(kind, overrides);
+            let channel_type = u8::try_from(channel.r#type).unwrap_or(0);
+            let overrides = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
+            let is_exempt = row.claimed_by_import || settings.is_exempt(channel_type, overrides);
             if is_exempt { bytes_below(&MessageLog { db, bucket, row }, row.last_seq + 1) } else { Ok(0) }
         };
         db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
             match exempt_size(key, value) {
-                Ok(exempt_size) => bytes += exempt_size,
+                Ok(size) => bytes += size,
                 Err(error) => outcome = Err(error),
             }
             outcome.is_ok()

@@ -28,7 +28,7 @@ struct Shared {
     /// Estimated space that is still to be freed, by bucket. Unit: bytes.
     garbage_bytes: Mutex<BTreeMap<Bucket, u64>>,
     wake: Notify,
-    gauge: IntGauge,
+    garbage_gauge: IntGauge,
     rewritten_bytes: IntCounter,
 }
 
@@ -50,10 +50,10 @@ impl BucketRange {
 }
 
 impl Reclaimer {
-    /// Creates a tracker without removed data. `gauge` shows the space to free, `rewritten_bytes` counts rewritten
-    /// bytes.
-    pub fn new(gauge: IntGauge, rewritten_bytes: IntCounter) -> Self {
-        Self(Arc::new(Shared { garbage_bytes: Mutex::default(), wake: Notify::new(), gauge, rewritten_bytes }))
+    /// Creates a tracker without removed data. `garbage_gauge` shows the space to free, `rewritten_bytes` counts
+    /// rewritten bytes.
+    pub fn new(garbage_gauge: IntGauge, rewritten_bytes: IntCounter) -> Self {
+        Self(Arc::new(Shared { garbage_bytes: Mutex::default(), wake: Notify::new(), garbage_gauge, rewritten_bytes }))
     }
 
     /// Records that this many bytes of a bucket were removed.
@@ -70,7 +70,7 @@ impl Reclaimer {
     }
 
     fn update_gauge(&self) {
-        self.0.gauge.set(i64::try_from(self.garbage_bytes()).unwrap_or(i64::MAX));
+        self.0.garbage_gauge.set(i64::try_from(self.garbage_bytes()).unwrap_or(i64::MAX));
     }
 
     /// Frees space until `stop`.
@@ -118,8 +118,8 @@ impl Reclaimer {
         }
         let (from, to) = key_bounds(range.first_bucket, range.last_bucket);
         for cf in MESSAGE_CFS {
-            let source = db.clone();
-            let chunks = spawn_blocking(move || split_key_range(&source, cf, from, to)).await.unwrap_or_default();
+            let task_db = db.clone();
+            let chunks = spawn_blocking(move || split_key_range(&task_db, cf, from, to)).await.unwrap_or_default();
             for (bytes, from, to) in chunks {
                 let (db, started) = (db.clone(), Instant::now());
                 let compaction = spawn_blocking(move || db.compact(cf, &from.to_be_bytes(), &to.to_be_bytes())).await;

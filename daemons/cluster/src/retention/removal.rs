@@ -11,7 +11,7 @@ use wk_link::record::{EditInfo, Message, StoredMessage, encode_row, encode_with_
 use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
-use wk_types::features::{CHANGES, RETENTION};
+use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION};
 
 use super::plan::{PlannedTrim, first_seq_not_before};
 use super::streams::StreamCleanup;
@@ -20,16 +20,16 @@ use super::{RetentionSettings, streams};
 use crate::append::ChannelGroup;
 use crate::browse::{self, MessageLog};
 use crate::channel::command::{
-    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_recorded_delete,
+    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_journaled_delete,
     encode_remove_channel, encode_trims,
 };
 use crate::channel::read::{channel_type, read_channel};
 use crate::error::Refusal;
-use crate::limits::{COMMANDS_MAX, TRIMS_MAX};
+use crate::limits::{COMMANDS_PER_REQUEST_MAX, TRIMS_PER_ENTRY_MAX};
 use crate::metrics::RetentionMetrics;
 use crate::node::Shards;
 use crate::read_pool::ReadPool;
-use crate::shard::command::{Command, check_propose, decode_response};
+use crate::shard::command::{SlotCommand, check_propose, decode_response};
 
 /// Reason for a removal, in the order of the metric's labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ const STREAM_FLAG: u8 = 2;
 #[derive(Debug, Clone)]
 pub struct Remover {
     pub shards: Shards,
-    pub readers: ReadPool,
+    pub read_pool: ReadPool,
     /// Counts removed messages, by `RemovalReason`.
     pub removed_counter: CounterVec,
     /// Configured limits.
@@ -57,7 +57,7 @@ pub struct Remover {
 impl Remover {
     pub fn new(shards: &Shards, readers: &ReadPool, settings: &RetentionSettings, metrics: &RetentionMetrics) -> Self {
         let settings = Arc::new(settings.clone());
-        Self { shards: shards.clone(), readers: readers.clone(), removed_counter: metrics.removed.clone(), settings }
+        Self { shards: shards.clone(), read_pool: readers.clone(), removed_counter: metrics.removed.clone(), settings }
     }
 
     /// Removes the oldest messages of channels in one group. Their events are removed first, so that no event outlives
@@ -72,8 +72,8 @@ impl Remover {
         reason: RemovalReason,
     ) -> Result<u64, Refusal> {
         let mut removed = 0;
-        for chunk in planned.chunks(TRIMS_MAX) {
-            self.remove_stream_events(chunk.iter().flat_map(|planned| &planned.stream_cleanups)).await?;
+        for chunk in planned.chunks(TRIMS_PER_ENTRY_MAX) {
+            self.remove_stream_events(chunk.iter().flat_map(|trim| &trim.stream_cleanups)).await?;
             let trims = chunk.iter().map(PlannedTrim::to_command).collect::<Result<Vec<_>, Refusal>>()?;
             removed += self.propose(group, encode_trims(&trims), reason).await?;
         }
@@ -87,22 +87,19 @@ impl Remover {
     pub(super) async fn expire_temp_channel(
         &self,
         group: &Arc<ChannelGroup>,
-        unused_channel: UnusedChannel,
+        unused: UnusedChannel,
         since_s: i64,
     ) -> Result<u64, Refusal> {
-        let expire = pb::Expire { channel: Some(unused_channel.channel.clone()), since_ms: since_s * 1000 };
+        let expire = pb::Expire { channel: Some(unused.channel.clone()), since_ms: since_s * 1000 };
         let change = pb::command::Change::Expire(expire);
-        self.propose_metadata(vec![pb::Command {
-            routing_id: unused_channel.channel.id.clone(),
-            change: Some(change),
-        }])
-        .await?;
-        let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(unused_channel.channel.clone()) };
+        self.propose_metadata(vec![pb::Command { routing_id: unused.channel.id.clone(), change: Some(change) }])
+            .await?;
+        let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(unused.channel.clone()) };
         let mut removed = 0;
         if crate::shard::read::member_count(self.shards.db(), &list)? == 0 {
-            for (id, last_seq, message_ids) in unused_channel.logs {
+            for (id, last_seq, message_ids) in unused.message_logs {
                 let remove_channel = RemoveChannel {
-                    channel_type: channel_type(&unused_channel.channel)?,
+                    channel_type: channel_type(&unused.channel)?,
                     channel_id: &id,
                     last_seq,
                     message_ids,
@@ -121,20 +118,20 @@ impl Remover {
     ) -> Result<u64, Refusal> {
         let proposed = self.shards.wait_until_open(group).await?.propose(command).await;
         self.shards.last_change().record(unix_ms());
-        let removed_counter = decode_removed(&proposed?.response)?;
-        self.removed_counter.at(reason as usize).inc_by(removed_counter);
-        Ok(removed_counter)
+        let removed = decode_removed(&proposed?.response)?;
+        self.removed_counter.at(reason as usize).inc_by(removed);
+        Ok(removed)
     }
 
     /// Removes the events of streams whose messages are about to be removed.
-    async fn remove_stream_events(&self, streams: impl Iterator<Item = &StreamCleanup>) -> Result<(), Refusal> {
-        let can_mark_deleted = self.shards.features() >= CHANGES;
-        self.propose_metadata(streams.flat_map(|stream| stream.commands(can_mark_deleted)).collect()).await
+    async fn remove_stream_events(&self, cleanups: impl Iterator<Item = &StreamCleanup>) -> Result<(), Refusal> {
+        let can_mark_deleted = self.shards.feature_level() >= LEVEL_MESSAGE_CHANGES;
+        self.propose_metadata(cleanups.flat_map(|cleanup| cleanup.commands(can_mark_deleted)).collect()).await
     }
 
     /// Changes metadata of any shards.
     async fn propose_metadata(&self, commands: Vec<pb::Command>) -> Result<(), Refusal> {
-        for chunk in commands.chunks(COMMANDS_MAX) {
+        for chunk in commands.chunks(COMMANDS_PER_REQUEST_MAX) {
             let mut by_shard: BTreeMap<u16, (wk_types::Bucket, Vec<pb::Command>)> = BTreeMap::new();
             let buckets = check_propose(&pb::ProposeRequest { commands: chunk.to_vec() })?;
             for (bucket, command) in buckets.into_iter().zip(chunk) {
@@ -143,7 +140,7 @@ impl Remover {
             }
             let now_ms = unix_ms();
             try_join_all(by_shard.into_values().map(async |(bucket, commands)| {
-                let command = Command { now_ms, request: pb::ProposeRequest { commands } };
+                let command = SlotCommand { now_ms, request: pb::ProposeRequest { commands } };
                 let proposed = self.shards.slot_group(bucket)?.propose(command.encode()).await?;
                 decode_response(&proposed.response).map(drop)
             }))
@@ -152,8 +149,8 @@ impl Remover {
         Ok(())
     }
 
-    fn check_enabled(&self) -> Result<(), Refusal> {
-        if self.shards.features() < RETENTION {
+    fn check_feature_level(&self) -> Result<(), Refusal> {
+        if self.shards.feature_level() < LEVEL_RETENTION {
             return Err(Refusal::not_ready("deletion comes 10 minutes after the upgrade"));
         }
         Ok(())
@@ -161,13 +158,13 @@ impl Remover {
 
     /// Removes the oldest messages of a channel on request of a backend.
     pub async fn clear(&self, request: pb::ClearRequest) -> Result<pb::RemovedReply, Refusal> {
-        self.check_enabled()?;
+        self.check_feature_level()?;
         let (db, now_s) = (self.shards.db().clone(), unix_ms() / 1000);
-        let Some(planned) = self.readers.read(move || plan_clear(&db, request, now_s)).await? else {
+        let Some(planned) = self.read_pool.read(move || plan_clear(&db, request, now_s)).await? else {
             return Ok(pb::RemovedReply::default());
         };
-        let messages = self.trim(self.shards.channel_group(planned.bucket), &[planned], RemovalReason::Request).await?;
-        Ok(pb::RemovedReply { messages })
+        let removed = self.trim(self.shards.channel_group(planned.bucket), &[planned], RemovalReason::Request).await?;
+        Ok(pb::RemovedReply { messages: removed })
     }
 
     /// Removes single messages of a channel on request of a backend.
@@ -175,26 +172,29 @@ impl Remover {
     /// # Errors
     /// [`Refusal`]. Some of the messages may be removed.
     pub async fn delete(&self, mut request: pb::FindRequest) -> Result<pb::RemovedReply, Refusal> {
-        self.check_enabled()?;
-        let mut messages = 0;
+        self.check_feature_level()?;
+        let mut removed = 0;
         loop {
             let (db, query, now_ms) = (self.shards.db().clone(), request.clone(), unix_ms());
-            let found = self.readers.read(move || Deletion::plan(&db, &query, now_ms)).await?;
-            if !found.messages.is_empty() {
-                let id = &found.channel.id;
+            let deletion = self.read_pool.read(move || Deletion::plan(&db, &query, now_ms)).await?;
+            if !deletion.messages.is_empty() {
+                let id = &deletion.channel.id;
                 let bucket = crate::shard::keys::bucket(id);
-                self.remove_stream_events(found.stream_cleanups.iter()).await?;
-                let delete =
-                    Delete { channel_type: channel_type(&found.channel)?, channel_id: id, messages: found.messages };
-                let command = if self.shards.features() < CHANGES {
+                self.remove_stream_events(deletion.stream_cleanups.iter()).await?;
+                let delete = Delete {
+                    channel_type: channel_type(&deletion.channel)?,
+                    channel_id: id,
+                    messages: deletion.messages,
+                };
+                let command = if self.shards.feature_level() < LEVEL_MESSAGE_CHANGES {
                     encode_delete(&delete)
                 } else {
-                    encode_recorded_delete(&delete, &DeletedRecords { now_ms, records: &found.tombstones })
+                    encode_journaled_delete(&delete, &DeletedRecords { now_ms, records: &deletion.tombstones })
                 };
-                messages += self.propose(self.shards.channel_group(bucket), command, RemovalReason::Request).await?;
+                removed += self.propose(self.shards.channel_group(bucket), command, RemovalReason::Request).await?;
             }
-            if !drop_handled(&mut request, found.handled_count) {
-                return Ok(pb::RemovedReply { messages });
+            if !drop_handled(&mut request, deletion.handled_count) {
+                return Ok(pb::RemovedReply { messages: removed });
             }
         }
     }
@@ -254,18 +254,17 @@ impl Deletion {
 }
 
 /// Encodes the last version of a deleted message as a `msg` row.
-fn tombstone_row(stored_message: &StoredMessage<'_>, now_ms: i64) -> Vec<u8> {
-    let mut message =
-        BytesMut::from(encode_with_original_hash(&Message { payload: &[], ..stored_message.message }, Some(0)));
-    let time_ms = stored_message.last_edit.map_or(now_ms, |edited| now_ms.max(edited.time_ms + 1));
+fn tombstone_row(stored: &StoredMessage<'_>, now_ms: i64) -> Vec<u8> {
+    let mut message = BytesMut::from(encode_with_original_hash(&Message { payload: &[], ..stored.message }, Some(0)));
+    let time_ms = stored.last_edit.map_or(now_ms, |edited| now_ms.max(edited.time_ms + 1));
     EditInfo {
-        version: stored_message.version().saturating_add(1),
+        version: stored.version().saturating_add(1),
         time_ms,
         request_hash: 0,
         change: pb::MessageChange::Delete,
     }
     .encode(&mut message);
-    encode_row(stored_message.timestamp_s, &message)
+    encode_row(stored.timestamp_s, &message)
 }
 
 /// Removes the first `handled_count` items from a request, because they were handled. Returns false if no item is left.

@@ -24,15 +24,21 @@ fn oldest_unread_time(db: &DataDb, group: GroupId) -> Result<Option<i64>, StoreE
 }
 
 /// Time at which the first message after an index of the journal was stored. Unit: s.
-pub(crate) fn next_message_time(db: &DataDb, group: GroupId, after: u64) -> Result<Option<i64>, StoreError> {
+pub(crate) fn next_message_time(db: &DataDb, group: GroupId, after_index: u64) -> Result<Option<i64>, StoreError> {
     let (mut found, mut outcome) = (None, Ok(()));
-    db.scan(Cf::Jrnl, &keys::jrnl(group, after + 1), &keys::jrnl(group, u64::MAX), Direction::Forward, |_, value| {
-        match first_message_time(db, value) {
-            Ok(timestamp_s) => found = timestamp_s,
-            Err(error) => outcome = Err(error),
-        }
-        found.is_none() && outcome.is_ok()
-    })?;
+    db.scan(
+        Cf::Jrnl,
+        &keys::jrnl(group, after_index + 1),
+        &keys::jrnl(group, u64::MAX),
+        Direction::Forward,
+        |_, value| {
+            match first_message_time(db, value) {
+                Ok(timestamp_s) => found = timestamp_s,
+                Err(error) => outcome = Err(error),
+            }
+            found.is_none() && outcome.is_ok()
+        },
+    )?;
     outcome.map(|()| found)
 }
 

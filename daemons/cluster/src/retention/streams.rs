@@ -9,11 +9,11 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::events::open_streams_key;
 use wk_store::{Cf, DataDb, StoreError};
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 
 use crate::browse::{MessageLog, id_time_s};
 use crate::error::Refusal;
-use crate::limits::ROWS_MAX;
+use crate::limits::ROWS_PER_READ_MAX;
 use crate::shard::{keys, read, stream_events};
 
 /// Longest time by which an event may be stored before its message. Unit: s.
@@ -26,7 +26,7 @@ const STREAM_DURATION_MAX_S: i64 = 3_600;
 pub struct StreamCleanup {
     stream_ref: pb::EventsOf,
     /// Row of a stream that its backend has not ended. It stays, marked as deleted, so that the next event is refused.
-    unfinished: Option<pb::StreamRow>,
+    unfinished_row: Option<pb::StreamRow>,
 }
 
 impl StreamCleanup {
@@ -36,13 +36,13 @@ impl StreamCleanup {
         client_msg_no: &str,
         row: Option<pb::StreamRow>,
     ) -> Result<Self, StoreError> {
-        let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
-        let stream_ref = pb::EventsOf { channel: Some(base), client_msg_no: client_msg_no.to_owned() };
-        let unfinished = match row {
+        let base_channel = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
+        let stream_ref = pb::EventsOf { channel: Some(base_channel), client_msg_no: client_msg_no.to_owned() };
+        let unfinished_row = match row {
             Some(row) if !stream_events::load(db, &stream_ref)?.is_ended_by_backend() => Some(row),
             _ => None,
         };
-        Ok(Self { stream_ref, unfinished })
+        Ok(Self { stream_ref, unfinished_row })
     }
 
     /// Changes that remove what is stored for the stream. `can_mark_deleted`: the feature level allows marking it as
@@ -50,7 +50,7 @@ impl StreamCleanup {
     pub(super) fn commands(&self, can_mark_deleted: bool) -> [pb::Command; 2] {
         let (channel, client_msg_no) =
             (self.stream_ref.channel.clone().unwrap_or_default(), &self.stream_ref.client_msg_no);
-        let row = match self.unfinished.clone().filter(|_| can_mark_deleted) {
+        let row = match self.unfinished_row.clone().filter(|_| can_mark_deleted) {
             Some(row) => pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no),
             None => pb::Command {
                 routing_id: client_msg_no.clone(),
@@ -73,9 +73,9 @@ pub(super) fn cleanups_for_trim(
     open_streams: &[String],
 ) -> Result<Vec<StreamCleanup>, StoreError> {
     let mut cleanups = Vec::new();
-    let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
-    let with_events = stream_events::streams_of_channel(message_log.db, &base)?;
-    for client_msg_no in with_events.iter().chain(open_streams).collect::<BTreeSet<_>>() {
+    let base_channel = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
+    let streams_with_events = stream_events::streams_of_channel(message_log.db, &base_channel)?;
+    for client_msg_no in streams_with_events.iter().chain(open_streams).collect::<BTreeSet<_>>() {
         let Some(stream) =
             load_stream_row(message_log.db, client_msg_no)?.filter(|stream| stream.channel.as_ref() == Some(channel))
         else {
@@ -87,9 +87,9 @@ pub(super) fn cleanups_for_trim(
         };
         if is_removed {
             // No backend still writes to an old stream, so its row need not stay.
-            let recent =
+            let recent_row =
                 Some(stream).filter(|stream| id_time_s(stream.message_id) > first_retained_s - STREAM_DURATION_MAX_S);
-            cleanups.push(StreamCleanup::new(message_log.db, channel, client_msg_no, recent)?);
+            cleanups.push(StreamCleanup::new(message_log.db, channel, client_msg_no, recent_row)?);
         }
     }
     Ok(cleanups)
@@ -100,7 +100,10 @@ pub(super) fn list_open_streams(db: &DataDb) -> Result<Vec<String>, Refusal> {
     let mut client_msg_nos: Vec<String> = Vec::new();
     loop {
         let after = client_msg_nos.last().cloned().unwrap_or_default();
-        let page = read::scan_members(db, &pb::ScanRequest { list: Some(open_streams_key()), after, limit: ROWS_MAX })?;
+        let page = read::scan_members(
+            db,
+            &pb::ScanRequest { list: Some(open_streams_key()), after, limit: ROWS_PER_READ_MAX },
+        )?;
         client_msg_nos.extend(page.members.into_iter().map(|member| member.uid));
         if !page.more {
             return Ok(client_msg_nos);

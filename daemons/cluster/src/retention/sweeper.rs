@@ -7,9 +7,9 @@ use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_store::{Cf, DataDb};
 use wk_telemetry::IntGauge;
 use wk_types::Bucket;
-use wk_types::features::RETENTION;
+use wk_types::features::LEVEL_RETENTION;
 
-use super::plan::{self, Planner};
+use super::plan::{self, TrimPlanner};
 use super::removal::{RemovalReason, Remover};
 use super::{RetentionSettings, safeguards, temp_channels};
 use crate::error::Refusal;
@@ -29,16 +29,16 @@ pub struct Sweeper {
     /// Knows the clocks of the other nodes. `None`: this node is alone.
     reconciler: Option<Reconciler>,
     /// 1 while nothing is removed because the clock may be wrong.
-    suspect_gauge: IntGauge,
+    clock_suspect_gauge: IntGauge,
     /// Time of the last known jump of the clock. Initially the start of this process.
-    clock_set_at: Instant,
+    last_clock_jump_at: Instant,
     /// Difference between the system clock and the monotonic one at the last check. Unit: ms.
     clock_offset_ms: i64,
     clock_trust: ClockTrust,
     /// Whether the channels that were trimmed before the start have been found again.
-    backlog_loaded: bool,
-    /// See [`Planner::forced_age_s`].
-    forced_age_s: Option<u64>,
+    reclaim_backlog_loaded: bool,
+    /// See [`TrimPlanner::forced_age_limit_s`].
+    forced_age_limit_s: Option<u64>,
 }
 
 /// Trust in the system clock. A trusted clock stays trusted until it jumps.
@@ -54,19 +54,19 @@ impl Sweeper {
         remover: Remover,
         settings: RetentionSettings,
         reconciler: Option<Reconciler>,
-        suspect_gauge: IntGauge,
+        clock_suspect_gauge: IntGauge,
     ) -> Self {
-        let (clock_set_at, clock_trust) = (Instant::now(), ClockTrust::Unknown);
+        let (last_clock_jump_at, clock_trust) = (Instant::now(), ClockTrust::Unknown);
         Self {
             remover,
             settings,
             reconciler,
-            suspect_gauge,
-            clock_set_at,
+            clock_suspect_gauge,
+            last_clock_jump_at,
             clock_offset_ms: clock_offset_ms(),
             clock_trust,
-            backlog_loaded: false,
-            forced_age_s: None,
+            reclaim_backlog_loaded: false,
+            forced_age_limit_s: None,
         }
     }
 
@@ -81,7 +81,7 @@ impl Sweeper {
                 () = stop.cancelled() => return,
             }
             delay = match self.sweep(&stop).await {
-                Ok(()) if self.forced_age_s.is_none() => interval,
+                Ok(()) if self.forced_age_limit_s.is_none() => interval,
                 Ok(()) => short_interval,
                 Err(err) => {
                     tracing::warn!(%err, "messages over a limit are removed later");
@@ -92,11 +92,11 @@ impl Sweeper {
     }
 
     async fn sweep(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
-        if self.remover.shards.features() < RETENTION {
+        if self.remover.shards.feature_level() < LEVEL_RETENTION {
             return Ok(());
         }
-        if !self.backlog_loaded {
-            self.load_backlog(stop).await?;
+        if !self.reclaim_backlog_loaded {
+            self.load_reclaim_backlog(stop).await?;
         }
         if self.check_clock_skew() {
             return Ok(());
@@ -104,14 +104,20 @@ impl Sweeper {
         self.enforce_total_size().await?;
         let mut removed = 0;
         for group in self.remover.shards.channel_groups().to_vec() {
-            if group.group().is_none_or(|group| !group.is_leader()) {
+            if group.raft_group().is_none_or(|group| !group.is_leader()) {
                 continue;
             }
-            let (now_s, min_age_s) = (self.now_s(), i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX));
+            let (now_s, min_age_s) =
+                (self.read_clock_s(), i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX));
             let placement = group.placement();
             let cutoff_s =
                 self.read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?)).await?;
-            let planner = Planner { settings: self.settings.clone(), forced_age_s: self.forced_age_s, now_s, cutoff_s };
+            let planner = TrimPlanner {
+                settings: self.settings.clone(),
+                forced_age_limit_s: self.forced_age_limit_s,
+                now_s,
+                cutoff_s,
+            };
             for bucket in Bucket::all().filter(|bucket| bucket.index() % placement.shard_count == placement.shard) {
                 let (planner, unused_since_s) = (
                     planner.clone(),
@@ -148,11 +154,11 @@ impl Sweeper {
         read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
         let db = self.remover.shards.db().clone();
-        self.remover.readers.read(move || read(&db)).await
+        self.remover.read_pool.read(move || read(&db)).await
     }
 
     /// Finds the disk space that the previous process still had to free.
-    async fn load_backlog(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
+    async fn load_reclaim_backlog(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
         for bucket in Bucket::all() {
             for trimmed in self.read(move |db| Ok(plan::trimmed_channels(db, bucket)?)).await? {
                 self.remover.shards.db().record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
@@ -164,7 +170,7 @@ impl Sweeper {
                 return Ok(());
             }
         }
-        self.backlog_loaded = true;
+        self.reclaim_backlog_loaded = true;
         Ok(())
     }
 
@@ -183,26 +189,26 @@ impl Sweeper {
             Ok(used_bytes > limit_bytes && used_bytes.saturating_sub(plan::exempt_bytes(db, &settings)?) > limit_bytes)
         };
         if limit_bytes == 0 || !self.read(is_over_limit).await? {
-            self.forced_age_s = None;
+            self.forced_age_limit_s = None;
             return Ok(());
         }
-        let age_s = match self.forced_age_s {
+        let age_s = match self.forced_age_limit_s {
             Some(age_s) => age_s,
             None => {
                 let oldest = self.read(|db| Ok(plan::oldest_message_time(db)?)).await?;
-                let now_s = self.now_s();
+                let now_s = self.read_clock_s();
                 u64::try_from(now_s - oldest.unwrap_or(now_s)).unwrap_or(0)
             }
         };
-        self.forced_age_s = Some((age_s - age_s.div_ceil(10)).max(1));
+        self.forced_age_limit_s = Some((age_s - age_s.div_ceil(10)).max(1));
         Ok(())
     }
 
     /// Current time, with a check for jumps of the clock. Unit: s since 1970.
-    fn now_s(&mut self) -> i64 {
+    fn read_clock_s(&mut self) -> i64 {
         let previous_ms = std::mem::replace(&mut self.clock_offset_ms, clock_offset_ms());
         if self.clock_offset_ms - previous_ms > CLOCK_JUMP_MIN_MS {
-            (self.clock_set_at, self.clock_trust) = (Instant::now(), ClockTrust::Unknown);
+            (self.last_clock_jump_at, self.clock_trust) = (Instant::now(), ClockTrust::Unknown);
         }
         unix_ms() / 1000
     }
@@ -210,13 +216,13 @@ impl Sweeper {
     /// Whether retention has to wait, because the clock of another node differs from ours. Updates the gauge.
     fn check_clock_skew(&self) -> bool {
         let is_skewed = self.reconciler.as_ref().is_some_and(|reconciler| reconciler.clock_offsets().has_large_skew());
-        if is_skewed && self.suspect_gauge.get() == 0 {
+        if is_skewed && self.clock_suspect_gauge.get() == 0 {
             tracing::warn!(
                 "the clocks of the nodes differ: retention is paused until they agree. Run `wkctl nodes` to compare \
                  them"
             );
         }
-        self.suspect_gauge.set(i64::from(is_skewed || self.clock_trust == ClockTrust::Suspect));
+        self.clock_suspect_gauge.set(i64::from(is_skewed || self.clock_trust == ClockTrust::Suspect));
         is_skewed
     }
 
@@ -229,7 +235,7 @@ impl Sweeper {
         if self.clock_trust == ClockTrust::Trusted {
             return Ok(true);
         }
-        let is_trusted = self.clock_set_at.elapsed() >= TRUST_CLOCK_AFTER
+        let is_trusted = self.last_clock_jump_at.elapsed() >= TRUST_CLOCK_AFTER
             || self.read(move |db| Ok(safeguards::is_clock_plausible(db, now_s)?)).await?;
         if !is_trusted && self.clock_trust == ClockTrust::Unknown {
             tracing::warn!(
@@ -238,7 +244,7 @@ impl Sweeper {
             );
         }
         self.clock_trust = if is_trusted { ClockTrust::Trusted } else { ClockTrust::Suspect };
-        self.suspect_gauge.set(i64::from(!is_trusted));
+        self.clock_suspect_gauge.set(i64::from(!is_trusted));
         Ok(is_trusted)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
-use wk_types::channel::{CMD_SUFFIX, base_id};
+use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 use wk_types::{Bucket, ChannelType};
 
 use super::RetentionSettings;
@@ -23,7 +23,7 @@ pub(super) struct UnusedChannel {
     /// The channel, without the suffix of command channels.
     pub(super) channel: pb::ChannelRef,
     /// Logs of the channel: id, last sequence number, and the messages that have an index row by message id.
-    pub(super) logs: Vec<(String, u64, Vec<i64>)>,
+    pub(super) message_logs: Vec<(String, u64, Vec<i64>)>,
 }
 
 /// Temporary channels of a bucket that have had no message since `since_s`. Channels whose own limits keep everything
@@ -42,30 +42,30 @@ pub(super) fn find_unused(
     };
     let (mut ids, malformed) = (BTreeSet::new(), || StoreError::Malformed { what: "key of a temporary channel" });
     // Keys of logs contain type and id. Keys of subscriber counts contain type, length of the id, and id.
-    let logs = (Cf::Chan, store_keys::chan(bucket, ChannelType::TEMP.0, &[]), 0);
-    let lists = (Cf::Meta, [keys::subscriber_counts_prefix(bucket), vec![ChannelType::TEMP.0]].concat(), 2);
-    for (cf, prefix, skip) in [logs, lists] {
+    let channel_rows = (Cf::Chan, store_keys::chan(bucket, ChannelType::TEMP.0, &[]), 0);
+    let subscriber_counts = (Cf::Meta, [keys::subscriber_counts_prefix(bucket), vec![ChannelType::TEMP.0]].concat(), 2);
+    for (cf, prefix, skip) in [channel_rows, subscriber_counts] {
         let mut outcome = Ok(());
         db.scan(cf, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, _| {
             match key.get(prefix.len() + skip..).and_then(|id| std::str::from_utf8(id).ok()) {
-                Some(id) => drop(ids.insert(base_id(id).to_owned())),
+                Some(id) => drop(ids.insert(strip_cmd_suffix(id).to_owned())),
                 None => outcome = Err(malformed()),
             }
             outcome.is_ok()
         })?;
         outcome?;
     }
-    let candidates = ids.into_iter().filter(|id| !is_exempt(id)).map(|id| check_channel(db, bucket, id, since_s));
+    let candidates = ids.into_iter().filter(|id| !is_exempt(id)).map(|id| load_if_unused(db, bucket, id, since_s));
     candidates.filter_map(Result::transpose).collect()
 }
 
-fn check_channel(db: &DataDb, bucket: Bucket, id: String, since_s: i64) -> Result<Option<UnusedChannel>, StoreError> {
-    let mut logs = Vec::new();
-    for log_id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
-        let key = store_keys::chan(bucket, ChannelType::TEMP.0, log_id.as_bytes());
+fn load_if_unused(db: &DataDb, bucket: Bucket, id: String, since_s: i64) -> Result<Option<UnusedChannel>, StoreError> {
+    let mut message_logs = Vec::new();
+    for channel_id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
+        let key = store_keys::chan(bucket, ChannelType::TEMP.0, channel_id.as_bytes());
         let Some(value) = db.get(Cf::Chan, &key)? else { continue };
         let (bucket, row, _) = decode_channel(&key, &value)?;
-        if row.claimed || row.last_time_ms.div_euclid(1000) >= since_s {
+        if row.claimed_by_import || row.last_time_ms.div_euclid(1000) >= since_s {
             return Ok(None);
         }
         let (mut message_ids, mut outcome) = (Vec::new(), Ok(()));
@@ -78,7 +78,7 @@ fn check_channel(db: &DataDb, bucket: Bucket, id: String, since_s: i64) -> Resul
             outcome.is_ok() && message_ids.len() < INDEX_ROWS_MAX
         })?;
         outcome?;
-        logs.push((log_id, row.last_seq, message_ids));
+        message_logs.push((channel_id, row.last_seq, message_ids));
     }
-    Ok(Some(UnusedChannel { channel: pb::ChannelRef { id, r#type: ChannelType::TEMP.0.into() }, logs }))
+    Ok(Some(UnusedChannel { channel: pb::ChannelRef { id, r#type: ChannelType::TEMP.0.into() }, message_logs }))
 }

@@ -64,9 +64,9 @@ impl Admin for AdminService {
         if let Some(reconciler) = &self.reconciler {
             reconciler.wait_until_applied().await;
         }
-        let (parts, task) = self.backups.start(&self.dispatcher, request.into_inner(), self.stop.clone())?;
+        let (part_rx, task) = self.backups.start(&self.dispatcher, request.into_inner(), self.stop.clone())?;
         self.tasks.spawn(task);
-        Ok(Response::new(ReceiverStream::new(parts)))
+        Ok(Response::new(ReceiverStream::new(part_rx)))
     }
 
     async fn backup_kept(
@@ -106,8 +106,8 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
             }
         })
         .collect();
-    for channel in shards.channel_groups().iter().filter(|channel| channel.group().is_none()) {
-        let id = u64::from(channel.placement().group.0);
+    for channel_group in shards.channel_groups().iter().filter(|channel_group| channel_group.raft_group().is_none()) {
+        let id = u64::from(channel_group.placement().group.0);
         groups.push(pb::Group { id, kind: "channel".into(), ..pb::Group::default() });
     }
     groups.sort_by_key(|group| group.id);

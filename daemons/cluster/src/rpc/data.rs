@@ -22,18 +22,18 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_rpc::client::FEATURES_HEADER;
 use wk_types::Bucket;
-use wk_types::features::{RETENTION, to_reply};
+use wk_types::features::{LEVEL_RETENTION, to_wire_level};
 
 use super::reads;
 use crate::append::Appender;
 use crate::browse;
 use crate::channel::command::{CursorChange, encode_cursors};
 use crate::channel::last_seq_cache::LastSeqCache;
-use crate::channel::{command as channel_command, read as messages};
+use crate::channel::{command as channel_command, read as channel_read};
 use crate::error::Refusal;
 use crate::ids::IdService;
 use crate::limits::{
-    CONSUMER_NAME_BYTES_MAX, CURSORS_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX,
+    CONSUMER_NAME_BYTES_MAX, CURSORS_PER_SAVE_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX,
     REQUESTS_IN_FLIGHT_MAX,
 };
 use crate::metrics::{Metrics, REQUEST_KINDS, RefusalReason};
@@ -43,14 +43,14 @@ use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};
 use crate::shard::conversation_sync::sync_conversations;
 use crate::shard::read_receipts::ReadPositionCache;
-use crate::shard::{read as metadata, stream_events};
+use crate::shard::{read as shard_read, stream_events};
 
 /// Parts of the node that requests need.
 #[derive(Debug)]
 pub struct Dispatcher {
     pub shards: Shards,
     pub appender: Appender,
-    pub ids: IdService,
+    pub id_service: IdService,
     /// Threads for long reads.
     pub read_pool: ReadPool,
     /// Threads for reads of many channels.
@@ -91,11 +91,11 @@ impl Data for DataService {
     type OpenStream = ReceiverStream<StreamItem>;
 
     async fn open(&self, request: Request<Streaming<pb::Request>>) -> Result<Response<Self::OpenStream>, Status> {
-        let (response_tx, stream) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
+        let (response_tx, response_rx) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
         let task = serve_stream(Arc::clone(&self.dispatcher), request.into_inner(), response_tx, self.stop.clone());
         self.tasks.spawn(task);
-        let mut response = Response::new(ReceiverStream::new(stream));
-        response.metadata_mut().insert(FEATURES_HEADER, to_reply(self.dispatcher.shards.features()).into());
+        let mut response = Response::new(ReceiverStream::new(response_rx));
+        response.metadata_mut().insert(FEATURES_HEADER, to_wire_level(self.dispatcher.shards.feature_level()).into());
         Ok(response)
     }
 }
@@ -117,15 +117,15 @@ async fn serve_stream(
             Some((permit, request))
         };
         // A request that is there without waiting has queued up behind others.
-        let (mut next, mut is_queued) = (pin!(next), true);
+        let (mut next, mut is_backlogged) = (pin!(next), true);
         let next = poll_fn(|context| {
             let polled = next.as_mut().poll(context);
-            is_queued &= polled.is_ready();
+            is_backlogged &= polled.is_ready();
             polled
         });
         tokio::select! {
             next = next => match next {
-                Some((permit, request)) => pending.extend(dispatcher.dispatch(request, permit, is_queued)),
+                Some((permit, request)) => pending.extend(dispatcher.dispatch(request, permit, is_backlogged)),
                 None => break,
             },
             Some(()) = pending.next(), if !pending.is_empty() => {}
@@ -137,13 +137,13 @@ async fn serve_stream(
 impl Dispatcher {
     /// Starts a request. Returns the future that finishes it, if there is one.
     ///
-    /// Small reads of messages and conversations run on this thread, unless `is_queued`. Otherwise appends would wait
-    /// behind the reads of all clients that come back at once.
+    /// Small reads of messages and conversations run on this thread, unless `is_backlogged`. Otherwise appends would
+    /// wait behind the reads of all clients that come back at once.
     fn dispatch(
         self: &Arc<Self>,
         request: pb::Request,
         permit: mpsc::OwnedPermit<StreamItem>,
-        is_queued: bool,
+        is_backlogged: bool,
     ) -> Option<PendingWork> {
         let in_flight = match &request.op {
             Some(Op::Append(_) | Op::Propose(_) | Op::Clear(_) | Op::Delete(_) | Op::Import(_) | Op::Edit(_)) => {
@@ -152,8 +152,8 @@ impl Dispatcher {
             _ => self.metrics.others_in_flight(),
         };
         let node_status = NodeStatus {
-            features: self.shards.features(),
-            disk_low: self.appender.gate().is_disk_low(),
+            feature_level: self.shards.feature_level(),
+            disk_low: self.appender.write_gate().is_disk_low(),
             content_epoch: self.shards.content_epoch(),
             last_change: self.shards.last_change().clone(),
         };
@@ -169,21 +169,21 @@ impl Dispatcher {
                 responder.finish(reads::lookup(self.shards.db(), &request).map(ReplyResult::Lookup));
             }
             Op::Lookup(request) => {
-                let pool = if reads::has_head_query(&request) { &self.slow_read_pool } else { &self.read_pool };
-                self.read(pool, responder, move |db| reads::lookup(db, &request).map(ReplyResult::Lookup));
+                let pool = if reads::has_channel_head_query(&request) { &self.slow_read_pool } else { &self.read_pool };
+                self.submit_read(pool, responder, move |db| reads::lookup(db, &request).map(ReplyResult::Lookup));
             }
             Op::Read(request) => {
-                let is_inline = !is_queued && request.limit <= INLINE_ROWS_MAX;
-                match is_inline.then(|| messages::read_range(&self.shards.db().memory_only(), &request)) {
+                let is_inline = !is_backlogged && request.limit <= INLINE_ROWS_MAX;
+                match is_inline.then(|| channel_read::read_range(&self.shards.db().memory_only(), &request)) {
                     Some(Ok(reply)) => responder.respond(ReplyResult::Read(reply)),
-                    _ => self.read(&self.read_pool, responder, move |db| {
-                        messages::read_range(db, &request).map(ReplyResult::Read)
+                    _ => self.submit_read(&self.read_pool, responder, move |db| {
+                        channel_read::read_range(db, &request).map(ReplyResult::Read)
                     }),
                 }
             }
-            Op::ConversationSync(request) => self.sync_conversations(responder, request, is_queued),
-            Op::Scan(request) => self.read(&self.read_pool, responder, move |db| {
-                metadata::scan_members(db, &request).map(ReplyResult::Scan)
+            Op::ConversationSync(request) => self.sync_conversations(responder, request, is_backlogged),
+            Op::Scan(request) => self.submit_read(&self.read_pool, responder, move |db| {
+                shard_read::scan_members(db, &request).map(ReplyResult::Scan)
             }),
             Op::LoadCursors(request) => self.load_cursors(responder, request.consumer),
             Op::Propose(request) => self.propose(responder, request),
@@ -194,69 +194,76 @@ impl Dispatcher {
             Op::Delete(request) => return Some(Arc::clone(self).delete(responder, request).boxed()),
             Op::Import(request) => return Some(Arc::clone(self).import(responder, request).boxed()),
             Op::Edit(request) => return Some(Arc::clone(self).edit(responder, request).boxed()),
-            Op::Edited(request) => self
-                .read(&self.read_pool, responder, move |db| browse::list_edited(db, &request).map(ReplyResult::Edited)),
-            Op::Search(_) => self.search(&self.search_pool, responder, op),
-            Op::Newest(_) => self.search(&self.list_pool, responder, op),
+            Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
+                browse::list_edited(db, &request).map(ReplyResult::Edited)
+            }),
+            Op::Search(_) => self.submit_search(&self.search_pool, responder, op),
+            Op::Newest(_) => self.submit_search(&self.list_pool, responder, op),
             Op::Channels(ref request) if request.newest && request.through.is_some() => {
-                self.search(&self.list_pool, responder, op)
+                self.submit_search(&self.list_pool, responder, op)
             }
             Op::Find(request) => {
                 let this = Arc::clone(self);
                 self.submit(&self.slow_read_pool, responder, move |db, responder| {
                     match browse::try_find_quickly(db, &request) {
-                        Ok(None) => this.search(&this.search_pool, responder, Op::Find(request)),
+                        Ok(None) => this.submit_search(&this.search_pool, responder, Op::Find(request)),
                         found => responder.finish(found.map(|reply| ReplyResult::Find(reply.unwrap_or_default()))),
                     }
                 });
             }
             Op::Extent(request) => {
                 let settings = Arc::clone(&self.remover.settings);
-                self.read(&self.slow_read_pool, responder, move |db| {
+                self.submit_read(&self.slow_read_pool, responder, move |db| {
                     channel_usage(db, &settings, &request).map(ReplyResult::Extent)
                 });
             }
             Op::Readers(request) => {
                 let read_positions = Arc::clone(&self.read_positions);
-                self.read(&self.slow_read_pool, responder, move |db| {
+                self.submit_read(&self.slow_read_pool, responder, move |db| {
                     read_positions.count_readers(db, &request, Instant::now()).map(ReplyResult::Readers)
                 });
             }
-            Op::Events(request) => self
-                .read(&self.read_pool, responder, move |db| stream_events::read(db, request).map(ReplyResult::Events)),
-            Op::Spool(request) => self.read(
+            Op::Events(request) => self.submit_read(&self.read_pool, responder, move |db| {
+                stream_events::read(db, request).map(ReplyResult::Events)
+            }),
+            Op::Spool(request) => self.submit_read(
                 &self.slow_read_pool,
                 responder,
-                reads::spool_read(request, self.appender.gate().clocks_differ()),
+                reads::spool_read(request, self.appender.write_gate().clocks_differ()),
             ),
-            slow => self.read(&self.slow_read_pool, responder, move |db| reads::slow_read(db, slow)),
+            other_op => self.submit_read(&self.slow_read_pool, responder, move |db| reads::slow_read(db, other_op)),
         }
         None
     }
 
     /// Finds conversations with new messages. Answers at once if the rows are in memory and the request has not queued
     /// up.
-    fn sync_conversations(&self, responder: PendingResponse, request: pb::ConversationSyncRequest, is_queued: bool) {
-        if !is_queued
+    fn sync_conversations(
+        &self,
+        responder: PendingResponse,
+        request: pb::ConversationSyncRequest,
+        is_backlogged: bool,
+    ) {
+        if !is_backlogged
             && let Ok(reply) =
                 sync_conversations(&self.shards.db().memory_only(), &self.last_seq_cache, &request, INLINE_ROWS_MAX)
         {
             return responder.respond(ReplyResult::ConversationSync(reply));
         }
         let last_seq_cache = Arc::clone(&self.last_seq_cache);
-        self.read(&self.slow_read_pool, responder, move |db| {
+        self.submit_read(&self.slow_read_pool, responder, move |db| {
             sync_conversations(db, &last_seq_cache, &request, u32::MAX).map(ReplyResult::ConversationSync)
         });
     }
 
     /// Runs a search, unless the request has waited for too long.
-    fn search(&self, pool: &ReadPool, responder: PendingResponse, op: Op) {
+    fn submit_search(&self, pool: &ReadPool, responder: PendingResponse, op: Op) {
         let (age_cache, received_at) = (Arc::clone(&self.age_cache), Instant::now());
-        self.read(pool, responder, move |db| reads::search(db, &age_cache, &op, received_at));
+        self.submit_read(pool, responder, move |db| reads::search(db, &age_cache, &op, received_at));
     }
 
     /// Runs a read on a reader thread, and answers with its result.
-    fn read(
+    fn submit_read(
         &self,
         pool: &ReadPool,
         responder: PendingResponse,
@@ -291,7 +298,7 @@ impl Dispatcher {
     }
 
     async fn alloc_ids(self: Arc<Self>, responder: PendingResponse, request: pb::AllocIdsRequest) {
-        let reply = self.ids.alloc(&request).await;
+        let reply = self.id_service.alloc(&request).await;
         if reply.is_ok() {
             self.metrics.ids_issued.inc_by(request.made);
         }
@@ -312,7 +319,8 @@ impl Dispatcher {
     }
 
     async fn wait_for_journal_rows(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, Refusal> {
-        let channel = self.shards.channel_group_at(request.group).ok_or_else(|| Refusal::rejected("no such group"))?;
+        let channel_group =
+            self.shards.channel_group_at(request.group).ok_or_else(|| Refusal::rejected("no such group"))?;
         if !request.after_each.is_empty() && request.after_each.len() != request.buckets.len() {
             return Err(Refusal::rejected("after_each must have one index for each bucket"));
         }
@@ -326,9 +334,9 @@ impl Dispatcher {
         buckets.sort_unstable();
         let poll_timeout = Duration::from_millis(request.wait_ms.min(JOURNAL_WAIT_MS_MAX));
         let deadline = tokio::time::Instant::now() + poll_timeout;
-        let mut journal = channel.journal_head().subscribe();
-        let mut query = messages::JournalQuery {
-            group: channel.placement().group,
+        let mut journal_head = channel_group.journal_head().subscribe();
+        let mut query = channel_read::JournalQuery {
+            group: channel_group.placement().group,
             after: request.after,
             limit: request.limit,
             buckets,
@@ -337,13 +345,13 @@ impl Dispatcher {
         };
         loop {
             // The applied index is read before the rows: all rows up to it are then visible.
-            let applied = channel.applied_index();
+            let applied = channel_group.applied_index();
             let (db, page_query) = (self.shards.db().clone(), query.clone());
             let (entries, upto) =
-                self.read_pool.read(move || messages::read_journal(&db, &page_query, applied)).await?;
+                self.read_pool.read(move || channel_read::read_journal(&db, &page_query, applied)).await?;
             query.after = upto;
-            let newer = journal.wait_for(|index| *index > upto);
-            if !entries.is_empty() || tokio::time::timeout_at(deadline, newer).await.is_err() {
+            let new_rows = journal_head.wait_for(|index| *index > upto);
+            if !entries.is_empty() || tokio::time::timeout_at(deadline, new_rows).await.is_err() {
                 return Ok(pb::JournalReply { entries, upto, groups: u32::from(self.shards.shard_count()) });
             }
         }
@@ -358,7 +366,7 @@ impl Dispatcher {
     /// Saves cursors in all groups in parallel. With an owner, the commands go through the queues of the groups, after
     /// all appends that were accepted before. So once the cursors are saved, no append of an earlier owner is pending.
     async fn propose_cursors(&self, cursors: &[pb::Cursor], owner: Option<&pb::Owner>) -> Result<Vec<u64>, Refusal> {
-        if cursors.len() > CURSORS_MAX {
+        if cursors.len() > CURSORS_PER_SAVE_MAX {
             return Err(Refusal::too_large("too many cursors"));
         }
         let mut by_group: std::collections::BTreeMap<u32, Vec<CursorChange<'_>>> = std::collections::BTreeMap::new();
@@ -377,23 +385,25 @@ impl Dispatcher {
         }
         let mut proposals = FuturesUnordered::new();
         for (shard, changes) in by_group {
-            let channel = self.shards.channel_group_at(shard).ok_or_else(|| Refusal::rejected("no such group"))?;
+            let channel_group =
+                self.shards.channel_group_at(shard).ok_or_else(|| Refusal::rejected("no such group"))?;
             // A group without data has no appends of an older owner, and a bucket gets its cursor with its first
             // message. So there is nothing to save, and the group need not be opened.
-            let is_unused = owner.is_some() && !channel.is_started() && changes.iter().all(|change| change.index == 0);
-            if is_unused || channel.group().is_none() && changes.iter().all(|change| change.remove) {
+            let is_unused =
+                owner.is_some() && !channel_group.is_started() && changes.iter().all(|change| change.index == 0);
+            if is_unused || channel_group.raft_group().is_none() && changes.iter().all(|change| change.remove) {
                 continue;
             }
-            let version = if self.shards.features() < RETENTION {
-                channel_command::VERSION
+            let version = if self.shards.feature_level() < LEVEL_RETENTION {
+                channel_command::BASE_VERSION
             } else {
                 channel_command::RETENTION_VERSION
             };
             let command = encode_cursors(version, changes.into_iter());
             proposals.push(async move {
-                let group = self.shards.wait_until_open(channel).await?;
+                let group = self.shards.wait_until_open(channel_group).await?;
                 let proposed = if owner.is_some() {
-                    channel.propose_in_order(command, 0).await?
+                    channel_group.propose_in_order(command, 0).await?
                 } else {
                     group.propose(command).await?
                 };
@@ -417,12 +427,14 @@ impl Dispatcher {
     }
 
     fn load_cursors(self: &Arc<Self>, responder: PendingResponse, consumer: String) {
-        let applied: Vec<u64> = self.shards.channel_groups().iter().map(|channel| channel.applied_index()).collect();
-        let placements: Vec<_> = self.shards.channel_groups().iter().map(|channel| channel.placement()).collect();
-        self.read(&self.read_pool, responder, move |db| {
+        let applied: Vec<u64> =
+            self.shards.channel_groups().iter().map(|channel_group| channel_group.applied_index()).collect();
+        let placements: Vec<_> =
+            self.shards.channel_groups().iter().map(|channel_group| channel_group.placement()).collect();
+        self.submit_read(&self.read_pool, responder, move |db| {
             let mut cursors = Vec::new();
             for placement in placements {
-                cursors.extend(messages::read_cursors(db, placement.group, placement.shard, &consumer)?);
+                cursors.extend(channel_read::read_cursors(db, placement.group, placement.shard, &consumer)?);
             }
             Ok(ReplyResult::LoadCursors(pb::LoadCursorsReply { cursors, applied }))
         });

@@ -8,13 +8,13 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_store::keys::{hash_payload, hash64};
 use wk_store::{DataDb, StoreError};
-use wk_types::features::{CHANGES, EDITS};
+use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
 
 use super::Dispatcher;
 use crate::browse::MessageLog;
 use crate::channel::command::{Edit, EditResult, StreamEnd, encode_edit, encode_stream_end};
 use crate::channel::read::{channel_type, read_channel};
-use crate::channel::state_machine::{check_channel, check_edit};
+use crate::channel::state_machine::{check_channel_id, check_edit};
 use crate::error::Refusal;
 use crate::response::PendingResponse;
 
@@ -24,44 +24,46 @@ impl Dispatcher {
     }
 
     /// Proposes the new row of a message. The state machine decides whether the message still has the expected version.
-    async fn propose_edit(&self, request_hash: pb::EditRequest) -> Result<pb::EditReply, Refusal> {
-        if self.shards.features() < EDITS {
+    async fn propose_edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, Refusal> {
+        if self.shards.feature_level() < LEVEL_EDITS {
             return Err(Refusal::not_ready(
                 "edits come 10 minutes after the upgrade, with several nodes by `wkctl nodes upgrade`",
             ));
         }
-        self.appender.gate().check()?;
-        let change =
-            if self.shards.features() < CHANGES { pb::MessageChange::Unspecified } else { request_hash.change() };
-        let Some(channel) = &request_hash.channel else { return Err(Refusal::rejected("request has no channel")) };
-        let (kind, id, seq) = (channel_type(channel)?, &*channel.id, request_hash.message_seq.into());
-        let command = if change == pb::MessageChange::StreamEnd && request_hash.payload.is_empty() {
-            encode_stream_end(&StreamEnd { now_ms: unix_ms(), channel_type: kind, channel_id: id, seq })
+        self.appender.write_gate().check()?;
+        let change = if self.shards.feature_level() < LEVEL_MESSAGE_CHANGES {
+            pb::MessageChange::Unspecified
         } else {
-            let (db, owned_request) = (self.shards.db().clone(), request_hash.clone());
+            request.change()
+        };
+        let Some(channel) = &request.channel else { return Err(Refusal::rejected("request has no channel")) };
+        let (type_code, id, seq) = (channel_type(channel)?, &*channel.id, request.message_seq.into());
+        let command = if change == pb::MessageChange::StreamEnd && request.payload.is_empty() {
+            encode_stream_end(&StreamEnd { now_ms: unix_ms(), channel_type: type_code, channel_id: id, seq })
+        } else {
+            let (db, owned_request) = (self.shards.db().clone(), request.clone());
             let Some(row) = self.read_pool.read(move || build_edited_row(&db, &owned_request)).await? else {
-                return Ok(to_reply(EditResult::Missing));
+                return Ok(to_edit_reply(EditResult::Missing));
             };
-            let hash =
-                hash64(&[request_hash.request_id.as_bytes(), &hash_payload(&request_hash.payload).to_be_bytes()]);
+            let request_hash = hash64(&[request.request_id.as_bytes(), &hash_payload(&request.payload).to_be_bytes()]);
             let edit = Edit {
                 now_ms: unix_ms(),
-                channel_type: kind,
+                channel_type: type_code,
                 channel_id: id,
                 seq,
-                expected_version: request_hash.expected_version,
-                request_hash: hash,
+                expected_version: request.expected_version,
+                request_hash,
                 change,
                 row: &row,
             };
             check_edit(&edit)?;
             encode_edit(&edit)
         };
-        let group = self.shards.channel_group(check_channel(id)?);
+        let group = self.shards.channel_group(check_channel_id(id)?);
         self.shards.wait_until_open(group).await?;
         let proposed = group.propose_in_order(command, 1).await;
         self.shards.last_change().record(unix_ms());
-        EditResult::decode(&proposed?.response).map(to_reply)
+        EditResult::decode(&proposed?.response).map(to_edit_reply)
     }
 }
 
@@ -79,7 +81,7 @@ fn build_edited_row(db: &DataDb, request: &pb::EditRequest) -> Result<Option<Vec
     Ok(Some(encode_row(timestamp_s, &edited)))
 }
 
-fn to_reply(result: EditResult) -> pb::EditReply {
+fn to_edit_reply(result: EditResult) -> pb::EditReply {
     let (result, version, time_ms) = match result {
         EditResult::Done { version, time_ms } => (pb::EditResult::Done, version, time_ms),
         EditResult::Conflict(version) => (pb::EditResult::Conflict, version, 0),

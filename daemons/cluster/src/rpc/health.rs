@@ -22,27 +22,27 @@ pub(super) fn node_problems(
         let reason = link_problems.first().map(|reason| format!(": it {reason}")).unwrap_or_default();
         return vec![problem(TroubleKind::Away, format!("is away{reason}"))];
     }
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     for (kind, text) in [(TroubleKind::Lacks, &node.lacks), (TroubleKind::CannotStore, &node.cannot_store)] {
-        found.extend((!text.is_empty()).then(|| problem(kind, text.clone())));
+        problems.extend((!text.is_empty()).then(|| problem(kind, text.clone())));
     }
-    found.extend(node.troubles.iter().enumerate().map(|(index, text)| Trouble {
+    problems.extend(node.troubles.iter().enumerate().map(|(index, text)| Trouble {
         process: node.troubled_processes.get(index).cloned().unwrap_or_default(),
         ..problem(TroubleKind::Process, text.clone())
     }));
     if node.no_clients && node.troubles.is_empty() {
-        found.push(problem(
+        problems.push(problem(
             TroubleKind::NoClients,
             format!("takes no clients, because node {serving_node} does not deliver to them"),
         ));
     }
-    found.extend(link_problems.iter().map(|text| problem(TroubleKind::Cut, text.clone())));
-    found.extend(other_problems.iter().map(|text| problem(TroubleKind::Waits, text.clone())));
-    found
+    problems.extend(link_problems.iter().map(|text| problem(TroubleKind::Cut, text.clone())));
+    problems.extend(other_problems.iter().map(|text| problem(TroubleKind::Waits, text.clone())));
+    problems
 }
 
 /// Adds to a reply whether messages can be stored, and how many nodes may fail.
-pub(super) fn assess(mut reply: NodesReply) -> NodesReply {
+pub(super) fn assess_availability(mut reply: NodesReply) -> NodesReply {
     if reply.left || reply.nodes.len() < 2 {
         return reply;
     }
@@ -51,14 +51,14 @@ pub(super) fn assess(mut reply: NodesReply) -> NodesReply {
     let is_intact = |id: u32| node(id).is_some_and(|node| is_reachable(node) && node.lacks.is_empty());
     let quorum = reply.votes.len() / 2 + 1;
     let (intact, missing): (Vec<u32>, Vec<u32>) = reply.votes.iter().partition(|id| is_intact(**id));
-    let full_node =
+    let unwritable_serving_node =
         node(reply.home).filter(|serving_node| is_reachable(serving_node) && !serving_node.cannot_store.is_empty());
     reply.no_majority = intact.len() < quorum;
     if reply.no_majority {
         let all_unreachable = missing.iter().all(|id| node(*id).is_none_or(|node| !is_reachable(node)));
-        let (names, verb) = name_nodes(&missing);
+        let (names, verb) = format_node_list(&missing);
         reply.nothing_stored = format!("{names} {verb} {}", if all_unreachable { "away" } else { "away or not whole" });
-    } else if let Some(serving_node) = full_node {
+    } else if let Some(serving_node) = unwritable_serving_node {
         reply.nothing_stored = format!("node {}, which serves, says: {}", serving_node.id, serving_node.cannot_store);
     }
     // A node with a full disk cannot store further messages, so it does not count.
@@ -70,7 +70,7 @@ pub(super) fn assess(mut reply: NodesReply) -> NodesReply {
 }
 
 /// Names of the nodes, as `node 3` or `nodes 2 and 3`, and the matching verb.
-fn name_nodes(ids: &[u32]) -> (String, &'static str) {
+fn format_node_list(ids: &[u32]) -> (String, &'static str) {
     let names: Vec<String> = ids.iter().map(u32::to_string).collect();
     match names.split_last() {
         Some((last, rest)) if !rest.is_empty() => (format!("nodes {} and {last}", rest.join(", ")), "are"),
@@ -101,7 +101,7 @@ mod tests {
     /// Builds the reply for a cluster in which node 1 serves and the first `voter_count` nodes vote.
     fn assess_cluster(nodes: Vec<NodeState>, voter_count: u32) -> NodesReply {
         let problems = nodes.iter().flat_map(|node| node_problems(node, 1, &[], &[])).collect();
-        assess(NodesReply {
+        assess_availability(NodesReply {
             node: 1,
             home: 1,
             nodes,

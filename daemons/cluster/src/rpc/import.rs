@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
-use wk_types::features::IMPORT;
+use wk_types::features::LEVEL_IMPORT;
 
 use super::Dispatcher;
 use crate::channel::command::{Import, decode_imported, encode_import};
 use crate::channel::read::channel_type;
-use crate::channel::state_machine::{check_channel, check_import};
+use crate::channel::state_machine::{check_channel_id, check_import};
 use crate::error::Refusal;
 use crate::limits::{ENTRY_BYTES_TARGET, ENTRY_MESSAGES_TARGET};
 use crate::response::PendingResponse;
@@ -21,7 +21,7 @@ impl Dispatcher {
 
     /// Proposes an import as an entry of its own, after everything that is already queued for the group.
     async fn propose_import(&self, request: &pb::ImportRequest) -> Result<pb::ImportReply, Refusal> {
-        if self.shards.features() < IMPORT {
+        if self.shards.feature_level() < LEVEL_IMPORT {
             return Err(Refusal::not_ready("imports come 10 minutes after the upgrade"));
         }
         let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("import has no channel"))?;
@@ -39,9 +39,9 @@ impl Dispatcher {
         }
         // A claim can be released even when a disk is full.
         if message_count > 0 || request.more {
-            self.appender.gate().check()?;
+            self.appender.write_gate().check()?;
         }
-        let group = self.shards.channel_group(check_channel(&channel.id)?);
+        let group = self.shards.channel_group(check_channel_id(&channel.id)?);
         self.shards.wait_until_open(group).await?;
         decode_imported(&group.propose_in_order(encode_import(&import), message_count).await?.response)
     }

@@ -17,10 +17,10 @@ use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
-use wk_proto::cluster::v1::nodes_server::Nodes as Service;
+use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_raft::ProposeError;
-use wk_rpc::table::{NODE_SOCKET, follow_node};
+use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::{NodeId, features};
 
 use crate::config::PeerConfig;
@@ -29,8 +29,8 @@ use crate::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use crate::node::members::{Member, MemberChange, Members, removed_message};
 use crate::node::reconciler::LocalNode;
 use crate::node::remote_processes::RemoteProcesses;
-use crate::node::{Layout, Reconciler};
-use crate::peer::{Links, PeerAddress, PeerStatus};
+use crate::node::{ClusterLayout, Reconciler};
+use crate::peer::{PeerAddress, PeerLinks, PeerStatus};
 use crate::rpc::health;
 use describe::{
     connection_problems, duplicate_node_problem, foreign_address_problem, is_gateway_unserved, node_state,
@@ -55,7 +55,7 @@ impl NodesService {
     #[must_use]
     pub fn start(
         local: LocalNode,
-        links: Option<Links>,
+        links: Option<PeerLinks>,
         peer_config: &PeerConfig,
         tasks: &TaskTracker,
         stop: &CancellationToken,
@@ -79,18 +79,19 @@ impl NodesService {
     pub async fn connect_processes(self, runtime_dir: PathBuf) {
         let Some(reconciler) = &self.reconciler else { return };
         let processes = reconciler.links().processes();
-        let table = runtime_dir.join(NODE_SOCKET);
-        let sockets = runtime_dir.join("s");
-        let publish_local =
-            follow_node(&table, "cluster@0", |table| table.into_iter().for_each(|table| processes.set_table(table)));
+        let node_socket = runtime_dir.join(NODE_SOCKET);
+        let socket_dir = runtime_dir.join("s");
+        let publish_local = follow_local_table(&node_socket, "cluster@0", |table| {
+            table.into_iter().for_each(|table| processes.set_table(table))
+        });
         let track_remote = async {
             let mut members = self.local.cluster_state.subscribe();
-            let mut remote_changed = processes.remote_changed();
+            let mut remote_changed = processes.subscribe_remote();
             let started = Instant::now();
             let mut last_error = None;
             loop {
                 let mut remote =
-                    RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &sockets, |node| {
+                    RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &socket_dir, |node| {
                         reconciler.links().peer_status(node)
                     });
                 let error = reconciler
@@ -157,7 +158,7 @@ impl NodesService {
         self.reconciler.as_ref().map(|reconciler| reconciler.links().peer_status(node)).unwrap_or_default()
     }
 
-    /// Configuration keys whose values differ between `node` and the serving node `serving_node`.
+    /// Configuration keys whose values differ between `node` and `serving_node`.
     fn differing_settings(&self, node: NodeId, serving_node: NodeId) -> Vec<String> {
         self.reconciler
             .iter()
@@ -174,7 +175,7 @@ impl NodesService {
     /// All nodes, and the state of the cluster.
     pub(crate) fn cluster_status(&self) -> pb::NodesReply {
         let (local_id, members) = (self.local.node, self.local.cluster_state.members());
-        let (local_state, active_features) = (self.local.local_state(), self.local.cluster_state.features());
+        let (local_state, active_level) = (self.local.local_state(), self.local.cluster_state.feature_level());
         let (voters, voter_sets) = (members.voters(), self.group_voters());
         let mut problems = Vec::new();
         let states: Vec<(pb::NodeState, u32)> = members
@@ -182,20 +183,20 @@ impl NodesService {
             .iter()
             .map(|member| {
                 let peer = self.peer_status(member.id);
-                let known_features = peer.last_state.as_ref().map_or(0, |reported| reported.features);
+                let supported_level = peer.last_state.as_ref().map_or(0, |reported| reported.features);
                 let groups_without_vote = voter_sets
                     .iter()
-                    .filter(|voter_sets| voters.contains(&member.id) && !voter_sets.contains(&member.id))
+                    .filter(|group_voters| voters.contains(&member.id) && !group_voters.contains(&member.id))
                     .count();
                 let serving_node = members.serving_node().unwrap_or(local_id);
-                let is_undelivered =
+                let is_unserved =
                     member.id != serving_node && is_gateway_unserved(member.id, &peer, &self.peer_status(serving_node));
                 let (link_problems, mut blockers) =
                     (connection_problems(member, &peer, local_id), persistent_problems(&peer));
                 let differing = self.differing_settings(member.id, serving_node);
                 let state = pb::NodeState {
                     unlike: differing,
-                    no_clients: is_undelivered,
+                    no_clients: is_unserved,
                     ..node_state(
                         member,
                         groups_without_vote,
@@ -213,11 +214,14 @@ impl NodesService {
                         .map(|ip| duplicate_node_problem(&state, ip)),
                 );
                 problems.extend(health::node_problems(&state, serving_node.0.into(), &link_problems, &blockers));
-                (state, known_features)
+                (state, supported_level)
             })
             .collect();
-        let known_features =
-            states.iter().map(|(_, known_features)| *known_features).min().unwrap_or(features::SINGLE_NODE_AUTO);
+        let supported_level = states
+            .iter()
+            .map(|(_, supported_level)| *supported_level)
+            .min()
+            .unwrap_or(features::LEVEL_SINGLE_NODE_AUTO);
         let single_node_state = || pb::NodeState {
             id: local_id.0.into(),
             whole: true,
@@ -231,11 +235,11 @@ impl NodesService {
             states.into_iter().map(|(state, _)| state).collect()
         };
         let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
-        health::assess(pb::NodesReply {
+        health::assess_availability(pb::NodesReply {
             node: local_id.0.into(),
             home: members.serving_node().unwrap_or(local_id).0.into(),
-            features: active_features,
-            features_known: known_features,
+            features: active_level,
+            features_known: supported_level,
             nodes,
             votes: voter_ids.into_iter().collect(),
             left: members.is_removed(local_id),
@@ -280,7 +284,7 @@ fn find_member(members: &Members, id: u32) -> Result<&Member, tonic::Status> {
 }
 
 #[tonic::async_trait]
-impl Service for NodesService {
+impl Nodes for NodesService {
     async fn list(&self, _: Request<pb::NodesRequest>) -> Result<Response<pb::NodesReply>, tonic::Status> {
         Ok(Response::new(self.cluster_status()))
     }
@@ -297,7 +301,7 @@ impl Service for NodesService {
         }
         let pb::NodesReply { features: previous, features_known, .. } = self.cluster_status();
         if previous < features_known {
-            self.propose(Layout::raise_features_command(features_known)).await?;
+            self.propose(ClusterLayout::raise_features_command(features_known)).await?;
             tracing::info!(
                 features = features_known,
                 "new features are in use: older programs refuse these data from now on"
@@ -350,7 +354,7 @@ impl Service for NodesService {
 
     async fn met(&self, request: Request<pb::MetRequest>) -> Result<Response<pb::MetReply>, tonic::Status> {
         if let Some(reconciler) = &self.reconciler {
-            reconciler.links().processes().record_report(request.into_inner());
+            reconciler.links().processes().record_epoch_report(request.into_inner());
         }
         Ok(Response::new(pb::MetReply {}))
     }

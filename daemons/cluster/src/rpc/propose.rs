@@ -15,9 +15,9 @@ use crate::error::Refusal;
 use crate::metrics::RefusalReason;
 use crate::response::PendingResponse;
 use crate::shard::command::{
-    Command, check_features, check_propose, decode_response, downgrade_to_features, frees_disk_space,
+    SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,
 };
-use crate::shard::read::unacked_syncs;
+use crate::shard::read::unacked_command_syncs;
 
 /// Commands of one shard, in order, with their group.
 type ShardCommands<'a> = (&'a Group, Vec<pb::Command>);
@@ -59,7 +59,7 @@ impl Dispatcher {
             return responder.respond(ReplyResult::Propose(pb::ProposeReply::default()));
         }
         let (first_shard, by_shard) = match self.split_by_shard(request) {
-            Ok(by_shard) => by_shard,
+            Ok(split) => split,
             Err(refusal) => {
                 self.metrics.count_refusal(RefusalReason::Invalid);
                 return responder.refuse(&refusal);
@@ -69,15 +69,15 @@ impl Dispatcher {
         let state = State { remaining: by_shard.len(), outcome: Ok(0), responder: Some(responder) };
         let pending_request = Arc::new(PendingRequest { state: Mutex::new(state) });
         for (shard, (group, commands)) in by_shard {
-            let command = Command { now_ms, request: pb::ProposeRequest { commands } }.encode();
+            let command = SlotCommand { now_ms, request: pb::ProposeRequest { commands } }.encode();
             let this = Arc::clone(self);
             let pending_request = Arc::clone(&pending_request);
             let started = Instant::now();
             let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
                 this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
-                let applied = outcome.map_err(Refusal::from).and_then(|applied_proposal| {
-                    decode_response(&applied_proposal.response).map(|_| applied_proposal.index)
-                });
+                let applied = outcome
+                    .map_err(Refusal::from)
+                    .and_then(|proposal| decode_response(&proposal.response).map(|_| proposal.index));
                 pending_request.on_group_done(shard == first_shard, applied);
             });
             group.propose_with(command, callback);
@@ -90,7 +90,7 @@ impl Dispatcher {
         let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else {
             return false;
         };
-        unacked_syncs(self.shards.db(), &ack.uid).is_ok_and(|syncs| syncs.is_noop_ack(ack.seq))
+        unacked_command_syncs(self.shards.db(), &ack.uid).is_ok_and(|unacked| unacked.is_noop_ack(ack.seq))
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
@@ -99,9 +99,9 @@ impl Dispatcher {
         mut request: pb::ProposeRequest,
     ) -> Result<(u16, BTreeMap<u16, ShardCommands<'_>>), Refusal> {
         let buckets = check_propose(&request)?;
-        check_features(&request, &buckets, self.shards.features())?;
-        downgrade_to_features(&mut request, self.shards.features());
-        match self.appender.gate().check() {
+        check_feature_level(&request, &buckets, self.shards.feature_level())?;
+        downgrade_to_level(&mut request, self.shards.feature_level());
+        match self.appender.write_gate().check() {
             Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => {}
             checked => checked?,
         }

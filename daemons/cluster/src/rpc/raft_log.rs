@@ -9,7 +9,7 @@ use super::admin::group_kind_name;
 use crate::error::Refusal;
 use crate::limits::{LOG_PAGE_ENTRIES_MAX, SHOWN_CHANGES_MAX};
 use crate::node;
-use crate::shard::command::Command;
+use crate::shard::command::SlotCommand;
 
 /// Page of a log, the newest entry first.
 pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::LogReply, Refusal> {
@@ -28,13 +28,13 @@ pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::L
     let mut entries = Vec::new();
     // Entries are read one at a time, because each may be large.
     for index in (first..end).rev() {
-        let Some(info) = group.log_entry(index).map_err(|err| Refusal::rejected(err.to_string()))? else { break };
-        let (at_ms, name, text) = match &info.command {
-            None => (0, "members", info.members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+        let Some(log_entry) = group.log_entry(index).map_err(|err| Refusal::rejected(err.to_string()))? else { break };
+        let (at_ms, name, text) = match &log_entry.command {
+            None => (0, "members", log_entry.members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
             Some(command) if is_slot => describe_slot_command(command),
             Some(command) => (0, "cluster", node::describe_command(command)),
         };
-        entries.push(pb::LogEntry { index, term: info.term, at_ms, name: name.to_owned(), text });
+        entries.push(pb::LogEntry { index, term: log_entry.term, at_ms, name: name.to_owned(), text });
     }
     let oldest = entries.last().map_or(0, |entry| entry.index);
     let more = oldest > status.purged.map_or(0, |index| index + 1);
@@ -43,11 +43,11 @@ pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::L
 
 /// Time, name and description of a command of a slot group.
 fn describe_slot_command(command: &[u8]) -> (i64, &'static str, String) {
-    match Command::decode(command) {
-        Ok(Command { now_ms, request }) => {
-            let visible = request.commands.iter().take(SHOWN_CHANGES_MAX);
+    match SlotCommand::decode(command) {
+        Ok(SlotCommand { now_ms, request }) => {
+            let shown = request.commands.iter().take(SHOWN_CHANGES_MAX);
             let mut text: Vec<String> =
-                visible.map(|command| format!("{} {}", change_name(command), command.routing_id)).collect();
+                shown.map(|command| format!("{} {}", change_name(command), command.routing_id)).collect();
             if request.commands.len() > SHOWN_CHANGES_MAX {
                 text.push(format!("and {} more", request.commands.len() - SHOWN_CHANGES_MAX));
             }
@@ -88,7 +88,7 @@ mod tests {
             change: Some(Change::Put(pb::PutRow { key: None, value: b"secret".to_vec() })),
         };
         let commands = (0..SHOWN_CHANGES_MAX + 2).map(|n| put(&format!("u{n}"))).collect();
-        let command = Command { now_ms: 7, request: pb::ProposeRequest { commands } };
+        let command = SlotCommand { now_ms: 7, request: pb::ProposeRequest { commands } };
         let (at_ms, name, text) = describe_slot_command(&command.encode());
         assert_eq!((at_ms, name), (7, "rows"));
         assert!(

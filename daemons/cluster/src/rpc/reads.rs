@@ -8,17 +8,17 @@ use wk_proto::cluster::v1::request::Op;
 use wk_store::DataDb;
 
 use crate::browse::{self, AgeCache};
-use crate::channel::{channel_heads, read as messages};
+use crate::channel::{channel_heads, read as channel_read};
 use crate::error::Refusal;
-use crate::limits::{QUERIES_MAX, SEARCH_QUEUE_TIMEOUT};
-use crate::shard::{dead_letters, read as metadata, spool};
+use crate::limits::{QUERIES_PER_LOOKUP_MAX, SEARCH_QUEUE_TIMEOUT};
+use crate::shard::{dead_letters, read as shard_read, spool};
 
 /// Answers all queries. A failed one does not affect the others.
 ///
 /// # Errors
 /// There are too many queries.
 pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::LookupReply, Refusal> {
-    if request.queries.len() > QUERIES_MAX {
+    if request.queries.len() > QUERIES_PER_LOOKUP_MAX {
         return Err(Refusal::too_large("too many queries"));
     }
     let respond = |query| {
@@ -30,15 +30,15 @@ pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::Loo
 
 /// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not
 /// delay the lookups that message delivery needs.
-pub(super) fn has_head_query(request: &pb::LookupRequest) -> bool {
+pub(super) fn has_channel_head_query(request: &pb::LookupRequest) -> bool {
     request.queries.iter().any(|query| matches!(query.of, Some(pb::query::Of::Head(_))))
 }
 
 /// Answers a request that reads many rows. Messages never wait for it.
 pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
     match op {
-        Op::Conversations(request) => metadata::conversations(db, &request).map(ReplyResult::Conversations),
-        Op::Owed(request) => metadata::pending_updates(db, &request).map(ReplyResult::Owed),
+        Op::Conversations(request) => shard_read::conversations(db, &request).map(ReplyResult::Conversations),
+        Op::Owed(request) => shard_read::pending_updates(db, &request).map(ReplyResult::Owed),
         Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
         Op::Channels(request) => browse::list_channels(db, &request).map(ReplyResult::Channels),
         Op::Rows(request) => browse::list_rows(db, &request).map(ReplyResult::Rows),
@@ -75,21 +75,25 @@ pub(super) fn search(db: &DataDb, age_cache: &AgeCache, op: &Op, received_at: In
 
 fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::Answer, Refusal> {
     use pb::query::Of;
-    let number = |number| pb::Answer { number, ..pb::Answer::default() };
+    let number_reply = |number| pb::Answer { number, ..pb::Answer::default() };
     match query.of.as_ref().ok_or_else(|| Refusal::rejected("query is empty"))? {
-        Of::Row(key) => Ok(pb::Answer { value: metadata::row(db, key)?.map(Into::into), ..pb::Answer::default() }),
-        Of::Contains(key) => Ok(number(u64::from(metadata::is_member(db, key)?))),
-        Of::Count(list) => Ok(number(metadata::member_count(db, list)?)),
+        Of::Row(key) => Ok(pb::Answer { value: shard_read::row(db, key)?.map(Into::into), ..pb::Answer::default() }),
+        Of::Contains(key) => Ok(number_reply(u64::from(shard_read::is_member(db, key)?))),
+        Of::Count(list) => Ok(number_reply(shard_read::member_count(db, list)?)),
         Of::LastSeq(channel) => {
-            let row = messages::read_channel(db, channel)?.1.unwrap_or_default();
-            Ok(pb::Answer { message_id: row.last_message_id, claimed: row.claimed, ..number(row.last_seq) })
+            let row = channel_read::read_channel(db, channel)?.1.unwrap_or_default();
+            Ok(pb::Answer {
+                message_id: row.last_message_id,
+                claimed: row.claimed_by_import,
+                ..number_reply(row.last_seq)
+            })
         }
         Of::Head(head) => Ok(pb::Answer { head: Some(channel_heads::read_head(db, head)?), ..pb::Answer::default() }),
         Of::Conversation(key) => {
-            Ok(pb::Answer { conversation: metadata::conversation(db, key)?, ..pb::Answer::default() })
+            Ok(pb::Answer { conversation: shard_read::conversation(db, key)?, ..pb::Answer::default() })
         }
         Of::Stored(key) => {
-            let (message_id, seq) = messages::find_stored(db, key)?;
+            let (message_id, seq) = channel_read::find_stored(db, key)?;
             Ok(pb::Answer { number: seq, message_id, ..pb::Answer::default() })
         }
     }

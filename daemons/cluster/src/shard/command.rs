@@ -5,14 +5,16 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use wk_link::codec::{Reader, put_text};
 use wk_proto::cluster::v1 as pb;
-use wk_types::features::{CHANGES, INITIAL, RETENTION};
+use wk_types::features::{LEVEL_INITIAL, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION};
 use wk_types::limits::STREAM_KEYS_MAX;
 use wk_types::{Bucket, ChannelType};
 
 use super::{dead_letters, keys, spool, stream_events};
 use crate::channel::command::CommandError;
 use crate::error::Refusal;
-use crate::limits::{COMMANDS_MAX, LEGACY_COMMANDS_MAX, MEMBERS_MAX, ROW_BYTES_MAX, SYNC_CHANNELS_MAX};
+use crate::limits::{
+    COMMAND_SYNC_CHANNELS_MAX, COMMANDS_PER_REQUEST_MAX, LEGACY_COMMANDS_MAX, MEMBERS_PER_REQUEST_MAX, ROW_BYTES_MAX,
+};
 
 /// Version of commands and answers.
 pub const VERSION: u8 = 1;
@@ -21,13 +23,13 @@ const KIND_PROPOSE: u8 = 1;
 // Kinds 2 to 4 were for locks, which no release has used.
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Command {
+pub struct SlotCommand {
     /// Clock of the leader. Unit: ms since 1970.
     pub now_ms: i64,
     pub request: pb::ProposeRequest,
 }
 
-impl Command {
+impl SlotCommand {
     /// Encodes the command.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
@@ -66,51 +68,58 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
     if request.commands.is_empty() {
         return Err(Refusal::rejected("no command"));
     }
-    if request.commands.len() > COMMANDS_MAX {
+    if request.commands.len() > COMMANDS_PER_REQUEST_MAX {
         return Err(Refusal::too_large("too many commands"));
     }
     let mut buckets = Vec::with_capacity(request.commands.len());
-    let mut members = 0;
-    let mut pending_uids = 0;
+    let mut member_count = 0;
+    let mut pending_uid_count = 0;
     for command in &request.commands {
         let bucket = keys::bucket(&command.routing_id);
-        let count =
-            if matches!(command.change, Some(pb::command::Change::Owe(_))) { &mut pending_uids } else { &mut members };
+        let count = if matches!(command.change, Some(pb::command::Change::Owe(_))) {
+            &mut pending_uid_count
+        } else {
+            &mut member_count
+        };
         *count += check_command(command, bucket)?;
         buckets.push(bucket);
     }
-    if members.max(pending_uids) > MEMBERS_MAX { Err(Refusal::too_large("too many members")) } else { Ok(buckets) }
+    if member_count.max(pending_uid_count) > MEMBERS_PER_REQUEST_MAX {
+        Err(Refusal::too_large("too many members"))
+    } else {
+        Ok(buckets)
+    }
 }
 
-/// Checks that a request uses only features that the cluster has enabled (`features`). Otherwise a node of an earlier
+/// Checks that a request uses only features that the cluster has enabled (`level`). Otherwise a node of an earlier
 /// release would refuse the unknown commands when it applies the log, and acknowledged changes would be lost.
 /// `buckets`: buckets of the request's commands.
 ///
 /// # Errors
 /// The request needs a newer feature.
-pub fn check_features(request: &pb::ProposeRequest, buckets: &[Bucket], features: u32) -> Result<(), Refusal> {
-    let retention_error = || request.commands.iter().find_map(needs_retention_feature);
-    if features < CHANGES && request.commands.iter().any(needs_changes_feature) {
+pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], level: u32) -> Result<(), Refusal> {
+    let retention_error = || request.commands.iter().find_map(retention_level_error);
+    if level < LEVEL_MESSAGE_CHANGES && request.commands.iter().any(needs_message_changes_level) {
         return Err(Refusal::not_ready("this change needs feature level 7, which comes after the upgrade"));
     }
-    match features {
-        ..=INITIAL => check_first_release(request, buckets),
-        RETENTION.. => Ok(()),
+    match level {
+        ..=LEVEL_INITIAL => check_initial_level(request, buckets),
+        LEVEL_RETENTION.. => Ok(()),
         _ => retention_error()
             .map_or(Ok(()), |what| Err(Refusal::not_ready(format!("{what} 10 minutes after the upgrade")))),
     }
 }
 
-/// Whether a command needs the feature level [`CHANGES`].
-fn needs_changes_feature(command: &pb::Command) -> bool {
+/// Whether a command needs the feature level [`LEVEL_MESSAGE_CHANGES`].
+fn needs_message_changes_level(command: &pb::Command) -> bool {
     use pb::command::Change;
-    let is_new = |how| matches!(how, pb::How::Enter | pb::How::Stay | pb::How::Suspend);
+    let is_new_mode = |how| matches!(how, pb::How::Enter | pb::How::Stay | pb::How::Suspend);
     match &command.change {
         Some(Change::Add(change) | Change::Remove(change)) => {
             change.list.as_ref().is_some_and(|key| key.list() == pb::List::OpenStreams)
         }
-        Some(Change::Conversation(change)) => is_new(change.how()),
-        Some(Change::Owe(update)) => is_new(update.how()),
+        Some(Change::Conversation(change)) => is_new_mode(change.how()),
+        Some(Change::Owe(update)) => is_new_mode(update.how()),
         Some(Change::Events(change)) => {
             change.events.as_ref().is_some_and(|events| events.keys.len() > STREAM_KEYS_MAX)
         }
@@ -120,8 +129,8 @@ fn needs_changes_feature(command: &pb::Command) -> bool {
 
 /// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows.
 /// A private key of a stream stays private.
-pub fn downgrade_to_features(request: &mut pb::ProposeRequest, features: u32) {
-    for command in request.commands.iter_mut().filter(|_| features < CHANGES) {
+pub fn downgrade_to_level(request: &mut pb::ProposeRequest, level: u32) {
+    for command in request.commands.iter_mut().filter(|_| level < LEVEL_MESSAGE_CHANGES) {
         if let Some(pb::command::Change::Events(pb::EventsChange { events: Some(events), .. })) = &mut command.change {
             for key in &mut events.keys {
                 if std::mem::take(&mut key.private) && !key.is_private() {
@@ -133,7 +142,7 @@ pub fn downgrade_to_features(request: &mut pb::ProposeRequest, features: u32) {
 }
 
 /// Start of the error message for a command that needs the features of retention. `None`: it does not need them.
-fn needs_retention_feature(command: &pb::Command) -> Option<&'static str> {
+fn retention_level_error(command: &pb::Command) -> Option<&'static str> {
     use pb::command::Change;
     match command.change.as_ref()? {
         Change::DeadLetter(_) | Change::RemoveDead(_) => Some("dead letters come"),
@@ -148,7 +157,7 @@ fn needs_retention_feature(command: &pb::Command) -> Option<&'static str> {
     }
 }
 
-fn check_first_release(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Result<(), Refusal> {
+fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Result<(), Refusal> {
     use pb::command::Change;
     let is_known_table = |key: Option<&pb::RowKey>| {
         key.is_some_and(|key| !matches!(key.table(), pb::Table::Stream | pb::Table::Retention))
@@ -158,7 +167,7 @@ fn check_first_release(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Resu
         Some(Change::Delete(key)) => is_known_table(Some(key)),
         change => {
             matches!(change, Some(Change::Add(_) | Change::Remove(_) | Change::Clear(_)))
-                && needs_retention_feature(command).is_none()
+                && retention_level_error(command).is_none()
         }
     };
     if request.commands.len() > LEGACY_COMMANDS_MAX {
@@ -240,12 +249,12 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             let channel = require_channel(key.channel.as_ref())?;
             keys::pending_update(channel, 0).and_then(|_| check_bucket(&channel.id)).map(|()| 0)
         }
-        Change::Offer(sync) => check_sync(sync).and_then(|()| check_bucket(&sync.uid)).map(|()| 0),
-        Change::Events(change) => match stream_events::check(change)? {
-            found if found == bucket => Ok(0),
+        Change::Offer(sync) => check_command_sync(sync).and_then(|()| check_bucket(&sync.uid)).map(|()| 0),
+        Change::Events(change) => match stream_events::check_save(change)? {
+            stream_bucket if stream_bucket == bucket => Ok(0),
             _ => Err(Refusal::rejected("stream does not belong to the routing id")),
         },
-        Change::Ack(ack) => keys::unacked_syncs(&ack.uid).and_then(|_| check_bucket(&ack.uid)).map(|()| 0),
+        Change::Ack(ack) => keys::unacked_command_syncs(&ack.uid).and_then(|_| check_bucket(&ack.uid)).map(|()| 0),
         Change::Spool(row) => spool::check(row).and_then(check_bucket).map(|()| 0),
         Change::Unspool(key) => spool::key(key).and_then(|_| check_bucket(&key.line)).map(|()| 0),
         Change::DeadLetter(dead_letter) => dead_letters::check(dead_letter).and_then(check_bucket).map(|()| 0),
@@ -256,8 +265,8 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             keys::pending_update(channel, 0)?;
             if is_temporary { Ok(0) } else { Err(Refusal::rejected("only temporary channels expire")) }
         }
-        Change::ForgetEvents(found) => match stream_events::StreamKeys::new(Some(found))?.bucket() {
-            found if found == bucket => Ok(0),
+        Change::ForgetEvents(stream_ref) => match stream_events::StreamKeys::new(Some(stream_ref))?.bucket() {
+            stream_bucket if stream_bucket == bucket => Ok(0),
             _ => Err(Refusal::rejected("stream does not belong to the routing id")),
         },
         Change::RemoveDead(key) => dead_letters::key(key).and_then(|_| check_bucket(&key.endpoint)).map(|()| 0),
@@ -268,8 +277,8 @@ fn require_channel(channel: Option<&pb::ChannelRef>) -> Result<&pb::ChannelRef, 
     channel.ok_or_else(|| Refusal::rejected("change has no channel"))
 }
 
-fn check_sync(sync: &pb::Offer) -> Result<(), Refusal> {
-    if sync.channels.is_empty() || sync.channels.len() > SYNC_CHANNELS_MAX {
+fn check_command_sync(sync: &pb::Offer) -> Result<(), Refusal> {
+    if sync.channels.is_empty() || sync.channels.len() > COMMAND_SYNC_CHANNELS_MAX {
         return Err(Refusal::rejected("an offer has 1 to 1000 channels"));
     }
     sync.channels
@@ -337,9 +346,11 @@ mod tests {
                 }],
             }
         };
-        for (features, expected) in [(CHANGES - 1, request(false, "private")), (CHANGES, request(true, ""))] {
+        for (level, expected) in
+            [(LEVEL_MESSAGE_CHANGES - 1, request(false, "private")), (LEVEL_MESSAGE_CHANGES, request(true, ""))]
+        {
             let mut downgraded = request(true, "");
-            downgrade_to_features(&mut downgraded, features);
+            downgrade_to_level(&mut downgraded, level);
             assert_eq!(downgraded, expected);
         }
     }
@@ -348,17 +359,17 @@ mod tests {
         check_propose(&pb::ProposeRequest { commands })
     }
 
-    fn first_release(commands: Vec<pb::Command>) -> Result<(), Refusal> {
+    fn check_at_initial_level(commands: Vec<pb::Command>) -> Result<(), Refusal> {
         let request = pb::ProposeRequest { commands };
-        check_first_release(&request, &check_propose(&request)?)
+        check_initial_level(&request, &check_propose(&request)?)
     }
 
     #[test]
     fn commands_and_responses_round_trip() {
-        let command = Command { now_ms: 3, request: pb::ProposeRequest { commands: vec![add("g", "g", "u")] } };
-        assert_eq!(Command::decode(&command.encode()), Ok(command));
-        assert_eq!(Command::decode(&[2]), Err(CommandError::UnsupportedVersion(2)));
-        assert_eq!(Command::decode(&[1, 99]), Err(CommandError::Malformed));
+        let command = SlotCommand { now_ms: 3, request: pb::ProposeRequest { commands: vec![add("g", "g", "u")] } };
+        assert_eq!(SlotCommand::decode(&command.encode()), Ok(command));
+        assert_eq!(SlotCommand::decode(&[2]), Err(CommandError::UnsupportedVersion(2)));
+        assert_eq!(SlotCommand::decode(&[1, 99]), Err(CommandError::Malformed));
         assert_eq!(decode_response(&encode_success(b"x")), Ok(Bytes::from_static(b"x")));
         assert_eq!(decode_response(&encode_refusal(&Refusal::rejected("no"))), Err(Refusal::rejected("no")));
     }
@@ -370,29 +381,29 @@ mod tests {
 
     #[test]
     fn commands_are_gated_by_feature_level() {
-        assert!(first_release(vec![add("g", "g", "u"), add("g", "g____cmd", "u")]).is_ok());
+        assert!(check_at_initial_level(vec![add("g", "g", "u"), add("g", "g____cmd", "u")]).is_ok());
         let two = vec![add("g", "g", "u"), add("other", "other", "u")];
         assert_eq!(check(two.clone()), Ok(vec![Bucket::for_key("g"), Bucket::for_key("other")]));
-        assert!(first_release(two).is_err());
+        assert!(check_at_initial_level(two).is_err());
         let channel = Some(pb::ChannelRef { id: "g".into(), r#type: 2 });
         let sync = sync_command("ann", vec![pb::Position { channel, seq: 1 }]);
-        assert!(check(vec![sync.clone()]).is_ok() && first_release(vec![sync]).is_err());
+        assert!(check(vec![sync.clone()]).is_ok() && check_at_initial_level(vec![sync]).is_err());
         let key = pb::DeadKey { endpoint: "a".into(), time_ms: 1, number: 1 };
         let remove = pb::ProposeRequest {
             commands: vec![pb::Command { routing_id: "a".into(), change: Some(pb::command::Change::RemoveDead(key)) }],
         };
         assert!(remove.commands.iter().all(frees_disk_space) && !frees_disk_space(&add("g", "g", "u")));
-        let allowed = |features| check_features(&remove, &[Bucket::for_key("a")], features).is_ok();
+        let allowed = |level| check_feature_level(&remove, &[Bucket::for_key("a")], level).is_ok();
         assert_eq!([1, 2, 3, 4].map(allowed), [false, false, true, true]);
         let binding = wk_proto::Binding { uid: "bot".into(), plugin_no: "wk.plugin.x".into() };
         let bind = pb::ProposeRequest { commands: vec![binding.to_command(true)] };
         let buckets = check_propose(&bind).unwrap();
         assert_eq!(
-            [1, 2, 3, 4].map(|features| check_features(&bind, &buckets, features).is_ok()),
+            [1, 2, 3, 4].map(|level| check_feature_level(&bind, &buckets, level).is_ok()),
             [false, false, true, true]
         );
         let many = vec![add("g", "g", "u"); LEGACY_COMMANDS_MAX + 1];
-        assert!(check(many.clone()).is_ok() && first_release(many).is_err());
+        assert!(check(many.clone()).is_ok() && check_at_initial_level(many).is_err());
     }
 
     #[test]

@@ -124,13 +124,13 @@ pub fn apply_change(
     }
     let before =
         old.unwrap_or(ConversationRow { created_at_ms: now_ms, updated_at_ms: now_ms, ..ConversationRow::default() });
-    let requested = u8::try_from(change.kinds).unwrap_or(0) & (CHAT_FLAG | COMMANDS_FLAG);
-    let (missing, mut row) = (requested & !before.kinds, before);
-    row.kinds |= requested;
+    let requested_kinds = u8::try_from(change.kinds).unwrap_or(0) & (CHAT_FLAG | COMMANDS_FLAG);
+    let (missing_kinds, mut row) = (requested_kinds & !before.kinds, before);
+    row.kinds |= requested_kinds;
     let only_missing = mode == How::IfMissing;
     let is_added = matches!(mode, How::Join | How::Enter | How::Stay);
     let is_new_member = mode == How::Enter || mode == How::Stay && old.is_none();
-    if !only_missing || missing & CHAT_FLAG != 0 {
+    if !only_missing || missing_kinds & CHAT_FLAG != 0 {
         let read_seq = change.read.unwrap_or(0);
         row.read_seq = row.read_seq.max(read_seq);
         row.deleted_seq =
@@ -141,7 +141,7 @@ pub fn apply_change(
             row.receipt_seq = row.receipt_seq.max(read_seq);
         }
     }
-    if !(only_missing || is_added) || missing & COMMANDS_FLAG != 0 {
+    if !(only_missing || is_added) || missing_kinds & COMMANDS_FLAG != 0 {
         row.command_seq = row.command_seq.max(change.commands.unwrap_or(0));
     }
     if row != before {

@@ -8,7 +8,7 @@ use wk_proto::cluster::v1::Kinds;
 use wk_store::keys::{chan, chan_decode, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::channel::{CMD_SUFFIX, base_id};
+use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{ChannelType, SYSTEM_UID, history_start};
 
@@ -19,10 +19,10 @@ use crate::channel::channel_heads::{READ_BATCH_ROWS, recent_for_channel};
 use crate::channel::last_seq_cache::LastSeqCache;
 use crate::channel::rows::{ChannelRow, len_u32, seq_u32};
 use crate::error::Refusal;
-use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 /// Reading this many conversations costs as much as reading the row of one channel.
-const CONVERSATIONS_PER_ROW: u32 = 4;
+const CONVERSATIONS_PER_CHANNEL_READ: u32 = 4;
 
 /// The conversations that a reply lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ struct Candidate {
 }
 
 #[derive(Default)]
-struct Batch {
+struct CandidatePage {
     candidates: Vec<Candidate>,
     /// Number of conversations of the requested kind, including those that are not candidates.
     conversation_count: u32,
@@ -54,7 +54,7 @@ struct Batch {
 }
 
 /// One request, with the data that all its steps need.
-struct Query<'a> {
+struct SyncQuery<'a> {
     db: &'a DataDb,
     last_seq_cache: &'a LastSeqCache,
     request: &'a pb::ConversationSyncRequest,
@@ -75,75 +75,76 @@ pub fn sync_conversations(
     rows_max: u32,
 ) -> Result<pb::ConversationSyncReply, Refusal> {
     let largest_count = request.message_limit.max(len_u32(request.channels.len()));
-    if largest_count > ROWS_MAX {
+    if largest_count > ROWS_PER_READ_MAX {
         return Err(Refusal::rejected("number of channels or messages is out of range"));
     }
     if largest_count > rows_max {
         return Err(Refusal::too_large("too many channels or messages"));
     }
     let is_chat = request.kinds() != Kinds::Commands;
-    let query = Query {
+    let query = SyncQuery {
         db,
         last_seq_cache,
         request,
         filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
-        is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUB)?.is_some(),
+        is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some(),
         rows_max,
     };
     if !is_chat || request.after.is_none() {
-        let batch = query.find_candidates(Selection::Changed)?;
-        let mut changed = query.read_channels(batch.candidates)?;
+        let page = query.find_candidates(Selection::Changed)?;
+        let mut changed = query.read_channels(page.candidates)?;
         if !is_chat {
-            return query.build_reply(changed, false, batch.next);
+            return query.build_reply(changed, false, page.next);
         }
         if !request.channels.is_empty() {
             return query.build_reply(changed, true, None);
         }
-        if batch.next.is_none() && (changed.is_empty() || batch.conversation_count <= request.page_size) {
+        if page.next.is_none() && (changed.is_empty() || page.conversation_count <= request.page_size) {
             // If the reply gets too large, the newest conversations have their messages.
-            changed.sort_by_key(|(_, channel)| Reverse(channel.last_time_ms));
+            changed.sort_by_key(|(_, channel_row)| Reverse(channel_row.last_time_ms));
             return query.build_reply(changed, true, None);
         }
     }
-    let batch = query.find_candidates(Selection::Visible)?;
-    query.build_reply(query.read_channels(batch.candidates)?, false, batch.next)
+    let page = query.find_candidates(Selection::Visible)?;
+    query.build_reply(query.read_channels(page.candidates)?, false, page.next)
 }
 
-impl Query<'_> {
+impl SyncQuery<'_> {
     /// Reads conversations, and leaves out those that the cache of last sequences excludes from the selection.
-    fn find_candidates(&self, selection: Selection) -> Result<Batch, Refusal> {
-        let mut batch = Batch::default();
+    fn find_candidates(&self, selection: Selection) -> Result<CandidatePage, Refusal> {
+        let mut page = CandidatePage::default();
         if self.request.channels.is_empty() {
-            self.scan_conversations(selection, &mut batch)?;
+            self.scan_conversations(selection, &mut page)?;
         }
         for channel in &self.request.channels {
             if let Some(value) = self.db.get(Cf::Meta, keys::conversation(&self.request.uid, channel)?)?
-                && let Ok(kind) = u8::try_from(channel.r#type)
+                && let Ok(channel_type) = u8::try_from(channel.r#type)
             {
-                self.add_candidate(&mut batch, selection, kind, &channel.id, ConversationRow::decode(&value)?)?;
+                self.add_candidate(&mut page, selection, channel_type, &channel.id, ConversationRow::decode(&value)?)?;
             }
         }
-        if len_u32(batch.candidates.len()) > self.rows_max {
+        if len_u32(page.candidates.len()) > self.rows_max {
             return Err(Refusal::too_large("too many conversations"));
         }
-        Ok(batch)
+        Ok(page)
     }
 
-    /// Reads up to [`ROWS_MAX`] conversations in key order.
-    fn scan_conversations(&self, selection: Selection, batch: &mut Batch) -> Result<(), Refusal> {
+    /// Reads up to [`ROWS_PER_READ_MAX`] conversations in key order.
+    fn scan_conversations(&self, selection: Selection, page: &mut CandidatePage) -> Result<(), Refusal> {
         let prefix = keys::conversations_prefix(&self.request.uid)?;
         let from = self.request.after.as_ref().map(|after| keys::conversation(&self.request.uid, after).map(key_after));
         let from = from.transpose()?;
         let mut row_count = 0;
         let mut visit = |key: &[u8], value: &[u8]| {
-            let (kind, id) = decode_channel(key.get(prefix.len()..).unwrap_or_default())?;
-            self.add_candidate(batch, selection, kind, id, ConversationRow::decode(value)?)?;
+            let (channel_type, id) = decode_channel(key.get(prefix.len()..).unwrap_or_default())?;
+            self.add_candidate(page, selection, channel_type, id, ConversationRow::decode(value)?)?;
             row_count += 1;
-            if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_ROW) {
+            if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_CHANNEL_READ) {
                 return Err(Refusal::too_large("too many conversations"));
             }
-            batch.next = (row_count == ROWS_MAX).then(|| pb::ChannelRef { id: id.to_owned(), r#type: kind.into() });
-            Ok(batch.next.is_none())
+            page.next = (row_count == ROWS_PER_READ_MAX)
+                .then(|| pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() });
+            Ok(page.next.is_none())
         };
         let mut outcome = Ok(true);
         let from = from.as_ref().unwrap_or(&prefix);
@@ -156,60 +157,64 @@ impl Query<'_> {
 
     fn add_candidate(
         &self,
-        batch: &mut Batch,
+        page: &mut CandidatePage,
         selection: Selection,
-        kind: u8,
+        channel_type: u8,
         id: &str,
         mut row: ConversationRow,
     ) -> Result<(), Refusal> {
-        let user_facing = user_facing_id(&self.request.uid, id, ChannelType(kind));
-        let command_log_id;
-        let (log_id, after_seq) = match self.request.kinds() {
+        let visible_id = user_facing_id(&self.request.uid, id, ChannelType(channel_type));
+        let command_channel_id;
+        let (channel_id, after_seq) = match self.request.kinds() {
             Kinds::Commands if row.has_commands() => {
-                command_log_id = [id, CMD_SUFFIX].concat();
-                (command_log_id.as_str(), Some(row.command_seq))
+                command_channel_id = [id, CMD_SUFFIX].concat();
+                (command_channel_id.as_str(), Some(row.command_seq))
             }
-            Kinds::Chat if row.is_chat() && user_facing != SYSTEM_UID => {
-                row.deleted_seq = row.deleted_seq.max(self.erased_seq(ChannelType(kind), id)?);
-                let lower_bound = self.filter.lower_bound(user_facing, ChannelType(kind), row.read_seq);
+            Kinds::Chat if row.is_chat() && visible_id != SYSTEM_UID => {
+                row.deleted_seq = row.deleted_seq.max(self.last_erased_seq(ChannelType(channel_type), id)?);
+                let lower_bound = self.filter.lower_bound(visible_id, ChannelType(channel_type), row.read_seq);
                 (id, lower_bound.map(|seq| seq.max(row.deleted_seq)))
             }
             _ => return Ok(()),
         };
-        batch.conversation_count += 1;
+        page.conversation_count += 1;
         let threshold_seq = if selection == Selection::Changed { after_seq } else { Some(row.deleted_seq) };
         let Some(threshold_seq) = threshold_seq else { return Ok(()) };
-        let channel_key = chan(keys::bucket(log_id), kind, log_id.as_bytes());
+        let channel_key = chan(keys::bucket(channel_id), channel_type, channel_id.as_bytes());
         if self.last_seq_cache.get(self.db, &channel_key).is_none_or(|last_seq| last_seq > threshold_seq) {
-            batch.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq });
+            page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq });
         }
         Ok(())
     }
 
     /// Last sequence of a channel that belongs to an erased user with the same uid. 0: none.
-    fn erased_seq(&self, kind: ChannelType, id: &str) -> Result<u32, Refusal> {
-        let sub = if self.is_reused_uid { history_start::log_row_sub(&self.request.uid, kind, id) } else { None };
-        let Some(sub) = sub else { return Ok(0) };
-        let Some(value) = system_row(self.db, id, sub)? else { return Ok(0) };
+    fn last_erased_seq(&self, channel_type: ChannelType, id: &str) -> Result<u32, Refusal> {
+        let subkey = if self.is_reused_uid {
+            history_start::channel_row_subkey(&self.request.uid, channel_type, id)
+        } else {
+            None
+        };
+        let Some(subkey) = subkey else { return Ok(0) };
+        let Some(value) = system_row(self.db, id, subkey)? else { return Ok(0) };
         Ok(history_start::decode_seq(&value).ok_or_report(Damaged::Row, "start of a history").unwrap_or(0))
     }
 
     /// Reads the channels of the candidates, and returns those that belong to the selection.
     fn read_channels(&self, candidates: Vec<Candidate>) -> Result<Vec<(Candidate, ChannelRow)>, Refusal> {
-        let mut channels = Vec::with_capacity(candidates.len());
+        let mut channel_rows = Vec::with_capacity(candidates.len());
         for chunk in candidates.chunks(READ_BATCH_ROWS) {
             let keys: Vec<&[u8]> = chunk.iter().map(|candidate| &candidate.channel_key[..]).collect();
             let versions: Vec<u32> = keys.iter().map(|key| self.db.channel_version(key)).collect();
             for ((key, version), value) in keys.iter().zip(versions).zip(self.db.multi_get(Cf::Chan, &keys)?) {
-                let channel = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
-                self.last_seq_cache.put(key, version, seq_u32(channel.last_seq));
-                channels.push(channel);
+                let channel_row = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
+                self.last_seq_cache.put(key, version, seq_u32(channel_row.last_seq));
+                channel_rows.push(channel_row);
             }
         }
-        let is_selected = |(candidate, channel): &(Candidate, ChannelRow)| {
-            channel.last_seq > u64::from(candidate.threshold_seq) && channel.last_seq >= channel.first_seq
+        let is_selected = |(candidate, channel_row): &(Candidate, ChannelRow)| {
+            channel_row.last_seq > u64::from(candidate.threshold_seq) && channel_row.last_seq >= channel_row.first_seq
         };
-        Ok(candidates.into_iter().zip(channels).filter(is_selected).collect())
+        Ok(candidates.into_iter().zip(channel_rows).filter(is_selected).collect())
     }
 
     fn build_reply(
@@ -221,16 +226,16 @@ impl Query<'_> {
         let mut entries = Vec::with_capacity(selected.len());
         let mut head_query = pb::HeadOf { uid: self.request.uid.clone(), ..pb::HeadOf::default() };
         let (mut bytes, mut message_count) = (0, 0);
-        for (Candidate { channel_key, row, after_seq, threshold_seq }, channel) in selected {
+        for (Candidate { channel_key, row, after_seq, threshold_seq }, channel_row) in selected {
             let malformed = || StoreError::Malformed { what: "channel key" };
-            let (bucket, kind, id) = chan_decode(&channel_key).ok_or_else(malformed)?;
-            let id = base_id(std::str::from_utf8(id).map_err(|_| malformed())?).to_owned();
-            let (last_seq, last_ms) = (seq_u32(channel.last_seq), channel.last_time_ms);
+            let (bucket, channel_type, id) = chan_decode(&channel_key).ok_or_else(malformed)?;
+            let id = strip_cmd_suffix(std::str::from_utf8(id).map_err(|_| malformed())?).to_owned();
+            let (last_seq, last_ms) = (seq_u32(channel_row.last_seq), channel_row.last_time_ms);
             let mut recent = None;
             if with_messages {
                 (head_query.floor, head_query.counted) = (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
                 let newest =
-                    recent_for_channel(self.db, &head_query, Some((bucket, channel)), self.request.message_limit)?;
+                    recent_for_channel(self.db, &head_query, Some((bucket, channel_row)), self.request.message_limit)?;
                 message_count += newest.count;
                 if message_count > self.rows_max {
                     return Err(Refusal::too_large("too many messages"));
@@ -239,13 +244,13 @@ impl Query<'_> {
                 with_messages = bytes <= RESPONSE_BYTES_MAX;
                 recent = with_messages.then_some(newest);
             }
-            let conversation = Some(row.to_proto(pb::ChannelRef { id, r#type: kind.into() }));
+            let conversation = Some(row.to_proto(pb::ChannelRef { id, r#type: channel_type.into() }));
             entries.push(pb::SyncEntry { conversation, last_seq, last_ms, after_seq, recent });
         }
         Ok(pb::ConversationSyncReply { entries, next })
     }
 }
 
-fn system_row(db: &DataDb, id: &str, sub: u32) -> Result<Option<bytes::Bytes>, Refusal> {
-    read::row(db, &pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub })
+fn system_row(db: &DataDb, id: &str, subkey: u32) -> Result<Option<bytes::Bytes>, Refusal> {
+    read::row(db, &pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub: subkey })
 }

@@ -77,14 +77,15 @@ pub fn key(key: &pb::DeadKey) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Prefix of the keys of an endpoint's rows.
-fn endpoint_prefix(name: &str) -> Result<Vec<u8>, Refusal> {
-    let len = u8::try_from(name.len()).ok().filter(|len| (1..=CONSUMER_NAME_BYTES_MAX).contains(&usize::from(*len)));
+fn endpoint_prefix(endpoint: &str) -> Result<Vec<u8>, Refusal> {
+    let len =
+        u8::try_from(endpoint.len()).ok().filter(|len| (1..=CONSUMER_NAME_BYTES_MAX).contains(&usize::from(*len)));
     let len = len.ok_or_else(|| Refusal::rejected("endpoint must have 1 to 64 bytes"))?;
-    Ok(meta(bucket(name), TABLE, &[&[len], name.as_bytes()].concat()))
+    Ok(meta(bucket(endpoint), TABLE, &[&[len], endpoint.as_bytes()].concat()))
 }
 
-fn counter_key(name: &str) -> Vec<u8> {
-    meta(bucket(name), TABLE_COUNTS, &[&[TABLE], name.as_bytes()].concat())
+fn counter_key(endpoint: &str) -> Vec<u8> {
+    meta(bucket(endpoint), TABLE_COUNTS, &[&[TABLE], endpoint.as_bytes()].concat())
 }
 
 /// Encodes the value of a row, without the fields that are in its key.
@@ -132,7 +133,7 @@ pub(super) fn put(overlay: &mut Overlay, db: &DataDb, dead_letter: pb::DeadLette
     overlay.put(key, &value);
     let prefix = endpoint_prefix(&dead_key.endpoint)?;
     while usage.is_over_limit() {
-        let Some((key, value)) = overlay.first(db, &prefix, &prefix_end(&prefix))? else { break };
+        let Some((key, value)) = overlay.first_row(db, &prefix, &prefix_end(&prefix))? else { break };
         usage.remove(&value);
         overlay.delete(key);
     }
@@ -160,12 +161,12 @@ pub fn read(db: &DataDb, request: &pb::DeadRequest) -> Result<pb::DeadReply, Ref
     if request.limit > ROWS_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let name = &request.endpoint;
+    let endpoint = &request.endpoint;
     let prefix = endpoint_prefix(&request.endpoint)?;
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let from = match &request.after {
         // The next possible key after `after`.
-        Some(after) => [key(&pb::DeadKey { endpoint: name.clone(), ..after.clone() })?, vec![0]].concat(),
+        Some(after) => [key(&pb::DeadKey { endpoint: endpoint.clone(), ..after.clone() })?, vec![0]].concat(),
         None => prefix.clone(),
     };
     let mut reply = pb::DeadReply::default();
@@ -177,14 +178,14 @@ pub fn read(db: &DataDb, request: &pb::DeadRequest) -> Result<pb::DeadReply, Ref
         if reply.more {
             return false;
         }
-        match decode(name, key, value) {
+        match decode(endpoint, key, value) {
             Ok(dead_letter) => reply.letters.push(dead_letter),
             Err(error) => outcome = Err(error),
         }
         outcome.is_ok()
     })?;
     outcome?;
-    let usage = db.get(Cf::Meta, counter_key(name))?.map_or(Ok(Usage::default()), |value| Usage::decode(&value))?;
+    let usage = db.get(Cf::Meta, counter_key(endpoint))?.map_or(Ok(Usage::default()), |value| Usage::decode(&value))?;
     (reply.count, reply.bytes) = (usage.count, usage.bytes);
     Ok(reply)
 }

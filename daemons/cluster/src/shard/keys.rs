@@ -5,7 +5,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::ListKind;
 use wk_store::keys::{meta, meta_decode};
 use wk_types::Bucket;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::channel::read::channel_type;
@@ -16,17 +16,17 @@ use crate::limits::CHANNEL_ID_BYTES_MAX;
 pub(super) const TABLE_COUNTS: u8 = 0x30;
 /// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The
 /// tables are 0x11..=0x14, and 0x27 for users of plugins.
-const TABLE_LISTS: u8 = 0x10;
+const LIST_TABLE_BASE: u8 = 0x10;
 /// Conversations of a user. Key: uid, channel type, channel id.
 const TABLE_CONVERSATIONS: u8 = 0x20;
 /// Pending conversation changes of a channel. Key: type, id, log index.
 const TABLE_PENDING_UPDATES: u8 = 0x23;
 /// Unacknowledged syncs of offline commands of a user. Key: uid.
-const TABLE_UNACKED_SYNCS: u8 = 0x24;
+const TABLE_COMMAND_SYNCS: u8 = 0x24;
 
 /// Bucket of a routing id.
 pub fn bucket(routing_id: &str) -> Bucket {
-    Bucket::for_key(base_id(routing_id))
+    Bucket::for_key(strip_cmd_suffix(routing_id))
 }
 
 /// Key of a row.
@@ -38,10 +38,10 @@ pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, Refusal> {
         pb::Table::Unspecified | pb::Table::Barred => return Err(Refusal::rejected("unknown table")),
         table => u8::try_from(i32::from(table)).map_err(|_| Refusal::rejected("unknown table"))?,
     };
-    let mut primary = Vec::with_capacity(6 + key.id.len());
-    put_id(&mut primary, &key.id)?;
-    primary.extend_from_slice(&key.sub.to_be_bytes());
-    Ok(meta(bucket(&key.id), table, &primary))
+    let mut primary_key = Vec::with_capacity(6 + key.id.len());
+    put_id(&mut primary_key, &key.id)?;
+    primary_key.extend_from_slice(&key.sub.to_be_bytes());
+    Ok(meta(bucket(&key.id), table, &primary_key))
 }
 
 /// Prefix of the keys of a table's rows in one bucket.
@@ -50,7 +50,7 @@ pub fn table_prefix(bucket: Bucket, table: pb::Table) -> Vec<u8> {
 }
 
 /// Table of a list that can be sorted by age. `None`: its rows are in another column family.
-pub fn table_of(list: ListKind) -> Option<pb::Table> {
+pub fn table_of_list(list: ListKind) -> Option<pb::Table> {
     match list {
         ListKind::ChannelLogs => None,
         ListKind::Users => Some(pb::Table::User),
@@ -65,7 +65,7 @@ pub fn list_of_key(key: &[u8]) -> Option<(ListKind, Bucket)> {
     let (bucket, table, _) = meta_decode(key)?;
     let contains_table = |list: &ListKind| {
         *list != ListKind::Restricted
-            && table_of(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
+            && table_of_list(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
     };
     Some((ListKind::ALL.into_iter().find(contains_table)?, bucket))
 }
@@ -86,7 +86,7 @@ pub fn subscriber_counts_prefix(bucket: Bucket) -> Vec<u8> {
 pub struct ListKeys {
     bucket: Bucket,
     list: u8,
-    channel: Vec<u8>,
+    encoded_channel: Vec<u8>,
 }
 
 impl ListKeys {
@@ -107,7 +107,7 @@ impl ListKeys {
         } else {
             put_id(&mut bytes, &channel.id)?;
         }
-        Ok(Self { bucket: bucket(&channel.id), list, channel: bytes })
+        Ok(Self { bucket: bucket(&channel.id), list, encoded_channel: bytes })
     }
 
     pub fn bucket(&self) -> Bucket {
@@ -116,7 +116,7 @@ impl ListKeys {
 
     /// Prefix of the members' keys. The key of a member is the prefix and its uid.
     pub fn members_prefix(&self) -> Vec<u8> {
-        meta(self.bucket, TABLE_LISTS + self.list, &self.channel)
+        meta(self.bucket, LIST_TABLE_BASE + self.list, &self.encoded_channel)
     }
 
     /// Key of a member.
@@ -131,9 +131,9 @@ impl ListKeys {
 
     /// Key of the row with the number of members.
     pub fn count_key(&self) -> Vec<u8> {
-        let mut primary = vec![self.list];
-        primary.extend_from_slice(&self.channel);
-        meta(self.bucket, TABLE_COUNTS, &primary)
+        let mut primary_key = vec![self.list];
+        primary_key.extend_from_slice(&self.encoded_channel);
+        meta(self.bucket, TABLE_COUNTS, &primary_key)
     }
 }
 
@@ -152,7 +152,7 @@ pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, Refusal> {
 pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refusal> {
     let mut key = conversations_prefix(uid)?;
     key.push(channel_type(channel)?);
-    key.extend_from_slice(check_id(base_id(&channel.id))?.as_bytes());
+    key.extend_from_slice(check_id(strip_cmd_suffix(&channel.id))?.as_bytes());
     Ok(key)
 }
 
@@ -160,8 +160,8 @@ pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refu
 ///
 /// # Errors
 /// The uid is empty or too long.
-pub fn unacked_syncs(uid: &str) -> Result<Vec<u8>, Refusal> {
-    uid_key(TABLE_UNACKED_SYNCS, uid)
+pub fn unacked_command_syncs(uid: &str) -> Result<Vec<u8>, Refusal> {
+    uid_key(TABLE_COMMAND_SYNCS, uid)
 }
 
 /// Prefix of the keys of all pending conversation changes in a bucket.
@@ -174,18 +174,18 @@ pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
 /// # Errors
 /// The channel is invalid.
 pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, Refusal> {
-    let id = base_id(&channel.id);
-    let mut primary = vec![channel_type(channel)?];
-    put_id(&mut primary, id)?;
-    primary.extend_from_slice(&index.to_be_bytes());
-    Ok(meta(bucket(id), TABLE_PENDING_UPDATES, &primary))
+    let id = strip_cmd_suffix(&channel.id);
+    let mut primary_key = vec![channel_type(channel)?];
+    put_id(&mut primary_key, id)?;
+    primary_key.extend_from_slice(&index.to_be_bytes());
+    Ok(meta(bucket(id), TABLE_PENDING_UPDATES, &primary_key))
 }
 
 fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, Refusal> {
     check_uid(uid)?;
-    let mut primary = Vec::with_capacity(2 + uid.len());
-    put_id(&mut primary, uid)?;
-    Ok(meta(bucket(uid), table, &primary))
+    let mut primary_key = Vec::with_capacity(2 + uid.len());
+    put_id(&mut primary_key, uid)?;
+    Ok(meta(bucket(uid), table, &primary_key))
 }
 
 /// Checks a uid, and returns it.

@@ -15,15 +15,15 @@ const POINT_DELETES_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
     batch: Batch,
-    rows: HashMap<Vec<u8>, Option<Bytes>>,
-    /// Prefixes whose stored rows are removed. Rows that were written later are in `rows`.
+    staged_rows: HashMap<Vec<u8>, Option<Bytes>>,
+    /// Prefixes whose stored rows are removed. Rows that were written later are in `staged_rows`.
     cleared_prefixes: Vec<Vec<u8>>,
 }
 
 impl Overlay {
     pub(super) fn reset(&mut self) {
         self.batch.clear();
-        self.rows.clear();
+        self.staged_rows.clear();
         self.cleared_prefixes.clear();
     }
 
@@ -33,7 +33,7 @@ impl Overlay {
     }
 
     pub(super) fn get(&self, db: &DataDb, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if let Some(row) = self.rows.get(key) {
+        if let Some(row) = self.staged_rows.get(key) {
             return Ok(row.clone());
         }
         if self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
@@ -45,10 +45,12 @@ impl Overlay {
     /// Keys of the rows in `from..to`, in ascending order.
     pub(super) fn keys(&self, db: &DataDb, from: &[u8], to: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
         let staged =
-            self.rows.iter().filter(|(key, row)| row.is_some() && from <= key.as_slice() && key.as_slice() < to);
+            self.staged_rows.iter().filter(|(key, row)| row.is_some() && from <= key.as_slice() && key.as_slice() < to);
         let mut keys: Vec<Vec<u8>> = staged.map(|(key, _)| key.clone()).collect();
         db.scan(Cf::Meta, from, to, Direction::Forward, |key, _| {
-            if !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+            if !self.staged_rows.contains_key(key)
+                && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix))
+            {
                 keys.push(key.to_vec());
             }
             true
@@ -58,15 +60,20 @@ impl Overlay {
     }
 
     /// First row in `from..to`.
-    pub(super) fn first(&self, db: &DataDb, from: &[u8], to: &[u8]) -> Result<Option<(Vec<u8>, Bytes)>, StoreError> {
-        let staged = self.rows.iter().filter(|(key, _)| from <= key.as_slice() && key.as_slice() < to);
+    pub(super) fn first_row(
+        &self,
+        db: &DataDb,
+        from: &[u8],
+        to: &[u8],
+    ) -> Result<Option<(Vec<u8>, Bytes)>, StoreError> {
+        let staged = self.staged_rows.iter().filter(|(key, _)| from <= key.as_slice() && key.as_slice() < to);
         let mut first = staged.filter_map(|(key, row)| Some((key.clone(), row.clone()?))).min_by(|a, b| a.0.cmp(&b.0));
         db.scan(Cf::Meta, from, to, Direction::Forward, |key, value| {
             if first.as_ref().is_some_and(|(staged, _)| staged.as_slice() <= key) {
                 return false;
             }
-            let is_visible =
-                !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix));
+            let is_visible = !self.staged_rows.contains_key(key)
+                && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix));
             if is_visible {
                 first = Some((key.to_vec(), Bytes::copy_from_slice(value)));
             }
@@ -78,13 +85,13 @@ impl Overlay {
     pub(super) fn put(&mut self, key: Vec<u8>, value: &[u8]) {
         self.batch.put(Cf::Meta, &key, value);
         self.mark_list_changed(&key);
-        self.rows.insert(key, Some(Bytes::copy_from_slice(value)));
+        self.staged_rows.insert(key, Some(Bytes::copy_from_slice(value)));
     }
 
     pub(super) fn delete(&mut self, key: Vec<u8>) {
         self.batch.delete(Cf::Meta, &key);
         self.mark_list_changed(&key);
-        self.rows.insert(key, None);
+        self.staged_rows.insert(key, None);
     }
 
     fn mark_list_changed(&mut self, key: &[u8]) {
@@ -100,11 +107,11 @@ impl Overlay {
         let stored = db.range(Cf::Meta, &prefix, &end, Direction::Forward, POINT_DELETES_MAX + 1)?;
         if stored.len() > POINT_DELETES_MAX {
             self.batch.delete_range(Cf::Meta, &prefix, end);
-            self.rows.retain(|key, _| !key.starts_with(&prefix));
+            self.staged_rows.retain(|key, _| !key.starts_with(&prefix));
             self.cleared_prefixes.push(prefix);
             return Ok(());
         }
-        let staged: Vec<Vec<u8>> = self.rows.keys().filter(|key| key.starts_with(&prefix)).cloned().collect();
+        let staged: Vec<Vec<u8>> = self.staged_rows.keys().filter(|key| key.starts_with(&prefix)).cloned().collect();
         staged.into_iter().chain(stored.into_iter().map(|(key, _)| key.to_vec())).for_each(|key| self.delete(key));
         Ok(())
     }

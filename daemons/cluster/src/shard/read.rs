@@ -4,15 +4,15 @@ use bytes::Bytes;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::Bucket;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 
+use super::command_syncs::UnackedCommandSyncs;
 use super::conversation::ConversationRow;
 use super::keys::{self, ListKeys};
 use super::rows::{MemberRow, decode_pending_updates};
-use super::unacked_syncs::UnackedSyncs;
 use crate::channel::rows::decode_number;
 use crate::error::Refusal;
-use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 pub fn row(db: &DataDb, key: &pb::RowKey) -> Result<Option<Bytes>, Refusal> {
     Ok(db.get(Cf::Meta, keys::row(key)?)?)
@@ -62,8 +62,8 @@ fn decode_member(uid: &[u8], value: &[u8]) -> Result<pb::Member, StoreError> {
 pub fn conversation(db: &DataDb, key: &pb::ConversationKey) -> Result<Option<pb::Conversation>, Refusal> {
     let channel = key.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
     let value = db.get(Cf::Meta, keys::conversation(&key.uid, channel)?)?;
-    let channel = || pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
-    Ok(value.map(|value| ConversationRow::decode(&value).map(|row| row.to_proto(channel()))).transpose()?)
+    let base_channel = || pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
+    Ok(value.map(|value| ConversationRow::decode(&value).map(|row| row.to_proto(base_channel()))).transpose()?)
 }
 
 /// Conversations of a user, sorted by key.
@@ -90,22 +90,22 @@ pub fn conversations(db: &DataDb, request: &pb::ConversationsRequest) -> Result<
     Ok(reply)
 }
 
-fn decode_conversation(channel: &[u8], value: &[u8]) -> Result<pb::Conversation, StoreError> {
-    let (kind, id) = decode_channel(channel)?;
-    Ok(ConversationRow::decode(value)?.to_proto(pb::ChannelRef { id: id.to_owned(), r#type: kind.into() }))
+fn decode_conversation(key_suffix: &[u8], value: &[u8]) -> Result<pb::Conversation, StoreError> {
+    let (channel_type, id) = decode_channel(key_suffix)?;
+    Ok(ConversationRow::decode(value)?.to_proto(pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() }))
 }
 
-/// Type and id of the channel in the key of a conversation. `channel`: the key without the prefix of the user.
-pub(super) fn decode_channel(channel: &[u8]) -> Result<(u8, &str), StoreError> {
+/// Type and id of the channel in the key of a conversation. `key_suffix`: the key without the prefix of the user.
+pub(super) fn decode_channel(key_suffix: &[u8]) -> Result<(u8, &str), StoreError> {
     let malformed = || StoreError::Malformed { what: "conversation key" };
-    let (kind, id) = channel.split_first().ok_or_else(malformed)?;
-    Ok((*kind, std::str::from_utf8(id).map_err(|_| malformed())?))
+    let (channel_type, id) = key_suffix.split_first().ok_or_else(malformed)?;
+    Ok((*channel_type, std::str::from_utf8(id).map_err(|_| malformed())?))
 }
 
 /// Syncs of offline commands that a user has not acknowledged.
-pub fn unacked_syncs(db: &DataDb, uid: &str) -> Result<UnackedSyncs, Refusal> {
-    let row = db.get(Cf::Meta, keys::unacked_syncs(uid)?)?;
-    Ok(row.map_or(Ok(UnackedSyncs::default()), |value| UnackedSyncs::decode(&value))?)
+pub fn unacked_command_syncs(db: &DataDb, uid: &str) -> Result<UnackedCommandSyncs, Refusal> {
+    let row = db.get(Cf::Meta, keys::unacked_command_syncs(uid)?)?;
+    Ok(row.map_or(Ok(UnackedCommandSyncs::default()), |value| UnackedCommandSyncs::decode(&value))?)
 }
 
 /// Pending conversation changes of the channels in some buckets.
@@ -144,7 +144,7 @@ pub fn pending_updates(db: &DataDb, request: &pb::OwedRequest) -> Result<pb::Owe
 
 /// Checks the maximum number of rows in an answer.
 fn check_limit(limit: u32) -> Result<usize, Refusal> {
-    if limit == 0 || limit > ROWS_MAX {
+    if limit == 0 || limit > ROWS_PER_READ_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
     Ok(usize::try_from(limit).unwrap_or(usize::MAX))

@@ -23,8 +23,8 @@ use crate::channel::read::{channel_type, read_channel as read_channel_row};
 use crate::channel::rows::{ChannelRow, decode_seq, seq_u32};
 use crate::error::Refusal;
 use crate::limits::{
-    POSITIONS_CHANNELS_MAX, POSITIONS_MEMBERS_MAX, POSITIONS_MEMBERS_MIN, POSITIONS_TTL_FACTOR, POSITIONS_TTL_RANGE,
-    READ_COUNT_MESSAGES_MAX, ROWS_MAX,
+    READ_COUNT_MESSAGES_MAX, READ_POSITIONS_CHANNELS_MAX, READ_POSITIONS_MEMBERS_MAX, READ_POSITIONS_MEMBERS_MIN,
+    READ_POSITIONS_TTL_FACTOR, READ_POSITIONS_TTL_RANGE, ROWS_PER_READ_MAX,
 };
 
 /// Member of a channel. Only the hash of the uid is stored, because the cache may hold the members of many large
@@ -82,15 +82,11 @@ impl ReadPositionCache {
                 continue;
             };
             let (sent_at_s, _) = decode_row(&row).map_err(|_| StoreError::Malformed { what: "message row" })?;
-            let was_member = |member_position: &MemberPosition| {
-                member_position.joined_seq < seq && i64::from(member_position.added_s) <= sent_at_s
-            };
+            let was_member =
+                |member: &MemberPosition| member.joined_seq < seq && i64::from(member.added_s) <= sent_at_s;
             let (mut read_count, mut unread_count) = (0, 0);
-            for member_position in members
-                .iter()
-                .filter(|member_position| was_member(member_position) && member_position.uid_hash != excluded_hash)
-            {
-                if member_position.read_seq >= seq {
+            for member in members.iter().filter(|member| was_member(member) && member.uid_hash != excluded_hash) {
+                if member.read_seq >= seq {
                     read_count += 1;
                 } else {
                     unread_count += 1;
@@ -114,22 +110,23 @@ impl ReadPositionCache {
         }
         let started = Instant::now();
         let members: Arc<[MemberPosition]> = load_members(db, channel, bucket, channel_row)?.into();
-        if members.len() < POSITIONS_MEMBERS_MIN {
+        if members.len() < READ_POSITIONS_MEMBERS_MIN {
             return Ok(members);
         }
-        let expires_at =
-            now + (started.elapsed() * POSITIONS_TTL_FACTOR).clamp(POSITIONS_TTL_RANGE.0, POSITIONS_TTL_RANGE.1);
+        let expires_at = now
+            + (started.elapsed() * READ_POSITIONS_TTL_FACTOR)
+                .clamp(READ_POSITIONS_TTL_RANGE.0, READ_POSITIONS_TTL_RANGE.1);
         let mut cache = self.0.lock();
         cache.retain(|entry| entry.channel != *channel && now < entry.expires_at);
         cache.push_back(CacheEntry { channel: channel.clone(), expires_at, members: Arc::clone(&members) });
         // The cost of reading a channel again grows with its members.
         if let Some(smallest) = (0..cache.len())
             .min_by_key(|index| cache[*index].members.len())
-            .filter(|_| cache.len() > POSITIONS_CHANNELS_MAX)
+            .filter(|_| cache.len() > READ_POSITIONS_CHANNELS_MAX)
         {
             cache.remove(smallest);
         }
-        while cache.iter().map(|entry| entry.members.len()).sum::<usize>() > POSITIONS_MEMBERS_MAX {
+        while cache.iter().map(|entry| entry.members.len()).sum::<usize>() > READ_POSITIONS_MEMBERS_MAX {
             cache.pop_front();
         }
         Ok(members)
@@ -148,10 +145,10 @@ fn load_members(
         Recipients::Fixed(uids) => uids,
         Recipients::Members(implicit_members) => {
             let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel.clone()) };
-            let mut request = pb::ScanRequest { list: Some(list), after: String::new(), limit: ROWS_MAX };
+            let mut request = pb::ScanRequest { list: Some(list), after: String::new(), limit: ROWS_PER_READ_MAX };
             loop {
                 let mut page = scan_members(db, &request)?;
-                add_with_conversation(db, channel, &page.members, &mut members)?;
+                add_members_with_chat(db, channel, &page.members, &mut members)?;
                 match page.members.pop() {
                     Some(last) if page.more => request.after = last.uid,
                     _ => break,
@@ -162,17 +159,17 @@ fn load_members(
     };
     let implicit_members: Vec<_> =
         implicit_members.into_iter().map(|uid| pb::Member { uid: uid.to_owned(), ..pb::Member::default() }).collect();
-    add_with_conversation(db, channel, &implicit_members, &mut members)?;
+    add_members_with_chat(db, channel, &implicit_members, &mut members)?;
     // A visitor may also be in the member list. Of such duplicates, keep the entry with `added_s == 0`, which sorts
     // first.
     members.sort_unstable_by_key(|member| (member.uid_hash, member.added_s));
     members.dedup_by_key(|member| member.uid_hash);
-    apply_sent_seqs(db, bucket, channel_row, &mut members)?;
+    advance_to_own_messages(db, bucket, channel_row, &mut members)?;
     Ok(members)
 }
 
 /// Adds those of the listed members who have a conversation with the channel.
-fn add_with_conversation(
+fn add_members_with_chat(
     db: &DataDb,
     channel: &pb::ChannelRef,
     page: &[pb::Member],
@@ -201,20 +198,20 @@ fn add_with_conversation(
 
 /// Raises each member's read position to the member's own newest message, because writers have read the messages before
 /// it.
-fn apply_sent_seqs(
+fn advance_to_own_messages(
     db: &DataDb,
     bucket: Bucket,
     channel_row: &ChannelRow,
     members: &mut [MemberPosition],
 ) -> Result<(), StoreError> {
     let mut advance = |uid_hash: u64, seq: u32| {
-        let index = members.binary_search_by_key(&uid_hash, |member_position| member_position.uid_hash).ok();
-        if let Some(member_position) = index.and_then(|index| members.get_mut(index)) {
-            member_position.read_seq = member_position.read_seq.max(seq);
+        let index = members.binary_search_by_key(&uid_hash, |member| member.uid_hash).ok();
+        if let Some(member) = index.and_then(|index| members.get_mut(index)) {
+            member.read_seq = member.read_seq.max(seq);
         }
     };
     let Some(senders) = &channel_row.senders else { return Ok(()) };
-    senders.iter().for_each(|sender_hash| advance(sender_hash.uid_hash, sender_hash.seq));
+    senders.iter().for_each(|sender| advance(sender.uid_hash, sender.seq));
     if !senders.is_full() {
         return Ok(());
     }

@@ -95,7 +95,7 @@ mod tests {
         let pending = append_pending_update(Some(&append_pending_update(None, &join_update)), &leave_update);
         let rows = [
             hex(&keys::conversation("ann", &channel).expect("a conversation")),
-            hex(&keys::unacked_syncs("ann").expect("offers")),
+            hex(&keys::unacked_command_syncs("ann").expect("offers")),
             hex(&keys::pending_update(&channel, 7).expect("a debt")),
             hex(&pending),
         ];

@@ -52,15 +52,15 @@ pub fn check(row: &pb::SpoolRow) -> Result<&str, Refusal> {
 
 pub(super) fn put(overlay: &mut Overlay, db: &DataDb, row: &pb::SpoolRow) -> Result<(), ApplyError> {
     let spool_key = row.key.clone().unwrap_or_default();
-    replace(overlay, db, &spool_key, Some(&row.value))
+    put_or_delete(overlay, db, &spool_key, Some(&row.value))
 }
 
 /// Removes a row if it exists.
 pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, spool_key: &pb::SpoolKey) -> Result<(), ApplyError> {
-    replace(overlay, db, spool_key, None)
+    put_or_delete(overlay, db, spool_key, None)
 }
 
-fn replace(
+fn put_or_delete(
     overlay: &mut Overlay,
     db: &DataDb,
     spool_key: &pb::SpoolKey,
@@ -131,7 +131,7 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
 fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
     queue_prefix(&request.line)?;
     let names: Vec<String> = match request.line.rsplit_once('/').filter(|_| request.all_nodes) {
-        Some((stem, _)) => NodeId::all().map(|node| format!("{stem}/{node}")).collect(),
+        Some((base_name, _)) => NodeId::all().map(|node| format!("{base_name}/{node}")).collect(),
         None => vec![request.line.clone()],
     };
     let sizes = db.multi_get(Cf::Meta, &names.iter().map(|name| counter_key(name)).collect::<Vec<_>>())?;

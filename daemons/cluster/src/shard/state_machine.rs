@@ -8,13 +8,13 @@ use wk_store::keys::{SysKind, prefix_end, sys};
 use wk_store::{Cf, DataDb, GroupRows, ListKind, StoreError};
 use wk_telemetry::{Damaged, OkOrReport as _};
 
-use super::command::{self, Command};
+use super::command::{self, SlotCommand};
+use super::command_syncs::UnackedCommandSyncs;
 use super::conversation::{self, ConversationRow};
 use super::keys::{self, ListKeys};
 use super::overlay::Overlay;
 use super::rows::{MemberRow, append_pending_update};
 use super::spool;
-use super::unacked_syncs::UnackedSyncs;
 use super::{dead_letters, stream_events};
 use crate::channel::command::CommandError;
 use crate::channel::rows::{decode_number, encode_number};
@@ -62,7 +62,7 @@ impl SlotStateMachine {
         self.overlay.reset();
         let mut responses = Vec::with_capacity(entries.len());
         for entry in entries {
-            let response = match Command::decode(&entry.command) {
+            let response = match SlotCommand::decode(&entry.command) {
                 Ok(command) => self.apply_command(entry.index, command),
                 Err(CommandError::Malformed) => {
                     Damaged::Row.report("entry of the raft log", "malformed command");
@@ -81,9 +81,9 @@ impl SlotStateMachine {
                 Err(ApplyError::Store(error)) => return Err(MachineError::new("read rows of a slot group", error)),
             });
         }
-        let applied_record = sys(SysKind::Applied, self.placement.group);
+        let applied_key = sys(SysKind::Applied, self.placement.group);
         let batch = self.overlay.batch();
-        batch.put(Cf::Sys, applied_record, &context.applied_record);
+        batch.put(Cf::Sys, applied_key, &context.applied_record);
         let bytes = batch.bytes();
         self.db
             .write(self.overlay.batch())
@@ -92,18 +92,18 @@ impl SlotStateMachine {
         Ok(responses)
     }
 
-    fn apply_command(&mut self, index: u64, command: Command) -> Result<(), ApplyError> {
-        let Command { now_ms, request } = command;
+    fn apply_command(&mut self, index: u64, command: SlotCommand) -> Result<(), ApplyError> {
+        let SlotCommand { now_ms, request } = command;
         command::check_propose(&request)?.iter().try_for_each(|bucket| self.check_shard(bucket.index()))?;
         // Checked before anything is changed, because a request is applied as a whole or not at all.
-        request.commands.iter().try_for_each(|command| self.check_events(command))?;
+        request.commands.iter().try_for_each(|command| self.check_stream_revision(command))?;
         for change in request.commands.into_iter().filter_map(|command| command.change) {
             self.apply_change(change, index, now_ms)?;
         }
         Ok(())
     }
 
-    fn check_events(&self, command: &pb::Command) -> Result<(), ApplyError> {
+    fn check_stream_revision(&self, command: &pb::Command) -> Result<(), ApplyError> {
         if let Some(pb::command::Change::Events(change)) = &command.change {
             stream_events::check_revision(&self.overlay, &self.db, change)??;
         }
@@ -148,11 +148,11 @@ impl SlotStateMachine {
                 }
             }
             Change::Offer(sync) => {
-                let (key, mut syncs) = self.load_unacked_syncs(&sync.uid)?;
-                syncs.add(sync);
-                self.overlay.put(key, &syncs.encode());
+                let (key, mut unacked) = self.load_command_syncs(&sync.uid)?;
+                unacked.add(sync);
+                self.overlay.put(key, &unacked.encode());
             }
-            Change::Ack(ack) => self.acknowledge(&ack, now_ms)?,
+            Change::Ack(ack) => self.ack_offline_commands(&ack, now_ms)?,
             Change::Expire(expire) => self.expire_members(expire, index)?,
             Change::ForgetEvents(stream_ref) => {
                 self.overlay.delete_prefix(&self.db, stream_events::StreamKeys::new(Some(&stream_ref))?.prefix())?
@@ -225,20 +225,20 @@ impl SlotStateMachine {
         Ok(())
     }
 
-    fn load_unacked_syncs(&mut self, uid: &str) -> Result<(Vec<u8>, UnackedSyncs), ApplyError> {
-        let key = keys::unacked_syncs(uid)?;
-        let syncs = self
+    fn load_command_syncs(&mut self, uid: &str) -> Result<(Vec<u8>, UnackedCommandSyncs), ApplyError> {
+        let key = keys::unacked_command_syncs(uid)?;
+        let unacked = self
             .overlay
             .get(&self.db, &key)?
-            .map_or(Ok(UnackedSyncs::default()), |value| UnackedSyncs::decode(&value))?;
-        Ok((key, syncs))
+            .map_or(Ok(UnackedCommandSyncs::default()), |value| UnackedCommandSyncs::decode(&value))?;
+        Ok((key, unacked))
     }
 
     /// Moves the user's positions to those in the acknowledged sync. Channels that the user has left are skipped.
-    fn acknowledge(&mut self, ack: &pb::Ack, now_ms: i64) -> Result<(), ApplyError> {
-        let (key, mut syncs) = self.load_unacked_syncs(&ack.uid)?;
-        let before = syncs.clone();
-        for position in syncs.acknowledge(ack.seq) {
+    fn ack_offline_commands(&mut self, ack: &pb::Ack, now_ms: i64) -> Result<(), ApplyError> {
+        let (key, mut unacked) = self.load_command_syncs(&ack.uid)?;
+        let before = unacked.clone();
+        for position in unacked.acknowledge(ack.seq) {
             let uid = ack.uid.clone();
             let channel = position.channel;
             let command_seq = Some(position.seq);
@@ -251,10 +251,10 @@ impl SlotStateMachine {
             };
             self.change_conversation(&change, now_ms)?;
         }
-        match syncs {
-            syncs if syncs == before => {}
-            syncs if syncs.is_empty() => self.overlay.delete(key),
-            syncs => self.overlay.put(key, &syncs.encode()),
+        match unacked {
+            unacked if unacked == before => {}
+            unacked if unacked.is_empty() => self.overlay.delete(key),
+            unacked => self.overlay.put(key, &unacked.encode()),
         }
         Ok(())
     }
@@ -310,7 +310,7 @@ impl StateMachine for SlotStateMachine {
     }
 
     fn rows(&self) -> GroupRows {
-        GroupKind::Metadata.rows(&self.db, self.placement)
+        GroupKind::Slot.rows(&self.db, self.placement)
     }
 
     fn on_snapshot_installed(&mut self) -> Result<(), MachineError> {

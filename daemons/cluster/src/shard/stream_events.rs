@@ -19,7 +19,7 @@ use wk_types::limits::ID_BYTES_MAX;
 use super::keys;
 use super::overlay::Overlay;
 use crate::error::Refusal;
-use crate::limits::{EVENT_KEYS_MAX, EVENTS_BYTES_MAX, RESPONSE_BYTES_MAX, ROWS_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_KEYS_MAX};
 
 const TABLE: u8 = 0x21;
 const VERSION: u8 = 1;
@@ -105,22 +105,22 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The first problem that was found.
-pub fn check(change: &pb::EventsChange) -> Result<Bucket, Refusal> {
-    let stream = StreamKeys::new(change.of.as_ref())?;
+pub fn check_save(change: &pb::EventsChange) -> Result<Bucket, Refusal> {
+    let stream_keys = StreamKeys::new(change.of.as_ref())?;
     let events = change.events.as_ref().ok_or_else(|| Refusal::rejected("save of no events"))?;
     if events.revision == 0 || events.writer == 0 {
         return Err(Refusal::rejected("save without revision or writer"));
     }
-    if events.keys.len() > EVENT_KEYS_MAX || change.pieces.len() > EVENT_KEYS_MAX {
+    if events.keys.len() > STREAM_SAVE_KEYS_MAX || change.pieces.len() > STREAM_SAVE_KEYS_MAX {
         return Err(Refusal::too_large("too many event keys"));
     }
-    if change.encoded_len() > EVENTS_BYTES_MAX {
+    if change.encoded_len() > STREAM_SAVE_BYTES_MAX {
         return Err(Refusal::too_large("events are too large"));
     }
     for name in events.keys.iter().map(|key| &key.key).chain(change.pieces.iter().map(|piece| &piece.key)) {
-        stream.piece_key(name, 0)?;
+        stream_keys.piece_key(name, 0)?;
     }
-    Ok(stream.bucket())
+    Ok(stream_keys.bucket())
 }
 
 /// Whether the revision of a save is the stored revision plus one. `Ok(false)`: this save is already stored.
@@ -132,11 +132,14 @@ pub(super) fn check_revision(
     db: &DataDb,
     change: &pb::EventsChange,
 ) -> Result<Result<bool, Refusal>, StoreError> {
-    let (Ok(stream), Some(new)) = (StreamKeys::new(change.of.as_ref()), &change.events) else {
+    let (Ok(stream_keys), Some(new)) = (StreamKeys::new(change.of.as_ref()), &change.events) else {
         return Ok(Err(Refusal::rejected("save of no events")));
     };
-    let old =
-        overlay.get(db, &stream.head_key())?.map(|value| decode::<pb::Events>(&value)).transpose()?.unwrap_or_default();
+    let old = overlay
+        .get(db, &stream_keys.head_key())?
+        .map(|value| decode::<pb::Events>(&value))
+        .transpose()?
+        .unwrap_or_default();
     Ok(if old.revision + 1 == new.revision {
         Ok(true)
     } else if old.revision == new.revision && old.writer == new.writer {
@@ -148,26 +151,26 @@ pub(super) fn check_revision(
 
 /// Applies a save that [`check_revision`] has accepted.
 pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<(), Refusal> {
-    let stream = StreamKeys::new(change.of.as_ref())?;
+    let stream_keys = StreamKeys::new(change.of.as_ref())?;
     let mut head = change.events.unwrap_or_default();
     for mut row in std::mem::take(&mut head.keys) {
         for number in 0..std::mem::take(&mut row.pieces) {
-            overlay.delete(stream.piece_key(&row.key, number)?);
+            overlay.delete(stream_keys.piece_key(&row.key, number)?);
         }
-        overlay.put(stream.event_key(&row.key), &encode(&row));
+        overlay.put(stream_keys.event_key(&row.key), &encode(&row));
     }
     for piece in change.pieces {
         let mut value = vec![VERSION];
         value.extend_from_slice(piece.text.as_bytes());
-        overlay.put(stream.piece_key(&piece.key, piece.number)?, &value);
+        overlay.put(stream_keys.piece_key(&piece.key, piece.number)?, &value);
     }
-    overlay.put(stream.head_key(), &encode(&head));
+    overlay.put(stream_keys.head_key(), &encode(&head));
     Ok(())
 }
 
 /// Stored state of several streams, in the order of the request. Ends early when the answer gets too large.
 pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsReply, Refusal> {
-    if request.of.is_empty() || request.of.len() > usize::try_from(ROWS_MAX).unwrap_or(usize::MAX) {
+    if request.of.is_empty() || request.of.len() > usize::try_from(ROWS_PER_READ_MAX).unwrap_or(usize::MAX) {
         return Err(Refusal::rejected("number of streams is out of range"));
     }
     let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
@@ -185,18 +188,19 @@ pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsRep
 
 /// Stored state of one stream. Empty: it has no events.
 pub fn load(db: &DataDb, stream_ref: &pb::EventsOf) -> Result<pb::Events, StoreError> {
-    StreamKeys::new(Some(stream_ref)).map_or_else(|_| Ok(pb::Events::default()), |stream| read_stream(db, &stream))
+    StreamKeys::new(Some(stream_ref))
+        .map_or_else(|_| Ok(pb::Events::default()), |stream_keys| read_stream(db, &stream_keys))
 }
 
 /// `client_msg_no`s of a channel's streams that have events.
 pub fn streams_of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<String>, StoreError> {
-    let mut name = vec![u8::try_from(channel.r#type).unwrap_or(0)];
+    let mut encoded_channel = vec![u8::try_from(channel.r#type).unwrap_or(0)];
     let mut found = Vec::new();
     let mut outcome = Ok(());
-    if keys::put_id(&mut name, &channel.id).is_err() {
+    if keys::put_id(&mut encoded_channel, &channel.id).is_err() {
         return Ok(found);
     }
-    let prefix = meta(keys::bucket(&channel.id), TABLE, &name);
+    let prefix = meta(keys::bucket(&channel.id), TABLE, &encoded_channel);
     db.scan(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, _| {
         // After the prefix come the length of the `client_msg_no`, its text, and the kind of the row. The key of a head
         // row ends after the kind.
@@ -213,8 +217,8 @@ pub fn streams_of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<S
 }
 
 /// State of a stream, with complete texts. Empty: there are no events.
-fn read_stream(db: &DataDb, stream: &StreamKeys) -> Result<pb::Events, StoreError> {
-    let prefix = stream.prefix();
+fn read_stream(db: &DataDb, stream_keys: &StreamKeys) -> Result<pb::Events, StoreError> {
+    let prefix = stream_keys.prefix();
     let mut events = pb::Events::default();
     let mut index_by_key = HashMap::new();
     let mut outcome = Ok(());

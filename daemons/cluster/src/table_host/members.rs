@@ -13,9 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use wk_node::assignment::{Assignments, DesiredSlots, MoveProgress, NodeState};
+use wk_node::activation;
+use wk_node::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
 use wk_node::dependencies;
-use wk_node::rules;
 use wk_node::table::TableHeader;
 use wk_proto::node::v1 as pb;
 use wk_types::{Daemon, Incarnation, InstanceName};
@@ -138,11 +138,11 @@ impl Member {
 pub struct LocalMembers {
     node_id: u32,
     epoch: u64,
-    configured: BTreeMap<Daemon, u16>,
+    configured_slots: BTreeMap<Daemon, u16>,
     /// Slots beyond the configuration.
     extra_slots: BTreeSet<InstanceName>,
     members: BTreeMap<InstanceName, Member>,
-    admitted: bool,
+    accepts_clients: bool,
     /// Slots that own the buckets of each pool, as published. Each list is sorted.
     assignments: Assignments<Vec<u16>>,
     /// Number of connections so far.
@@ -150,17 +150,17 @@ pub struct LocalMembers {
 }
 
 impl LocalMembers {
-    /// Creates a node without members. `configured`: number of slots of each daemon.
-    pub fn new(node_id: u32, epoch: u64, configured: impl IntoIterator<Item = (Daemon, u16)>) -> Self {
-        let configured: BTreeMap<Daemon, u16> = configured.into_iter().collect();
-        let assignments = configured.iter().map(|(daemon, slots)| (*daemon, (0..*slots).collect())).collect();
+    /// Creates a node without members. `configured_slots`: number of slots of each daemon.
+    pub fn new(node_id: u32, epoch: u64, configured_slots: impl IntoIterator<Item = (Daemon, u16)>) -> Self {
+        let configured_slots: BTreeMap<Daemon, u16> = configured_slots.into_iter().collect();
+        let assignments = configured_slots.iter().map(|(daemon, slots)| (*daemon, (0..*slots).collect())).collect();
         Self {
             node_id,
             epoch,
-            configured,
+            configured_slots,
             extra_slots: BTreeSet::new(),
             members: BTreeMap::new(),
-            admitted: false,
+            accepts_clients: false,
             assignments,
             stream_count: 0,
         }
@@ -194,14 +194,14 @@ impl LocalMembers {
                 self.extra_slots.insert(name);
             }
         }
-        self.admitted = table.admitted && !self.members.is_empty();
+        self.accepts_clients = table.admitted && !self.members.is_empty();
         let sorted = |slots: Vec<u32>| {
             slots.into_iter().filter_map(|slot| slot.try_into().ok()).collect::<BTreeSet<u16>>().into_iter().collect()
         };
         for pool in table.pools {
             let (slots, next): (Vec<u16>, Vec<u16>) = (sorted(pool.slots), sorted(pool.next));
             let Some(daemon) =
-                pool.daemon.parse().ok().filter(|d| self.configured.contains_key(d) && !slots.is_empty())
+                pool.daemon.parse().ok().filter(|d| self.configured_slots.contains_key(d) && !slots.is_empty())
             else {
                 continue;
             };
@@ -219,7 +219,7 @@ impl LocalMembers {
         // The epoch is used as the generation, because it increases with each start of the host.
         let id = MemberId { name, generation: self.epoch, incarnation: report.incarnation, stream_id: 0 };
         self.members.insert(name, Member { serving: true, ..Member::new(id, &report) });
-        self.settle(now);
+        self.reconcile(now);
     }
 
     /// Adds a daemon, or accepts it again after it has reconnected.
@@ -256,7 +256,7 @@ impl LocalMembers {
     }
 
     /// Records the state of a process. Returns false if the process has ended or was replaced.
-    pub fn report(&mut self, now: Duration, id: MemberId, report: &pb::JoinReport) -> bool {
+    pub fn record_report(&mut self, now: Duration, id: MemberId, report: &pb::JoinReport) -> bool {
         let Some(member) = self.members.get_mut(&id.name).filter(|m| m.id == id && m.is_alive()) else { return false };
         // `draining` and `leaving` never change back to false. The host may have set them before the daemon knows.
         member.serving = report.serving;
@@ -265,7 +265,7 @@ impl LocalMembers {
         if member.draining || member.leaving {
             self.extra_slots.remove(&id.name);
         }
-        self.settle(now);
+        self.reconcile(now);
         true
     }
 
@@ -273,7 +273,7 @@ impl LocalMembers {
     pub fn acknowledge_epoch(&mut self, now: Duration, name: InstanceName, incarnation: Incarnation, epoch: u64) {
         if let Some(member) = self.members.get_mut(&name).filter(|m| m.id.incarnation == incarnation) {
             member.acked_epoch = member.acked_epoch.max(epoch);
-            self.settle(now);
+            self.reconcile(now);
         }
     }
 
@@ -312,7 +312,7 @@ impl LocalMembers {
         for name in unwanted {
             self.members.remove(&name);
         }
-        self.settle(now);
+        self.reconcile(now);
     }
 
     /// Next time at which [`Self::tick`] must run.
@@ -357,16 +357,16 @@ impl LocalMembers {
         self.epoch
     }
 
-    /// Whether clients are admitted. Once true, it stays true.
-    pub fn admitted(&self) -> bool {
-        self.admitted
+    /// Whether the node accepts clients. Once true, it stays true.
+    pub fn accepts_clients(&self) -> bool {
+        self.accepts_clients
     }
 
-    /// Configured instances that are not running. Clients are admitted only after all required instances have been
+    /// Configured instances that are not running. Clients are allowed only after all required instances have been
     /// ready.
-    pub fn missing(&self) -> Vec<InstanceName> {
+    pub fn missing_instances(&self) -> Vec<InstanceName> {
         let is_running = |name: &InstanceName| self.members.get(name).is_some_and(Member::is_alive);
-        self.configured
+        self.configured_slots
             .iter()
             .flat_map(|(daemon, slots)| (0..*slots).map(|slot| InstanceName { daemon: *daemon, slot }))
             .filter(|n| !is_running(n))
@@ -375,20 +375,24 @@ impl LocalMembers {
 
     #[must_use]
     pub fn table(&self) -> pb::Table {
-        let header =
-            TableHeader { epoch: self.epoch, node_id: self.node_id, admitted: self.admitted, quiescing: false };
+        let header = TableHeader {
+            epoch: self.epoch,
+            node_id: self.node_id,
+            accepts_clients: self.accepts_clients,
+            quiescing: false,
+        };
         let pools = self.assignments.iter().map(|(daemon, slots)| {
-            let (next_slots, held) = self
+            let (next_slots, draining) = self
                 .assignments
                 .next_slots(daemon)
-                .map_or((Vec::new(), false), |(next_slots, held)| (next_slots.clone(), held));
-            wk_node::table::PoolAssignment { daemon, slots: slots.clone(), next_slots, held }
+                .map_or((Vec::new(), false), |(next_slots, draining)| (next_slots.clone(), draining));
+            wk_node::table::PoolAssignment { daemon, slots: slots.clone(), next_slots, draining }
         });
         wk_node::table::build(header, self.members.values().map(Member::to_row), pools)
     }
 
     fn is_extra(&self, name: InstanceName) -> bool {
-        name.slot >= self.configured.get(&name.daemon).copied().unwrap_or(0)
+        name.slot >= self.configured_slots.get(&name.daemon).copied().unwrap_or(0)
     }
 
     fn is_expected(&self, name: InstanceName) -> bool {
@@ -398,7 +402,7 @@ impl LocalMembers {
     /// All configured and extra instances, whether running or not.
     fn expected_names(&self) -> impl Iterator<Item = InstanceName> + Clone + '_ {
         let configured = self
-            .configured
+            .configured_slots
             .iter()
             .flat_map(|(daemon, slots)| (0..*slots).map(|slot| InstanceName { daemon: *daemon, slot }));
         configured.chain(self.extra_slots.iter().copied())
@@ -436,23 +440,27 @@ impl LocalMembers {
             let present: Vec<u16> = owned
                 .iter()
                 .copied()
-                .filter(|slot| !self.is_vacant(InstanceName { daemon: pool, slot: *slot }))
+                .filter(|slot| !self.is_gone_for_good(InstanceName { daemon: pool, slot: *slot }))
                 .collect();
             DesiredSlots { pool, ready: self.all_ready(pool, &present) && self.all_ready(pool, &slots), slots }
         });
         desired_assignments.filter(|desired| self.assignments.get(desired.pool) != Some(&desired.slots)).collect()
     }
 
-    /// Applies all consequences of a change: activates daemons, admits clients, lets leaving daemons end, and moves
+    /// Applies all consequences of a change: activates daemons, allows clients, lets leaving daemons end, and moves
     /// buckets.
-    fn settle(&mut self, now: Duration) {
-        self.activate();
+    fn reconcile(&mut self, now: Duration) {
+        self.activate_daemons();
         loop {
             self.drain_leaving();
-            let node =
-                NodeState { now, admitted: self.admitted, quiescing: false, epoch_applied: self.is_epoch_applied() };
+            let conditions = NodeConditions {
+                now,
+                accepts_clients: self.accepts_clients,
+                quiescing: false,
+                epoch_applied: self.is_epoch_applied(),
+            };
             let desired_assignments = self.desired_assignments();
-            if self.assignments.advance(node, desired_assignments) == MoveProgress::Unchanged {
+            if self.assignments.advance(conditions, desired_assignments) == MoveProgress::Unchanged {
                 break;
             }
             self.epoch += 1;
@@ -461,7 +469,7 @@ impl LocalMembers {
 
     /// Whether an instance is neither present nor expected. It then has no row in the table, so the other daemons know
     /// that it is gone for good.
-    fn is_vacant(&self, name: InstanceName) -> bool {
+    fn is_gone_for_good(&self, name: InstanceName) -> bool {
         !self.is_expected(name) && !self.members.contains_key(&name)
     }
 
@@ -482,21 +490,21 @@ impl LocalMembers {
         }
     }
 
-    /// Activates daemons that may work, and admits clients. Repeats this until nothing changes.
-    fn activate(&mut self) {
+    /// Activates daemons that may work, and allows clients. Repeats this until nothing changes.
+    fn activate_daemons(&mut self) {
         loop {
             let can_start = |m: &Member| {
                 let dependencies = dependencies::dependencies(m.id.name.daemon).iter().copied();
-                !m.activated && rules::can_activate(dependencies, |d| self.readiness(d), self.admitted)
+                !m.activated && activation::can_activate(dependencies, |d| self.readiness(d), self.accepts_clients)
             };
             let activatable: Vec<InstanceName> =
                 self.members.values().filter(|m| m.is_alive() && can_start(m)).map(|m| m.id.name).collect();
-            let can_admit =
-                rules::can_admit_clients(Daemon::ALL.into_iter().filter(|d| dependencies::is_required(*d)), |d| {
+            let can_allow_clients =
+                activation::can_allow_clients(Daemon::ALL.into_iter().filter(|d| dependencies::is_required(*d)), |d| {
                     self.readiness(d)
                 });
-            let changed = !activatable.is_empty() || (can_admit && !self.admitted);
-            self.admitted |= can_admit;
+            let changed = !activatable.is_empty() || (can_allow_clients && !self.accepts_clients);
+            self.accepts_clients |= can_allow_clients;
             for name in activatable {
                 self.members.entry(name).and_modify(|m| m.activated = true);
             }

@@ -87,8 +87,8 @@ fn kill_process(pidfd: &OwnedFd) -> io::Result<Signal> {
     pidfd_send_signal(pidfd, Signal::CONT)?;
     // The descriptor becomes readable when the process has ended.
     let grace = PollTimeout::try_from(ABORT_GRACE).unwrap_or(PollTimeout::MAX);
-    let ended = poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], grace)?;
-    if ended > 0 {
+    let ready_count = poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], grace)?;
+    if ready_count > 0 {
         return Ok(Signal::ABORT);
     }
     pidfd_send_signal(pidfd, Signal::KILL)?;
@@ -101,7 +101,7 @@ mod tests {
     use std::process::Command;
 
     use tokio::time::advance;
-    use wk_node::probe::{LAG_MAX, MISSES_TO_HANG, ROUNDS_MAX};
+    use wk_node::probe::{CHECKS_MAX, HOST_LAG_MAX, MISSES_TO_HANG};
     use wk_testkit::debugger::Debugger;
 
     use super::*;
@@ -115,7 +115,7 @@ mod tests {
             let check_number = checks.get();
             async move {
                 if check_number <= stalls {
-                    advance(CHECK_TIMEOUT + LAG_MAX * 2).await;
+                    advance(CHECK_TIMEOUT + HOST_LAG_MAX * 2).await;
                 }
                 if check_number <= unanswered { std::future::pending().await } else { true }
             }
@@ -131,14 +131,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn row_14_checks_delayed_by_the_host_do_not_count() {
+    async fn fault_14_checks_delayed_by_the_host_do_not_count() {
         assert_eq!(
             run_checks(3, u8::MAX).await,
             (ProbeResult::NoResponse(Verdict::Hung), 3 + MISSES_TO_HANG),
             "the host is on time, the daemon is silent"
         );
         assert_eq!(run_checks(3, 4).await, (ProbeResult::Responded, 5));
-        assert_eq!(run_checks(u8::MAX, u8::MAX).await, (ProbeResult::NoResponse(Verdict::Unknown), ROUNDS_MAX));
+        assert_eq!(run_checks(u8::MAX, u8::MAX).await, (ProbeResult::NoResponse(Verdict::Unknown), CHECKS_MAX));
     }
 
     /// A process that does not answer is killed, even if it was stopped by a signal.

@@ -114,12 +114,12 @@ mod tests {
         let index_gc = IndexGc::default();
         let bucket = Bucket::for_key("g");
         let channel = ChannelNumber(7);
-        let client = ClientMsgHash { msg_no_hash: 1, payload_hash: 2 };
+        let hash = ClientMsgHash { msg_no_hash: 1, payload_hash: 2 };
         let location = |seq: u64| [7_u64.to_be_bytes(), seq.to_be_bytes()].concat();
-        let dropped = |seq: u64| {
+        let garbage_flags = |seq: u64| {
             let filter = index_gc.clone().create_filter();
             [
-                filter.is_garbage(&idx_client_msg_no(bucket, channel, client), &seq.to_be_bytes()),
+                filter.is_garbage(&idx_client_msg_no(bucket, channel, hash), &seq.to_be_bytes()),
                 filter.is_garbage(&idx_message_id(bucket, 5), &location(seq)),
                 filter.is_garbage(&idx_tombstone(bucket, channel, seq), &[0; 8]),
                 filter.is_garbage(&idx_edited(bucket, channel, 99), &seq.to_be_bytes()),
@@ -129,13 +129,13 @@ mod tests {
             ]
         };
         index_gc.record_trim(bucket, channel, 10);
-        assert_eq!(dropped(1), [false; 5], "a crash would bring it back");
+        assert_eq!(garbage_flags(1), [false; 5], "a crash would bring it back");
         let failed = index_gc.begin_flush();
         index_gc.abort_flush(failed);
         let durable = index_gc.begin_flush();
         index_gc.commit_flush(durable);
-        assert_eq!(dropped(9), [true, true, true, true, false]);
-        assert_eq!(dropped(10), [false; 5]);
+        assert_eq!(garbage_flags(9), [true, true, true, true, false]);
+        assert_eq!(garbage_flags(10), [false; 5]);
     }
 
     impl IndexGc {

@@ -57,7 +57,7 @@ pub enum SysKind {
     /// Applied log id and membership of a group.
     Applied = 1,
     /// Next channel number of a channel group.
-    Allocator = 2,
+    NextChannelNumber = 2,
     /// Saved cursors of a group's journal consumers.
     Cursors = 3,
     /// Identity of the node and the cluster (group 0).
@@ -76,8 +76,14 @@ pub enum SysKind {
 
 impl SysKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        let group_kinds =
-            [Self::Applied, Self::Allocator, Self::Cursors, Self::JournalHeads, Self::RemovedSeqMax, Self::Restores];
+        let group_kinds = [
+            Self::Applied,
+            Self::NextChannelNumber,
+            Self::Cursors,
+            Self::JournalHeads,
+            Self::RemovedSeqMax,
+            Self::Restores,
+        ];
         group_kinds
             .into_iter()
             .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members])

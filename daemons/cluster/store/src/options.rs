@@ -16,7 +16,7 @@ pub struct Options {
     pub background_bytes_per_s: i64,
     /// Disk space that snapshots of groups leave free for `datadb`. Unit: bytes.
     pub disk_reserve_bytes: u64,
-    /// Names the part of the raft log whose loss the operator accepts, with the `accept` value of
+    /// Names the part of the raft log whose loss the operator accepts, with the `accept_token` of
     /// [`crate::OpenError::LogLoss`]. Empty: no loss is accepted.
     pub accepted_loss: String,
     /// Fault injection. [`NoFaults`] outside of tests.

@@ -70,16 +70,16 @@ impl RaftDb {
     /// [`StoreError::Read`].
     pub fn groups(&self) -> Result<Vec<GroupId>, StoreError> {
         let mut groups = Vec::new();
-        let mut rows = self.inner.db.raw_iterator_cf(self.cf_handle(rocksdb_options::RAFT_META_CF));
-        rows.seek_to_first();
-        while let Some(key) = rows.key() {
+        let mut iter = self.inner.db.raw_iterator_cf(self.cf_handle(rocksdb_options::RAFT_META_CF));
+        iter.seek_to_first();
+        while let Some(key) = iter.key() {
             let (group, _) = keys::raft_meta_decode(key).ok_or(StoreError::Malformed { what: "raft meta key" })?;
             if groups.last() != Some(&group) {
                 groups.push(group);
             }
-            rows.next();
+            iter.next();
         }
-        rows.status().map_err(|error| StoreError::Read(error.into()))?;
+        iter.status().map_err(|error| StoreError::Read(error.into()))?;
         Ok(groups)
     }
 
@@ -156,36 +156,36 @@ impl LogBackend for RaftDb {
         if from >= to {
             return Ok(entries);
         }
-        let mut rows = self
+        let mut iter = self
             .inner
             .db
             .raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), Self::range_options(group, from, to));
-        rows.seek_to_first();
+        iter.seek_to_first();
         let mut bytes = 0;
-        while let Some((key, value)) = rows.item() {
+        while let Some((key, value)) = iter.item() {
             let (_, index) = keys::log_decode(key).ok_or(StoreError::Malformed { what: "raft log key" })?;
             bytes += value.len();
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(entries);
             }
             entries.push((index, Bytes::copy_from_slice(value)));
-            rows.next();
+            iter.next();
         }
-        rows.status().map_err(|error| StoreError::Read(error.into()))?;
+        iter.status().map_err(|error| StoreError::Read(error.into()))?;
         Ok(entries)
     }
 
     fn bounds(&self, group: GroupId, from: u64) -> Result<Option<LogBounds>, StoreError> {
         self.check_fault(IoPoint::Read, StoreError::Read)?;
         let options = Self::range_options(group, from, u64::MAX);
-        let mut rows = self.inner.db.raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), options);
-        rows.seek_to_first();
-        let first = rows.key().and_then(keys::log_decode).map(|(_, index)| index);
+        let mut iter = self.inner.db.raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), options);
+        iter.seek_to_first();
+        let first = iter.key().and_then(keys::log_decode).map(|(_, index)| index);
         let last = first.and_then(|_| {
-            rows.seek_to_last();
-            rows.key().and_then(keys::log_decode).map(|(_, index)| index)
+            iter.seek_to_last();
+            iter.key().and_then(keys::log_decode).map(|(_, index)| index)
         });
-        rows.status().map_err(|error| StoreError::Read(error.into()))?;
+        iter.status().map_err(|error| StoreError::Read(error.into()))?;
         Ok(first.zip(last).map(|(first, last)| LogBounds { first, last }))
     }
 

@@ -70,10 +70,10 @@ fn engine_error(path: &Path, error: rocksdb::Error) -> OpenError {
 }
 
 fn open_strict(path: &Path, options: &Options, repair: Repair) -> Result<Db, rocksdb::Error> {
-    let mut db = rocksdb_options::raft_options(options, path);
-    db.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
-    db.set_track_and_verify_wals_in_manifest(repair != Repair::Discarded);
-    Db::open_cf_descriptors(&db, path, rocksdb_options::raft_families())
+    let mut db_options = rocksdb_options::raft_options(options, path);
+    db_options.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
+    db_options.set_track_and_verify_wals_in_manifest(repair != Repair::Discarded);
+    Db::open_cf_descriptors(&db_options, path, rocksdb_options::raft_families())
 }
 
 /// Removes an incomplete record at the end, and the parts whose loss the operator has accepted. Any other damage is an

@@ -45,27 +45,27 @@ fn table_file_count(path: &Path) -> usize {
 }
 
 fn common_options(options: &Options, path: &Path) -> DbOptions {
-    let mut db = DbOptions::default();
-    db.create_if_missing(true);
-    db.create_missing_column_families(true);
-    db.set_max_background_jobs(options.background_jobs);
-    db.set_max_file_opening_threads(opening_threads(table_file_count(path)));
-    db.set_paranoid_checks(true);
-    db.set_write_buffer_manager(&options.write_buffers);
-    db.set_keep_log_file_num(4);
-    db.set_max_log_file_size(8 << 20);
-    db.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-    db.set_stats_dump_period_sec(0);
-    db.set_stats_persist_period_sec(0);
-    db.set_bytes_per_sync(1 << 20);
-    db
+    let mut db_options = DbOptions::default();
+    db_options.create_if_missing(true);
+    db_options.create_missing_column_families(true);
+    db_options.set_max_background_jobs(options.background_jobs);
+    db_options.set_max_file_opening_threads(opening_threads(table_file_count(path)));
+    db_options.set_paranoid_checks(true);
+    db_options.set_write_buffer_manager(&options.write_buffers);
+    db_options.set_keep_log_file_num(4);
+    db_options.set_max_log_file_size(8 << 20);
+    db_options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+    db_options.set_stats_dump_period_sec(0);
+    db_options.set_stats_persist_period_sec(0);
+    db_options.set_bytes_per_sync(1 << 20);
+    db_options
 }
 
 /// Options of `raftdb` in folder `path`. [`crate::recovery`] sets how its log is replayed.
 pub(crate) fn raft_options(options: &Options, path: &Path) -> DbOptions {
-    let mut db = common_options(options, path);
-    db.set_max_total_wal_size(RAFT_WAL_BYTES_MAX);
-    db
+    let mut db_options = common_options(options, path);
+    db_options.set_max_total_wal_size(RAFT_WAL_BYTES_MAX);
+    db_options
 }
 
 pub(crate) fn raft_families() -> Vec<ColumnFamilyDescriptor> {
@@ -73,34 +73,34 @@ pub(crate) fn raft_families() -> Vec<ColumnFamilyDescriptor> {
     [LOG_CF, RAFT_META_CF]
         .into_iter()
         .map(|name| {
-            let mut cf = options_with_insert_hint(4);
-            cf.set_write_buffer_size(RAFT_WRITE_BUFFER_BYTES);
-            cf.set_max_write_buffer_number(RAFT_WRITE_BUFFERS);
-            cf.set_compression_type(DBCompressionType::None);
+            let mut cf_options = options_with_insert_hint(4);
+            cf_options.set_write_buffer_size(RAFT_WRITE_BUFFER_BYTES);
+            cf_options.set_max_write_buffer_number(RAFT_WRITE_BUFFERS);
+            cf_options.set_compression_type(DBCompressionType::None);
             let mut table = BlockBasedOptions::default();
             table.set_block_cache(&cache);
-            cf.set_block_based_table_factory(&table);
-            ColumnFamilyDescriptor::new(name, cf)
+            cf_options.set_block_based_table_factory(&table);
+            ColumnFamilyDescriptor::new(name, cf_options)
         })
         .collect()
 }
 
 pub(crate) fn data_options(options: &Options, path: &Path) -> DbOptions {
-    let mut db = common_options(options, path);
-    db.set_atomic_flush(true);
-    db.set_auto_tuned_ratelimiter(options.background_bytes_per_s, 100_000, 10);
-    db
+    let mut db_options = common_options(options, path);
+    db_options.set_atomic_flush(true);
+    db_options.set_auto_tuned_ratelimiter(options.background_bytes_per_s, 100_000, 10);
+    db_options
 }
 
 pub(crate) fn data_families(options: &Options, index_gc: &IndexGc) -> Vec<ColumnFamilyDescriptor> {
-    let family = |cf: Cf| {
-        let mut family = data_family_options(cf, options);
+    let descriptor = |cf: Cf| {
+        let mut cf_options = data_family_options(cf, options);
         if cf == Cf::Idx {
-            family.set_compaction_filter_factory(index_gc.clone());
+            cf_options.set_compaction_filter_factory(index_gc.clone());
         }
-        ColumnFamilyDescriptor::new(cf.name(), family)
+        ColumnFamilyDescriptor::new(cf.name(), cf_options)
     };
-    Cf::ALL.into_iter().map(family).collect()
+    Cf::ALL.into_iter().map(descriptor).collect()
 }
 
 /// Options for writing table files outside of the database, in the order of [`Cf::ALL`].
@@ -109,34 +109,34 @@ pub(crate) fn table_options(options: &Options) -> Vec<DbOptions> {
 }
 
 fn data_family_options(cf: Cf, options: &Options) -> DbOptions {
-    let mut family = options_with_insert_hint(insert_hint_prefix_bytes(cf));
-    family.set_write_buffer_size(DATA_WRITE_BUFFER_BYTES);
-    family.set_max_write_buffer_number(DATA_WRITE_BUFFERS);
+    let mut cf_options = options_with_insert_hint(insert_hint_prefix_bytes(cf));
+    cf_options.set_write_buffer_size(DATA_WRITE_BUFFER_BYTES);
+    cf_options.set_max_write_buffer_number(DATA_WRITE_BUFFERS);
     if cf == Cf::Idx {
         // Hashes cannot be compressed, and each row is written twice: by a flush, and by the first compaction.
-        family.set_compression_type(DBCompressionType::None);
+        cf_options.set_compression_type(DBCompressionType::None);
     } else {
-        family.set_compression_type(DBCompressionType::Lz4);
-        family.set_bottommost_compression_type(DBCompressionType::Zstd);
+        cf_options.set_compression_type(DBCompressionType::Lz4);
+        cf_options.set_bottommost_compression_type(DBCompressionType::Zstd);
         // In a new database every compaction writes the bottommost level, so speed matters more than the last percent
         // of size.
-        family.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
+        cf_options.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
     }
-    family.set_level_compaction_dynamic_level_bytes(true);
+    cf_options.set_level_compaction_dynamic_level_bytes(true);
     let mut table = block_options(options);
     if matches!(cf, Cf::Chan | Cf::Idx | Cf::Meta) {
         table.set_bloom_filter(10.0, false);
     }
-    family.set_block_based_table_factory(&table);
+    cf_options.set_block_based_table_factory(&table);
     if cf == Cf::Idx {
         // Most lookups by client number find nothing. The filter answers them without a search in the memtable.
-        family.set_memtable_prefix_bloom_ratio(IDX_MEMTABLE_BLOOM_RATIO);
-        family.set_memtable_whole_key_filtering(true);
+        cf_options.set_memtable_prefix_bloom_ratio(IDX_MEMTABLE_BLOOM_RATIO);
+        cf_options.set_memtable_whole_key_filtering(true);
     }
     if cf == Cf::Msg {
-        family.set_prefix_extractor(SliceTransform::create_fixed_prefix(MSG_PREFIX_BYTES));
+        cf_options.set_prefix_extractor(SliceTransform::create_fixed_prefix(MSG_PREFIX_BYTES));
     }
-    family
+    cf_options
 }
 
 /// Options of table files whose index and filter count towards the block cache. Both are divided into small blocks, so

@@ -74,7 +74,7 @@ pub(crate) enum WalFault {
 
 /// Result of [`check`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Report {
+pub(crate) struct CheckReport {
     /// First problem that was found.
     pub(crate) fault: Option<WalFault>,
     /// First position before which sequence numbers are missing. Only with [`CheckDepth::Checksums`]. Such a gap may be
@@ -103,8 +103,8 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// A file cannot be opened. Read errors inside a file are reported as damage.
-pub(crate) fn check(files: &[PathBuf], depth: CheckDepth) -> io::Result<Report> {
-    let mut report = Report::default();
+pub(crate) fn check(files: &[PathBuf], depth: CheckDepth) -> io::Result<CheckReport> {
+    let mut report = CheckReport::default();
     let mut next_sequence = None;
     for (index, path) in files.iter().enumerate() {
         let mut wal = WalFile::open(path, depth)?;
@@ -176,9 +176,9 @@ struct WalFile {
     file: File,
     len: u64,
     depth: CheckDepth,
-    window: Vec<u8>,
+    buffer: Vec<u8>,
     /// Position of the buffer in the file.
-    window_offset: u64,
+    buffer_offset: u64,
 }
 
 impl WalFile {
@@ -186,7 +186,7 @@ impl WalFile {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let name = path.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-        Ok(Self { name, file, len, depth, window: Vec::new(), window_offset: 0 })
+        Ok(Self { name, file, len, depth, buffer: Vec::new(), buffer_offset: 0 })
     }
 
     fn position(&self, offset: u64) -> WalPosition {
@@ -195,19 +195,19 @@ impl WalFile {
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file.
     fn read_at(&mut self, offset: u64, len: usize) -> io::Result<&[u8]> {
-        let is_buffered = |window: &[u8], window_offset: u64| {
-            offset >= window_offset && offset + len as u64 <= window_offset + window.len() as u64
+        let is_buffered = |buffer: &[u8], buffer_offset: u64| {
+            offset >= buffer_offset && offset + len as u64 <= buffer_offset + buffer.len() as u64
         };
-        if !is_buffered(&self.window, self.window_offset) {
+        if !is_buffered(&self.buffer, self.buffer_offset) {
             let read_len =
                 usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(len.max(READ_CHUNK_BYTES));
-            let mut window = std::mem::take(&mut self.window);
-            window.resize(read_len, 0);
-            self.file.read_exact_at(&mut window, offset)?;
-            (self.window, self.window_offset) = (window, offset);
+            let mut buffer = std::mem::take(&mut self.buffer);
+            buffer.resize(read_len, 0);
+            self.file.read_exact_at(&mut buffer, offset)?;
+            (self.buffer, self.buffer_offset) = (buffer, offset);
         }
-        let skip = usize::try_from(offset - self.window_offset).unwrap_or(usize::MAX);
-        let rest = self.window.get(skip..).unwrap_or_default();
+        let skip = usize::try_from(offset - self.buffer_offset).unwrap_or(usize::MAX);
+        let rest = self.buffer.get(skip..).unwrap_or_default();
         Ok(rest.get(..len).unwrap_or(rest))
     }
 

@@ -346,9 +346,9 @@ impl Worker {
         let mut queue = self.shared.queue.lock();
         loop {
             let full = queue.items.len() >= self.shared.items_max || queue.bytes >= self.shared.bytes_max;
-            let due = queue.lazy_deadline.is_some_and(|due| due <= Instant::now());
+            let is_due = queue.lazy_deadline.is_some_and(|deadline| deadline <= Instant::now());
             if queue.sync_items > 0
-                || (full || due || queue.closing || !queue.waiters.is_empty()) && !queue.items.is_empty()
+                || (full || is_due || queue.closing || !queue.waiters.is_empty()) && !queue.items.is_empty()
             {
                 break;
             }
@@ -356,17 +356,17 @@ impl Worker {
                 return None;
             }
             match queue.lazy_deadline {
-                Some(due) => {
-                    self.shared.has_work.wait_until(&mut queue, due);
+                Some(deadline) => {
+                    self.shared.has_work.wait_until(&mut queue, deadline);
                 }
                 None => self.shared.has_work.wait(&mut queue),
             }
         }
         let mut items = Vec::with_capacity(queue.items.len().min(self.items_max));
         let mut bytes = 0;
-        while let Some((_, next)) = queue.items.front()
+        while let Some((_, next_bytes)) = queue.items.front()
             && items.len() < self.items_max
-            && (items.is_empty() || bytes + next <= self.bytes_max)
+            && (items.is_empty() || bytes + next_bytes <= self.bytes_max)
         {
             let Some((item, size)) = queue.items.pop_front() else { break };
             bytes += size;

@@ -16,15 +16,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_journal::{
-    Batch, BatchLimits, Consumer, ConsumerConfig, Consumers, DeadLetterPolicy, Failure, FailureKind, FeedMetrics,
-    Journal, Message, TaskScope,
+    Batch, BatchLimits, Consumer, ConsumerConfig, ConsumerRegistry, DeadLetterPolicy, Failure, FailureKind,
+    FeedMetrics, Journal, Message, TaskScope,
 };
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::dead_letter::What;
 use wk_proto::node::v1 as node;
 use wk_rpc::table::Table;
-use wk_rpc::{CallError, ClusterDataClient, TableWatch};
+use wk_rpc::{CallError, ClusterDataClient, NodeTableWatch};
 
 use crate::client::{TIMEOUT, TestMessage, append_request};
 use crate::node::{Node, node_config};
@@ -38,7 +38,7 @@ const ENDPOINT: &str = "crm";
 
 /// The real journal, with timestamps in simulated time.
 struct SimulatedJournal {
-    data: ClusterDataClient,
+    client: ClusterDataClient,
     real_runtime: Handle,
     started: Instant,
     /// When the entry of a group and index was stored. Unit: s since 1970.
@@ -48,7 +48,7 @@ struct SimulatedJournal {
 
 impl SimulatedJournal {
     /// Makes a call in real time. The simulated clock does not advance meanwhile, because a blocking task is running.
-    async fn real_runtime<T: Send + 'static>(&self, call: impl Future<Output = T> + Send + 'static) -> T {
+    async fn in_real_time<T: Send + 'static>(&self, call: impl Future<Output = T> + Send + 'static) -> T {
         let runtime = self.real_runtime.clone();
         tokio::task::spawn_blocking(move || runtime.block_on(call)).await.expect("the call ends")
     }
@@ -59,8 +59,8 @@ impl SimulatedJournal {
 
     /// Stores messages, and returns where they are: channel, sequence, group and index.
     async fn append(&self, channels: &[(&str, Vec<TestMessage>)]) -> Vec<(String, u64, u32, u64)> {
-        let (data, request) = (self.data.clone(), append_request(channels));
-        let reply = self.real_runtime(async move { data.append(request, TIMEOUT).await }).await.expect("stored");
+        let (client, request) = (self.client.clone(), append_request(channels));
+        let reply = self.in_real_time(async move { client.append(request, TIMEOUT).await }).await.expect("stored");
         let mut locations = Vec::new();
         for ((channel, _), stored) in channels.iter().zip(reply.channels) {
             self.stored_at_s.lock().insert((stored.group, stored.index), self.now_s());
@@ -92,9 +92,9 @@ impl Journal for SimulatedJournal {
                 }
                 continue;
             }
-            let (data, request) = (self.data.clone(), pb::JournalRequest { wait_ms: 0, ..request.clone() });
+            let (client, request) = (self.client.clone(), pb::JournalRequest { wait_ms: 0, ..request.clone() });
             let (group, bare) = (request.group, request.bare);
-            let mut reply = self.real_runtime(async move { data.journal(request).await }).await?;
+            let mut reply = self.in_real_time(async move { client.read_journal(request).await }).await?;
             if bare {
                 let stored_at_s = self.stored_at_s.lock();
                 for entry in &mut reply.entries {
@@ -108,18 +108,18 @@ impl Journal for SimulatedJournal {
     }
 
     async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {
-        let data = self.data.clone();
-        self.real_runtime(async move { data.save_cursors(cursors).await }).await
+        let client = self.client.clone();
+        self.in_real_time(async move { client.save_cursors(cursors).await }).await
     }
 
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
-        let (data, consumer) = (self.data.clone(), consumer.to_owned());
-        self.real_runtime(async move { data.load_cursors(&consumer).await }).await
+        let (client, consumer) = (self.client.clone(), consumer.to_owned());
+        self.in_real_time(async move { client.load_cursors(&consumer).await }).await
     }
 
     async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError> {
-        let data = self.data.clone();
-        self.real_runtime(async move { data.put_dead_letters(vec![dead_letter]).await }).await
+        let client = self.client.clone();
+        self.in_real_time(async move { client.put_dead_letters(vec![dead_letter]).await }).await
     }
 
     fn now_ms(&self) -> i64 {
@@ -167,7 +167,7 @@ impl FakeBackend {
         phase.map_or(Behavior::Healthy, |(_, behavior)| *behavior)
     }
 
-    fn attempts(&self, batch: &Batch<'_>) -> u32 {
+    fn count_attempt(&self, batch: &Batch<'_>) -> u32 {
         let first = batch.messages.first().map(|message| (message.channel.id.clone(), message.seq)).unwrap_or_default();
         let mut attempts = self.attempts.lock();
         let attempts = attempts.entry(first).or_default();
@@ -185,16 +185,16 @@ impl Consumer for FakeBackend {
     /// The payload of a message is the second in which it was stored.
     fn decode_entry(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone()?);
-        let message = |stored_message: &StoredMessage<'_>| Message {
+        let message = |stored: &StoredMessage<'_>| Message {
             channel: Arc::clone(&channel),
-            seq: stored_message.message_seq,
-            id: stored_message.message.message_id,
-            timestamp_s: std::str::from_utf8(stored_message.message.payload)
+            seq: stored.message_seq,
+            id: stored.message.message_id,
+            timestamp_s: std::str::from_utf8(stored.message.payload)
                 .ok()
                 .and_then(|text| text.parse().ok())
                 .unwrap_or(0),
             lane: 0,
-            body: stored_message.message.client_msg_no.to_owned().into(),
+            body: stored.message.client_msg_no.to_owned().into(),
             change: pb::MessageChange::Unspecified,
             version: 0,
         };
@@ -202,7 +202,7 @@ impl Consumer for FakeBackend {
     }
 
     async fn consume(&self, batch: &Batch<'_>) -> Result<(), Failure> {
-        match (self.behavior(), self.attempts(batch)) {
+        match (self.behavior(), self.count_attempt(batch)) {
             (Behavior::Unreachable, _) => {
                 self.refused_connections.fetch_add(1, Ordering::Relaxed);
                 return failure(FailureKind::Unavailable, "connection refused");
@@ -227,7 +227,7 @@ impl Consumer for FakeBackend {
     }
 }
 
-fn consumer_settings() -> ConsumerConfig {
+fn consumer_config() -> ConsumerConfig {
     let registry = wk_telemetry::Metrics::new();
     ConsumerConfig {
         batch_limits: BatchLimits { messages_max: 100, bytes_max: 4 << 20, linger: Duration::from_millis(500) },
@@ -246,7 +246,7 @@ fn consumer_settings() -> ConsumerConfig {
 
 /// Connects to the cluster daemon, through a node table that lists no other process.
 fn connect(socket: &std::path::Path) -> ClusterDataClient {
-    let row = node::Instance {
+    let instance = node::Instance {
         name: "cluster@0".into(),
         generation: 1,
         incarnation: 1,
@@ -254,8 +254,9 @@ fn connect(socket: &std::path::Path) -> ClusterDataClient {
         link_socket: socket.display().to_string(),
         ..node::Instance::default()
     };
-    let table = Table::from(node::Table { epoch: 1, node_id: 1001, instances: vec![row], ..node::Table::default() });
-    ClusterDataClient::connect(TableWatch::from_channel(watch::channel(Arc::new(table)).1))
+    let table =
+        Table::from(node::Table { epoch: 1, node_id: 1001, instances: vec![instance], ..node::Table::default() });
+    ClusterDataClient::connect(NodeTableWatch::from_channel(watch::channel(Arc::new(table)).1))
 }
 
 /// Stores messages until the backend has gone through all of [`SCHEDULE`]. Some are messages that it refuses. Returns
@@ -296,9 +297,9 @@ async fn produce_messages(journal: &SimulatedJournal) -> Vec<(String, u64, u32, 
 }
 
 async fn list_dead_letters(journal: &SimulatedJournal) -> Vec<pb::DeadLetter> {
-    let data = journal.data.clone();
+    let client = journal.client.clone();
     journal
-        .real_runtime(async move { data.dead_letters(ENDPOINT, None, 1_000).await })
+        .in_real_time(async move { client.list_dead_letters(ENDPOINT, None, 1_000).await })
         .await
         .expect("dead letters")
         .letters
@@ -320,14 +321,14 @@ fn is_dead_lettered(dead_letters: &[pb::DeadLetter], (channel, seq, group, index
 fn week_long_outage_delivers_or_dead_letters_every_message() {
     let folder = tempfile::tempdir().unwrap();
     let node_runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let (node, data) = node_runtime.block_on(async {
+    let (node, client) = node_runtime.block_on(async {
         let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
-        let data = connect(&node.socket);
-        data.ready().await;
-        (node, data)
+        let client = connect(&node.socket);
+        client.ready().await;
+        (node, client)
     });
     let (real_runtime, stop_runtime) = (node_runtime.handle().clone(), CancellationToken::new());
-    let node_runtime = std::thread::spawn({
+    let node_thread = std::thread::spawn({
         let stop = stop_runtime.clone();
         move || {
             node_runtime.block_on(stop.cancelled());
@@ -338,7 +339,7 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
     simulated_runtime.block_on(async {
         let started = Instant::now();
         let (stored_at_s, appended) = (Mutex::default(), Notify::new());
-        let journal = Arc::new(SimulatedJournal { data, real_runtime, started, stored_at_s, appended });
+        let journal = Arc::new(SimulatedJournal { client, real_runtime, started, stored_at_s, appended });
         let backend = Arc::new(FakeBackend {
             started,
             refused_connections: AtomicU64::new(0),
@@ -346,16 +347,16 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
             accepted: Mutex::default(),
         });
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let consumers = Consumers::new(journal.clone(), &tasks, &stop);
+        let consumers = ConsumerRegistry::new(journal.clone(), &tasks, &stop);
         let registered = consumers.register("webhook:crm").await.expect("registered");
-        let following = registered.start(
+        let feed = registered.start(
             backend.clone(),
-            consumer_settings(),
+            consumer_config(),
             &TaskScope { tasks: tasks.clone(), stop: stop.clone() },
         );
 
         let stored = produce_messages(&journal).await;
-        assert_eq!(following.lag().await.expect("the lag").messages, 0, "two hours later everything is done");
+        assert_eq!(feed.lag().await.expect("the lag").messages, 0, "two hours later everything is done");
         let (dead_letters, arrivals) = (list_dead_letters(&journal).await, backend.accepted.lock().clone());
         let accepted: BTreeSet<_> = arrivals.iter().cloned().collect();
         let missing: Vec<_> = stored
@@ -374,19 +375,20 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
         let skipped_ranges =
             dead_letters.iter().filter(|dead_letter| matches!(dead_letter.what, Some(What::Passed(_)))).count();
         let refused_count = dead_letters.len() - skipped_ranges;
-        let requests = backend.refused_connections.load(Ordering::Relaxed);
+        let refused_connections = backend.refused_connections.load(Ordering::Relaxed);
         eprintln!(
-            "{} stored, {} taken, {refused_count} refused, {skipped_ranges} ranges, {requests} requests in vain",
+            "{} stored, {} taken, {refused_count} refused, {skipped_ranges} ranges, {refused_connections} requests in \
+             vain",
             stored.len(),
             accepted.len()
         );
         assert!(refused_count >= 5 && skipped_ranges > 0 && accepted.len() > stored.len() * 8 / 10);
         // A request every 30 s for each of two groups.
-        assert!(requests < 2 * 2 * 60 * 24 * 8 + 100, "{requests}");
+        assert!(refused_connections < 2 * 2 * 60 * 24 * 8 + 100, "{refused_connections}");
         stop.cancel();
         tasks.close();
         tasks.wait().await;
     });
     stop_runtime.cancel();
-    node_runtime.join().unwrap().block_on(node.close());
+    node_thread.join().unwrap().block_on(node.close());
 }

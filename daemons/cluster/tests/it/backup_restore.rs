@@ -55,11 +55,11 @@ pub(crate) fn unpack(file: &[u8], folder: &Path) -> Manifest {
     let manifest = reader.manifest().clone();
     let found = reader.read(|file| Some(folder.join(&file.name)), |_| true).expect("room for it");
     assert_eq!(found, CheckResult { damage: Vec::new(), verified: true });
-    restore_note(&manifest).write(folder).expect("a note");
+    restore_marker(&manifest).write(folder).expect("a note");
     manifest
 }
 
-fn restore_note(manifest: &Manifest) -> RestoreMarker {
+fn restore_marker(manifest: &Manifest) -> RestoreMarker {
     RestoreMarker {
         created_at_ms: manifest.created_at_ms,
         id_time_max_ms: manifest.id_time_max_ms,
@@ -116,8 +116,8 @@ async fn read_all(client: &mut Client) -> Vec<pb::ReadReply> {
 
 #[tokio::test]
 async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &node_config(old.path(), 4)).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 4)).await.unwrap();
     let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
     view.send(&mut client, 100).await;
     let before = read_all(&mut client).await;
@@ -141,10 +141,14 @@ async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
         let journal_request = |shard| pb::JournalRequest { group: shard, limit: 1000, ..Default::default() };
         assert!(client.journal(journal_request(0)).await.entries.iter().all(|entry| entry.delivered));
         view.send(&mut client, 60).await;
-        let new = client.journal(journal_request(u32::from(wk_types::Bucket::for_key("g0").index()) % 4)).await.entries;
-        assert!(new.first().is_some_and(|entry| entry.delivered) && new.last().is_some_and(|entry| !entry.delivered));
-        let now = read_all(&mut client).await;
-        assert!(now.iter().zip(&restored).all(|(now, earlier)| now.last_seq > earlier.last_seq + 10_000));
+        let entries =
+            client.journal(journal_request(u32::from(wk_types::Bucket::for_key("g0").index()) % 4)).await.entries;
+        assert!(
+            entries.first().is_some_and(|entry| entry.delivered)
+                && entries.last().is_some_and(|entry| !entry.delivered)
+        );
+        let current = read_all(&mut client).await;
+        assert!(current.iter().zip(&restored).all(|(current, earlier)| current.last_seq > earlier.last_seq + 10_000));
         // Pages must be full after the gap in the sequences, and across it.
         let page = |first, limit, newest| pb::ReadRequest {
             channel: Some(group_channel("g0")),
@@ -185,8 +189,8 @@ impl FaultInjector for CrashImages {
 
 #[tokio::test]
 async fn first_start_after_restore_survives_kill_at_any_write() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &rare_flush_config(old.path())).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &rare_flush_config(source_dir.path())).await.unwrap();
     let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
     view.send(&mut client, 30).await;
     let before = read_all(&mut client).await;
@@ -213,30 +217,32 @@ async fn first_start_after_restore_survives_kill_at_any_write() {
 
 #[tokio::test]
 async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &node_config(old.path(), 1)).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 1)).await.unwrap();
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
     let folder = tempfile::tempdir().unwrap();
     let (manifest, config) = (unpack(&file, folder.path()), node_config(folder.path(), 1));
-    RestoreMarker { created_at_ms: 1_900_000_000_000, ..restore_note(&manifest) }.write(folder.path()).unwrap();
+    RestoreMarker { created_at_ms: 1_900_000_000_000, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
     let open_error = async || Node::open_with(folder.path(), &config).await.err().expect("an error").to_string();
     let clock_error = open_error().await;
     assert!(clock_error.contains("2030-03-17T17:46:40Z") && clock_error.contains("set the clock"), "{clock_error}");
-    let protections = vec!["tokenAuthOn: true".to_owned(), "managerToken".to_owned()];
-    RestoreMarker { protections: protections.clone(), ..restore_note(&manifest) }.write(folder.path()).unwrap();
+    let security_settings = vec!["tokenAuthOn: true".to_owned(), "managerToken".to_owned()];
+    RestoreMarker { security_settings: security_settings.clone(), ..restore_marker(&manifest) }
+        .write(folder.path())
+        .unwrap();
     let protection_error = open_error().await;
     assert!(
         protection_error.contains("lacks: tokenAuthOn: true, managerToken")
             && folder.path().join(RestoreMarker::PATH).exists(),
         "{protection_error}"
     );
-    let beside = ExtraFiles { protections, ..config.backup_files.clone() };
-    finish_restore(&Config { backup_files: beside, ..config.clone() }, &Options::new(1 << 20), unix_ms())
+    let backup_files = ExtraFiles { security_settings, ..config.backup_files.clone() };
+    finish_restore(&Config { backup_files, ..config.clone() }, &Options::new(1 << 20), unix_ms())
         .expect("a node that has them");
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
-    restore_note(&manifest).write(folder.path()).unwrap();
-    copy_folder(&old.path().join("raft"), &config.raft_folder);
+    restore_marker(&manifest).write(folder.path()).unwrap();
+    copy_folder(&source_dir.path().join("raft"), &config.raft_folder);
     for _ in 0..2 {
         let log_error = open_error().await;
         assert!(
@@ -251,16 +257,16 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
 
 #[tokio::test]
 async fn refuses_to_create_empty_node_next_to_restored_data() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &node_config(old.path(), 1)).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 1)).await.unwrap();
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
     // Simulate `wkctl restore --data DIR`, followed by a start with `rootDir: DIR`.
     let root_dir = tempfile::tempdir().unwrap();
     unpack(&file, root_dir.path());
     let data = root_dir.path().join("data");
-    let beside = ExtraFiles { root_dir: root_dir.path().to_owned(), ..node_config(&data, 1).backup_files };
-    let wrong_config = Config { backup_files: beside, ..node_config(&data, 1) };
+    let backup_files = ExtraFiles { root_dir: root_dir.path().to_owned(), ..node_config(&data, 1).backup_files };
+    let wrong_config = Config { backup_files, ..node_config(&data, 1) };
     for _ in 0..2 {
         let open_error = Node::open_with(&data, &wrong_config).await.err().expect("an error").to_string();
         assert!(open_error.contains(&format!("dataDir: {}`", root_dir.path().display())), "{open_error}");
@@ -270,8 +276,8 @@ async fn refuses_to_create_empty_node_next_to_restored_data() {
 
 #[tokio::test]
 async fn salvage_repairs_backup_without_manifest() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &node_config(old.path(), 2)).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 2)).await.unwrap();
     let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
     view.send(&mut client, 30).await;
     let before = read_all(&mut client).await;
@@ -282,7 +288,7 @@ async fn salvage_repairs_backup_without_manifest() {
     for file in manifest.files.iter().filter(|file| file.name.contains("MANIFEST") || file.name.ends_with("CURRENT")) {
         std::fs::remove_file(folder.path().join(&file.name)).unwrap();
     }
-    RestoreMarker { salvage: true, ..restore_note(&manifest) }.write(folder.path()).unwrap();
+    RestoreMarker { salvage: true, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(read_all(&mut client).await, before);
@@ -298,8 +304,8 @@ fn spool_command(queue: &str, time_ms: i64) -> pb::Command {
 
 #[tokio::test]
 async fn restore_redelivers_only_to_lagging_consumers() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &node_config(old.path(), 1)).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let cursor =
         |consumer: &str| pb::Cursor { consumer: consumer.into(), group: 0, bucket: 0xffff, index: 1, remove: false };
@@ -316,7 +322,7 @@ async fn restore_redelivers_only_to_lagging_consumers() {
         let (manifest, config) = (unpack(&file, folder.path()), node_config(folder.path(), 1));
         // Pretend that the backup was made this many minutes later.
         let created_at_ms = manifest.created_at_ms + minutes * 60_000;
-        RestoreMarker { created_at_ms, ..restore_note(&manifest) }.write(folder.path()).unwrap();
+        RestoreMarker { created_at_ms, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
         finish_restore(&config, &Options::default(), unix_ms() + HOUR_MS).unwrap();
         let node = Node::open_with(folder.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
@@ -344,13 +350,13 @@ async fn restore_redelivers_only_to_lagging_consumers() {
 
 #[tokio::test]
 async fn incremental_backups_restore_with_the_full_backup() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &rare_flush_config(old.path())).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &rare_flush_config(source_dir.path())).await.unwrap();
     let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
     view.send(&mut client, 30).await;
     let full = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
-    let first = tempfile::tempdir().unwrap();
-    let manifest = unpack(&full, first.path());
+    let full_backup_dir = tempfile::tempdir().unwrap();
+    let manifest = unpack(&full, full_backup_dir.path());
     let known_files =
         manifest.files.iter().map(|file| file.name.clone()).filter(|name| name.ends_with(".sst")).collect();
     let request = pb::BackupRequest {
@@ -361,7 +367,7 @@ async fn incremental_backups_restore_with_the_full_backup() {
     };
     let other = pb::BackupRequest { have_cluster: "another".into(), ..request.clone() };
     assert_eq!(backup(&node.socket, other).await.unwrap_err().code(), Code::FailedPrecondition);
-    let mut days = Vec::new();
+    let mut increments = Vec::new();
     for day in 1..=6 {
         view.send(&mut client, 10 * day).await;
         if day == 4 {
@@ -369,7 +375,7 @@ async fn incremental_backups_restore_with_the_full_backup() {
             Cf::ALL.into_iter().for_each(|cf| node.engine().db().compact(cf, &[], &[u8::MAX; 32]));
         }
         let expected = read_all(&mut client).await;
-        days.push((expected, backup(&node.socket, request.clone()).await.unwrap()));
+        increments.push((expected, backup(&node.socket, request.clone()).await.unwrap()));
     }
 
     let mut admin = AdminClient::new(wk_rpc::dial(&node.socket).await.unwrap());
@@ -381,12 +387,12 @@ async fn incremental_backups_restore_with_the_full_backup() {
     node.close().await;
 
     let mut reused_files = Vec::new();
-    for (expected, increment) in days {
+    for (expected, increment) in increments {
         let folder = tempfile::tempdir().unwrap();
         let base = unpack(&increment, folder.path()).base.expect("an increment");
         assert_eq!(base.created_at_ms, manifest.created_at_ms);
         for file in &base.files {
-            std::fs::copy(first.path().join(&file.name), folder.path().join(&file.name)).unwrap();
+            std::fs::copy(full_backup_dir.path().join(&file.name), folder.path().join(&file.name)).unwrap();
         }
         let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
         assert_eq!(read_all(&mut Client::connect(&node.socket).await).await, expected);
@@ -422,8 +428,8 @@ async fn backups_are_exclusive_and_clean_up_when_aborted() {
     tokio::time::timeout(TIMEOUT, node.close()).await.unwrap();
     assert!(!backup_dir.exists());
 
-    let full = Config { disk_reserve_bytes: u64::MAX, ..config };
-    let node = Node::open_with(folder.path(), &full).await.unwrap();
+    let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..config };
+    let node = Node::open_with(folder.path(), &full_disk_config).await.unwrap();
     let error = backup(&node.socket, pb::BackupRequest::default()).await.unwrap_err();
     assert!(error.code() == Code::Aborted && error.message().contains("storage.diskReserve"), "{error:?}");
     node.close().await;

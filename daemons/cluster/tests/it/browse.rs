@@ -52,11 +52,11 @@ async fn finds_messages_by_seq_id_and_client_msg_no() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let all = store_sample_messages(&mut client, 300).await;
-    let channel_ids: Vec<i64> = all.iter().filter(|(channel, _)| channel == "g1").map(|(_, id)| *id).collect();
+    let g1_ids: Vec<i64> = all.iter().filter(|(channel, _)| channel == "g1").map(|(_, id)| *id).collect();
     let request = pb::FindRequest {
         channel: Some(group_channel("g1")),
         seqs: vec![7, 999, 1],
-        message_ids: vec![channel_ids[99], 5, channel_ids[0], all[0].1, channel_ids[50]],
+        message_ids: vec![g1_ids[99], 5, g1_ids[0], all[0].1, g1_ids[50]],
         // Both users have used each client number, so the newer message must be found.
         client_msg_nos: vec!["no3".into(), "none".into()],
         ranges: Vec::new(),
@@ -64,14 +64,7 @@ async fn finds_messages_by_seq_id_and_client_msg_no() {
     let found = find(&mut client, request.clone()).await;
     assert_eq!(
         found,
-        [
-            (7, channel_ids[6]),
-            (1, channel_ids[0]),
-            (100, channel_ids[99]),
-            (1, channel_ids[0]),
-            (51, channel_ids[50]),
-            (8, channel_ids[7])
-        ]
+        [(7, g1_ids[6]), (1, g1_ids[0]), (100, g1_ids[99]), (1, g1_ids[0]), (51, g1_ids[50]), (8, g1_ids[7])]
     );
     assert_eq!(find(&mut client, pb::FindRequest { channel: Some(group_channel("none")), ..request }).await, []);
     node.close().await;
@@ -108,12 +101,12 @@ async fn lookup_of_many_keys_scans_the_channel_once() {
         client.append(append_request(&[("g", part.to_vec())])).await.unwrap();
     }
     let ordinals: Vec<i64> = (1..=10_000).rev().collect();
-    let ids = pb::FindRequest {
+    let by_ids = pb::FindRequest {
         channel: Some(group_channel("g")),
         message_ids: ordinals.iter().map(|n| id(*n)).collect(),
         ..Default::default()
     };
-    let msg_nos = pb::FindRequest {
+    let by_msg_nos = pb::FindRequest {
         channel: Some(group_channel("g")),
         client_msg_nos: ordinals.iter().map(|n| format!("no{n}")).collect(),
         ..Default::default()
@@ -123,7 +116,7 @@ async fn lookup_of_many_keys_scans_the_channel_once() {
     let started = std::time::Instant::now();
     assert_eq!(find(&mut client, single_key).await, []);
     let scan_time = started.elapsed();
-    for (request, count) in [(ids, 2_000), (msg_nos, 5_000)] {
+    for (request, count) in [(by_ids, 2_000), (by_msg_nos, 5_000)] {
         let started = std::time::Instant::now();
         let found = find(&mut client, request).await;
         let expected: Vec<u64> = (1..=count).rev().collect();
@@ -135,8 +128,8 @@ async fn lookup_of_many_keys_scans_the_channel_once() {
         );
     }
     let range = pb::IdRange { first: id(9) + 1, last: id(20) };
-    let ranges = pb::FindRequest { channel: Some(group_channel("g")), ranges: vec![range], ..Default::default() };
-    let ReplyResult::Find(reply) = client.call_with_retry(Op::Find(ranges)).await else { unreachable!("no answer") };
+    let by_range = pb::FindRequest { channel: Some(group_channel("g")), ranges: vec![range], ..Default::default() };
+    let ReplyResult::Find(reply) = client.call_with_retry(Op::Find(by_range)).await else { unreachable!("no answer") };
     assert_eq!((reply.ids, reply.count), (vec![id(10), id(15), id(20)], 0));
     node.close().await;
 }
@@ -192,8 +185,9 @@ async fn search_pages_return_each_message_once() {
     let mut results = pages.concat();
     // The order is exact within a channel. Between channels it is only exact to the second.
     for channel in ["g0", "g1", "g2"] {
-        let ids_in =
-            |list: &[(String, i64)]| list.iter().filter(|(id, _)| id == channel).map(|(_, id)| *id).collect::<Vec<_>>();
+        let ids_in = |list: &[(String, i64)]| {
+            list.iter().filter(|(channel_id, _)| channel_id == channel).map(|(_, id)| *id).collect::<Vec<_>>()
+        };
         assert_eq!(ids_in(&results), ids_in(&all).into_iter().rev().collect::<Vec<_>>());
     }
     // Page backwards from the last message of a page. Like a client, give its id and sequence but not its channel.

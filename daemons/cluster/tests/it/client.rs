@@ -20,7 +20,7 @@ use wk_types::{ChannelType, IdGenerator, IdLease};
 /// Timeout for any step, long enough for a very busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Number of the last client that got a lane for message ids.
+/// Each client leases message ids under an owner number of its own.
 static NEXT_CLIENT_ID: AtomicU64 = AtomicU64::new(1000);
 
 pub(crate) struct Client {
@@ -36,10 +36,10 @@ impl Client {
     pub(crate) async fn connect(socket: &Path) -> Self {
         let open = async {
             let channel = wk_rpc::dial(socket).await.expect("the socket is there");
-            let (requests, stream) = mpsc::channel(4096);
+            let (requests, requests_rx) = mpsc::channel(4096);
             let mut client =
                 DataClient::new(channel).max_decoding_message_size(16 << 20).max_encoding_message_size(16 << 20);
-            let replies = client.open(ReceiverStream::new(stream)).await.expect("a stream").into_inner();
+            let replies = client.open(ReceiverStream::new(requests_rx)).await.expect("a stream").into_inner();
             let client_id = NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed);
             Self {
                 requests,
@@ -55,7 +55,7 @@ impl Client {
 
     pub(crate) async fn send(&mut self, op: Op) -> u64 {
         self.last_request_id += 1;
-        // The error is ignored: if the daemon was killed, the caller notices it in `reply`.
+        // The error is ignored: if the daemon was killed, the caller notices it in `next_reply`.
         let _ignored = self.requests.send(pb::Request { id: self.last_request_id, op: Some(op) }).await;
         self.last_request_id
     }

@@ -6,15 +6,15 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use tokio::sync::watch;
 use wk_base::clock::unix_ms;
-use wk_cluster::channel::ChannelMachine;
-use wk_cluster::channel::command::{ChannelResult, SENDERS_VERSION, begin_append};
+use wk_cluster::channel::ChannelStateMachine;
+use wk_cluster::channel::command::{ChannelResult, TRACK_SENDERS_VERSION, begin_append};
 use wk_cluster::channel::rows::ChannelRow;
 use wk_cluster::config::Config;
-use wk_cluster::ids::NewestId;
+use wk_cluster::ids::NewestIdTracker;
 use wk_cluster::metrics::ApplyMetrics;
 use wk_cluster::node::GroupPlacement;
-use wk_cluster::retention::plan::Planner;
-use wk_cluster::retention::{Limits, RetentionSettings};
+use wk_cluster::retention::plan::TrimPlanner;
+use wk_cluster::retention::{RetentionLimits, RetentionSettings};
 use wk_link::codec::Reader;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -85,9 +85,9 @@ async fn ids_stay_above_stored_messages_after_log_loss() {
 }
 
 /// Creates the state machine of the only channel group, as at the start of a node.
-fn open_machine(db: &DataDb, newest_id: &NewestId) -> ChannelMachine {
+fn open_machine(db: &DataDb, newest_id: &NewestIdTracker) -> ChannelStateMachine {
     let placement = GroupPlacement { group: GroupId(2), shard: 0, shard_count: 1 };
-    let mut machine = ChannelMachine::new(
+    let mut machine = ChannelStateMachine::new(
         placement,
         db.clone(),
         2,
@@ -101,10 +101,10 @@ fn open_machine(db: &DataDb, newest_id: &NewestId) -> ChannelMachine {
 
 /// Stores one message for each pair in `times`: the time in its id, and the clock when it is stored. Returns the stored
 /// times in seconds.
-fn store_messages(machine: &mut ChannelMachine, times: &[(i64, i64)]) -> Vec<i64> {
+fn store_messages(machine: &mut ChannelStateMachine, times: &[(i64, i64)]) -> Vec<i64> {
     let entry = |(index, (id_time_ms, clock_ms)): (u64, &(i64, i64))| {
         let id = first_id(*id_time_ms, NodeId(1), 0) + index.cast_signed();
-        let mut command = begin_append(SENDERS_VERSION, *clock_ms, 0);
+        let mut command = begin_append(TRACK_SENDERS_VERSION, *clock_ms, 0);
         command.put_slice(&encode_batches(&[("g", vec![TestMessage::new(id, "ann", &format!("no{index}"), b"x")])]));
         Entry { index, term: 1, command: command.freeze() }
     };
@@ -125,7 +125,7 @@ fn timestamp_follows_the_clock_even_backwards() {
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
     let times = [NOW_MS, NOW_MS + DAY_MS, NOW_MS + 1_000].map(|clock_ms| (NOW_MS, clock_ms));
     assert_eq!(
-        store_messages(&mut open_machine(&db, &NewestId::default()), &times),
+        store_messages(&mut open_machine(&db, &NewestIdTracker::default()), &times),
         times.map(|(_, clock_ms)| clock_ms / 1000)
     );
 }
@@ -141,7 +141,7 @@ fn newest_id_is_tracked_without_rescanning_channels() {
     };
     let row = |last_message_id| ChannelRow { last_message_id, ..ChannelRow::default() }.encode();
     put(&row(7));
-    let newest_id = NewestId::default();
+    let newest_id = NewestIdTracker::default();
     let mut machine = open_machine(&db, &newest_id);
     assert!(newest_id.has_unscanned());
     assert_eq!(newest_id.get(&db).unwrap(), 7, "of an earlier life");
@@ -165,12 +165,13 @@ fn age_limit_spares_recent_messages_with_skewed_timestamps() {
     // The machine booted with its clock in 1970, and stored messages before the clock was synchronised.
     let skewed = (NOW_MS - DAY_MS, 5_000);
     store_messages(
-        &mut open_machine(&db, &NewestId::default()),
+        &mut open_machine(&db, &NewestIdTracker::default()),
         &[vec![old; 2], vec![recent; 4], vec![skewed; 5], vec![recent; 5]].concat(),
     );
-    let age = Limits { age_s: Some(90 * 86_400), ..Limits::default() };
+    let age = RetentionLimits { age_s: Some(90 * 86_400), ..RetentionLimits::default() };
     let settings = RetentionSettings { by_type: BTreeMap::from([(2, age)]), ..RetentionSettings::default() };
-    let planner = Planner { settings, forced_age_s: None, now_s: NOW_MS / 1000, cutoff_s: NOW_MS / 1000 - 3_600 };
+    let planner =
+        TrimPlanner { settings, forced_age_limit_s: None, now_s: NOW_MS / 1000, cutoff_s: NOW_MS / 1000 - 3_600 };
     let due = planner.plan_bucket(&db, Bucket::for_key("g")).unwrap();
     assert_eq!(due.iter().map(|due| due.first_seq).collect::<Vec<_>>(), [3]);
 }

@@ -14,17 +14,17 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, PeerConfig};
-use wk_cluster::engine::{Engine, Stage};
+use wk_cluster::engine::{Engine, StartupStage};
 use wk_cluster::metrics::Metrics;
-use wk_cluster::peer::{LinkSettings, Links};
-use wk_cluster::retention::RetentionSettings as Retention;
+use wk_cluster::peer::{LinkSettings, PeerLinks};
+use wk_cluster::retention::RetentionSettings;
 use wk_config::{HostPort, ListenAddr, PeerNode, Secret};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1::{self as node, Instance};
 use wk_proto::peer::v1::JoinRequest;
 use wk_raft::RaftOptions;
-use wk_rpc::{Table, TableWatch};
+use wk_rpc::{NodeTableWatch, Table};
 use wk_store::{Cf, DataDb, Direction, Options};
 use wk_types::message_ids::first_id;
 use wk_types::{NodeId, features};
@@ -36,7 +36,7 @@ use crate::startup::Daemon;
 use crate::upgrade;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-pub(crate) const GROUPS: u16 = 2;
+pub(crate) const SLOT_GROUPS: u16 = 2;
 const TOKEN: &str = "sixteen letters.";
 
 /// Returns a free port that a node can also use after a restart. It is below the ephemeral range, so no outgoing
@@ -55,7 +55,7 @@ fn peer_node(id: u16, port: u16) -> PeerNode {
 /// Configuration of the first node. The election timeouts are long, so that a short pause of the machine does not
 /// change the leaders.
 pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
-    let config = crate::node::node_config(folder, GROUPS);
+    let config = crate::node::node_config(folder, SLOT_GROUPS);
     let (election_timeout_min, election_timeout_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
     let raft = RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() };
     let peers = PeerConfig { listen: ListenAddr::local(port), token: Secret::new(TOKEN), ..PeerConfig::default() };
@@ -124,8 +124,8 @@ pub(crate) async fn wait_for_equal_replicas(nodes: &[&Node]) {
 /// Waits until `first` leads every group, and each group has three voters.
 pub(crate) async fn wait_for_three_voters(first: &Node) {
     wait_until("three votes in each group", async || {
-        let groups = first.engine().dispatch().shards.groups().list();
-        groups.len() == 1 + 2 * usize::from(GROUPS)
+        let groups = first.engine().dispatcher().shards.groups().list();
+        groups.len() == 1 + 2 * usize::from(SLOT_GROUPS)
             && groups.iter().all(|group| group.is_leader() && group.status().voters.len() == 3)
     })
     .await;
@@ -135,21 +135,23 @@ pub(crate) async fn wait_for_three_voters(first: &Node) {
 async fn first_release_data_grows_to_three_nodes() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     upgrade::copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), folders[0].path());
-    let unraised =
+    let old_features_config =
         Config { feature_raise_delay: Duration::from_secs(3600), ..first_node_config(folders[0].path(), free_port()) };
     let single =
-        Node::open_with(folders[0].path(), &Config { peers: PeerConfig::default(), ..unraised.clone() }).await.unwrap();
+        Node::open_with(folders[0].path(), &Config { peers: PeerConfig::default(), ..old_features_config.clone() })
+            .await
+            .unwrap();
     write_messages(&single, 1_001).await;
     assert!(single.engine().reconciler().is_none(), "a node alone opens no port");
-    assert_eq!((single.features(), list_nodes(&single).await.nodes.len()), (features::INITIAL, 1));
+    assert_eq!((single.features(), list_nodes(&single).await.nodes.len()), (features::LEVEL_INITIAL, 1));
     single.close().await;
 
-    let first = Node::open_with(folders[0].path(), &unraised).await.unwrap();
-    assert_eq!(first.features(), features::INITIAL, "nothing has joined yet");
-    let first_port = unraised.peers.listen.port();
+    let first = Node::open_with(folders[0].path(), &old_features_config).await.unwrap();
+    assert_eq!(first.features(), features::LEVEL_INITIAL, "nothing has joined yet");
+    let first_port = old_features_config.peers.listen.port();
     let second =
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
-    assert_eq!([first.features(), second.features()], [features::MULTI_NODE; 2]);
+    assert_eq!([first.features(), second.features()], [features::LEVEL_MULTI_NODE; 2]);
     write_messages(&first, 1_101).await;
     let third_config = joining_config(folders[2].path(), 1003, first_port);
     let third = Node::open_with(folders[2].path(), &third_config).await.unwrap();
@@ -168,7 +170,7 @@ async fn first_release_data_grows_to_three_nodes() {
     let cluster =
         Instance { name: "cluster@0".into(), link_socket: first.socket.display().to_string(), ..Instance::default() };
     let table = Table::from(node::Table { epoch: 1, instances: vec![cluster], ..node::Table::default() });
-    let table = TableWatch::from_channel(watch::channel(Arc::new(table)).1);
+    let table = NodeTableWatch::from_channel(watch::channel(Arc::new(table)).1);
     let session_losses = |node: &Node| node.engine().reconciler().unwrap().serving_lease().session_losses;
     join_all([1003, 1003, 1001].map(|id| table.report_lag(NodeId(id), Duration::from_secs(10)))).await;
     wait_until("node 1003 learning that its clients count as lost", async || session_losses(&third) == 1).await;
@@ -184,7 +186,7 @@ async fn first_release_data_grows_to_three_nodes() {
 
     // The serving node restarts. On a slow machine, another node may have taken over by then.
     first.close().await;
-    let first = Node::open_with(folders[0].path(), &unraised).await.unwrap();
+    let first = Node::open_with(folders[0].path(), &old_features_config).await.unwrap();
     write_messages(wait_for_serving_node(&[&first, &second, &third]).await, 1_401).await;
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     for node in [third, second, first] {
@@ -217,7 +219,8 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let yaml = format!(
-        "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: {GROUPS}\n\
+        "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: \
+         {SLOT_GROUPS}\n\
          raft:\n  electionMin: 1500ms\n  electionMax: 3s\n"
     );
     let first = start_daemon(folders[0].path(), &yaml).await;
@@ -227,7 +230,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     wait_until("three whole copies", async || {
         let listing = list_nodes(&third).await;
         let has_three_voters = |node: &Node| {
-            node.engine().dispatch().shards.groups().list().iter().all(|group| group.status().voters.len() == 3)
+            node.engine().dispatcher().shards.groups().list().iter().all(|group| group.status().voters.len() == 3)
         };
         listing.nodes.len() == 3
             && listing.nodes.iter().all(|node| node.whole)
@@ -248,14 +251,14 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     // Store messages with ids from a clock that is a day ahead.
     let future_id = first_id(unix_ms() + 86_400_000, NodeId(1001), 0);
     write_messages_to(&first.socket, future_id).await;
-    let knows_newest_id = |node: &Node| !node.engine().dispatch().shards.newest_id().has_unscanned();
+    let knows_newest_id = |node: &Node| !node.engine().dispatcher().shards.newest_id().has_unscanned();
     wait_until("copies that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third)).await;
 
     first.kill();
     // The first node dies again after each start. The others must take over, although they hear from each new process.
-    let died = Instant::now();
+    let died_at = Instant::now();
     while list_nodes(&second).await.home == 1001 {
-        assert!(died.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
+        assert!(died_at.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
         let (process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
         wait_until("a message from the restarted node", async || {
@@ -279,15 +282,15 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     .await;
     wait_for_equal_replicas(&[&second, &third]).await;
 
-    let mut service = NodesClient::new(wk_rpc::dial(&successor.socket).await.unwrap());
+    let mut nodes_client = NodesClient::new(wk_rpc::dial(&successor.socket).await.unwrap());
     let serving_node = list_nodes(successor).await.home;
-    service.drain(pb::DrainRequest { node: serving_node, drained: true }).await.unwrap();
+    nodes_client.drain(pb::DrainRequest { node: serving_node, drained: true }).await.unwrap();
     wait_until("a takeover from the drained node", async || list_nodes(successor).await.home != serving_node).await;
-    let refusal = service.remove(pb::RemoveRequest { node: list_nodes(successor).await.home }).await.unwrap_err();
+    let refusal = nodes_client.remove(pb::RemoveRequest { node: list_nodes(successor).await.home }).await.unwrap_err();
     assert!(refusal.message().contains("wkctl nodes drain"), "{refusal}");
     wait_until("all groups have one leader", async || {
         let serving_node = NodeId(u16::try_from(list_nodes(successor).await.home).unwrap());
-        successor.engine().dispatch().shards.groups().list().iter().all(|group| group.leader() == Some(serving_node))
+        successor.engine().dispatcher().shards.groups().list().iter().all(|group| group.leader() == Some(serving_node))
     })
     .await;
 
@@ -296,13 +299,13 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     // The leader of the node group may still be moving, so the response can be "try again".
     let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
     wait_until("a final answer", async || {
-        !service.remove(pb::RemoveRequest { node: removed_id }).await.is_err_and(must_retry)
+        !nodes_client.remove(pb::RemoveRequest { node: removed_id }).await.is_err_and(must_retry)
     })
     .await;
     wait_until("it knows that it was taken out", async || list_nodes(successor).await.left).await;
     let survivor = if removed_id == 1002 { &third } else { &second };
     wait_until("the others do without it", async || has_two_members(&list_nodes(survivor).await)).await;
-    let late_refusal = service.drain(pb::DrainRequest { node: 1001, drained: false }).await.unwrap_err();
+    let late_refusal = nodes_client.drain(pb::DrainRequest { node: 1001, drained: false }).await.unwrap_err();
     assert!(late_refusal.message().contains("no member any more"), "{late_refusal}");
     assert_eq!(first.stop().await, 0);
     for node in [third, second] {
@@ -327,7 +330,7 @@ async fn follower_crash_under_load_does_not_stall_writes() {
         .unwrap();
     let yaml = format!(
         "cluster:\n  nodeId: 1003\n  addr: tcp://127.0.0.1:{}\n  seed: 1001@127.0.0.1:{first_port}\n  token: \
-         {TOKEN}\n  slotGroupCount: {GROUPS}\nraft:\n  electionMin: 50s\n  electionMax: 60s\n",
+         {TOKEN}\n  slotGroupCount: {SLOT_GROUPS}\nraft:\n  electionMin: 50s\n  electionMax: 60s\n",
         free_port()
     );
     let start = async || start_daemon(folders[2].path(), &yaml).await;
@@ -353,16 +356,16 @@ async fn follower_crash_under_load_does_not_stall_writes() {
 
     let third = start().await;
     wait_until("the copy has all again", async || {
-        let listing = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
-        listing.whole
-            && listing.behind == 0
-            && listing.groups_missing == 0
-            && listing.silent_ms.is_some_and(|silence| silence < 1_000)
+        let state = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
+        state.whole
+            && state.behind == 0
+            && state.groups_missing == 0
+            && state.silent_ms.is_some_and(|silence| silence < 1_000)
     })
     .await;
     assert_eq!(third.stop().await, 0);
-    let follower = DataDb::open(&folders[2].path().join("data/cluster/data"), &Options::default()).unwrap();
-    assert!(replicated_rows(&follower) == replicated_rows(first.engine().db()), "the copies differ");
+    let follower_db = DataDb::open(&folders[2].path().join("data/cluster/data"), &Options::default()).unwrap();
+    assert!(replicated_rows(&follower_db) == replicated_rows(first.engine().db()), "the copies differ");
     for node in [second, first] {
         node.close().await;
     }
@@ -396,7 +399,7 @@ async fn nodes_with_same_static_list_form_a_cluster() {
 async fn assert_start_waits(config: &Config, expected_text: &str) {
     let (metrics, reported) = (Metrics::register(&wk_telemetry::Metrics::new()), Notify::new());
     let on_stage = |stage| {
-        if matches!(stage, Stage::Waiting(reason) if reason.contains(expected_text)) {
+        if matches!(stage, StartupStage::Waiting(reason) if reason.contains(expected_text)) {
             reported.notify_one();
         }
     };
@@ -449,20 +452,20 @@ async fn join_failure_explains_the_fix() {
         listen: ListenAddr::local(0).0,
         token: Secret::new(TOKEN),
         insecure: false,
-        lease: join_config.raft.election_timeout_max,
+        raft_lease: join_config.raft.election_timeout_max,
         init_nodes: Vec::new(),
         seeds: Vec::new(),
         server_addr: None,
         address_file: None,
     };
-    let links = Links::open(link_settings, "").unwrap();
+    let links = PeerLinks::open(link_settings, "").unwrap();
     let request = JoinRequest {
         node: 1002,
         address: String::new(),
         born: 1,
-        features: features::NEWEST,
+        features: features::LEVEL_NEWEST,
         unix_ms: wk_base::clock::unix_ms() - 60_000,
-        slot_groups: GROUPS.into(),
+        slot_groups: SLOT_GROUPS.into(),
     };
     let reply = links.request_join(&format!("127.0.0.1:{first_port}"), request).await.unwrap();
     assert!(reply.refusal.contains("s behind that of node 1001: set both by NTP"), "{reply:?}");
@@ -476,8 +479,9 @@ async fn data_of_another_cluster_is_refused_on_join() {
     let first_port = free_port();
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let join_config = joining_config(folders[1].path(), 1002, first_port);
-    let single = Config { peers: PeerConfig { seeds: Vec::new(), ..join_config.peers.clone() }, ..join_config.clone() };
-    let other = Node::open_with(folders[1].path(), &single).await.unwrap();
+    let standalone_config =
+        Config { peers: PeerConfig { seeds: Vec::new(), ..join_config.peers.clone() }, ..join_config.clone() };
+    let other = Node::open_with(folders[1].path(), &standalone_config).await.unwrap();
     write_messages(&other, 1).await;
     other.close().await;
     let refused =
@@ -499,7 +503,7 @@ async fn follower_compacts_removed_messages() {
     let first_port = free_port();
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     // The first retention check also finds removed messages, so it is postponed.
-    let retention = Retention { min_age: WAIT_TIMEOUT * 1_000, ..Retention::default() };
+    let retention = RetentionSettings { min_age: WAIT_TIMEOUT * 1_000, ..RetentionSettings::default() };
     let follower = Node::open_with(
         folders[1].path(),
         &Config { retention, ..joining_config(folders[1].path(), 1002, first_port) },

@@ -5,23 +5,23 @@ use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
 use wk_cluster::channel::channel_heads::read_recent;
 use wk_cluster::channel::command::{
-    Delete, Edit, RemoveChannel, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit,
+    Delete, Edit, RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit,
     encode_remove_channel, encode_trims,
 };
 use wk_cluster::channel::last_seq_cache::LastSeqCache;
-use wk_cluster::limits::{INLINE_ROWS_MAX, ROWS_MAX};
-use wk_cluster::shard::command::Command;
+use wk_cluster::limits::{INLINE_ROWS_MAX, ROWS_PER_READ_MAX};
+use wk_cluster::shard::command::SlotCommand;
 use wk_cluster::shard::conversation_sync::sync_conversations;
 use wk_cluster::shard::read::conversations;
 use wk_link::record::{ChannelBatch, Message, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::command::Change as C;
+use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::keys::hash_payload;
 use wk_store::{DataDb, Options};
 use wk_types::channel::{CMD_SUFFIX, person_channel_id};
-use wk_types::history_start::{MARKER_ROW_SUB, log_row_sub};
+use wk_types::history_start::{MARKER_ROW_SUBKEY, channel_row_subkey};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
 
@@ -36,12 +36,12 @@ const NOW_MS: i64 = 1_789_300_800_000;
 
 /// Groups, pairs, and the chat with the system account.
 fn channel(channel_index: usize) -> ChannelKey {
-    let pair = |other: &str| ChannelKey::new(person_channel_id("u0", other), ChannelType::PERSON);
+    let person_channel = |other: &str| ChannelKey::new(person_channel_id("u0", other), ChannelType::PERSON);
     match channel_index {
         0..3 => ChannelKey::new(format!("g{channel_index}"), ChannelType::GROUP),
-        3 => pair("u1"),
-        4 => pair("u2"),
-        _ => pair(SYSTEM_UID),
+        3 => person_channel("u1"),
+        4 => person_channel("u2"),
+        _ => person_channel(SYSTEM_UID),
     }
 }
 
@@ -87,54 +87,54 @@ fn step() -> impl Strategy<Value = (usize, usize, Step)> {
 struct Fixture {
     machines: Machines,
     /// Messages of each channel.
-    logs: [Vec<TestMessage>; CHANNELS],
+    messages: [Vec<TestMessage>; CHANNELS],
     next_id: i64,
 }
 
 impl Fixture {
     fn open(db: DataDb) -> Self {
-        Self { machines: Machines::open(db), logs: Default::default(), next_id: 1 }
+        Self { machines: Machines::open(db), messages: Default::default(), next_id: 1 }
     }
 
-    fn append(&mut self, id: &str, kind: ChannelType, text: &TestMessage) {
-        let mut command = begin_append(SENDERS_VERSION, NOW_MS + self.next_id, 0);
+    fn append(&mut self, id: &str, kind: ChannelType, message: &TestMessage) {
+        let mut command = begin_append(TRACK_SENDERS_VERSION, NOW_MS + self.next_id, 0);
         let mut frame = BytesMut::new();
-        ChannelBatch::encode(&mut frame, id, kind, [&text.encode()[..]].into_iter());
+        ChannelBatch::encode(&mut frame, id, kind, [&message.encode()[..]].into_iter());
         command.put_slice(&frame);
         self.machines.apply(true, command.freeze());
     }
 
     fn change(&mut self, uid: &str, channel: &ChannelKey, change: pb::ConversationChange) {
         let channel = Some(pb::ChannelRef { id: channel.id.to_string(), r#type: channel.kind.0.into() });
-        let change = C::Conversation(pb::ConversationChange { uid: uid.into(), channel, ..change });
+        let change = Change::Conversation(pb::ConversationChange { uid: uid.into(), channel, ..change });
         self.propose(uid, change);
     }
 
-    fn propose(&mut self, routing_id: &str, change: C) {
+    fn propose(&mut self, routing_id: &str, change: Change) {
         let commands = vec![pb::Command { routing_id: routing_id.into(), change: Some(change) }];
-        self.machines.apply(false, Command { now_ms: NOW_MS, request: pb::ProposeRequest { commands } }.encode());
+        self.machines.apply(false, SlotCommand { now_ms: NOW_MS, request: pb::ProposeRequest { commands } }.encode());
     }
 
     fn apply_step(&mut self, user: usize, channel_index: usize, step: Step) {
         let (uid, ChannelKey { id, kind }) = (format!("u{user}"), channel(channel_index));
-        let last = u32::try_from(self.logs[channel_index].len()).expect("a short log");
+        let last = u32::try_from(self.messages[channel_index].len()).expect("a short log");
         let (both, chat) = (pb::Kinds::Both.into(), pb::Kinds::Chat.into());
-        let position = pb::ConversationChange { kinds: chat, how: pb::How::IfPresent.into(), ..Default::default() };
+        let base_change = pb::ConversationChange { kinds: chat, how: pb::How::IfPresent.into(), ..Default::default() };
         let change = match step {
             Step::Write | Step::Command => {
-                let text = TestMessage::new(self.next_id, &uid, "", b"x");
+                let message = TestMessage::new(self.next_id, &uid, "", b"x");
                 self.next_id += 1;
                 if matches!(step, Step::Command) {
-                    return self.append(&format!("{id}{CMD_SUFFIX}"), kind, &text);
+                    return self.append(&format!("{id}{CMD_SUFFIX}"), kind, &message);
                 }
-                self.append(&id, kind, &text);
-                return self.logs[channel_index].push(text);
+                self.append(&id, kind, &message);
+                return self.messages[channel_index].push(message);
             }
             Step::Edit(seq) => {
-                let Some(text) = self.logs[channel_index].get(seq as usize - 1) else { return };
+                let Some(original) = self.messages[channel_index].get(seq as usize - 1) else { return };
                 let message = encode_with_original_hash(
-                    &Message { payload: b"longer", ..text.as_record() },
-                    Some(hash_payload(&text.payload)),
+                    &Message { payload: b"longer", ..original.as_record() },
+                    Some(hash_payload(&original.payload)),
                 );
                 let row = &encode_row(NOW_MS / 1000, &message);
                 let edit = Edit {
@@ -166,7 +166,8 @@ impl Fixture {
                 );
             }
             Step::RemoveChannel => {
-                let message_ids = self.logs[channel_index].drain(..).map(|text| text.as_record().message_id).collect();
+                let message_ids =
+                    self.messages[channel_index].drain(..).map(|message| message.as_record().message_id).collect();
                 return self.machines.apply(
                     true,
                     encode_remove_channel(&RemoveChannel {
@@ -198,18 +199,18 @@ impl Fixture {
                 };
                 return self.propose(
                     &id,
-                    C::Events(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() }),
+                    Change::Events(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() }),
                 );
             }
             Step::Join => {
-                pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..position }
+                pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..base_change }
             }
-            Step::Leave => pb::ConversationChange { kinds: 0, how: pb::How::Leave.into(), ..position },
-            Step::Deny => pb::ConversationChange { how: pb::How::Leave.into(), ..position },
-            Step::Read(seq) => pb::ConversationChange { read: Some(seq.min(last)), ..position },
-            Step::Hide => pb::ConversationChange { deleted: Some(last), ..position },
+            Step::Leave => pb::ConversationChange { kinds: 0, how: pb::How::Leave.into(), ..base_change },
+            Step::Deny => pb::ConversationChange { how: pb::How::Leave.into(), ..base_change },
+            Step::Read(seq) => pb::ConversationChange { read: Some(seq.min(last)), ..base_change },
+            Step::Hide => pb::ConversationChange { deleted: Some(last), ..base_change },
             Step::Acknowledge(seq) => {
-                pb::ConversationChange { kinds: pb::Kinds::Commands.into(), commands: Some(seq), ..position }
+                pb::ConversationChange { kinds: pb::Kinds::Commands.into(), commands: Some(seq), ..base_change }
             }
         };
         self.change(&uid, &ChannelKey { id, kind }, change);
@@ -219,8 +220,8 @@ impl Fixture {
 /// Computes the expected entries from all conversations and the heads of their channels.
 fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::SyncEntry> {
     let uid = request.uid.as_str();
-    let list = pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 };
-    let mut rows = conversations(db, &list).expect("conversations are read").conversations;
+    let list_request = pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 };
+    let mut rows = conversations(db, &list_request).expect("conversations are read").conversations;
     if !request.channels.is_empty() {
         let row_of = |channel| rows.iter().find(|row| row.channel.as_ref() == Some(channel)).cloned();
         rows = request.channels.iter().filter_map(row_of).collect();
@@ -341,10 +342,10 @@ fn messages_of_an_erased_user_are_hidden_from_the_next_one() {
         fixture.change(uid, &chat, pb::ConversationChange { kinds, how, ..Default::default() });
     }
     (1..=3).for_each(|id| fixture.append(&chat.id, chat.kind, &TestMessage::new(id, "u1", "", b"x")));
-    let log_sub = log_row_sub("u0", chat.kind, &chat.id).unwrap();
-    for (id, sub, value) in [(&*chat.id, log_sub, 2_u32.to_le_bytes().to_vec()), ("u0", MARKER_ROW_SUB, vec![1])] {
+    let log_sub = channel_row_subkey("u0", chat.kind, &chat.id).unwrap();
+    for (id, sub, value) in [(&*chat.id, log_sub, 2_u32.to_le_bytes().to_vec()), ("u0", MARKER_ROW_SUBKEY, vec![1])] {
         let key = Some(pb::RowKey { table: pb::Table::System.into(), id: id.into(), sub });
-        fixture.propose(id, C::Put(pb::PutRow { key, value }));
+        fixture.propose(id, Change::Put(pb::PutRow { key, value }));
     }
     assert_eq!(message_counts(&run_sync(&fixture, &chats_request("u0", 9))), [Some(1)]);
     assert_eq!(message_counts(&run_sync(&fixture, &chats_request("u1", 9))), [Some(3)]);
@@ -355,17 +356,17 @@ fn long_list_continues_in_the_next_reply() {
     let folder = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
     let group = |number: u32| ChannelKey::new(format!("g{number:05}"), ChannelType::GROUP);
-    for number in 0..=ROWS_MAX {
+    for number in 0..=ROWS_PER_READ_MAX {
         let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Join.into());
         fixture.change("u0", &group(number), pb::ConversationChange { kinds, how, ..Default::default() });
     }
-    for number in [0, ROWS_MAX - 1, ROWS_MAX] {
+    for number in [0, ROWS_PER_READ_MAX - 1, ROWS_PER_READ_MAX] {
         fixture.append(&group(number).id, ChannelType::GROUP, &TestMessage::new(i64::from(number) + 1, "u1", "", b"x"));
     }
     let request = pb::ConversationSyncRequest { page_size: u32::MAX, ..chats_request("u0", 1) };
     let first = run_sync(&fixture, &request);
     assert_eq!(message_counts(&first), [None, None]);
-    assert_eq!(first.next, Some(group_channel(&group(ROWS_MAX - 1).id)));
+    assert_eq!(first.next, Some(group_channel(&group(ROWS_PER_READ_MAX - 1).id)));
     let second = run_sync(&fixture, &pb::ConversationSyncRequest { after: first.next, ..request });
     assert_eq!(message_counts(&second), [None]);
     assert_eq!(second.next, None);
@@ -381,8 +382,13 @@ async fn serves_users_with_few_and_many_conversations() {
     let join = |uid: &str, channel_index: u32| {
         let (uid, channel) = (uid.to_owned(), Some(group_channel(&format!("g{channel_index}"))));
         let (kinds, how) = (pb::Kinds::Both.into(), pb::How::Join.into());
-        let change =
-            C::Conversation(pb::ConversationChange { uid: uid.clone(), channel, kinds, how, ..Default::default() });
+        let change = Change::Conversation(pb::ConversationChange {
+            uid: uid.clone(),
+            channel,
+            kinds,
+            how,
+            ..Default::default()
+        });
         pb::Command { routing_id: uid, change: Some(change) }
     };
     let commands =

@@ -65,23 +65,23 @@ async fn members_of_many_shards_join_in_one_request() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let uids: Vec<String> = (0..2000).map(|n| format!("u{n}")).collect();
-    let joined = |uid: &String| {
+    let join_command = |uid: &String| {
         conversation_command(pb::ConversationChange { read: Some(7), ..conversation_change(uid, "g", pb::How::Join) })
     };
-    propose(&mut client, uids.iter().map(joined).collect()).await;
+    propose(&mut client, uids.iter().map(join_command).collect()).await;
     for uid in ["u0", "u77", "u1999"] {
         assert_eq!(conversations(&mut client, uid, None, 10).await, (vec![("g".into(), [7, 0, 0])], false));
     }
     for channel in ["a", "b____cmd", "c"] {
         propose(&mut client, vec![conversation_command(conversation_change("u0", channel, pb::How::IfMissing))]).await;
     }
-    let names =
+    let channel_ids =
         |(rows, more): (Vec<(String, [u32; 3])>, bool)| (rows.into_iter().map(|row| row.0).collect::<Vec<_>>(), more);
     assert_eq!(
-        names(conversations(&mut client, "u0", None, 3).await),
+        channel_ids(conversations(&mut client, "u0", None, 3).await),
         (vec!["a".into(), "b".into(), "c".into()], true)
     );
-    assert_eq!(names(conversations(&mut client, "u0", Some("c"), 3).await), (vec!["g".into()], false));
+    assert_eq!(channel_ids(conversations(&mut client, "u0", Some("c"), 3).await), (vec!["g".into()], false));
     let query_for = |uid: &str, channel: &str| {
         Of::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group_channel(channel)) })
     };

@@ -83,15 +83,15 @@ async fn send_appends(
     history: &mut History,
 ) -> Vec<PendingAppend> {
     let mut in_flight = BTreeMap::new();
-    for appends in appends {
-        let request = append_request(&[(&appends.channel, appends.messages.clone())]);
-        in_flight.insert(client.send(Op::Append(request)).await, appends);
+    for append in appends {
+        let request = append_request(&[(&append.channel, append.messages.clone())]);
+        in_flight.insert(client.send(Op::Append(request)).await, append);
     }
     for _ in 0..acks.min(in_flight.len()) {
         let Some(reply) = client.next_reply().await else { break };
         let Some(ReplyResult::Append(stored)) = reply.result else { unreachable!("not an append: {reply:?}") };
-        let appends = in_flight.remove(&reply.id).expect("an open request");
-        history.acknowledge(&appends, &stored.channels[0]);
+        let append = in_flight.remove(&reply.id).expect("an open request");
+        history.acknowledge(&append, &stored.channels[0]);
     }
     in_flight.into_values().collect()
 }
@@ -101,7 +101,7 @@ async fn sigkill_loses_no_acknowledged_message() {
     let folder = tempfile::tempdir().unwrap();
     let mut history = History::default();
     let mut unknown_outcome: Vec<PendingAppend> = Vec::new();
-    let mut all: Vec<PendingAppend> = Vec::new();
+    let mut all_appends: Vec<PendingAppend> = Vec::new();
     for round in 0..ROUNDS {
         let daemon = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 4\n");
         let mut client = Client::connect(&daemon.socket).await;
@@ -109,17 +109,17 @@ async fn sigkill_loses_no_acknowledged_message() {
         // nothing.
         let unacked = send_appends(&mut client, std::mem::take(&mut unknown_outcome), usize::MAX, &mut history).await;
         assert!(unacked.is_empty());
-        assert!(send_appends(&mut client, all.clone(), usize::MAX, &mut history).await.is_empty());
+        assert!(send_appends(&mut client, all_appends.clone(), usize::MAX, &mut history).await.is_empty());
         let appends = make_appends(&mut client, round, &mut history).await;
-        all.extend(appends.clone());
+        all_appends.extend(appends.clone());
         unknown_outcome = send_appends(&mut client, appends, 20 + 60 * round, &mut history).await;
         daemon.kill();
     }
     let daemon = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 4\n");
     let mut client = Client::connect(&daemon.socket).await;
     assert!(send_appends(&mut client, unknown_outcome, usize::MAX, &mut history).await.is_empty());
-    let log = read_all(&mut client, &history).await;
-    assert_eq!(read_journal(&mut client).await, log, "the journal has every message once");
+    let stored_seqs = read_all(&mut client, &history).await;
+    assert_eq!(read_journal(&mut client).await, stored_seqs, "the journal has every message once");
     drop(client);
     assert_eq!(daemon.stop().await, 0, "a clean stop");
 }
@@ -132,7 +132,7 @@ async fn sigkill_loses_no_acknowledged_message() {
 /// Returns channel and sequence of all stored messages. Checks that there are no gaps, and that each message has its
 /// acknowledged id and sequence.
 async fn read_all(client: &mut Client, history: &History) -> HashSet<(String, u64)> {
-    let mut log = HashSet::new();
+    let mut stored_seqs = HashSet::new();
     for n in 0..CHANNELS {
         let channel = format!("group{n}");
         let request =
@@ -151,16 +151,16 @@ async fn read_all(client: &mut Client, history: &History) -> HashSet<(String, u6
             let id_and_seq =
                 history.acknowledged.get(&(channel.clone(), key)).expect("everything was acknowledged in the end");
             assert_eq!(*id_and_seq, (row.message.message_id, row.message_seq));
-            log.insert((channel.clone(), row.message_seq));
+            stored_seqs.insert((channel.clone(), row.message_seq));
         }
     }
-    assert_eq!(log.len(), history.acknowledged.len());
-    log
+    assert_eq!(stored_seqs.len(), history.acknowledged.len());
+    stored_seqs
 }
 
 #[expect(clippy::unwrap_used, reason = "helper of a test: a failure here is a failure of the test")]
 async fn read_journal(client: &mut Client) -> HashSet<(String, u64)> {
-    let mut log = HashSet::new();
+    let mut stored_seqs = HashSet::new();
     for shard in 0..4 {
         let mut after = 0;
         loop {
@@ -178,7 +178,7 @@ async fn read_journal(client: &mut Client) -> HashSet<(String, u64)> {
             for entry in &reply.entries {
                 let channel = entry.channel.as_ref().unwrap().id.clone();
                 for row in StoredMessage::read_all(&entry.records).unwrap() {
-                    assert!(log.insert((channel.clone(), row.message_seq)), "the journal has a message twice");
+                    assert!(stored_seqs.insert((channel.clone(), row.message_seq)), "the journal has a message twice");
                 }
             }
             after = reply.upto;
@@ -187,5 +187,5 @@ async fn read_journal(client: &mut Client) -> HashSet<(String, u64)> {
             }
         }
     }
-    log
+    stored_seqs
 }

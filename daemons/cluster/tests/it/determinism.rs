@@ -6,17 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use tokio::sync::watch;
-use wk_cluster::channel::ChannelMachine;
+use wk_cluster::channel::ChannelStateMachine;
 use wk_cluster::channel::command::{
-    CHANGE_VERSION, CursorChange, Delete, Edit, Import, RETENTION_VERSION, RemoveChannel, SENDERS_VERSION, Trim,
-    VERSION, begin_append, encode_cursors, encode_delete, encode_edit, encode_import, encode_loss,
-    encode_remove_channel, encode_trims,
+    BASE_VERSION, CursorChange, Delete, Edit, Import, JOURNALED_CHANGE_VERSION, RETENTION_VERSION, RemoveChannel,
+    TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
+    encode_record_loss, encode_remove_channel, encode_trims,
 };
-use wk_cluster::ids::NewestId;
+use wk_cluster::ids::NewestIdTracker;
 use wk_cluster::metrics::ApplyMetrics;
 use wk_cluster::node::GroupPlacement;
 use wk_cluster::shard::SlotStateMachine;
-use wk_cluster::shard::command::Command;
+use wk_cluster::shard::command::SlotCommand;
 use wk_link::record::{StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_raft::{ApplyContext, Entry, StateMachine};
@@ -50,7 +50,7 @@ fn hash_bytes(hash: u64) -> [u8; 8] {
 fn apply_in_chunks<M: StateMachine>(
     new_machine: impl Fn(DataDb) -> M,
     commands: &[Bytes],
-    chunks: &[usize],
+    chunk_sizes: &[usize],
 ) -> (u64, Vec<Bytes>) {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
     let folder = tempfile::Builder::new()
@@ -63,7 +63,7 @@ fn apply_in_chunks<M: StateMachine>(
     let mut responses = Vec::new();
     let (mut offset, mut chunk) = (0, 0);
     while offset < commands.len() {
-        let size = chunks[chunk % chunks.len()].min(commands.len() - offset);
+        let size = chunk_sizes[chunk % chunk_sizes.len()].min(commands.len() - offset);
         chunk += 1;
         if size == 0 {
             machine = new_machine(db.clone());
@@ -79,31 +79,39 @@ fn apply_in_chunks<M: StateMachine>(
     (state_hash(&db), responses)
 }
 
-fn channel_machine(db: DataDb) -> ChannelMachine {
-    ChannelMachine::new(PLACEMENT, db, 1, watch::channel(0).0, NewestId::default(), ApplyMetrics::unregistered())
+fn channel_machine(db: DataDb) -> ChannelStateMachine {
+    ChannelStateMachine::new(
+        PLACEMENT,
+        db,
+        1,
+        watch::channel(0).0,
+        NewestIdTracker::default(),
+        ApplyMetrics::unregistered(),
+    )
 }
 
-fn shard_machine(db: DataDb) -> SlotStateMachine {
+fn slot_state_machine(db: DataDb) -> SlotStateMachine {
     SlotStateMachine::new(PLACEMENT, db, ApplyMetrics::unregistered())
 }
 
 fn channel_command() -> impl Strategy<Value = Bytes> {
-    let message = (1..40_i64, 0..7_u8, 0..4_u8, 0..2_u8).prop_map(|(channel_id, from, msg_no, payload)| {
+    let message = (1..40_i64, 0..7_u8, 0..4_u8, 0..2_u8).prop_map(|(message_id, from, msg_no, payload)| {
         let msg_no = if msg_no == 0 { String::new() } else { format!("no{msg_no}") };
         let from = if from == 0 { "____system".to_owned() } else { format!("u{from}") };
-        TestMessage::new(channel_id, &from, &msg_no, &[payload])
+        TestMessage::new(message_id, &from, &msg_no, &[payload])
     });
     let frame = (0..4_u8, prop::collection::vec(message, 0..4))
         .prop_map(|(channel, messages)| (format!("c{channel}"), messages));
-    let append =
-        (VERSION..=SENDERS_VERSION, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(|(version, now, list)| {
+    let append = (BASE_VERSION..=TRACK_SENDERS_VERSION, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(
+        |(version, now, list)| {
             let list: Vec<(&str, Vec<TestMessage>)> =
                 list.iter().map(|(channel, messages)| (channel.as_str(), messages.clone())).collect();
             let mut command = begin_append(version, now * 700, 0);
             command.put_slice(&encode_batches(&list));
             command.freeze()
-        });
-    let version = prop_oneof![Just(VERSION), Just(RETENTION_VERSION)];
+        },
+    );
+    let version = prop_oneof![Just(BASE_VERSION), Just(RETENTION_VERSION)];
     let cursor = (version, 0..2_u8, 0..1024_u16, 0..2000_u64, any::<bool>()).prop_map(
         |(version, consumer, bucket, index, remove)| {
             let consumer = if consumer == 0 { "dispatch" } else { "webhook" };
@@ -183,33 +191,33 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
                 change: pb::MessageChange::Unspecified,
             })
         });
-    let loss = (0..9_i64).prop_map(|now| encode_loss(now * 700));
+    let loss = (0..9_i64).prop_map(|now| encode_record_loss(now * 700));
     prop_oneof![6 => append, 2 => cursor, 1 => malformed, 1 => trims, 1 => delete, 2 => remove_channel, 4 => import,
         6 => edit, 1 => loss]
 }
 
-fn shard_command() -> impl Strategy<Value = Bytes> {
+fn slot_command() -> impl Strategy<Value = Bytes> {
     let list = |n: u8| pb::ListKey {
         list: i32::from(n % 5),
         channel: Some(pb::ChannelRef { id: "g".into(), r#type: u32::from(n % 2) }),
     };
     let change = (0..7_u8, 0..5_u8, prop::collection::vec(0..6_u8, 0..5)).prop_map(move |(kind, n, members)| {
-        use pb::command::Change as C;
+        use pb::command::Change;
         let members = members.iter().map(|m| if *m == 0 { String::new() } else { format!("u{m}") }).collect();
         let key = pb::RowKey { table: i32::from(n), id: "g".into(), sub: u32::from(n) };
-        let changed = pb::ListChange { list: Some(list(n)), members };
+        let list_change = pb::ListChange { list: Some(list(n)), members };
         let change = match kind {
-            0 => Some(C::Put(pb::PutRow { key: Some(key), value: vec![n] })),
-            1 => Some(C::Delete(key)),
-            2 | 3 => Some(C::Add(changed)),
-            4 => Some(C::Remove(changed)),
-            5 => Some(C::Clear(list(n))),
+            0 => Some(Change::Put(pb::PutRow { key: Some(key), value: vec![n] })),
+            1 => Some(Change::Delete(key)),
+            2 | 3 => Some(Change::Add(list_change)),
+            4 => Some(Change::Remove(list_change)),
+            5 => Some(Change::Clear(list(n))),
             _ => None,
         };
         pb::Command { routing_id: "g".into(), change }
     });
     (0..5000_i64, prop::collection::vec(change, 0..4))
-        .prop_map(|(now_ms, commands)| Command { now_ms, request: pb::ProposeRequest { commands } }.encode())
+        .prop_map(|(now_ms, commands)| SlotCommand { now_ms, request: pb::ProposeRequest { commands } }.encode())
 }
 
 proptest! {
@@ -218,23 +226,23 @@ proptest! {
     #[test]
     fn channel_groups_are_deterministic(
         commands in prop::collection::vec(channel_command(), 1..60),
-        chunks in prop::collection::vec(0..7_usize, 1..6),
+        chunk_sizes in prop::collection::vec(0..7_usize, 1..6),
     ) {
-        prop_assume!(chunks.iter().any(|size| *size > 0));
+        prop_assume!(chunk_sizes.iter().any(|size| *size > 0));
         let one_by_one = apply_in_chunks(channel_machine, &commands, &[1]);
-        prop_assert_eq!(&apply_in_chunks(channel_machine, &commands, &chunks), &one_by_one);
+        prop_assert_eq!(&apply_in_chunks(channel_machine, &commands, &chunk_sizes), &one_by_one);
         prop_assert_eq!(&apply_in_chunks(channel_machine, &commands, &[usize::MAX]), &one_by_one);
     }
 
     #[test]
     fn slot_groups_are_deterministic(
-        commands in prop::collection::vec(shard_command(), 1..60),
-        chunks in prop::collection::vec(0..7_usize, 1..6),
+        commands in prop::collection::vec(slot_command(), 1..60),
+        chunk_sizes in prop::collection::vec(0..7_usize, 1..6),
     ) {
-        prop_assume!(chunks.iter().any(|size| *size > 0));
-        let one_by_one = apply_in_chunks(shard_machine, &commands, &[1]);
-        prop_assert_eq!(&apply_in_chunks(shard_machine, &commands, &chunks), &one_by_one);
-        prop_assert_eq!(&apply_in_chunks(shard_machine, &commands, &[usize::MAX]), &one_by_one);
+        prop_assume!(chunk_sizes.iter().any(|size| *size > 0));
+        let one_by_one = apply_in_chunks(slot_state_machine, &commands, &[1]);
+        prop_assert_eq!(&apply_in_chunks(slot_state_machine, &commands, &chunk_sizes), &one_by_one);
+        prop_assert_eq!(&apply_in_chunks(slot_state_machine, &commands, &[usize::MAX]), &one_by_one);
     }
 }
 
@@ -242,7 +250,7 @@ proptest! {
 fn journal_truncation_is_deterministic_across_restarts() {
     let mut commands = Vec::new();
     for n in 1..=1_500_i64 {
-        let mut command = begin_append(VERSION, n, 0);
+        let mut command = begin_append(BASE_VERSION, n, 0);
         command.put_slice(&encode_batches(&[(
             if n % 3 == 0 { "a" } else { "b" },
             vec![TestMessage::new(n, "u", "", b"x")],
@@ -264,7 +272,7 @@ fn newer_command_version_stops_the_state_machine() {
     let folder = tempfile::tempdir().expect("a folder");
     let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
     let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
-    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[CHANGE_VERSION + 1, 1]) };
+    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[JOURNALED_CHANGE_VERSION + 1, 1]) };
     assert!(channel_machine(db.clone()).apply(&context, vec![entry.clone()]).is_err());
-    assert!(shard_machine(db).apply(&context, vec![entry]).is_err());
+    assert!(slot_state_machine(db).apply(&context, vec![entry]).is_err());
 }

@@ -34,8 +34,8 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
     let first = Node::open_with(folders[0].path(), &config).await.unwrap();
 
     let join_config = joining_config(folders[1].path(), 1002, first_port);
-    let full = Config { disk_reserve_bytes: u64::MAX, ..join_config.clone() };
-    let second = Node::open_with(folders[1].path(), &full).await.unwrap();
+    let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..join_config.clone() };
+    let second = Node::open_with(folders[1].path(), &full_disk_config).await.unwrap();
     let state =
         async || -> Option<NodeState> { list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1002) };
     wait_until("a reason for operators", async || {
@@ -66,8 +66,8 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
 async fn full_disk_triggers_failover() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let full = Config { disk_reserve_bytes: u64::MAX, ..first_node_config(folders[0].path(), first_port) };
-    let first = Node::open_with(folders[0].path(), &full).await.unwrap();
+    let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..first_node_config(folders[0].path(), first_port) };
+    let first = Node::open_with(folders[0].path(), &full_disk_config).await.unwrap();
     let second =
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let mut client = Client::connect(&first.socket).await;
@@ -83,9 +83,9 @@ async fn full_disk_triggers_failover() {
     assert!(peer_state.cannot_store.contains("nearly full"), "{}", peer_state.cannot_store);
 
     // When the serving node is drained, the node with the full disk must not take over.
-    let mut service = NodesClient::new(wk_rpc::dial(&second.socket).await.unwrap());
+    let mut nodes_client = NodesClient::new(wk_rpc::dial(&second.socket).await.unwrap());
     let serving_node = list_nodes(&second).await.home;
-    service.drain(DrainRequest { node: serving_node, drained: true }).await.unwrap();
+    nodes_client.drain(DrainRequest { node: serving_node, drained: true }).await.unwrap();
     wait_until("the last node with room serves", async || {
         ![serving_node, 1001].contains(&list_nodes(&second).await.home)
     })

@@ -76,11 +76,11 @@ async fn diverged_node_is_reset_from_snapshots() {
     write_messages(serving_node, 1_201).await;
 
     let mut first = open(0).await;
-    let has_diverged = |node: &Node| node.engine().dispatch().shards.groups().any_diverged();
+    let has_diverged = |node: &Node| node.engine().dispatcher().shards.groups().any_diverged();
     wait_until("the difference is found", async || has_diverged(&first)).await;
-    // Do what the daemon does: abandon the diverged groups and restart, until there are none.
+    // Do what the daemon does: mark the diverged groups for a reset and restart, until there are none.
     while has_diverged(&first) {
-        first.engine().dispatch().shards.groups().abandon_diverged(77).await.unwrap();
+        first.engine().dispatcher().shards.groups().mark_diverged_for_reset(77).await.unwrap();
         first.close().await;
         first = open(0).await;
         let is_in_sync = || replicated_rows(first.engine().db()) == replicated_rows(serving_node.engine().db());
@@ -89,13 +89,13 @@ async fn diverged_node_is_reset_from_snapshots() {
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     wait_until("three nodes that count", async || list_nodes(serving_node).await.nodes.iter().all(|node| node.whole))
         .await;
-    let groups = first.engine().dispatch().shards.groups().list();
+    let groups = first.engine().dispatcher().shards.groups().list();
     assert!(groups.iter().any(|group| group.diverged_at_ms() == Some(77)));
     drop(groups);
     // Clients see the loss as a restore, whichever node serves.
     wait_until("a new epoch of the messages", async || {
         [&first, &second, &third].iter().all(|node| {
-            let shards = &node.engine().dispatch().shards;
+            let shards = &node.engine().dispatcher().shards;
             shards.refresh_content_epoch().unwrap();
             shards.content_epoch() == 78
         })

@@ -91,8 +91,8 @@ async fn edit_is_idempotent_and_survives_restart() {
 
 #[tokio::test]
 async fn restore_reverts_edits_and_bumps_content_epoch() {
-    let old = tempfile::tempdir().unwrap();
-    let node = Node::open_with(old.path(), &node_config(old.path(), 4)).await.unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     client.append(append_request(&[("g1", vec![TestMessage::new(1, "ann", "n1", b"a")])])).await.unwrap();
     client.edit(edit_request(1, 0, "r1", "A")).await.unwrap();

@@ -80,7 +80,7 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     let progress = client.lookup(Of::LastSeq(group_channel("g"))).await;
     assert_eq!((progress.number, progress.message_id, progress.claimed), (200, old_message(200).id, true));
     // A client sends a new message and repeats an imported one. Only the new one is refused, with sequence 0.
-    let both = client
+    let mixed = client
         .append(append_request(&[(
             "g",
             vec![TestMessage::new(5000, "ben", "new", b"new"), TestMessage { id: 7000, ..old_message(200) }],
@@ -88,7 +88,7 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
         .await
         .unwrap();
     assert_eq!(
-        (&both[0].error, &*both[0].message_seqs, &*both[0].duplicates),
+        (&mixed[0].error, &*mixed[0].message_seqs, &*mixed[0].duplicates),
         (&None, &[0, 200][..], &[false, true][..])
     );
     assert_eq!(
@@ -123,12 +123,12 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     for group in 0..4 {
         entries.extend(client.journal(pb::JournalRequest { group, limit: 100, ..Default::default() }).await.entries);
     }
-    let records: Vec<_> = entries
+    let journal_seqs: Vec<_> = entries
         .iter()
         .flat_map(|entry| StoredMessage::read_all(&entry.records).unwrap())
         .map(|row| row.message_seq)
         .collect();
-    assert_eq!(records, [206]);
+    assert_eq!(journal_seqs, [206]);
     node.close().await;
 }
 

@@ -15,8 +15,8 @@ use crate::startup::Daemon;
 const ACCEPT_ALL_LOSS: &str = "  acceptLogLoss: everything\n";
 
 /// Configuration lines that put the raft log on a separate disk.
-fn raft_dir_config(disk: &Path, extra: &str) -> String {
-    format!("  raftDir: \"{}\"\n{extra}", disk.display())
+fn raft_dir_config(disk: &Path, extra_config: &str) -> String {
+    format!("  raftDir: \"{}\"\n{extra_config}", disk.display())
 }
 
 /// Appends messages with these ids, one entry each.
@@ -72,8 +72,8 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
 
     // The disk is lost. The operator accepts the loss for one start, and the next start needs no setting.
     fs::remove_dir_all(&disk).unwrap();
-    for accepted in [ACCEPT_ALL_LOSS, ""] {
-        let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, accepted));
+    for accept_setting in [ACCEPT_ALL_LOSS, ""] {
+        let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, accept_setting));
         let mut client = Client::connect(&daemon.socket).await;
         let before = last_seq(&mut client).await;
         assert!(before >= 30);
@@ -163,8 +163,9 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
 #[tokio::test]
 async fn full_disk_refuses_appends_and_names_the_disk() {
     let folder = tempfile::tempdir().unwrap();
-    let full = wk_cluster::config::Config { disk_reserve_bytes: u64::MAX, ..node::node_config(folder.path(), 1) };
-    let node = node::Node::open_with(folder.path(), &full).await.unwrap();
+    let full_disk_config =
+        wk_cluster::config::Config { disk_reserve_bytes: u64::MAX, ..node::node_config(folder.path(), 1) };
+    let node = node::Node::open_with(folder.path(), &full_disk_config).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let error = loop {
         // Retry, because the node first checks its disk up to a second after the start.

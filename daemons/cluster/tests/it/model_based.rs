@@ -16,12 +16,12 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use wk_cluster::channel::channel_heads::{read_head, read_recent};
-use wk_cluster::channel::command::{SENDERS_VERSION, VERSION, begin_append};
-use wk_cluster::shard::command::Command;
+use wk_cluster::channel::command::{BASE_VERSION, TRACK_SENDERS_VERSION, begin_append};
+use wk_cluster::shard::command::SlotCommand;
 use wk_cluster::shard::{keys, read};
 use wk_link::record::{ChannelBatch, StoredMessage};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::command::Change as C;
+use wk_proto::cluster::v1::command::Change;
 use wk_store::{Batch, Cf};
 use wk_types::ChannelType;
 
@@ -87,18 +87,21 @@ fn event() -> impl Strategy<Value = Event> {
     let fetcher = prop_oneof![3 => Just(0), 1 => 0..USERS];
     prop_oneof![
         300 => (channel.clone(), 0..SENDERS, prop::bool::weighted(0.4))
-            .prop_map(|(c, w, is_command)| Event::Send(c, w, is_command)),
+            .prop_map(|(channel, sender, is_command)| Event::Send(channel, sender, is_command)),
         30 => channel.prop_map(Event::Resend),
         70 => (channel_user.clone(), any::<bool>())
-            .prop_map(|((c, u), is_command)| Event::FirstMessage(c, u, is_command)),
+            .prop_map(|((channel, user), is_command)| Event::FirstMessage(channel, user, is_command)),
         150 => (channel_user.clone(), prop::bool::weighted(0.7))
-            .prop_map(|((c, u), joins)| Event::ChangeMember(c, u, joins)),
+            .prop_map(|((channel, user), joins)| Event::ChangeMember(channel, user, joins)),
         80 => (1..4_usize).prop_map(Event::ApplyPending),
-        90 => (channel_user.clone(), 0..4_u32).prop_map(|((c, u), remaining)| Event::Read(c, u, remaining)),
-        30 => channel_user.clone().prop_map(|(c, u)| Event::Delete(c, u)),
-        30 => (channel_user, 0..3_u32).prop_map(|((c, u), remaining)| Event::ReceiveCommand(c, u, remaining)),
-        150 => (fetcher.clone(), 0..DEVICES, 1..6_usize).prop_map(|(u, device, limit)| Event::Sync(u, device, limit)),
-        150 => (fetcher, 0..DEVICES).prop_map(|(u, device)| Event::Ack(u, device)),
+        90 => (channel_user.clone(), 0..4_u32)
+            .prop_map(|((channel, user), remaining)| Event::Read(channel, user, remaining)),
+        30 => channel_user.clone().prop_map(|(channel, user)| Event::Delete(channel, user)),
+        30 => (channel_user, 0..3_u32)
+            .prop_map(|((channel, user), remaining)| Event::ReceiveCommand(channel, user, remaining)),
+        150 => (fetcher.clone(), 0..DEVICES, 1..6_usize)
+            .prop_map(|(user, device, limit)| Event::Sync(user, device, limit)),
+        150 => (fetcher, 0..DEVICES).prop_map(|(user, device)| Event::Ack(user, device)),
         120 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
         // These events are rare, because they are slow.
         1 => Just(Event::Flush),
@@ -133,31 +136,32 @@ impl Scenario<'_> {
         }
     }
 
-    fn propose(&mut self, routing_id: String, changes: Vec<C>) -> u64 {
+    fn propose(&mut self, routing_id: String, changes: Vec<Change>) -> u64 {
         let command = |change| pb::Command { routing_id: routing_id.clone(), change: Some(change) };
         let request = pb::ProposeRequest { commands: changes.into_iter().map(command).collect() };
-        self.harness.propose_metadata(Command { now_ms: 1, request }.encode())
+        self.harness.propose_metadata(SlotCommand { now_ms: 1, request }.encode())
     }
 
     /// Proposes a change of one conversation.
     fn change_conversation(&mut self, user: usize, channel: usize, change: pb::ConversationChange) {
         let (uid, channel) = (self.uid(user), self.channel(channel, false));
         let change = pb::ConversationChange { uid: uid.clone(), channel: Some(channel), ..change };
-        let mut changes = vec![C::Conversation(change.clone())];
+        let mut changes = vec![Change::Conversation(change.clone())];
         if self.bug == Some(InjectedBug::OverwritePosition) && change.how() == pb::How::Change {
-            changes.insert(0, C::Conversation(pb::ConversationChange { how: pb::How::Leave.into(), ..change }));
+            changes.insert(0, Change::Conversation(pb::ConversationChange { how: pb::How::Leave.into(), ..change }));
         }
         self.propose(uid, changes);
     }
 
     fn append(&mut self, channel: usize, message: &TestMessage, is_command: bool) {
-        let version = if self.bug == Some(InjectedBug::CountOwnAsUnread) { VERSION } else { SENDERS_VERSION };
-        let (channel, mut entry) = (self.channel(channel, is_command), begin_append(version, 1000 + self.next_id, 0));
+        let version =
+            if self.bug == Some(InjectedBug::CountOwnAsUnread) { BASE_VERSION } else { TRACK_SENDERS_VERSION };
+        let (channel, mut command) = (self.channel(channel, is_command), begin_append(version, 1000 + self.next_id, 0));
         let kind = ChannelType(u8::try_from(channel.r#type).expect("a type"));
         let mut frame = bytes::BytesMut::new();
         ChannelBatch::encode(&mut frame, &channel.id, kind, [&message.encode()[..]].into_iter());
-        entry.put_slice(&frame);
-        self.harness.propose_messages(entry.freeze());
+        command.put_slice(&frame);
+        self.harness.propose_messages(command.freeze());
     }
 
     fn step(&mut self, event: &Event) -> Result<(), TestCaseError> {
@@ -171,8 +175,8 @@ impl Scenario<'_> {
                     &self.next_id.to_be_bytes(),
                 );
                 self.append(channel, &message, is_command);
-                let logs = if is_command { &mut self.model.commands } else { &mut self.model.messages };
-                logs.entry(channel).or_default().push(sender);
+                let senders = if is_command { &mut self.model.commands } else { &mut self.model.messages };
+                senders.entry(channel).or_default().push(sender);
                 self.last_sent[channel] = Some((message, is_command));
             }
             Event::Resend(channel) => {
@@ -182,17 +186,17 @@ impl Scenario<'_> {
             }
             Event::FirstMessage(channel, user, is_command) => {
                 let last = if is_command { self.model.last_command_seq(channel) } else { self.model.last_seq(channel) };
-                let (kinds, before) =
+                let (kinds, previous_seq) =
                     (if is_command { pb::Kinds::Commands } else { pb::Kinds::Chat }, last.saturating_sub(1));
                 let change = pb::ConversationChange {
                     kinds: kinds.into(),
-                    read: (!is_command).then_some(before),
-                    commands: is_command.then_some(before),
+                    read: (!is_command).then_some(previous_seq),
+                    commands: is_command.then_some(previous_seq),
                     how: pb::How::IfMissing.into(),
                     ..Default::default()
                 };
                 self.change_conversation(user, channel, change);
-                self.model.on_first_message(user, channel, is_command, before);
+                self.model.on_first_message(user, channel, is_command, previous_seq);
             }
             Event::ChangeMember(channel, user, joins) => self.change_member(channel, user, joins),
             Event::ApplyPending(count) => self.apply_pending(count)?,
@@ -213,7 +217,7 @@ impl Scenario<'_> {
             Event::Sync(user, device, limit) => self.sync(user, device, limit)?,
             Event::Ack(user, device) => {
                 let (uid, seq) = (self.uid(user), self.device_acks[user][device]);
-                self.propose(uid.clone(), vec![C::Ack(pb::Ack { uid, seq })]);
+                self.propose(uid.clone(), vec![Change::Ack(pb::Ack { uid, seq })]);
                 self.model.acknowledge(user, seq);
             }
             Event::Apply(ref batch_sizes) => {
@@ -247,10 +251,16 @@ impl Scenario<'_> {
         let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref.clone()) });
         let change = pb::ListChange { list, members: uids.clone() };
         let how = if is_join { pb::How::Join } else { pb::How::Leave }.into();
-        let pending =
-            C::Owe(pb::Owe { channel: Some(channel_ref.clone()), how, uids, last, last_command, ..Default::default() });
-        let index =
-            self.propose(channel_ref.id, vec![if is_join { C::Add(change) } else { C::Remove(change) }, pending]);
+        let pending = Change::Owe(pb::Owe {
+            channel: Some(channel_ref.clone()),
+            how,
+            uids,
+            last,
+            last_command,
+            ..Default::default()
+        });
+        let index = self
+            .propose(channel_ref.id, vec![if is_join { Change::Add(change) } else { Change::Remove(change) }, pending]);
         self.pending_indexes.push(index);
         self.model.pending_updates.push(PendingUpdate {
             channel,
@@ -285,7 +295,7 @@ impl Scenario<'_> {
                 ..Default::default()
             };
             self.change_conversation(update.user, update.channel, change);
-            self.propose(channel.id.clone(), vec![C::Paid(pb::OwedKey { channel: Some(channel), index })]);
+            self.propose(channel.id.clone(), vec![Change::Paid(pb::OwedKey { channel: Some(channel), index })]);
         }
         self.model.apply_pending(count);
         Ok(())
@@ -299,13 +309,13 @@ impl Scenario<'_> {
             let key = pb::ConversationKey { uid: self.uid(user), channel: Some(self.channel(channel, false)) };
             let row = read::conversation(&self.harness.db, &key).expect("a conversation");
             let Some(row) = row.filter(|row| row.kinds & pb::Kinds::Commands as i32 != 0) else { continue };
-            let log = pb::HeadOf {
+            let query = pb::HeadOf {
                 channel: Some(self.channel(channel, true)),
                 uid: String::new(),
                 floor: row.commands,
                 ..Default::default()
             };
-            let newest = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![log], limit: 1000 })
+            let newest = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
                 .expect("commands");
             let records = StoredMessage::read_all(&newest.channels[0].records).expect("records");
             fetched.extend(records.iter().map(|row| (channel, u32::try_from(row.message_seq).expect("small"))));
@@ -321,13 +331,13 @@ impl Scenario<'_> {
         let uid = self.uid(user);
         if self.bug == Some(InjectedBug::OverwriteSync) {
             let mut batch = Batch::new();
-            batch.delete(Cf::Meta, keys::unacked_syncs(&uid).expect("a user"));
+            batch.delete(Cf::Meta, keys::unacked_command_syncs(&uid).expect("a user"));
             self.harness.db.write(&batch).expect("a write");
         }
         let channels = synced
             .iter()
             .map(|(channel, seq)| pb::Position { channel: Some(self.channel(*channel, false)), seq: *seq });
-        let record_sync = C::Offer(pb::Offer { uid: uid.clone(), channels: channels.collect() });
+        let record_sync = Change::Offer(pb::Offer { uid: uid.clone(), channels: channels.collect() });
         self.propose(uid, vec![record_sync]);
         self.model.record_sync(user, synced);
         self.device_acks[user][device] = last;
@@ -387,9 +397,9 @@ fn run_scenario(harness: &Mutex<Harness>, events: &[Event], bug: Option<Injected
         device_acks: [[0; DEVICES]; USERS],
         last_sent: [const { None }; CHANNELS.len()],
     };
-    let members = (0..CHANNELS.len() / 2).map(|channel| Event::FirstMessage(channel, 0, true));
+    let setup = (0..CHANNELS.len() / 2).map(|channel| Event::FirstMessage(channel, 0, true));
     let last = [Event::Apply(vec![7])];
-    members.chain(events.iter().cloned()).chain(last).try_for_each(|event| scenario.step(&event))
+    setup.chain(events.iter().cloned()).chain(last).try_for_each(|event| scenario.step(&event))
 }
 
 fn event_sequences() -> impl Strategy<Value = Vec<Event>> {

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use wk_cluster::backup::ExtraFiles;
-use wk_cluster::channel::command::{ChannelResult, SENDERS_VERSION, begin_append};
+use wk_cluster::channel::command::{ChannelResult, TRACK_SENDERS_VERSION, begin_append};
 use wk_cluster::config::Config;
 use wk_cluster::engine::{Engine, OpenError};
 use wk_cluster::metrics::Metrics;
@@ -64,7 +64,7 @@ impl Node {
         let metrics = Metrics::register(&wk_telemetry::Metrics::new());
         let engine = Engine::open(config, &metrics, |_| {}).await?;
         let socket = folder.join("link.sock");
-        let _old = std::fs::remove_file(&socket);
+        let _removed = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).expect("a socket");
         let stop = CancellationToken::new();
         let serving =
@@ -78,7 +78,7 @@ impl Node {
     }
 
     pub(crate) fn features(&self) -> u32 {
-        self.engine.dispatch().shards.features()
+        self.engine.dispatcher().shards.feature_level()
     }
 
     pub(crate) async fn close(self) {
@@ -110,10 +110,10 @@ async fn appends_are_idempotent_and_can_be_read() {
         ("g1", vec![TestMessage::new(11, "ann", "n1", b"a"), TestMessage::new(12, "ann", "n2", b"b")]),
         ("g2", vec![TestMessage::new(13, "bob", "", b"c")]),
     ]);
-    let stored_message = client.append(first.clone()).await.unwrap();
-    assert_eq!(stored_message[0].message_seqs, [1, 2]);
+    let appended = client.append(first.clone()).await.unwrap();
+    assert_eq!(appended[0].message_seqs, [1, 2]);
     assert_eq!(
-        (stored_message[1].message_ids.as_slice(), stored_message[1].message_seqs.as_slice()),
+        (appended[1].message_ids.as_slice(), appended[1].message_seqs.as_slice()),
         (&[13_i64][..], &[1_u64][..])
     );
     let repeated = client.append(first).await.unwrap();
@@ -151,7 +151,7 @@ async fn appends_are_idempotent_and_can_be_read() {
     assert_eq!((read.last_seq, read.count), (4, 4));
     assert_eq!(rows.iter().map(|row| row.message_seq).collect::<Vec<_>>(), [1, 2, 3, 4]);
     assert_eq!(rows[2].message.payload, b"other");
-    assert_eq!(stored_message[0].timestamp, rows[0].timestamp_s);
+    assert_eq!(appended[0].timestamp, rows[0].timestamp_s);
     let seqs = |read: pb::ReadReply| {
         StoredMessage::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>()
     };
@@ -170,15 +170,15 @@ async fn appends_are_idempotent_and_can_be_read() {
         payload: None,
     };
     let with_payload = |payload: &[u8]| pb::StoredKey { payload: Some(payload.to_vec()), ..key(99, "ann", "n1", "g1") };
-    for (found, query) in
+    for (expected, query) in
         [((11, 1), with_payload(b"a")), ((22, 3), with_payload(b"other")), ((0, 0), with_payload(b"third"))]
     {
         let response = client.lookup(Of::Stored(query)).await;
-        assert_eq!((response.message_id, response.number), found, "by payload");
+        assert_eq!((response.message_id, response.number), expected, "by payload");
     }
-    for (found, id, msg_no) in [((11, 1), 11, "n1"), ((22, 3), 22, "n1"), ((12, 2), 12, "n2"), ((0, 0), 99, "n2")] {
+    for (expected, id, msg_no) in [((11, 1), 11, "n1"), ((22, 3), 22, "n1"), ((12, 2), 12, "n2"), ((0, 0), 99, "n2")] {
         let response = client.lookup(Of::Stored(key(id, "ann", msg_no, "g1"))).await;
-        assert_eq!((response.message_id, response.number), found, "by id");
+        assert_eq!((response.message_id, response.number), expected, "by id");
     }
     let by_id = client.lookup(Of::Stored(key(13, "", "", "g2"))).await;
     assert_eq!((by_id.message_id, by_id.number), (13, 1));
@@ -190,18 +190,18 @@ async fn appends_are_idempotent_and_can_be_read() {
 async fn queued_appends_are_stored_on_shutdown() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open(folder.path(), 24).await.unwrap();
-    let shards = node.engine.dispatch().shards.clone();
+    let shards = node.engine.dispatcher().shards.clone();
     let names: Vec<String> = (0..24 * 4).map(|n| format!("g{n}")).collect();
-    let channels: Vec<_> = names.iter().map(|name| shards.channel_group(Bucket::for_key(name))).collect();
-    for opened in join_all(channels.iter().map(|channel| shards.wait_until_open(channel))).await {
+    let groups: Vec<_> = names.iter().map(|name| shards.channel_group(Bucket::for_key(name))).collect();
+    for opened in join_all(groups.iter().map(|group| shards.wait_until_open(group))).await {
         opened.unwrap();
     }
     let engine = node.stop_server().await;
     // Each group gets its messages and the order to stop at the same moment.
-    let stored = names.iter().zip(&channels).map(|(name, channel)| {
-        let mut command = begin_append(SENDERS_VERSION, 1_000, 0);
+    let stored = names.iter().zip(&groups).map(|(name, group)| {
+        let mut command = begin_append(TRACK_SENDERS_VERSION, 1_000, 0);
         command.put_slice(&encode_batches(&[(name, vec![TestMessage::new(1, "ann", "no", b"x")])]));
-        channel.propose_in_order(command.freeze(), 1)
+        group.propose_in_order(command.freeze(), 1)
     });
     let (stored, ()) = tokio::join!(join_all(stored), close_engine(engine));
     for proposed in stored {
@@ -267,7 +267,7 @@ async fn old_owner_is_fenced_after_ownership_change() {
                 .await,
         );
     }
-    let stored = old.next_reply().await.unwrap();
+    let first_reply = old.next_reply().await.unwrap();
     let bucket = u32::from(wk_types::Bucket::for_key("g").index());
     let cursor = pb::Cursor { consumer: "dispatch".into(), group: 0, bucket, index: 0, remove: false };
     let handoff = pb::SaveCursorsRequest { cursors: vec![cursor], owner: Some(owner(2)) };
@@ -275,7 +275,7 @@ async fn old_owner_is_fenced_after_ownership_change() {
         ReplyResult::SaveCursors(reply) => reply.applied[0],
         other => unreachable!("not a takeover: {other:?}"),
     };
-    let mut replies = vec![stored];
+    let mut replies = vec![first_reply];
     while replies.len() < sent.len() {
         replies.push(old.next_reply().await.unwrap());
     }
@@ -291,8 +291,8 @@ async fn old_owner_is_fenced_after_ownership_change() {
         .await
         .unwrap();
     assert_eq!(late[0].error.as_ref().map(pb::Error::code), Some(Code::Fenced));
-    let repeated = pb::SaveCursorsRequest { owner: Some(owner(1)), ..handoff };
-    assert_eq!(new.call(Op::SaveCursors(repeated)).await.unwrap_err().code(), Code::Fenced);
+    let stale_handoff = pb::SaveCursorsRequest { owner: Some(owner(1)), ..handoff };
+    assert_eq!(new.call(Op::SaveCursors(stale_handoff)).await.unwrap_err().code(), Code::Fenced);
     node.close().await;
 }
 

@@ -80,9 +80,9 @@ async fn lost_node_is_replaced_under_load() {
         store_with_retry(&mut client, id, &random_payload(id)).await;
     }
     wait_until("logs that are too short for a new node", async || {
-        let channels = first.engine().dispatch().shards.channel_groups();
+        let channels = first.engine().dispatcher().shards.channel_groups();
         channels.iter().all(|channel| {
-            channel.group().is_some_and(|group| group.status().purged.is_some_and(|purged| purged > 100))
+            channel.raft_group().is_some_and(|group| group.status().purged.is_some_and(|purged| purged > 100))
         })
     })
     .await;

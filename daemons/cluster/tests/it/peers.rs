@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use state_machine::{Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership};
 use tempfile::TempDir;
-use wk_cluster::peer::{LinkSettings, Links, PeerAddress};
+use wk_cluster::peer::{LinkSettings, PeerAddress, PeerLinks};
 use wk_config::{HostPort, PeerNode, Secret};
 use wk_raft::{Group, GroupId, RaftOptions};
 use wk_store::{DataDb, Options};
@@ -45,7 +45,7 @@ fn settings(node: NodeId, listen: SocketAddr) -> LinkSettings {
         listen,
         token: Secret::new("sixteen letters."),
         insecure: false,
-        lease: options().election_timeout_max,
+        raft_lease: options().election_timeout_max,
         init_nodes: Vec::new(),
         seeds: Vec::new(),
         server_addr: None,
@@ -60,7 +60,7 @@ fn any_port() -> SocketAddr {
 /// One node: its databases, its connections, its replica of the group.
 struct TestPeer {
     node: Node,
-    links: Links,
+    links: PeerLinks,
     group: Group,
 }
 
@@ -68,7 +68,7 @@ impl TestPeer {
     async fn open(folder: &Path, id: NodeId, listen: SocketAddr) -> Self {
         // The previous instance of this node may still be answering a request, and so keep the database open.
         wait_until("free files", || DataDb::open(&folder.join("data"), &Options::new(8 << 20)).is_ok()).await;
-        let links = Links::open(settings(id, listen), "c").unwrap();
+        let links = PeerLinks::open(settings(id, listen), "c").unwrap();
         let node = Node::open(folder, id.0, links.network(), &options());
         links.set_groups(node.groups.clone());
         let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
@@ -77,7 +77,7 @@ impl TestPeer {
 
     /// Id and address of this node, for the other nodes.
     fn peer_address(&self) -> PeerAddress {
-        PeerAddress { node: self.node.groups.node(), address: self.links.address().to_string() }
+        PeerAddress { node: self.node.groups.node(), address: self.links.listen_addr().to_string() }
     }
 
     async fn close(self) {
@@ -98,8 +98,8 @@ async fn start_peers() -> (Vec<TestPeer>, Vec<TempDir>) {
 fn connect_all(peers: &[TestPeer]) {
     let all: Vec<PeerAddress> = peers.iter().map(TestPeer::peer_address).collect();
     for peer in peers {
-        let local = peer.node.groups.node();
-        peer.links.set_peers(all.iter().filter(|other| other.node != local).cloned().collect());
+        let local_id = peer.node.groups.node();
+        peer.links.set_peers(all.iter().filter(|other| other.node != local_id).cloned().collect());
     }
 }
 
@@ -143,7 +143,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
 
         // The new leader dies.
         let dead = peers.remove(target);
-        let listen = dead.links.address();
+        let listen = dead.links.listen_addr();
         dead.close().await;
         let (_, elapsed) = propose(&peers, b"three").await;
         eprintln!("next leader after {elapsed:?}");
@@ -154,7 +154,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
         wait_until("catch-up", || deduped_commands(&peers[target].node.data, GROUP) == ["one", "two", "three"]).await;
         for (index, command) in [((target + 1) % 3, b"four"), ((target + 2) % 3, b"five")] {
             let old = peers.remove(index);
-            let listen = old.links.address();
+            let listen = old.links.listen_addr();
             old.close().await;
             peers.insert(index, TestPeer::open(folders[index].path(), NODE_IDS[index], listen).await);
             connect_all(&peers);
@@ -240,7 +240,7 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
             |peer: &TestPeer| peer.node.data.stats().files_bytes < peer.node.data.stored_and_staged_bytes();
         wait_until("a part of the copy", || is_receiving(&peers[1])).await;
         let dead = peers.remove(1);
-        let listen = dead.links.address();
+        let listen = dead.links.listen_addr();
         dead.close().await;
         first.propose(Bytes::from_static(b"meanwhile")).await.unwrap();
         peers.insert(1, TestPeer::open(folders[1].path(), NODE_IDS[1], listen).await);
@@ -271,32 +271,32 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
 
 #[tokio::test]
 async fn handshake_refusal_states_the_mismatch() {
-    let local = Links::open(settings(NodeId(1), any_port()), "c").unwrap();
+    let local = PeerLinks::open(settings(NodeId(1), any_port()), "c").unwrap();
     // Reserve a port on which nothing listens.
     let unused_socket = tokio::net::TcpSocket::new_v4().unwrap();
     unused_socket.bind(any_port()).unwrap();
     local.set_peers(vec![PeerAddress { node: NodeId(2), address: unused_socket.local_addr().unwrap().to_string() }]);
-    let two = || settings(NodeId(2), any_port());
+    let node2_settings = || settings(NodeId(2), any_port());
     for (remote_settings, cluster, target, expected_text) in [
-        (LinkSettings { token: Secret::new("another, as long"), ..two() }, "c", 1, "cluster.token differs"),
-        (LinkSettings { insecure: true, ..two() }, "c", 1, "cluster.insecure differs"),
+        (LinkSettings { token: Secret::new("another, as long"), ..node2_settings() }, "c", 1, "cluster.token differs"),
+        (LinkSettings { insecure: true, ..node2_settings() }, "c", 1, "cluster.insecure differs"),
         (
-            LinkSettings { lease: Duration::from_secs(9), ..two() },
+            LinkSettings { raft_lease: Duration::from_secs(9), ..node2_settings() },
             "c",
             1,
             "raft.electionMax is 3000ms on node 1 and 9000ms on node 2",
         ),
         (settings(NodeId(1), any_port()), "c", 1, "both nodes have the id 1"),
         (settings(NodeId(3), any_port()), "c", 1, "node 3 is no member any more"),
-        (two(), "d", 1, "node 2 belongs to another cluster"),
-        (two(), "c", 7, "node 1 answers there, not 7. If node 7 is lost for good: `wkctl nodes remove 7`"),
+        (node2_settings(), "d", 1, "node 2 belongs to another cluster"),
+        (node2_settings(), "c", 7, "node 1 answers there, not 7. If node 7 is lost for good: `wkctl nodes remove 7`"),
     ] {
-        let links = Links::open(remote_settings, cluster).unwrap();
-        links.set_peers(vec![PeerAddress { node: NodeId(target), address: local.address().to_string() }]);
+        let links = PeerLinks::open(remote_settings, cluster).unwrap();
+        links.set_peers(vec![PeerAddress { node: NodeId(target), address: local.listen_addr().to_string() }]);
         wait_until(expected_text, || links.peer_status(NodeId(target)).connect_error.contains(expected_text)).await;
     }
-    let links = Links::open(two(), "c").unwrap();
-    links.set_peers(vec![PeerAddress { node: NodeId(1), address: local.address().to_string() }]);
+    let links = PeerLinks::open(node2_settings(), "c").unwrap();
+    links.set_peers(vec![PeerAddress { node: NodeId(1), address: local.listen_addr().to_string() }]);
     wait_until("a word of the other node", || local.peer_status(NodeId(2)).last_state.is_some()).await;
     assert_eq!(links.peer_status(NodeId(1)).connect_error, "");
     local.set_peers(Vec::new());
@@ -304,8 +304,8 @@ async fn handshake_refusal_states_the_mismatch() {
         links.peer_status(NodeId(1)).connect_error.contains("node 2 is no member any more")
     })
     .await;
-    let joining = Links::open(settings(NodeId(4), any_port()), "").unwrap();
-    links.set_peers(vec![PeerAddress { node: NodeId(4), address: joining.address().to_string() }]);
+    let joining = PeerLinks::open(settings(NodeId(4), any_port()), "").unwrap();
+    links.set_peers(vec![PeerAddress { node: NodeId(4), address: joining.listen_addr().to_string() }]);
     wait_until("a node that is not there yet", || {
         links.peer_status(NodeId(4)).connect_error.contains("node 4 is still joining")
     })
@@ -327,8 +327,8 @@ impl DeadAddresses {
 }
 
 /// Waits until all nodes exchange their states in both directions.
-async fn wait_for_full_mesh(all: &[&Links]) {
-    let is_connected = |local: &Links, other: &Links| {
+async fn wait_for_full_mesh(all: &[&PeerLinks]) {
+    let is_connected = |local: &PeerLinks, other: &PeerLinks| {
         let status = local.peer_status(other.node());
         status.connect_error.is_empty() && status.silence.is_some_and(|silence| silence < Duration::from_secs(1))
     };
@@ -342,9 +342,9 @@ async fn peers_are_found_after_address_change() {
     let (folder, mut dead_addresses) = (tempfile::tempdir().unwrap(), DeadAddresses(Vec::new()));
     let open = |id: NodeId| {
         let address_file = Some(folder.path().join(id.to_string()));
-        Links::open(LinkSettings { address_file, ..settings(id, any_port()) }, "c").unwrap()
+        PeerLinks::open(LinkSettings { address_file, ..settings(id, any_port()) }, "c").unwrap()
     };
-    let address_of = |links: &Links| PeerAddress { node: links.node(), address: links.address().to_string() };
+    let address_of = |links: &PeerLinks| PeerAddress { node: links.node(), address: links.listen_addr().to_string() };
     let mut stale = |id| PeerAddress { node: NodeId(id), address: dead_addresses.allocate() };
 
     // Nodes 1 and 2 have moved at the same time. Only node 3 still has its old address.
@@ -353,15 +353,14 @@ async fn peers_are_found_after_address_change() {
     two.set_peers(vec![stale(1), address_of(&three)]);
     three.set_peers(vec![stale(1), stale(2)]);
     wait_for_full_mesh(&[&one, &two, &three]).await;
-    let address = two.address().to_string();
+    let address = two.listen_addr().to_string();
     assert_eq!(
         (one.address_of(NodeId(2)), one.peer_status(NodeId(2)).last_state.unwrap().address),
         (Some(address.clone()), address)
     );
 
     // Later node 3 moves too. Now all addresses in the list of members are outdated.
-    let is_persisted =
-        || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|message| message.lines().count() == 2);
+    let is_persisted = || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|text| text.lines().count() == 2);
     wait_until("addresses for the next life", is_persisted).await;
     drop(three);
     let three = open(NodeId(3));
@@ -380,7 +379,7 @@ async fn configured_list_locates_peers_when_all_addresses_change() {
         .collect();
     let open = |id: NodeId| {
         let listen = SocketAddr::from(([127, 0, 0, 1], ports[usize::from(id.0) - 1]));
-        Links::open(LinkSettings { init_nodes: init_nodes.clone(), ..settings(id, listen) }, "c").unwrap()
+        PeerLinks::open(LinkSettings { init_nodes: init_nodes.clone(), ..settings(id, listen) }, "c").unwrap()
     };
     let all = NODE_IDS.map(open);
     for links in &all {
@@ -393,7 +392,7 @@ async fn configured_list_locates_peers_when_all_addresses_change() {
 #[tokio::test]
 async fn wrong_advertised_address_does_not_replace_working_one() {
     let mut dead_addresses = DeadAddresses(Vec::new());
-    let one = Links::open(settings(NodeId(1), any_port()), "c").unwrap();
+    let one = PeerLinks::open(settings(NodeId(1), any_port()), "c").unwrap();
     let wrong_address = Some(HostPort {
         host: "127.0.0.1".into(),
         port: dead_addresses.allocate().parse::<SocketAddr>().unwrap().port(),
@@ -401,9 +400,10 @@ async fn wrong_advertised_address_does_not_replace_working_one() {
     let listen = SocketAddr::from(([127, 0, 0, 1], free_port()));
     one.set_peers(vec![PeerAddress { node: NodeId(2), address: listen.to_string() }]);
     for _ in 0..2 {
-        let two = Links::open(LinkSettings { server_addr: wrong_address.clone(), ..settings(NodeId(2), listen) }, "c")
-            .unwrap();
-        two.set_peers(vec![PeerAddress { node: NodeId(1), address: one.address().to_string() }]);
+        let two =
+            PeerLinks::open(LinkSettings { server_addr: wrong_address.clone(), ..settings(NodeId(2), listen) }, "c")
+                .unwrap();
+        two.set_peers(vec![PeerAddress { node: NodeId(1), address: one.listen_addr().to_string() }]);
         wait_for_full_mesh(&[&one, &two]).await;
         assert_eq!(one.address_of(NodeId(2)), Some(listen.to_string()));
     }
@@ -411,17 +411,17 @@ async fn wrong_advertised_address_does_not_replace_working_one() {
 
 #[tokio::test]
 async fn duplicate_node_id_is_refused_while_original_is_up() {
-    let local = Links::open(settings(NodeId(1), any_port()), "c").unwrap();
+    let local = PeerLinks::open(settings(NodeId(1), any_port()), "c").unwrap();
     let start = |listen| {
-        let links = Links::open(settings(NodeId(2), listen), "c").unwrap();
-        links.set_peers(vec![PeerAddress { node: NodeId(1), address: local.address().to_string() }]);
+        let links = PeerLinks::open(settings(NodeId(2), listen), "c").unwrap();
+        links.set_peers(vec![PeerAddress { node: NodeId(1), address: local.listen_addr().to_string() }]);
         links
     };
     let incarnation = || local.peer_status(NodeId(2)).last_state.map_or(0, |state| state.life);
     let is_refused =
-        |links: &Links| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same id");
+        |links: &PeerLinks| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same id");
     let node = start(any_port());
-    let address = node.address();
+    let address = node.listen_addr();
     local.set_peers(vec![PeerAddress { node: NodeId(2), address: address.to_string() }]);
     wait_until("a word of the node", || incarnation() != 0).await;
     wait_until("a word to its address", || node.peer_status(NodeId(1)).last_state.is_some()).await;

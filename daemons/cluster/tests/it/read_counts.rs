@@ -6,18 +6,20 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use tokio::sync::watch;
-use wk_cluster::channel::ChannelMachine;
-use wk_cluster::channel::command::{Delete, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
-use wk_cluster::ids::NewestId;
-use wk_cluster::limits::{POSITIONS_CHANNELS_MAX, POSITIONS_MEMBERS_MIN, POSITIONS_TTL_RANGE, READ_COUNT_MESSAGES_MAX};
+use wk_cluster::channel::ChannelStateMachine;
+use wk_cluster::channel::command::{Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
+use wk_cluster::ids::NewestIdTracker;
+use wk_cluster::limits::{
+    READ_COUNT_MESSAGES_MAX, READ_POSITIONS_CHANNELS_MAX, READ_POSITIONS_MEMBERS_MIN, READ_POSITIONS_TTL_RANGE,
+};
 use wk_cluster::metrics::ApplyMetrics;
 use wk_cluster::node::GroupPlacement;
 use wk_cluster::shard::SlotStateMachine;
-use wk_cluster::shard::command::{Command, encode_success};
+use wk_cluster::shard::command::{SlotCommand, encode_success};
 use wk_cluster::shard::read_receipts::ReadPositionCache;
 use wk_link::record::ChannelBatch;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::command::Change as C;
+use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_raft::{ApplyContext, Entry, StateMachine};
@@ -131,7 +133,7 @@ impl Model {
 /// The state machines of messages and of metadata, over one database.
 pub(crate) struct Machines {
     pub(crate) db: DataDb,
-    messages: ChannelMachine,
+    messages: ChannelStateMachine,
     metadata: SlotStateMachine,
     index: u64,
 }
@@ -139,12 +141,12 @@ pub(crate) struct Machines {
 impl Machines {
     pub(crate) fn open(db: DataDb) -> Self {
         let placement = |group| GroupPlacement { group: GroupId(group), shard: 0, shard_count: 1 };
-        let messages = ChannelMachine::new(
+        let messages = ChannelStateMachine::new(
             placement(2),
             db.clone(),
             1,
             watch::channel(0).0,
-            NewestId::default(),
+            NewestIdTracker::default(),
             ApplyMetrics::unregistered(),
         );
         let metadata = SlotStateMachine::new(placement(3), db.clone(), ApplyMetrics::unregistered());
@@ -174,7 +176,7 @@ impl Machines {
             let kinds =
                 if matches!(how, pb::How::Suspend | pb::How::IfPresent) { pb::Kinds::Chat } else { pb::Kinds::Both }
                     .into();
-            C::Conversation(pb::ConversationChange {
+            Change::Conversation(pb::ConversationChange {
                 uid: uid.clone(),
                 channel: Some(group_channel("g")),
                 kinds,
@@ -186,16 +188,16 @@ impl Machines {
         let member = model.members.get(&user);
         let changes = match step {
             Step::Join => vec![
-                C::Add(list()),
+                Change::Add(list()),
                 conversation(if member.is_some() { pb::How::Stay } else { pb::How::Enter }, Some(last)),
             ],
             Step::Read(_) if member.is_some_and(|member| member.is_denied) => return,
-            Step::Leave => vec![C::Remove(list()), conversation(pb::How::Leave, None)],
+            Step::Leave => vec![Change::Remove(list()), conversation(pb::How::Leave, None)],
             Step::Deny => vec![conversation(pb::How::Suspend, None)],
             Step::Allow => vec![conversation(pb::How::IfMissing, None)],
             Step::Read(seq) => vec![conversation(pb::How::IfPresent, Some(seq.min(last)))],
             Step::Write => {
-                let mut command = begin_append(SENDERS_VERSION, model.now_ms, 0);
+                let mut command = begin_append(TRACK_SENDERS_VERSION, model.now_ms, 0);
                 command
                     .put_slice(&encode_batches(&[("g", vec![TestMessage::new(i64::from(last) + 1, &uid, "", b"x")])]));
                 return self.apply(true, command.freeze());
@@ -224,11 +226,11 @@ impl Machines {
             Step::Delete(_) | Step::Wait(_) => return,
         };
         let command = |change| {
-            let routing_id = if matches!(change, C::Conversation(_)) { uid.clone() } else { "g".into() };
+            let routing_id = if matches!(change, Change::Conversation(_)) { uid.clone() } else { "g".into() };
             pb::Command { routing_id, change: Some(change) }
         };
         let commands = changes.into_iter().map(command).collect();
-        self.apply(false, Command { now_ms: model.now_ms, request: pb::ProposeRequest { commands } }.encode());
+        self.apply(false, SlotCommand { now_ms: model.now_ms, request: pb::ProposeRequest { commands } }.encode());
     }
 }
 
@@ -269,29 +271,29 @@ proptest! {
 fn large_group_positions_stay_cached_until_expiry() {
     let folder = tempfile::tempdir().unwrap();
     let mut machines = Machines::open(DataDb::open(folder.path(), &Options::default()).unwrap());
-    let (mut model, members) = (Model::default(), u8::try_from(POSITIONS_MEMBERS_MIN).unwrap());
+    let (mut model, members) = (Model::default(), u8::try_from(READ_POSITIONS_MEMBERS_MIN).unwrap());
     (0..=members).for_each(|user| machines.apply_step(&model, user, Step::Join));
     machines.apply_step(&model, 0, Step::Write);
     model.apply_step(0, Step::Join);
     model.apply_step(0, Step::Write);
     let (read_position_cache, now, members) = (ReadPositionCache::default(), Instant::now(), u32::from(members));
-    let counts_after = |db: &DataDb, later: Duration| {
-        counts(read_position_cache.count_readers(db, &request([1], "u0"), now + later).unwrap())
+    let counts_after = |db: &DataDb, elapsed: Duration| {
+        counts(read_position_cache.count_readers(db, &request([1], "u0"), now + elapsed).unwrap())
     };
     assert_eq!(counts_after(&machines.db, Duration::ZERO), [(1, 0, members)]);
-    for chat in 0..=POSITIONS_CHANNELS_MAX {
-        let (id, mut command) = (format!("small{chat}"), begin_append(SENDERS_VERSION, 0, 0));
+    for n in 0..=READ_POSITIONS_CHANNELS_MAX {
+        let (id, mut command) = (format!("small{n}"), begin_append(TRACK_SENDERS_VERSION, 0, 0));
         command.put_slice(&encode_batches(&[(
             &id,
-            vec![TestMessage::new(1_000 + i64::try_from(chat).unwrap(), "u0", "", b"x")],
+            vec![TestMessage::new(1_000 + i64::try_from(n).unwrap(), "u0", "", b"x")],
         )]));
         machines.apply(true, command.freeze());
         let small_request = pb::ReadersRequest { channel: Some(group_channel(&id)), ..request([1], "u0") };
         assert_eq!(counts(read_position_cache.count_readers(&machines.db, &small_request, now).unwrap()), [(1, 0, 0)]);
     }
     machines.apply_step(&model, 1, Step::Read(1));
-    assert_eq!(counts_after(&machines.db, POSITIONS_TTL_RANGE.0 / 2), [(1, 0, members)]);
-    assert_eq!(counts_after(&machines.db, POSITIONS_TTL_RANGE.1), [(1, 1, members - 1)]);
+    assert_eq!(counts_after(&machines.db, READ_POSITIONS_TTL_RANGE.0 / 2), [(1, 0, members)]);
+    assert_eq!(counts_after(&machines.db, READ_POSITIONS_TTL_RANGE.1), [(1, 1, members - 1)]);
 }
 
 #[tokio::test]
@@ -299,7 +301,7 @@ async fn counts_readers_of_person_and_group_channels() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let pair = pb::ChannelRef { id: "bob@ann".into(), r#type: 1 };
+    let person_channel = pb::ChannelRef { id: "bob@ann".into(), r#type: 1 };
     let conversation = |uid: &str, channel: &pb::ChannelRef, read| {
         let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Change.into());
         let change = pb::ConversationChange {
@@ -310,19 +312,19 @@ async fn counts_readers_of_person_and_group_channels() {
             read,
             ..Default::default()
         };
-        pb::Command { routing_id: uid.into(), change: Some(C::Conversation(change)) }
+        pb::Command { routing_id: uid.into(), change: Some(Change::Conversation(change)) }
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g")) };
     // The group has more members than one batch reads. Every tenth member has a conversation, and half of these have
     // read the first message.
     let members: Vec<String> = (0..10_500).map(|n| format!("u{n}")).collect();
     let add = |members: &[String]| {
-        let change = C::Add(pb::ListChange { list: Some(list.clone()), members: members.to_vec() });
+        let change = Change::Add(pb::ListChange { list: Some(list.clone()), members: members.to_vec() });
         vec![pb::Command { routing_id: "g".into(), change: Some(change) }]
     };
     let position = |(n, uid): (usize, &String)| conversation(uid, &group_channel("g"), (n % 20 == 0).then_some(1));
     let mut positions: Vec<_> = members.iter().enumerate().step_by(10).map(position).collect();
-    positions.extend([conversation("ann", &pair, None), conversation("bob", &pair, Some(1))]);
+    positions.extend([conversation("ann", &person_channel, None), conversation("bob", &person_channel, Some(1))]);
     for commands in members.chunks(6_000).map(add).chain([positions]) {
         let proposed = client.call(Op::Propose(pb::ProposeRequest { commands })).await;
         assert!(proposed.is_ok(), "{proposed:?}");
@@ -331,7 +333,7 @@ async fn counts_readers_of_person_and_group_channels() {
     let mut batches = BytesMut::new();
     ChannelBatch::encode(
         &mut batches,
-        &pair.id,
+        &person_channel.id,
         ChannelType::PERSON,
         [&TestMessage::new(2, "ann", "", b"x").encode()[..]].into_iter(),
     );
@@ -342,7 +344,10 @@ async fn counts_readers_of_person_and_group_channels() {
         Err(error) => Err(error.code()),
     };
     assert_eq!(query(request([1, 2], "u10")).await, Ok(vec![(1, 525, 524)]), "message 2 is not stored");
-    assert_eq!(query(pb::ReadersRequest { channel: Some(pair), ..request([1], "ann") }).await, Ok(vec![(1, 1, 0)]));
+    assert_eq!(
+        query(pb::ReadersRequest { channel: Some(person_channel), ..request([1], "ann") }).await,
+        Ok(vec![(1, 1, 0)])
+    );
     assert_eq!(
         query(pb::ReadersRequest { channel: Some(group_channel("empty")), ..request([1], "ann") }).await,
         Ok(vec![])

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use wk_cluster::config::Config;
-use wk_cluster::retention::{Limits, RetentionSettings};
+use wk_cluster::retention::{RetentionLimits, RetentionSettings};
 use wk_link::record::{ChannelBatch, StoredMessage};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
@@ -75,14 +75,14 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
     assert_eq!(read_seqs(&mut client, "g").await, [1, 2, 6, 7, 8, 9]);
     // Deleted messages are still recognised as duplicates, with or without a client number.
     assert_eq!(write(&mut client, "g", [3, 4, 10, 11]).await, [(3, 3), (4, 4), (10, 10), (11, 11)]);
-    let stored_message = |payload: Option<&[u8]>, message_id| {
+    let stored_query = |payload: Option<&[u8]>, message_id| {
         let from_uid = "u0".into();
         let client_msg_no = "no3".into();
         let payload = payload.map(<[u8]>::to_vec);
         Of::Stored(pb::StoredKey { channel: Some(group_channel("g")), message_id, from_uid, client_msg_no, payload })
     };
-    for (payload, id, found) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {
-        assert_eq!(client.lookup(stored_message(payload, id)).await.message_id, found);
+    for (payload, id, expected_id) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {
+        assert_eq!(client.lookup(stored_query(payload, id)).await.message_id, expected_id);
     }
     // `gone` counts only deletions above the floor, and above the user's newest own message.
     assert_eq!(head(&mut client, "g", "", 0).await.gone, 4);
@@ -113,8 +113,8 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
 async fn cleared_channel_continues_its_sequence() {
     use pb::clear_request::Before;
     let folder = tempfile::tempdir().unwrap();
-    let settings = node_config(folder.path(), 4);
-    let node = Node::open_with(folder.path(), &settings).await.unwrap();
+    let config = node_config(folder.path(), 4);
+    let node = Node::open_with(folder.path(), &config).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=100).await;
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(80)))).await, Ok(79));
@@ -131,7 +131,7 @@ async fn cleared_channel_continues_its_sequence() {
     node.close().await;
 
     // On a full disk, appends are refused, but messages can still be removed.
-    let node = Node::open_with(folder.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..settings }).await.unwrap();
+    let node = Node::open_with(folder.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..config }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let refused = async {
         while client.append(append_request(&[("g", vec![test_message(200)])])).await.is_ok() {
@@ -205,19 +205,19 @@ async fn clearing_commands_keeps_stream_events_of_the_chat() {
     node.close().await;
 }
 
-/// Moves the cursors of all groups except `held_group` to the end of the journal.
-pub(crate) async fn consume_journal(client: &mut Client, held_group: u16) {
+/// Moves the cursors of all groups except `skipped_group` to the end of the journal.
+pub(crate) async fn consume_journal(client: &mut Client, skipped_group: u16) {
     let cursors = client.load_cursors().await;
     let at_end = |cursor: pb::Cursor| pb::Cursor { index: u64::MAX, ..cursor };
     let cursors =
-        cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(held_group)).map(at_end).collect();
+        cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(skipped_group)).map(at_end).collect();
     client.call(Op::SaveCursors(pb::SaveCursorsRequest { cursors, owner: None })).await.unwrap();
 }
 
 #[tokio::test]
 async fn limits_trim_only_messages_read_by_all_consumers() {
     let folder = tempfile::tempdir().unwrap();
-    let limits = Limits { count: Some(10), ..Limits::default() };
+    let limits = RetentionLimits { count: Some(10), ..RetentionLimits::default() };
     let retention = RetentionSettings {
         by_type: [(2, limits)].into(),
         min_age: Duration::from_millis(600),
@@ -234,16 +234,17 @@ async fn limits_trim_only_messages_read_by_all_consumers() {
         pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&channel_limits) });
     let commands = vec![pb::Command { routing_id: "own".into(), change: Some(change) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
-    // The channel `held_channel` is in another raft group, whose journal is never read. So its messages must be kept.
+    // `unconsumed_channel` is in another raft group, whose journal is never read. So its messages must be kept.
     let shard = |id: &str| wk_types::Bucket::for_key(id).index() % 4;
-    let held_channel = (0..)
+    let unconsumed_channel = (0..)
         .map(|n| format!("held{n}"))
         .find(|id| !["many", "own", "few"].iter().any(|known| shard(known) == shard(id)))
         .unwrap();
-    write(&mut client, &held_channel, 1..=50).await;
-    // Wait for two trims. By the second one, the retention check has certainly visited the group of `held_channel` too.
+    write(&mut client, &unconsumed_channel, 1..=50).await;
+    // Wait for two trims. By the second one, the retention check has certainly visited the group of
+    // `unconsumed_channel` too.
     for last in [50, 60] {
-        consume_journal(&mut client, shard(&held_channel)).await;
+        consume_journal(&mut client, shard(&unconsumed_channel)).await;
         let trimmed = async {
             while read_seqs(&mut client, "many").await.len() > 10 || read_seqs(&mut client, "own").await.len() > 3 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -254,7 +255,10 @@ async fn limits_trim_only_messages_read_by_all_consumers() {
         write(&mut client, "many", 51..=60).await;
     }
     assert_eq!(read_seqs(&mut client, "own").await, [48, 49, 50]);
-    assert_eq!((read_seqs(&mut client, "few").await.len(), read_seqs(&mut client, &held_channel).await.len()), (5, 50));
+    assert_eq!(
+        (read_seqs(&mut client, "few").await.len(), read_seqs(&mut client, &unconsumed_channel).await.len()),
+        (5, 50)
+    );
     node.close().await;
 }
 
@@ -277,7 +281,7 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
     }
     // Restart, so that all messages are in files, where their size is measured.
     node.close().await;
-    let by_type = [(2, Limits { age_s: Some(86_400), ..Limits::default() })].into();
+    let by_type = [(2, RetentionLimits { age_s: Some(86_400), ..RetentionLimits::default() })].into();
     let retention = RetentionSettings {
         total_bytes_max: 1,
         by_type,
@@ -313,8 +317,9 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     let mut client = Client::connect(&node.socket).await;
     let channel = |id: &str| Some(pb::ChannelRef { id: id.into(), r#type: 8 });
     let list = || Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel("t") });
-    let set = pb::command::Change::Add(pb::ListChange { list: list(), members: vec!["ann".into(), "ben".into()] });
-    let commands = vec![pb::Command { routing_id: "t".into(), change: Some(set) }];
+    let add_members =
+        pb::command::Change::Add(pb::ListChange { list: list(), members: vec!["ann".into(), "ben".into()] });
+    let commands = vec![pb::Command { routing_id: "t".into(), change: Some(add_members) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
     let send = async |client: &mut Client, n: i64| {
         let mut batches = bytes::BytesMut::new();
@@ -326,9 +331,9 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
         assert_eq!(send(&mut client, n).await, n.cast_unsigned());
     }
     consume_journal(&mut client, u16::MAX).await;
-    let last = Of::LastSeq(channel("t____cmd").unwrap());
+    let last_seq_query = Of::LastSeq(channel("t____cmd").unwrap());
     let removal = async {
-        while client.lookup(last.clone()).await.number != 0 {
+        while client.lookup(last_seq_query.clone()).await.number != 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -38,20 +38,17 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
     let mut client = Client::connect(&node.socket).await;
     let rewritten = |id, payload| encode_with_original_hash(&message(id, payload), Some(hash_payload(b"damn")));
     let (first, duplicate) = (rewritten(1, b"****"), rewritten(1, b"****"));
-    let stored_message = client.append(append_request(&[&first, &duplicate])).await.unwrap();
-    assert_eq!(
-        (&*stored_message[0].message_seqs, &*stored_message[0].duplicates),
-        (&[1_u64, 1][..], &[false, true][..])
-    );
+    let appended = client.append(append_request(&[&first, &duplicate])).await.unwrap();
+    assert_eq!((&*appended[0].message_seqs, &*appended[0].duplicates), (&[1_u64, 1][..], &[false, true][..]));
     // The client repeats the message. The hook changes it differently, or not at all.
     let (other, plain) = (rewritten(2, b"####"), encode_message(&message(3, b"damn")));
-    let stored_message = client.append(append_request(&[&other, &plain])).await.unwrap();
-    assert_eq!((&*stored_message[0].message_ids, &*stored_message[0].duplicates), (&[1_i64, 1][..], &[true, true][..]));
+    let appended = client.append(append_request(&[&other, &plain])).await.unwrap();
+    assert_eq!((&*appended[0].message_ids, &*appended[0].duplicates), (&[1_i64, 1][..], &[true, true][..]));
     // A message that is sent with the changed payload is not a duplicate.
-    let stored_message = client.append(append_request(&[&encode_message(&message(4, b"****"))])).await.unwrap();
-    assert_eq!((&*stored_message[0].message_ids, &*stored_message[0].message_seqs), (&[4_i64][..], &[2_u64][..]));
+    let appended = client.append(append_request(&[&encode_message(&message(4, b"****"))])).await.unwrap();
+    assert_eq!((&*appended[0].message_ids, &*appended[0].message_seqs), (&[4_i64][..], &[2_u64][..]));
 
-    let stored_message = |payload: &[u8]| {
+    let stored_query = |payload: &[u8]| {
         let from_uid = "ann".into();
         let client_msg_no = "n1".into();
         let payload = Some(payload.to_vec());
@@ -64,7 +61,7 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
         })
     };
     for (payload, id) in [(&b"damn"[..], 1), (b"****", 4), (b"####", 0)] {
-        assert_eq!(client.lookup(stored_message(payload)).await.message_id, id);
+        assert_eq!(client.lookup(stored_query(payload)).await.message_id, id);
     }
     let read =
         client.read(pb::ReadRequest { channel: Some(group_channel("g1")), limit: 9, ..Default::default() }).await;

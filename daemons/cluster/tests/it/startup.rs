@@ -21,10 +21,10 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the binary on the data in `folder` with `extra` lines of configuration, and returns when it takes
+    /// Starts the binary on the data in `folder` with `extra_config` lines of configuration, and returns when it takes
     /// requests.
-    pub(crate) fn start(folder: &Path, extra: &str) -> Self {
-        let mut this = Self::spawn(folder, extra);
+    pub(crate) fn start(folder: &Path, extra_config: &str) -> Self {
+        let mut this = Self::spawn(folder, extra_config);
         let deadline = Instant::now() + crate::client::TIMEOUT;
         // Connect to check, because the socket file exists a moment before the daemon listens.
         while UnixStream::connect(&this.socket).is_err() && this.child.try_wait().expect("our child").is_none() {
@@ -35,11 +35,12 @@ impl Daemon {
     }
 
     /// Starts it without waiting.
-    pub(crate) fn spawn(folder: &Path, extra: &str) -> Self {
+    pub(crate) fn spawn(folder: &Path, extra_config: &str) -> Self {
         let runtime_dir = tempfile::Builder::new().prefix("wkc").tempdir_in("/tmp").expect("a runtime folder");
         let file = runtime_dir.path().join("wukongim.yaml");
         let root = folder.display();
-        fs::write(&file, format!("rootDir: \"{root}\"\nstorage:\n  diskReserve: 1MB\n{extra}")).expect("a config file");
+        fs::write(&file, format!("rootDir: \"{root}\"\nstorage:\n  diskReserve: 1MB\n{extra_config}"))
+            .expect("a config file");
         // Log to a file, because nobody would read a pipe while the daemon runs.
         let log = fs::File::create(runtime_dir.path().join("log")).expect("a log file");
         let child = Command::new(env!("CARGO_BIN_EXE_wk-cluster"))
@@ -121,10 +122,10 @@ async fn refuses_locked_data_and_changed_identity() {
 #[tokio::test]
 async fn starts_and_serves_with_1024_slot_groups() {
     let folder = tempfile::tempdir().unwrap();
-    let extra = "cluster:\n  slotGroupCount: 1024\n";
+    let extra_config = "cluster:\n  slotGroupCount: 1024\n";
     for phase in ["first start", "restart"] {
         let started = Instant::now();
-        let daemon = Daemon::start(folder.path(), extra);
+        let daemon = Daemon::start(folder.path(), extra_config);
         let mut client = Client::connect(&daemon.socket).await;
         let startup_time = started.elapsed();
         for n in 0..64 {

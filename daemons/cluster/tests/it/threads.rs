@@ -61,10 +61,10 @@ fn request_sequence() -> impl Strategy<Value = Vec<Request>> {
 /// Responses by request, channel and message: id, sequence, and whether the message was a duplicate.
 type Responses = Vec<Vec<Vec<(i64, u64, bool)>>>;
 /// Id, sequence and payload of the messages in each channel.
-type Log = Vec<Vec<(i64, u64, Vec<u8>)>>;
+type StoredMessages = Vec<Vec<(i64, u64, Vec<u8>)>>;
 
 /// Sends all requests at once to a node with this number of threads.
-async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (Responses, Log) {
+async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (Responses, StoredMessages) {
     let raft = RaftOptions { threads, ..RaftOptions::default() };
     let node = Node::open_with(folder, &Config { raft, ..node_config(folder, 8) }).await.expect("a node");
     let mut client = Client::connect(&node.socket).await;
@@ -91,7 +91,7 @@ async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (R
         responses[usize::try_from(reply.id).expect("a number of ours") - 1] =
             appended.channels.into_iter().map(messages).collect();
     }
-    let mut log = Vec::new();
+    let mut stored = Vec::new();
     for channel in 0..CHANNELS {
         let all = pb::ReadRequest {
             channel: Some(group_channel(&format!("g{channel}"))),
@@ -100,12 +100,12 @@ async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (R
         };
         let records = client.read(all).await.records;
         let rows = StoredMessage::read_all(&records).expect("frames");
-        log.push(
+        stored.push(
             rows.iter().map(|row| (row.message.message_id, row.message_seq, row.message.payload.to_vec())).collect(),
         );
     }
     node.close().await;
-    (responses, log)
+    (responses, stored)
 }
 
 #[tokio::test]

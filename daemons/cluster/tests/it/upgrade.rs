@@ -47,9 +47,9 @@ pub(crate) async fn check_messages(client: &mut Client) {
         let messages: Vec<TestMessage> = (1..=MESSAGES)
             .map(message)
             .filter(|(message_channel, _)| message_channel == channel)
-            .map(|(_, text)| text)
+            .map(|(_, message)| message)
             .collect();
-        let stored_message = rows.iter().map(|row| {
+        let stored = rows.iter().map(|row| {
             TestMessage::new(
                 row.message.message_id,
                 row.message.from_uid,
@@ -57,7 +57,7 @@ pub(crate) async fn check_messages(client: &mut Client) {
                 row.message.payload,
             )
         });
-        assert_eq!(stored_message.collect::<Vec<_>>(), messages, "{channel}");
+        assert_eq!(stored.collect::<Vec<_>>(), messages, "{channel}");
         let repeated = client.append(append_request(&[(channel, messages)])).await.expect("known messages");
         assert!(repeated[0].duplicates.iter().all(|is_duplicate| *is_duplicate), "{channel} has a message twice");
     }
@@ -75,8 +75,9 @@ async fn head(client: &mut Client, uid: &str) -> pb::Head {
 async fn first_release_data_opens_and_allows_rollback_for_a_while() {
     let folder = tempfile::tempdir().unwrap();
     copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), folder.path());
-    let unraised = Config { feature_raise_delay: Duration::from_secs(3600), ..node_config(folder.path(), 2) };
-    let node = Node::open_with(folder.path(), &unraised).await.unwrap();
+    let old_features_config =
+        Config { feature_raise_delay: Duration::from_secs(3600), ..node_config(folder.path(), 2) };
+    let node = Node::open_with(folder.path(), &old_features_config).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     check_messages(&mut client).await;
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g1")) };
@@ -112,13 +113,13 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
     assert_eq!(client.edit(edit.clone()).await.unwrap_err().code(), Code::NotReady);
     client.append(append_request(&[("g1", vec![TestMessage::new(100, "u1", "", b"old")])])).await.unwrap();
     assert_eq!(head(&mut client, "u1").await.own, 0);
-    assert_eq!(node.features(), features::INITIAL);
+    assert_eq!(node.features(), features::LEVEL_INITIAL);
     drop(client);
     node.close().await;
 
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
     let raised = async {
-        while node.features() <= features::INITIAL {
+        while node.features() <= features::LEVEL_INITIAL {
             tokio::task::yield_now().await;
         }
     };
@@ -138,7 +139,8 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
     let folder = tempfile::tempdir().unwrap();
     copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-5"), folder.path());
     let base_config = Config { node: wk_types::NodeId(251), ..node_config(folder.path(), 16) };
-    let read = pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 1_000, newest: false };
+    let read_request =
+        pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 1_000, newest: false };
     let edit = pb::EditRequest {
         channel: Some(group_channel("team")),
         message_seq: 301,
@@ -153,7 +155,7 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
     .await
     .unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let before = client.read(read.clone()).await.records;
+    let before = client.read(read_request.clone()).await.records;
     assert_eq!(
         client.edit(edit.clone()).await.unwrap_err().code(),
         Code::NotReady,
@@ -163,12 +165,12 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
     node.close().await;
 
     let node = Node::open_with(folder.path(), &base_config).await.unwrap();
-    wk_testkit::wait_until("features for edits", async || Ok((node.features() >= features::EDITS).then_some(())))
+    wk_testkit::wait_until("features for edits", async || Ok((node.features() >= features::LEVEL_EDITS).then_some(())))
         .await
         .unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(client.edit(edit).await.unwrap().version, 1);
-    let after = client.read(read).await.records;
+    let after = client.read(read_request).await.records;
     let (before, after) = (StoredMessage::read_all(&before).unwrap(), StoredMessage::read_all(&after).unwrap());
     assert_eq!((before.len(), after.len()), (300, 300));
     let changed: Vec<_> =
@@ -182,10 +184,12 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
     let folder = tempfile::tempdir().unwrap();
     copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-6"), folder.path());
     let base_config = Config { node: wk_types::NodeId(1001), ..node_config(folder.path(), 16) };
-    let read = pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 9, newest: false };
-    let ben = Of::Conversation(pb::ConversationKey { uid: "ben".into(), channel: Some(group_channel("team")) });
+    let read_request =
+        pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 9, newest: false };
+    let conversation_query =
+        Of::Conversation(pb::ConversationKey { uid: "ben".into(), channel: Some(group_channel("team")) });
     // The second message was edited once by the old release. Each round edits it again.
-    for (version, feature_raise_delay, stored_message) in
+    for (version, feature_raise_delay, expected_change) in
         [(1, 3600, pb::MessageChange::Unspecified), (2, 0, pb::MessageChange::BackendEdit)]
     {
         let node = Node::open_with(
@@ -194,7 +198,7 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
         )
         .await
         .unwrap();
-        let features = if feature_raise_delay == 0 { features::CHANGES } else { features::EDITS };
+        let features = if feature_raise_delay == 0 { features::LEVEL_MESSAGE_CHANGES } else { features::LEVEL_EDITS };
         wk_testkit::wait_until("the features", async || Ok((node.features() == features).then_some(()))).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let (payload, change) = ((&b"again"[..]).into(), pb::MessageChange::BackendEdit.into());
@@ -207,7 +211,7 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
             ..Default::default()
         };
         assert_eq!(client.edit(edit).await.unwrap().result(), pb::EditResult::Done);
-        let records = client.read(read.clone()).await.records;
+        let records = client.read(read_request.clone()).await.records;
         let messages: Vec<_> = StoredMessage::read_all(&records)
             .unwrap()
             .iter()
@@ -215,9 +219,9 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
             .collect();
         assert_eq!(
             messages,
-            [(&b"one"[..], None), (b"again", Some(stored_message)), (b"three!", Some(pb::MessageChange::Unspecified))]
+            [(&b"one"[..], None), (b"again", Some(expected_change)), (b"three!", Some(pb::MessageChange::Unspecified))]
         );
-        let conversation = client.lookup(ben.clone()).await.conversation.unwrap();
+        let conversation = client.lookup(conversation_query.clone()).await.conversation.unwrap();
         assert_eq!((conversation.read, conversation.seen, conversation.joined), (2, None, 0));
         drop(client);
         node.close().await;

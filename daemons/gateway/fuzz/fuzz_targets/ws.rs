@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use wk_gateway::reactor::ws::{Decoder, Piece};
+use wk_gateway::reactor::ws::{Decoder, WsEvent};
 
 fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
     let mut decoder = Decoder::default();
@@ -11,10 +11,10 @@ fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>>
     for mut input in chunks {
         loop {
             match decoder.next(&mut input, &mut out).ok()? {
-                Piece::NeedMore => break,
-                Piece::Data | Piece::Ping => all.extend_from_slice(&out),
-                Piece::MessageEnd | Piece::Pong => all.push(0xff),
-                Piece::Close => return Some(all),
+                WsEvent::NeedMore => break,
+                WsEvent::Data | WsEvent::Ping => all.extend_from_slice(&out),
+                WsEvent::MessageEnd | WsEvent::Pong => all.push(0xff),
+                WsEvent::Close => return Some(all),
             }
         }
         assert!(input.is_empty());

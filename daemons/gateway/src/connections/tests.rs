@@ -25,7 +25,7 @@ fn service_with_users(uids: &[String]) -> ConnectionsService {
     for (slot, uid) in (0..).zip(uids) {
         let location = ConnLocation { conn: ConnId(u64::from(slot) + 1), slot, reactor: 0 };
         shared.inc_pre_login_conns();
-        hubs.for_conn(location.conn).on_event(Event::Login(Box::new(login(location, uid))));
+        hubs.hub_for_conn(location.conn).on_event(Event::Login(Box::new(login(location, uid))));
         let connack = item::Connack {
             conn: location.conn,
             reason: Reason::SUCCESS,
@@ -38,7 +38,7 @@ fn service_with_users(uids: &[String]) -> ConnectionsService {
             salt: "",
             has_valid_token: true,
         };
-        hubs.for_conn(location.conn).on_item(
+        hubs.hub_for_conn(location.conn).on_item(
             ProcessAddr::local(0),
             Kind::Connack,
             &item::Encoder::default().encode(&connack),
@@ -94,9 +94,9 @@ async fn run_fake_reactor(mailbox: Arc<Mailbox<MailboxMessage>>, count: usize) {
     let mut messages = Vec::new();
     loop {
         mailbox.take_all(&mut messages);
-        for messages in messages.drain(..) {
-            let MailboxMessage::Command(Command::Inspect(from, tx)) = messages else { continue };
-            let next_slot = from + INSPECT_BATCH_SLOTS;
+        for message in messages.drain(..) {
+            let MailboxMessage::Command(Command::CollectStats(from, tx)) = message else { continue };
+            let next_slot = from + STATS_BATCH_SLOTS;
             let stats = (from..next_slot.min(count)).map(|slot| conn_stats(slot as u64 + 1)).collect();
             drop(tx.send(StatsBatch { stats, next_slot: Some(next_slot).filter(|next_slot| *next_slot < count) }));
         }
@@ -148,12 +148,12 @@ async fn lists_top_connections_for_each_sort_order() {
 async fn closed_connections_do_not_count_against_the_limit() {
     let uids: Vec<String> = (1..=9).map(|n| format!("u{n}")).collect();
     let service = service_with_users(&uids);
-    let found: Vec<_> = (1..=9).map(|conn| (0, conn_stats(conn))).collect();
+    let candidates: Vec<_> = (1..=9).map(|conn| (0, conn_stats(conn))).collect();
     for conn in [1, 3] {
         let location = ConnLocation { conn: ConnId(conn), slot: 0, reactor: 0 };
-        service.hubs.for_conn(location.conn).on_event(Event::Closed(location, CloseReason::Refused));
+        service.hubs.hub_for_conn(location.conn).on_event(Event::Closed(location, CloseReason::Refused));
     }
-    let rows = service.build_rows(found, 3).await;
+    let rows = service.build_rows(candidates, 3).await;
     assert_eq!(rows.iter().map(|row| row.conn).collect::<Vec<_>>(), [2, 4, 5]);
 }
 

@@ -10,7 +10,7 @@ use wk_wire::{Sendack, decode_recv, encode};
 use super::Hub;
 use crate::inflight::AckOutcome;
 use crate::messages::{CloseReason, Command, ConnLocation, PendingSend};
-use crate::responses::{self, refusal};
+use crate::responses::{self, encode_login_refusal};
 use crate::session::{LoginState, Session};
 
 /// Returns the sender and channel of a refused message. The manager shows them in its list of refused messages, and
@@ -65,7 +65,7 @@ impl Hub {
             if connack.reason == Reason::SYSTEM_ERROR {
                 return self.commands.push(Command::Close(session.location, CloseReason::Refused));
             }
-            let frame = refusal(
+            let frame = encode_login_refusal(
                 session.json,
                 session.version,
                 id.as_ref(),
@@ -83,7 +83,7 @@ impl Hub {
         session.has_valid_token = connack.has_valid_token;
         session.login_ms = wk_base::clock::monotonic_ms();
         self.scratch.clear();
-        responses::connack(&mut self.scratch, session, id.as_ref(), connack, &self.settings);
+        responses::append_connack(&mut self.scratch, session, id.as_ref(), connack, &self.settings);
         let frame = self.frame_encoder.copy(&self.scratch);
         session.state = LoginState::Registering { connack: frame };
         let (bucket, body) = (session.bucket, self.encoder.encode(&session.to_item()));
@@ -111,7 +111,7 @@ impl Hub {
         let Some(session) = self.sessions.get(&kick.conn) else { return self.metrics.output_orphans.inc() };
         self.scratch.clear();
         if let Some(reason) = kick.disconnect_reason {
-            responses::disconnect(&mut self.scratch, session, reason, kick.text);
+            responses::append_disconnect(&mut self.scratch, session, reason, kick.text);
         }
         let frame = self.frame_encoder.copy(&self.scratch);
         self.commands.push(Command::Kick(session.location, frame, kick.close_after_ms));
@@ -142,7 +142,7 @@ impl Hub {
     pub(super) fn on_recv_out(&mut self, recv: &item::RecvOut<'_>, body: &Bytes) {
         let Some(session) = self.open_session(recv.conn) else { return self.metrics.output_orphans.inc() };
         let location = session.location;
-        self.write(location, body.slice_ref(recv.frame));
+        self.write_recv(location, body.slice_ref(recv.frame));
     }
 
     /// Writes a frame to each of the connections. The payload of a RECV is encrypted for each connection that has keys.
@@ -160,7 +160,7 @@ impl Hub {
             let keys = session.keys();
             let recv = keys.as_ref().and_then(|_| *parsed.get_or_insert_with(|| decode_recv(frame, version)));
             let (Some(keys), Some(recv)) = (keys, recv) else {
-                self.write(location, frame.clone());
+                self.write_recv(location, frame.clone());
                 continue;
             };
             self.scratch.clear();
@@ -170,14 +170,14 @@ impl Hub {
                 continue;
             }
             let encrypted = self.frame_encoder.copy(&self.scratch);
-            self.write(location, encrypted);
+            self.write_recv(location, encrypted);
         }
     }
 
     /// Writes a RECV or EVENT. The output limits are checked later, by the reactor.
-    fn write(&mut self, location: ConnLocation, frame: Bytes) {
+    fn write_recv(&mut self, location: ConnLocation, frame: Bytes) {
         self.metrics.recv.add(frame.len());
-        self.commands.push(Command::Write(location, frame));
+        self.commands.push(Command::WriteRecv(location, frame));
     }
 
     /// Responds to a SEND with reason 15 (system error), without waiting for its worker.
@@ -202,7 +202,7 @@ impl Hub {
         let client_msg_no = if session.version.has_wide_seq() { decode_msg_no() } else { "" };
         let sendack = Sendack { flags, message_id, client_seq, message_seq, reason, client_msg_no };
         self.scratch.clear();
-        responses::sendack(&mut self.scratch, session, id.as_deref(), &sendack);
+        responses::append_sendack(&mut self.scratch, session, id.as_deref(), &sendack);
         self.metrics.sendack.add(self.scratch.len());
         let frame = self.frame_encoder.copy(&self.scratch);
         self.commands.push(Command::Sendack(location, frame, size_bytes, accepted_us));

@@ -7,7 +7,7 @@ use wk_proto::gateway::v1 as pb;
 use wk_types::{ConnId, MessageId};
 
 use super::Hub;
-use crate::inflight::InFlight;
+use crate::inflight::InFlightSends;
 use crate::messages::{Command, ConnLocation};
 use crate::session::{ConnLocations, Session, SessionMap};
 
@@ -15,7 +15,7 @@ use crate::session::{ConnLocations, Session, SessionMap};
 #[derive(Debug)]
 pub struct HubHandover {
     sessions: SessionMap,
-    in_flight: InFlight,
+    in_flight: InFlightSends,
     pending_subacks: HashMap<u64, (ConnLocation, bytes::Bytes)>,
     ready_subacks: Vec<(ConnLocation, bytes::Bytes)>,
     /// Connections whose session was handed over, but whose socket was not.
@@ -36,12 +36,12 @@ impl HubHandover {
         } = state;
         // A connection that is gone gets a slot that does not exist, so the reactor drops responses to it.
         let locate = |conn| locations.get(&conn).copied().unwrap_or(ConnLocation { conn, slot: u32::MAX, reactor: 0 });
-        let sub = |pb::SubState { token, conn, answer: suback }| (token, (locate(ConnId(conn)), suback));
-        let session = |session: pb::SessionState| {
+        let unpack_sub = |pb::SubState { token, conn, answer: suback }| (token, (locate(ConnId(conn)), suback));
+        let unpack_session = |session: pb::SessionState| {
             let location = locate(ConnId(session.conn));
             Some((location.conn, Session::unpack(session, location)?))
         };
-        let sessions: SessionMap = sessions.into_iter().map(session).collect::<Option<_>>()?;
+        let sessions: SessionMap = sessions.into_iter().map(unpack_session).collect::<Option<_>>()?;
         Some(Self {
             lost_conns: sessions
                 .values()
@@ -49,9 +49,9 @@ impl HubHandover {
                 .filter(|location| !locations.contains_key(&location.conn))
                 .collect(),
             sessions,
-            in_flight: InFlight::unpack(sends, locate)?,
-            pending_subacks: pending_subacks.into_iter().map(sub).collect(),
-            ready_subacks: ready_subacks.into_iter().map(|suback| sub(suback).1).collect(),
+            in_flight: InFlightSends::unpack(sends, locate)?,
+            pending_subacks: pending_subacks.into_iter().map(unpack_sub).collect(),
+            ready_subacks: ready_subacks.into_iter().map(|suback| unpack_sub(suback).1).collect(),
         })
     }
 }
@@ -78,13 +78,16 @@ impl Hub {
             encoder: _,
             frame_encoder: _,
             scratch: _,
-            receipts,
+            pending_recvacks,
             pending_subacks,
             needs_flush: _,
             reported_in_flight: _,
         } = self;
-        debug_assert!(commands.is_empty() && receipts.is_empty(), "a reactor that stands still has nothing to do");
-        let sub = |(token, (location, suback)): (&u64, &(ConnLocation, bytes::Bytes))| pb::SubState {
+        debug_assert!(
+            commands.is_empty() && pending_recvacks.is_empty(),
+            "a reactor that stands still has nothing to do"
+        );
+        let pack_sub = |(token, (location, suback)): (&u64, &(ConnLocation, bytes::Bytes))| pb::SubState {
             token: *token,
             conn: location.conn.0,
             answer: suback.clone(),
@@ -92,7 +95,7 @@ impl Hub {
         pb::HubState {
             sessions: sessions.values().map(Session::pack).collect(),
             sends: in_flight.pack(),
-            subs: pending_subacks.iter().map(sub).collect(),
+            subs: pending_subacks.iter().map(pack_sub).collect(),
             last_sub: 0,
             last_item_ms: 0,
             answers: Vec::new(),

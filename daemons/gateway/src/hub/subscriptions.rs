@@ -17,7 +17,7 @@ impl Hub {
         let Some(session) = self.sessions.get_mut(&location.conn) else { return };
         let is_subscribe = sub.action != SubAction::UNSUBSCRIBE;
         let is_edits_channel = sub.channel_id == EDITS_CHANNEL;
-        let channels = session.channels.get_or_insert_default();
+        let channels = session.subscribed_channels.get_or_insert_default();
         let at_limit =
             is_subscribe && channels.len() >= SUBSCRIPTIONS_MAX && !channels.contains(sub.channel_id.as_str());
         let refusal = match () {
@@ -36,7 +36,7 @@ impl Hub {
             true => drop(channels.insert(sub.channel_id.as_str().into())),
             false => drop(channels.remove(sub.channel_id.as_str())),
         }
-        session.channels.take_if(|channels| channels.is_empty());
+        session.subscribed_channels.take_if(|channels| channels.is_empty());
         let bucket = session.bucket;
         let json = session.json;
         let version = session.version;
@@ -45,8 +45,8 @@ impl Hub {
         let suback = Suback::to(sub, refusal.unwrap_or(Reason::SUCCESS));
         self.scratch.clear();
         match is_edits_channel {
-            true => responses::edits_ready(&mut self.scratch, json, version, dialect),
-            false => responses::suback(&mut self.scratch, json, version, dialect, id.as_ref(), &suback),
+            true => responses::append_edits_ready(&mut self.scratch, json, version, dialect),
+            false => responses::append_suback(&mut self.scratch, json, version, dialect, id.as_ref(), &suback),
         }
         let frame = self.frame_encoder.copy(&self.scratch);
         if refusal.is_some() {

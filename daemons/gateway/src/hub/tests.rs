@@ -25,13 +25,13 @@ struct UplinkState {
 }
 
 impl Uplink for FakeUplink {
-    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: Keep, token: u64) -> Option<Ticket> {
+    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) -> Option<Ticket> {
         let mut inner = self.0.lock();
         inner.user_items.push((kind, body, token));
         Some(Ticket { raw_addr: 0, position: inner.user_items.len() as u64 })
     }
 
-    fn send_to_push_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: Keep, token: u64) {
+    fn send_to_push_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) {
         self.0.lock().push_items.push((kind, body, token));
     }
 
@@ -266,7 +266,7 @@ fn recv_before_session_confirmation_writes_connack_first() {
     fixture.hub.on_worker_message(WorkerMessage::Frame(Bytes::from_static(b"\x50frame"), vec![LOCATION.conn].into()));
     let commands = fixture.take_commands();
     assert!(matches!(&commands[0], Command::Connack(LOCATION, _, true)));
-    assert!(matches!(&commands[1], Command::Write(LOCATION, frame) if &frame[..] == b"\x50frame"));
+    assert!(matches!(&commands[1], Command::WriteRecv(LOCATION, frame) if &frame[..] == b"\x50frame"));
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn payloads_are_encrypted_for_binary_clients_with_keys() {
         // The second connection is gone.
         fixture.hub.on_worker_message(WorkerMessage::Frame(frame.into(), [LOCATION.conn, ConnId(78)].into()));
         let mut commands = fixture.take_commands();
-        let Some(Command::Write(LOCATION, frame)) = commands.pop_front() else { panic!("no recv") };
+        let Some(Command::WriteRecv(LOCATION, frame)) = commands.pop_front() else { panic!("no recv") };
         assert_eq!((commands.len(), fixture.hub.metrics.output_orphans.get()), (0, 1));
         let (encrypted, mut plaintext) = (wk_wire::decode_recv(&frame, version).unwrap(), Vec::new());
         fixture.hub.session(LOCATION.conn).unwrap().keys().unwrap().open_recv(&encrypted, &mut plaintext).unwrap();
@@ -309,7 +309,7 @@ fn payloads_are_encrypted_for_binary_clients_with_keys() {
         let mut fixture = Fixture::new();
         fixture.open_session(5, json);
         fixture.hub.on_worker_message(WorkerMessage::Frame(frame.into(), vec![LOCATION.conn].into()));
-        assert!(matches!(&fixture.take_commands()[0], Command::Write(LOCATION, written) if written == frame));
+        assert!(matches!(&fixture.take_commands()[0], Command::WriteRecv(LOCATION, written) if written == frame));
     }
 }
 
@@ -350,7 +350,7 @@ fn recv_is_written_even_over_the_output_budget() {
     fixture.hub.shared.output_budget.add(2 * usize::try_from(crate::limits::OUTPUT_TOTAL_BYTES_MAX).unwrap());
     let body = Encoder::default().encode(&item::RecvOut { conn: LOCATION.conn, frame: b"\x50frame" });
     fixture.hub.on_item(ProcessAddr::local(0), Kind::RecvOut, &body);
-    assert!(matches!(&fixture.take_commands()[0], Command::Write(LOCATION, frame) if &frame[..] == b"\x50frame"));
+    assert!(matches!(&fixture.take_commands()[0], Command::WriteRecv(LOCATION, frame) if &frame[..] == b"\x50frame"));
 }
 
 #[test]
@@ -486,7 +486,7 @@ fn suback_waits_for_push_worker_and_sub_is_in_snapshot() {
     assert_eq!(kinds(fixture.hub.session_items(Pool::Push, &|_| true)), [Kind::SessionUp, Kind::Subscribe]);
     assert_eq!(kinds(fixture.hub.session_items(Pool::User, &|_| true)), [Kind::SessionUp]);
     subscribe(&mut fixture, "d2", wk_wire::SubAction::UNSUBSCRIBE);
-    assert!(fixture.hub.session(LOCATION.conn).unwrap().channels.is_none());
+    assert!(fixture.hub.session(LOCATION.conn).unwrap().subscribed_channels.is_none());
 }
 
 #[test]

@@ -22,12 +22,13 @@ pub struct HubsHandover {
 }
 
 impl HubsHandover {
-    /// Parses the state that [`Hubs::pack`] wrote, and distributes it over `reactors` hubs. `locations` has the new
-    /// location of each connection. `None`: the state is invalid.
+    /// Parses the state that [`Hubs::pack`] wrote, and distributes it over `reactor_count` hubs. `locations` has the
+    /// new location of each connection. `None`: the state is invalid.
     #[must_use]
-    pub fn unpack(state: pb::HubState, locations: &ConnLocations, reactors: usize) -> Option<Self> {
-        let pb::HubState { sessions, sends, subs, last_sub: last_sub_token, last_item_ms, answers: responses } = state;
-        let mut states = vec![pb::HubState::default(); reactors.max(1)];
+    pub fn unpack(state: pb::HubState, locations: &ConnLocations, reactor_count: usize) -> Option<Self> {
+        let pb::HubState { sessions, sends, subs, last_sub: last_sub_token, last_item_ms, answers: ready_subacks } =
+            state;
+        let mut states = vec![pb::HubState::default(); reactor_count.max(1)];
         // Entries of connections that have ended go to the first hub.
         let hub_index = |conn: u64| locations.get(&ConnId(conn)).map_or(0, |location| usize::from(location.reactor));
         for session in sessions {
@@ -39,8 +40,8 @@ impl HubsHandover {
         for sub in subs {
             states.get_mut(hub_index(sub.conn))?.subs.push(sub);
         }
-        for response in responses {
-            states.get_mut(hub_index(response.conn))?.answers.push(response);
+        for suback in ready_subacks {
+            states.get_mut(hub_index(suback.conn))?.answers.push(suback);
         }
         let hubs = states
             .into_iter()
@@ -58,12 +59,12 @@ impl Hubs {
         let mut merged =
             pb::HubState { last_sub: self.shared.last_sub_token(), last_item_ms, ..pb::HubState::default() };
         for hub in &self.hubs {
-            let pb::HubState { sessions, sends, subs, last_sub: _, last_item_ms: _, answers: responses } =
+            let pb::HubState { sessions, sends, subs, last_sub: _, last_item_ms: _, answers: ready_subacks } =
                 hub.lock().pack();
             merged.sessions.extend(sessions);
             merged.sends.extend(sends);
             merged.subs.extend(subs);
-            merged.answers.extend(responses);
+            merged.answers.extend(ready_subacks);
         }
         merged
     }
@@ -74,8 +75,8 @@ impl Hubs {
         debug_assert!(self.uplink.get().is_some(), "the links are attached");
         self.shared.restore_sub_token(handover.last_sub_token);
         self.last_item_ms.store(handover.last_item_ms, Ordering::Relaxed);
-        let reactors = self.hubs.iter().zip(self.mailboxes()).enumerate();
-        for ((index, (hub, reactor)), (handover, clients)) in reactors.zip(handover.hubs.into_iter().zip(clients)) {
+        let hubs = self.hubs.iter().zip(self.mailboxes()).enumerate();
+        for ((index, (hub, mailbox)), (handover, clients)) in hubs.zip(handover.hubs.into_iter().zip(clients)) {
             handover.send_ids().for_each(|id| self.router.record_send(id, index));
             let mut commands = Vec::new();
             {
@@ -85,8 +86,8 @@ impl Hubs {
                 }
                 hub.finish_round(&mut commands);
             }
-            reactor.post_one(Command::Restore(clients));
-            reactor.post_all(commands);
+            mailbox.post_one(Command::Restore(clients));
+            mailbox.post_all(commands);
         }
         self.flush();
     }

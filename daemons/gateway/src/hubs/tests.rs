@@ -2,7 +2,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use wk_link::item::{self, Body, Encoder};
 use wk_link::sender::Ticket;
-use wk_link::{Keep, ResponseValidity};
+use wk_link::{ResponseValidity, RetainUntil};
 use wk_types::{DeviceFlag, DeviceLevel, MessageId, NodeId, Reason};
 use wk_wire::jsonrpc::Dialect;
 use wk_wire::{Connect, Flags, Version};
@@ -22,12 +22,12 @@ struct FakeUplink {
 }
 
 impl Uplink for FakeUplink {
-    fn send_to_user_worker(&self, _: Bucket, _: Kind, _: Bytes, _: Keep, _: u64) -> Option<Ticket> {
+    fn send_to_user_worker(&self, _: Bucket, _: Kind, _: Bytes, _: RetainUntil, _: u64) -> Option<Ticket> {
         self.item_count.fetch_add(1, Ordering::Relaxed);
         None
     }
 
-    fn send_to_push_worker(&self, _: Bucket, _: Kind, _: Bytes, _: Keep, _: u64) {
+    fn send_to_push_worker(&self, _: Bucket, _: Kind, _: Bytes, _: RetainUntil, _: u64) {
         self.item_count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -55,36 +55,36 @@ impl Uplink for FakeUplink {
 /// Hubs under test. The test simulates their reactors.
 struct Fixture {
     hubs: Hubs,
-    reactors: Vec<Arc<Mailbox<MailboxMessage>>>,
+    mailboxes: Vec<Arc<Mailbox<MailboxMessage>>>,
     uplink: Arc<FakeUplink>,
     wakes: Arc<AtomicU32>,
 }
 
 impl Fixture {
-    fn new(reactors: u16) -> Self {
+    fn new(mailboxes: u16) -> Self {
         let metrics = Metrics::new(&wk_telemetry::Metrics::new());
         let deps = HubDeps { settings: Arc::default(), shared: Arc::default(), metrics };
         let (wakes, fake_uplink) = (Arc::new(AtomicU32::new(0)), Arc::new(FakeUplink::default()));
         let count = Arc::clone(&wakes);
-        let hubs = Hubs::new(&deps, reactors, move || {
+        let hubs = Hubs::new(&deps, mailboxes, move || {
             count.fetch_add(1, Ordering::Relaxed);
         });
-        let reactors: Vec<_> = (0..reactors).map(|_| Arc::new(Mailbox::new(|| {}))).collect();
-        hubs.attach_reactors(&reactors);
+        let mailboxes: Vec<_> = (0..mailboxes).map(|_| Arc::new(Mailbox::new(|| {}))).collect();
+        hubs.attach_reactors(&mailboxes);
         let uplink: Arc<dyn Uplink> = fake_uplink.clone();
         hubs.attach_uplink(&uplink);
-        Self { hubs, reactors, uplink: fake_uplink, wakes }
+        Self { hubs, mailboxes, uplink: fake_uplink, wakes }
     }
 
     /// The first connection of a reactor.
     fn first_conn(&self, reactor: u16) -> ConnLocation {
-        location(reactor, self.reactors.len())
+        location(reactor, self.mailboxes.len())
     }
 
     /// Runs one round of a reactor's hub, with these events and the content of the reactor's mailbox.
     fn run_round(&self, reactor: u16, mut events: Vec<Event>) -> Vec<Command> {
         let (mut messages, mut commands) = (Vec::new(), Vec::new());
-        self.reactors[usize::from(reactor)].take_all(&mut messages);
+        self.mailboxes[usize::from(reactor)].take_all(&mut messages);
         self.hubs.run_round(reactor, 10, &mut events, &mut messages, &mut commands);
         assert!(events.is_empty() && messages.is_empty());
         commands
@@ -96,7 +96,7 @@ impl Fixture {
         self.run_round(reactor, vec![login(location)]);
         self.deliver(Kind::Connack, &connack(location.conn));
         self.run_round(reactor, Vec::new());
-        self.hubs.on_push_done(&[location.conn.0]);
+        self.hubs.on_items_received(&[location.conn.0]);
         assert!(matches!(self.run_round(reactor, Vec::new())[..], [Command::Connack(to, _, true)] if to == location));
     }
 
@@ -105,8 +105,8 @@ impl Fixture {
     }
 }
 
-fn location(reactor: u16, reactors: usize) -> ConnLocation {
-    let conn = ConnId::new(NodeId(1), 0, conn_counter(1, 0, reactor, u16::try_from(reactors).unwrap()));
+fn location(reactor: u16, reactor_count: usize) -> ConnLocation {
+    let conn = ConnId::new(NodeId(1), 0, conn_counter(1, 0, reactor, u16::try_from(reactor_count).unwrap()));
     ConnLocation { conn, slot: 0, reactor }
 }
 
@@ -175,17 +175,17 @@ fn worker_items_reach_only_the_reactor_of_their_conn() {
         assert!(fixture.run_round(reactor, vec![send(location, id)]).is_empty());
         fixture.deliver(Kind::Sendack, &sendack(id));
         fixture.deliver(Kind::RecvOut, &item::RecvOut { conn: location.conn, frame: b"frame" });
-        assert!(fixture.hubs.shared.output_budget.get() > 0, "what waits for a reactor is counted");
+        assert!(fixture.hubs.shared.output_budget.used_bytes() > 0, "what waits for a reactor is counted");
         for other in (0..REACTORS).filter(|other| *other != reactor) {
-            assert!(fixture.reactors[usize::from(other)].is_empty(), "{other} is not woken");
+            assert!(fixture.mailboxes[usize::from(other)].is_empty(), "{other} is not woken");
         }
         let commands = fixture.run_round(reactor, Vec::new());
         assert!(
-            matches!(&commands[..], [Command::Sendack(to, _, 40, 7), Command::Write(write_to, frame)] if (*to,
+            matches!(&commands[..], [Command::Sendack(to, _, 40, 7), Command::WriteRecv(write_to, frame)] if (*to,
                 *write_to) == (location, location) && &frame[..] == b"frame"),
             "in their order: {commands:?}"
         );
-        assert_eq!(fixture.hubs.shared.output_budget.get(), 0);
+        assert_eq!(fixture.hubs.shared.output_budget.used_bytes(), 0);
     }
     assert_eq!(
         (fixture.hubs.session_count(), fixture.hubs.pending_requests(), fixture.hubs.metrics.late_sendacks.get()),
@@ -202,14 +202,14 @@ fn fan_out_frame_reaches_its_reactors_in_order() {
     assert!(fixture.hubs.has_capacity());
     fixture.deliver(Kind::FrameOut, &item::FrameOut { conns: &conns, frame: &frame });
     fixture.deliver(Kind::RecvOut, &item::RecvOut { conn: fixture.first_conn(0).conn, frame: b"next" });
-    assert!(!fixture.hubs.has_capacity() && fixture.reactors[1].is_empty());
+    assert!(!fixture.hubs.has_capacity() && fixture.mailboxes[1].is_empty());
     let commands = fixture.run_round(0, Vec::new());
     assert!(matches!(&commands[..],
-            [Command::Write(..), Command::Write(..), Command::Write(_, next)] if &next[..] == b"next"));
+            [Command::WriteRecv(..), Command::WriteRecv(..), Command::WriteRecv(_, next)] if &next[..] == b"next"));
     assert!(fixture.hubs.has_capacity());
     assert!(matches!(&fixture.run_round(2, Vec::new())[..],
-            [Command::Write(to, written)] if *to == fixture.first_conn(2) && *written == frame));
-    assert_eq!((fixture.hubs.shared.output_budget.get(), fixture.hubs.mailbox_budget.get()), (0, 0));
+            [Command::WriteRecv(to, written)] if *to == fixture.first_conn(2) && *written == frame));
+    assert_eq!((fixture.hubs.shared.output_budget.used_bytes(), fixture.hubs.mailbox_budget.used_bytes()), (0, 0));
     fixture.hubs.deliver(5, ProcessAddr::local(0), [(Kind::FrameOut, Bytes::from_static(&[9; 5]))]);
     assert_eq!(fixture.hubs.metrics.item_errors.get(), 1);
 }
@@ -225,7 +225,7 @@ fn sendack_is_delivered_after_its_route_was_overwritten() {
     fixture.deliver(Kind::Sendack, &sendack(7));
     assert!(fixture.run_round(0, Vec::new()).is_empty() && fixture.run_round(2, Vec::new()).is_empty());
     assert!(matches!(fixture.run_round(1, Vec::new())[..], [Command::Sendack(..)]));
-    assert_eq!((fixture.hubs.shared.output_budget.get(), fixture.hubs.metrics.late_sendacks.get()), (0, 0));
+    assert_eq!((fixture.hubs.shared.output_budget.used_bytes(), fixture.hubs.metrics.late_sendacks.get()), (0, 0));
     // A response that is repeated counts as late.
     fixture.run_round(1, vec![send(fixture.first_conn(1), 500_000)]);
     (0..2).for_each(|_| fixture.deliver(Kind::Sendack, &sendack(500_000)));
@@ -239,13 +239,13 @@ fn full_link_holds_sends_until_it_has_capacity() {
     fixture.uplink.congested.store(true, Ordering::Relaxed);
     fixture.hubs.shared.inc_pre_login_conns();
     fixture.run_round(2, vec![login(fixture.first_conn(2))]);
-    assert!(fixture.hubs.is_holding());
+    assert!(fixture.hubs.is_holding_sends());
     assert_eq!(fixture.wakes.load(Ordering::Relaxed), 1, "the main thread looks after it");
     fixture.hubs.maintain(10);
-    assert!(fixture.hubs.is_holding() && fixture.reactors.iter().all(|reactor| reactor.is_empty()));
+    assert!(fixture.hubs.is_holding_sends() && fixture.mailboxes.iter().all(|reactor| reactor.is_empty()));
     fixture.uplink.congested.store(false, Ordering::Relaxed);
     fixture.hubs.maintain(10);
-    assert!(!fixture.hubs.is_holding());
+    assert!(!fixture.hubs.is_holding_sends());
     for reactor in 0..REACTORS {
         assert!(matches!(fixture.run_round(reactor, Vec::new())[..], [Command::Resume]));
     }
@@ -256,11 +256,11 @@ fn snapshot_includes_sessions_of_all_hubs() {
     let fixture = Fixture::new(REACTORS);
     (0..REACTORS).for_each(|reactor| fixture.open_session(reactor));
     fixture.run_round(1, vec![send(fixture.first_conn(1), 7)]);
-    let items = fixture.hubs.snapshot(Pool::Push, &|_| true);
+    let items = fixture.hubs.session_snapshot(Pool::Push, &|_| true);
     let kinds: Vec<Kind> = items.iter().map(|item| item.0).collect();
     assert_eq!(kinds, [Kind::SnapshotBegin, Kind::SessionUp, Kind::SessionUp, Kind::SessionUp, Kind::SnapshotEnd]);
     assert_eq!(item::Session::decode(&items[1].2).unwrap().uid, "u1", "it waits for an answer");
-    assert_eq!(fixture.hubs.snapshot(Pool::Push, &|_| false).len(), 2);
+    assert_eq!(fixture.hubs.session_snapshot(Pool::Push, &|_| false).len(), 2);
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn sendack_for_drained_reactor_is_still_processed() {
     fixture.deliver(Kind::Sendack, &sendack(7));
     assert_eq!((fixture.hubs.unsettled(), fixture.hubs.reports().accept_stopped), (1, 1));
     fixture.hubs.maintain(10);
-    assert_eq!((fixture.hubs.unsettled(), fixture.hubs.shared.output_budget.get()), (0, 0));
+    assert_eq!((fixture.hubs.unsettled(), fixture.hubs.shared.output_budget.used_bytes()), (0, 0));
 }
 
 #[test]
@@ -293,15 +293,15 @@ fn handover_from_three_reactors_to_one_and_back() {
         assert_eq!(location.conn, conn);
         fixture.run_round(n, vec![send(location, 100 + i64::from(n))]);
     }
-    for reactors in [1, 3] {
+    for reactor_count in [1, 3] {
         let state = fixture.hubs.pack();
         assert_eq!((state.sessions.len(), state.sends.len()), (3, 3));
-        let next = Fixture::new(reactors);
-        let locate = |n: u16| ConnLocation { conn: conns[usize::from(n)], slot: 0, reactor: n % reactors };
+        let next = Fixture::new(reactor_count);
+        let locate = |n: u16| ConnLocation { conn: conns[usize::from(n)], slot: 0, reactor: n % reactor_count };
         let locations = (0..3).map(|n| (locate(n).conn, locate(n))).collect();
-        let handover = HubsHandover::unpack(state, &locations, usize::from(reactors)).unwrap();
-        next.hubs.restore(handover, (0..reactors).map(|_| RestoredConns::default()).collect());
-        for reactor in 0..reactors {
+        let handover = HubsHandover::unpack(state, &locations, usize::from(reactor_count)).unwrap();
+        next.hubs.restore(handover, (0..reactor_count).map(|_| RestoredConns::default()).collect());
+        for reactor in 0..reactor_count {
             assert!(matches!(next.run_round(reactor, Vec::new())[..], [Command::Restore(_)]));
         }
         fixture = next;

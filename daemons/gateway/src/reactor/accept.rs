@@ -11,12 +11,12 @@ use wk_base::clock::millis;
 use wk_telemetry::LogRateLimiter;
 use wk_types::ConnId;
 
-use super::conn::{Conn, Registration};
+use super::conn::{Conn, HubRegistration};
 use super::event_loop::{ACCEPT_TIMER, Reactor};
 use super::fd_limit::{Admission, log_limit_reached};
 use super::peer_addr;
 use super::slot::{GENERATION_MASK, IoOp, ReceiveState, Slot};
-use super::sys::Completion;
+use super::uring::Completion;
 use crate::limits::ACCEPT_BACKOFF;
 use crate::messages::{CloseReason, Command, ConnLocation, Event, Transport};
 use crate::router::conn_counter;
@@ -83,9 +83,9 @@ impl AddressLimiter {
 }
 
 impl Reactor {
-    pub(super) fn on_accept(&mut self, listener: usize, completion: Completion) -> io::Result<()> {
+    pub(super) fn on_accept(&mut self, index: usize, completion: Completion) -> io::Result<()> {
         let (more, cancelled) = (completion.more, completion.result == -libc::ECANCELED);
-        let Some(transport) = self.listeners.get(listener).map(|l| l.transport) else { return Ok(()) };
+        let Some(transport) = self.listeners.get(index).map(|l| l.transport) else { return Ok(()) };
         let mut should_back_off = false;
         match completion.into_socket() {
             Ok(socket) => {
@@ -108,11 +108,11 @@ impl Reactor {
         if more {
             return Ok(());
         }
-        if let Some(listener) = self.listeners.get_mut(listener) {
+        if let Some(listener) = self.listeners.get_mut(index) {
             listener.armed = false;
         }
         if self.accepting && should_back_off {
-            self.wheel.insert(self.state.now_ms + millis(ACCEPT_BACKOFF), ACCEPT_TIMER);
+            self.timer_wheel.insert(self.state.now_ms + millis(ACCEPT_BACKOFF), ACCEPT_TIMER);
             return Ok(());
         }
         if self.accepting { self.arm_accepts() } else { self.report_accept_stopped() }
@@ -129,12 +129,12 @@ impl Reactor {
             return self.deps.metrics.closed.at(CloseReason::FdLimit.index()).inc();
         }
         self.deps.shared.inc_pre_login_conns();
-        match self.wiring.targets.get(self.next_target) {
+        match self.params.sub_reactors.get(self.next_sub_reactor) {
             Some(target) => {
-                target.post_one(Command::Adopt(socket, transport));
-                self.next_target = (self.next_target + 1) % self.wiring.targets.len();
+                target.post_one(Command::AdoptSocket(socket, transport));
+                self.next_sub_reactor = (self.next_sub_reactor + 1) % self.params.sub_reactors.len();
             }
-            None => self.adopt(socket, transport),
+            None => self.adopt_socket(socket, transport),
         }
     }
 
@@ -158,32 +158,33 @@ impl Reactor {
     fn report_accept_stopped(&mut self) -> io::Result<()> {
         if self.stop_accept_pending && !self.accepting && self.listeners.iter().all(|l| !l.armed) {
             self.stop_accept_pending = false;
-            self.state.events.push(Event::AcceptStopped(self.wiring.index));
+            self.state.events.push(Event::AcceptStopped(self.params.index));
         }
         Ok(())
     }
 
     /// Creates a connection for a socket.
-    pub(super) fn adopt(&mut self, socket: OwnedFd, transport: Transport) {
+    pub(super) fn adopt_socket(&mut self, socket: OwnedFd, transport: Transport) {
         let peer = peer_addr(&socket);
-        if self.draining || !self.wiring.address_limiter.try_acquire(peer.ip()) {
+        if self.draining || !self.params.address_limiter.try_acquire(peer.ip()) {
             let reason = if self.draining { CloseReason::Stopping } else { CloseReason::AddressLimit };
             self.deps.metrics.closed.at(reason.index()).inc();
             self.deps.shared.dec_pre_login_conns();
             return;
         }
-        self.generation = self.generation.wrapping_add(1) & GENERATION_MASK;
+        self.last_generation = self.last_generation.wrapping_add(1) & GENERATION_MASK;
         let settings = &self.deps.settings;
-        let counter = conn_counter(settings.incarnation, self.next_conn, self.wiring.index, self.wiring.reactor_count);
-        self.next_conn += 1;
-        let conn = ConnId::new(settings.node, settings.slot, counter);
+        let counter =
+            conn_counter(settings.incarnation, self.conns_created, self.params.index, self.params.reactor_count);
+        self.conns_created += 1;
+        let conn = ConnId::new(settings.node, settings.instance_slot, counter);
         let entry = self.slots.vacant_entry();
         let index = entry.key();
         let location =
-            ConnLocation { conn, slot: u32::try_from(index).unwrap_or(u32::MAX), reactor: self.wiring.index };
+            ConnLocation { conn, slot: u32::try_from(index).unwrap_or(u32::MAX), reactor: self.params.index };
         let mut conn = Conn::new(location, transport, peer, settings, self.state.now_ms);
         if Admission::for_socket(&socket) != Admission::Serve {
-            conn.registration = Registration::OverFdLimit;
+            conn.registration = HubRegistration::OverFdLimit;
         }
         if self.state.quiesced {
             conn.shorten_deadline(settings);
@@ -192,9 +193,9 @@ impl Reactor {
         entry.insert(Slot {
             socket,
             conn,
-            generation: self.generation,
+            generation: self.last_generation,
             out: Vec::new(),
-            receive: ReceiveState::Idle,
+            receive_state: ReceiveState::Idle,
             sending: None,
             closing: None,
             is_logged_in: false,
@@ -204,7 +205,7 @@ impl Reactor {
             stall_timer_ms: 0,
             accounted_output_bytes: 0,
             accounted_input_bytes: 0,
-            address: peer.ip(),
+            peer_ip: peer.ip(),
         });
         self.deps.metrics.conns.inc();
         self.insert_timer(index, due_ms);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::conn::{CloseRequest, Conn, ConnContext, Stage};
 use super::event_loop::Reactor;
-use crate::limits::{INSPECT_BATCH_SLOTS, OUTPUT_EVICT_THRESHOLD_BYTES};
+use crate::limits::{OUTPUT_EVICT_THRESHOLD_BYTES, STATS_BATCH_SLOTS};
 use crate::messages::{CloseReason, Command, ConnLocation};
 use crate::traffic::{ConnStats, StatsBatch};
 
@@ -21,7 +21,7 @@ impl Reactor {
                 self.stop_accept_pending = true;
                 self.cancel_accepts()?;
             }
-            Command::Adopt(socket, transport) => self.adopt(socket, transport),
+            Command::AdoptSocket(socket, transport) => self.adopt_socket(socket, transport),
             Command::Connack(location, frame, true) => self.on_connack(location, &frame)?,
             Command::Connack(location, frame, false) => {
                 self.with_conn(location, |conn, cx| {
@@ -42,7 +42,7 @@ impl Reactor {
                     Ok(())
                 });
             }
-            Command::Write(location, frame) => self.on_recv(location, &frame),
+            Command::WriteRecv(location, frame) => self.on_write_recv(location, &frame),
             Command::Kick(location, frame, after_ms) => self.on_kick(location, &frame, after_ms),
             Command::Close(location, reason) => {
                 self.with_conn(location, |_, _| Err(CloseRequest::immediate(reason)));
@@ -50,7 +50,7 @@ impl Reactor {
             Command::Resume => self.resume_blocked(),
             // An error means that the caller is gone.
             Command::HealthCheck(tx) => drop(tx.send(())),
-            Command::Inspect(from, tx) => drop(tx.send(self.inspect(from))),
+            Command::CollectStats(from, tx) => drop(tx.send(self.collect_stats(from))),
             Command::Freeze(request) => self.freeze_request = Some(request),
             Command::Restore(conns) => self.restore_conns(conns),
             Command::Quiesce => self.on_quiesce()?,
@@ -65,9 +65,9 @@ impl Reactor {
         self.slots.get(index).filter(|slot| slot.conn.location.conn == location.conn).map(|_| index)
     }
 
-    /// Reports the connections in the next [`INSPECT_BATCH_SLOTS`] slots, starting at `from`.
-    fn inspect(&self, from: usize) -> StatsBatch {
-        let (next_slot, end) = (from.saturating_add(INSPECT_BATCH_SLOTS), self.slots.capacity());
+    /// Reports the connections in the next [`STATS_BATCH_SLOTS`] slots, starting at `from`.
+    fn collect_stats(&self, from: usize) -> StatsBatch {
+        let (next_slot, end) = (from.saturating_add(STATS_BATCH_SLOTS), self.slots.capacity());
         let slots =
             (from..next_slot.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.closing.is_none());
         let stats = slots.map(|slot| {
@@ -88,7 +88,7 @@ impl Reactor {
 
     /// Writes a RECV. One round can bring many RECVs for a client that does not read. So the output limits are checked
     /// at once, not only at the end of the round.
-    fn on_recv(&mut self, location: ConnLocation, frame: &Bytes) {
+    fn on_write_recv(&mut self, location: ConnLocation, frame: &Bytes) {
         let Some(index) = self.find_slot(location) else { return };
         let handled = self.with_slot(index, |conn, cx| {
             conn.write_recv(frame, cx);

@@ -1,9 +1,9 @@
 //! State machine of one connection. It takes received bytes and responses from workers, and produces events and output.
 //! It uses no socket and no clock.
 //!
-//! The protocol layers have their own modules: [`super::stream`] (PROXY header, TLS, HTTP upgrade, WebSocket),
-//! [`super::frames`] (binary protocol) and [`super::json_rpc`] (JSON-RPC). This module has what they share: the stage,
-//! the limits and the responses.
+//! The protocol layers have their own modules: [`super::transport_layers`] (PROXY header, TLS, HTTP upgrade,
+//! WebSocket), [`super::binary_frames`] (binary protocol) and [`super::json_rpc`] (JSON-RPC). This module has what they
+//! share: the stage, the limits and the responses.
 //!
 //! A frame that cannot be processed yet is *parked*: it is buffered as it was received.
 //!
@@ -26,7 +26,7 @@ use crate::config::Settings;
 use crate::limits::{PARKED_BEFORE_LOGIN_BYTES_MAX, UNACKED_RECVS_MAX};
 use crate::messages::{CloseReason, ConnLocation, Event, Login, PendingSend, SendEvent, SharedState, Transport};
 use crate::metrics::Metrics;
-use crate::responses::refusal;
+use crate::responses::encode_login_refusal;
 use crate::traffic::Traffic;
 
 mod handover;
@@ -35,11 +35,11 @@ mod handover;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// A PROXY header may come first.
-    Start,
+    ProxyHeader,
     /// Waits for the head of a WebSocket upgrade.
-    Upgrade,
+    WsUpgrade,
     /// Waits for the first byte of the client protocol, which shows whether it is binary or JSON-RPC.
-    Detect,
+    DetectProtocol,
     /// Waits for the CONNECT.
     AwaitingConnect,
     /// The hub has the CONNECT. Later frames are parked until the CONNACK.
@@ -54,7 +54,7 @@ pub(super) enum Stage {
 
 /// Whether the hub knows a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Registration {
+pub(super) enum HubRegistration {
     /// Unknown to the hub: the client has not sent its CONNECT yet, or the end of the connection was already reported.
     Unregistered,
     /// Unknown to the hub. Its login will be refused, because the gateway has no free file descriptors for clients.
@@ -92,19 +92,19 @@ pub(super) struct ConnContext<'a> {
     pub(super) out: &'a mut Vec<u8>,
     pub(super) events: &'a mut Vec<Event>,
     pub(super) encoder: &'a mut Encoder,
-    pub(super) ids: &'a mut MessageIds,
+    pub(super) message_ids: &'a mut MessageIds,
     pub(super) settings: &'a Settings,
     pub(super) shared: &'a SharedState,
     pub(super) metrics: &'a Metrics,
-    /// Scratch buffers: `scratch` for encoding a frame, `unmasked` for a decoded WebSocket payload.
+    /// Scratch buffers: `scratch` for encoding a frame, `ws_payload_buf` for a decoded WebSocket payload.
     pub(super) scratch: &'a mut Vec<u8>,
-    pub(super) unmasked: &'a mut Vec<u8>,
+    pub(super) ws_payload_buf: &'a mut Vec<u8>,
     /// Buffer for TLS records that are being decrypted.
     pub(super) tls_buf: &'a mut Vec<u8>,
     /// Settings of the listeners with TLS.
     pub(super) tls_configs: Option<&'a TlsConfigs>,
     /// Number of TLS handshake steps that the reactor may still do in this round.
-    pub(super) handshake_budget: &'a mut u32,
+    pub(super) tls_handshake_budget: &'a mut u32,
     pub(super) now_ms: u64,
     pub(super) now_us: u64,
     /// The gateway is stopping: no more SENDs are passed to workers.
@@ -126,7 +126,7 @@ pub(super) struct Conn {
     pub(super) stage: Stage,
     pub(super) transport: Transport,
     pub(super) json: bool,
-    pub(super) registration: Registration,
+    pub(super) registration: HubRegistration,
     /// True while the connection waits for [`crate::messages::Command::Resume`]. The causes are a lack of message ids,
     /// a full link, or a TLS handshake that is delayed by a reexec to a new gateway program.
     pub(super) awaits_resume: bool,
@@ -144,9 +144,9 @@ pub(super) struct Conn {
     /// The upgrade to WebSocket is done.
     pub(super) is_ws: bool,
     /// WebSocket decoder, once the upgrade is done. Temporarily `None` while it is in use.
-    pub(super) ws: Option<Box<ws::Decoder>>,
+    pub(super) ws_decoder: Option<Box<ws::Decoder>>,
     /// Set for JSON-RPC over TCP.
-    pub(super) splitter: Option<Box<Splitter>>,
+    pub(super) json_splitter: Option<Box<Splitter>>,
     /// Received bytes of an incomplete header, frame or JSON text.
     pub(super) input: Vec<u8>,
     pub(super) parked: Option<Box<ParkedFrames>>,
@@ -189,10 +189,10 @@ impl Conn {
         };
         let mut conn = Self {
             location,
-            stage: Stage::Start,
+            stage: Stage::ProxyHeader,
             transport,
             json: false,
-            registration: Registration::Unregistered,
+            registration: HubRegistration::Unregistered,
             awaits_resume: false,
             version: Version::default(),
             dialect: Dialect::Camel,
@@ -202,8 +202,8 @@ impl Conn {
             tls: None,
             handshake_deferred: false,
             is_ws: false,
-            ws: None,
-            splitter: None,
+            ws_decoder: None,
+            json_splitter: None,
             input: Vec::new(),
             parked: None,
             pending_sends: 0,
@@ -225,7 +225,7 @@ impl Conn {
 
     /// Sets the stage that follows a PROXY header.
     pub(super) fn skip_proxy(&mut self) {
-        self.stage = if self.transport.is_ws() { Stage::Upgrade } else { Stage::Detect };
+        self.stage = if self.transport.is_ws() { Stage::WsUpgrade } else { Stage::DetectProtocol };
     }
 
     /// False while the connection has too much unprocessed input. The reactor then stops reading from it.
@@ -258,7 +258,7 @@ impl Conn {
         cx.metrics.connect.add(len);
         self.version = Version::negotiate(connect.version);
         self.dialect = dialect;
-        let over_limit = if self.registration == Registration::OverFdLimit {
+        let over_limit = if self.registration == HubRegistration::OverFdLimit {
             Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit))
         } else {
             None
@@ -272,7 +272,7 @@ impl Conn {
         self.uid = connect.uid.as_str().into();
         self.bucket = Bucket::for_key(&self.uid);
         self.stage = Stage::AwaitingConnack;
-        self.registration = Registration::Registered;
+        self.registration = HubRegistration::Registered;
         cx.events.push(Event::Login(Box::new(Login {
             location: self.location,
             connect,
@@ -290,7 +290,7 @@ impl Conn {
     /// Writes a CONNACK that refuses the login.
     fn refuse_login(&mut self, connect: &Connect, id: Option<&Id>, reason: Reason, cx: &mut ConnContext<'_>) {
         let time_diff = wk_base::clock::unix_ms().saturating_sub(connect.client_timestamp);
-        let frame = refusal(self.json, self.version, id, reason, time_diff, cx.settings);
+        let frame = encode_login_refusal(self.json, self.version, id, reason, time_diff, cx.settings);
         cx.metrics.connack.add(frame.len());
         self.write_frame(&frame, cx);
     }
@@ -356,7 +356,7 @@ impl Conn {
         if self.stage != Stage::Ended && !(count_fits && (bytes_fit || self.pending_sends == 0)) {
             return false;
         }
-        let is_blocked = cx.quiesced || cx.shared.hold_sends.load(Ordering::Relaxed) || cx.ids.is_exhausted();
+        let is_blocked = cx.quiesced || cx.shared.hold_sends.load(Ordering::Relaxed) || cx.message_ids.is_exhausted();
         if is_blocked && !self.awaits_resume {
             self.awaits_resume = true;
             cx.metrics.sends_blocked.inc();
@@ -372,7 +372,7 @@ impl Conn {
         size_bytes: usize,
         cx: &mut ConnContext<'_>,
     ) {
-        let Some(message_id) = cx.ids.take() else { return };
+        let Some(message_id) = cx.message_ids.take() else { return };
         let body: Bytes = cx.encoder.encode(&item::Send {
             conn: self.location.conn,
             message_id,
@@ -442,7 +442,7 @@ impl Conn {
 
     /// True when the hub knows the connection, so that its end must be reported.
     pub(super) fn is_registered(&self) -> bool {
-        self.registration == Registration::Registered
+        self.registration == HubRegistration::Registered
     }
 
     /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are
@@ -452,7 +452,7 @@ impl Conn {
         self.stage = Stage::Ended;
         self.close_deadline_ms = close_deadline_ms;
         self.input = Vec::new();
-        self.splitter = None;
+        self.json_splitter = None;
         self.handshake_deferred = false;
     }
 
@@ -468,12 +468,12 @@ impl Conn {
     }
 }
 
-/// Appends a frame to `out`. If `ws` is true, a WebSocket header is written before it.
-pub(super) fn append_frame(out: &mut Vec<u8>, ws: bool, json: bool, frame: &[u8]) {
+/// Appends a frame to `out`. If `is_ws` is true, a WebSocket header is written before it.
+pub(super) fn append_frame(out: &mut Vec<u8>, is_ws: bool, json: bool, frame: &[u8]) {
     if frame.is_empty() {
         return;
     }
-    if ws {
+    if is_ws {
         ws::write_header(out, if json { Opcode::Text } else { Opcode::Binary }, frame.len());
     }
     out.extend_from_slice(frame);

@@ -1,6 +1,6 @@
 //! Timeouts of a connection: for the login, for an idle client, and for closing.
 
-use super::conn::{CloseRequest, Conn, ConnContext, Registration, Stage};
+use super::conn::{CloseRequest, Conn, ConnContext, HubRegistration, Stage};
 use super::ws::{self, Opcode};
 use crate::config::Settings;
 use crate::messages::CloseReason;
@@ -8,18 +8,18 @@ use crate::messages::CloseReason;
 impl Conn {
     /// True when the client has not sent anything yet.
     pub(super) fn is_silent(&self) -> bool {
-        matches!(self.stage, Stage::Start | Stage::Upgrade | Stage::Detect)
+        matches!(self.stage, Stage::ProxyHeader | Stage::WsUpgrade | Stage::DetectProtocol)
             && !self.is_ws
             && self.tls.is_none()
             && self.input.is_empty()
-            && self.splitter.is_none()
+            && self.json_splitter.is_none()
     }
 
     /// Shortens the deadline of a client that has sent nothing yet, because the gateway is stopping. Returns the new
     /// deadline; `None`: the client has sent something.
     pub(super) fn shorten_deadline(&mut self, settings: &Settings) -> Option<u64> {
         self.is_silent().then(|| {
-            self.close_deadline_ms = self.accepted_ms + settings.quiesce_silence_ms;
+            self.close_deadline_ms = self.accepted_ms + settings.quiesce_silence_timeout_ms;
             self.due_ms(settings)
         })
     }
@@ -27,8 +27,8 @@ impl Conn {
     /// Next time when [`Conn::on_timer`] has something to do.
     pub(super) fn due_ms(&self, settings: &Settings) -> u64 {
         match self.stage {
-            Stage::Start | Stage::Upgrade | Stage::Detect | Stage::AwaitingConnect => {
-                let timeout_ms = if self.registration == Registration::OverFdLimit {
+            Stage::ProxyHeader | Stage::WsUpgrade | Stage::DetectProtocol | Stage::AwaitingConnect => {
+                let timeout_ms = if self.registration == HubRegistration::OverFdLimit {
                     settings.first_bytes_timeout_ms
                 } else {
                     settings.handshake_timeout_ms
@@ -78,11 +78,11 @@ impl Conn {
         match self.stage {
             // The gateway itself has postponed the TLS handshake, so the delay is not the client's fault.
             _ if self.handshake_deferred => Ok(cx.now_ms + cx.settings.first_bytes_timeout_ms),
-            Stage::Start | Stage::Upgrade | Stage::Detect if cx.quiesced && self.is_silent() => {
+            Stage::ProxyHeader | Stage::WsUpgrade | Stage::DetectProtocol if cx.quiesced && self.is_silent() => {
                 Err(CloseRequest::immediate(CloseReason::Stopping))
             }
-            Stage::Start | Stage::Upgrade | Stage::Detect | Stage::AwaitingConnect => {
-                Err(CloseRequest::immediate(if self.registration == Registration::OverFdLimit {
+            Stage::ProxyHeader | Stage::WsUpgrade | Stage::DetectProtocol | Stage::AwaitingConnect => {
+                Err(CloseRequest::immediate(if self.registration == HubRegistration::OverFdLimit {
                     CloseReason::FdLimit
                 } else {
                     CloseReason::HandshakeTimeout
@@ -91,7 +91,7 @@ impl Conn {
             Stage::AwaitingConnack => {
                 // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets
                 // the full timeout again.
-                let extended_ms = match cx.shared.is_unavailable(self.bucket) {
+                let extended_ms = match cx.shared.is_bucket_unavailable(self.bucket) {
                     true => cx.now_ms + cx.settings.first_bytes_timeout_ms,
                     false => cx.shared.last_unavailable_ms() + cx.settings.login_timeout_ms,
                 };

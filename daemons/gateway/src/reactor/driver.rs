@@ -1,23 +1,23 @@
-//! [`Driver`]: the interface through which a reactor does its I/O. It is implemented with io_uring ([`super::sys`]) and
-//! with epoll ([`super::epoll`]).
+//! [`Driver`]: the interface through which a reactor does its I/O. It is implemented with io_uring ([`super::uring`])
+//! and with epoll ([`super::epoll`]).
 
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use super::epoll::Epoll;
-use super::sys::{Completion, RingError, Uring};
-use crate::limits::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RING_COMPLETIONS, RING_ENTRIES};
+use super::uring::{Completion, Uring, UringError};
+use crate::limits::{IO_URING_CQ_ENTRIES, IO_URING_SQ_ENTRIES, RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS};
 
 /// Sizes of the queues and buffers of a driver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DriverOptions {
     /// Size of io_uring's submission queue; a power of two.
-    pub(super) entries: u32,
+    pub(super) sq_entries: u32,
     /// Size of io_uring's completion queue; a power of two.
-    pub(super) completions: u32,
+    pub(super) cq_entries: u32,
     /// Number of receive buffers; a power of two, at most 32,768. With 0, the driver cannot receive.
-    pub(super) buffers: u16,
+    pub(super) buffer_count: u16,
     /// Size of a receive buffer. Unit: bytes.
     pub(super) buffer_bytes: usize,
 }
@@ -25,8 +25,13 @@ pub(super) struct DriverOptions {
 impl DriverOptions {
     /// Returns the sizes for a reactor. `can_receive` is false for a reactor that only accepts connections.
     pub(super) fn new(can_receive: bool) -> Self {
-        let buffers = if can_receive { RECEIVE_BUFFERS } else { 0 };
-        Self { entries: RING_ENTRIES, completions: RING_COMPLETIONS, buffers, buffer_bytes: RECEIVE_BUFFER_BYTES }
+        let buffer_count = if can_receive { RECEIVE_BUFFERS } else { 0 };
+        Self {
+            sq_entries: IO_URING_SQ_ENTRIES,
+            cq_entries: IO_URING_CQ_ENTRIES,
+            buffer_count,
+            buffer_bytes: RECEIVE_BUFFER_BYTES,
+        }
     }
 }
 
@@ -63,7 +68,7 @@ impl std::fmt::Display for DriverKind {
 pub enum DriverError {
     /// The ring could not be created.
     #[error(transparent)]
-    Ring(#[from] RingError),
+    IoUring(#[from] UringError),
     /// The epoll set could not be created.
     #[error("make an epoll set")]
     Epoll(#[source] io::Error),
@@ -83,8 +88,8 @@ pub(super) trait Driver {
     /// free.
     fn receive(&mut self, socket: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Starts to send `bytes[from..]`. The send may be partial. After its completion, [`Driver::take_send_buffer`] with
-    /// the same `slot` returns the buffer.
+    /// Starts to send `bytes[offset..]`. The send may be partial. After its completion, [`Driver::take_send_buffer`]
+    /// with the same `slot` returns the buffer.
     fn send(
         &mut self,
         socket: BorrowedFd<'_>,

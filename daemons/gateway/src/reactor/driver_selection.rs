@@ -9,7 +9,7 @@ use wk_lifecycle::{Exit, Failure};
 
 use super::StartError;
 use super::driver::{DriverError, DriverKind, DriverOptions};
-use super::sys::RingError;
+use super::uring::UringError;
 
 /// Driver that serves the sockets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,9 +38,10 @@ pub(super) fn select_driver<T>(
     if configured != Reactor::Epoll {
         match start(DriverKind::IoUring) {
             Ok(started) => return Ok((started, DriverSelection { kind: DriverKind::IoUring, fallback_reason })),
-            Err(StartError::Driver(DriverError::Ring(source))) => {
-                let cause =
-                    source.cause(fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default().trim());
+            Err(StartError::Driver(DriverError::IoUring(source))) => {
+                let cause = source.cause_and_remedy(
+                    fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default().trim(),
+                );
                 if configured == Reactor::IoUring {
                     return Err(StartError::IoUringRequired { cause, source });
                 }
@@ -58,7 +59,7 @@ pub(super) fn select_driver<T>(
 /// The error with which the gateway would exit under this configuration.
 pub fn probe_driver(configured: Reactor) -> Result<(), StartError> {
     match select_driver(configured, |kind| Ok(kind.create_driver(DriverOptions::new(true)).map(drop)?)) {
-        Err(err) if err.exit() == Exit::Usage => Err(err),
+        Err(err) if err.exit_code() == Exit::Usage => Err(err),
         _ => Ok(()),
     }
 }
@@ -67,12 +68,12 @@ impl StartError {
     /// True when there was not enough locked memory for the io_uring rings. This can be temporary: another program may
     /// be about to free some.
     pub(super) fn is_out_of_memory(&self) -> bool {
-        matches!(self, Self::Driver(DriverError::Ring(err)) if err.errno() == Some(libc::ENOMEM))
+        matches!(self, Self::Driver(DriverError::IoUring(err)) if err.errno() == Some(libc::ENOMEM))
     }
 
     /// Exit code. A restart can help when memory, descriptors or threads are short, but not when the kernel refuses
     /// io_uring.
-    pub fn exit(&self) -> Exit {
+    pub fn exit_code(&self) -> Exit {
         match self {
             Self::IoUringRequired { source, .. } if source.is_permanent() => Exit::Usage,
             Self::ThreadDied => Exit::Bug,
@@ -81,7 +82,7 @@ impl StartError {
     }
 }
 
-impl RingError {
+impl UringError {
     fn errno(&self) -> Option<i32> {
         match self {
             Self::Setup(err) | Self::Probe(err) | Self::Buffers(err) => err.raw_os_error(),
@@ -97,7 +98,7 @@ impl RingError {
 
     /// Cause of the error, and how to fix it. `io_uring_disabled`: value of `kernel.io_uring_disabled`, empty if it
     /// cannot be read.
-    fn cause(&self, io_uring_disabled: &str) -> String {
+    fn cause_and_remedy(&self, io_uring_disabled: &str) -> String {
         let text = match (self.errno(), io_uring_disabled) {
             (Some(libc::EPERM | libc::EACCES), "2") => {
                 "kernel.io_uring_disabled is 2: sysctl -w kernel.io_uring_disabled=0"
@@ -127,8 +128,8 @@ mod tests {
 
     use super::*;
 
-    fn setup_error(errno: i32) -> RingError {
-        RingError::Setup(io::Error::from_raw_os_error(errno))
+    fn setup_error(errno: i32) -> UringError {
+        UringError::Setup(io::Error::from_raw_os_error(errno))
     }
 
     /// Runs `select_driver` with an io_uring setup that fails with `errno` (0: it succeeds). Returns the drivers that
@@ -138,7 +139,7 @@ mod tests {
         let result = select_driver(configured, |driver_kind| {
             tried.borrow_mut().push(driver_kind);
             if driver_kind == DriverKind::IoUring && errno != 0 {
-                Err(DriverError::Ring(setup_error(errno)).into())
+                Err(DriverError::IoUring(setup_error(errno)).into())
             } else {
                 Ok(())
             }
@@ -177,10 +178,10 @@ mod tests {
         ] {
             let (tried, selection) = start(Reactor::IoUring, errno);
             let err = selection.unwrap_err();
-            assert_eq!((tried, err.exit()), (vec![DriverKind::IoUring], exit), "{errno}");
+            assert_eq!((tried, err.exit_code()), (vec![DriverKind::IoUring], exit), "{errno}");
             assert!(err.to_string().contains("gateway.reactor: auto"), "{err}");
         }
-        assert_eq!(StartError::Thread(io::Error::from_raw_os_error(libc::EAGAIN)).exit(), Exit::Temporary);
+        assert_eq!(StartError::Thread(io::Error::from_raw_os_error(libc::EAGAIN)).exit_code(), Exit::Temporary);
     }
 
     #[test]
@@ -193,9 +194,9 @@ mod tests {
             (libc::ENOMEM, "0", "LimitMEMLOCK="),
             (libc::ENOSYS, "", "Linux 6.0"),
         ] {
-            let cause = setup_error(errno).cause(io_uring_disabled);
+            let cause = setup_error(errno).cause_and_remedy(io_uring_disabled);
             assert!(cause.contains(expected), "{errno} {io_uring_disabled}: {cause}");
         }
-        assert!(RingError::Unsupported("multishot receive").cause("0").contains("Linux 6.0"));
+        assert!(UringError::Unsupported("multishot receive").cause_and_remedy("0").contains("Linux 6.0"));
     }
 }

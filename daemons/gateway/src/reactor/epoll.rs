@@ -17,7 +17,7 @@ use rustix::net::{RecvFlags, SendFlags, SocketFlags};
 
 use super::driver::{Driver, DriverOptions, SocketLookup};
 use super::slot::IoOp;
-use super::sys::Completion;
+use super::uring::Completion;
 
 /// Token under which the set of full sockets is registered in the main set. No [`IoOp`] uses this value.
 const WRITE_SET_TOKEN: u64 = 0;
@@ -54,7 +54,7 @@ impl Epoll {
         let create_set = || epoll::create(CreateFlags::CLOEXEC);
         let (read_set, write_set) = (create_set()?, create_set()?);
         epoll::add(&read_set, &write_set, EventData::new_u64(WRITE_SET_TOKEN), EventFlags::IN)?;
-        let buffers = usize::from(options.buffers);
+        let buffers = usize::from(options.buffer_count);
         Ok(Self {
             read_set,
             write_set,
@@ -247,10 +247,10 @@ mod tests {
     const KEY: SlotKey = SlotKey { slot: 0, generation: 1 };
 
     fn driver() -> Epoll {
-        Epoll::new(DriverOptions { entries: 0, completions: 0, buffers: 4, buffer_bytes: 8 }).unwrap()
+        Epoll::new(DriverOptions { sq_entries: 0, cq_entries: 0, buffer_count: 4, buffer_bytes: 8 }).unwrap()
     }
 
-    /// Polls the driver without waiting. Returns the target and result of each completion.
+    /// Polls the driver without waiting. Returns the operation and result of each completion.
     fn poll(driver: &mut Epoll, socket: &UnixStream) -> Vec<(IoOp, i32)> {
         let mut out = Vec::new();
         driver.submit_and_wait(Some(Duration::ZERO), &|_| Some(socket.as_fd()), &mut out).unwrap();

@@ -17,15 +17,15 @@ use wk_link::item::Encoder;
 
 use super::accept::{AddressLimiter, Listener};
 use super::buffer_pool::BufferPool;
-use super::conn::{CloseRequest, Conn, ConnContext, Registration, Stage};
+use super::conn::{CloseRequest, Conn, ConnContext, HubRegistration, Stage};
 use super::driver::Driver;
 use super::handover::FreezeRequest;
 use super::message_ids::MessageIds;
 use super::slot::{CloseState, IoOp, ReceiveState, Slot, SlotKey};
-use super::sys::Completion;
 use super::timer_wheel::TimerWheel;
+use super::uring::Completion;
 use super::{ReactorDeps, ws};
-use crate::limits::{HANDSHAKES_PER_ROUND, PROCESS_PAUSE_MS_MIN};
+use crate::limits::{PROCESS_PAUSE_MS_MIN, TLS_HANDSHAKES_PER_ROUND};
 use crate::messages::{CloseReason, Command, Event, Mailbox, MailboxMessage, Transport};
 use wk_base::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
@@ -35,7 +35,7 @@ use wk_telemetry::LocalHistogram;
 pub(super) const ACCEPT_TIMER: u64 = u64::MAX;
 
 /// Index of a reactor, and its channels to the other threads.
-pub(super) struct Wiring {
+pub(super) struct ReactorParams {
     pub(super) index: u16,
     /// Number of reactors that hold connections. The counter in a connection id, modulo this number, is the index of
     /// the connection's reactor.
@@ -44,7 +44,7 @@ pub(super) struct Wiring {
     /// Other threads write to this eventfd to wake the reactor after they have posted to its mailbox.
     pub(super) wake_fd: Arc<EventFd>,
     /// Reactors to which accepted sockets are passed. If empty, this reactor keeps the sockets.
-    pub(super) targets: Vec<Arc<Mailbox<MailboxMessage>>>,
+    pub(super) sub_reactors: Vec<Arc<Mailbox<MailboxMessage>>>,
     pub(super) address_limiter: Arc<AddressLimiter>,
     /// Set when the mailbox is not read any more.
     pub(super) ended: Arc<AtomicBool>,
@@ -52,7 +52,7 @@ pub(super) struct Wiring {
 
 pub(super) struct Reactor {
     pub(super) driver: Box<dyn Driver>,
-    pub(super) wiring: Wiring,
+    pub(super) params: ReactorParams,
     pub(super) deps: ReactorDeps,
     pub(super) listeners: Vec<Listener>,
     /// Connections should be accepted.
@@ -68,11 +68,11 @@ pub(super) struct Reactor {
     /// Until this time the reactor does not search for slow clients to disconnect, because the last search found none.
     /// Unit: monotonic ms.
     pub(super) next_evict_scan_ms: u64,
-    pub(super) next_target: usize,
+    pub(super) next_sub_reactor: usize,
     pub(super) slots: Slab<Slot>,
-    pub(super) generation: u32,
-    pub(super) next_conn: u64,
-    pub(super) wheel: TimerWheel,
+    pub(super) last_generation: u32,
+    pub(super) conns_created: u64,
+    pub(super) timer_wheel: TimerWheel,
     /// Slots that have changed in this round. Their I/O requests are updated at its end.
     pub(super) dirty_slots: Vec<usize>,
     pub(super) state: LoopState,
@@ -88,13 +88,13 @@ pub(super) struct Reactor {
 pub(super) struct LoopState {
     pub(super) events: Vec<Event>,
     pub(super) encoder: Encoder,
-    pub(super) ids: MessageIds,
-    pub(super) pool: BufferPool,
+    pub(super) message_ids: MessageIds,
+    pub(super) buffer_pool: BufferPool,
     pub(super) scratch: Vec<u8>,
-    pub(super) unmasked: Vec<u8>,
+    pub(super) ws_payload_buf: Vec<u8>,
     pub(super) tls_buf: Vec<u8>,
     /// Number of TLS handshake steps that the reactor may still do in this round.
-    pub(super) handshake_budget: u32,
+    pub(super) tls_handshake_budget: u32,
     /// Connections whose next TLS handshake step was postponed to a later round.
     pub(super) deferred_handshakes: VecDeque<SlotKey>,
     /// Connections that wait for [`Command::Resume`]: see [`Conn::awaits_resume`].
@@ -110,7 +110,7 @@ pub(super) struct LoopState {
 impl Reactor {
     pub(super) fn new(
         driver: Box<dyn Driver>,
-        wiring: Wiring,
+        params: ReactorParams,
         listeners: Vec<(Transport, TcpListener)>,
         deps: ReactorDeps,
     ) -> Self {
@@ -120,12 +120,12 @@ impl Reactor {
         let state = LoopState {
             events: Vec::new(),
             encoder: Encoder::default(),
-            ids: MessageIds::new(deps.ids.clone()),
-            pool: BufferPool::default(),
+            message_ids: MessageIds::new(deps.id_allocator.clone()),
+            buffer_pool: BufferPool::default(),
             scratch: Vec::new(),
-            unmasked: Vec::new(),
+            ws_payload_buf: Vec::new(),
             tls_buf: Vec::new(),
-            handshake_budget: HANDSHAKES_PER_ROUND,
+            tls_handshake_budget: TLS_HANDSHAKES_PER_ROUND,
             deferred_handshakes: VecDeque::new(),
             blocked_conns: Vec::new(),
             now_ms,
@@ -142,22 +142,22 @@ impl Reactor {
             hub_due_ms: None,
             draining: false,
             next_evict_scan_ms: 0,
-            next_target: 0,
+            next_sub_reactor: 0,
             slots: Slab::new(),
-            generation: 0,
-            next_conn: 0,
-            wheel: TimerWheel::new(now_ms),
+            last_generation: 0,
+            conns_created: 0,
+            timer_wheel: TimerWheel::new(now_ms),
             dirty_slots: Vec::new(),
             state,
             sendack_latency,
             cancelled_sends: None,
-            wiring,
+            params,
         }
     }
 
     /// Runs until drained, or until the driver fails.
     pub(super) fn run(mut self) {
-        let index = self.wiring.index;
+        let index = self.params.index;
         match self.run_rounds() {
             Ok(()) => self.state.events.push(Event::Drained(index)),
             Err(err) => {
@@ -166,28 +166,28 @@ impl Reactor {
             }
         }
         self.flush_events();
-        self.wiring.ended.store(true, Ordering::Release);
+        self.params.ended.store(true, Ordering::Release);
     }
 
     fn run_rounds(&mut self) -> io::Result<()> {
         let (mut completions, mut expired) = (Vec::new(), Vec::new());
         let (mut messages, mut commands) = (Vec::new(), Vec::new());
-        self.driver.arm_wakeup(self.wiring.wake_fd.as_fd(), IoOp::Wake.token())?;
+        self.driver.arm_wakeup(self.params.wake_fd.as_fd(), IoOp::Wake.token())?;
         loop {
-            let can_sleep = self.wiring.mailbox.prepare_sleep()
+            let can_sleep = self.params.mailbox.prepare_sleep()
                 && self.state.deferred_handshakes.is_empty()
                 && self.dirty_slots.is_empty();
             let timeout = if can_sleep { self.time_to_next_timer() } else { Some(Duration::ZERO) };
             self.poll(timeout, &mut completions)?;
-            self.wiring.mailbox.mark_awake();
+            self.params.mailbox.mark_awake();
             self.begin_round(timeout);
-            self.state.ids.begin_round();
+            self.state.message_ids.begin_round();
             self.deps.metrics.rounds.inc();
             self.run_deferred_handshakes();
             for completion in completions.drain(..) {
                 self.on_completion(completion)?;
             }
-            self.wiring.mailbox.take_all(&mut messages);
+            self.params.mailbox.take_all(&mut messages);
             self.call_hub(&mut messages, &mut commands);
             for command in commands.drain(..) {
                 self.on_command(command)?;
@@ -195,7 +195,7 @@ impl Reactor {
             if let Some(request) = self.freeze_request.take() {
                 self.freeze(&request)?;
             }
-            self.wheel.expire(self.state.now_ms, &mut expired);
+            self.timer_wheel.expire(self.state.now_ms, &mut expired);
             for key in expired.drain(..) {
                 self.on_timer(key)?;
             }
@@ -216,7 +216,7 @@ impl Reactor {
         let last_ms = std::mem::replace(&mut self.state.now_ms, self.state.now_us / 1000);
         let gap_ms = self.state.now_ms.saturating_sub(last_ms);
         if timeout.is_some_and(|timeout| u128::from(gap_ms) > timeout.as_millis() + u128::from(PROCESS_PAUSE_MS_MIN)) {
-            tracing::info!(reactor = self.wiring.index, gap_ms, "reactor was paused, timeouts of clients are extended");
+            tracing::info!(reactor = self.params.index, gap_ms, "reactor was paused, timeouts of clients are extended");
             for (_, slot) in &mut self.slots {
                 slot.conn.extend_deadlines(gap_ms);
                 if let Some(sending) = &mut slot.sending {
@@ -230,7 +230,7 @@ impl Reactor {
     pub(super) fn call_hub(&mut self, messages: &mut Vec<MailboxMessage>, commands: &mut Vec<Command>) {
         let (now_ms, events) = (self.state.now_ms, &mut self.state.events);
         if !events.is_empty() || !messages.is_empty() || self.hub_due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-            self.hub_due_ms = self.deps.hub.run_round(self.wiring.index, now_ms, events, messages, commands);
+            self.hub_due_ms = self.deps.hub.run_round(self.params.index, now_ms, events, messages, commands);
         }
     }
 
@@ -240,7 +240,7 @@ impl Reactor {
         if !self.state.events.is_empty() {
             let mut commands = Vec::new();
             self.call_hub(&mut Vec::new(), &mut commands);
-            self.wiring.mailbox.post_all(commands);
+            self.params.mailbox.post_all(commands);
         }
     }
 
@@ -252,7 +252,7 @@ impl Reactor {
 
     /// Time until the next timer expires or the hub must be called; `None`: no deadline is set.
     fn time_to_next_timer(&self) -> Option<Duration> {
-        self.wheel
+        self.timer_wheel
             .next_due_ms()
             .into_iter()
             .chain(self.hub_due_ms)
@@ -276,7 +276,7 @@ impl Reactor {
             }
             IoOp::Wake => {
                 self.driver.on_wakeup();
-                self.driver.arm_wakeup(self.wiring.wake_fd.as_fd(), IoOp::Wake.token())
+                self.driver.arm_wakeup(self.params.wake_fd.as_fd(), IoOp::Wake.token())
             }
             IoOp::Cancel => Ok(()),
         }
@@ -288,7 +288,7 @@ impl Reactor {
         f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
     ) -> bool {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) else { return false };
-        run_guarded(slot, &mut self.state, &self.deps, f);
+        run_catching_panics(slot, &mut self.state, &self.deps, f);
         self.mark_dirty(index);
         true
     }
@@ -319,7 +319,7 @@ impl Reactor {
             }
             slot.conn.mark_ended(close_deadline_ms);
             if !closing.request.flush {
-                self.state.pool.put(std::mem::take(&mut slot.out));
+                self.state.buffer_pool.put(std::mem::take(&mut slot.out));
             }
             let needs_timer = closing.request.flush || slot.conn.parked.is_some();
             if needs_timer {
@@ -337,14 +337,14 @@ impl Reactor {
             slot.conn.parked = None;
         }
         if slot.conn.parked.is_some() {
-            run_guarded(slot, &mut self.state, &self.deps, |conn, cx| {
+            run_catching_panics(slot, &mut self.state, &self.deps, |conn, cx| {
                 // Ignore an unreadable frame, because the connection has ended already.
                 conn.unpark(cx).ok();
                 Ok(())
             });
         }
         if slot.conn.parked.is_none() {
-            slot.conn.registration = Registration::Unregistered;
+            slot.conn.registration = HubRegistration::Unregistered;
             let reason = slot.closing.map_or(CloseReason::PeerClosed, |closing| closing.request.reason);
             self.state.events.push(Event::Closed(slot.conn.location, reason));
         }
@@ -373,10 +373,10 @@ impl Reactor {
         // as idle.
         let has_unread_input = slot.conn.is_idle(self.state.now_ms, &self.deps.settings)
             && rustix::io::ioctl_fionread(&slot.socket).is_ok_and(|bytes| bytes > 0);
-        let is_reading = slot.receive == ReceiveState::Armed && !has_unread_input;
+        let is_reading = slot.receive_state == ReceiveState::Armed && !has_unread_input;
         let mut next_due_ms = None;
         let (state, deps) = (&mut self.state, &self.deps);
-        run_guarded(slot, state, deps, |conn, cx| {
+        run_catching_panics(slot, state, deps, |conn, cx| {
             next_due_ms = Some(conn.on_timer(is_reading, cx)?);
             Ok(())
         });
@@ -397,7 +397,7 @@ impl Reactor {
         if let Some(slot) = self.slots.get_mut(index) {
             slot.timer_count += 1;
             let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-            self.wheel.insert(due_ms, key.pack());
+            self.timer_wheel.insert(due_ms, key.pack());
         }
     }
 }
@@ -414,14 +414,14 @@ fn socket_for_token<'a>(slots: &'a Slab<Slot>, listeners: &'a [Listener], token:
 }
 
 /// Runs `f` on the connection of a slot. Panics are caught.
-pub(super) fn run_guarded(
+pub(super) fn run_catching_panics(
     slot: &mut Slot,
     state: &mut LoopState,
     deps: &ReactorDeps,
     f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
 ) {
     if slot.out.capacity() == 0 {
-        slot.out = state.pool.get();
+        slot.out = state.buffer_pool.get();
     }
     let was_blocked = slot.conn.awaits_resume;
     let was_deferred = slot.conn.handshake_deferred;
@@ -430,22 +430,22 @@ pub(super) fn run_guarded(
         out: &mut slot.out,
         events: &mut state.events,
         encoder: &mut state.encoder,
-        ids: &mut state.ids,
+        message_ids: &mut state.message_ids,
         settings: &deps.settings,
         shared: &deps.shared,
         metrics: &deps.metrics,
         scratch: &mut state.scratch,
-        unmasked: &mut state.unmasked,
+        ws_payload_buf: &mut state.ws_payload_buf,
         tls_buf: &mut state.tls_buf,
         tls_configs: deps.tls_configs.as_ref(),
-        handshake_budget: &mut state.handshake_budget,
+        tls_handshake_budget: &mut state.tls_handshake_budget,
         now_ms: state.now_ms,
         now_us: state.now_us,
         quiesced: state.quiesced,
     };
     let result = wk_lifecycle::catch_panic(|| f(conn, &mut cx));
     if slot.out.is_empty() {
-        state.pool.put(std::mem::take(&mut slot.out));
+        state.buffer_pool.put(std::mem::take(&mut slot.out));
     }
     if slot.conn.awaits_resume && !was_blocked {
         state.blocked_conns.push(SlotKey { slot: slot.conn.location.slot, generation: slot.generation });

@@ -15,7 +15,7 @@ use rustix::io::FdFlags;
 use wk_proto::gateway::v1 as pb;
 use wk_types::ConnId;
 
-use super::conn::{CloseRequest, Conn, Registration, Stage};
+use super::conn::{CloseRequest, Conn, HubRegistration, Stage};
 use super::event_loop::Reactor;
 use super::slot::{CloseState, GENERATION_MASK, IoOp, ReceiveState, Slot, SlotKey};
 use super::{Reactors, peer_addr};
@@ -104,7 +104,7 @@ impl Reactors {
 /// Connections from the previous program, grouped by their new reactor. Their sockets are not attached yet.
 #[derive(Debug)]
 pub struct ConnsHandover {
-    reactors: Vec<Vec<DetachedConn>>,
+    by_reactor: Vec<Vec<DetachedConn>>,
     conn_ids_issued: u64,
 }
 
@@ -127,11 +127,12 @@ pub struct RestoredConns {
 }
 
 impl ConnsHandover {
-    /// Parses the state from [`Reactors::freeze`], and distributes the connections over `reactors` reactors. `None`:
-    /// the state is invalid.
+    /// Parses the state from [`Reactors::freeze`], and distributes the connections over `reactor_count` reactors.
+    /// `None`: the state is invalid.
     #[must_use]
-    pub fn unpack(clients: Vec<pb::ClientState>, conn_ids_issued: u64, reactors: usize) -> Option<Self> {
-        let mut by_reactor: Vec<Vec<DetachedConn>> = std::iter::repeat_with(Vec::new).take(reactors.max(1)).collect();
+    pub fn unpack(clients: Vec<pb::ClientState>, conn_ids_issued: u64, reactor_count: usize) -> Option<Self> {
+        let mut by_reactor: Vec<Vec<DetachedConn>> =
+            std::iter::repeat_with(Vec::new).take(reactor_count.max(1)).collect();
         let count = by_reactor.len();
         for state in clients {
             let reactor = crate::router::reactor_for_conn(ConnId(state.conn), count);
@@ -139,30 +140,30 @@ impl ConnsHandover {
             let (slot, reactor) = (u32::try_from(clients.len()).ok()?, u16::try_from(reactor).ok()?);
             clients.push(DetachedConn::unpack(state, slot, reactor)?);
         }
-        Some(Self { reactors: by_reactor, conn_ids_issued })
+        Some(Self { by_reactor, conn_ids_issued })
     }
 
     /// Location of each connection in this program.
     pub fn locations(&self) -> ConnLocations {
-        self.reactors.iter().flatten().map(|detached| (detached.conn.location.conn, detached.conn.location)).collect()
+        self.by_reactor.iter().flatten().map(|detached| (detached.conn.location.conn, detached.conn.location)).collect()
     }
 
     /// Returns the descriptor numbers of all sockets.
     pub fn socket_fds(&self) -> impl Iterator<Item = i32> {
-        self.reactors.iter().flatten().map(|detached| detached.fd)
+        self.by_reactor.iter().flatten().map(|detached| detached.fd)
     }
 
     /// Attaches the sockets. `take_socket` returns the socket for a descriptor number. Returns one value for each
     /// reactor, to be sent in [`Command::Restore`].
     pub fn attach_sockets(self, mut take_socket: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<RestoredConns> {
         let conn_ids_issued = self.conn_ids_issued;
-        let slots = |clients: Vec<DetachedConn>| {
+        let into_slots = |clients: Vec<DetachedConn>| {
             clients
                 .into_iter()
                 .filter_map(|detached| take_socket(detached.fd).map(|socket| detached.into_slot(socket)))
                 .collect()
         };
-        self.reactors.into_iter().map(slots).map(|slots| RestoredConns { slots, conn_ids_issued }).collect()
+        self.by_reactor.into_iter().map(into_slots).map(|slots| RestoredConns { slots, conn_ids_issued }).collect()
     }
 }
 
@@ -173,7 +174,7 @@ impl DetachedConn {
         let close = state.end.take();
         let is_logged_in = state.client;
         let eof = state.eof;
-        let (mut output, session) = (Vec::from(std::mem::take(&mut state.output)), state.tls.take());
+        let (mut output, tls_state) = (Vec::from(std::mem::take(&mut state.output)), state.tls.take());
         let closing = match close {
             Some(pb::EndState { reason, flush, half_closed }) => {
                 let reason = CloseReason::ALL.get(usize::try_from(reason).ok()?).copied()?;
@@ -184,19 +185,19 @@ impl DetachedConn {
         let mut conn = Conn::unpack(state, location)?;
         // For a TLS connection, `closing` is only a fallback for programs that cannot restore its session. Ignore it if
         // the session was restored.
-        let closing = if conn.restore_tls(session.as_ref(), &mut output) { None } else { closing };
+        let closing = if conn.restore_tls(tls_state.as_ref(), &mut output) { None } else { closing };
         Some(Self { fd, conn, output, closing, is_logged_in, eof })
     }
 
     fn into_slot(self, socket: OwnedFd) -> Slot {
         let Self { fd: _, conn, output, closing, is_logged_in, eof } = self;
         Slot {
-            address: conn.peer.ip(),
+            peer_ip: conn.peer.ip(),
             socket,
             conn,
             generation: 0,
             out: output,
-            receive: ReceiveState::Idle,
+            receive_state: ReceiveState::Idle,
             sending: None,
             closing,
             is_logged_in,
@@ -218,7 +219,7 @@ impl Slot {
             conn,
             generation: _,
             out,
-            receive: _,
+            receive_state: _,
             sending: _,
             closing,
             is_logged_in,
@@ -228,7 +229,7 @@ impl Slot {
             stall_timer_ms: _,
             accounted_output_bytes: _,
             accounted_input_bytes: _,
-            address: _,
+            peer_ip: _,
         } = self;
         let encrypted = conn.tls.as_ref().map(|tls| tls.pending_output()).unwrap_or_default();
         let mut output = [unsent, encrypted, out.as_slice()].concat();
@@ -292,7 +293,7 @@ impl Reactor {
             slot.pack(cancelled_sends.get(&index).and_then(|bytes| bytes.get(offset..)).unwrap_or_default())
         };
         let clients = self.slots.iter().filter(|(_, slot)| slot.needs_handover()).map(pack_slot).collect();
-        let conn_ids_issued = (self.next_conn + 1) * u64::from(self.wiring.reactor_count.max(1));
+        let conn_ids_issued = (self.conns_created + 1) * u64::from(self.params.reactor_count.max(1));
         // The send fails if the main thread has aborted the reexec. Then resume at once.
         if request.state_tx.send(PackedConns { clients, dropped_tls_conns, conn_ids_issued }).is_ok() {
             // The error is ignored: a closed channel also means that the reactor resumes.
@@ -306,8 +307,8 @@ impl Reactor {
     fn cancel_all_io(&mut self) -> io::Result<()> {
         for (_, slot) in &mut self.slots {
             let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-            if slot.receive == ReceiveState::Armed {
-                slot.receive = ReceiveState::Cancelled;
+            if slot.receive_state == ReceiveState::Armed {
+                slot.receive_state = ReceiveState::Cancelled;
                 self.driver.cancel(slot.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
             }
             if slot.sending.is_some() {
@@ -339,12 +340,12 @@ impl Reactor {
     }
 
     /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in
-    /// `is_send_cancelled`.
+    /// `cancelled_sends`.
     fn is_slot_stopped(&self, index: usize) -> bool {
         let is_send_cancelled = || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
-        self.slots
-            .get(index)
-            .is_none_or(|slot| slot.receive == ReceiveState::Idle && (slot.sending.is_none() || is_send_cancelled()))
+        self.slots.get(index).is_none_or(|slot| {
+            slot.receive_state == ReceiveState::Idle && (slot.sending.is_none() || is_send_cancelled())
+        })
     }
 
     /// Resumes after an aborted reexec: repeats the cancelled sends, and restarts the receives.
@@ -367,20 +368,20 @@ impl Reactor {
 
     /// Restores connections from the previous program. This reactor must not have any connections yet.
     pub(super) fn restore_conns(&mut self, restored: RestoredConns) {
-        let reactor_count = u64::from(self.wiring.reactor_count.max(1));
-        self.next_conn = self.next_conn.max(restored.conn_ids_issued.div_ceil(reactor_count));
+        let reactor_count = u64::from(self.params.reactor_count.max(1));
+        self.conns_created = self.conns_created.max(restored.conn_ids_issued.div_ceil(reactor_count));
         for mut slot in restored.slots {
-            self.generation = self.generation.wrapping_add(1) & GENERATION_MASK;
-            slot.generation = self.generation;
-            if self.wiring.address_limiter.has_limit() {
-                slot.address = peer_addr(&slot.socket).ip();
-                self.wiring.address_limiter.force_acquire(slot.address);
+            self.last_generation = self.last_generation.wrapping_add(1) & GENERATION_MASK;
+            slot.generation = self.last_generation;
+            if self.params.address_limiter.has_limit() {
+                slot.peer_ip = peer_addr(&slot.socket).ip();
+                self.params.address_limiter.force_acquire(slot.peer_ip);
             }
             self.deps.metrics.conns.inc();
             match slot.conn.stage {
                 Stage::Ended => {}
                 _ if slot.is_logged_in => self.deps.shared.inc_clients(),
-                _ if slot.conn.registration != Registration::Registered => self.deps.shared.inc_pre_login_conns(),
+                _ if slot.conn.registration != HubRegistration::Registered => self.deps.shared.inc_pre_login_conns(),
                 _ => {}
             }
             let due_ms = slot.conn.due_ms(&self.deps.settings);

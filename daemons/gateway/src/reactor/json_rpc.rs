@@ -13,7 +13,7 @@ impl Conn {
         let mut consumed = 0;
         loop {
             let rest = bytes.get(consumed..).unwrap_or_default();
-            let Some(splitter) = &mut self.splitter else { return Ok(bytes.len()) };
+            let Some(splitter) = &mut self.json_splitter else { return Ok(bytes.len()) };
             match splitter.next(rest) {
                 Ok(Some(text)) => {
                     self.handle_json_text(rest.get(text.start..text.end).unwrap_or_default(), cx)?;

@@ -8,15 +8,15 @@ use wk_types::MessageId;
 /// Creates the message ids for the SENDs of a reactor.
 #[derive(Debug)]
 pub(super) struct MessageIds {
-    supply: IdAllocator,
+    allocator: IdAllocator,
     /// Id for the next SEND. [`MessageIds::is_exhausted`] reserves it, so that the following [`MessageIds::take`]
     /// cannot fail.
     reserved: Cell<Option<MessageId>>,
 }
 
 impl MessageIds {
-    pub(super) fn new(supply: IdAllocator) -> Self {
-        Self { supply, reserved: Cell::new(None) }
+    pub(super) fn new(allocator: IdAllocator) -> Self {
+        Self { allocator, reserved: Cell::new(None) }
     }
 
     /// Call at the start of each round of the reactor. Discards a reserved id, because the time in it is outdated.
@@ -27,12 +27,12 @@ impl MessageIds {
     /// True when no id is available, so SENDs have to wait. [`crate::messages::Command::Resume`] follows when ids are
     /// available again.
     pub(super) fn is_exhausted(&self) -> bool {
-        let reserved = self.reserved.get().or_else(|| self.supply.generate());
+        let reserved = self.reserved.get().or_else(|| self.allocator.generate());
         self.reserved.set(reserved);
         reserved.is_none()
     }
 
     pub(super) fn take(&mut self) -> Option<MessageId> {
-        self.reserved.take().or_else(|| self.supply.generate())
+        self.reserved.take().or_else(|| self.allocator.generate())
     }
 }

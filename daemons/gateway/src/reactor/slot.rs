@@ -37,7 +37,7 @@ pub(super) struct Slot {
     pub(super) generation: u32,
     /// Output that waits for the next send.
     pub(super) out: Vec<u8>,
-    pub(super) receive: ReceiveState,
+    pub(super) receive_state: ReceiveState,
     /// Send in flight.
     pub(super) sending: Option<SendProgress>,
     pub(super) closing: Option<CloseState>,
@@ -56,7 +56,7 @@ pub(super) struct Slot {
     /// Input memory that this slot has currently added to the total of the process. Unit: bytes.
     pub(super) accounted_input_bytes: u32,
     /// Address for the limit of connections per address.
-    pub(super) address: IpAddr,
+    pub(super) peer_ip: IpAddr,
 }
 
 /// Send in flight.
@@ -136,7 +136,7 @@ impl Slot {
     /// True when the socket may be closed: no request is in flight, and the hub needs no more events from this
     /// connection.
     pub(super) fn can_close(&self) -> bool {
-        self.receive == ReceiveState::Idle && self.sending.is_none() && !self.conn.is_registered()
+        self.receive_state == ReceiveState::Idle && self.sending.is_none() && !self.conn.is_registered()
     }
 }
 

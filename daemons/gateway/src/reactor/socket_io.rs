@@ -7,12 +7,12 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use super::conn::CloseRequest;
-use super::event_loop::{Reactor, request_close, run_guarded};
+use super::event_loop::{Reactor, request_close, run_catching_panics};
 use super::slot::{CloseState, IoOp, ReceiveState, SendOutcome, SendProgress, Slot, SlotKey};
-use super::sys::Completion;
+use super::uring::Completion;
 use crate::limits::{
-    HANDSHAKES_PER_ROUND, INPUT_EVICT_THRESHOLD_BYTES, INPUT_TOTAL_BYTES_MAX, OUTPUT_EVICT_GRACE_MS,
-    OUTPUT_EVICT_RETRY_MS, OUTPUT_EVICT_THRESHOLD_BYTES,
+    INPUT_EVICT_THRESHOLD_BYTES, INPUT_TOTAL_BYTES_MAX, OUTPUT_EVICT_GRACE_MS, OUTPUT_EVICT_RETRY_MS,
+    OUTPUT_EVICT_THRESHOLD_BYTES, TLS_HANDSHAKES_PER_ROUND,
 };
 use crate::messages::CloseReason;
 
@@ -21,7 +21,7 @@ impl Reactor {
         let index = key.slot as usize;
         let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) else { return };
         if !completion.more {
-            slot.receive = ReceiveState::Idle;
+            slot.receive_state = ReceiveState::Idle;
         }
         let is_closing = slot.closing.is_some();
         match usize::try_from(completion.result) {
@@ -31,7 +31,7 @@ impl Reactor {
                 let bytes = completion.buffer.map_or(&[][..], |buffer| self.driver.received_bytes(buffer, len));
                 if !is_closing {
                     let (state, deps) = (&mut self.state, &self.deps);
-                    run_guarded(slot, state, deps, |conn, cx| conn.on_bytes(bytes, cx));
+                    run_catching_panics(slot, state, deps, |conn, cx| conn.on_bytes(bytes, cx));
                 }
             }
             Err(_) => match -completion.result {
@@ -47,15 +47,15 @@ impl Reactor {
         let index = key.slot as usize;
         let bytes = self.driver.take_send_buffer(index);
         let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) else {
-            return self.state.pool.put(bytes);
+            return self.state.buffer_pool.put(bytes);
         };
-        let Some(sending) = slot.sending.take() else { return self.state.pool.put(bytes) };
+        let Some(sending) = slot.sending.take() else { return self.state.buffer_pool.put(bytes) };
         let outcome = sending.on_result(result, self.state.now_ms);
         if let SendOutcome::Done | SendOutcome::Partial(_) = outcome {
             self.deps.metrics.bytes_out.inc_by(u64::try_from(result).unwrap_or(0));
         }
         match outcome {
-            SendOutcome::Partial(rest) if slot.closing.is_none_or(|e| !e.cancelled) => {
+            SendOutcome::Partial(rest) if slot.closing.is_none_or(|closing| !closing.cancelled) => {
                 if let Some(cancelled_sends) = &mut self.cancelled_sends {
                     slot.sending = Some(rest);
                     cancelled_sends.insert(index, bytes);
@@ -66,9 +66,9 @@ impl Reactor {
                     Err(_) => request_close(slot, CloseRequest::immediate(CloseReason::PeerClosed)),
                 }
             }
-            SendOutcome::Done | SendOutcome::Partial(_) => self.state.pool.put(bytes),
+            SendOutcome::Done | SendOutcome::Partial(_) => self.state.buffer_pool.put(bytes),
             SendOutcome::Failed => {
-                self.state.pool.put(bytes);
+                self.state.buffer_pool.put(bytes);
                 request_close(slot, CloseRequest::immediate(CloseReason::PeerClosed));
             }
         }
@@ -77,8 +77,8 @@ impl Reactor {
 
     /// Continues the TLS handshakes that were postponed in earlier rounds. They have priority over new handshakes.
     pub(super) fn run_deferred_handshakes(&mut self) {
-        self.state.handshake_budget = HANDSHAKES_PER_ROUND;
-        for _ in 0..HANDSHAKES_PER_ROUND {
+        self.state.tls_handshake_budget = TLS_HANDSHAKES_PER_ROUND;
+        for _ in 0..TLS_HANDSHAKES_PER_ROUND {
             let Some(key) = self.state.deferred_handshakes.pop_front() else { return };
             let index = key.slot as usize;
             if self.slots.get(index).is_some_and(|slot| slot.generation == key.generation) {
@@ -137,13 +137,13 @@ impl Reactor {
         }
         let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
         if slot.can_close() {
-            self.remove(index);
+            self.remove_slot(index);
             return Ok(());
         }
         if !closing.cancelled {
             let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-            let receive_target = (slot.receive == ReceiveState::Armed).then_some(IoOp::Receive(key));
-            for io_op in receive_target.into_iter().chain(slot.sending.map(|_| IoOp::Send(key))) {
+            let receive_op = (slot.receive_state == ReceiveState::Armed).then_some(IoOp::Receive(key));
+            for io_op in receive_op.into_iter().chain(slot.sending.map(|_| IoOp::Send(key))) {
                 self.driver.cancel(slot.socket.as_fd(), io_op.token(), IoOp::Cancel.token())?;
             }
             slot.closing = Some(CloseState { cancelled: true, ..closing });
@@ -156,21 +156,21 @@ impl Reactor {
         let Some(slot) = self.slots.get_mut(index) else { return };
         let (settings, budget) = (&self.deps.settings, &self.deps.shared.output_budget);
         // If the connection is closed without a flush, its memory is freed in this round, so do not count it.
-        let reserved =
+        let allocated =
             if slot.closing.is_some_and(|closing| !closing.request.flush) { 0 } else { slot.output_capacity() };
-        if reserved > slot.accounted_output_bytes {
-            budget.add(reserved - slot.accounted_output_bytes);
+        if allocated > slot.accounted_output_bytes {
+            budget.add(allocated - slot.accounted_output_bytes);
         } else {
-            budget.sub(slot.accounted_output_bytes - reserved);
+            budget.sub(slot.accounted_output_bytes - allocated);
         }
-        slot.accounted_output_bytes = reserved;
-        let output_budget = slot.unsent_bytes();
+        slot.accounted_output_bytes = allocated;
+        let unsent_bytes = slot.unsent_bytes();
         if slot.closing.is_some() {
             return;
         }
-        if output_budget > settings.output_bytes_max {
+        if unsent_bytes > settings.output_bytes_max {
             self.close_conn(index, CloseRequest::immediate(CloseReason::OutputFull));
-        } else if output_budget > OUTPUT_EVICT_THRESHOLD_BYTES && budget.get() > settings.output_total_bytes_max {
+        } else if unsent_bytes > OUTPUT_EVICT_THRESHOLD_BYTES && budget.used_bytes() > settings.output_total_bytes_max {
             self.evict_slow_readers(index);
         }
     }
@@ -181,7 +181,7 @@ impl Reactor {
     fn evict_slow_readers(&mut self, index: usize) {
         let (now_ms, max) = (self.state.now_ms, self.deps.settings.output_total_bytes_max);
         let shared = Arc::clone(&self.deps.shared);
-        let over_hard_limit = || shared.output_budget.get() > max.saturating_mul(2);
+        let over_hard_limit = || shared.output_budget.used_bytes() > max.saturating_mul(2);
         if now_ms < self.next_evict_scan_ms && !over_hard_limit() {
             return;
         }
@@ -193,11 +193,11 @@ impl Reactor {
         if candidates.is_empty() {
             self.next_evict_scan_ms = now_ms + OUTPUT_EVICT_RETRY_MS;
         }
-        for candidates in candidates {
-            if shared.output_budget.get() <= max {
+        for candidate in candidates {
+            if shared.output_budget.used_bytes() <= max {
                 return;
             }
-            self.evict(candidates, CloseReason::OutputBudget);
+            self.evict(candidate, CloseReason::OutputBudget);
         }
         if over_hard_limit() {
             self.evict(index, CloseReason::OutputBudget);
@@ -218,17 +218,20 @@ impl Reactor {
             return budget.sub(accounted - buffered);
         }
         budget.add(buffered - accounted);
-        if slot.closing.is_some() || buffered <= INPUT_EVICT_THRESHOLD_BYTES || budget.get() <= INPUT_TOTAL_BYTES_MAX {
+        if slot.closing.is_some()
+            || buffered <= INPUT_EVICT_THRESHOLD_BYTES
+            || budget.used_bytes() <= INPUT_TOTAL_BYTES_MAX
+        {
             return;
         }
         let candidates = self.slots_by_idle_time(|slot| {
             (slot.conn.buffered_input_bytes() > INPUT_EVICT_THRESHOLD_BYTES).then_some(slot.conn.last_active_ms)
         });
-        for candidates in candidates {
-            if self.deps.shared.input_budget.get() <= INPUT_TOTAL_BYTES_MAX {
+        for candidate in candidates {
+            if self.deps.shared.input_budget.used_bytes() <= INPUT_TOTAL_BYTES_MAX {
                 return;
             }
-            self.evict(candidates, CloseReason::InputBudget);
+            self.evict(candidate, CloseReason::InputBudget);
         }
     }
 
@@ -255,7 +258,7 @@ impl Reactor {
             return Ok(());
         }
         let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-        let Some(bytes) = slot.take_output(&mut self.state.pool) else {
+        let Some(bytes) = slot.take_output(&mut self.state.buffer_pool) else {
             self.close_conn(index, CloseRequest::immediate(CloseReason::TlsError));
             return Ok(());
         };
@@ -293,15 +296,15 @@ impl Reactor {
     fn adjust_receive(&mut self, index: usize, key: SlotKey) -> io::Result<()> {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| !slot.eof) else { return Ok(()) };
         let token = IoOp::Receive(key).token();
-        match (slot.receive, slot.conn.wants_read(&self.deps.settings)) {
+        match (slot.receive_state, slot.conn.wants_read(&self.deps.settings)) {
             (ReceiveState::Idle, true) => {
                 self.driver.receive(slot.socket.as_fd(), token)?;
-                slot.receive = ReceiveState::Armed;
+                slot.receive_state = ReceiveState::Armed;
             }
             (ReceiveState::Armed, false) => {
                 self.deps.metrics.reads_paused.inc();
                 self.driver.cancel(slot.socket.as_fd(), token, IoOp::Cancel.token())?;
-                slot.receive = ReceiveState::Cancelled;
+                slot.receive_state = ReceiveState::Cancelled;
             }
             _ => {}
         }
@@ -309,14 +312,14 @@ impl Reactor {
     }
 
     /// Closes the socket and drops the connection, after its last request has completed.
-    fn remove(&mut self, index: usize) {
+    fn remove_slot(&mut self, index: usize) {
         let slot = self.slots.remove(index);
         debug_assert!(slot.can_close(), "a socket with requests under way stays open");
         self.deps.shared.output_budget.sub(slot.accounted_output_bytes);
         self.deps.shared.input_budget.sub(usize::try_from(slot.accounted_input_bytes).unwrap_or(0));
-        self.wiring.address_limiter.release(slot.address);
-        self.state.pool.put(slot.out);
-        let reason = slot.closing.map_or(CloseReason::PeerClosed, |e| e.request.reason);
+        self.params.address_limiter.release(slot.peer_ip);
+        self.state.buffer_pool.put(slot.out);
+        let reason = slot.closing.map_or(CloseReason::PeerClosed, |closing| closing.request.reason);
         self.deps.metrics.closed.at(reason.index()).inc();
         self.deps.metrics.conns.dec();
         debug_assert!(!slot.conn.is_registered(), "its end was told when it began");

@@ -9,7 +9,7 @@ use wk_wire::{Setting, Sub, SubAction, Suback, ids};
 use super::conn::{Conn, ConnContext};
 use crate::limits::PENDING_SUBS_MAX;
 use crate::messages::{Event, SubEvent};
-use crate::responses::suback;
+use crate::responses::append_suback;
 
 impl Conn {
     /// Passes a SUB of a data channel to the hub, which sends it to the push worker. Refuses SUBs of other channel
@@ -27,7 +27,7 @@ impl Conn {
             }
         };
         let mut frame = Vec::new();
-        suback(&mut frame, self.json, self.version, self.dialect, id.as_ref(), &Suback::to(sub, reason));
+        append_suback(&mut frame, self.json, self.version, self.dialect, id.as_ref(), &Suback::to(sub, reason));
         self.write_frame(&frame, cx);
     }
 

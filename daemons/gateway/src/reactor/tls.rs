@@ -22,7 +22,7 @@ use crate::messages::{CloseReason, HandshakeGuard, Transport};
 mod handover;
 
 /// Type of the first record that a client sends.
-const HANDSHAKE: u8 = 22;
+const RECORD_TYPE_HANDSHAKE: u8 = 22;
 /// Upper bound for the bytes that a record adds to its content. Unit: bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
@@ -52,16 +52,16 @@ impl TlsConfigs {
 pub(super) fn has_first_record(input: &[u8]) -> bool {
     match *input {
         [] => false,
-        [HANDSHAKE, _, _, high, low, ref rest @ ..] => {
+        [RECORD_TYPE_HANDSHAKE, _, _, high, low, ref rest @ ..] => {
             rest.len() >= usize::from(u16::from_be_bytes([high, low])).min(RECORD_BYTES_MAX)
         }
-        [kind, ..] => kind != HANDSHAKE,
+        [kind, ..] => kind != RECORD_TYPE_HANDSHAKE,
     }
 }
 
 /// TLS state of one connection.
 pub(super) struct Tls {
-    session: Session,
+    session: TlsSession,
     /// Incomplete record or handshake message.
     input: Vec<u8>,
     /// Encrypted bytes for the next send.
@@ -69,13 +69,13 @@ pub(super) struct Tls {
     /// The handshake is done.
     pub(super) established: bool,
     /// Set while the handshake is in progress.
-    pub(super) handshake: Option<HandshakeGuard>,
+    pub(super) handshake_guard: Option<HandshakeGuard>,
     /// The `close_notify` alert still has to be sent.
     close_pending: bool,
 }
 
 /// Implementation that encrypts and decrypts.
-enum Session {
+enum TlsSession {
     Rustls(Box<UnbufferedServerConnection>),
     Detached(Box<RecordLayer>),
 }
@@ -100,13 +100,13 @@ impl Tls {
         let session = config
             .and_then(|config| UnbufferedServerConnection::new(Arc::clone(config)).ok())
             .ok_or(CloseRequest::TLS)?;
-        let session = Session::Rustls(Box::new(session));
+        let session = TlsSession::Rustls(Box::new(session));
         Ok(Self {
             session,
             input: Vec::new(),
             output: Vec::new(),
             established: false,
-            handshake: Some(handshake),
+            handshake_guard: Some(handshake),
             close_pending: false,
         })
     }
@@ -117,8 +117,7 @@ impl Tls {
         if self.input.len() > TLS_INPUT_BYTES_MAX { Err(CloseRequest::TLS) } else { Ok(()) }
     }
 
-    /// Decrypts received bytes, and passes the plaintext of each record to `on_plaintext`. `scratch` is a scratch
-    /// buffer.
+    /// Decrypts received bytes, and passes the plaintext of each record to `on_plaintext`.
     pub(super) fn receive(
         &mut self,
         bytes: &[u8],
@@ -146,7 +145,7 @@ impl Tls {
     /// Requests a `close_notify` alert after the last output. Returns false if the handshake is not finished, because
     /// the alert cannot be sent then.
     pub(super) fn request_close_notify(&mut self) -> bool {
-        (self.close_pending, self.handshake) = (self.established, None);
+        (self.close_pending, self.handshake_guard) = (self.established, None);
         self.established
     }
 
@@ -155,9 +154,9 @@ impl Tls {
     pub(super) fn encrypt(&mut self, output: &[u8]) -> Option<Vec<u8>> {
         let close_pending = std::mem::take(&mut self.close_pending);
         if close_pending || !output.is_empty() {
-            let space = output.len() + (output.len() / RECORD_BYTES_MAX + 1) * RECORD_OVERHEAD_BYTES;
-            if let Session::Detached(record_layer) = &mut self.session {
-                self.output.reserve(space);
+            let size_hint = output.len() + (output.len() / RECORD_BYTES_MAX + 1) * RECORD_OVERHEAD_BYTES;
+            if let TlsSession::Detached(record_layer) = &mut self.session {
+                self.output.reserve(size_hint);
                 let encrypted = record_layer.encrypt(output, &mut self.output)
                     && (!close_pending || record_layer.write_close_notify(&mut self.output));
                 return encrypted.then(|| std::mem::take(&mut self.output));
@@ -169,9 +168,9 @@ impl Tls {
                 &mut input,
                 |_| Ok(()),
                 |traffic, out| {
-                    encrypted = append_with(out, space, |space| Ok(traffic.encrypt(output, space)?))
+                    encrypted = append_with(out, size_hint, |buf| Ok(traffic.encrypt(output, buf)?))
                         && (!close_pending
-                            || append_with(out, RECORD_OVERHEAD_BYTES, |space| Ok(traffic.queue_close_notify(space)?)));
+                            || append_with(out, RECORD_OVERHEAD_BYTES, |buf| Ok(traffic.queue_close_notify(buf)?)));
                     encrypted
                 },
             );
@@ -195,8 +194,10 @@ impl Tls {
         let mut consumed = 0;
         loop {
             let session = match &mut self.session {
-                Session::Rustls(session) => session,
-                Session::Detached(record_layer) => return record_layer.decrypt(input, &mut self.output, on_plaintext),
+                TlsSession::Rustls(session) => session,
+                TlsSession::Detached(record_layer) => {
+                    return record_layer.decrypt(input, &mut self.output, on_plaintext);
+                }
             };
             let UnbufferedStatus { discard, state } =
                 session.process_tls_records(input.get_mut(consumed..).unwrap_or_default());
@@ -240,7 +241,7 @@ impl Tls {
 
     /// After an error, appends the alert that tells the client why the session ends.
     fn write_alert(&mut self, input: &mut [u8]) {
-        let Session::Rustls(session) = &mut self.session else { return };
+        let TlsSession::Rustls(session) = &mut self.session else { return };
         if let Ok(ConnectionState::EncodeTlsData(mut data)) = session.process_tls_records(input).state {
             append_with(&mut self.output, RECORD_OVERHEAD_BYTES, |buf| Ok(data.encode(buf)?));
         }

@@ -26,14 +26,14 @@ const EXPLICIT_NONCE_BYTES: usize = 8;
 const GCM_RECORDS_MAX: u64 = 1 << 24;
 
 /// Types of records. Source: RFC 8446 §5.1.
-const ALERT: u8 = 21;
-const HANDSHAKE: u8 = 22;
-const DATA: u8 = 23;
+const RECORD_TYPE_ALERT: u8 = 21;
+const RECORD_TYPE_HANDSHAKE: u8 = 22;
+const RECORD_TYPE_DATA: u8 = 23;
 
 /// Alerts: level and description. Source: RFC 8446 §6.
 const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 const UNEXPECTED_MESSAGE: [u8; 2] = [2, 10];
-const BAD_RECORD: [u8; 2] = [2, 20];
+const BAD_RECORD_MAC: [u8; 2] = [2, 20];
 
 /// Keys and record counters of a session, for both directions.
 #[derive(Clone)]
@@ -120,43 +120,45 @@ impl RecordLayer {
             let (kind, len, rest) = match input.get_mut(consumed..).unwrap_or_default() {
                 [kind, 3, 3, high, low, rest @ ..] => (*kind, usize::from(u16::from_be_bytes([*high, *low])), rest),
                 header if header.len() < HEADER_BYTES => return (consumed, Ok(())),
-                _ => break BAD_RECORD,
+                _ => break BAD_RECORD_MAC,
             };
             if len > RECORD_BYTES_MAX + OVERHEAD_BYTES_MAX {
-                break BAD_RECORD;
+                break BAD_RECORD_MAC;
             }
             let Some(body) = rest.get_mut(..len) else { return (consumed, Ok(())) };
             consumed += HEADER_BYTES + len;
             match self.rx_keys.decrypt(kind, body) {
-                Some((ALERT, [_, 0])) => return (consumed, Err(CloseRequest::after_flush(CloseReason::PeerClosed))),
+                Some((RECORD_TYPE_ALERT, [_, 0])) => {
+                    return (consumed, Err(CloseRequest::after_flush(CloseReason::PeerClosed)));
+                }
                 // Ignore empty records and warning alerts.
-                Some((DATA, []) | (ALERT, [1, _])) => {}
-                Some((DATA, plaintext)) => {
+                Some((RECORD_TYPE_DATA, []) | (RECORD_TYPE_ALERT, [1, _])) => {}
+                Some((RECORD_TYPE_DATA, plaintext)) => {
                     if let Err(close_request) = on_plaintext(plaintext) {
                         return (consumed, Err(close_request));
                     }
                 }
-                Some((ALERT, _)) => return (consumed, Err(CloseRequest::TLS)),
+                Some((RECORD_TYPE_ALERT, _)) => return (consumed, Err(CloseRequest::TLS)),
                 // The client wants to change keys, which is not supported. Close the session, so that the client
                 // reconnects.
-                Some((HANDSHAKE, _)) => break CLOSE_NOTIFY,
+                Some((RECORD_TYPE_HANDSHAKE, _)) => break CLOSE_NOTIFY,
                 Some(_) => break UNEXPECTED_MESSAGE,
-                None => break BAD_RECORD,
+                None => break BAD_RECORD_MAC,
             }
         };
-        self.tx_keys.encrypt(ALERT, &alert, output);
+        self.tx_keys.encrypt(RECORD_TYPE_ALERT, &alert, output);
         (consumed, Err(CloseRequest::TLS))
     }
 
     /// Encrypts `plaintext` and appends it to `output`, in as many records as it needs. Returns false when the key has
     /// reached its limit.
     pub(super) fn encrypt(&mut self, plaintext: &[u8], output: &mut Vec<u8>) -> bool {
-        plaintext.chunks(RECORD_BYTES_MAX).all(|chunk| self.tx_keys.encrypt(DATA, chunk, output).is_some())
+        plaintext.chunks(RECORD_BYTES_MAX).all(|chunk| self.tx_keys.encrypt(RECORD_TYPE_DATA, chunk, output).is_some())
     }
 
     /// Appends a `close_notify` alert to `output`. Returns false when the key has reached its limit.
     pub(super) fn write_close_notify(&mut self, output: &mut Vec<u8>) -> bool {
-        self.tx_keys.encrypt(ALERT, &CLOSE_NOTIFY, output).is_some()
+        self.tx_keys.encrypt(RECORD_TYPE_ALERT, &CLOSE_NOTIFY, output).is_some()
     }
 }
 
@@ -205,7 +207,7 @@ impl DirectionKeys {
         let (nonce, explicit_len) = (self.nonce(), self.explicit_nonce_len());
         let len = explicit_len + plaintext.len() + usize::from(self.tls13) + TAG_BYTES;
         // In TLS 1.3 the header always says "data". The real type follows the content, and is encrypted with it.
-        let (outer_kind, aad_len) = if self.tls13 { (DATA, len) } else { (kind, plaintext.len()) };
+        let (outer_kind, aad_len) = if self.tls13 { (RECORD_TYPE_DATA, len) } else { (kind, plaintext.len()) };
         let (aad, aad_start) = self.aad(outer_kind, aad_len)?;
         out.extend_from_slice(&[outer_kind, 3, 3]);
         out.extend_from_slice(&u16::try_from(len).ok()?.to_be_bytes());
@@ -278,9 +280,9 @@ mod tests {
                 ..pb::TlsState::default()
             };
             assert!(!format!("{state:?}").contains("kk"), "keys are in no log");
-            let (mut records, mut output) = (RecordLayer::unpack(&state).unwrap(), Vec::new());
-            assert!(records.encrypt(b"the last one", &mut output));
-            assert_eq!(records.write_close_notify(&mut output), !has_limit, "{cipher:?}");
+            let (mut record_layer, mut output) = (RecordLayer::unpack(&state).unwrap(), Vec::new());
+            assert!(record_layer.encrypt(b"the last one", &mut output));
+            assert_eq!(record_layer.write_close_notify(&mut output), !has_limit, "{cipher:?}");
         }
     }
 }

@@ -16,7 +16,7 @@ const HEADER_BYTES_MAX: usize = 14;
 
 /// Result of one call of [`Decoder::next`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Piece {
+pub enum WsEvent {
     /// All input was consumed, and more is needed.
     NeedMore,
     /// The output buffer has the next unmasked payload bytes of a data message.
@@ -75,7 +75,7 @@ pub struct Decoder {
     in_message: bool,
     /// Total payload size of the current message's frames so far.
     message_bytes: u64,
-    control: Vec<u8>,
+    control_payload: Vec<u8>,
 }
 
 impl Decoder {
@@ -83,54 +83,54 @@ impl Decoder {
     ///
     /// # Errors
     /// [`WsError`]; the decoder must not be used any more.
-    pub fn next(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<Piece, WsError> {
+    pub fn next(&mut self, input: &mut &[u8], out: &mut Vec<u8>) -> Result<WsEvent, WsError> {
         out.clear();
         loop {
             let frame = match self.frame.take() {
                 Some(frame) => frame,
-                None => match self.header(input)? {
+                None => match self.read_header(input)? {
                     Some(frame) => frame,
-                    None => return Ok(Piece::NeedMore),
+                    None => return Ok(WsEvent::NeedMore),
                 },
             };
-            if let Some(piece) = self.read_payload(frame, input, out) {
-                return Ok(piece);
+            if let Some(event) = self.read_payload(frame, input, out) {
+                return Ok(event);
             }
         }
     }
 
     /// Consumes payload bytes of a frame. Returns `None` at the end of a fragment that is not the last one of its
     /// message.
-    fn read_payload(&mut self, mut frame: Frame, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Piece> {
+    fn read_payload(&mut self, mut frame: Frame, input: &mut &[u8], out: &mut Vec<u8>) -> Option<WsEvent> {
         let len = usize::try_from(frame.remaining).unwrap_or(usize::MAX).min(input.len());
         let (payload, remaining) = input.split_at(len);
         *input = remaining;
         let is_control = frame.opcode >= 8;
-        unmask(payload, frame.mask, frame.consumed, if is_control { &mut self.control } else { &mut *out });
+        unmask(payload, frame.mask, frame.consumed, if is_control { &mut self.control_payload } else { &mut *out });
         frame.consumed += len as u64;
         frame.remaining -= len as u64;
         if frame.remaining > 0 {
             self.frame = Some(frame);
-            return Some(if is_control || len == 0 { Piece::NeedMore } else { Piece::Data });
+            return Some(if is_control || len == 0 { WsEvent::NeedMore } else { WsEvent::Data });
         }
         if is_control {
-            *out = std::mem::take(&mut self.control);
+            *out = std::mem::take(&mut self.control_payload);
             return Some(match frame.opcode {
-                8 => Piece::Close,
-                9 => Piece::Ping,
-                _ => Piece::Pong,
+                8 => WsEvent::Close,
+                9 => WsEvent::Ping,
+                _ => WsEvent::Pong,
             });
         }
         if len > 0 {
             // Return the data now. The next call reports the end of the frame, without consuming input.
             self.frame = Some(frame);
-            return Some(Piece::Data);
+            return Some(WsEvent::Data);
         }
         if !frame.fin {
             return None;
         }
         self.in_message = false;
-        Some(Piece::MessageEnd)
+        Some(WsEvent::MessageEnd)
     }
 
     /// True when no frame or message is incomplete.
@@ -140,7 +140,7 @@ impl Decoder {
 
     /// Serializes the decoder for the program that replaces this one in the same process.
     pub fn pack(&self) -> pb::WebSocketState {
-        let Self { header, header_len, frame, in_message, message_bytes, control } = self;
+        let Self { header, header_len, frame, in_message, message_bytes, control_payload } = self;
         let frame = frame.map(|Frame { fin, opcode, mask, consumed, remaining }| pb::WebSocketFrame {
             fin,
             opcode: opcode.into(),
@@ -153,7 +153,7 @@ impl Decoder {
             frame,
             in_message: *in_message,
             message_bytes: *message_bytes,
-            control: control.clone().into(),
+            control: control_payload.clone().into(),
         }
     }
 
@@ -168,11 +168,18 @@ impl Decoder {
             }
             None => None,
         };
-        Some(Self { header, header_len: bytes.len(), frame, in_message, message_bytes, control: control.into() })
+        Some(Self {
+            header,
+            header_len: bytes.len(),
+            frame,
+            in_message,
+            message_bytes,
+            control_payload: control.into(),
+        })
     }
 
     /// Reads a frame header. Returns `None` if the input ends before the header is complete.
-    fn header(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, WsError> {
+    fn read_header(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, WsError> {
         loop {
             let required = required_header_len(self.header.get(..self.header_len).unwrap_or_default())?;
             if self.header_len == required {

@@ -56,7 +56,7 @@ pub fn parse(bytes: &[u8], trust_headers: bool) -> Upgrade {
             Sec-WebSocket-Accept: {accept}\r\n\r\n"
     )
     .into_bytes();
-    let forwarded = if trust_headers { forwarded(request.headers) } else { None };
+    let forwarded = if trust_headers { forwarded_client_addr(request.headers) } else { None };
     Upgrade::Accept { consumed, response, forwarded }
 }
 
@@ -78,7 +78,7 @@ fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool 
 
 /// Returns the client's address. The IP is the first element of `X-Forwarded-For`, or else `X-Real-IP`. The port comes
 /// from `X-Real-Port`.
-fn forwarded(headers: &[httparse::Header<'_>]) -> Option<SocketAddr> {
+fn forwarded_client_addr(headers: &[httparse::Header<'_>]) -> Option<SocketAddr> {
     let forwarded_for = header(headers, "X-Forwarded-For").and_then(|v| v.split(',').next());
     let ip: IpAddr = forwarded_for.or_else(|| header(headers, "X-Real-IP"))?.trim().parse().ok()?;
     let port = header(headers, "X-Real-Port").and_then(|v| v.parse().ok()).unwrap_or(0);

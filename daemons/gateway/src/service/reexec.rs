@@ -13,7 +13,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 use wk_base::clock::monotonic_us;
 use wk_lifecycle::{Context, Exit, Failure, OrExit, ReexecCommand, ReexecStep};
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_link::{Peer, sender};
 use wk_proto::gateway::v1 as pb;
 
@@ -21,8 +21,8 @@ use super::{Gateway, ServeState};
 use crate::config::Settings;
 use crate::hubs;
 use crate::limits::{
-    FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, HANDOVER_SESSION_BYTES, REEXEC_HANDSHAKE_TIMEOUT, REEXEC_RETRY_DELAY,
-    REEXEC_TIMEOUT,
+    FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, HANDOVER_SESSION_BYTES, REEXEC_RETRY_DELAY, REEXEC_TIMEOUT,
+    REEXEC_TLS_HANDSHAKE_TIMEOUT,
 };
 use crate::messages::Command;
 use crate::metrics::{Metrics, REEXEC_STEPS};
@@ -33,7 +33,7 @@ use crate::reactor::{self, RestoredConns};
 const STATE_FORMAT: u32 = 1;
 
 /// Formats that this program writes and reads.
-pub(super) fn formats(context: &Context) -> RangeInclusive<u32> {
+pub(super) fn supported_formats(context: &Context) -> RangeInclusive<u32> {
     wk_lifecycle::state_formats(STATE_FORMAT, context.config().mode)
 }
 
@@ -41,7 +41,7 @@ pub(super) fn formats(context: &Context) -> RangeInclusive<u32> {
 pub fn respond_to_trial() -> ExitCode {
     wk_lifecycle::respond_to_trial(STATE_FORMAT, |config| {
         let settings = Settings::from_config(config, 0, 1).or_exit(Exit::BadConfig)?;
-        reactor::probe_driver(settings.reactor).map_err(|err| Failure::new(err.exit(), err))
+        reactor::probe_driver(settings.driver).map_err(|err| Failure::new(err.exit_code(), err))
     })
 }
 
@@ -100,7 +100,7 @@ pub(super) struct ParsedHandover {
 pub(super) fn read_handover(context: &Context) -> Result<Option<pb::Handover>, Failure> {
     let Some(bytes) = context.handover_state().or_exit(Exit::Bug)? else { return Ok(None) };
     context.fail_point(ReexecStep::LoadState)?;
-    decode(&bytes, &formats(context)).map(Some)
+    decode(&bytes, &supported_formats(context)).map(Some)
 }
 
 fn decode(bytes: &[u8], formats: &RangeInclusive<u32>) -> Result<pb::Handover, Failure> {
@@ -118,11 +118,12 @@ impl ParsedHandover {
         state: pb::Handover,
         exec_us: u64,
         context: &Context,
-        reactors: usize,
+        reactor_count: usize,
     ) -> Result<Self, Failure> {
         let links = &context.config().links;
         let window = Window::new(links.batches, links.batch_items);
-        let handover = wk_lifecycle::catch_panic(|| Self::try_unpack(state, exec_us, window, reactors)).ok().flatten();
+        let handover =
+            wk_lifecycle::catch_panic(|| Self::try_unpack(state, exec_us, window, reactor_count)).ok().flatten();
         let handover =
             handover.ok_or_else(|| Failure::new(Exit::Bug, "the state of the previous program cannot be read"))?;
         let mut fds: Vec<i32> = handover.clients.socket_fds().collect();
@@ -133,7 +134,7 @@ impl ParsedHandover {
         }
     }
 
-    fn try_unpack(state: pb::Handover, exec_us: u64, window: Window, reactors: usize) -> Option<Self> {
+    fn try_unpack(state: pb::Handover, exec_us: u64, window: Window, reactor_count: usize) -> Option<Self> {
         let pb::Handover {
             format: _,
             began_us,
@@ -147,9 +148,9 @@ impl ParsedHandover {
             sealed: dropped_tls_conns,
             began_in: _,
         } = state;
-        let clients = reactor::ConnsHandover::unpack(clients, conn_ids_issued, reactors)?;
+        let clients = reactor::ConnsHandover::unpack(clients, conn_ids_issued, reactor_count)?;
         Some(Self {
-            hubs: hubs::HubsHandover::unpack(hub?, &clients.locations(), reactors)?,
+            hubs: hubs::HubsHandover::unpack(hub?, &clients.locations(), reactor_count)?,
             links: LinksHandover {
                 user: sender::SenderHandover::unpack(user?, window)?,
                 push: sender::SenderHandover::unpack(push?, window)?,
@@ -188,19 +189,21 @@ impl Gateway {
     pub(super) async fn reexec(&self, state: &mut ServeState, command: ReexecCommand) -> Result<(), Failure> {
         let deadline = Instant::now() + REEXEC_TIMEOUT;
         let reason = loop {
-            if !state.admitted || state.connect_deadline.is_some() || self.context.drain_deadline().is_some() {
-                command.refuse("it is not serving clients");
+            if !state.accepts_clients || state.connect_deadline.is_some() || self.context.drain_deadline().is_some() {
+                command.fall_back_to_restart("it is not serving clients");
                 return Ok(());
             }
             self.hubs.reports().accept_stopped = 0;
             self.reactors.main.post_one(Command::StopAccept);
             self.tick_until(deadline, || self.hubs.reports().accept_stopped > 0).await?;
-            self.shared.handshakes.set_hold(true);
-            self.tick_until(Instant::now() + REEXEC_HANDSHAKE_TIMEOUT, || self.shared.handshakes.in_progress() == 0)
-                .await?;
+            self.shared.tls_handshakes.set_hold(true);
+            self.tick_until(Instant::now() + REEXEC_TLS_HANDSHAKE_TIMEOUT, || {
+                self.shared.tls_handshakes.in_progress() == 0
+            })
+            .await?;
             self.tick()?;
             let attempt = self.try_exec(&command);
-            self.shared.handshakes.set_hold(false);
+            self.shared.tls_handshakes.set_hold(false);
             self.hubs.broadcast(|| Command::Resume);
             self.reactors.main.post_one(Command::StartAccept);
             let reason = match attempt {
@@ -224,7 +227,7 @@ impl Gateway {
     /// `exec`. `Err` has a temporary reason that prevented the reexec, so the caller can retry. Most such reasons are
     /// checked before any TLS client is disconnected.
     fn try_exec(&self, command: &ReexecCommand) -> Result<io::Error, String> {
-        let (links, server) = self.links.get().zip(self.server.get()).ok_or("it has no links yet")?;
+        let (links, server) = self.links.get().zip(self.link_server.get()).ok_or("it has no links yet")?;
         let pack_links = || links.user.pack().zip(links.push.pack()).ok_or("buckets of workers are moving");
         if self.hubs.reports().accept_stopped == 0 {
             return Err("it did not stop accepting in time".to_owned());
@@ -235,7 +238,7 @@ impl Gateway {
             // Serializing the hubs to measure it would delay clients.
             2 * user.encoded_len() + push.encoded_len() + self.hubs.session_count() * HANDOVER_SESSION_BYTES
         };
-        if self.shared.output_budget.get() + estimated_bytes as u64 > HANDOVER_BYTES_MAX as u64 {
+        if self.shared.output_budget.used_bytes() + estimated_bytes as u64 > HANDOVER_BYTES_MAX as u64 {
             return Err("too much data is in flight".to_owned());
         }
         let began_us = monotonic_us();
@@ -245,7 +248,7 @@ impl Gateway {
         let frozen_us = monotonic_us();
         let (user, push) = pack_links()?;
         let handover = pb::Handover {
-            format: command.format(),
+            format: command.state_format(),
             began_us,
             clients: std::mem::take(&mut frozen.clients),
             hub: Some(self.hubs.pack()),
@@ -253,7 +256,7 @@ impl Gateway {
             push: Some(push),
             inboxes: server.pack(),
             conns_made: frozen.conn_ids_issued,
-            last_message_id: self.ids.last_id(),
+            last_message_id: self.id_allocator.last_id(),
             began_in: Some(self.context.start_term()),
             sealed: u32::try_from(frozen.dropped_tls_conns).unwrap_or(u32::MAX),
         };

@@ -8,7 +8,7 @@ use wk_gateway::messages::{CloseReason, Command, Event, Login};
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{Harness, settings};
 
-on_both! {
+test_with_both_drivers! {
     close_is_reported_while_the_socket_is_open,
     parked_sends_are_forwarded_before_the_close_event,
     parked_sends_of_closed_conn_wait_for_message_ids,

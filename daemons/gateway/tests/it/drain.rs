@@ -8,7 +8,7 @@ use wk_gateway::router::reactor_for_conn;
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{Harness, settings};
 
-on_both! {
+test_with_both_drivers! {
     accepts_only_between_start_accept_and_stop_accept,
     conn_ids_are_unique_across_reactors_and_incarnations,
     quiesce_blocks_only_sends_and_drain_flushes_output,
@@ -95,9 +95,9 @@ fn quiesce_blocks_only_sends_and_drain_flushes_output(driver: Reactor) {
 }
 
 fn client_accepted_before_quiesce_can_log_in(driver: Reactor) {
-    let harness = Harness::with_reactors(Settings { quiesce_silence_ms: 60_000, ..settings(driver) }, 2);
-    let mut tcp_addr = Client::connect(harness.tcp_addr);
-    let mut ws_addr = Client::connect(harness.ws_addr);
+    let harness = Harness::with_reactors(Settings { quiesce_silence_timeout_ms: 60_000, ..settings(driver) }, 2);
+    let mut tcp_client = Client::connect(harness.tcp_addr);
+    let mut ws_client = Client::connect(harness.ws_addr);
     let mut partial = Client::connect(harness.tcp_addr);
     let mut silent = [Client::connect(harness.tcp_addr), Client::connect(harness.ws_addr)];
     let frame = connect_frame("begun");
@@ -109,17 +109,17 @@ fn client_accepted_before_quiesce_can_log_in(driver: Reactor) {
         reactor.post_one(Command::Quiesce);
     }
     harness.wait_for_event(|e| matches!(e, Event::AcceptStopped(_)).then_some(()));
-    tcp_addr.send(&connect_frame("tcp"));
+    tcp_client.send(&connect_frame("tcp"));
     harness.accept_login(&harness.next_login());
-    assert_eq!(tcp_addr.read_frame()[0] >> 4, 2);
+    assert_eq!(tcp_client.read_frame()[0] >> 4, 2);
     partial.send(&frame[5..]);
     harness.accept_login(&harness.next_login());
     assert_eq!(partial.read_frame()[0] >> 4, 2);
-    ws_addr.send(&[UPGRADE_REQUEST, &ws_frame(true, 2, &connect_frame("ws"))].concat());
+    ws_client.send(&[UPGRADE_REQUEST, &ws_frame(true, 2, &connect_frame("ws"))].concat());
     harness.accept_login(&harness.next_login());
-    while !ws_addr.read_bytes(1).ends_with(b"\n") || ws_addr.read_bytes(1) != b"\r" {}
-    ws_addr.read_bytes(1);
-    assert_eq!(ws_addr.read_ws_frame().1[0] >> 4, 2);
+    while !ws_client.read_bytes(1).ends_with(b"\n") || ws_client.read_bytes(1) != b"\r" {}
+    ws_client.read_bytes(1);
+    assert_eq!(ws_client.read_ws_frame().1[0] >> 4, 2);
     // Subtract the three logins from the count, as a real hub would. Only the two clients that have sent nothing are
     // left.
     assert_eq!(harness.shared.pre_login_conns(), 5);
@@ -128,8 +128,8 @@ fn client_accepted_before_quiesce_can_log_in(driver: Reactor) {
     for client in &mut silent {
         assert!(client.read_to_clean_eof().is_empty());
     }
-    assert_eq!(ws_addr.read_ws_frame(), (8, vec![0x03, 0xe9]));
-    for client in [&mut tcp_addr, &mut partial, &mut ws_addr] {
+    assert_eq!(ws_client.read_ws_frame(), (8, vec![0x03, 0xe9]));
+    for client in [&mut tcp_client, &mut partial, &mut ws_client] {
         assert!(client.read_to_clean_eof().is_empty());
         assert_eq!(harness.next_close_reason(), CloseReason::Stopping);
     }
@@ -139,7 +139,7 @@ fn client_accepted_before_quiesce_can_log_in(driver: Reactor) {
 }
 
 fn quiesce_closes_silent_clients(driver: Reactor) {
-    let harness = Harness::with_reactors(Settings { quiesce_silence_ms: 200, ..settings(driver) }, 2);
+    let harness = Harness::with_reactors(Settings { quiesce_silence_timeout_ms: 200, ..settings(driver) }, 2);
     let mut silent = [Client::connect(harness.tcp_addr), Client::connect(harness.ws_addr)];
     let mut partial = Client::connect(harness.tcp_addr);
     let frame = connect_frame("begun");

@@ -49,7 +49,7 @@ fn falls_back_to_epoll_and_serves_clients() {
 fn required_io_uring_fails_and_names_the_cause() {
     without_io_uring(|| {
         let err = Harness::try_build(settings(Reactor::IoUring), 2).err().unwrap();
-        assert_eq!(err.exit(), Exit::Usage);
+        assert_eq!(err.exit_code(), Exit::Usage);
         let text = err.to_string();
         assert!(
             text.contains("gateway.reactor: auto") && (text.contains("seccomp") || text.contains("io_uring_disabled")),

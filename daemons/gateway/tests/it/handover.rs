@@ -13,7 +13,7 @@ use wk_gateway::session::ConnLocations;
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{Harness, TIMEOUT, settings};
 
-on_both! {
+test_with_both_drivers! {
     clients_continue_from_any_protocol_state,
     closing_clients_still_get_their_pending_output,
     aborted_reexec_loses_and_duplicates_nothing,
@@ -78,18 +78,18 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
     from.write(slow_login.location, payload.clone());
     from.write(slow_login.location, vec![7; 9]);
     // These two clients have sent only a part of a WebSocket frame, and of a JSON text.
-    let mut ws_addr = Client::connect(from.ws_addr);
-    ws_addr.send(&[UPGRADE_REQUEST, &ws_frame(true, 2, &connect_frame("ws"))].concat());
+    let mut ws_client = Client::connect(from.ws_addr);
+    ws_client.send(&[UPGRADE_REQUEST, &ws_frame(true, 2, &connect_frame("ws"))].concat());
     from.accept_login(&from.next_login());
-    while ws_addr.read_bytes(1) != b"\n" || ws_addr.read_bytes(2) != b"\r\n" {}
-    assert_eq!(ws_addr.read_ws_frame().1[0] >> 4, 2);
+    while ws_client.read_bytes(1) != b"\n" || ws_client.read_bytes(2) != b"\r\n" {}
+    assert_eq!(ws_client.read_ws_frame().1[0] >> 4, 2);
     let message = ws_frame(true, 2, &send_frame(4, b"over ws"));
     let mut json = Client::connect(from.tcp_addr);
     json.send(br#"{"method":"connect","id":"a","params":{"uid":"json"}}"#);
     from.accept_login(&from.next_login());
     assert_eq!(json.read_json()["id"], "a");
     let before = from.metrics.bytes_in.get();
-    ws_addr.send(&message[..9]);
+    ws_client.send(&message[..9]);
     json.send(br#" {"method":"pi"#);
     from.wait_until(|| from.metrics.bytes_in.get() == before + 9 + 14);
 
@@ -110,7 +110,7 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
     assert!(slow.read_bytes(payload.len()) == payload, "a hole, or bytes twice");
     assert_eq!(slow.read_bytes(9), [7; 9]);
     assert_eq!(slow.read_frame()[0] >> 4, 4);
-    ws_addr.send(&message[9..]);
+    ws_client.send(&message[9..]);
     assert_eq!(to.next_send().pending.client_seq, 4);
     json.send(br#"ng","id":7}"#);
     assert_eq!(json.read_json()["id"], 7);
@@ -121,7 +121,7 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
     assert!(
         !locations.contains_key(&late_login.location.conn) && late_login.location.conn != partial_login.location.conn
     );
-    drop((partial, waiting, slow, ws_addr, json, late));
+    drop((partial, waiting, slow, ws_client, json, late));
     stop(frozen, from, to);
 }
 

@@ -29,7 +29,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn settings(driver: Reactor) -> Settings {
     let long_timeout_ms = 600_000;
     Settings {
-        reactor: driver,
+        driver,
         linger_ms: 300,
         first_bytes_timeout_ms: long_timeout_ms,
         login_timeout_ms: long_timeout_ms,
@@ -77,8 +77,8 @@ impl Harness {
         Self::with_reactors(settings, 1)
     }
 
-    pub(crate) fn with_reactors(settings: Settings, reactors: u16) -> Self {
-        let harness = Self::without_accepting(settings, reactors);
+    pub(crate) fn with_reactors(settings: Settings, reactor_count: u16) -> Self {
+        let harness = Self::without_accepting(settings, reactor_count);
         harness.reactors.main.post_one(Command::StartAccept);
         harness
     }
@@ -91,18 +91,18 @@ impl Harness {
     }
 
     /// Starts reactors with listeners that do not accept connections yet.
-    pub(crate) fn without_accepting(settings: Settings, reactors: u16) -> Self {
-        let harness = Self::build(settings, reactors);
+    pub(crate) fn without_accepting(settings: Settings, reactor_count: u16) -> Self {
+        let harness = Self::build(settings, reactor_count);
         harness.lease_ids(3_600_000);
         harness
     }
 
-    fn build(settings: Settings, reactors: u16) -> Self {
-        Self::try_build(settings, reactors).unwrap()
+    fn build(settings: Settings, reactor_count: u16) -> Self {
+        Self::try_build(settings, reactor_count).unwrap()
     }
 
     /// Tries to start reactors that do not accept connections yet and have no message ids.
-    pub(crate) fn try_build(settings: Settings, reactors: u16) -> Result<Self, StartError> {
+    pub(crate) fn try_build(settings: Settings, reactor_count: u16) -> Result<Self, StartError> {
         let wakeups = Arc::new((Mutex::new(0), Condvar::new()));
         let signal = Arc::clone(&wakeups);
         let inbox = Arc::new(Mailbox::new(move || {
@@ -119,10 +119,10 @@ impl Harness {
             shared: Arc::clone(&shared),
             metrics: metrics.clone(),
             hub: Arc::new(FakeHub(Arc::clone(&inbox))),
-            ids: ids.clone(),
+            id_allocator: ids.clone(),
             tls_configs: Some(crate::tls::TLS_FIXTURE.tls_configs.clone()),
         };
-        let reactors = Reactors::start(reactors, listeners.into(), &deps)?;
+        let reactors = Reactors::start(reactor_count, listeners.into(), &deps)?;
         Ok(Self {
             tcp_addr,
             ws_addr,
@@ -300,7 +300,7 @@ impl Harness {
 
     /// Writes a frame, like a RECV of a worker.
     pub(crate) fn write(&self, location: ConnLocation, frame: impl Into<Bytes>) {
-        self.post(location, Command::Write(location, frame.into()));
+        self.post(location, Command::WriteRecv(location, frame.into()));
     }
 
     /// Drains the reactors and joins their threads. Every connection must be gone.
@@ -310,7 +310,7 @@ impl Harness {
             self.wait_for_event(|event| matches!(event, Event::Drained(_)).then_some(()));
         }
         assert_eq!(self.metrics.conns.get(), 0);
-        assert_eq!(self.shared.output_budget.get(), 0);
+        assert_eq!(self.shared.output_budget.used_bytes(), 0);
         self.reactors.join();
     }
 }

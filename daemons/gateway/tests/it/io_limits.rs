@@ -10,7 +10,7 @@ use wk_gateway::messages::{CloseReason, Command, Event};
 use crate::client::{Client, connect_frame, send_frame};
 use crate::harness::{Harness, settings};
 
-on_both! {
+test_with_both_drivers! {
     slow_reader_is_closed_at_the_output_limit,
     total_output_limit_closes_only_slow_readers,
     active_reader_survives_output_eviction,
@@ -95,9 +95,9 @@ fn input_limit_evicts_idle_client_not_active_sender(driver: Reactor) {
     let ((mut idle, _), (mut sender, _)) = (logged_in(&harness), logged_in(&harness));
     let half = 100 << 10;
     idle.send(&send_frame(1, &[b'x'; 200 << 10])[..half]);
-    harness.wait_until(|| harness.shared.input_budget.get() >= half as u64);
+    harness.wait_until(|| harness.shared.input_budget.used_bytes() >= half as u64);
     // Fill the input budget until only 2 KiB are left.
-    let used_bytes = harness.shared.input_budget.get() + (2 << 10);
+    let used_bytes = harness.shared.input_budget.used_bytes() + (2 << 10);
     harness.shared.input_budget.add(usize::try_from(INPUT_TOTAL_BYTES_MAX - used_bytes).unwrap());
     let message = send_frame(1, &[b'y'; 8 << 10]);
     sender.send(&message[..6 << 10]);
@@ -239,21 +239,24 @@ fn connections_per_address_are_bounded(driver: Reactor) {
 
 fn inspect_reports_traffic_of_open_connections(driver: Reactor) {
     let harness = Harness::start(settings(driver));
-    let inspect = |from| {
+    let collect_stats = |from| {
         let (tx, rx) = tokio::sync::oneshot::channel();
-        harness.reactors.sub_reactors[0].post_one(Command::Inspect(from, tx));
+        harness.reactors.sub_reactors[0].post_one(Command::CollectStats(from, tx));
         rx.blocking_recv().unwrap()
     };
     let (mut ann, ann_login) = logged_in(&harness);
     let (ben, ben_login) = logged_in(&harness);
     ann.send(&[send_frame(1, b"x"), vec![0x70]].concat());
     assert_eq!(ann.read_frame(), [0x80]);
-    let batch = inspect(0);
-    let sent: Vec<_> = batch.stats.iter().map(|stats| (stats.conn, stats.traffic.received.msgs)).collect();
-    assert_eq!((sent, batch.next_slot), (vec![(ann_login.location.conn, 1), (ben_login.location.conn, 0)], None));
-    assert!(inspect(1_000).stats.is_empty());
+    let batch = collect_stats(0);
+    let message_counts: Vec<_> = batch.stats.iter().map(|stats| (stats.conn, stats.traffic.received.msgs)).collect();
+    assert_eq!(
+        (message_counts, batch.next_slot),
+        (vec![(ann_login.location.conn, 1), (ben_login.location.conn, 0)], None)
+    );
+    assert!(collect_stats(1_000).stats.is_empty());
     drop(ben);
     harness.next_close_reason();
-    assert_eq!(inspect(0).stats.len(), 1);
+    assert_eq!(collect_stats(0).stats.len(), 1);
     harness.stop();
 }

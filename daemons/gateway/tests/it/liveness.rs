@@ -7,7 +7,7 @@ use wk_gateway::messages::Command;
 
 use crate::harness::{Harness, TIMEOUT, settings};
 
-on_both! {
+test_with_both_drivers! {
     liveness_check_fails_while_a_reactor_hangs,
 }
 

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "tests end by panicking")]
 
 /// Makes two tests of each function: one with io_uring, one with epoll.
-macro_rules! on_both {
+macro_rules! test_with_both_drivers {
     ($($test:ident),* $(,)?) => {
         mod io_uring {
             $(#[test] fn $test() { super::$test(wk_config::Reactor::IoUring); })*

@@ -27,7 +27,7 @@ use wk_gateway::uplink::Uplink;
 use wk_lifecycle::{Handover, NamedFds, exec_with_state};
 use wk_link::item::{self, Body, Encoder};
 use wk_link::sender::Ticket;
-use wk_link::{Keep, Kind, ResponseValidity};
+use wk_link::{Kind, ResponseValidity, RetainUntil};
 use wk_proto::gateway::v1 as pb;
 use wk_proto::link::v1::{ItemState, RingState, SenderState, Senders};
 use wk_rpc::{IdAllocator, IdSource};
@@ -37,7 +37,7 @@ use wk_types::{Bucket, DeviceLevel, IdLease, NodeId, ProcessAddr, Reason};
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{TIMEOUT, settings};
 
-on_both! {
+test_with_both_drivers! {
     clients_stay_connected_through_repeated_reexecs,
 }
 
@@ -73,9 +73,9 @@ fn clients_stay_connected_through_repeated_reexecs(driver: Reactor) {
         }
         for reexec in 1..=REEXEC_COUNT {
             let before = counts.each_ref().map(|count| count.load(Ordering::Relaxed));
-            let until = Instant::now() + TIMEOUT;
+            let deadline = Instant::now() + TIMEOUT;
             while counts.iter().zip(before).any(|(count, before)| count.load(Ordering::Relaxed) < before + 40) {
-                assert!(Instant::now() < until, "a client is not served after exchange {reexec}: {counts:?}");
+                assert!(Instant::now() < deadline, "a client is not served after exchange {reexec}: {counts:?}");
                 thread::park_timeout(Duration::from_millis(1));
             }
             // A login of the user `next` triggers a reexec. The new program answers this login.
@@ -118,11 +118,11 @@ impl Drop for GatewayProcess {
 }
 
 /// Logs a client in, and checks that the response comes from the program that runs after this number of reexecs.
-fn logged_in(addr: SocketAddr, uid: &str, reexec: u32) -> Client {
+fn logged_in(addr: SocketAddr, uid: &str, reexec_count: u32) -> Client {
     let mut client = Client::connect(addr);
     client.send(&connect_frame(uid));
     let connack = client.read_frame();
-    let key = format!("program {reexec}");
+    let key = format!("program {reexec_count}");
     assert!(
         connack[0] >> 4 == 2 && connack.windows(key.len()).any(|part| part == key.as_bytes()),
         "{connack:?}, not of {key}"
@@ -182,12 +182,12 @@ fn json_ping_loop(addr: SocketAddr, stop: &AtomicBool, count: &AtomicU32) {
 struct FakeWorkers(Arc<Mutex<VecDeque<(Kind, Bytes, u64)>>>, Thread);
 
 impl Uplink for FakeWorkers {
-    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: Keep, token: u64) -> Option<Ticket> {
+    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) -> Option<Ticket> {
         self.0.lock().push_back((kind, body, token));
         None
     }
 
-    fn send_to_push_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: Keep, token: u64) {
+    fn send_to_push_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) {
         self.0.lock().push_back((kind, body, token));
     }
 
@@ -258,7 +258,7 @@ impl FakeWorkers {
                         encoder.encode(&item::FrameOut { conns: &[conn.0.to_le_bytes()], frame: &frame }),
                     );
                 }
-                Kind::SessionUp => hubs.on_push_done(&[token]),
+                Kind::SessionUp => hubs.on_items_received(&[token]),
                 _ => {}
             }
         }
@@ -272,28 +272,28 @@ fn serve(env: &Env, driver: Reactor) {
     let mut inherited = Handover::from_env(env, other_fds);
     let handover = inherited
         .as_mut()
-        .map(|inherited| pb::Handover::decode(&*inherited.state().unwrap()).unwrap())
+        .map(|inherited| pb::Handover::decode(&*inherited.read_state().unwrap()).unwrap())
         .unwrap_or_default();
     let listeners = [("tcp", Transport::Tcp), ("ws", Transport::Ws)];
     let listeners = listeners.map(|(name, transport)| (transport, TcpListener::from(named_fds.dup(name).unwrap())));
     // This test uses the field `began_us` to count the reexecs.
     let generation = handover.began_us;
-    let count = REACTOR_COUNTS[usize::try_from(generation).unwrap() % REACTOR_COUNTS.len()];
-    let settings = Arc::new(Settings { ring_retry_timeout_ms: 60_000, ..settings(driver) });
+    let reactor_count = REACTOR_COUNTS[usize::try_from(generation).unwrap() % REACTOR_COUNTS.len()];
+    let settings = Arc::new(Settings { io_uring_retry_timeout_ms: 60_000, ..settings(driver) });
     let hub_deps = HubDeps {
         settings,
         shared: Arc::new(SharedState::default()),
         metrics: Metrics::new(&wk_telemetry::Metrics::new()),
     };
     let main_thread = thread::current();
-    let hubs = Arc::new(Hubs::new(&hub_deps, count, move || main_thread.unpark()));
+    let hubs = Arc::new(Hubs::new(&hub_deps, reactor_count, move || main_thread.unpark()));
     let ids = IdAllocator::starting_after(handover.last_message_id, 1, IdSource::Gateway);
     let id = |ms| first_id(ms, NodeId(1), 0);
     ids.renew(IdLease { first: id(unix_ms()), end: id(unix_ms() + 3_600_000) });
     let HubDeps { settings, shared, metrics } = hub_deps;
     let reactor_deps =
-        ReactorDeps { settings, shared, metrics, hub: hubs.clone(), ids: ids.clone(), tls_configs: None };
-    let reactors = Reactors::start(count, listeners.into(), &reactor_deps).unwrap();
+        ReactorDeps { settings, shared, metrics, hub: hubs.clone(), id_allocator: ids.clone(), tls_configs: None };
+    let reactors = Reactors::start(reactor_count, listeners.into(), &reactor_deps).unwrap();
     let workers = FakeWorkers(Arc::default(), thread::current());
     hubs.attach_reactors(&reactors.sub_reactors);
     let uplink: Arc<dyn Uplink> = Arc::new(workers.clone());

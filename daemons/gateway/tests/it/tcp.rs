@@ -13,7 +13,7 @@ use wk_wire::detect::ProxyMode;
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, connect_frame_with_version, send_frame, ws_frame};
 use crate::harness::{Harness, settings};
 
-on_both! {
+test_with_both_drivers! {
     login_send_receive_ping_and_disconnect,
     frames_can_arrive_byte_by_byte,
     frames_after_connect_wait_for_connack,
@@ -269,8 +269,8 @@ fn sub_gets_a_suback(driver: Reactor) {
 }
 
 fn proxy_header_of_trusted_peer_sets_client_address(driver: Reactor) {
-    let trusted_proxies = Settings { trusted_proxies: Arc::from(["127.0.0.0/8".parse().unwrap()]), ..settings(driver) };
-    let harness = Harness::start(trusted_proxies);
+    let trusted = Settings { trusted_proxies: Arc::from(["127.0.0.0/8".parse().unwrap()]), ..settings(driver) };
+    let harness = Harness::start(trusted);
     for split_at in [1, 10, 44] {
         let mut client = Client::connect(harness.tcp_addr);
         let bytes = [b"PROXY TCP4 203.0.113.7 10.0.0.1 51234 5100\r\n".to_vec(), connect_frame("ann")].concat();

@@ -15,7 +15,7 @@ use crate::client::{Client, UPGRADE_REQUEST, connect_frame};
 use crate::harness::{Harness, settings};
 use crate::subprocess::run_in_subprocess;
 
-on_both! {
+test_with_both_drivers! {
     silent_connections_are_closed,
     trickling_client_is_closed_at_handshake_timeout,
     login_timeout_is_extended_while_no_worker_is_available,
@@ -79,7 +79,7 @@ fn login_timeout_is_extended_while_no_worker_is_available(driver: Reactor) {
     assert!(start.elapsed() >= Duration::from_millis(250), "{:?}", start.elapsed());
     assert_eq!(harness.next_close_reason(), CloseReason::HandshakeTimeout);
 
-    harness.shared.set_unavailable(0, |_| true);
+    harness.shared.set_unavailable_buckets(0, |_| true);
     let start = Instant::now();
     let mut client = Client::connect(harness.tcp_addr);
     client.send(&connect_frame("ann"));

@@ -20,7 +20,7 @@ use wk_tls::{CertFiles, Certificates};
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{Harness, TIMEOUT, settings};
 
-on_both! {
+test_with_both_drivers! {
     tls12_and_tls13_carry_frames_and_close_notify,
     wss_negotiates_http_1_1_by_alpn,
     proxy_header_is_parsed_before_the_handshake,
@@ -51,7 +51,7 @@ pub(crate) static TLS_FIXTURE: LazyLock<TlsFixture> = LazyLock::new(|| {
     TlsFixture { tls_configs: TlsConfigs::new(&certificates), roots }
 });
 
-fn session(version: &'static SupportedProtocolVersion, protocols: &[&str]) -> ClientConnection {
+fn new_tls_client(version: &'static SupportedProtocolVersion, protocols: &[&str]) -> ClientConnection {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();
     let mut config = builder.with_root_certificates(TLS_FIXTURE.roots.clone()).with_no_client_auth();
@@ -60,7 +60,7 @@ fn session(version: &'static SupportedProtocolVersion, protocols: &[&str]) -> Cl
 }
 
 pub(crate) fn connect(addr: SocketAddr, version: &'static SupportedProtocolVersion) -> Client<TlsStream> {
-    Client::new(StreamOwned::new(session(version, &[]), Client::connect(addr).socket))
+    Client::new(StreamOwned::new(new_tls_client(version, &[]), Client::connect(addr).socket))
 }
 
 /// Connects to the TLS port and logs in. Returns the client and its login event.
@@ -79,7 +79,7 @@ fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
     let (from, to) = (Harness::start(settings(driver)), Harness::start(settings(driver)));
     let wait_for_bytes = |bytes: usize| from.wait_until(|| from.metrics.bytes_in.get() == bytes as u64);
     let mut partial = Client::connect(from.tls_addr);
-    let mut partial_session = session(&TLS13, &[]);
+    let mut partial_session = new_tls_client(&TLS13, &[]);
     let silent = Client::connect(from.tls_addr);
     let (mut client_hello, mut total_bytes) = (Vec::new(), 100);
     partial_session.write_tls(&mut client_hello).unwrap();
@@ -91,23 +91,23 @@ fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
     // Wait for the server's response, which proves that the handshake has begun. The counter does not prove it, because
     // it briefly includes handshakes that are being held back.
     assert!([&quick, &stuck].iter().all(|client| client.socket.sock.peek(&mut [0]).unwrap() == 1));
-    assert_eq!(from.shared.handshakes.in_progress(), 2);
-    from.shared.handshakes.set_hold(true);
+    assert_eq!(from.shared.tls_handshakes.in_progress(), 2);
+    from.shared.tls_handshakes.set_hold(true);
     let mut late = connect(from.tls_addr, &TLS12);
     total_bytes += late.socket.conn.write_tls(&mut late.socket.sock).unwrap();
     wait_for_bytes(total_bytes);
     quick.send(&connect_frame("quick"));
     let login = from.next_login();
-    assert_eq!(from.shared.handshakes.in_progress(), 1);
+    assert_eq!(from.shared.tls_handshakes.in_progress(), 1);
 
     let (frozen, locations) = crate::handover::hand_over(&from, &to);
     assert_eq!((frozen.dropped_tls_conns, locations.len()), (1, 5));
-    assert_eq!(from.shared.handshakes.in_progress(), 0);
+    assert_eq!(from.shared.tls_handshakes.in_progress(), 0);
     to.accept_login(&wk_gateway::messages::Login { location: locations[&login.location.conn], ..login });
     assert_eq!(quick.read_frame()[0] >> 4, 2);
     partial.send(&client_hello[100..]);
     let partial = Client::new(StreamOwned::new(partial_session, partial.socket));
-    let silent = Client::new(StreamOwned::new(session(&TLS13, &[]), silent.socket));
+    let silent = Client::new(StreamOwned::new(new_tls_client(&TLS13, &[]), silent.socket));
     for mut client in [partial, silent, late] {
         client.send(&connect_frame("other"));
         to.accept_login(&to.next_login());
@@ -123,16 +123,16 @@ fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
 
 fn held_handshakes_start_after_aborted_reexec(driver: Reactor) {
     let harness = Harness::start(settings(driver));
-    harness.shared.handshakes.set_hold(true);
+    harness.shared.tls_handshakes.set_hold(true);
     let mut client = connect(harness.tls_addr, &TLS13);
-    let client_hello = client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
-    harness.wait_until(|| harness.metrics.bytes_in.get() == client_hello as u64);
-    harness.shared.handshakes.set_hold(false);
+    let client_hello_len = client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
+    harness.wait_until(|| harness.metrics.bytes_in.get() == client_hello_len as u64);
+    harness.shared.tls_handshakes.set_hold(false);
     harness.reactors.sub_reactors.iter().for_each(|reactor| reactor.post_one(Command::Resume));
     client.send(&connect_frame("ann"));
     harness.accept_login(&harness.next_login());
     assert_eq!(client.read_frame()[0] >> 4, 2);
-    assert_eq!(harness.shared.handshakes.in_progress(), 0);
+    assert_eq!(harness.shared.tls_handshakes.in_progress(), 0);
     drop(client);
     harness.stop();
 }
@@ -205,7 +205,7 @@ pub(crate) fn upgrade(client: &mut Client<TlsStream>) -> Vec<u8> {
 fn wss_negotiates_http_1_1_by_alpn(driver: Reactor) {
     let harness = Harness::start(settings(driver));
     let socket = Client::connect(harness.wss_addr).socket;
-    let mut client = Client::new(StreamOwned::new(session(&TLS13, &["h2", "http/1.1"]), socket));
+    let mut client = Client::new(StreamOwned::new(new_tls_client(&TLS13, &["h2", "http/1.1"]), socket));
     assert!(upgrade(&mut client).starts_with(b"HTTP/1.1 101 "));
     assert_eq!(client.socket.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
     client.send(&ws_frame(true, 2, &connect_frame("ann")));
@@ -225,7 +225,7 @@ fn proxy_header_is_parsed_before_the_handshake(driver: Reactor) {
     for byte in b"PROXY TCP4 203.0.113.7 10.0.0.1 5555 443\r\n" {
         plain.send(&[*byte]);
     }
-    let mut client = Client::new(StreamOwned::new(session(&TLS13, &[]), plain.socket));
+    let mut client = Client::new(StreamOwned::new(new_tls_client(&TLS13, &[]), plain.socket));
     client.send(&connect_frame("ann"));
     assert_eq!(harness.next_login().peer, "203.0.113.7:5555");
     drop(client);
@@ -237,7 +237,7 @@ fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
         Harness::start(Settings { first_bytes_timeout_ms: 5_000, handshake_timeout_ms: 7_000, ..settings(driver) });
     let (mut good, _) = logged_in(&harness);
     let mut client_hello = Vec::new();
-    session(&TLS13, &[]).write_tls(&mut client_hello).unwrap();
+    new_tls_client(&TLS13, &[]).write_tls(&mut client_hello).unwrap();
     // The cases: plain HTTP, a wrong handshake message, half a ClientHello, a ClientHello with nothing after it, and no
     // bytes at all.
     let cases: [(&[u8], bool); 5] = [
@@ -247,12 +247,12 @@ fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
         (&client_hello, false),
         (b"", false),
     ];
-    let bad = cases.map(|(bytes, expects_alert)| {
+    let bad_clients = cases.map(|(bytes, expects_alert)| {
         let mut bad = Client::connect(harness.tls_addr);
         bad.send(bytes);
         (bad, bytes, expects_alert)
     });
-    for (mut bad, bytes, expects_alert) in bad {
+    for (mut bad, bytes, expects_alert) in bad_clients {
         let rest = bad.read_to_end();
         assert_eq!(rest.first() == Some(&21), expects_alert, "{bytes:?}: {rest:?}");
         drop(bad);

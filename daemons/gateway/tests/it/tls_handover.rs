@@ -11,7 +11,7 @@ use crate::handover::{hand_over, other_driver};
 use crate::harness::{Harness, TIMEOUT, settings};
 use crate::tls::{TlsStream, connect, logged_in, upgrade};
 
-on_both! {
+test_with_both_drivers! {
     tls_clients_survive_repeated_reexecs,
     aborted_reexec_loses_and_duplicates_no_tls_data,
 }
@@ -19,20 +19,20 @@ on_both! {
 fn tls_clients_survive_repeated_reexecs(driver: Reactor) {
     let harnesses = [driver, other_driver(driver), driver].map(|driver| Harness::start(settings(driver)));
     let payload: Vec<u8> = (0_u32..3 << 18).flat_map(u32::to_be_bytes).collect();
-    let frame = |client: &mut Client<TlsStream>, is_ws: bool| {
+    let next_frame = |client: &mut Client<TlsStream>, is_ws: bool| {
         if is_ws { client.read_ws_frame().1 } else { client.read_frame() }
     };
-    let framed = |is_ws: bool, frame: Vec<u8>| if is_ws { ws_frame(true, 2, &frame) } else { frame };
+    let wrap_if_ws = |is_ws: bool, frame: Vec<u8>| if is_ws { ws_frame(true, 2, &frame) } else { frame };
     let mut clients = Vec::new();
     for (is_ws, version) in [(false, &TLS12), (false, &TLS13), (true, &TLS12), (true, &TLS13)] {
         let mut client = connect(if is_ws { harnesses[0].wss_addr } else { harnesses[0].tls_addr }, version);
         if is_ws {
             upgrade(&mut client);
         }
-        client.send(&framed(is_ws, connect_frame("ann")));
+        client.send(&wrap_if_ws(is_ws, connect_frame("ann")));
         let login = harnesses[0].next_login();
         harnesses[0].accept_login(&login);
-        assert_eq!(frame(&mut client, is_ws)[0] >> 4, 2);
+        assert_eq!(next_frame(&mut client, is_ws)[0] >> 4, 2);
         clients.push((client, is_ws, login.location));
     }
     let mut frozen_reactors = Vec::new();
@@ -43,7 +43,7 @@ fn tls_clients_survive_repeated_reexecs(driver: Reactor) {
         for (client, is_ws, location) in &mut clients {
             from.write(*location, payload.clone());
             let (mut ciphertext, before) = (Vec::new(), from.metrics.bytes_in.get());
-            client.socket.conn.writer().write_all(&framed(*is_ws, send_frame(7, b"cut"))).unwrap();
+            client.socket.conn.writer().write_all(&wrap_if_ws(*is_ws, send_frame(7, b"cut"))).unwrap();
             client.socket.conn.write_tls(&mut ciphertext).unwrap();
             let tail = ciphertext.split_off(ciphertext.len() / 2);
             client.socket.sock.write_all(&ciphertext).unwrap();
@@ -61,7 +61,7 @@ fn tls_clients_survive_repeated_reexecs(driver: Reactor) {
             to.write_sendack(&send);
             let received = if *is_ws { client.read_ws_frame().1 } else { client.read_bytes(payload.len()) };
             assert!(received == payload, "a hole, or bytes twice");
-            assert_eq!(frame(client, *is_ws)[0] >> 4, 4);
+            assert_eq!(next_frame(client, *is_ws)[0] >> 4, 4);
         }
     }
     drop(clients);

@@ -7,7 +7,7 @@ use wk_gateway::messages::{CloseReason, Command, Event, Login};
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{Harness, settings};
 
-on_both! {
+test_with_both_drivers! {
     accepts_any_framing_and_sends_one_frame_per_message,
     plain_http_gets_426_or_400,
     server_sends_close_frame_before_closing,
@@ -149,14 +149,14 @@ fn json_text_cannot_span_messages(driver: Reactor) {
 
 fn ping_replies_do_not_reset_the_idle_timeout(driver: Reactor) {
     // The long `linger_ms` keeps the socket open for the client's last PONG.
-    let limits = Settings {
+    let short_timeouts = Settings {
         first_bytes_timeout_ms: 5_000,
         ping_after_ms: 150,
         idle_timeout_ms: 7_000,
         linger_ms: 600_000,
         ..settings(driver)
     };
-    let harness = Harness::start(limits);
+    let harness = Harness::start(short_timeouts);
     let (start, mut pings) = (std::time::Instant::now(), 0);
     let (mut client, _) = logged_in(&harness);
     loop {

@@ -11,19 +11,19 @@ struct Config {
     greeting: String,
 }
 
-async fn response(host: Host, message: RecvPacket) -> Result {
+async fn echo_message(host: Host, message: RecvPacket) -> Result {
     let config: Option<Config> = host.config();
     let greeting = config.map(|config| config.greeting).unwrap_or_default();
-    let text = host.open_stream(&message).await?;
+    let stream = host.open_stream(&message).await?;
     for word in format!("{greeting} {}", message.text()).split_inclusive(' ') {
-        text.write(word).await?;
+        stream.write(word).await?;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    text.close().await?;
+    stream.close().await?;
     Ok(())
 }
 
-async fn page(host: Host, _: Request) -> Result<Response> {
+async fn index_page(host: Host, _: Request) -> Result<Response> {
     let config: Option<Config> = host.config();
     Ok(Response::html(format!("<h1>Echo</h1><p>It greets with {:?}.</p>", config.map(|config| config.greeting))))
 }
@@ -34,8 +34,8 @@ async fn main() -> Result {
     Plugin::new("wk.plugin.echo")
         .version("1.0.0")
         .config(&config, &[])
-        .receive(response)
-        .route("GET", "/", page)
+        .receive(echo_message)
+        .route("GET", "/", index_page)
         .run()
         .await
 }

@@ -7,52 +7,57 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::messages::{Field, Template};
+use crate::messages::{ConfigTemplate, TemplateField};
 
 /// Fields of a plugin's configuration.
 #[derive(Clone, Default)]
 pub(crate) struct Config {
     pub(crate) default: Value,
     secrets: Vec<String>,
-    check: Option<Arc<Check>>,
+    validator: Option<Arc<Validator>>,
 }
 
 /// Checks a configuration, and returns an error text if it is invalid.
-type Check = dyn Fn(&Value) -> Result<(), String> + Send + Sync;
+type Validator = dyn Fn(&Value) -> Result<(), String> + Send + Sync;
 
 impl Config {
-    pub(crate) fn of<T: Serialize + DeserializeOwned>(default: &T, secrets: &[&str]) -> Self {
-        let check = |value: &Value| serde_json::from_value::<T>(value.clone()).map(drop).map_err(|err| err.to_string());
+    pub(crate) fn from_default<T: Serialize + DeserializeOwned>(default: &T, secrets: &[&str]) -> Self {
+        let validator =
+            |value: &Value| serde_json::from_value::<T>(value.clone()).map(drop).map_err(|err| err.to_string());
         Self {
             default: serde_json::to_value(default).unwrap_or_default(),
             secrets: secrets.iter().map(|&name| name.to_owned()).collect(),
-            check: Some(Arc::new(check)),
+            validator: Some(Arc::new(validator)),
         }
     }
 
     /// Returns the template that the host shows to operators.
-    pub(crate) fn template(&self) -> Template {
-        let kind = |name: &String, value: &Value| match value {
+    pub(crate) fn template(&self) -> ConfigTemplate {
+        let field_kind = |name: &String, value: &Value| match value {
             _ if self.secrets.contains(name) => Some("secret"),
             Value::String(_) => Some("string"),
             Value::Number(_) => Some("number"),
             Value::Bool(_) => Some("bool"),
             _ => None,
         };
-        let field = |(name, value)| {
-            Some(Field { name: String::clone(name), kind: kind(name, value)?.to_owned(), label: name.clone() })
+        let to_field = |(name, value)| {
+            Some(TemplateField {
+                name: String::clone(name),
+                kind: field_kind(name, value)?.to_owned(),
+                label: name.clone(),
+            })
         };
-        Template { fields: self.default.as_object().into_iter().flatten().filter_map(field).collect() }
+        ConfigTemplate { fields: self.default.as_object().into_iter().flatten().filter_map(to_field).collect() }
     }
 
     /// Merges the values from the host into the defaults.
-    pub(crate) fn with(&self, json: &[u8]) -> Result<Value, String> {
+    pub(crate) fn merge_json(&self, json: &[u8]) -> Result<Value, String> {
         let json: Map<String, Value> = serde_json::from_slice(json).map_err(|err| err.to_string())?;
         let mut merged = self.default.clone();
         if let Value::Object(fields) = &mut merged {
             fields.extend(json.into_iter().filter(|(_, value)| !value.is_null()));
         }
-        self.check.as_ref().map_or(Ok(()), |check| check(&merged))?;
+        self.validator.as_ref().map_or(Ok(()), |validator| validator(&merged))?;
         Ok(merged)
     }
 }
@@ -73,13 +78,15 @@ mod tests {
 
     #[test]
     fn merges_valid_values_into_defaults() {
-        let config =
-            Config::of(&TestConfig { name: "Ann".into(), key: String::new(), tries: 3, loud: false }, &["key"]);
+        let config = Config::from_default(
+            &TestConfig { name: "Ann".into(), key: String::new(), tries: 3, loud: false },
+            &["key"],
+        );
         let kinds: Vec<_> = config.template().fields.into_iter().map(|field| (field.name, field.kind)).collect();
         let kinds: Vec<_> = kinds.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).collect();
         assert_eq!(kinds, [("key", "secret"), ("loud", "bool"), ("name", "string"), ("tries", "number")]);
-        let value = config.with(br#"{"tries": 5, "name": null, "more": 1}"#).unwrap();
+        let value = config.merge_json(br#"{"tries": 5, "name": null, "more": 1}"#).unwrap();
         assert_eq!((&value["tries"], &value["name"]), (&5.into(), &"Ann".into()));
-        assert!(config.with(br#"{"tries": "x"}"#).is_err() && config.with(b"[]").is_err());
+        assert!(config.merge_json(br#"{"tries": "x"}"#).is_err() && config.merge_json(b"[]").is_err());
     }
 }

@@ -9,10 +9,10 @@ const CONNECT: u8 = 1;
 const CONNACK: u8 = 2;
 const REQUEST: u8 = 3;
 const RESPONSE: u8 = 4;
-const BEAT: u8 = 5;
+const HEARTBEAT_KIND: u8 = 5;
 const MESSAGE: u8 = 6;
 /// Maximum size of the content. Unit: bytes.
-const CONTENT_MAX: usize = 32 << 20;
+const CONTENT_BYTES_MAX: usize = 32 << 20;
 
 /// Heartbeat frame, which has no content.
 pub(crate) const HEARTBEAT: [u8; 7] = *b"WUKONG\x05";
@@ -42,82 +42,82 @@ pub(crate) enum Frame {
 }
 
 /// Removes the next frame from the front of the buffer. `None`: more bytes are needed.
-pub(crate) fn take(bytes: &mut BytesMut) -> io::Result<Option<Frame>> {
+pub(crate) fn decode(bytes: &mut BytesMut) -> io::Result<Option<Frame>> {
     let Some((header, rest)) = bytes.split_first_chunk::<7>() else { return Ok(None) };
     let [magic @ .., kind] = *header;
     if magic != MAGIC {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer is not a plugin host"));
     }
-    if kind == BEAT {
+    if kind == HEARTBEAT_KIND {
         bytes.advance(header.len());
         return Ok(Some(Frame::Other));
     }
     let Some((length, rest)) = rest.split_first_chunk::<4>() else { return Ok(None) };
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-    if length > CONTENT_MAX {
+    if length > CONTENT_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame is too large"));
     }
     if rest.len() < length {
         return Ok(None);
     }
     bytes.advance(11);
-    Ok(Some(read(kind, bytes.split_to(length).freeze()).unwrap_or(Frame::Other)))
+    Ok(Some(decode_content(kind, bytes.split_to(length).freeze()).unwrap_or(Frame::Other)))
 }
 
-fn read(kind: u8, mut content: Bytes) -> Result<Frame, TryGetError> {
+fn decode_content(kind: u8, mut content: Bytes) -> Result<Frame, TryGetError> {
     let id = content.try_get_u64_le()?;
     Ok(match kind {
         CONNACK => Frame::Connack { status: content.try_get_u8()? },
         REQUEST => {
             let length = content.try_get_u16_le()?.into();
-            let path = String::from_utf8_lossy(&part(&mut content, length)).into_owned();
-            Frame::Request { id, path, body: body(&mut content)? }
+            let path = String::from_utf8_lossy(&get_bytes(&mut content, length)).into_owned();
+            Frame::Request { id, path, body: get_body(&mut content)? }
         }
         RESPONSE => {
             let status = content.try_get_u8()?;
             content.try_get_i64_le()?;
-            Frame::Response { id, status, body: body(&mut content)? }
+            Frame::Response { id, status, body: get_body(&mut content)? }
         }
         MESSAGE => {
             let kind = content.try_get_u32_le()?;
             content.try_get_u64_le()?;
-            Frame::Message { kind, body: body(&mut content)? }
+            Frame::Message { kind, body: get_body(&mut content)? }
         }
         _ => Frame::Other,
     })
 }
 
-fn body(content: &mut Bytes) -> Result<Bytes, TryGetError> {
+fn get_body(content: &mut Bytes) -> Result<Bytes, TryGetError> {
     let length = content.try_get_u32_le()?;
-    Ok(part(content, usize::try_from(length).unwrap_or(usize::MAX)))
+    Ok(get_bytes(content, usize::try_from(length).unwrap_or(usize::MAX)))
 }
 
-fn part(content: &mut Bytes, length: usize) -> Bytes {
+fn get_bytes(content: &mut Bytes, length: usize) -> Bytes {
     content.split_to(length.min(content.len()))
 }
 
-/// Creates the first frame, which names the plugin. `plugin_no`: its `plugin_no`, such as `com.example.echo`.
-pub(crate) fn connect(id: u64, plugin_no: &str) -> Bytes {
-    frame(CONNECT, id, &[], |out| {
+/// Creates the first frame, which names the plugin. `plugin_no`: its id, such as `com.example.echo`.
+pub(crate) fn encode_connect(id: u64, plugin_no: &str) -> Bytes {
+    encode_frame(CONNECT, id, &[], |out| {
         put_text(out, plugin_no);
         put_text(out, "");
     })
 }
 
-pub(crate) fn request(id: u64, path: &str, body: &[u8]) -> Bytes {
-    frame(REQUEST, id, body, |out| put_text(out, path))
+pub(crate) fn encode_request(id: u64, path: &str, body: &[u8]) -> Bytes {
+    encode_frame(REQUEST, id, body, |out| put_text(out, path))
 }
 
 /// Creates a response frame. `status` is 0 for success, 1 for an error, and 2 for an unknown path. With 1 and 2, the
 /// body is an error text.
-pub(crate) fn response(id: u64, status: u8, body: &[u8]) -> Bytes {
-    frame(RESPONSE, id, body, |out| {
+pub(crate) fn encode_response(id: u64, status: u8, body: &[u8]) -> Bytes {
+    encode_frame(RESPONSE, id, body, |out| {
         out.put_u8(status);
         out.put_i64_le(0);
     })
 }
 
-fn frame(kind: u8, id: u64, body: &[u8], write_fields: impl FnOnce(&mut BytesMut)) -> Bytes {
+fn encode_frame(kind: u8, id: u64, body: &[u8], write_fields: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut content = BytesMut::new();
     content.put_u64_le(id);
     write_fields(&mut content);
@@ -155,20 +155,20 @@ mod tests {
                 .collect();
             digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>()
         };
-        assert_eq!(connect(1, "wk.plugin.hello"), frame("connect_hello"));
+        assert_eq!(encode_connect(1, "wk.plugin.hello"), frame("connect_hello"));
         assert_eq!(HEARTBEAT.as_slice(), frame("heartbeat"));
         let mut bytes = BytesMut::from(frame("connack_ok").as_slice());
         bytes.extend_from_slice(&HEARTBEAT);
-        bytes.extend_from_slice(&request(7, "/stop", b"x"));
+        bytes.extend_from_slice(&encode_request(7, "/stop", b"x"));
         let last_byte = bytes.split_off(bytes.len() - 1);
-        assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Connack { status: 0 }));
-        assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Other));
-        assert_eq!(take(&mut bytes).unwrap(), None);
+        assert_eq!(decode(&mut bytes).unwrap(), Some(Frame::Connack { status: 0 }));
+        assert_eq!(decode(&mut bytes).unwrap(), Some(Frame::Other));
+        assert_eq!(decode(&mut bytes).unwrap(), None);
         bytes.unsplit(last_byte);
         assert_eq!(
-            take(&mut bytes).unwrap(),
+            decode(&mut bytes).unwrap(),
             Some(Frame::Request { id: 7, path: "/stop".into(), body: Bytes::from_static(b"x") })
         );
-        assert!(take(&mut BytesMut::from(b"GET / HTTP".as_slice())).is_err());
+        assert!(decode(&mut BytesMut::from(b"GET / HTTP".as_slice())).is_err());
     }
 }

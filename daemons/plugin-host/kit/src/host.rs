@@ -14,10 +14,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::frame;
-use crate::messages::{Piece, RecvPacket, Sending, Sent, StreamNo};
+use crate::messages::{MessageIdResponse, RecvPacket, Sending, StreamRef, StreamWriteRequest};
 
 /// Timeout of a request to the server.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The request has failed.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl std::fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-type Waiting = HashMap<u64, oneshot::Sender<Result<Bytes, Error>>>;
+type PendingCalls = HashMap<u64, oneshot::Sender<Result<Bytes, Error>>>;
 
 /// Handle to the server. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -50,10 +50,10 @@ pub struct Host(Arc<State>);
 
 #[derive(Debug)]
 struct State {
-    ids: AtomicU64,
+    next_request_id: AtomicU64,
     /// Queue of frames for the current connection; `None`: there is no connection.
-    out: Mutex<Option<mpsc::Sender<Bytes>>>,
-    waiting: Mutex<Waiting>,
+    frame_tx: Mutex<Option<mpsc::Sender<Bytes>>>,
+    pending_calls: Mutex<PendingCalls>,
     config: Mutex<Value>,
     folder: Mutex<PathBuf>,
 }
@@ -64,11 +64,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Host {
     pub(crate) fn new(config: Value, folder: PathBuf) -> Self {
-        let (out, waiting) = (Mutex::default(), Mutex::default());
+        let (frame_tx, pending_calls) = (Mutex::default(), Mutex::default());
         Self(Arc::new(State {
-            ids: AtomicU64::new(1),
-            out,
-            waiting,
+            next_request_id: AtomicU64::new(1),
+            frame_tx,
+            pending_calls,
             config: Mutex::new(config),
             folder: Mutex::new(folder),
         }))
@@ -79,12 +79,15 @@ impl Host {
     /// # Errors
     /// [`Error`].
     pub async fn call<A: Message + Default>(&self, path: &str, request: &impl Message) -> Result<A, Error> {
-        let out = lock(&self.0.out).clone().ok_or(Error::Disconnected)?;
-        let (id, (response, response_rx)) = (self.next_id(), oneshot::channel());
-        lock(&self.0.waiting).insert(id, response);
-        out.send(frame::request(id, path, &request.encode_to_vec())).await.map_err(|_| Error::Disconnected)?;
-        let response = timeout(ANSWER_WITHIN, response_rx).await;
-        lock(&self.0.waiting).remove(&id);
+        let frame_tx = lock(&self.0.frame_tx).clone().ok_or(Error::Disconnected)?;
+        let (id, (response_tx, response_rx)) = (self.next_id(), oneshot::channel());
+        lock(&self.0.pending_calls).insert(id, response_tx);
+        frame_tx
+            .send(frame::encode_request(id, path, &request.encode_to_vec()))
+            .await
+            .map_err(|_| Error::Disconnected)?;
+        let response = timeout(RESPONSE_TIMEOUT, response_rx).await;
+        lock(&self.0.pending_calls).remove(&id);
         let body = response.map_err(|_| Error::Silent)?.map_err(|_| Error::Disconnected)??;
         A::decode(body).map_err(|err| Error::Refused(format!("an answer that cannot be read: {err}")))
     }
@@ -94,7 +97,7 @@ impl Host {
     /// # Errors
     /// [`Error`].
     pub async fn send(&self, message: &Sending) -> Result<i64, Error> {
-        Ok(self.call::<Sent>("/message/send", message).await?.message_id)
+        Ok(self.call::<MessageIdResponse>("/message/send", message).await?.message_id)
     }
 
     /// Answers a message with a text. Returns the id of the answer.
@@ -103,7 +106,7 @@ impl Host {
     /// [`Error`].
     pub async fn reply(&self, message: &RecvPacket, text: &str) -> Result<i64, Error> {
         let from_uid = message.to_uid.clone();
-        let channel_id = message.answer_to();
+        let channel_id = message.reply_channel_id();
         let channel_type = message.channel_type;
         self.send(&Sending { from_uid, channel_id, channel_type, payload: text_payload(text), ..Sending::default() })
             .await
@@ -115,19 +118,19 @@ impl Host {
     /// [`Error`].
     pub async fn open_stream(&self, message: &RecvPacket) -> Result<Stream, Error> {
         let from_uid = message.to_uid.clone();
-        let channel_id = message.answer_to();
+        let channel_id = message.reply_channel_id();
         let channel_type = message.channel_type;
         let first_message =
             Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
-        let response: StreamNo = self.call("/stream/open", &first_message).await?;
-        let template = Piece {
+        let response: StreamRef = self.call("/stream/open", &first_message).await?;
+        let template = StreamWriteRequest {
             stream_no: response.stream_no,
             from_uid: first_message.from_uid,
             channel_id: first_message.channel_id,
             channel_type: first_message.channel_type,
             payload: Vec::new(),
         };
-        Ok(Stream { host: self.clone(), of: template, open: true })
+        Ok(Stream { host: self.clone(), template, is_open: true })
     }
 
     /// Returns the current configuration. `None`: it cannot be deserialized as `T`, which should be the type that was
@@ -144,29 +147,29 @@ impl Host {
     }
 
     pub(crate) fn next_id(&self) -> u64 {
-        self.0.ids.fetch_add(1, Ordering::Relaxed)
+        self.0.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Sets the queue of a new connection, or `None` when the connection has ended. All requests in flight fail.
-    pub(crate) fn connected(&self, out: Option<mpsc::Sender<Bytes>>) {
-        *lock(&self.0.out) = out;
-        lock(&self.0.waiting).clear();
+    pub(crate) fn set_connection(&self, frame_tx: Option<mpsc::Sender<Bytes>>) {
+        *lock(&self.0.frame_tx) = frame_tx;
+        lock(&self.0.pending_calls).clear();
     }
 
-    pub(crate) fn answered(&self, id: u64, status: u8, body: Bytes) {
+    pub(crate) fn complete_call(&self, id: u64, status: u8, body: Bytes) {
         let response =
             if status == 0 { Ok(body) } else { Err(Error::Refused(String::from_utf8_lossy(&body).into_owned())) };
-        if let Some(response_tx) = lock(&self.0.waiting).remove(&id) {
+        if let Some(response_tx) = lock(&self.0.pending_calls).remove(&id) {
             // The error is ignored: the caller may have given up.
             response_tx.send(response).ok();
         }
     }
 
-    pub(crate) fn configured(&self, config: Value) {
+    pub(crate) fn set_config(&self, config: Value) {
         *lock(&self.0.config) = config;
     }
 
-    pub(crate) fn lives_in(&self, folder: PathBuf) {
+    pub(crate) fn set_folder(&self, folder: PathBuf) {
         *lock(&self.0.folder) = folder;
     }
 }
@@ -180,8 +183,8 @@ fn text_payload(text: &str) -> Vec<u8> {
 #[derive(Debug)]
 pub struct Stream {
     host: Host,
-    of: Piece,
-    open: bool,
+    template: StreamWriteRequest,
+    is_open: bool,
 }
 
 impl Stream {
@@ -190,8 +193,8 @@ impl Stream {
     /// # Errors
     /// [`Error`].
     pub async fn write(&self, text: &str) -> Result<(), Error> {
-        let piece = Piece { payload: text_payload(text), ..self.of.clone() };
-        self.host.call::<Sent>("/stream/write", &piece).await.map(drop)
+        let piece = StreamWriteRequest { payload: text_payload(text), ..self.template.clone() };
+        self.host.call::<MessageIdResponse>("/stream/write", &piece).await.map(drop)
     }
 
     /// Ends the text.
@@ -199,15 +202,16 @@ impl Stream {
     /// # Errors
     /// [`Error`].
     pub async fn close(mut self) -> Result<(), Error> {
-        self.open = false;
-        self.host.call::<()>("/stream/close", &StreamNo { stream_no: self.of.stream_no.clone() }).await
+        self.is_open = false;
+        self.host.call::<()>("/stream/close", &StreamRef { stream_no: self.template.stream_no.clone() }).await
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        if self.open {
-            let (host, request) = (self.host.clone(), StreamNo { stream_no: std::mem::take(&mut self.of.stream_no) });
+        if self.is_open {
+            let (host, request) =
+                (self.host.clone(), StreamRef { stream_no: std::mem::take(&mut self.template.stream_no) });
             tokio::spawn(async move { host.call::<()>("/stream/close", &request).await });
         }
     }

@@ -44,32 +44,32 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Result of a handler.
 pub type Result<T = ()> = std::result::Result<T, Failure>;
 
-type Answer<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
+type HandlerFuture<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 /// Type-erased async handler.
-pub(crate) type Handler<A, T> = Arc<dyn Fn(Host, A) -> Answer<T> + Send + Sync>;
+pub(crate) type Handler<A, T> = Arc<dyn Fn(Host, A) -> HandlerFuture<T> + Send + Sync>;
 
-fn handler<A, T, F, R>(handle: F) -> Handler<A, T>
+fn box_handler<A, T, F, R>(handler: F) -> Handler<A, T>
 where
     F: Fn(Host, A) -> R + Send + Sync + 'static,
     R: Future<Output = Result<T>> + Send + 'static,
 {
-    Arc::new(move |host, argument| Box::pin(handle(host, argument)))
+    Arc::new(move |host, argument| Box::pin(handler(host, argument)))
 }
 
 /// A plugin, with its name and its handlers.
 pub struct Plugin {
-    no: String,
+    plugin_no: String,
     version: String,
     priority: i32,
     /// Socket of the host, and the plugin's data folder. `None`: both are taken from the command line.
     place: Option<(PathBuf, PathBuf)>,
     config: Config,
-    does: Does,
+    handlers: Handlers,
 }
 
 /// Handlers of a plugin.
 #[derive(Clone, Default)]
-pub(crate) struct Does {
+pub(crate) struct Handlers {
     send: Option<Handler<SendPacket, SendPacket>>,
     persist_after: Option<Handler<Vec<Stored>, ()>>,
     receive: Option<Handler<RecvPacket, ()>>,
@@ -81,7 +81,7 @@ pub(crate) struct Does {
 
 impl fmt::Debug for Plugin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Plugin").field("no", &self.no).finish_non_exhaustive()
+        f.debug_struct("Plugin").field("no", &self.plugin_no).finish_non_exhaustive()
     }
 }
 
@@ -89,12 +89,12 @@ macro_rules! handlers {
     ($( $(#[$meta:meta])* $name:ident($argument:ty) -> $result:ty; )*) => {$(
         $(#[$meta])*
         #[must_use]
-        pub fn $name<F, R>(mut self, handle: F) -> Self
+        pub fn $name<F, R>(mut self, handler: F) -> Self
         where
             F: Fn(Host, $argument) -> R + Send + Sync + 'static,
             R: Future<Output = Result<$result>> + Send + 'static,
         {
-            self.does.$name = Some(handler(handle));
+            self.handlers.$name = Some(box_handler(handler));
             self
         }
     )*};
@@ -106,7 +106,14 @@ impl Plugin {
     #[must_use]
     pub fn new(plugin_no: &str) -> Self {
         let (config, handlers) = Default::default();
-        Self { no: plugin_no.to_owned(), version: "0.0.0".to_owned(), priority: 0, place: None, config, does: handlers }
+        Self {
+            plugin_no: plugin_no.to_owned(),
+            version: "0.0.0".to_owned(),
+            priority: 0,
+            place: None,
+            config,
+            handlers,
+        }
     }
 
     /// Sets the version, which operators see.
@@ -132,19 +139,19 @@ impl Plugin {
     /// [`Host::config`] returns the current values. The values of fields in `secrets` are never shown.
     #[must_use]
     pub fn config<T: Serialize + DeserializeOwned>(mut self, default: &T, secrets: &[&str]) -> Self {
-        self.config = Config::of(default, secrets);
+        self.config = Config::from_default(default, secrets);
         self
     }
 
     /// Adds a handler for requests to `/plugins/<no><path>`. A path segment such as `:name` matches any non-empty
     /// segment. The handler finds the matched text in [`Request::query`], under the key `name`.
     #[must_use]
-    pub fn route<F, R>(mut self, method: &str, path: &str, handle: F) -> Self
+    pub fn route<F, R>(mut self, method: &str, path: &str, handler: F) -> Self
     where
         F: Fn(Host, Request) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Response>> + Send + 'static,
     {
-        self.does.routes.add(method, path, handler(handle));
+        self.handlers.routes.add(method, path, box_handler(handler));
         self
     }
 

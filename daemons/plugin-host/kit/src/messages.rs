@@ -77,7 +77,7 @@ impl RecvPacket {
     }
 
     /// Returns the channel for an answer.
-    pub(crate) fn answer_to(&self) -> String {
+    pub(crate) fn reply_channel_id(&self) -> String {
         if self.channel_type == 1 { self.from_uid.clone() } else { self.channel_id.clone() }
     }
 }
@@ -212,7 +212,7 @@ pub struct Header {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Info {
+pub(crate) struct PluginInfo {
     #[prost(string, tag = "1")]
     pub(crate) no: String,
     #[prost(string, tag = "2")]
@@ -226,17 +226,17 @@ pub(crate) struct Info {
     #[prost(bool, tag = "6")]
     pub(crate) persist_after_sync: bool,
     #[prost(message, optional, tag = "8")]
-    pub(crate) template: Option<Template>,
+    pub(crate) template: Option<ConfigTemplate>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Template {
+pub(crate) struct ConfigTemplate {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) fields: Vec<Field>,
+    pub(crate) fields: Vec<TemplateField>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Field {
+pub(crate) struct TemplateField {
     #[prost(string, tag = "1")]
     pub(crate) name: String,
     #[prost(string, tag = "2")]
@@ -246,7 +246,7 @@ pub(crate) struct Field {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Started {
+pub(crate) struct StartResponse {
     #[prost(uint64, tag = "1")]
     pub(crate) node_id: u64,
     #[prost(bool, tag = "2")]
@@ -260,20 +260,20 @@ pub(crate) struct Started {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Batch {
+pub(crate) struct MessageBatch {
     #[prost(message, repeated, tag = "1")]
     pub(crate) messages: Vec<Stored>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Sent {
+pub(crate) struct MessageIdResponse {
     #[prost(int64, tag = "1")]
     pub(crate) message_id: i64,
 }
 
 /// Request that appends a piece of text to the open stream `stream_no`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Piece {
+pub(crate) struct StreamWriteRequest {
     #[prost(string, tag = "2")]
     pub(crate) stream_no: String,
     #[prost(string, tag = "4")]
@@ -287,7 +287,7 @@ pub(crate) struct Piece {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct StreamNo {
+pub(crate) struct StreamRef {
     #[prost(string, tag = "1")]
     pub(crate) stream_no: String,
 }

@@ -8,35 +8,35 @@ use crate::{Handler, Host, Result};
 pub(crate) struct Routes(Vec<(String, String, Handler<Request, Response>)>);
 
 impl Routes {
-    pub(crate) fn add(&mut self, method: &str, path: &str, handle: Handler<Request, Response>) {
-        self.0.push((method.to_ascii_uppercase(), path.to_owned(), handle));
+    pub(crate) fn add(&mut self, method: &str, path: &str, handler: Handler<Request, Response>) {
+        self.0.push((method.to_ascii_uppercase(), path.to_owned(), handler));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) async fn response(&self, host: Host, mut request: Request) -> Result<Response> {
+    pub(crate) async fn dispatch(&self, host: Host, mut request: Request) -> Result<Response> {
         let matching: Vec<_> = self
             .0
             .iter()
-            .filter_map(|(method, path, handle)| Some((method, parts(path, &request.path)?, handle)))
+            .filter_map(|(method, path, handler)| Some((method, match_pattern(path, &request.path)?, handler)))
             .collect();
-        let text = |text: &str| Response::new("text/plain; charset=utf-8", text);
+        let text_response = |text: &str| Response::new("text/plain; charset=utf-8", text);
         match matching.iter().find(|(method, ..)| **method == request.method) {
-            Some((_, params, handle)) => {
+            Some((_, params, handler)) => {
                 request.query.extend(params.iter().cloned());
-                handle(host, request).await
+                handler(host, request).await
             }
-            None if matching.is_empty() => Ok(text("404 page not found").with_status(404)),
-            None => Ok(text("method not allowed").with_status(405)),
+            None if matching.is_empty() => Ok(text_response("404 page not found").with_status(404)),
+            None => Ok(text_response("method not allowed").with_status(405)),
         }
     }
 }
 
 /// Matches a path against a pattern. Returns the name and the matched text for each `:name` segment. `None`: the path
 /// does not match.
-fn parts(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
+fn match_pattern(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
     let mut expected = pattern.split('/');
     let mut actual = path.split('/');
     let mut params = Vec::new();
@@ -59,10 +59,10 @@ mod tests {
 
     #[test]
     fn path_pattern_captures_named_segments() {
-        assert_eq!(parts("/users/:uid/x", "/users/ann/x"), Some(vec![("uid".into(), "ann".into())]));
-        assert_eq!(parts("/", "/"), Some(vec![]));
+        assert_eq!(match_pattern("/users/:uid/x", "/users/ann/x"), Some(vec![("uid".into(), "ann".into())]));
+        assert_eq!(match_pattern("/", "/"), Some(vec![]));
         for path in ["/users//x", "/users/ann", "/users/ann/x/", "/"] {
-            assert_eq!(parts("/users/:uid/x", path), None, "{path}");
+            assert_eq!(match_pattern("/users/:uid/x", path), None, "{path}");
         }
     }
 }

@@ -14,52 +14,52 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::frame::{self, Frame, HEARTBEAT};
-use crate::messages::{Batch, Info, RecvPacket, Request, SendPacket, Started};
-use crate::{Answer, Does, Host, Plugin, Result};
+use crate::messages::{MessageBatch, PluginInfo, RecvPacket, Request, SendPacket, StartResponse};
+use crate::{HandlerFuture, Handlers, Host, Plugin, Result};
 
 /// After this time without data from the host, the plugin sends a heartbeat.
-const BEAT_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without data from the host, the plugin assumes that the host hangs, and disconnects.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// First and longest pause between connection attempts. The pause doubles each time.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// Pause after a failed registration or setup.
-const REGISTER_EVERY: Duration = Duration::from_secs(2);
+const HOST_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// First and longest delay between connection attempts. The delay doubles each time.
+const RECONNECT_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Delay after a failed registration or setup.
+const REGISTER_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time that unfinished work gets when the plugin ends.
-const FINISH_WITHIN: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of frames in the queue to the host.
-const OUT_MAX: usize = 256;
+const QUEUED_FRAMES_MAX: usize = 256;
 
-const OK: u8 = 0;
-const FAILED: u8 = 1;
-const UNKNOWN: u8 = 2;
+const STATUS_OK: u8 = 0;
+const STATUS_ERROR: u8 = 1;
+const STATUS_NOT_FOUND: u8 = 2;
 
 pub(crate) async fn run(plugin: Plugin) -> Result {
-    let (socket, folder) = plugin.place.clone().unwrap_or_else(|| place(std::env::args().skip(1)));
+    let (socket, folder) = plugin.place.clone().unwrap_or_else(|| parse_args(std::env::args().skip(1)));
     let host = Host::new(plugin.config.default.clone(), folder);
     let (mut sigterm, mut sigint) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (stop_tx, mut stop_rx) = watch::channel(false);
     // Each handler task holds a clone of the sender, so the channel closes when all tasks have ended.
     let (busy_tx, mut idle_rx) = mpsc::channel::<()>(1);
-    let runner = Life { plugin, host, end: stop_tx, busy: busy_tx };
+    let runner = Runner { plugin, host, stop_tx, busy_tx };
     // Cancel-safe: handlers run in separate tasks.
     tokio::select! {
         () = runner.keep_connected(&socket) => {}
-        _ = stop_rx.wait_for(|stop_rx| *stop_rx) => {}
+        _ = stop_rx.wait_for(|should_stop| *should_stop) => {}
         _ = sigterm.recv() => {}
         _ = sigint.recv() => {}
     }
-    let Life { plugin, host, busy: busy_tx, .. } = runner;
+    let Runner { plugin, host, busy_tx, .. } = runner;
     drop(busy_tx);
-    timeout(FINISH_WITHIN, idle_rx.recv()).await.ok();
-    if let Some(stop) = &plugin.does.stop {
+    timeout(SHUTDOWN_TIMEOUT, idle_rx.recv()).await.ok();
+    if let Some(stop) = &plugin.handlers.stop {
         stop(host, ()).await?;
     }
     Ok(())
 }
 
 /// Parses `--socket PATH --sandbox FOLDER`, also with `=` or a single dash. Other arguments are ignored.
-fn place(args: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
+fn parse_args(args: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
     let mut socket = PathBuf::from("plugin.sock");
     let mut folder = PathBuf::from(".");
     let mut args = args;
@@ -75,74 +75,74 @@ fn place(args: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
     (socket, folder)
 }
 
-struct Life {
+struct Runner {
     plugin: Plugin,
     host: Host,
-    end: watch::Sender<bool>,
-    busy: mpsc::Sender<()>,
+    stop_tx: watch::Sender<bool>,
+    busy_tx: mpsc::Sender<()>,
 }
 
-impl Life {
+impl Runner {
     async fn keep_connected(&self, socket: &Path) {
         // A socket in the abstract namespace has a name that begins with `@`, and no file.
         let address = socket
             .to_str()
             .and_then(|text| text.strip_prefix('@'))
             .map_or(socket.to_owned(), |name| format!("\0{name}").into());
-        let (mut backoff, mut is_set_up) = (PAUSES.0, false);
+        let (mut backoff, mut is_set_up) = (RECONNECT_BACKOFF_RANGE.0, false);
         loop {
             if let Ok(stream) = UnixStream::connect(&address).await {
-                backoff = PAUSES.0;
-                if let Err(err) = self.talk(stream, &mut is_set_up).await {
-                    say(&format!("disconnected: {err}"));
+                backoff = RECONNECT_BACKOFF_RANGE.0;
+                if let Err(err) = self.serve_connection(stream, &mut is_set_up).await {
+                    log_line(&format!("disconnected: {err}"));
                 }
-                self.host.connected(None);
+                self.host.set_connection(None);
             }
             sleep(backoff).await;
-            backoff = (backoff * 2).min(PAUSES.1);
+            backoff = (backoff * 2).min(RECONNECT_BACKOFF_RANGE.1);
         }
     }
 
     /// Serves one connection until it ends.
-    async fn talk(&self, stream: UnixStream, is_set_up: &mut bool) -> io::Result<()> {
-        let (mut read, mut write) = stream.into_split();
-        let (out, mut out_rx) = mpsc::channel::<Bytes>(OUT_MAX);
-        self.host.connected(Some(out.clone()));
+    async fn serve_connection(&self, stream: UnixStream, is_set_up: &mut bool) -> io::Result<()> {
+        let (mut read_half, mut write_half) = stream.into_split();
+        let (frame_tx, mut frame_rx) = mpsc::channel::<Bytes>(QUEUED_FRAMES_MAX);
+        self.host.set_connection(Some(frame_tx.clone()));
         let write_loop = async {
-            while let Some(frame) = out_rx.recv().await {
-                write.write_all(&frame).await?;
+            while let Some(frame) = frame_rx.recv().await {
+                write_half.write_all(&frame).await?;
             }
             Ok(())
         };
         let read_loop = async {
-            out.send(frame::connect(self.host.next_id(), &self.plugin.no)).await.ok();
+            frame_tx.send(frame::encode_connect(self.host.next_id(), &self.plugin.plugin_no)).await.ok();
             let mut bytes = BytesMut::new();
             let mut last_read_at = Instant::now();
             let mut lanes = HashMap::new();
-            let mut heartbeat_at = last_read_at + BEAT_EVERY;
+            let mut heartbeat_at = last_read_at + HEARTBEAT_INTERVAL;
             let mut registration = Some(Box::pin(self.register(is_set_up)));
             loop {
                 // Cancel-safe: bytes are in the buffer or still in the socket.
                 tokio::select! {
-                    read = read.read_buf(&mut bytes) => {
-                        if read? == 0 {
+                    len = read_half.read_buf(&mut bytes) => {
+                        if len? == 0 {
                             return Err(io::ErrorKind::UnexpectedEof.into());
                         }
                         last_read_at = Instant::now();
-                        heartbeat_at = last_read_at + BEAT_EVERY;
+                        heartbeat_at = last_read_at + HEARTBEAT_INTERVAL;
                     }
                     () = sleep_until(heartbeat_at) => {
-                        if last_read_at.elapsed() >= SILENCE_MAX {
+                        if last_read_at.elapsed() >= HOST_IDLE_TIMEOUT {
                             return Err(io::ErrorKind::TimedOut.into());
                         }
-                        out.send(Bytes::from_static(&HEARTBEAT)).await.ok();
-                        heartbeat_at = Instant::now() + BEAT_EVERY;
+                        frame_tx.send(Bytes::from_static(&HEARTBEAT)).await.ok();
+                        heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
                     }
                     () = async { registration.as_mut().expect("checked by the guard").await },
                         if registration.is_some() => registration = None,
                 }
-                while let Some(frame) = frame::take(&mut bytes)? {
-                    self.hear(frame, &out, &mut lanes)?;
+                while let Some(frame) = frame::decode(&mut bytes)? {
+                    self.handle_frame(frame, &frame_tx, &mut lanes)?;
                 }
             }
         };
@@ -156,9 +156,9 @@ impl Life {
     /// Registers the plugin, and retries until that succeeds. After the first registration it also calls the setup
     /// handler.
     async fn register(&self, is_set_up: &mut bool) {
-        let Plugin { no: plugin_no, version, priority, config, does: handlers, .. } = &self.plugin;
+        let Plugin { plugin_no, version, priority, config, handlers, .. } = &self.plugin;
         let name = std::env::current_exe().ok().and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
-        let info = Info {
+        let info = PluginInfo {
             no: plugin_no.clone(),
             name: name.unwrap_or_default(),
             methods: handlers.methods(),
@@ -169,9 +169,9 @@ impl Life {
             template: Some(config.template()),
         };
         loop {
-            match self.host.call::<Started>("/plugin/start", &info).await {
+            match self.host.call::<StartResponse>("/plugin/start", &info).await {
                 Ok(started) if started.success => {
-                    self.host.lives_in(started.folder.into());
+                    self.host.set_folder(started.folder.into());
                     let config_changed = !started.config.is_empty() && self.configure(&started.config).is_ok();
                     let pending_setup = if *is_set_up { None } else { handlers.setup.as_ref() };
                     let setup_error = match pending_setup {
@@ -182,95 +182,98 @@ impl Life {
                         None => {
                             // The host waits for this line before it calls the plugin, or until the warm-up time has
                             // passed.
-                            say(&format!("{plugin_no}: auth success"));
+                            log_line(&format!("{plugin_no}: auth success"));
                             if config_changed && *is_set_up {
-                                self.tell_configured();
+                                self.notify_configured();
                             }
                             *is_set_up = true;
                             return;
                         }
-                        Some(err) => say(&format!("setup failed: {err}")),
+                        Some(err) => log_line(&format!("setup failed: {err}")),
                     }
                 }
-                Ok(refused) => say(&format!("not registered: {}", refused.error)),
-                Err(err) => say(&format!("not registered: {err}")),
+                Ok(refused) => log_line(&format!("not registered: {}", refused.error)),
+                Err(err) => log_line(&format!("not registered: {err}")),
             }
-            sleep(REGISTER_EVERY).await;
+            sleep(REGISTER_RETRY_DELAY).await;
         }
     }
 
     fn configure(&self, json: &[u8]) -> std::result::Result<(), String> {
-        let config = self.plugin.config.with(json);
+        let config = self.plugin.config.merge_json(json);
         config
-            .map(|config| self.host.configured(config))
-            .inspect_err(|err| say(&format!("the configuration was rejected: {err}")))
+            .map(|config| self.host.set_config(config))
+            .inspect_err(|err| log_line(&format!("the configuration was rejected: {err}")))
     }
 
-    fn tell_configured(&self) {
-        if let Some(handler) = &self.plugin.does.configured {
+    fn notify_configured(&self) {
+        if let Some(handler) = &self.plugin.handlers.configured {
             tokio::spawn(handler(self.host.clone(), ()));
         }
     }
 
-    fn hear(&self, frame: Frame, out: &mpsc::Sender<Bytes>, lanes: &mut Lanes) -> io::Result<()> {
+    fn handle_frame(&self, frame: Frame, frame_tx: &mpsc::Sender<Bytes>, lanes: &mut Lanes) -> io::Result<()> {
         match frame {
-            Frame::Connack { status: OK } | Frame::Other => {}
+            Frame::Connack { status: STATUS_OK } | Frame::Other => {}
             Frame::Connack { .. } => return Err(io::ErrorKind::ConnectionRefused.into()),
-            Frame::Response { id, status, body } => self.host.answered(id, status, body),
+            Frame::Response { id, status, body } => self.host.complete_call(id, status, body),
             Frame::Message { kind, body } => {
                 let path = match kind {
                     2 => "/plugin/persist_after",
                     3 => "/plugin/receive",
                     _ => return Ok(()),
                 };
-                self.serve(path, body, None, lanes);
+                self.spawn_handler(path, body, None, lanes);
             }
-            Frame::Request { id, path, body } => self.serve(&path, body, Some((id, out.clone())), lanes),
+            Frame::Request { id, path, body } => self.spawn_handler(&path, body, Some((id, frame_tx.clone())), lanes),
         }
         Ok(())
     }
 
     /// Runs the handler of a request in a separate task, so that a panic ends only this task. `reply_to` has the id of
     /// the request and the queue for its response. It is `None` if the host expects no response.
-    fn serve(&self, path: &str, body: Bytes, reply_to: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
-        let (lane, work) = match path {
-            "/stop" => (None, Some(nothing())),
+    fn spawn_handler(&self, path: &str, body: Bytes, reply_to: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
+        let (lane, future) = match path {
+            "/stop" => (None, Some(empty_response())),
             "/plugin/config_update" => {
                 let result = self.configure(&body);
                 if result.is_ok() {
-                    self.tell_configured();
+                    self.notify_configured();
                 }
-                (None, Some(Box::pin(async { result.map(|()| Bytes::new()).map_err(Into::into) }) as Answer<Bytes>))
+                (
+                    None,
+                    Some(Box::pin(async { result.map(|()| Bytes::new()).map_err(Into::into) }) as HandlerFuture<Bytes>),
+                )
             }
-            _ => self.plugin.does.work(&self.host, path, body),
+            _ => self.plugin.handlers.dispatch(&self.host, path, body),
         };
-        let Some(work) = work else {
-            if let Some((id, out)) = reply_to {
-                out.try_send(frame::response(id, UNKNOWN, b"no such path")).ok();
+        let Some(future) = future else {
+            if let Some((id, frame_tx)) = reply_to {
+                frame_tx.try_send(frame::encode_response(id, STATUS_NOT_FOUND, b"no such path")).ok();
             }
             return;
         };
-        let ordering = lane.map(|lane| take_turn(lanes, lane));
-        let (busy, stop_tx) = (self.busy.clone(), (path == "/stop").then(|| self.end.clone()));
+        let ordering = lane.map(|lane| enqueue_in_lane(lanes, lane));
+        let (busy_tx, stop_tx) = (self.busy_tx.clone(), (path == "/stop").then(|| self.stop_tx.clone()));
         tokio::spawn(async move {
-            let _busy = busy;
+            let _busy_tx = busy_tx;
             let result = match ordering {
                 Some((previous_done, _done)) => {
                     previous_done.await.ok();
-                    tokio::spawn(work).await
+                    tokio::spawn(future).await
                 }
-                None => tokio::spawn(work).await,
+                None => tokio::spawn(future).await,
             };
             let (status, body) = match result {
-                Ok(Ok(body)) => (OK, body),
-                Ok(Err(err)) => (FAILED, err.to_string().into()),
-                Err(_) => (FAILED, Bytes::from_static(b"the plugin has panicked")),
+                Ok(Ok(body)) => (STATUS_OK, body),
+                Ok(Err(err)) => (STATUS_ERROR, err.to_string().into()),
+                Err(_) => (STATUS_ERROR, Bytes::from_static(b"the plugin has panicked")),
             };
-            if status != OK {
-                say(&format!("a call failed: {}", String::from_utf8_lossy(&body)));
+            if status != STATUS_OK {
+                log_line(&format!("a call failed: {}", String::from_utf8_lossy(&body)));
             }
-            if let Some((id, out)) = reply_to {
-                out.send(frame::response(id, status, &body)).await.ok();
+            if let Some((id, frame_tx)) = reply_to {
+                frame_tx.send(frame::encode_response(id, status, &body)).await.ok();
             }
             if let Some(stop_tx) = stop_tx {
                 stop_tx.send_replace(true);
@@ -285,7 +288,7 @@ type Lanes = HashMap<String, oneshot::Receiver<()>>;
 
 /// Adds a task to a lane. Returns a receiver that completes when the previous task has ended, and a sender that the new
 /// task must drop when it ends.
-fn take_turn(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
+fn enqueue_in_lane(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
     lanes.retain(|_, last| matches!(last.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
     let (done_tx, done_rx) = oneshot::channel();
     // If the lane has no previous task, return a receiver that completes at once.
@@ -293,11 +296,11 @@ fn take_turn(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot
     (previous_done, done_tx)
 }
 
-fn nothing() -> Answer<Bytes> {
+fn empty_response() -> HandlerFuture<Bytes> {
     Box::pin(async { Ok(Bytes::new()) })
 }
 
-impl Does {
+impl Handlers {
     /// Names of the implemented methods, as the protocol spells them.
     fn methods(&self) -> Vec<String> {
         let implemented = [
@@ -312,33 +315,43 @@ impl Does {
 
     /// Returns the lane of a request, and the future that handles it. Requests in the same lane are handled in order.
     /// The future is `None` if the plugin has no handler for the request, or if the request cannot be decoded.
-    fn work(&self, host: &Host, path: &str, body: Bytes) -> (Option<String>, Option<Answer<Bytes>>) {
+    fn dispatch(&self, host: &Host, path: &str, body: Bytes) -> (Option<String>, Option<HandlerFuture<Bytes>>) {
         let host = host.clone();
         match path {
             "/plugin/send" => {
-                let work = self.send.clone().map(|send| -> Answer<Bytes> {
+                let future = self.send.clone().map(|send| -> HandlerFuture<Bytes> {
                     Box::pin(async move { Ok(send(host, SendPacket::decode(body)?).await?.encode_to_vec().into()) })
                 });
-                (None, work)
+                (None, future)
             }
             "/plugin/persist_after" => {
-                let Ok(batch) = Batch::decode(body) else { return (None, None) };
+                let Ok(batch) = MessageBatch::decode(body) else { return (None, None) };
                 let lane = batch.messages.first().map(|message| message.channel_id.clone());
-                let work = self.persist_after.as_ref().map(|handler| handler(host, batch.messages));
-                (lane, work.map(|work| -> Answer<Bytes> { Box::pin(async { work.await.map(|()| Bytes::new()) }) }))
+                let future = self.persist_after.as_ref().map(|handler| handler(host, batch.messages));
+                (
+                    lane,
+                    future.map(|future| -> HandlerFuture<Bytes> {
+                        Box::pin(async { future.await.map(|()| Bytes::new()) })
+                    }),
+                )
             }
             "/plugin/receive" => {
                 let Ok(message) = RecvPacket::decode(body) else { return (None, None) };
-                let lane = Some(format!("{}\n{}", message.to_uid, message.answer_to()));
-                let work = self.receive.as_ref().map(|handler| handler(host, message));
-                (lane, work.map(|work| -> Answer<Bytes> { Box::pin(async { work.await.map(|()| Bytes::new()) }) }))
+                let lane = Some(format!("{}\n{}", message.to_uid, message.reply_channel_id()));
+                let future = self.receive.as_ref().map(|handler| handler(host, message));
+                (
+                    lane,
+                    future.map(|future| -> HandlerFuture<Bytes> {
+                        Box::pin(async { future.await.map(|()| Bytes::new()) })
+                    }),
+                )
             }
             "/plugin/route" => {
                 let routes = self.routes.clone();
                 (
                     None,
                     Some(Box::pin(async move {
-                        Ok(routes.response(host, Request::decode(body)?).await?.encode_to_vec().into())
+                        Ok(routes.dispatch(host, Request::decode(body)?).await?.encode_to_vec().into())
                     })),
                 )
             }
@@ -348,7 +361,7 @@ impl Does {
 }
 
 /// Prints a line, which the host adds to its log.
-fn say(line: &str) {
+fn log_line(line: &str) {
     // The error is ignored: the host may be gone.
     writeln!(io::stdout(), "{line}").ok();
 }
@@ -359,7 +372,7 @@ mod tests {
 
     #[test]
     fn parses_command_line_like_the_go_kit() {
-        let parse = |args: &[&str]| place(args.iter().map(|&arg| arg.to_owned()));
+        let parse = |args: &[&str]| parse_args(args.iter().map(|&arg| arg.to_owned()));
         let expected = (PathBuf::from("/run/p.sock"), PathBuf::from("/data/p"));
         assert_eq!(parse(&["--socket", "/run/p.sock", "--sandbox", "/data/p"]), expected);
         assert_eq!(parse(&["-socket=/run/p.sock", "--new", "-sandbox=/data/p"]), expected);

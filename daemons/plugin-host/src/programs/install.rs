@@ -47,11 +47,12 @@ pub(crate) enum ConnectMode {
 }
 
 impl std::fmt::Display for ConnectMode {
-    fn fmt(&self, fragment: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Proxy(name) => write!(fragment, "through the proxy that {name} in plugin.env names"),
-            Self::Direct => fragment
-                .write_str("without a proxy (if there is one, name it: plugin.env: [HTTPS_PROXY=http://proxy:3128])"),
+            Self::Proxy(name) => write!(f, "through the proxy that {name} in plugin.env names"),
+            Self::Direct => {
+                f.write_str("without a proxy (if there is one, name it: plugin.env: [HTTPS_PROXY=http://proxy:3128])")
+            }
         }
     }
 }

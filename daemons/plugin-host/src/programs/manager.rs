@@ -140,16 +140,16 @@ impl ProgramManager {
     /// Returns the program of a plugin, by `plugin_no` or by file name. If the program has not registered since the
     /// start of the host, its file name is taken from the record of the plugin.
     fn find(&self, plugin_no: &str) -> Option<Arc<Program>> {
-        let file =
+        let file_name =
             self.host.get().and_then(|host| host.registry().get(plugin_no).map(|plugin| plugin.record.name.clone()));
         let programs = self.programs.lock();
         let has_plugin_no = |program: &&Arc<Program>| program.plugin_no().as_deref() == Some(plugin_no);
-        let unregistered = |file: &String| programs.get(file).filter(|program| program.plugin_no().is_none());
+        let unregistered = |file_name: &String| programs.get(file_name).filter(|program| program.plugin_no().is_none());
         programs
             .values()
             .find(has_plugin_no)
             .or_else(|| programs.get(plugin_no))
-            .or_else(|| file.as_ref().and_then(unregistered))
+            .or_else(|| file_name.as_ref().and_then(unregistered))
             .cloned()
     }
 
@@ -163,11 +163,11 @@ impl ProgramManager {
 
     /// Returns the data folders of a plugin. One is named after its `plugin_no`. The other is named after its file, and
     /// was used before the first registration. The second folder is omitted if another plugin may use it.
-    fn data_dirs(&self, plugin_no: &str, file: Option<&str>) -> Vec<PathBuf> {
+    fn data_dirs(&self, plugin_no: &str, file_name: Option<&str>) -> Vec<PathBuf> {
         let mut names = vec![plugin_no];
-        if let Some((file, stem)) = file.map(|file| (file, scanner::stem(file))) {
+        if let Some((file_name, stem)) = file_name.map(|file_name| (file_name, scanner::guess_plugin_no(file_name))) {
             let used_by_program =
-                self.programs.lock().keys().any(|other| other != file && scanner::stem(other) == stem);
+                self.programs.lock().keys().any(|other| other != file_name && scanner::guess_plugin_no(other) == stem);
             let used_by_plugin = self.host.get().is_some_and(|host| host.registry().get(stem).is_some());
             names.extend((stem != plugin_no && !used_by_program && !used_by_plugin).then_some(stem));
         }
@@ -186,19 +186,18 @@ impl ProgramManager {
     /// plugin folder, it is left over from an earlier host, and is terminated. Otherwise somebody started it by hand,
     /// and it keeps running.
     fn handle_foreign_process(&self, plugin_no: &str, pid: u32) {
-        let is_leftover =
-            proc::exe_path(pid).is_some_and(|program| program.parent() == Some(&self.config.programs_dir));
+        let is_leftover = proc::exe_path(pid).is_some_and(|exe| exe.parent() == Some(&self.config.programs_dir));
         if !is_leftover {
             tracing::info!(plugin_no, pid, "plugin was started by hand");
             return;
         }
-        let Some(process) = proc::open_pidfd(pid) else { return };
+        let Some(pidfd) = proc::open_pidfd(pid) else { return };
         tracing::warn!(plugin_no, pid, "terminating a plugin that an earlier host has started");
         self.tasks.spawn(async move {
             // The error is ignored: it means that the process is gone.
-            pidfd_send_signal(&process, Signal::TERM).ok();
+            pidfd_send_signal(&pidfd, Signal::TERM).ok();
             sleep(SIGTERM_TIMEOUT).await;
-            pidfd_send_signal(&process, Signal::KILL).ok();
+            pidfd_send_signal(&pidfd, Signal::KILL).ok();
         });
     }
 }
@@ -272,13 +271,13 @@ impl Programs for ProgramManager {
 
     async fn restart(&self, plugin_no: &str) -> Result<(), Status> {
         let program = self.find_or_error(plugin_no)?;
-        let mut process = program.process.subscribe();
-        let previous = *process.borrow_and_update();
+        let mut process_rx = program.process.subscribe();
+        let previous = *process_rx.borrow_and_update();
         let request_restart = |desired: &mut DesiredState| {
             (desired.restart_requests, desired.blocked_reason) = (desired.restart_requests.wrapping_add(1), None)
         };
         program.desired.send_modify(request_restart);
-        let started = process.wait_for(|current| current.is_some() && *current != previous);
+        let started = process_rx.wait_for(|current| current.is_some() && *current != previous);
         let timeout_error = || Status::deadline_exceeded(format!("the plugin does not start: {}", program.error()));
         timeout(RESTART_TIMEOUT, started).await.map_err(|_| timeout_error()).map(drop)
     }

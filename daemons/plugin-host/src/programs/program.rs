@@ -57,7 +57,7 @@ pub(crate) struct Program {
 
 #[derive(Debug)]
 struct ProgramState {
-    /// `plugin_no`, known after the registration.
+    /// Known after the registration.
     plugin_no: Option<String>,
     /// Reason why the program is not running, or why it ended last time.
     error: String,
@@ -82,7 +82,7 @@ impl Program {
         Self { name, desired: watch::Sender::default(), process: watch::Sender::default(), state: Mutex::new(state) }
     }
 
-    /// `plugin_no`, if the program has registered.
+    /// Id of the plugin, if the program has registered.
     pub(crate) fn plugin_no(&self) -> Option<String> {
         self.state.lock().plugin_no.clone()
     }

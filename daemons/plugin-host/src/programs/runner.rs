@@ -53,7 +53,7 @@ impl ProgramsConfig {
     /// instead.
     fn memory_limit(&self, program: &Program) -> ByteSize {
         let plugin_no = program.plugin_no();
-        let plugin_no = plugin_no.as_deref().unwrap_or_else(|| scanner::stem(&program.name));
+        let plugin_no = plugin_no.as_deref().unwrap_or_else(|| scanner::guess_plugin_no(&program.name));
         self.memory_limits.1.iter().find(|(key, _)| key == plugin_no).map_or(self.memory_limits.0, |(_, bytes)| *bytes)
     }
 }
@@ -75,7 +75,7 @@ impl ProgramRunner {
         loop {
             let desired = desired_rx.borrow_and_update().clone();
             let Some(metadata) = desired.file_meta else { return };
-            if let Some(reason) = self.start_blocker(program, &desired, metadata.executable) {
+            if let Some(reason) = self.reason_not_to_start(program, &desired, metadata.executable) {
                 program.set_idle_reason(reason);
                 // This never fails, because the sender is in `program`.
                 desired_rx.changed().await.ok();
@@ -106,7 +106,7 @@ impl ProgramRunner {
     }
 
     /// Returns the reason why a program cannot be started. The reason is empty if the program is disabled.
-    fn start_blocker(&self, program: &Program, desired: &DesiredState, executable: bool) -> Option<String> {
+    fn reason_not_to_start(&self, program: &Program, desired: &DesiredState, executable: bool) -> Option<String> {
         if !self.host.can_run(program.plugin_no().as_deref(), &program.name) {
             return Some(String::new());
         }
@@ -144,8 +144,9 @@ impl ProgramRunner {
     /// Starts a process, and the tasks that read its output.
     fn spawn(&self, program: &Arc<Program>) -> io::Result<(Child, u32, JoinSet<()>)> {
         let config = &self.config;
-        let data_dir =
-            config.data_root.join(program.plugin_no().as_deref().unwrap_or_else(|| scanner::stem(&program.name)));
+        let data_dir = config
+            .data_root
+            .join(program.plugin_no().as_deref().unwrap_or_else(|| scanner::guess_plugin_no(&program.name)));
         fs::create_dir_all(&data_dir)?;
         if let Err(err) = symlinks::sync_links(&config.programs_dir, &config.data_root, &data_dir) {
             tracing::warn!(program = program.name, %err,
@@ -165,7 +166,7 @@ impl ProgramRunner {
             let (program, host) = (Arc::clone(program), self.host.clone());
             move |line: String| {
                 if line.contains(READY_MARKER) {
-                    host.mark_warm(pid);
+                    host.mark_warmed_up(pid);
                 } else if line.contains(OVERFLOW_MARKER) {
                     host.record_overflow(pid);
                 }
@@ -190,7 +191,7 @@ impl ProgramRunner {
         child: &mut Child,
         pid: u32,
     ) -> Option<String> {
-        let memory_max = self.config.memory_limit(program).0;
+        let memory_bytes_max = self.config.memory_limit(program).0;
         loop {
             // Cancel-safe: all futures only wait.
             let reason = tokio::select! {
@@ -204,9 +205,10 @@ impl ProgramRunner {
                     next.kill_request.filter(|(target_pid, _)| *target_pid == pid).map(|(_, reason)| reason)
                 }
                 () = sleep(MEMORY_CHECK_INTERVAL) => {
-                    let used = proc::tree_memory_bytes(pid);
-                    (used > memory_max).then(|| format!("it took {} MB of memory, and plugin.memory allows {}",
-                        used >> 20, memory_max >> 20))
+                    let used_bytes = proc::tree_memory_bytes(pid);
+                    (used_bytes > memory_bytes_max)
+                        .then(|| format!("it took {} MB of memory, and plugin.memory allows {}",
+                        used_bytes >> 20, memory_bytes_max >> 20))
                 }
             };
             if reason.is_some() {

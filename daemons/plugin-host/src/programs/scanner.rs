@@ -62,19 +62,19 @@ impl ChangeDetector {
         let mut changes: Vec<_> = removed.into_iter().map(FileChange::Removed).collect();
         let mut is_being_written = false;
         for (name, meta) in found {
-            let tracked_file =
+            let tracked =
                 self.files.entry(name.clone()).or_insert(TrackedFile { meta, first_seen_at: now, reported: false });
-            if tracked_file.meta != meta {
-                *tracked_file = TrackedFile { meta, first_seen_at: now, reported: false };
+            if tracked.meta != meta {
+                *tracked = TrackedFile { meta, first_seen_at: now, reported: false };
             }
-            if tracked_file.reported {
+            if tracked.reported {
                 continue;
             }
             // A file with an old modification time is complete: it was written elsewhere and then moved here.
             let mtime_ms = meta.mtime.0.saturating_mul(1000) + meta.mtime.1 / 1_000_000;
             let is_old = Duration::from_millis(u64::try_from(now_ms - mtime_ms).unwrap_or(0)) >= FILE_STABLE_AFTER;
-            if is_old || now >= tracked_file.first_seen_at + FILE_STABLE_AFTER {
-                tracked_file.reported = true;
+            if is_old || now >= tracked.first_seen_at + FILE_STABLE_AFTER {
+                tracked.reported = true;
                 changes.push(FileChange::Updated(name, meta));
             } else {
                 is_being_written = true;
@@ -136,7 +136,7 @@ fn split_platform(name: &str) -> (&str, Option<(&str, &str)>) {
 }
 
 /// Returns the probable `plugin_no` of a program, from its file name: `wk.plugin.search`.
-pub(crate) fn stem(file_name: &str) -> &str {
+pub(crate) fn guess_plugin_no(file_name: &str) -> &str {
     split_platform(file_name).0
 }
 
@@ -211,8 +211,11 @@ mod tests {
     fn parses_platform_from_file_name() {
         let (os, arch) = host_platform();
         let native = format!("wk.plugin.search-{os}-{arch}.wkp");
-        assert_eq!((stem(&native), platform_mismatch(&native)), ("wk.plugin.search", None));
-        assert_eq!((stem("my-own-plugin.wkp"), platform_mismatch("my-own-plugin.wkp")), ("my-own-plugin", None));
+        assert_eq!((guess_plugin_no(&native), platform_mismatch(&native)), ("wk.plugin.search", None));
+        assert_eq!(
+            (guess_plugin_no("my-own-plugin.wkp"), platform_mismatch("my-own-plugin.wkp")),
+            ("my-own-plugin", None)
+        );
         assert!(platform_mismatch("wk.plugin.search-darwin-arm64.wkp").unwrap().contains("darwin-arm64"));
     }
 }

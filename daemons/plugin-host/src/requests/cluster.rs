@@ -1,7 +1,7 @@
 //! Requests about nodes and their channels.
 
 use serde::Deserialize;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 
 use super::RequestError;
 use crate::host::Host;
@@ -32,35 +32,36 @@ struct Slot {
     replicas: Vec<u64>,
 }
 
-pub(super) async fn config(host: &Host) -> Result<kit::ClusterConfig, RequestError> {
+pub(super) async fn config(host: &Host) -> Result<plugin_pb::ClusterConfig, RequestError> {
     let cluster_info: ClusterInfo = host.node_api().get("/cluster/info").await?;
-    let to_node = |node: Node| kit::Node {
+    let to_node = |node: Node| plugin_pb::Node {
         id: node.id,
         cluster_addr: node.cluster_addr,
         api_server_addr: node.api_server_addr,
         online: node.online,
     };
-    let to_slot = |slot: Slot| kit::Slot { id: slot.id, leader: slot.leader, term: slot.term, replicas: slot.replicas };
-    let mut config = kit::ClusterConfig {
+    let to_slot =
+        |slot: Slot| plugin_pb::Slot { id: slot.id, leader: slot.leader, term: slot.term, replicas: slot.replicas };
+    let mut config = plugin_pb::ClusterConfig {
         nodes: cluster_info.nodes.into_iter().map(to_node).collect(),
         slots: cluster_info.slots.into_iter().map(to_slot).collect(),
     };
-    config.nodes.sort_unstable_by_key(|to_node| to_node.id);
-    config.slots.sort_unstable_by_key(|to_slot| to_slot.id);
+    config.nodes.sort_unstable_by_key(|node| node.id);
+    config.slots.sort_unstable_by_key(|slot| slot.id);
     Ok(config)
 }
 
 /// Returns the node on which each channel is. The response is always this node.
 pub(super) fn channel_nodes(
     host: &Host,
-    request: kit::ClusterChannelBelongNodeReq,
-) -> Result<kit::ClusterChannelBelongNodeBatchResp, RequestError> {
+    request: plugin_pb::ClusterChannelBelongNodeReq,
+) -> Result<plugin_pb::ClusterChannelBelongNodeBatchResp, RequestError> {
     if request.channels.is_empty() {
         return Err(RequestError::new("channels is empty"));
     }
     if request.channels.iter().any(|channel| channel.channel_id.trim().is_empty()) {
         return Err(RequestError::new("channelId is empty"));
     }
-    let local = kit::ClusterChannelBelongNodeResp { node_id: host.node().0.into(), channels: request.channels };
-    Ok(kit::ClusterChannelBelongNodeBatchResp { cluster_channel_belong_node_resps: vec![local] })
+    let local = plugin_pb::ClusterChannelBelongNodeResp { node_id: host.node().0.into(), channels: request.channels };
+    Ok(plugin_pb::ClusterChannelBelongNodeBatchResp { cluster_channel_belong_node_resps: vec![local] })
 }

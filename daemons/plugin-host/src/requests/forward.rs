@@ -1,7 +1,7 @@
 //! Requests of plugins to the HTTP routes of other plugins.
 
 use tokio::time::Instant;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 
 use super::RequestError;
 use crate::host::Host;
@@ -12,8 +12,8 @@ use crate::route;
 pub(super) async fn forward_http(
     host: &Host,
     caller: &str,
-    request: kit::ForwardHttpReq,
-) -> Result<kit::HttpResponse, RequestError> {
+    request: plugin_pb::ForwardHttpReq,
+) -> Result<plugin_pb::HttpResponse, RequestError> {
     let local_node_id = i64::from(host.node().0);
     if request.to_node_id < 0 {
         return Err(RequestError::new("broadcast forward is not supported"));

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 use wk_telemetry::LogRateLimiter;
-use wk_types::channel::person_parts;
+use wk_types::channel::split_person_id;
 use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::RequestError;
@@ -23,7 +23,7 @@ pub(super) struct OutgoingMessage {
     pub(super) channel_id: String,
     pub(super) channel_type: u32,
     pub(super) client_msg_no: String,
-    pub(super) header: kit::Header,
+    pub(super) header: plugin_pb::Header,
     pub(super) payload: Bytes,
     /// True for the first message of a stream, whose text is added later by events.
     pub(super) is_stream: bool,
@@ -95,7 +95,7 @@ pub(super) fn msg_no_or_random(client_msg_no: &str) -> Result<String, RequestErr
     Ok(format!("{high:016x}{low:016x}0"))
 }
 
-pub(super) async fn send(host: &Host, request: kit::SendReq) -> Result<kit::SendResp, RequestError> {
+pub(super) async fn send(host: &Host, request: plugin_pb::SendReq) -> Result<plugin_pb::SendResp, RequestError> {
     if request.payload.is_empty() {
         return Err(RequestError::new("payload is empty"));
     }
@@ -115,7 +115,7 @@ pub(super) async fn send(host: &Host, request: kit::SendReq) -> Result<kit::Send
         payload: request.payload,
         is_stream: false,
     };
-    Ok(kit::SendResp { message_id: message.send(host).await? })
+    Ok(plugin_pb::SendResp { message_id: message.send(host).await? })
 }
 
 /// Response of `/channel/messagesync`.
@@ -140,24 +140,25 @@ struct SyncedMessage {
 /// Returns stored messages of channels. Plugins use internal channel ids, such as `a@b` for a personal chat.
 pub(super) async fn channel_messages(
     host: &Host,
-    request: kit::ChannelMessageBatchReq,
-) -> Result<kit::ChannelMessageBatchResp, RequestError> {
-    let (mut response, mut bytes) = (kit::ChannelMessageBatchResp::default(), 0);
+    request: plugin_pb::ChannelMessageBatchReq,
+) -> Result<plugin_pb::ChannelMessageBatchResp, RequestError> {
+    let (mut response, mut total_bytes) = (plugin_pb::ChannelMessageBatchResp::default(), 0);
     for query in request.channel_message_reqs {
         let limit = if query.limit == 0 { PAGE_MESSAGES_DEFAULT } else { query.limit.min(PAGE_MESSAGES_MAX) };
-        let mut messages = if bytes < PAGE_BYTES_MAX { fetch_page(host, &query, limit).await? } else { Vec::new() };
-        let fits = |message: &&kit::Message| {
-            let fits = bytes < PAGE_BYTES_MAX;
-            bytes += message.encoded_len();
+        let mut messages =
+            if total_bytes < PAGE_BYTES_MAX { fetch_page(host, &query, limit).await? } else { Vec::new() };
+        let fits = |message: &&plugin_pb::Message| {
+            let fits = total_bytes < PAGE_BYTES_MAX;
+            total_bytes += message.encoded_len();
             fits
         };
         let fitting_count = messages.iter().take_while(fits).count();
         // A plugin asks for the next page only if the reply has `limit` messages. So if the page is cut, lower `limit`
         // to the number of messages in it.
-        let limit = if bytes < PAGE_BYTES_MAX { limit } else { u32::try_from(fitting_count).unwrap_or(limit) };
+        let limit = if total_bytes < PAGE_BYTES_MAX { limit } else { u32::try_from(fitting_count).unwrap_or(limit) };
         messages.truncate(fitting_count);
-        let kit::ChannelMessageReq { channel_id, channel_type, start_message_seq, .. } = query;
-        response.channel_message_resps.push(kit::ChannelMessageResp {
+        let plugin_pb::ChannelMessageReq { channel_id, channel_type, start_message_seq, .. } = query;
+        response.channel_message_resps.push(plugin_pb::ChannelMessageResp {
             channel_id,
             channel_type,
             start_message_seq,
@@ -170,15 +171,15 @@ pub(super) async fn channel_messages(
 
 async fn fetch_page(
     host: &Host,
-    query: &kit::ChannelMessageReq,
+    query: &plugin_pb::ChannelMessageReq,
     limit: u32,
-) -> Result<Vec<kit::Message>, RequestError> {
+) -> Result<Vec<plugin_pb::Message>, RequestError> {
     let participants =
-        person_parts(&query.channel_id).filter(|_| query.channel_type == u32::from(ChannelType::PERSON.0));
-    let (login_uid, channel) = participants.unwrap_or((SYSTEM_UID, &query.channel_id));
+        split_person_id(&query.channel_id).filter(|_| query.channel_type == u32::from(ChannelType::PERSON.0));
+    let (login_uid, channel_id) = participants.unwrap_or((SYSTEM_UID, &query.channel_id));
     let request = json!({
         "login_uid": login_uid,
-        "channel_id": channel,
+        "channel_id": channel_id,
         "channel_type": query.channel_type,
         // Begin at 1, because 0 would return the newest messages.
         "start_message_seq": query.start_message_seq.max(1),
@@ -186,35 +187,37 @@ async fn fetch_page(
         "pull_mode": 1,
     });
     let response: SyncResponse = host.node_api().post("/channel/messagesync", &request).await?;
-    let message = |synced_message: SyncedMessage| {
-        Ok(kit::Message {
-            message_id: synced_message.message_id,
-            message_seq: synced_message.message_seq,
-            client_msg_no: synced_message.client_msg_no,
-            timestamp: synced_message.timestamp.cast_unsigned(),
-            from: sender_or_system(&synced_message.from_uid),
+    let to_message = |synced: SyncedMessage| {
+        Ok(plugin_pb::Message {
+            message_id: synced.message_id,
+            message_seq: synced.message_seq,
+            client_msg_no: synced.client_msg_no,
+            timestamp: synced.timestamp.cast_unsigned(),
+            from: sender_or_system(&synced.from_uid),
             channel_id: query.channel_id.clone(),
             channel_type: query.channel_type,
-            topic: synced_message.topic,
-            payload: STANDARD.decode(synced_message.payload).map_err(|err| RequestError::new(err.to_string()))?.into(),
-            ..kit::Message::default()
+            topic: synced.topic,
+            payload: STANDARD.decode(synced.payload).map_err(|err| RequestError::new(err.to_string()))?.into(),
+            ..plugin_pb::Message::default()
         })
     };
-    response.messages.into_iter().map(message).collect()
+    response.messages.into_iter().map(to_message).collect()
 }
 
 /// Returns the channels of a user's conversations, with their internal ids.
-pub(super) async fn conversations(
+pub(super) async fn conversation_channels(
     host: &Host,
-    request: kit::ConversationChannelReq,
-) -> Result<kit::ConversationChannelResp, RequestError> {
+    request: plugin_pb::ConversationChannelReq,
+) -> Result<plugin_pb::ConversationChannelResp, RequestError> {
     if request.uid.trim().is_empty() {
         return Err(RequestError::new("uid is empty"));
     }
     let rows: Value = host.node_api().post("/conversation/channels", &json!({"uid": request.uid})).await?;
-    let channel = |row: &Value| {
+    let to_channel = |row: &Value| {
         let channel_type = u32::try_from(row["channel_type"].as_u64()?).ok()?;
-        Some(kit::Channel { channel_id: row["channel_id"].as_str()?.to_owned(), channel_type })
+        Some(plugin_pb::Channel { channel_id: row["channel_id"].as_str()?.to_owned(), channel_type })
     };
-    Ok(kit::ConversationChannelResp { channels: rows.as_array().into_iter().flatten().filter_map(channel).collect() })
+    Ok(plugin_pb::ConversationChannelResp {
+        channels: rows.as_array().into_iter().flatten().filter_map(to_channel).collect(),
+    })
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use wk_proto::wkplugin as kit;
+use wk_proto::wkplugin as plugin_pb;
 
 use super::RequestError;
 use super::messages::{OutgoingMessage, msg_no_or_random, sender_or_system};
@@ -33,7 +33,7 @@ pub(crate) struct Streams {
 
 #[derive(Debug, Clone)]
 struct Stream {
-    plugin: String,
+    plugin_no: String,
     from_uid: String,
     channel_id: String,
     channel_type: u32,
@@ -50,8 +50,8 @@ impl Streams {
     }
 
     /// Whether the plugin may open another stream.
-    fn can_open(&self, plugin: &str) -> bool {
-        self.open.lock().values().filter(|stream| stream.plugin == plugin).count() < STREAMS_MAX
+    fn can_open(&self, plugin_no: &str) -> bool {
+        self.open.lock().values().filter(|stream| stream.plugin_no == plugin_no).count() < STREAMS_MAX
     }
 
     /// Records a write to a stream and returns the stream. `None`: it is not open.
@@ -70,7 +70,7 @@ impl Streams {
         offline_for: impl Fn(&str) -> Option<Duration>,
     ) -> Vec<(String, Stream, &'static str)> {
         let reason = |stream: &Stream| {
-            if offline_for(&stream.plugin).is_some_and(|duration| duration >= STREAM_ORPHAN_TIMEOUT) {
+            if offline_for(&stream.plugin_no).is_some_and(|duration| duration >= STREAM_ORPHAN_TIMEOUT) {
                 Some("plugin disconnected")
             } else {
                 (now >= stream.last_write_at + STREAM_IDLE_TIMEOUT).then_some("stream timeout")
@@ -93,11 +93,11 @@ pub(crate) async fn close_abandoned_streams(host: &Host) {
             host.streams().opened.notified().await;
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let offline_for = |stream_no: &str| {
-            host.registry().get(stream_no).and_then(|plugin| plugin.offline_for(wk_base::clock::unix_ms()))
+        let offline_for = |plugin_no: &str| {
+            host.registry().get(plugin_no).and_then(|plugin| plugin.offline_for(wk_base::clock::unix_ms()))
         };
         for (stream_no, stream, reason) in host.streams().take_expired(Instant::now(), offline_for) {
-            tracing::info!(plugin = stream.plugin, stream = stream_no, reason, "a stream was left open");
+            tracing::info!(plugin = stream.plugin_no, stream = stream_no, reason, "a stream was left open");
             let error_result = post_event(host, &stream_no, &stream, "stream.error", json!({"error": reason})).await;
             let finish_result = post_event(host, &stream_no, &stream, "stream.finish", Value::Null).await;
             if let Err(err) = error_result.and(finish_result) {
@@ -107,7 +107,11 @@ pub(crate) async fn close_abandoned_streams(host: &Host) {
     }
 }
 
-pub(super) async fn open(host: &Host, caller: &str, request: kit::Stream) -> Result<kit::StreamOpenResp, RequestError> {
+pub(super) async fn open(
+    host: &Host,
+    caller: &str,
+    request: plugin_pb::Stream,
+) -> Result<plugin_pb::StreamOpenResp, RequestError> {
     if request.channel_id.trim().is_empty() {
         return Err(RequestError::new("channelId is empty"));
     }
@@ -128,7 +132,7 @@ pub(super) async fn open(host: &Host, caller: &str, request: kit::Stream) -> Res
     let message_id = message.send(host).await?;
     let OutgoingMessage { from_uid, channel_id, channel_type, client_msg_no, .. } = message;
     let stream = Stream {
-        plugin: caller.to_owned(),
+        plugin_no: caller.to_owned(),
         from_uid,
         channel_id,
         channel_type,
@@ -136,14 +140,14 @@ pub(super) async fn open(host: &Host, caller: &str, request: kit::Stream) -> Res
         last_write_at: Instant::now(),
     };
     host.streams().insert(client_msg_no.clone(), stream);
-    Ok(kit::StreamOpenResp { stream_no: client_msg_no })
+    Ok(plugin_pb::StreamOpenResp { stream_no: client_msg_no })
 }
 
 pub(super) async fn write(
     host: &Host,
     caller: &str,
-    request: kit::StreamWriteReq,
-) -> Result<kit::StreamWriteResp, RequestError> {
+    request: plugin_pb::StreamWriteReq,
+) -> Result<plugin_pb::StreamWriteResp, RequestError> {
     let stream_no = request.stream_no;
     let existing = host.streams().touch(&stream_no);
     let stream = match existing {
@@ -154,24 +158,24 @@ pub(super) async fn write(
             && !request.from_uid.is_empty()
             && host.streams().can_open(caller) =>
         {
-            let plugin = caller.to_owned();
+            let plugin_no = caller.to_owned();
             let message_id = 0;
             let last_write_at = Instant::now();
             let from_uid = request.from_uid;
             let channel_id = request.channel_id;
             let channel_type = request.channel_type;
-            let stream = Stream { plugin, from_uid, channel_id, channel_type, message_id, last_write_at };
+            let stream = Stream { plugin_no, from_uid, channel_id, channel_type, message_id, last_write_at };
             host.streams().insert(stream_no.clone(), stream.clone());
             stream
         }
         None => return Err(RequestError::new("stream not found")),
     };
     post_event(host, &stream_no, &stream, "stream.delta", to_delta_payload(&request.payload)).await?;
-    Ok(kit::StreamWriteResp { message_id: stream.message_id, client_msg_no: stream_no })
+    Ok(plugin_pb::StreamWriteResp { message_id: stream.message_id, client_msg_no: stream_no })
 }
 
 /// Closes a stream, if it is open. If this fails, the stream stays open until its idle timeout.
-pub(super) async fn close(host: &Host, request: kit::StreamCloseReq) -> Result<(), RequestError> {
+pub(super) async fn close(host: &Host, request: plugin_pb::StreamCloseReq) -> Result<(), RequestError> {
     let Some(stream) = host.streams().touch(&request.stream_no) else { return Ok(()) };
     post_event(host, &request.stream_no, &stream, "stream.close", json!({"end_reason": 0})).await?;
     post_event(host, &request.stream_no, &stream, "stream.finish", Value::Null).await?;
@@ -184,18 +188,18 @@ async fn post_event(
     host: &Host,
     stream_no: &str,
     stream: &Stream,
-    kind: &str,
+    event_type: &str,
     payload: Value,
 ) -> Result<(), RequestError> {
     // A unique event id makes the request idempotent: all retries use the same id.
-    let id = format!("{stream_no}-{}", host.request_ids().next());
+    let event_id = format!("{stream_no}-{}", host.request_ids().next());
     let request = json!({
         "channel_id": stream.channel_id,
         "channel_type": stream.channel_type,
         "from_uid": stream.from_uid,
         "client_msg_no": stream_no,
-        "event_id": id,
-        "event_type": kind,
+        "event_id": event_id,
+        "event_type": event_type,
         "payload": payload,
     });
     host.node_api().post::<Value>("/message/event", &request).await.map(drop)
@@ -236,8 +240,8 @@ mod tests {
     #[test]
     fn idle_and_orphaned_streams_expire() {
         let (streams, now) = (Streams::default(), Instant::now());
-        let stream = |plugin: &str, last_write_at| Stream {
-            plugin: plugin.into(),
+        let stream = |plugin_no: &str, last_write_at| Stream {
+            plugin_no: plugin_no.into(),
             from_uid: "bot".into(),
             channel_id: "g".into(),
             channel_type: 2,
@@ -245,7 +249,7 @@ mod tests {
             last_write_at,
         };
         streams.open.lock().extend([("a".into(), stream("here", now)), ("b".into(), stream("gone", now))]);
-        let offline_for = |stream_no: &str| (stream_no == "gone").then_some(STREAM_ORPHAN_TIMEOUT);
+        let offline_for = |plugin_no: &str| (plugin_no == "gone").then_some(STREAM_ORPHAN_TIMEOUT);
         let expired: Vec<_> = streams
             .take_expired(now, offline_for)
             .into_iter()

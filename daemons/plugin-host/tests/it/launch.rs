@@ -38,11 +38,11 @@ pub(crate) fn spawn_supervised(dir: &Path, stderr: Stdio) -> (Child, PathBuf) {
 
 /// Like [`spawn_supervised`], with a configuration.
 pub(crate) fn spawn_with_config(dir: &Path, stderr: Stdio, config: &Config) -> (Child, PathBuf) {
-    let (health, link) = (dir.join("h.sock"), dir.join("l.sock"));
+    let (health_socket, link_socket) = (dir.join("h.sock"), dir.join("l.sock"));
     let fds: Vec<OwnedFd> = vec![
         sealed_config(config),
-        UnixListener::bind(&health).unwrap().into(),
-        UnixListener::bind(&link).unwrap().into(),
+        UnixListener::bind(&health_socket).unwrap().into(),
+        UnixListener::bind(&link_socket).unwrap().into(),
     ];
     let mappings = (3..).zip(fds).map(|(child_fd, parent_fd)| FdMapping { parent_fd, child_fd }).collect();
     let child = Command::new(env!("CARGO_BIN_EXE_wk-plugin-host"))
@@ -56,15 +56,15 @@ pub(crate) fn spawn_with_config(dir: &Path, stderr: Stdio, config: &Config) -> (
         .stderr(stderr)
         .spawn()
         .unwrap();
-    (child, health)
+    (child, health_socket)
 }
 
 #[tokio::test]
 async fn supervised_launch_waits_for_activation() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut child, health) = spawn_supervised(dir.path(), Stdio::null());
+    let (mut child, health_socket) = spawn_supervised(dir.path(), Stdio::null());
     // The kernel queues the connection until the child accepts it, so no polling is needed.
-    let channel = wk_rpc::dial(&health).await.unwrap();
+    let channel = wk_rpc::dial(&health_socket).await.unwrap();
     let mut client = HealthClient::new(channel.clone());
     let response =
         timeout(TIMEOUT, client.watch(HealthCheckRequest { service: "wk.ready".into() })).await.unwrap().unwrap();

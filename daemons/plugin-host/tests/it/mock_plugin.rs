@@ -42,9 +42,9 @@ async fn plugin_connects_registers_and_is_listed() {
     // The path must have no capitals, because the Go kit converts it to lower case.
     let dir =
         tempfile::Builder::new().prefix(&format!("wk-host-{}", std::process::id())).rand_bytes(0).tempdir().unwrap();
-    let (child, health) = spawn_supervised(dir.path(), Stdio::null());
+    let (child, health_socket) = spawn_supervised(dir.path(), Stdio::null());
     let _child = KillOnDrop(child);
-    let channel = wk_rpc::dial(&health).await.unwrap();
+    let channel = wk_rpc::dial(&health_socket).await.unwrap();
     LifecycleClient::new(channel.clone()).activate(ActivateRequest {}).await.unwrap();
     let mut ready =
         HealthClient::new(channel).watch(HealthCheckRequest { service: "wk.ready".into() }).await.unwrap().into_inner();

@@ -35,8 +35,8 @@ impl Fixture {
         let mut config = Config { root_dir: dir.path().display().to_string(), ..Config::default() };
         config.plugin.warmup = Duration::ZERO;
         configure(&mut config);
-        let (child, health) = spawn_with_config(dir.path(), Stdio::null(), &config);
-        LifecycleClient::new(wk_rpc::dial(&health).await.unwrap()).activate(ActivateRequest {}).await.unwrap();
+        let (child, health_socket) = spawn_with_config(dir.path(), Stdio::null(), &config);
+        LifecycleClient::new(wk_rpc::dial(&health_socket).await.unwrap()).activate(ActivateRequest {}).await.unwrap();
         let host = HostClient::new(wk_rpc::dial(dir.path().join("l.sock")).await.unwrap());
         fs::create_dir_all(dir.path().join("plugins")).unwrap();
         Self { dir, host, child }
@@ -213,9 +213,9 @@ fn spawn_http_server() -> String {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (mut stream, mut request) = (stream.unwrap(), [0; 4096]);
-            let read = stream.read(&mut request).unwrap();
+            let len = stream.read(&mut request).unwrap();
             // A client may open a connection without using it.
-            let Some(path) = String::from_utf8_lossy(&request[..read]).split(' ').nth(1).map(str::to_owned) else {
+            let Some(path) = String::from_utf8_lossy(&request[..len]).split(' ').nth(1).map(str::to_owned) else {
                 continue;
             };
             let body = if path.contains("page") { b"<html>".to_vec() } else { fs::read("/bin/true").unwrap() };

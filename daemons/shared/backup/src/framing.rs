@@ -1,5 +1,5 @@
-//! Tar framing of a backup: headers, padding and checksums. The manifest and the checksum list each begin with a
-//! *seal*: a checksum of the rest of their own content.
+//! Tar framing of a backup: headers, padding and checksums. The manifest and the checksum list each begin with the
+//! JSON field `seal`, a checksum of the rest of their own content.
 
 use std::io::{self, Read};
 
@@ -76,7 +76,7 @@ impl FileChecksums {
         let pairs = self.crc32c.as_bytes().chunks(CRC_HEX_DIGITS).zip(other.crc32c.as_bytes().chunks(CRC_HEX_DIGITS));
         (0..)
             .zip(pairs)
-            .find(|(_, (ours, other))| ours != other)
+            .find(|(_, (ours, theirs))| ours != theirs)
             .map(|(chunk_index, _): (u64, _)| chunk_index * CHUNK_BYTES)
     }
 }
@@ -120,30 +120,31 @@ fn crc_hex(crc: u32) -> String {
     format!("{crc:08x}")
 }
 
-/// Returns the first field of a sealed object: the checksum of the rest.
-fn seal_prefix(rest: &[u8]) -> String {
+/// Returns the first field of a JSON object: the checksum of the rest.
+fn checksum_field(rest: &[u8]) -> String {
     format!("{{\"seal\":\"{}\",", crc_hex(crc32c::crc32c(rest)))
 }
 
 /// Returns a JSON object with its checksum as the first field.
-pub(crate) fn to_sealed_json(object: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(crate) fn to_json_with_checksum(object: &impl Serialize) -> io::Result<Vec<u8>> {
     let json = serde_json::to_vec(object)?;
     let rest = json.strip_prefix(b"{").unwrap_or_default();
-    Ok([seal_prefix(rest).as_bytes(), rest].concat())
+    Ok([checksum_field(rest).as_bytes(), rest].concat())
 }
 
 /// True when the object matches its checksum.
-pub(crate) fn is_seal_valid(json: &[u8]) -> bool {
-    json.split_at_checked(seal_prefix(&[]).len()).is_some_and(|(prefix, rest)| prefix == seal_prefix(rest).as_bytes())
+pub(crate) fn has_valid_checksum(json: &[u8]) -> bool {
+    json.split_at_checked(checksum_field(&[]).len())
+        .is_some_and(|(prefix, rest)| prefix == checksum_field(rest).as_bytes())
 }
 
-/// Reads until the piece is full or the input ends. Returns the number of bytes read.
+/// Reads until the buffer is full or the input ends. Returns the number of bytes read.
 pub(crate) fn read_full(reader: &mut impl Read, mut buf: &mut [u8]) -> io::Result<usize> {
     let size = buf.len();
     while !buf.is_empty() {
         match reader.read(buf) {
             Ok(0) => break,
-            Ok(read) => buf = buf.split_at_mut(read).1,
+            Ok(len) => buf = buf.split_at_mut(len).1,
             Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
             Err(err) => return Err(err),
         }

@@ -40,10 +40,11 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "since")]
     pub base: Option<BaseBackup>,
-    /// Security settings that were active on the node (`wk_config::Config::protections`), whether set by file,
+    /// Security settings that were active on the node (`wk_config::Config::security_settings`), whether set by file,
     /// environment or flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub protections: Vec<String>,
+    #[serde(rename = "protections")]
+    pub security_settings: Vec<String>,
     /// Files of the backup, in their order.
     pub files: Vec<FileEntry>,
 }
@@ -139,7 +140,8 @@ pub struct RestoreMarker {
     pub salvage: bool,
     /// Security settings that were active when the backup was made. The node does not serve the data without them.
     #[serde(default)]
-    pub protections: Vec<String>,
+    #[serde(rename = "protections")]
+    pub security_settings: Vec<String>,
 }
 
 impl RestoreMarker {
@@ -161,8 +163,8 @@ impl RestoreMarker {
     /// Returns the security settings of the backup that are not in `active`. The node does not serve the data without
     /// them.
     #[must_use]
-    pub fn missing_protections(&self, active: &[String]) -> Vec<String> {
-        self.protections.iter().filter(|setting| !active.contains(setting)).cloned().collect()
+    pub fn missing_security_settings(&self, active: &[String]) -> Vec<String> {
+        self.security_settings.iter().filter(|setting| !active.contains(setting)).cloned().collect()
     }
 
     /// Writes and syncs the marker.

@@ -11,7 +11,7 @@ use tar::Header;
 
 use crate::framing::{
     self, BLOCK_BYTES, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, FileChecksums,
-    MANIFEST_NAME, is_seal_valid, padding, read_full,
+    MANIFEST_NAME, has_valid_checksum, padding, read_full,
 };
 use crate::manifest::{FORMAT_VERSION, FileEntry, Manifest, ManifestError};
 
@@ -168,18 +168,18 @@ impl<R: Read> Reader<R> {
     pub fn new(mut input: R) -> Result<Self, ReadError> {
         let to_error = |source| ReadError::Read { name: MANIFEST_NAME.to_owned(), offset: 0, source };
         let mut first_block = [0; BLOCK_BYTES];
-        let read = read_full(&mut input, &mut first_block).map_err(to_error)?;
-        if !first_block.starts_with(&MANIFEST_NAME.as_bytes()[..read.min(MANIFEST_NAME.len())]) {
+        let bytes_read = read_full(&mut input, &mut first_block).map_err(to_error)?;
+        if !first_block.starts_with(&MANIFEST_NAME.as_bytes()[..bytes_read.min(MANIFEST_NAME.len())]) {
             return Err(decoder_command(&first_block).map_or(ReadError::NotABackup, ReadError::Encoded));
         }
         let size = Header::from_byte_slice(&first_block)
             .entry_size()
             .ok()
-            .filter(|size| read == BLOCK_BYTES && *size <= MANIFEST_BYTES_MAX);
+            .filter(|size| bytes_read == BLOCK_BYTES && *size <= MANIFEST_BYTES_MAX);
         let size = size.ok_or(ReadError::DamagedManifest)?;
         let mut text = Vec::new();
         input.by_ref().take(size).read_to_end(&mut text).map_err(to_error)?;
-        if !is_seal_valid(&text) {
+        if !has_valid_checksum(&text) {
             return Err(ReadError::DamagedManifest);
         }
         let ManifestHeader { format, version } =
@@ -251,24 +251,25 @@ impl<R: Read> Reader<R> {
         let write_error = |source| ReadError::Write { path: destination.unwrap_or(Path::new("")).to_owned(), source };
         let mut out =
             destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
-        let (mut checksums, mut offset) = (Checksummer::default(), 0);
+        let (mut checksummer, mut offset) = (Checksummer::default(), 0);
         while offset < file_entry.bytes {
             let size = usize::try_from(file_entry.bytes - offset)
                 .map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
             let (chunk, _) = self.buffer.split_at_mut(size);
-            let read = read_full(&mut self.input, chunk);
-            let read = read.map_err(|source| ReadError::Read { name: file_entry.name.clone(), offset, source })?;
-            let (chunk, _) = chunk.split_at(read);
+            let bytes_read = read_full(&mut self.input, chunk);
+            let bytes_read =
+                bytes_read.map_err(|source| ReadError::Read { name: file_entry.name.clone(), offset, source })?;
+            let (chunk, _) = chunk.split_at(bytes_read);
             if let Some(out) = &mut out {
                 out.write_all(chunk).map_err(write_error)?;
             }
-            checksums.update(chunk);
-            offset += u64::try_from(read).unwrap_or(0);
-            if read < size {
+            checksummer.update(chunk);
+            offset += u64::try_from(bytes_read).unwrap_or(0);
+            if bytes_read < size {
                 self.result.add(&file_entry.name, DamageKind::Truncated(offset));
                 return Ok(None);
             }
-            if !on_progress(u64::try_from(read).unwrap_or(0)) {
+            if !on_progress(u64::try_from(bytes_read).unwrap_or(0)) {
                 return Err(ReadError::Cancelled);
             }
         }
@@ -278,25 +279,25 @@ impl<R: Read> Reader<R> {
         if !self.read_expected(&file_entry.name, padding(file_entry.bytes), file_entry.bytes)? {
             self.result.add(&file_entry.name, DamageKind::BadFraming);
         }
-        Ok(Some(checksums.finish(&file_entry.name)))
+        Ok(Some(checksummer.finish(&file_entry.name)))
     }
 
     /// Compares the computed checksums with the last member.
     fn verify_checksums(&mut self, checksums: &Checksums) -> Result<(), ReadError> {
         let expected =
-            framing::to_sealed_json(checksums).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
+            framing::to_json_with_checksum(checksums).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
         let size = u64::try_from(expected.len()).unwrap_or(u64::MAX);
         let expected_header = framing::tar_header(&FileEntry::new(CHECKSUMS_NAME, size), self.manifest.created_at_ms)
             .map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
         let mut is_framing_valid = self.read_expected(CHECKSUMS_NAME, &expected_header, 0)?;
         let mut text = vec![0; expected.len()];
-        let read =
+        let bytes_read =
             read_full(&mut self.input, &mut text).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
-        if read < text.len() {
-            self.result.add(CHECKSUMS_NAME, DamageKind::Truncated(u64::try_from(read).unwrap_or(0)));
+        if bytes_read < text.len() {
+            self.result.add(CHECKSUMS_NAME, DamageKind::Truncated(u64::try_from(bytes_read).unwrap_or(0)));
             return Ok(());
         }
-        let stored: Option<Checksums> = serde_json::from_slice(&text).ok().filter(|_| is_seal_valid(&text));
+        let stored: Option<Checksums> = serde_json::from_slice(&text).ok().filter(|_| has_valid_checksum(&text));
         let Some(stored) = stored.filter(|stored| stored.files.len() == checksums.files.len()) else {
             self.result.add(CHECKSUMS_NAME, DamageKind::ChecksumMismatch(0));
             return Ok(());
@@ -320,8 +321,9 @@ impl<R: Read> Reader<R> {
         let mut actual = vec![0; expected.len()];
         // Truncated input is not reported here. The caller detects it when it reads the following data or the end of
         // the tar.
-        let read = read_full(&mut self.input, &mut actual).map_err(|source| self.read_error(name, offset, source))?;
-        Ok(read == expected.len() && actual == expected)
+        let bytes_read =
+            read_full(&mut self.input, &mut actual).map_err(|source| self.read_error(name, offset, source))?;
+        Ok(bytes_read == expected.len() && actual == expected)
     }
 
     fn read_error(&self, name: &str, offset: u64, source: io::Error) -> ReadError {

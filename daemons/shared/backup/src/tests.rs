@@ -17,9 +17,7 @@ fn sample_files() -> Vec<(FileEntry, Vec<u8>)> {
         (FileEntry::new(long_name, 0), vec![1; 512]),
     ];
     files
-        .map(|(file_entry, sample_files)| {
-            (FileEntry { bytes: sample_files.len().try_into().unwrap(), ..file_entry }, sample_files)
-        })
+        .map(|(file_entry, content)| (FileEntry { bytes: content.len().try_into().unwrap(), ..file_entry }, content))
         .into()
 }
 
@@ -34,7 +32,7 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
         created_at_ms: CREATED_AT_MS,
         id_time_max_ms: CREATED_AT_MS,
         base: None,
-        protections: Vec::new(),
+        security_settings: Vec::new(),
         files,
     }
 }
@@ -170,9 +168,9 @@ fn restores_content_and_permissions() {
         })
         .unwrap();
     assert_eq!(bytes_read, files.iter().map(|(file_entry, _)| file_entry.bytes).sum::<u64>());
-    for (file_entry, sample_files) in &files {
+    for (file_entry, content) in &files {
         let path = folder.path().join(&file_entry.name);
-        assert_eq!(&fs::read(&path).unwrap(), sample_files);
+        assert_eq!(&fs::read(&path).unwrap(), content);
         assert_eq!(
             fs::metadata(path).unwrap().permissions().mode() & 0o777,
             if file_entry.executable { 0o700 } else { 0o600 }
@@ -215,7 +213,7 @@ fn restore_marker_round_trips() {
         id_time_max_ms: 6,
         cluster: "c1".to_owned(),
         salvage: true,
-        protections: vec!["tokenAuthOn: true".to_owned()],
+        security_settings: vec!["tokenAuthOn: true".to_owned()],
     };
     marker.write(data_dir.path()).unwrap();
     assert_eq!(RestoreMarker::read(data_dir.path()).unwrap(), Some(marker));

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 
 use crate::framing::{
     self, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, MANIFEST_NAME, padding, read_full,
-    to_sealed_json,
+    to_json_with_checksum,
 };
 use crate::manifest::{FileEntry, Manifest};
 
@@ -15,8 +15,8 @@ use crate::manifest::{FileEntry, Manifest};
 pub fn total_size(manifest: &Manifest) -> io::Result<u64> {
     let entry = |name: &str, json: &[u8]| FileEntry::new(name, u64::try_from(json.len()).unwrap_or(u64::MAX));
     let metadata_files = [
-        entry(MANIFEST_NAME, &to_sealed_json(manifest)?),
-        entry(CHECKSUMS_NAME, &to_sealed_json(&Checksums::placeholder(manifest))?),
+        entry(MANIFEST_NAME, &to_json_with_checksum(manifest)?),
+        entry(CHECKSUMS_NAME, &to_json_with_checksum(&Checksums::placeholder(manifest))?),
     ];
     let mut framing_bytes = END_OF_ARCHIVE.len();
     let mut data_bytes = 0;
@@ -44,7 +44,7 @@ impl<W: Write> Writer<W> {
     /// The manifest is invalid ([`Manifest::check`]), or cannot be written.
     pub fn new(mut out: W, manifest: Manifest) -> io::Result<Self> {
         manifest.check().map_err(|err| io::Error::new(io::ErrorKind::InvalidInput, err))?;
-        write_member(&mut out, MANIFEST_NAME, &to_sealed_json(&manifest)?, manifest.created_at_ms)?;
+        write_member(&mut out, MANIFEST_NAME, &to_json_with_checksum(&manifest)?, manifest.created_at_ms)?;
         Ok(Self { out, manifest, checksums: Checksums::default(), buffer: vec![0; BUFFER_BYTES] })
     }
 
@@ -58,18 +58,18 @@ impl<W: Write> Writer<W> {
         let file =
             file.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "all files of the backup are written"))?;
         self.out.write_all(&framing::tar_header(file, self.manifest.created_at_ms)?)?;
-        let (mut checksums, mut remaining) = (Checksummer::default(), file.bytes);
+        let (mut checksummer, mut remaining) = (Checksummer::default(), file.bytes);
         while remaining > 0 {
             let size = usize::try_from(remaining).map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
             let (chunk, _) = self.buffer.split_at_mut(size);
-            let read = read_full(&mut reader, chunk)?;
-            chunk.iter_mut().skip(read).for_each(|byte| *byte = 0);
+            let bytes_read = read_full(&mut reader, chunk)?;
+            chunk.iter_mut().skip(bytes_read).for_each(|byte| *byte = 0);
             self.out.write_all(chunk)?;
-            checksums.update(chunk);
+            checksummer.update(chunk);
             remaining -= u64::try_from(size).unwrap_or(remaining);
         }
         self.out.write_all(padding(file.bytes))?;
-        self.checksums.files.push(checksums.finish(&file.name));
+        self.checksums.files.push(checksummer.finish(&file.name));
         Ok(())
     }
 
@@ -81,7 +81,12 @@ impl<W: Write> Writer<W> {
         if let Some(file) = self.manifest.files.get(self.checksums.files.len()) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} was not written", file.name)));
         }
-        write_member(&mut self.out, CHECKSUMS_NAME, &to_sealed_json(&self.checksums)?, self.manifest.created_at_ms)?;
+        write_member(
+            &mut self.out,
+            CHECKSUMS_NAME,
+            &to_json_with_checksum(&self.checksums)?,
+            self.manifest.created_at_ms,
+        )?;
         self.out.write_all(&END_OF_ARCHIVE)?;
         self.out.flush()?;
         Ok(self.out)

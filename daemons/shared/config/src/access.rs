@@ -37,7 +37,7 @@ impl Config {
 
     /// Returns the active settings that restrict access or protect data, written as in the configuration file.
     /// Removing any of them would make the node less secure.
-    pub fn protections(&self) -> Vec<String> {
+    pub fn security_settings(&self) -> Vec<String> {
         let all = [
             ("tokenAuthOn: true", self.token_auth_on),
             ("stress: false", !self.stress),
@@ -56,13 +56,13 @@ impl Config {
 /// Warns about clients that connect without a token, and about ports without TLS.
 pub(crate) fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
     warn_tokenless_clients(config, warnings);
-    warn_open_ports(config, sources, warnings);
+    warn_exposed_ports(config, sources, warnings);
 }
 
-fn warn_open_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
+fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
     let is_explicit = |key: &str| sources.contains_key(&key.to_ascii_lowercase());
-    let is_open = |addr: &ListenAddr| !addr.0.ip().is_loopback();
-    if !config.clients.tls && config.clients_addr().is_some_and(|addr| is_open(&addr)) {
+    let is_exposed = |addr: &ListenAddr| !addr.0.ip().is_loopback();
+    if !config.clients.tls && config.clients_addr().is_some_and(|addr| is_exposed(&addr)) {
         warnings.push(
             "other machines reach clients.addr without TLS, so tokens can be read in transit: set clients.tls: true, \
              or make it reachable only through a TLS proxy"
@@ -71,19 +71,20 @@ fn warn_open_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<Str
     }
     let plaintext =
         [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
-    let open = plaintext
+    let exposed = plaintext
         .into_iter()
         .chain([("httpsAddr", config.https_addr)])
-        .filter_map(|(key, addr)| Some((key, addr.filter(is_open)?)));
+        .filter_map(|(key, addr)| Some((key, addr.filter(is_exposed)?)));
     if config.manager_token.is_empty() {
         // Warn only about addresses that were set explicitly.
         // A default address is open only in a container, where the published ports control access.
-        let explicit = open.filter(|(key, _)| is_explicit(key));
+        let explicit = exposed.filter(|(key, _)| is_explicit(key));
         return warnings.extend(
             explicit.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")),
         );
     }
-    let implicit: Vec<&str> = open.map(|(key, _)| key).filter(|key| *key != "httpsAddr" && !is_explicit(key)).collect();
+    let implicit: Vec<&str> =
+        exposed.map(|(key, _)| key).filter(|key| *key != "httpsAddr" && !is_explicit(key)).collect();
     if !implicit.is_empty() {
         warnings.push(format!(
             "other machines reach {} without TLS, so tokens and passwords can be read in transit: set httpsOnly: true, \

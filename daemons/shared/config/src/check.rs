@@ -18,10 +18,10 @@ use crate::value::PeerNode;
 const RETENTION_MIN: Duration = Duration::from_secs(3600);
 
 /// Minimum length of a cluster token. A shorter one could be guessed from the proofs that nodes send. Unit: bytes.
-const TOKEN_BYTES_MIN: usize = 16;
+const CLUSTER_TOKEN_BYTES_MIN: usize = 16;
 
 /// Minimum length of a secret that signs tokens of users. Source: RFC 7518 §3.2. Unit: bytes.
-const SIGNING_BYTES_MIN: usize = 32;
+const CLIENT_SECRET_BYTES_MIN: usize = 32;
 
 /// A shorter `connIdleTime` causes a warning, because some SDKs ping only every two minutes.
 const IDLE_TIME_WARN_BELOW: Duration = Duration::from_secs(150);
@@ -72,11 +72,11 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
     if !config.cluster.init_nodes.is_empty() && other_nodes == config.cluster.init_nodes.len() {
         refuse("cluster.initNodes", "a list without this node".into(), "a list with cluster.nodeId in it");
     }
-    if !config.cluster.token.is_empty() && config.cluster.token.expose().len() < TOKEN_BYTES_MIN {
+    if !config.cluster.token.is_empty() && config.cluster.token.expose().len() < CLUSTER_TOKEN_BYTES_MIN {
         refuse("cluster.token", "***".into(), "16 characters or more, as `openssl rand -hex 16` makes them");
     }
     let secrets = &config.clients.secret;
-    if secrets.len() > 2 || secrets.iter().any(|secret| secret.expose().len() < SIGNING_BYTES_MIN) {
+    if secrets.len() > 2 || secrets.iter().any(|secret| secret.expose().len() < CLIENT_SECRET_BYTES_MIN) {
         refuse(
             "clients.secret",
             "***".into(),
@@ -238,7 +238,7 @@ fn is_valid_auth_user(text: &str, manager_uid: &str) -> bool {
 }
 
 /// Resources that `auth.users` can give access to, besides `*`.
-const RESOURCES: [&str; 14] = [
+const AUTH_RESOURCES: [&str; 14] = [
     "node",
     "people",
     "operators",
@@ -259,7 +259,9 @@ const RESOURCES: [&str; 14] = [
 fn unknown_resources(user: &str) -> impl Iterator<Item = &str> {
     let permissions = user.splitn(3, ':').nth(2).unwrap_or_default().trim_matches(['[', ']']);
     let names = permissions.split(',').map(|entry| entry.split(':').next().unwrap_or_default().trim());
-    names.filter(|name| !matches!(*name, "" | "*") && !RESOURCES.iter().any(|known| known.eq_ignore_ascii_case(name)))
+    names.filter(|name| {
+        !matches!(*name, "" | "*") && !AUTH_RESOURCES.iter().any(|known| known.eq_ignore_ascii_case(name))
+    })
 }
 
 /// Warns about cluster settings of the original that have no effect here. Files of the original often contain the
@@ -335,7 +337,7 @@ fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String
     for name in config.auth.users.iter().flat_map(|user| unknown_resources(user.expose())) {
         warnings.push(format!(
             "no effect: auth.users: there is no resource {name:?}; there are *, {}",
-            RESOURCES.join(", ")
+            AUTH_RESOURCES.join(", ")
         ));
     }
     let types = config.retention.types.iter().map(|(kind, limits)| (format!("types.{kind}.maxAge"), limits.max_age));

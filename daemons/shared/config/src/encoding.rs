@@ -27,8 +27,8 @@ pub(crate) enum Decoded {
 /// The file is not a text: (line, description).
 pub(crate) fn decode(bytes: &[u8]) -> Result<Decoded, (usize, String)> {
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    let lossy_text = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
-    let text = match lossy_text.or_else(|| detect_utf16(bytes)) {
+    let bom_encoding = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
+    let text = match bom_encoding.or_else(|| detect_utf16(bytes)) {
         Some(encoding) => decode_strict(encoding, bytes)
             .ok_or_else(|| (1, format!("the file is damaged: it begins as {}", encoding.name())))?,
         None => match (std::str::from_utf8(bytes), declared_encoding(bytes)) {

@@ -93,7 +93,8 @@ fn parse_yaml(text: &str) -> Result<YamlNode, (u64, String)> {
     serde_saphyr::from_str_with_options::<Spanned<YamlNode>>(text, options).map(|root| root.value).map_err(|err| {
         let (message, line_number) = (err.to_string(), err.location().map_or(1, |l| l.line()));
         let message = message.lines().next().unwrap_or_default();
-        let line = (1..).zip(text.lines()).find(|(index, _)| *index == line_number).map_or("", |(_, line)| line.trim());
+        let line =
+            (1..).zip(text.lines()).find(|(number, _)| *number == line_number).map_or("", |(_, line)| line.trim());
         let excerpt = if line.is_empty() || may_be_secret(line) { String::new() } else { format!(" in `{line}`") };
         (line_number, format!("not valid YAML: {message}{excerpt}; {}", advice(line)))
     })

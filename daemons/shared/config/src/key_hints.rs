@@ -31,14 +31,14 @@ pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, Stri
     }
     let nearest =
         known_keys.iter().map(|(k, documented_key)| (strsim::damerau_levenshtein(k, &lower), documented_key)).min();
-    let nearest = |distance_max: usize| {
+    let nearest_within = |distance_max: usize| {
         nearest
             .filter(|(distance, _)| *distance <= distance_max && distance * 2 < lower.len())
             .map(|(_, documented_key)| documented_key.clone())
     };
     // Look for a section that was indented by mistake, as in `external.webhook.httpAddr`.
     // Skip this if only one letter is wrong, as in `webhooks.httpAddr`.
-    let mut rest = if nearest(1).is_none() { lower.as_str() } else { "" };
+    let mut rest = if nearest_within(1).is_none() { lower.as_str() } else { "" };
     while let Some((_, tail)) = rest.split_once('.') {
         rest = tail;
         if let Some(documented_key) = known_keys.get(rest) {
@@ -47,15 +47,15 @@ pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, Stri
         }
     }
     let leaf = lower.rsplit('.').next().unwrap_or(&lower);
-    let sections: Vec<&str> = known_keys
+    let same_name_keys: Vec<&str> = known_keys
         .iter()
         .filter(|(key, _)| is_in_section(key, "") && key.ends_with(&format!(".{leaf}")))
         .map(|(_, documented_key)| documented_key.as_str())
         .collect();
-    let candidates = (1..=SECTIONS_MAX).contains(&sections.len()).then(|| sections.join(" or "));
-    match nearest(1).or(candidates).or_else(|| nearest(3)) {
+    let candidates = (1..=SECTIONS_MAX).contains(&same_name_keys.len()).then(|| same_name_keys.join(" or "));
+    match nearest_within(1).or(candidates).or_else(|| nearest_within(3)) {
         Some(suggestion) => format!(", did you mean {suggestion}?"),
-        None if sections.is_empty() => String::new(),
+        None if same_name_keys.is_empty() => String::new(),
         None => ", it belongs to a section".to_owned(),
     }
 }

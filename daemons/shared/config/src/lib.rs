@@ -46,5 +46,5 @@ pub use runtime::{RUNTIME_BASE_BYTES_MAX, RuntimeError, is_trusted_base, runtime
 pub use schema::*;
 pub use shared_settings::differing_settings;
 pub use value::{
-    ByteSize, Exact, HostPort, ListenAddr, Network, Orphans, ParseNetworkError, PeerNode, Restart, Role, Secret,
+    ByteSize, HostPort, KeepZero, ListenAddr, Network, Orphans, ParseNetworkError, PeerNode, Restart, Role, Secret,
 };

@@ -244,10 +244,10 @@ impl KeyVisitor for Loader {
     }
 
     fn list_len(&mut self, _len: usize) -> usize {
-        let list = join_key(&self.prefix, "");
-        let (lower, var) = (list.to_ascii_lowercase(), env_var_name(&list));
+        let list_prefix = join_key(&self.prefix, "");
+        let (lower, var_prefix) = (list_prefix.to_ascii_lowercase(), env_var_name(&list_prefix));
         let in_file = self.entries.keys().filter_map(|key| item_number(key.strip_prefix(&lower)?, '.'));
-        let in_environment = self.vars.iter().filter_map(|(name, _)| item_number(name.strip_prefix(&var)?, '_'));
+        let in_environment = self.vars.iter().filter_map(|(name, _)| item_number(name.strip_prefix(&var_prefix)?, '_'));
         in_file.chain(in_environment).max().unwrap_or(0)
     }
 }
@@ -448,8 +448,8 @@ impl KeyVisitor for Restorer {
     }
 
     fn list_len(&mut self, _len: usize) -> usize {
-        let list = join_key(&self.prefix, "");
-        self.values.keys().filter_map(|key| item_number(key.strip_prefix(&list)?, '.')).max().unwrap_or(0)
+        let list_prefix = join_key(&self.prefix, "");
+        self.values.keys().filter_map(|key| item_number(key.strip_prefix(&list_prefix)?, '.')).max().unwrap_or(0)
     }
 }
 

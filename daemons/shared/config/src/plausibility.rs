@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::section::Constraint;
-use crate::value::{ByteSize, Exact, RawValue, Value};
+use crate::value::{ByteSize, KeepZero, RawValue, Value};
 
 /// Duration keys of the original, in lower case. COMPAT: in these keys, a number without a unit means nanoseconds.
 const ORIGINAL_DURATION_KEYS: [&str; 9] = [
@@ -101,8 +101,8 @@ fn check_advertised_addr(key: &str, text: &str) -> Option<&'static str> {
     }
 }
 
-/// True when the slot has values of this type.
+/// True when the key has values of this type.
 fn has_type<T: 'static>(target: &dyn Value) -> bool {
     let target = target.as_any();
-    target.is::<T>() || target.is::<Exact<T>>() || target.is::<Option<T>>() || target.is::<Option<Exact<T>>>()
+    target.is::<T>() || target.is::<KeepZero<T>>() || target.is::<Option<T>>() || target.is::<Option<KeepZero<T>>>()
 }

@@ -89,7 +89,7 @@ mod tests {
     fn picks_first_usable_base() {
         let mut config = Config::default();
         let env = Env::from_pairs([("XDG_RUNTIME_DIR", "/dev/shm"), ("TMPDIR", "/t")]);
-        let dir = |c: &Config, is_usable: &str| runtime_dir(c, &env, 7, |p| p == Path::new(is_usable));
+        let dir = |c: &Config, usable_base: &str| runtime_dir(c, &env, 7, |p| p == Path::new(usable_base));
         assert_eq!(dir(&config, "/run/wukongim"), Ok("/run/wukongim/1001".into()));
         assert_eq!(dir(&config, "/dev/shm/wukongim"), Ok("/dev/shm/wukongim/1001".into()));
         assert_eq!(dir(&config, "none"), Ok("/t/wukongim-7/1001".into()));

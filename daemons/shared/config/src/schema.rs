@@ -33,17 +33,17 @@ impl Config {
 }
 
 /// Maximum time: a hundred years. A longer one must be a mistake.
-const TIME_MAX: Duration = h(24 * 36_500);
+const TIME_MAX: Duration = hours(24 * 36_500);
 /// Maximum size. A larger one must be a mistake, because no node has such a disk.
 const SIZE_MAX: ByteSize = ByteSize::gib(1 << 20);
 
-const fn s(n: u64) -> Duration {
+const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)
 }
-const fn ms(n: u64) -> Duration {
+const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
-const fn h(n: u64) -> Duration {
+const fn hours(n: u64) -> Duration {
     Duration::from_secs(n * 3600)
 }
 
@@ -106,8 +106,8 @@ section! {
         /// True: `/message/sync` returns nothing. Default false.
         disable_cmd_message_sync: bool = false, "disableCMDMessageSync";
         /// A connection without data for this long is closed. Default 3m; 1s to 24h.
-        conn_idle_time: Duration = s(180), "connIdleTime", s(1)..=h(24);
-        /// API for stress tests; also switches token checks off. Default false.
+        conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(24);
+        /// True: tokens are not checked, even with `tokenAuthOn`. Default false.
         stress: bool = false, "stress";
         /// No effect. In the original: profiling routes. Default false.
         pprof_on: bool = false, "pprofOn";
@@ -259,7 +259,7 @@ section! {
         /// Signing key; empty: generated into the data folder, `api/jwt.secret`.
         secret: Secret = Secret::default(), "secret";
         /// Default 720h.
-        expire: Duration = h(720), "expire", s(60)..=h(24 * 3650);
+        expire: Duration = hours(720), "expire", secs(60)..=hours(24 * 3650);
         /// Default wukongim.
         issuer: String = "wukongim".into(), "issuer";
     }
@@ -286,7 +286,7 @@ section! {
         subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount";
         /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never. Default
         /// 10m.
-        stream_timeout: Duration = s(600), "streamTimeout", s(0)..=h(24);
+        stream_timeout: Duration = secs(600), "streamTimeout", secs(0)..=hours(24);
         /// No effect. In the original: channel of commands for online users.
         online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId";
     }
@@ -298,7 +298,7 @@ section! {
         /// Default true.
         on: bool = true, "on";
         /// No effect yet. Interval at which conversations are saved. Default 1m.
-        sync_interval: Duration = s(60), "syncInterval", ms(100)..=h(24);
+        sync_interval: Duration = secs(60), "syncInterval", millis(100)..=hours(24);
         /// No effect yet. Maximum number of conversations in one save. Default 100.
         sync_once: u32 = 100, "syncOnce", 1..=100_000;
         /// Maximum number of conversations considered for each user. Default 1000.
@@ -310,9 +310,9 @@ section! {
     /// Repeated sending of messages to a connection that does not confirm them with RECVACK.
     MessageRetry {
         /// Time before the first retry. Default 60s.
-        interval: Duration = s(60), "interval", ms(100)..=h(1);
+        interval: Duration = secs(60), "interval", millis(100)..=hours(1);
         /// Interval of the scan for messages to send again. Default 30s.
-        scan_interval: Duration = s(30), "scanInterval", ms(100)..=h(1);
+        scan_interval: Duration = secs(30), "scanInterval", millis(100)..=hours(1);
         /// Maximum number of attempts. Default 5.
         max_count: u32 = 5, "maxCount", 1..=1000;
     }
@@ -322,7 +322,7 @@ section! {
     /// Receiver tags.
     Tag {
         /// Unused tags expire after this time. Default 20m.
-        expire: Duration = s(1200), "expire", s(1)..=h(24);
+        expire: Duration = secs(1200), "expire", secs(1)..=hours(24);
     }
 }
 

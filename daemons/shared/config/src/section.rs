@@ -27,23 +27,23 @@ macro_rules! section {
         }
 
         impl $crate::section::Section for $name {
-            fn walk(&mut self, walk: &mut dyn $crate::section::KeyVisitor) {
-                $( section!(@field walk, $key, &mut self.$field $(, $range)?); )*
+            fn walk(&mut self, visitor: &mut dyn $crate::section::KeyVisitor) {
+                $( section!(@field visitor, $key, &mut self.$field $(, $range)?); )*
                 $( $(
-                    walk.enter($subkey);
-                    $crate::section::Section::walk(&mut self.$sub, walk);
-                    walk.leave();
+                    visitor.enter($subkey);
+                    $crate::section::Section::walk(&mut self.$sub, visitor);
+                    visitor.leave();
                 )* )?
             }
         }
     };
-    (@field $walk:ident, $key:literal, $slot:expr) => {
-        $walk.field($key, $slot, None);
+    (@field $visitor:ident, $key:literal, $target:expr) => {
+        $visitor.field($key, $target, None);
     };
-    (@field $walk:ident, $key:literal, $slot:expr, $range:expr) => {
+    (@field $visitor:ident, $key:literal, $target:expr, $range:expr) => {
         {
             let range = $crate::section::Bounds::new($range);
-            $crate::section::ranged($walk, $key, $slot, &range);
+            $crate::section::visit_with_range($visitor, $key, $target, &range);
         }
     };
 }
@@ -128,7 +128,7 @@ impl<T: Value> Ranged<T> for T {}
 impl<T: Value + Default + Clone> Ranged<T> for Option<T> {}
 
 /// Visits a key with a range.
-pub(crate) fn ranged<T: Value + PartialOrd + Default, S: Ranged<T>>(
+pub(crate) fn visit_with_range<T: Value + PartialOrd + Default, S: Ranged<T>>(
     visitor: &mut dyn KeyVisitor,
     key: &'static str,
     target: &mut S,

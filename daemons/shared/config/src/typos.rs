@@ -69,7 +69,7 @@ pub(crate) fn find(text: &str, key_words: impl FnOnce() -> KeyWords) -> (Vec<Typ
     (typos, corrected)
 }
 
-/// Joins the first faults, which are enough to explain the problem.
+/// Joins the first errors, which are enough to explain the problem.
 fn summarize(errors: &[String]) -> String {
     match errors {
         [first, second, _, ..] => format!("{first}, {second} and more"),

@@ -5,11 +5,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-mod exact;
+mod keep_zero;
 mod network;
 mod secret;
 
-pub use exact::Exact;
+pub use keep_zero::KeepZero;
 pub use network::{Network, ParseNetworkError};
 pub use secret::Secret;
 
@@ -255,7 +255,7 @@ fn format_duration(d: &Duration) -> String {
 pub(crate) fn format_human(value: &dyn Value) -> String {
     let (text, any) = (value.show(), value.as_any());
     if let Some(size) =
-        any.downcast_ref::<ByteSize>().or_else(|| any.downcast_ref::<Exact<ByteSize>>().map(|exact| &exact.0))
+        any.downcast_ref::<ByteSize>().or_else(|| any.downcast_ref::<KeepZero<ByteSize>>().map(|exact| &exact.0))
     {
         let unit = [("TB", 40), ("GB", 30), ("MB", 20), ("KB", 10)]
             .into_iter()

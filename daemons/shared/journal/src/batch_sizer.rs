@@ -1,7 +1,7 @@
 //! Chooses the size of the next batch and the delay before it. No I/O.
 //!
-//! A failed batch is halved repeatedly until it has only one message. [`crate::suspect`] then decides whether that
-//! message is faulty.
+//! A failed batch is halved repeatedly until it has only one message. [`crate::poison_detector`] then decides whether
+//! that message is faulty.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ pub struct BatchSizer {
     /// Maximum number of messages in a batch.
     size_max: usize,
     /// Largest batch that the consumer currently accepts.
-    size_limit: usize,
+    current_limit: usize,
     /// Number of messages at the front of the queue that failed together, so that one of them may be faulty; 0: none.
-    suspects: usize,
+    bisect_count: usize,
     backoff: Backoff,
 }
 
@@ -28,7 +28,7 @@ pub enum NextStep {
     /// Continue after a delay.
     RetryAfter(Duration),
     /// The message was sent alone: either the message or the consumer is at fault.
-    FailedAlone,
+    SingleMessageFailed,
 }
 
 impl BatchSizer {
@@ -37,23 +37,23 @@ impl BatchSizer {
         let size_max = size_max.max(1);
         Self {
             size_max,
-            size_limit: size_max,
-            suspects: 0,
+            current_limit: size_max,
+            bisect_count: 0,
             backoff: Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX),
         }
     }
 
     /// Maximum number of messages in the next batch.
     pub fn size(&self) -> usize {
-        let half = if self.suspects == 0 { self.size_max } else { self.suspects.div_ceil(2) };
-        half.min(self.size_limit)
+        let half = if self.bisect_count == 0 { self.size_max } else { self.bisect_count.div_ceil(2) };
+        half.min(self.current_limit)
     }
 
     /// Records that the first `messages` messages were accepted, and how long that took.
     pub fn record_success(&mut self, messages: usize, elapsed: Duration) {
         if elapsed < SLOW_BATCH_THRESHOLD {
             // Grow slowly, because every batch above the consumer's limit costs a failed request.
-            self.size_limit = (self.size_limit + self.size_limit.div_ceil(8)).min(self.size_max);
+            self.current_limit = (self.current_limit + self.current_limit.div_ceil(8)).min(self.size_max);
         }
         self.record_removed(messages);
         self.reset_backoff();
@@ -66,20 +66,20 @@ impl BatchSizer {
 
     /// Records that the first `messages` messages were removed or blocked. The backoff is not changed.
     pub fn record_removed(&mut self, messages: usize) {
-        self.suspects = self.suspects.saturating_sub(messages);
+        self.bisect_count = self.bisect_count.saturating_sub(messages);
     }
 
     /// Records that the first `messages` messages were not accepted.
     pub fn record_failure(&mut self, messages: usize, failure: &Failure) -> NextStep {
         match failure.kind {
             FailureKind::Unavailable => NextStep::RetryAfter(self.next_backoff(failure)),
-            _ if messages <= 1 => NextStep::FailedAlone,
+            _ if messages <= 1 => NextStep::SingleMessageFailed,
             FailureKind::Overloaded | FailureKind::TooLarge => {
-                self.size_limit = messages / 2;
+                self.current_limit = messages / 2;
                 NextStep::RetryAfter(Duration::ZERO)
             }
             FailureKind::Refused | FailureKind::UnknownOutcome => {
-                self.suspects = messages;
+                self.bisect_count = messages;
                 NextStep::RetryAfter(Duration::ZERO)
             }
         }
@@ -116,7 +116,7 @@ mod tests {
             if !(first..first + size).contains(&bad) {
                 sizer.record_success(size, Duration::ZERO);
                 first += size;
-            } else if sizer.record_failure(size, &failure(kind)) == NextStep::FailedAlone {
+            } else if sizer.record_failure(size, &failure(kind)) == NextStep::SingleMessageFailed {
                 return (requests, first);
             }
         }
@@ -137,7 +137,7 @@ mod tests {
     fn backoff_grows_and_honors_retry_after() {
         let mut sizer = BatchSizer::new(10);
         let mut delay_s = |failure: &Failure| {
-            if let NextStep::RetryAfter(delay_s) = sizer.record_failure(10, failure) { delay_s.as_secs() } else { 0 }
+            if let NextStep::RetryAfter(delay) = sizer.record_failure(10, failure) { delay.as_secs() } else { 0 }
         };
         let unavailable = failure(FailureKind::Unavailable);
         assert_eq!([0; 7].map(|_| delay_s(&unavailable)), [1, 2, 4, 8, 16, 30, 30]);

@@ -29,8 +29,8 @@ pub trait Consumer: Send + Sync + 'static {
     /// Processes a batch. After `Ok` its messages count as accepted and are not sent again, except after a crash.
     ///
     /// # Errors
-    /// [`Failure`]: the batch, or a part of it, is sent again. If a batch of one message fails, [`crate::suspect`]
-    /// decides what happens to it.
+    /// [`Failure`]: the batch, or a part of it, is sent again. If a batch of one message fails,
+    /// [`crate::poison_detector`] decides what happens to it.
     ///
     /// # Cancel safety
     /// The call may be dropped at shutdown. Then the next run of the process sends the messages again.
@@ -73,18 +73,17 @@ impl Message {
     pub fn new(
         entry: &pb::JournalEntry,
         channel: &Arc<pb::ChannelRef>,
-        stored_message: &StoredMessage<'_>,
+        stored: &StoredMessage<'_>,
         lane: u8,
         body: Bytes,
     ) -> Self {
         let (channel, change) = (Arc::clone(channel), entry.change());
-        let timestamp_s =
-            if change == pb::MessageChange::Unspecified { stored_message.timestamp_s } else { entry.timestamp };
+        let timestamp_s = if change == pb::MessageChange::Unspecified { stored.timestamp_s } else { entry.timestamp };
         Self {
             channel,
-            seq: stored_message.message_seq,
-            id: stored_message.message.message_id,
-            version: stored_message.version(),
+            seq: stored.message_seq,
+            id: stored.message.message_id,
+            version: stored.version(),
             change,
             timestamp_s,
             lane,

@@ -21,7 +21,7 @@ pub trait DeadLetterStore: Send + Sync + 'static {
     /// Returns messages of a channel.
     async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError>;
 
-    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current`].
+    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
     async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
         Ok(vec![pb::Current::default(); copies.len()])
     }
@@ -30,7 +30,7 @@ pub trait DeadLetterStore: Send + Sync + 'static {
 #[tonic::async_trait]
 impl DeadLetterStore for ClusterDataClient {
     async fn read(&self, request: pb::DeadRequest) -> Result<pb::DeadReply, CallError> {
-        self.dead_letters(&request.endpoint, request.after, request.limit).await
+        self.list_dead_letters(&request.endpoint, request.after, request.limit).await
     }
 
     async fn put(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
@@ -42,11 +42,11 @@ impl DeadLetterStore for ClusterDataClient {
     }
 
     async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
-        self.find(request).await
+        self.find_messages(request).await
     }
 
     async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        self.current_messages(copies).await
+        self.current_versions(copies).await
     }
 }
 

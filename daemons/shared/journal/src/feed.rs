@@ -14,15 +14,15 @@ use wk_telemetry::{Damaged, LogRateLimiter};
 
 use crate::batch_sizer::{BatchSizer, NextStep};
 use crate::consumer::{Failure, FailureKind, Message};
+use crate::dead_letter_builder::{self, EntryRange};
 use crate::limits::{
     BACKLOG_AGE_MIN, BLOCKED_BYTES_MAX, COUNT_TIMEOUT, LONG_POLL_TIMEOUT, LOW_DISK_SKIP_INTERVAL, READ_ENTRIES_MAX,
     READ_RETRY_DELAY, REPLAY_POLL_TIMEOUT, SKIP_GRACE_DIVISOR,
 };
-use crate::new_dead_letter::{self, EntryRange};
+use crate::poison_detector::RequestSeqs;
 use crate::queue::{Batch, Queue};
 use crate::seek;
-use crate::subscription::{GroupProgress, SharedState};
-use crate::suspect::RequestSeqs;
+use crate::subscription::{GroupProgress, SubscriptionState};
 use blocked_channels::{BlockedChannel, RetryResult};
 use refresh::ChangeEpoch;
 
@@ -40,7 +40,7 @@ struct SkippedRange {
 
 /// Feed of one group for a consumer.
 pub(crate) struct Feed {
-    shared: Arc<SharedState>,
+    shared: Arc<SubscriptionState>,
     group: u32,
     stop: CancellationToken,
     /// The journal has been read up to this index.
@@ -54,7 +54,7 @@ pub(crate) struct Feed {
     /// Time of the first failure since the consumer last accepted a message.
     failing_since: Option<Instant>,
     /// Blocked channels. The oldest message of each failed in a batch of its own.
-    blocked: Vec<BlockedChannel>,
+    blocked_channels: Vec<BlockedChannel>,
     /// Retries of blocked channels that are in flight.
     retries: JoinSet<Option<RetryResult>>,
     /// Number of rounds in which other messages were sent to test whether the consumer works, since it last accepted a
@@ -64,7 +64,7 @@ pub(crate) struct Feed {
     /// Time at which messages were last skipped because a disk was short of space.
     last_disk_skip_at: Option<Instant>,
     progress: GroupProgress,
-    epoch: ChangeEpoch,
+    change_epoch: ChangeEpoch,
     /// The last batch has left messages of other lanes behind, which have waited long enough.
     has_overdue_lanes: bool,
 }
@@ -73,7 +73,7 @@ impl Feed {
     /// Creates a feed that begins after the index `read_index`. It runs until `stop`, or until it reaches the index
     /// `end_index`.
     pub(crate) fn new(
-        shared: Arc<SharedState>,
+        shared: Arc<SubscriptionState>,
         group: u32,
         read_index: u64,
         end_index: Option<u64>,
@@ -90,13 +90,13 @@ impl Feed {
             sizer,
             resume_at: None,
             failing_since: None,
-            blocked: Vec::new(),
+            blocked_channels: Vec::new(),
             retries: JoinSet::new(),
             probe_rounds: 0,
             skipped: None,
             last_disk_skip_at: None,
             progress: GroupProgress { read_index, ..GroupProgress::default() },
-            epoch: ChangeEpoch::default(),
+            change_epoch: ChangeEpoch::default(),
             has_overdue_lanes: false,
         }
     }
@@ -111,7 +111,7 @@ impl Feed {
                 || self.queue.unblocked_count() >= self.sizer.size()
                 || self.next_due_retry().is_some();
             if self.resume_at.is_some() || !is_ready {
-                self.fill().await;
+                self.fill_queue().await;
             }
             self.send_next_batch().await;
             self.skip_deleted();
@@ -130,7 +130,7 @@ impl Feed {
     /// Reads the journal until a batch is full, the batch interval has passed, a blocked message is due for a retry, or
     /// the process stops. During a backoff it reads until the backoff ends, to have other messages with which to test
     /// the consumer.
-    async fn fill(&mut self) {
+    async fn fill_queue(&mut self) {
         let (mut backoff_until, mut batch_at) = (None, None);
         while !self.stop.is_cancelled() && !self.is_done() {
             // A retry that ends meanwhile may start a backoff.
@@ -148,15 +148,15 @@ impl Feed {
                 || self.queue.blocked_bytes() > BLOCKED_BYTES_MAX
                 || self.end_index.is_some_and(|end_index| self.read_index >= end_index)
             {
-                self.unless_interrupted(sleep(timeout)).await;
+                self.run_unless_interrupted(sleep(timeout)).await;
             } else {
-                self.read(timeout).await;
+                self.read_journal(timeout).await;
             }
             self.publish_progress();
         }
     }
 
-    async fn read(&mut self, timeout: Duration) {
+    async fn read_journal(&mut self, timeout: Duration) {
         // With an upper bound, all wanted entries exist already, so there is no need to wait for new ones.
         let long_poll = if self.end_index.is_some() { timeout.min(REPLAY_POLL_TIMEOUT) } else { timeout };
         let request = pb::JournalRequest {
@@ -167,10 +167,10 @@ impl Feed {
             changes: self.shared.consumer.wants_changes(),
             ..pb::JournalRequest::default()
         };
-        let epoch = self.epoch.current(self.shared.journal());
+        let epoch = self.change_epoch.current(self.shared.journal());
         let shared = Arc::clone(&self.shared);
         // Cancel-safe: an abandoned read has no effect.
-        let Some(reply) = self.unless_interrupted(shared.journal().read(request)).await else { return };
+        let Some(reply) = self.run_unless_interrupted(shared.journal().read(request)).await else { return };
         match reply {
             Ok(reply) => {
                 self.enqueue(&reply, epoch);
@@ -193,17 +193,17 @@ impl Feed {
             if messages.is_none() {
                 tracing::error!(group = self.group, index = entry.index, "journal entry cannot be read and is skipped");
                 self.shared.config.metrics.unreadable.inc();
-                Damaged::Row.count();
+                Damaged::Row.increment();
             }
-            let blocked = entry
+            let is_blocked = entry
                 .channel
                 .as_ref()
-                .is_some_and(|channel| self.blocked.iter().any(|blocked| *blocked.channel == *channel));
-            self.queue.push(entry.index, messages.unwrap_or_default(), blocked, epoch);
+                .is_some_and(|channel| self.blocked_channels.iter().any(|blocked| *blocked.channel == *channel));
+            self.queue.push(entry.index, messages.unwrap_or_default(), is_blocked, epoch);
         }
         self.adjust_pending(to_i64(self.queue.message_count() - count_before));
-        let end_index = self.queue.skip_placeholders();
-        self.advance_cursor(end_index);
+        let new_cursor = self.queue.skip_placeholders();
+        self.advance_cursor(new_cursor);
     }
 
     /// While a disk is short of space, skips the oldest tenth of the waiting messages once a minute.
@@ -243,37 +243,37 @@ impl Feed {
             Some(Ok(())) => {
                 self.sizer.record_success(positions.len(), started_at.elapsed());
                 self.has_overdue_lanes = has_other_lanes;
-                let upto = self.queue.complete(&positions);
-                self.on_accepted(positions.len(), last_timestamp_s, upto);
+                let new_cursor = self.queue.complete(&positions);
+                self.on_accepted(positions.len(), last_timestamp_s, new_cursor);
             }
             Some(Err((failure, request_seqs))) => self.on_failure(positions.len(), &failure, request_seqs).await,
         }
     }
 
     /// Records that the consumer has accepted messages.
-    fn on_accepted(&mut self, messages: usize, last_timestamp_s: i64, upto: Option<u64>) {
+    fn on_accepted(&mut self, message_count: usize, last_timestamp_s: i64, new_cursor: Option<u64>) {
         (self.failing_since, self.skipped, self.probe_rounds) = (None, None, 0);
         self.sizer.reset_backoff();
-        self.progress.accepted += u64::try_from(messages).unwrap_or(0);
+        self.progress.accepted += u64::try_from(message_count).unwrap_or(0);
         self.progress.last_timestamp_s = last_timestamp_s;
-        self.adjust_pending(-to_i64(messages));
-        self.advance_cursor(upto);
+        self.adjust_pending(-to_i64(message_count));
+        self.advance_cursor(new_cursor);
     }
 
-    async fn on_failure(&mut self, messages: usize, failure: &Failure, request_seqs: RequestSeqs) {
-        let next_step = self.sizer.record_failure(messages, failure);
-        self.record_failure(messages, failure);
+    async fn on_failure(&mut self, message_count: usize, failure: &Failure, request_seqs: RequestSeqs) {
+        let next_step = self.sizer.record_failure(message_count, failure);
+        self.record_failure(message_count, failure);
         if self.stop.is_cancelled() || self.skip_if_expired(failure).await {
             return;
         }
         match next_step {
             NextStep::RetryAfter(delay) => self.resume_at = (!delay.is_zero()).then(|| Instant::now() + delay),
-            NextStep::FailedAlone => self.on_single_failure(failure, request_seqs).await,
+            NextStep::SingleMessageFailed => self.on_single_failure(failure, request_seqs).await,
         }
     }
 
     fn record_failure(&mut self, messages: usize, failure: &Failure) {
-        self.epoch.advance();
+        self.change_epoch.advance();
         if let Some(suppressed) = FAILURE_LOG.check() {
             let (consumer, reason) = (&*self.shared.name, &failure.reason);
             tracing::warn!(consumer, group = self.group, messages, reason, suppressed, "messages were not accepted");
@@ -304,7 +304,7 @@ impl Feed {
             return false;
         };
         let previous = index.saturating_sub(1);
-        let skipped = async {
+        let skip = async {
             let newest = self.shared.applied_index(self.group).await?;
             let upto = seek::last_older_than(journal, self.group, previous, newest, cutoff_ms).await?;
             let deadline = Instant::now() + COUNT_TIMEOUT;
@@ -316,12 +316,12 @@ impl Feed {
             let entry_range = EntryRange { group: self.group, after, upto, summary };
             if upto > previous {
                 journal
-                    .put_dead_letter(new_dead_letter::for_skipped(policy, first, failure, entry_range, now_ms))
+                    .put_dead_letter(dead_letter_builder::for_skipped(policy, first, failure, entry_range, now_ms))
                     .await?;
             }
             Ok::<_, wk_rpc::CallError>((SkippedRange { first: first.clone(), after, messages: summary.messages }, upto))
         };
-        match skipped.await {
+        match skip.await {
             Ok((skipped, upto)) if upto > previous => {
                 let consumer = &*self.shared.name;
                 let messages = skipped.messages;
@@ -329,12 +329,12 @@ impl Feed {
                 tracing::warn!(consumer, group = self.group, messages, reason, "old messages are skipped");
                 self.shared
                     .consumer
-                    .on_dead_lettered(messages - self.skipped.as_ref().map_or(0, |previous| previous.messages));
+                    .on_dead_lettered(messages - self.skipped.as_ref().map_or(0, |earlier| earlier.messages));
                 self.adjust_pending(-to_i64(self.queue.message_count()));
                 self.queue = Queue::default();
                 self.read_index = upto;
                 self.skipped = Some(skipped);
-                self.blocked.clear();
+                self.blocked_channels.clear();
                 self.retries = JoinSet::new();
                 self.sizer.record_removed(usize::MAX);
                 self.advance_cursor(Some(upto));
@@ -349,7 +349,7 @@ impl Feed {
     }
 
     /// Runs `future`. `None`: it was dropped, because the process stops, or because a retry has ended and was handled.
-    async fn unless_interrupted<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+    async fn run_unless_interrupted<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
         let retry = tokio::select! {
             () = self.stop.cancelled() => return None,
             output = future => return Some(output),
@@ -367,8 +367,8 @@ impl Feed {
         }
     }
 
-    fn advance_cursor(&self, upto: Option<u64>) {
-        if let Some(index) = upto {
+    fn advance_cursor(&self, new_cursor: Option<u64>) {
+        if let Some(index) = new_cursor {
             self.shared.consumers.cursors.advance(&self.shared.name, self.group, index);
         }
     }

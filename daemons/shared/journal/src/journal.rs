@@ -20,7 +20,7 @@ pub trait Journal: Send + Sync + 'static {
         0
     }
 
-    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current`].
+    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
     async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
         Ok(vec![pb::Current::default(); copies.len()])
     }
@@ -38,7 +38,7 @@ pub trait Journal: Send + Sync + 'static {
 #[tonic::async_trait]
 impl Journal for ClusterDataClient {
     async fn read(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
-        self.journal(request).await
+        self.read_journal(request).await
     }
 
     async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {
@@ -58,7 +58,7 @@ impl Journal for ClusterDataClient {
     }
 
     async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        self.current_messages(copies).await
+        self.current_versions(copies).await
     }
 
     fn is_disk_low(&self) -> bool {

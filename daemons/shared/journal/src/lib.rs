@@ -6,10 +6,10 @@
 //!
 //! Parts
 //! - [`consumer`]: the interface of a consumer.
-//! - [`queue`] builds the next batch and moves the cursor. [`batch_sizer`] chooses the batch size. [`suspect`] decides
-//!   whether a message that fails in a batch of its own is faulty. These three do no I/O.
-//! - [`feed`] runs one group: journal → queue → consumer. [`new_dead_letter`] creates dead letters for messages that
-//!   are never accepted. [`cursors`] saves positions.
+//! - [`queue`] builds the next batch and moves the cursor. [`batch_sizer`] chooses the batch size. [`poison_detector`]
+//!   decides whether a message that fails in a batch of its own is faulty. These three do no I/O.
+//! - [`feed`] runs one group: journal → queue → consumer. [`dead_letter_builder`] creates dead letters for messages
+//!   that are never accepted. [`cursors`] saves positions.
 //! - [`registry`] registers consumers, [`subscription`] runs their feeds. [`seek`] finds positions by time and counts
 //!   messages.
 //! - [`spool`]: notices about users that a backend has not accepted yet.
@@ -30,23 +30,23 @@
 pub mod batch_sizer;
 pub mod consumer;
 mod cursors;
+mod dead_letter_builder;
 pub mod dead_letters;
 mod feed;
 pub mod journal;
 pub mod limits;
-mod new_dead_letter;
+pub mod poison_detector;
 mod queue;
 pub mod registry;
 pub mod replay;
 mod seek;
 pub mod spool;
 pub mod subscription;
-pub mod suspect;
 
 pub use consumer::{Consumer, Failure, FailureKind, Message};
 pub use journal::Journal;
 pub use queue::Batch;
-pub use registry::{Consumers, Registration};
+pub use registry::{ConsumerRegistry, Registration};
 pub use replay::Replay;
 pub use subscription::{BatchLimits, ConsumerConfig, DeadLetterPolicy, FeedMetrics, Lag, Subscription, TaskScope};
 

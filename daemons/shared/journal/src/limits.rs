@@ -18,10 +18,10 @@ pub const CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub const REFUSAL_BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// A message that keeps failing for this long while others succeed becomes a dead letter, even if the consumer never
 /// explicitly refused it.
-pub const SUSPECT_FAILING_MAX: Duration = Duration::from_secs(3_600);
+pub const POISON_FAILURE_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum backoff between the retries of a message that fails without a refusal. It is long, because the message may
 /// crash the consumer each time.
-pub const SUSPECT_BACKOFF_MAX: Duration = Duration::from_secs(300);
+pub const POISON_BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// If a message is refused this many times in a row and no other channel has messages, newer messages of the same
 /// channel are sent to test whether the consumer works at all.
 pub const REFUSALS_BEFORE_PROBE: u32 = 5;
@@ -31,7 +31,7 @@ pub const BLOCKED_CHANNELS_MAX: usize = 64;
 /// other channels.
 pub const RETRIES_IN_FLIGHT_MAX: usize = 4;
 /// Time that other channels wait for the result of a retry. So the two tries of an attempt usually follow each other
-/// directly, as [`crate::suspect`] expects.
+/// directly, as [`crate::poison_detector`] expects.
 pub const RETRY_RESULT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of the messages in blocked channels of a group. Above it the whole group stops reading. Unit: bytes.
 pub const BLOCKED_BYTES_MAX: usize = 4 << 20;
@@ -49,7 +49,7 @@ pub const SLOW_BATCH_THRESHOLD: Duration = Duration::from_secs(15);
 pub const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Number of messages of other channels that are tried when one message fails and nothing else was accepted meanwhile.
 pub const PROBE_MESSAGES_MAX: usize = 2;
-/// Old messages are skipped only after the consumer has failed for `keep_for` divided by this number.
+/// Old messages are skipped only after the consumer has failed for its `retention` divided by this number.
 /// This gives a consumer time to start after an outage of both the consumer and this node.
 pub const SKIP_GRACE_DIVISOR: u32 = 1_000;
 /// Interval at which the oldest tenth of the waiting messages is skipped while a disk is short of space.

@@ -11,7 +11,7 @@ use crate::consumer::Message;
 
 /// One message, or a placeholder for entries without messages to send.
 #[derive(Debug)]
-struct Item {
+struct QueueItem {
     /// Index of the entry.
     index: u64,
     /// True for the last item with this index. When it is done, the cursor may move to the index.
@@ -58,7 +58,7 @@ impl<'a> Batch<'a> {
 /// Messages of one group in commit order.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    items: VecDeque<Item>,
+    items: VecDeque<QueueItem>,
     message_count: usize,
     /// Number of messages in blocked channels, and the size of their bodies.
     blocked_count: usize,
@@ -101,7 +101,7 @@ impl Queue {
             self.blocked_count += messages.len();
             self.blocked_bytes += messages.iter().map(|message| message.body.len()).sum::<usize>();
         }
-        self.items.extend(messages.into_iter().map(|message| Item {
+        self.items.extend(messages.into_iter().map(|message| QueueItem {
             index,
             is_last_of_entry: false,
             message: Some(message),
@@ -110,7 +110,13 @@ impl Queue {
         }));
         match self.items.back_mut() {
             Some(item) if item.index == index => item.is_last_of_entry = true,
-            _ => self.items.push_back(Item { index, is_last_of_entry: true, message: None, is_blocked: false, epoch }),
+            _ => self.items.push_back(QueueItem {
+                index,
+                is_last_of_entry: true,
+                message: None,
+                is_blocked: false,
+                epoch,
+            }),
         }
     }
 
@@ -160,7 +166,7 @@ impl Queue {
     }
 
     /// Returns the message at a position if it was read before this epoch, so that it may be outdated.
-    pub(crate) fn outdated(&self, position: usize, epoch: u64) -> Option<&Message> {
+    pub(crate) fn get_if_outdated(&self, position: usize, epoch: u64) -> Option<&Message> {
         self.items.get(position).filter(|item| item.epoch < epoch)?.message.as_ref()
     }
 
@@ -194,7 +200,7 @@ impl Queue {
 
     /// Identifies the message at a position: the index of its entry, and its sequence number. Unlike the position, this
     /// never changes.
-    pub(crate) fn identity(&self, position: usize) -> Option<(u64, u64)> {
+    pub(crate) fn message_key(&self, position: usize) -> Option<(u64, u64)> {
         let item = self.items.get(position)?;
         Some((item.index, item.message.as_ref()?.seq))
     }
@@ -218,7 +224,7 @@ impl Queue {
     /// which may be accepted even if many older ones are refused.
     pub(crate) fn fallback_probes(&self, lane: u8, except: Option<usize>, round: usize) -> Vec<usize> {
         let mut seen = HashSet::new();
-        let to_candidate = |(position, item): (usize, &Item)| {
+        let to_candidate = |(position, item): (usize, &QueueItem)| {
             let message = item.message.as_ref()?;
             let is_first = seen.insert(message.id) || message.change == MessageChange::Unspecified;
             (is_first && Some(position) != except && message.lane == lane).then_some(position)
@@ -246,7 +252,7 @@ impl Queue {
 
     /// Merges consecutive placeholders behind a blocked message into one.
     fn merge_placeholders(&mut self) {
-        let mut merged: VecDeque<Item> = VecDeque::with_capacity(self.message_count + self.blocked_count + 1);
+        let mut merged: VecDeque<QueueItem> = VecDeque::with_capacity(self.message_count + self.blocked_count + 1);
         for item in self.items.drain(..) {
             match merged.back_mut().filter(|previous| previous.message.is_none() && item.message.is_none()) {
                 Some(previous) if item.is_last_of_entry || !previous.is_last_of_entry => *previous = item,
@@ -258,8 +264,8 @@ impl Queue {
         self.items = merged;
     }
 
-    fn drop_front(&mut self, items: usize) -> Option<u64> {
-        let removed = self.items.drain(..items.min(self.items.len()));
+    fn drop_front(&mut self, count: usize) -> Option<u64> {
+        let removed = self.items.drain(..count.min(self.items.len()));
         removed.filter(|item| item.is_last_of_entry).last().map(|item| item.index)
     }
 }

@@ -19,21 +19,21 @@ use crate::subscription::{ConsumerConfig, Subscription, TaskScope};
 
 /// All journal consumers of one process. Their cursors are saved together. Clones share the state.
 #[derive(Clone)]
-pub struct Consumers {
+pub struct ConsumerRegistry {
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) cursors: UnsavedCursors,
 }
 
-impl std::fmt::Debug for Consumers {
+impl std::fmt::Debug for ConsumerRegistry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Consumers").field("cursors", &self.cursors).finish_non_exhaustive()
+        f.debug_struct("ConsumerRegistry").field("cursors", &self.cursors).finish_non_exhaustive()
     }
 }
 
 /// A registered consumer, with its start position in every group.
 #[derive(Debug)]
 pub struct Registration {
-    pub(crate) consumers: Consumers,
+    pub(crate) consumers: ConsumerRegistry,
     pub(crate) name: Arc<str>,
     /// Start index of each group, by group number.
     pub(crate) start_indexes: Vec<u64>,
@@ -41,7 +41,7 @@ pub struct Registration {
     pub(crate) end_indexes: Option<Vec<u64>>,
 }
 
-impl Consumers {
+impl ConsumerRegistry {
     /// Creates an empty set of consumers. Cursors are saved periodically until `stop`, and once more when the feeds of
     /// a consumer have ended.
     #[must_use]

@@ -4,7 +4,7 @@ use tokio::sync::Mutex;
 use wk_proto::api::v1 as api;
 use wk_rpc::CallError;
 
-use crate::registry::{Consumers, Registration};
+use crate::registry::{ConsumerRegistry, Registration};
 use crate::subscription::Subscription;
 
 /// Name of the cursors for the replay of a consumer.
@@ -15,7 +15,7 @@ pub fn consumer_name(consumer: &str) -> String {
 /// Replay of a consumer. There is one at a time; a new one ends the previous one.
 #[derive(Debug)]
 pub struct Replay {
-    consumers: Consumers,
+    consumers: ConsumerRegistry,
     name: String,
     active: Mutex<Option<ActiveReplay>>,
 }
@@ -30,7 +30,7 @@ struct ActiveReplay {
 impl Replay {
     /// Creates the replay state of a consumer. `unfinished` is a replay from a previous run of the process that has
     /// been resumed.
-    pub fn new(consumers: Consumers, consumer: &str, unfinished: Option<Subscription>) -> Self {
+    pub fn new(consumers: ConsumerRegistry, consumer: &str, unfinished: Option<Subscription>) -> Self {
         let active = unfinished.map(|subscription| ActiveReplay { from_ms: 0, subscription });
         Self { consumers, name: consumer_name(consumer), active: Mutex::new(active) }
     }
@@ -60,7 +60,7 @@ impl Replay {
     pub async fn progress(&self) -> Option<api::ReplayProgress> {
         let active = self.active.lock().await;
         let ActiveReplay { from_ms, subscription } = active.as_ref().filter(|active| !active.subscription.is_done())?;
-        let (messages, last_timestamp_s) = subscription.accepted();
+        let (messages, last_timestamp_s) = subscription.accepted_stats();
         Some(api::ReplayProgress {
             from_ms: *from_ms,
             at_ms: u64::try_from(last_timestamp_s).unwrap_or(0).saturating_mul(1_000),

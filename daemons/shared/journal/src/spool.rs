@@ -30,7 +30,7 @@ const PROPOSAL_BYTES_MAX: usize = 2 << 20;
 const CLEAR_BATCH_ROWS: u32 = 500;
 
 /// An item in the spool.
-pub type Item = (Kind, Bytes);
+pub type SpoolItem = (Kind, Bytes);
 
 /// Position of a row in its queue: time in ms since 1970, and a number.
 pub type RowPosition = (u64, u64);
@@ -43,7 +43,7 @@ pub struct Row {
     /// Size of the row. Unit: bytes.
     pub bytes: u64,
     /// Items in order, or an error when this build cannot read them.
-    pub items: Result<Vec<Item>, DecodeError>,
+    pub items: Result<Vec<SpoolItem>, DecodeError>,
 }
 
 /// Oldest rows of a spool.
@@ -70,7 +70,7 @@ pub struct WriteError {
 
 /// Divides items into rows, in order.
 #[must_use]
-pub fn split_into_rows(items: &[Item]) -> Vec<&[Item]> {
+pub fn split_into_rows(items: &[SpoolItem]) -> Vec<&[SpoolItem]> {
     let mut rows = Vec::new();
     let mut rest = items;
     let mut end = 0;
@@ -94,7 +94,7 @@ pub fn split_into_rows(items: &[Item]) -> Vec<&[Item]> {
 }
 
 /// Encodes the value of a row.
-pub fn encode(items: &[Item]) -> Vec<u8> {
+pub fn encode(items: &[SpoolItem]) -> Vec<u8> {
     let mut out = BytesMut::new();
     out.put_u8(VERSION);
     for (kind, body) in items {
@@ -108,7 +108,7 @@ pub fn encode(items: &[Item]) -> Vec<u8> {
 ///
 /// # Errors
 /// The bytes are invalid, or of a newer version.
-pub fn decode(value: &Bytes) -> Result<Vec<Item>, DecodeError> {
+pub fn decode(value: &Bytes) -> Result<Vec<SpoolItem>, DecodeError> {
     let mut reader = Reader::new(value);
     if reader.u8("version")? != VERSION {
         return Err(DecodeError::OutOfRange("version"));
@@ -165,7 +165,7 @@ impl Spool {
     ///
     /// # Errors
     /// [`WriteError`].
-    pub async fn append(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError> {
+    pub async fn append(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
         let values: Vec<_> = rows.iter().map(|row| encode(row)).collect();
         let (mut positions, mut values) = (Vec::with_capacity(rows.len()), values.into_iter().peekable());
         while values.peek().is_some() {
@@ -212,7 +212,7 @@ impl Spool {
             after: after.map(|position| self.key(position)),
             all_nodes: true,
         };
-        let reply = self.cluster.spool(request).await?;
+        let reply = self.cluster.read_spool(request).await?;
         let row = |row: pb::SpoolRow| {
             let key = row.key.unwrap_or_default();
             let bytes = u64::try_from(row.value.len()).unwrap_or(0);
@@ -279,7 +279,7 @@ impl Spool {
 mod tests {
     use super::*;
 
-    fn item(kind: Kind, len: usize) -> Item {
+    fn item(kind: Kind, len: usize) -> SpoolItem {
         (kind, vec![7; len].into())
     }
 

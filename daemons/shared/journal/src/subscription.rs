@@ -16,10 +16,10 @@ use crate::cursors::group_cursor;
 use crate::feed::Feed;
 use crate::journal::Journal;
 use crate::limits::{COUNT_TIMEOUT, STOP_GRACE};
+use crate::poison_detector::RequestSeqs;
 use crate::queue::Batch;
-use crate::registry::{Consumers, Registration};
+use crate::registry::{ConsumerRegistry, Registration};
 use crate::seek;
-use crate::suspect::RequestSeqs;
 
 /// Tasks of the feeds, and the token that stops them.
 #[derive(Debug, Clone, Default)]
@@ -101,8 +101,8 @@ pub(crate) struct GroupProgress {
 pub(crate) type SendResult = Result<(), (Failure, RequestSeqs)>;
 
 /// State that all feeds of a consumer share.
-pub(crate) struct SharedState {
-    pub(crate) consumers: Consumers,
+pub(crate) struct SubscriptionState {
+    pub(crate) consumers: ConsumerRegistry,
     pub(crate) name: Arc<str>,
     pub(crate) consumer: Arc<dyn Consumer>,
     pub(crate) config: ConsumerConfig,
@@ -113,7 +113,7 @@ pub(crate) struct SharedState {
     last_accepted_seq: [AtomicU64; 256],
 }
 
-impl SharedState {
+impl SubscriptionState {
     pub(crate) fn journal(&self) -> &dyn Journal {
         &*self.consumers.journal
     }
@@ -162,7 +162,7 @@ impl SharedState {
 
 /// A consumer whose feeds are running.
 pub struct Subscription {
-    shared: Arc<SharedState>,
+    shared: Arc<SubscriptionState>,
     scope: TaskScope,
     running: tokio::sync::Mutex<RunningFeeds>,
 }
@@ -191,7 +191,7 @@ impl Subscription {
         let Registration { consumers, name, start_indexes, end_indexes } = registration;
         let progress = start_indexes.iter().map(|_| Mutex::default()).collect();
         let last_accepted_seq = std::array::from_fn(|_| AtomicU64::new(0));
-        let shared = Arc::new(SharedState {
+        let shared = Arc::new(SubscriptionState {
             consumers,
             name,
             consumer,
@@ -216,7 +216,7 @@ impl Subscription {
 
     /// Returns the number of messages accepted since the start, and the time of the last one; 0: none. Unit: s
     /// since 1970.
-    pub fn accepted(&self) -> (u64, i64) {
+    pub fn accepted_stats(&self) -> (u64, i64) {
         let groups = self.shared.progress().map(|(_, progress)| (progress.accepted, progress.last_timestamp_s));
         groups.fold((0, 0), |(total, latest_s), (count, timestamp_s)| (total + count, latest_s.max(timestamp_s)))
     }
@@ -282,11 +282,17 @@ impl Subscription {
 }
 
 /// Starts a feed for each group, from its start index up to its end index, if it has one.
-fn spawn_feeds(shared: &Arc<SharedState>, starts: &[u64], ends: Option<&[u64]>, scope: &TaskScope) -> RunningFeeds {
+fn spawn_feeds(
+    shared: &Arc<SubscriptionState>,
+    starts: &[u64],
+    ends: Option<&[u64]>,
+    scope: &TaskScope,
+) -> RunningFeeds {
     let (feeds, stop) = (TaskTracker::new(), scope.stop.child_token());
-    for (group, after) in (0_u32..).zip(starts) {
-        let upto = ends.map(|ends| usize::try_from(group).ok().and_then(|group| ends.get(group).copied()).unwrap_or(0));
-        feeds.spawn(Feed::new(Arc::clone(shared), group, *after, upto, stop.clone()).run());
+    for (group, start_index) in (0_u32..).zip(starts) {
+        let end_index =
+            ends.map(|ends| usize::try_from(group).ok().and_then(|group| ends.get(group).copied()).unwrap_or(0));
+        feeds.spawn(Feed::new(Arc::clone(shared), group, *start_index, end_index, stop.clone()).run());
     }
     feeds.close();
     let has_end = ends.is_some();

@@ -239,7 +239,7 @@ struct Fixture {
     consumer: Arc<FakeConsumer>,
     metrics: FeedMetrics,
     subscription: Subscription,
-    consumers: Consumers,
+    consumers: ConsumerRegistry,
     scope: TaskScope,
 }
 
@@ -260,7 +260,7 @@ fn consumer_config(messages_max: usize) -> ConsumerConfig {
 impl Fixture {
     async fn start(journal: Arc<MemoryJournal>, consumer: Arc<FakeConsumer>, messages_max: usize) -> Self {
         let (config, scope) = (consumer_config(messages_max), TaskScope::default());
-        let consumers = Consumers::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
+        let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
         for group in 0..journal.applied.lock().len() {
             journal.cursors.lock().entry((CONSUMER_NAME.into(), u32::try_from(group).unwrap())).or_default();
         }
@@ -405,7 +405,7 @@ async fn new_consumer_starts_at_head_and_remove_deletes_cursors() {
     journal.applied.lock().extend([7, 9]);
     journal.cursors.lock().extend([((CONSUMER_NAME.into(), 1), 4), (("other".into(), 1), 3)]);
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    let consumers = Consumers::new(Arc::clone(&journal) as Arc<dyn Journal>, &tasks, &stop);
+    let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &tasks, &stop);
     assert_eq!(consumers.register(CONSUMER_NAME).await.unwrap().start_indexes(), [7, 4]);
     assert_eq!((journal.cursor(0), journal.cursor(1)), (Some(7), Some(4)));
     assert_eq!(consumers.remove(CONSUMER_NAME).await.unwrap(), 2);
@@ -416,7 +416,7 @@ async fn new_consumer_starts_at_head_and_remove_deletes_cursors() {
 async fn in_flight_save_does_not_restore_removed_consumer() {
     let journal = MemoryJournal::new(1);
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-    let consumers = Consumers::new(Arc::clone(&journal) as Arc<dyn Journal>, &tasks, &stop);
+    let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &tasks, &stop);
     consumers.register(CONSUMER_NAME).await.unwrap();
     journal.save_delay_ms.store(300, Ordering::Relaxed);
     journal.saves_fail.store(true, Ordering::Relaxed);

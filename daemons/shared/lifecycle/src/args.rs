@@ -47,10 +47,10 @@ pub fn with_cli<C: Parser>(main: impl FnOnce(C) -> ExitCode) -> ExitCode {
 
 /// Parses the arguments. A request for help or the version is not an error.
 fn parse_args<C: Parser>(args: impl Iterator<Item = OsString>) -> Result<C, Exit> {
-    C::try_parse_from(args).map_err(|message| {
+    C::try_parse_from(args).map_err(|err| {
         // The output may be closed.
-        drop(message.print());
-        if message.use_stderr() { Exit::Usage } else { Exit::Success }
+        drop(err.print());
+        if err.use_stderr() { Exit::Usage } else { Exit::Success }
     })
 }
 

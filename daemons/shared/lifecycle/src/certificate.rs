@@ -12,19 +12,19 @@ impl Context {
     pub fn certificates(&self, component: &'static str) -> Certificates {
         let (certificate, key) = self.config().tls_files();
         let certificates = Certificates::open(CertFiles { certificate, key }, unix_s());
-        let (watched, reloader) = (certificates.clone(), certificates.clone());
+        let (watcher, reloader) = (certificates.clone(), certificates.clone());
         self.set_reload_hook(move || reloader.request_reload());
         self.component(component).set_serving();
-        let (context, stop) = (self.clone(), self.shutdown_token());
+        let (context, shutdown) = (self.clone(), self.shutdown_token());
         self.tasks().spawn(async move {
             let report = |problem: Option<&CertProblem>| {
                 context.set_component_status(
                     component,
-                    problem.is_none_or(|n| n.is_serving),
+                    problem.is_none_or(|problem| problem.is_serving),
                     problem.map(ToString::to_string),
                 )
             };
-            stop.run_until_cancelled(watched.watch(unix_s, report)).await
+            shutdown.run_until_cancelled(watcher.watch(unix_s, report)).await
         });
         certificates
     }

@@ -21,7 +21,7 @@ use tonic::service::Routes;
 use wk_config::Config;
 use wk_proto::lifecycle::v1::{ActivateReply, InFlightReply};
 use wk_rpc::serve::ServeError;
-use wk_rpc::{ClusterDataClient, RawHandler, ServeOptions, TableWatch};
+use wk_rpc::{ClusterDataClient, NodeTableWatch, RawHandler, ServeOptions};
 use wk_telemetry::{LogHandle, Metrics};
 use wk_types::{Incarnation, InstanceName, unit_status};
 
@@ -39,12 +39,12 @@ pub use serving_node::{ServingLease, run_on_serving_node};
 /// Numbers of items in flight: `wk.lifecycle.v1.InFlightReply`.
 pub type InFlight = InFlightReply;
 
-/// Mechanism that a daemon has chosen among several, for example for socket I/O.
+/// System interface that a daemon has chosen for its socket I/O.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mechanism {
-    /// Name of the mechanism, such as `io_uring`.
+pub struct IoBackend {
+    /// Name of the interface, such as `io_uring`.
     pub name: String,
-    /// Reason why the preferred mechanism is not used, and what to do about it. Empty: it is used.
+    /// Reason why the preferred interface is not used, and what to do about it. Empty: it is used.
     pub fallback_reason: String,
 }
 
@@ -77,13 +77,13 @@ pub(crate) struct Inner {
     last_exit: LastExit,
     pub(crate) health: Arc<HealthRegistry>,
     pub(crate) activate: Arc<HookState>,
-    pub(crate) admit: Arc<HookState>,
+    pub(crate) allow_clients: Arc<HookState>,
     pub(crate) quiesce: Arc<HookState>,
     in_flight_source: OnceLock<InFlightSource>,
     reload_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    mechanism: OnceLock<Mechanism>,
+    io_backend: OnceLock<IoBackend>,
     /// Set when a worker is asked to stop. It continues to work until other workers have taken over its buckets.
-    pub(crate) leaving: CancellationToken,
+    pub(crate) leave_token: CancellationToken,
     /// True while this process is connected to the cluster daemon that hosts the node table. Only used without a
     /// supervisor.
     pub(crate) is_connected_to_host: AtomicBool,
@@ -95,11 +95,11 @@ pub(crate) struct Inner {
     phase: watch::Sender<Phase>,
     tasks: TaskTracker,
     metrics: Metrics,
-    pub(crate) log: Option<LogHandle>,
+    pub(crate) log_handle: Option<LogHandle>,
     notifier: Notifier,
     /// Last status line for operators.
     status: Mutex<String>,
-    table: OnceLock<TableWatch>,
+    node_table: OnceLock<NodeTableWatch>,
     /// Term in which this daemon began to work: [`ServingLease::term_for`].
     start_term: OnceLock<u64>,
     /// Most recently read lease.
@@ -114,8 +114,8 @@ pub(crate) struct Inner {
 
 impl Context {
     /// Creates a context for a launch. Called by [`crate::run()`] and by tests of service functions.
-    /// `components` are the daemon's health check names. `log` is the log filter that `SetLogFilter` changes.
-    pub fn new(launch: Launch, components: &[&str], log: Option<LogHandle>) -> Self {
+    /// `components` are the daemon's health check names. `log_handle` is the log filter that `SetLogFilter` changes.
+    pub fn new(launch: Launch, components: &[&str], log_handle: Option<LogHandle>) -> Self {
         let notifier = Notifier::new(&wk_config::Env::from_process(), launch.supervised);
         Self {
             inner: Arc::new(Inner {
@@ -135,12 +135,12 @@ impl Context {
                 launch: Mutex::new(launch),
                 health: Arc::new(HealthRegistry::new(components)),
                 activate: Arc::default(),
-                admit: Arc::default(),
+                allow_clients: Arc::default(),
                 quiesce: Arc::default(),
                 in_flight_source: OnceLock::new(),
                 reload_hook: OnceLock::new(),
-                mechanism: OnceLock::new(),
-                leaving: CancellationToken::new(),
+                io_backend: OnceLock::new(),
+                leave_token: CancellationToken::new(),
                 is_connected_to_host: AtomicBool::new(false),
                 shutdown: CancellationToken::new(),
                 drain_started_at: OnceLock::new(),
@@ -148,10 +148,10 @@ impl Context {
                 phase: watch::channel(Phase::Starting).0,
                 tasks: TaskTracker::new(),
                 metrics: Metrics::new(),
-                log,
+                log_handle,
                 notifier,
                 status: Mutex::new(unit_status::READY.to_owned()),
-                table: OnceLock::new(),
+                node_table: OnceLock::new(),
                 start_term: OnceLock::new(),
                 last_lease: Mutex::default(),
             }),
@@ -259,7 +259,7 @@ impl Context {
     /// Watches the node table. The first call starts the watch, which all callers share. Must be called inside the
     /// runtime.
     #[must_use]
-    pub fn table(&self) -> TableWatch {
+    pub fn node_table(&self) -> NodeTableWatch {
         let start = || {
             let socket = self.inner.runtime_dir.join(wk_rpc::table::NODE_SOCKET);
             let instance = self.inner.instance.to_string();
@@ -268,12 +268,12 @@ impl Context {
                 false => wk_rpc::table::watch(socket, &instance, self.incarnation()),
             }
         };
-        self.inner.table.get_or_init(start).clone()
+        self.inner.node_table.get_or_init(start).clone()
     }
 
     /// Creates a client of the cluster daemon, with one stream. Create one for each process and clone it.
-    pub fn cluster(&self) -> ClusterDataClient {
-        ClusterDataClient::connect(self.table())
+    pub fn cluster_client(&self) -> ClusterDataClient {
+        ClusterDataClient::connect(self.node_table())
     }
 
     /// Returns the health state of a part of this daemon. The name must be in [`crate::DaemonSpec::components`].
@@ -308,17 +308,17 @@ impl Context {
     ///
     /// # Cancel safety
     /// Cancelling loses nothing.
-    pub async fn activated(&self) {
+    pub async fn wait_activated(&self) {
         self.inner.activate.wait_requested().await;
     }
 
-    /// Completes when all required daemons are Ready and clients are admitted. Without a supervisor it completes at
+    /// Completes when all required daemons are Ready and clients are allowed. Without a supervisor it completes at
     /// once.
     ///
     /// # Cancel safety
     /// Cancelling loses nothing.
-    pub async fn admitted(&self) {
-        self.inner.admit.wait_requested().await;
+    pub async fn wait_clients_allowed(&self) {
+        self.inner.allow_clients.wait_requested().await;
     }
 
     /// Registers a handler of `Activate`. The call is answered after [`Hook::done`].
@@ -326,9 +326,9 @@ impl Context {
         Hook::register(Arc::clone(&self.inner.activate))
     }
 
-    /// Registers a handler of `Admit`.
-    pub fn on_admit(&self) -> Hook {
-        Hook::register(Arc::clone(&self.inner.admit))
+    /// Registers a handler of `Admit`, the request that allows clients.
+    pub fn on_allow_clients(&self) -> Hook {
+        Hook::register(Arc::clone(&self.inner.allow_clients))
     }
 
     /// Registers a handler of `Quiesce`. Acknowledge it when no new work is accepted.
@@ -347,14 +347,14 @@ impl Context {
         drop(self.inner.in_flight_source.set(Box::new(source)));
     }
 
-    /// Sets the mechanism that `wkctl status` shows. Call this before the activation is done. Only the first call has
+    /// Sets the I/O backend that `wkctl status` shows. Call this before the activation is done. Only the first call has
     /// an effect.
-    pub fn set_mechanism(&self, mechanism: Mechanism) {
-        drop(self.inner.mechanism.set(mechanism));
+    pub fn set_io_backend(&self, io_backend: IoBackend) {
+        drop(self.inner.io_backend.set(io_backend));
     }
 
     pub(crate) fn activate_reply(&self) -> ActivateReply {
-        let Mechanism { name, fallback_reason } = self.inner.mechanism.get().cloned().unwrap_or_default();
+        let IoBackend { name, fallback_reason } = self.inner.io_backend.get().cloned().unwrap_or_default();
         let (reexec_number, reexec_result) = self.inner.last_reexec.lock().clone();
         let supports_reexec = self.inner.reexec_state.named_fds.lock().is_some();
         let fixed_settings =
@@ -369,19 +369,19 @@ impl Context {
         }
     }
 
-    /// Sets a liveness check for a daemon that works on its own threads. The future from `source` must complete only
+    /// Sets a liveness check for a daemon that works on its own threads. The future from `check` must complete only
     /// when all threads have answered. `wk.live` and the keep-alives to systemd wait for it. Only the first call has an
     /// effect.
     pub fn set_liveness_check<F: Future<Output = ()> + Send + 'static>(
         &self,
-        source: impl Fn() -> F + Send + Sync + 'static,
+        check: impl Fn() -> F + Send + Sync + 'static,
     ) {
-        self.inner.health.set_liveness_check(Box::new(move || Box::pin(source())));
+        self.inner.health.set_liveness_check(Box::new(move || Box::pin(check())));
     }
 
     /// Number of items in flight; zeros without a source.
     pub fn in_flight(&self) -> InFlight {
-        self.inner.in_flight_source.get().map(|count| count()).unwrap_or_default()
+        self.inner.in_flight_source.get().map(|source| source()).unwrap_or_default()
     }
 
     /// Task tracker of this process. Tasks that are spawned through it are joined after the service function has
@@ -399,17 +399,17 @@ impl Context {
         self.inner.notifier.clone()
     }
 
-    /// Does what a supervisor would request: activates the daemon and admits clients.
-    pub(crate) async fn activate_and_admit(&self) {
+    /// Does what a supervisor would request: activates the daemon and allows clients.
+    pub(crate) async fn activate_and_allow_clients(&self) {
         self.inner.activate.request(None).await;
-        self.inner.admit.request(None).await;
+        self.inner.allow_clients.request(None).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::READY;
+    use crate::health::READY_SERVICE;
 
     fn context(dir: &Path) -> Context {
         let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(Config::default()), dir).unwrap();
@@ -421,15 +421,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         assert_eq!(context.phase(), Phase::Starting);
-        assert!(!context.inner.health.is_serving(READY));
+        assert!(!context.inner.health.is_serving(READY_SERVICE));
         context.set_ready();
-        assert!(context.inner.health.is_serving(READY));
+        assert!(context.inner.health.is_serving(READY_SERVICE));
         assert!(context.drain_deadline().is_none());
         context.begin_drain();
         let deadline = context.drain_deadline();
         context.begin_drain();
         context.set_ready();
-        assert!(context.shutdown_token().is_cancelled() && !context.inner.health.is_serving(READY));
+        assert!(context.shutdown_token().is_cancelled() && !context.inner.health.is_serving(READY_SERVICE));
         assert_eq!((context.phase(), context.drain_deadline()), (Phase::Draining, deadline));
     }
 
@@ -452,8 +452,8 @@ mod tests {
         assert_eq!(components(), [("wk.api.http".to_owned(), true, "a disk is nearly full".to_owned())]);
         context.set_problem("wk.api.http", None);
         assert_eq!(components(), [("wk.api.http".to_owned(), true, String::new())]);
-        context.activate_and_admit().await;
-        context.activated().await;
-        context.admitted().await;
+        context.activate_and_allow_clients().await;
+        context.wait_activated().await;
+        context.wait_clients_allowed().await;
     }
 }

@@ -16,13 +16,13 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use wk_proto::lifecycle::v1 as pb;
 
 /// The process can receive work.
-pub(crate) const READY: &str = "wk.ready";
+pub(crate) const READY_SERVICE: &str = "wk.ready";
 /// Liveness. The check is answered by the executor that does the daemon's work, so it fails when that executor hangs.
-pub(crate) const LIVE: &str = "wk.live";
+pub(crate) const LIVE_SERVICE: &str = "wk.live";
 /// Reports `SERVING` while items are still in flight during a drain.
-pub(crate) const DRAIN: &str = "wk.drain";
-/// State of the whole server, for external tools; the same as [`READY`].
-const OVERALL: &str = "";
+pub(crate) const DRAIN_SERVICE: &str = "wk.drain";
+/// State of the whole server, for external tools; the same as [`READY_SERVICE`].
+const OVERALL_SERVICE: &str = "";
 
 /// Creates a future that completes when all threads of the daemon have answered.
 type LivenessCheck = Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
@@ -44,10 +44,11 @@ impl fmt::Debug for HealthRegistry {
 }
 
 impl HealthRegistry {
-    /// Registers the common names and `components`. All except [`LIVE`] begin as not serving.
+    /// Registers the common names and `components`. All except [`LIVE_SERVICE`] begin as not serving.
     pub(crate) fn new(components: &[&str]) -> Self {
-        let common = [OVERALL, READY, LIVE, DRAIN];
-        let states = common.iter().chain(components).map(|n| ((*n).to_owned(), watch::channel(*n == LIVE).0)).collect();
+        let common = [OVERALL_SERVICE, READY_SERVICE, LIVE_SERVICE, DRAIN_SERVICE];
+        let states =
+            common.iter().chain(components).map(|n| ((*n).to_owned(), watch::channel(*n == LIVE_SERVICE).0)).collect();
         Self {
             states,
             liveness_check: OnceLock::new(),
@@ -56,7 +57,7 @@ impl HealthRegistry {
         }
     }
 
-    /// Adds a check to [`LIVE`]. Only the first call has an effect.
+    /// Adds a check to [`LIVE_SERVICE`]. Only the first call has an effect.
     pub(crate) fn set_liveness_check(&self, check: LivenessCheck) {
         drop(self.liveness_check.set(check));
     }
@@ -75,8 +76,8 @@ impl HealthRegistry {
             .states
             .get(name)
             .is_some_and(|state| state.send_if_modified(|s| std::mem::replace(s, serving) != serving));
-        if name == READY {
-            self.set(OVERALL, serving);
+        if name == READY_SERVICE {
+            self.set(OVERALL_SERVICE, serving);
         }
         changed
     }
@@ -93,7 +94,7 @@ impl HealthRegistry {
 
     /// Returns the components of the daemon, without the common names.
     pub(crate) fn components(&self) -> Vec<pb::Component> {
-        let is_component = |n: &str| ![OVERALL, READY, LIVE, DRAIN].contains(&n);
+        let is_component = |n: &str| ![OVERALL_SERVICE, READY_SERVICE, LIVE_SERVICE, DRAIN_SERVICE].contains(&n);
         let messages = self.messages.lock();
         let component = |name: &String, serving: &watch::Sender<bool>| {
             let reason = messages.get(name).cloned().unwrap_or_default();
@@ -127,7 +128,7 @@ impl HealthRegistry {
     }
 
     /// Waits until the condition differs from `known`, and returns it.
-    pub(crate) async fn waiting_for(&self, known: &str) -> String {
+    pub(crate) async fn next_wait_reason(&self, known: &str) -> String {
         // The sender belongs to this registry, so waiting cannot fail.
         self.waiting_for
             .subscribe()
@@ -139,7 +140,7 @@ impl HealthRegistry {
 
     /// Watches the readiness.
     pub(crate) fn watch_ready(&self) -> watch::Receiver<bool> {
-        self.subscribe(READY).unwrap_or_else(|| watch::channel(false).1)
+        self.subscribe(READY_SERVICE).unwrap_or_else(|| watch::channel(false).1)
     }
 
     fn subscribe(&self, name: &str) -> Option<watch::Receiver<bool>> {
@@ -198,7 +199,7 @@ impl Health for HealthService {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         let state =
             self.0.subscribe(&request.get_ref().service).ok_or_else(|| Status::not_found("unknown health name"))?;
-        if request.get_ref().service == LIVE {
+        if request.get_ref().service == LIVE_SERVICE {
             self.0.wait_alive().await;
         }
         let serving = *state.borrow();
@@ -229,15 +230,15 @@ mod tests {
         };
         let serving = ServingStatus::Serving as i32;
         let registry = Arc::new(HealthRegistry::new(&[]));
-        assert_eq!(check(&registry, LIVE).await.unwrap().unwrap().get_ref().status, serving);
+        assert_eq!(check(&registry, LIVE_SERVICE).await.unwrap().unwrap().get_ref().status, serving);
         let (alive_tx, alive_rx) = watch::channel(false);
         registry.set_liveness_check(Box::new(move || {
             let mut alive_rx = alive_rx.clone();
             Box::pin(async move { drop(alive_rx.wait_for(|t| *t).await) })
         }));
-        assert!(check(&registry, LIVE).await.is_err() && check(&registry, READY).await.is_ok());
+        assert!(check(&registry, LIVE_SERVICE).await.is_err() && check(&registry, READY_SERVICE).await.is_ok());
         alive_tx.send_replace(true);
-        assert_eq!(check(&registry, LIVE).await.unwrap().unwrap().get_ref().status, serving);
+        assert_eq!(check(&registry, LIVE_SERVICE).await.unwrap().unwrap().get_ref().status, serving);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// State of one kind of request.
 #[derive(Debug)]
 pub(crate) struct HookState {
-    state: watch::Sender<State>,
+    state_tx: watch::Sender<State>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,29 +21,29 @@ struct State {
 
 impl Default for HookState {
     fn default() -> Self {
-        Self { state: watch::channel(State::default()).0 }
+        Self { state_tx: watch::channel(State::default()).0 }
     }
 }
 
 impl HookState {
     /// Makes the request, or repeats it, and waits until every handler has acknowledged it.
     pub(crate) async fn request(&self, deadline: Option<Instant>) {
-        self.state.send_modify(|s| {
+        self.state_tx.send_modify(|s| {
             s.requested = true;
             s.deadline = s.deadline.or(deadline);
         });
-        let mut state = self.state.subscribe();
+        let mut state = self.state_tx.subscribe();
         // The sender lives as long as `self`, so the wait ends only by its condition.
         drop(state.wait_for(|s| s.pending_handlers == 0).await);
     }
 
     pub(crate) fn is_requested(&self) -> bool {
-        self.state.borrow().requested
+        self.state_tx.borrow().requested
     }
 
     /// Completes when the request was made. The caller does not have to acknowledge it.
     pub(crate) async fn wait_requested(&self) {
-        let mut state = self.state.subscribe();
+        let mut state = self.state_tx.subscribe();
         drop(state.wait_for(|s| s.requested).await);
     }
 }
@@ -52,14 +52,14 @@ impl HookState {
 /// dropped.
 #[derive(Debug)]
 pub struct Hook {
-    hook: Arc<HookState>,
+    shared: Arc<HookState>,
     done: bool,
 }
 
 impl Hook {
-    pub(crate) fn register(hook: Arc<HookState>) -> Self {
-        hook.state.send_modify(|s| s.pending_handlers += 1);
-        Self { hook, done: false }
+    pub(crate) fn register(shared: Arc<HookState>) -> Self {
+        shared.state_tx.send_modify(|s| s.pending_handlers += 1);
+        Self { shared, done: false }
     }
 
     /// Waits for the request and returns its deadline, if it has one. Returns at once if the request was made before.
@@ -67,18 +67,18 @@ impl Hook {
     ///
     /// # Cancel safety
     /// Cancelling loses nothing: use it freely in `select!`.
-    pub async fn requested(&mut self) -> Option<Instant> {
+    pub async fn wait_requested(&mut self) -> Option<Instant> {
         if self.done {
             std::future::pending::<()>().await;
         }
-        self.hook.wait_requested().await;
-        self.hook.state.borrow().deadline
+        self.shared.wait_requested().await;
+        self.shared.state_tx.borrow().deadline
     }
 
     /// Acknowledges that the request is done.
     pub fn done(&mut self) {
         if !std::mem::replace(&mut self.done, true) {
-            self.hook.state.send_modify(|s| s.pending_handlers -= 1);
+            self.shared.state_tx.send_modify(|s| s.pending_handlers -= 1);
         }
     }
 }
@@ -101,7 +101,7 @@ mod tests {
             let state = Arc::clone(&state);
             async move { state.request(None).await }
         });
-        a.requested().await;
+        a.wait_requested().await;
         assert!(!request.is_finished());
         a.done();
         tokio::task::yield_now().await;

@@ -34,13 +34,13 @@ pub fn stop_timeout(config: &Config, daemon: Daemon) -> Duration {
 }
 
 /// Default time that the cluster daemon gets at shutdown to write its store. The supervisor uses the same value.
-pub const HARD_STOP_DEFAULT: Duration = Duration::from_secs(300);
+pub const HARD_STOP_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Returns the time between SIGTERM and the end of a daemon that writes its remaining data
 /// ([`crate::Context::set_flushing`]).
 pub fn hard_stop_timeout(config: &Config, daemon: Daemon) -> Duration {
     let soft_timeout = stop_timeout(config, daemon);
-    let default = if daemon == Daemon::Cluster { HARD_STOP_DEFAULT } else { soft_timeout };
+    let default = if daemon == Daemon::Cluster { HARD_STOP_TIMEOUT_DEFAULT } else { soft_timeout };
     config.supervisor.daemons.policy(daemon).hard_stop_timeout.unwrap_or(default).max(soft_timeout)
 }
 
@@ -75,7 +75,7 @@ pub enum LaunchError {
     Runtime(#[from] RuntimeError),
     /// This process could not create a socket or folder.
     #[error("{action} {}", path.display())]
-    Socket {
+    Io {
         /// Step that failed.
         action: &'static str,
         /// Path, or address.
@@ -88,11 +88,11 @@ pub enum LaunchError {
 
 impl LaunchError {
     /// Exit code for this error.
-    pub fn exit(&self) -> Exit {
+    pub fn exit_code(&self) -> Exit {
         match self {
             Self::BadInstance(_) | Self::WrongDaemon { .. } | Self::Missing(_) | Self::Fd(_) => Exit::Usage,
             Self::Json(_) | Self::Config(_) | Self::Runtime(_) => Exit::BadConfig,
-            Self::Socket { .. } => Exit::Temporary,
+            Self::Io { .. } => Exit::Temporary,
         }
     }
 }
@@ -147,7 +147,7 @@ impl Launch {
     /// exist.
     ///
     /// # Errors
-    /// [`LaunchError::Socket`] when a socket cannot be created.
+    /// [`LaunchError::Io`] when a socket cannot be created.
     pub fn in_dir(instance: InstanceName, config: Arc<Config>, dir: &Path) -> Result<Self, LaunchError> {
         let mut fds = NamedFds::default();
         let (health, link) = Self::socket_paths(instance, dir);
@@ -156,7 +156,7 @@ impl Launch {
             // A previous run may have left the socket file.
             drop(fs::remove_file(&path));
             let listener =
-                UnixListener::bind(&path).map_err(|source| LaunchError::Socket { action: "bind", path, source })?;
+                UnixListener::bind(&path).map_err(|source| LaunchError::Io { action: "bind", path, source })?;
             fds.insert(name, listener);
         }
         Ok(Self {
@@ -270,7 +270,7 @@ impl Launch {
                 (None, None) => None,
                 (None, Some(addr)) => {
                     let to_error =
-                        |source| LaunchError::Socket { action: "listen on", path: addr.to_string().into(), source };
+                        |source| LaunchError::Io { action: "listen on", path: addr.to_string().into(), source };
                     Some(TcpListener::bind(addr.0).map_err(to_error)?.into())
                 }
             };
@@ -293,7 +293,7 @@ impl Launch {
 pub(crate) fn record_exit(daemon: Daemon, args: &Args, env: &Env) -> Result<(), LaunchError> {
     let (_, dir) = load_config_and_dir(args, env)?;
     let result = LastExit::record(env, &dir, InstanceName { daemon, slot: args.slot });
-    result.map_err(|source| LaunchError::Socket { action: "record the end of this instance in", path: dir, source })
+    result.map_err(|source| LaunchError::Io { action: "record the end of this instance in", path: dir, source })
 }
 
 /// Configuration and runtime folder of a daemon without a supervisor.
@@ -335,7 +335,7 @@ fn make_names_unique(names: &str) -> String {
 
 fn create_private_dir(dir: &Path) -> Result<(), LaunchError> {
     let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    result.map_err(|source| LaunchError::Socket { action: "create", path: dir.to_owned(), source })
+    result.map_err(|source| LaunchError::Io { action: "create", path: dir.to_owned(), source })
 }
 
 fn parse_instance(text: &str) -> Option<(InstanceName, u64, Incarnation)> {
@@ -426,6 +426,6 @@ mod tests {
     fn rejects_launch_as_another_daemon() {
         let env = Env::from_pairs([("WK_INSTANCE", "gateway@0/1/1")]);
         let err = Launch::from_env(Daemon::Api, &Args::default(), &env).unwrap_err();
-        assert_eq!(err.exit(), Exit::Usage);
+        assert_eq!(err.exit_code(), Exit::Usage);
     }
 }

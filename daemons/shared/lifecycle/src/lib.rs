@@ -32,13 +32,15 @@ mod run;
 mod stop_signal;
 
 pub use args::{Args, with_cli};
-pub use context::{Context, InFlight, Mechanism, Phase, ServingLease, run_on_serving_node};
+pub use context::{Context, InFlight, IoBackend, Phase, ServingLease, run_on_serving_node};
 pub use exit::{Exit, Failure, OrExit};
 pub use fd::{FdError, NamedFds, UnnamedFds, read_sealed};
 pub use health::Component;
 pub use hooks::Hook;
 pub use last_exit::LastExit;
-pub use launch::{HARD_STOP_DEFAULT, Launch, LaunchError, STOP_TIMEOUT_DEFAULT, hard_stop_timeout, stop_timeout};
+pub use launch::{
+    HARD_STOP_TIMEOUT_DEFAULT, Launch, LaunchError, STOP_TIMEOUT_DEFAULT, hard_stop_timeout, stop_timeout,
+};
 pub use log_file::follow_log_rotation;
 pub use panic::{Panicked, catch_panic};
 pub use reexec::{Handover, ReexecCommand, ReexecState, ReexecStep, exec_with_state, respond_to_trial, state_formats};

@@ -1,7 +1,7 @@
 //! Replaces the log file of a running daemon.
 //!
 //! Under the supervisor a daemon is sandboxed, so it cannot open the new log file after a rotation.
-//! The supervisor opens the file and sends the descriptor through the socket `log`.
+//! The supervisor opens the file and sends the descriptor through the socket `log_file`.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -20,9 +20,9 @@ pub async fn follow_log_rotation(socket: OwnedFd) {
         let socket = UnixDatagram::from_std(socket)?;
         loop {
             socket.readable().await?;
-            if let Ok(Some(log)) = socket.try_io(Interest::READABLE, || receive_fd(&socket)) {
-                rustix::stdio::dup2_stdout(&log)?;
-                rustix::stdio::dup2_stderr(&log)?;
+            if let Ok(Some(log_file)) = socket.try_io(Interest::READABLE, || receive_fd(&socket)) {
+                rustix::stdio::dup2_stdout(&log_file)?;
+                rustix::stdio::dup2_stderr(&log_file)?;
                 tracing::info!("the log continues here: its file was removed or moved away");
             }
         }

@@ -26,7 +26,7 @@ const REPORTS_MAX: usize = 16;
 pub(crate) struct Membership {
     node_sock: PathBuf,
     report: pb::JoinReport,
-    reports: mpsc::Sender<pb::JoinReport>,
+    report_tx: mpsc::Sender<pb::JoinReport>,
     tables: Streaming<pb::Table>,
     /// First table that has the row of this process.
     first_table: Option<pb::Table>,
@@ -67,24 +67,30 @@ impl Membership {
 
     async fn try_join(node_sock: &Path, mut report: pb::JoinReport) -> Result<Self, String> {
         let channel = wk_rpc::dial(node_sock).await.map_err(|e| e.to_string())?;
-        let (reports, stream) = mpsc::channel(REPORTS_MAX);
+        let (report_tx, report_rx) = mpsc::channel(REPORTS_MAX);
         // The channel is new, so it has room.
-        reports.try_send(report.clone()).map_err(|e| e.to_string())?;
-        let response = NodeTableClient::new(channel).join(ReceiverStream::new(stream)).await;
+        report_tx.try_send(report.clone()).map_err(|e| e.to_string())?;
+        let response = NodeTableClient::new(channel).join(ReceiverStream::new(report_rx)).await;
         let mut tables = response.map_err(|e| e.message().to_owned())?.into_inner();
         while let Some(table) = tables.message().await.map_err(|e| e.message().to_owned())? {
             if let Some(row) = find_own_row(&table, &report) {
                 report.generation = row.generation;
-                return Ok(Self { node_sock: node_sock.to_owned(), report, reports, tables, first_table: Some(table) });
+                return Ok(Self {
+                    node_sock: node_sock.to_owned(),
+                    report,
+                    report_tx,
+                    tables,
+                    first_table: Some(table),
+                });
             }
         }
         Err("the host ended the stream".to_owned())
     }
 
     /// Keeps the membership and acts on the table, while the process runs. Never returns.
-    pub(crate) async fn follow(mut self, context: Context) {
-        let mut serving = context.inner.health.watch_ready();
-        let (shutdown, leaving) = (context.shutdown_token(), context.inner.leaving.clone());
+    pub(crate) async fn run(mut self, context: Context) {
+        let mut ready_rx = context.inner.health.watch_ready();
+        let (shutdown, leaving) = (context.shutdown_token(), context.inner.leave_token.clone());
         let is_connected = &context.inner.is_connected_to_host;
         let mut row_handler = RowHandler::new(context.clone());
         is_connected.store(true, Ordering::Relaxed);
@@ -106,7 +112,7 @@ impl Membership {
                             context.begin_drain();
                         }
                         let current_report = || pb::JoinReport {
-                            serving: *serving.borrow(),
+                            serving: *ready_rx.borrow(),
                             draining: shutdown.is_cancelled(),
                             leaving: leaving.is_cancelled(),
                             ..self.report.clone()
@@ -116,19 +122,19 @@ impl Membership {
                     }
                 },
                 // The sender lives as long as the context.
-                Ok(()) = serving.changed() => {
-                    let serving = *serving.borrow_and_update();
+                Ok(()) = ready_rx.changed() => {
+                    let serving = *ready_rx.borrow_and_update();
                     self.send_report(pb::JoinReport { serving, draining: shutdown.is_cancelled(),
                         ..self.report.clone() }).await;
                 }
                 () = leaving.cancelled(), if !self.report.leaving => {
-                    context.notifier().status("leaving: its buckets move to other workers");
+                    context.notifier().send_status("leaving: its buckets move to other workers");
                     self.send_report(pb::JoinReport { leaving: true, ..self.report.clone() }).await;
                 }
                 () = shutdown.cancelled(), if !self.report.draining => {
                     self.send_report(pb::JoinReport { serving: false, draining: true, ..self.report.clone() }).await;
                 }
-                Some(_) = row_handler.calls.join_next() => {}
+                Some(_) = row_handler.requests.join_next() => {}
             }
         }
     }
@@ -136,7 +142,7 @@ impl Membership {
     async fn send_report(&mut self, report: pb::JoinReport) {
         self.report = report;
         // The error is ignored: if the host is gone, the table stream ends, and the next join sends the current state.
-        self.reports.send(self.report.clone()).await.ok();
+        self.report_tx.send(self.report.clone()).await.ok();
     }
 }
 
@@ -147,16 +153,22 @@ fn find_own_row<'a>(table: &'a pb::Table, report: &pb::JoinReport) -> Option<&'a
 /// Turns changes of this process's row into `Activate` and `Admit` requests. Each request is made only once.
 struct RowHandler {
     context: Context,
-    activated: bool,
-    admitted: bool,
+    activate_requested: bool,
+    allow_clients_requested: bool,
     /// Requests in progress. They last until the handlers of the daemon acknowledge.
-    calls: JoinSet<()>,
+    requests: JoinSet<()>,
     state: pb::State,
 }
 
 impl RowHandler {
     fn new(context: Context) -> Self {
-        Self { context, activated: false, admitted: false, calls: JoinSet::new(), state: pb::State::Unspecified }
+        Self {
+            context,
+            activate_requested: false,
+            allow_clients_requested: false,
+            requests: JoinSet::new(),
+            state: pb::State::Unspecified,
+        }
     }
 
     fn apply(&mut self, table: &pb::Table, report: &pb::JoinReport) {
@@ -165,21 +177,21 @@ impl RowHandler {
         if std::mem::replace(&mut self.state, state) != state {
             self.report_status(state);
         }
-        if state == pb::State::Draining && self.context.inner.leaving.is_cancelled() {
+        if state == pb::State::Draining && self.context.inner.leave_token.is_cancelled() {
             self.context.begin_drain();
         }
-        if state != pb::State::Waiting && !std::mem::replace(&mut self.activated, true) {
+        if state != pb::State::Waiting && !std::mem::replace(&mut self.activate_requested, true) {
             let hook = self.context.inner.activate.clone();
-            self.calls.spawn(async move { hook.request(None).await });
+            self.requests.spawn(async move { hook.request(None).await });
         }
-        if table.admitted && state == pb::State::Ready && !std::mem::replace(&mut self.admitted, true) {
-            let hook = self.context.inner.admit.clone();
-            self.calls.spawn(async move { hook.request(None).await });
+        if table.admitted && state == pb::State::Ready && !std::mem::replace(&mut self.allow_clients_requested, true) {
+            let hook = self.context.inner.allow_clients.clone();
+            self.requests.spawn(async move { hook.request(None).await });
         }
     }
 
     fn report_status(&self, state: pb::State) {
-        self.context.notifier().status(&match state {
+        self.context.notifier().send_status(&match state {
             pb::State::Waiting => format!("{WAITING_PREFIX} for the daemons it requires"),
             pb::State::Ready => READY.to_owned(),
             pb::State::Degraded => format!("{PROBLEM_PREFIX} it cannot take work"),

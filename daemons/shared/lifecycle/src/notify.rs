@@ -33,12 +33,12 @@ impl Notifier {
         Self { enabled: socket.is_some(), socket: socket.and_then(|s| parse_socket_addr(s).ok()) }
     }
 
-    pub(crate) fn ready(&self) {
+    pub(crate) fn send_ready(&self) {
         self.send(&NotifyState::Ready);
     }
 
     /// Sends a status line for operators.
-    pub(crate) fn status(&self, text: &str) {
+    pub(crate) fn send_status(&self, text: &str) {
         self.send_lossy(&format!("STATUS={text}\n"));
     }
 
@@ -47,13 +47,13 @@ impl Notifier {
         self.send_lossy(&format!("STATUS={reason}\nEXTEND_TIMEOUT_USEC={}\n", extension.as_micros()));
     }
 
-    pub(crate) fn stopping(&self) {
+    pub(crate) fn send_stopping(&self) {
         self.send_lossy("STOPPING=1\n");
     }
 
     /// Sends keep-alives while the daemon passes its liveness check, three times per watchdog interval of systemd.
     /// Never returns. If the watchdog is off, nothing is sent.
-    pub(crate) async fn watchdog(self, health: Arc<HealthRegistry>) {
+    pub(crate) async fn run_watchdog(self, health: Arc<HealthRegistry>) {
         let Some(interval) = sd_notify::watchdog_enabled().filter(|d| self.enabled && *d > Duration::ZERO) else {
             return std::future::pending().await;
         };
@@ -112,14 +112,14 @@ mod tests {
         let systemd = UnixDatagram::bind(&path).unwrap();
         let notifier = Notifier::new(&Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]), false);
         for _ in 0..2_000 {
-            notifier.status("ready");
+            notifier.send_status("ready");
         }
-        notifier.stopping();
+        notifier.send_stopping();
         let mut buffer = [0; 64];
         let length = systemd.recv(&mut buffer).unwrap();
         assert_eq!(buffer.get(..length), Some(b"STATUS=ready\n".as_slice()));
         assert!(parse_socket_addr("@abstract").is_ok());
         Notifier::new(&Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]), true)
-            .status("below the supervisor");
+            .send_status("below the supervisor");
     }
 }

@@ -104,7 +104,7 @@ impl Handover {
     ///
     /// # Errors
     /// The state cannot be read.
-    pub fn state(&mut self) -> io::Result<Vec<u8>> {
+    pub fn read_state(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.state.rewind()?;
         self.state.read_to_end(&mut bytes)?;
@@ -162,7 +162,7 @@ impl Context {
     /// # Errors
     /// The state cannot be read.
     pub fn handover_state(&self) -> io::Result<Option<Vec<u8>>> {
-        self.inner.reexec_state.handover.lock().as_mut().map(Handover::state).transpose()
+        self.inner.reexec_state.handover.lock().as_mut().map(Handover::read_state).transpose()
     }
 
     /// Checks descriptor numbers, which must be sorted. Returns a number that occurs twice or that the previous program
@@ -195,8 +195,8 @@ impl Context {
     ///
     /// # Errors
     /// The injected fault.
-    pub fn fail_point(&self, reexec_step: ReexecStep) -> Result<(), Failure> {
-        inject_fault(reexec_step, self.config().mode, &self.inner.reexec_state)
+    pub fn fail_point(&self, step: ReexecStep) -> Result<(), Failure> {
+        inject_fault(step, self.config().mode, &self.inner.reexec_state)
     }
 }
 

@@ -17,7 +17,7 @@ use std::thread;
 use tokio::runtime::Builder;
 use wk_proto::link::v1::FileState;
 use wk_proto::link::v1::files_server::FilesServer;
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_types::Daemon;
 
 pub use receiver::FileFollower;
@@ -54,7 +54,7 @@ impl ReplicatedFiles {
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn follow(self, table: TableWatch) -> io::Result<FileFollower> {
+    pub fn follow(self, table: NodeTableWatch) -> io::Result<FileFollower> {
         FileFollower::start(self, table)
     }
 

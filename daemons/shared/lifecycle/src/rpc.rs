@@ -33,7 +33,7 @@ impl Lifecycle for LifecycleService {
     }
 
     async fn admit(&self, _: Request<pb::AdmitRequest>) -> Result<Response<pb::AdmitReply>, Status> {
-        self.0.inner.admit.request(None).await;
+        self.0.inner.allow_clients.request(None).await;
         Ok(Response::new(pb::AdmitReply {}))
     }
 
@@ -48,7 +48,7 @@ impl Lifecycle for LifecycleService {
     }
 
     async fn waits(&self, request: Request<pb::WaitsRequest>) -> Result<Response<pb::WaitsReply>, Status> {
-        let reason = self.0.inner.health.waiting_for(&request.get_ref().known).await;
+        let reason = self.0.inner.health.next_wait_reason(&request.get_ref().known).await;
         Ok(Response::new(pb::WaitsReply { why: reason }))
     }
 
@@ -106,17 +106,18 @@ impl Admin for AdminService {
         request: Request<pb::SetLogFilterRequest>,
     ) -> Result<Response<pb::SetLogFilterReply>, Status> {
         let pb::SetLogFilterRequest { filter, for_ms } = request.get_ref();
-        let log = self.context.inner.log.as_ref().ok_or_else(|| Status::failed_precondition("no log handle"))?;
-        log.set_filter(filter).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let log_handle =
+            self.context.inner.log_handle.as_ref().ok_or_else(|| Status::failed_precondition("no log handle"))?;
+        log_handle.set_filter(filter).map_err(|e| Status::invalid_argument(e.to_string()))?;
         tracing::info!(filter, for_ms, "log filter changed");
-        // Replacing `self.back` cancels the timer of an earlier change, which must not reset this filter.
+        // Replacing `self.reset_timer` cancels the timer of an earlier change, which must not reset this filter.
         let mut reset_timer = JoinSet::new();
-        let log = log.clone();
+        let log_handle = log_handle.clone();
         let duration = Duration::from_millis(*for_ms);
         if !duration.is_zero() {
             reset_timer.spawn(async move {
                 sleep(duration).await;
-                log.reset_filter();
+                log_handle.reset_filter();
                 tracing::info!("the initial log filter is restored");
             });
         }

@@ -18,7 +18,7 @@ use wk_types::Daemon;
 use crate::args::Args;
 use crate::context::{self, Context};
 use crate::exit::{Exit, Failure, OrExit};
-use crate::health::DRAIN;
+use crate::health::DRAIN_SERVICE;
 use crate::launch::{Launch, record_exit};
 use crate::log_file::follow_log_rotation;
 use crate::membership::Membership;
@@ -72,10 +72,12 @@ where
 {
     let env = Env::from_process();
     if args.ended {
-        return record_exit(spec.daemon, args, &env).map(|()| Exit::Success).map_err(|e| Failure::new(e.exit(), e));
+        return record_exit(spec.daemon, args, &env)
+            .map(|()| Exit::Success)
+            .map_err(|e| Failure::new(e.exit_code(), e));
     }
     panic::install_hook();
-    let launch = Launch::from_env(spec.daemon, args, &env).map_err(|e| Failure::new(e.exit(), e))?;
+    let launch = Launch::from_env(spec.daemon, args, &env).map_err(|e| Failure::new(e.exit_code(), e))?;
     reexec::inject_fault(ReexecStep::Start, launch.config.mode, &launch.reexec_state)?;
     if args.check_config {
         for warning in &launch.warnings {
@@ -84,7 +86,7 @@ where
         return Ok(Exit::Success);
     }
     let filter = env.get("WK_LOG").unwrap_or(launch.config.log_filter());
-    let log = wk_telemetry::init(filter, wk_telemetry::Format::from_name(env.get("WK_LOG_FORMAT")))
+    let log_handle = wk_telemetry::init_logging(filter, wk_telemetry::LogFormat::from_name(env.get("WK_LOG_FORMAT")))
         .or_exit(Exit::BadConfig)?;
     wk_telemetry::trace::set_enabled(launch.config.trace.messages);
     let last_end = launch.last_exit;
@@ -102,7 +104,7 @@ where
     if let Some(membership) = &membership {
         launch.generation = membership.generation();
     }
-    let context = Context::new(launch, spec.components, Some(log));
+    let context = Context::new(launch, spec.components, Some(log_handle));
     let outcome = LocalSet::new().block_on(&runtime, run_in_runtime(context, membership, main));
     // Blocked threads must not delay the exit.
     runtime.shutdown_timeout(JOIN_GRACE);
@@ -127,23 +129,24 @@ where
     }
     let health = context.take_listener("health").map(UnixListener::from);
     let health = health.ok_or_else(|| Failure::new(Exit::Usage, "descriptor health is missing"))?;
-    let stopped = CancellationToken::new();
+    let server_shutdown = CancellationToken::new();
     let options = ServeOptions { identity: Some(context.identity().to_owned()), raw_handlers: Vec::new() };
-    let health = tokio::spawn(wk_rpc::serve(health, rpc::routes(&context), options, stopped.clone().cancelled_owned()));
-    let log = context.take_listener("log").map(|socket| tokio::spawn(follow_log_rotation(socket)));
-    let watchdog = tokio::spawn(context.notifier().watchdog(context.inner.health.clone()));
-    let membership = membership.map(|m| tokio::spawn(m.follow(context.clone())));
+    let health_server =
+        tokio::spawn(wk_rpc::serve(health, rpc::routes(&context), options, server_shutdown.clone().cancelled_owned()));
+    let log_rotation = context.take_listener("log").map(|socket| tokio::spawn(follow_log_rotation(socket)));
+    let watchdog = tokio::spawn(context.notifier().run_watchdog(context.inner.health.clone()));
+    let membership = membership.map(|m| tokio::spawn(m.run(context.clone())));
     // After a reexec, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the
     // previous program.
     if is_reexec || (!context.is_supervised() && membership.is_none()) {
         context.tasks().spawn({
             let context = context.clone();
-            async move { context.activate_and_admit().await }
+            async move { context.activate_and_allow_clients().await }
         });
     }
     let mut main = std::pin::pin!(main(context.clone()));
     let mut superseded = std::pin::pin!(context.wait_superseded());
-    let (mut leave_deadline, drain) = (None, context.shutdown_token());
+    let (mut leave_deadline, shutdown) = (None, context.shutdown_token());
     let outcome = loop {
         // Cancel-safe: signals stay queued, the service future is polled in place, and the others are timers.
         tokio::select! {
@@ -157,7 +160,7 @@ where
                 }
                 if leave_deadline.is_none() && context.can_leave_gracefully() {
                     tracing::info!(signal = signal.signal, ?from, "leaving");
-                    context.inner.leaving.cancel();
+                    context.inner.leave_token.cancel();
                     leave_deadline = Some(tokio::time::Instant::now() + LEAVE_TIMEOUT);
                     continue;
                 }
@@ -169,7 +172,7 @@ where
                 context.begin_drain();
             }
             // Another task has begun the drain. Loop again to wait for its deadline.
-            () = drain.cancelled(), if context.drain_deadline().is_none() => {}
+            () = shutdown.cancelled(), if context.drain_deadline().is_none() => {}
             () = sleep_until_opt(context.drain_deadline()) => {
                 let in_flight = context.in_flight();
                 let err = format!("drain deadline passed with {} unsettled, {} connections", in_flight.unsettled,
@@ -177,7 +180,7 @@ where
                 break Err(Failure::new(Exit::Bug, err));
             }
             () = tokio::time::sleep(DRAIN_TICK), if context.drain_deadline().is_some() => {
-                context.inner.health.set(DRAIN, context.in_flight() != crate::InFlight::default());
+                context.inner.health.set(DRAIN_SERVICE, context.in_flight() != crate::InFlight::default());
             }
         }
     };
@@ -185,12 +188,12 @@ where
     context.begin_drain();
     join_tasks(&context).await;
     watchdog.abort();
-    log.iter().for_each(tokio::task::JoinHandle::abort);
+    log_rotation.iter().for_each(tokio::task::JoinHandle::abort);
     // The end of the stream tells the host that this process has left.
     membership.iter().for_each(tokio::task::JoinHandle::abort);
-    stopped.cancel();
+    server_shutdown.cancel();
     // Health watches of the supervisor never end, so the server is aborted.
-    health.abort();
+    health_server.abort();
     let in_flight = context.in_flight();
     tracing::info!(
         unsettled = in_flight.unsettled,

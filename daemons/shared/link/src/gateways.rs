@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use wk_rpc::{Row, RowState};
+use wk_rpc::{InstanceRow, RowState};
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 /// One run of a gateway.
@@ -41,20 +41,20 @@ impl SessionFilter {
 
 /// State of all gateways.
 #[derive(Debug, Default)]
-pub struct Gateways {
+pub struct GatewayTracker {
     /// A node table was received.
     has_table: bool,
     live: BTreeMap<ProcessAddr, Incarnation>,
-    snapshots: BTreeMap<ProcessAddr, Snapshot>,
+    snapshots: BTreeMap<ProcessAddr, SnapshotState>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Snapshot {
+struct SnapshotState {
     incarnation: Incarnation,
     complete: bool,
 }
 
-impl Gateways {
+impl GatewayTracker {
     /// Applies a node table and returns the sessions that are no longer valid.
     pub fn apply_table(&mut self, table: &wk_rpc::Table) -> Vec<SessionFilter> {
         if table.epoch == 0 {
@@ -70,7 +70,7 @@ impl Gateways {
 
     /// False for a gateway that has never been ready, and may never be. It has no clients, so nothing waits for its
     /// snapshot.
-    fn needs_snapshot(&self, addr: ProcessAddr, row: &Row) -> bool {
+    fn needs_snapshot(&self, addr: ProcessAddr, row: &InstanceRow) -> bool {
         let is_starting = matches!(row.state, RowState::Spawning | RowState::Starting);
         // A restarted supervisor also reports "starting" for a running gateway that it has not reached yet. That
         // gateway may have clients.
@@ -102,7 +102,7 @@ impl Gateways {
 
     /// Begins a snapshot. All earlier sessions of this gateway's address become invalid.
     pub fn begin_snapshot(&mut self, GatewayIncarnation { addr, incarnation }: GatewayIncarnation) -> SessionFilter {
-        self.snapshots.insert(addr, Snapshot { incarnation, complete: false });
+        self.snapshots.insert(addr, SnapshotState { incarnation, complete: false });
         SessionFilter::Addr(addr)
     }
 
@@ -125,7 +125,7 @@ impl Gateways {
     }
 
     /// True when the sessions of every live gateway are known.
-    pub fn is_complete(&self) -> bool {
+    pub fn has_all_snapshots(&self) -> bool {
         self.has_table
             && self.live.iter().all(|(addr, incarnation)| {
                 self.snapshots.get(addr).is_some_and(|s| s.complete && s.incarnation == *incarnation)
@@ -147,37 +147,37 @@ mod tests {
 
     #[test]
     fn complete_only_with_snapshots_of_all_live_gateways() {
-        let mut gateways = Gateways::default();
-        assert!(!gateways.is_complete());
+        let mut gateways = GatewayTracker::default();
+        assert!(!gateways.has_all_snapshots());
         assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 20)])), []);
         gateways.begin_snapshot(gateway_at(0, 10));
         gateways.end_snapshot(gateway_at(0, 10));
-        assert!(gateways.has_snapshot(ADDRS[0]) && !gateways.is_complete());
+        assert!(gateways.has_snapshot(ADDRS[0]) && !gateways.has_all_snapshots());
         gateways.begin_snapshot(gateway_at(1, 20));
-        assert!(!gateways.is_complete());
+        assert!(!gateways.has_all_snapshots());
         gateways.end_snapshot(gateway_at(1, 20));
-        assert!(gateways.is_complete());
+        assert!(gateways.has_all_snapshots());
         // A new run at slot 1: the sessions of the old run are invalid.
         assert_eq!(
             gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 21)])),
             [SessionFilter::Incarnation(gateway_at(1, 20))]
         );
-        assert!(!gateways.is_complete());
+        assert!(!gateways.has_all_snapshots());
         gateways.begin_snapshot(gateway_at(1, 21));
         gateways.end_snapshot(gateway_at(1, 21));
-        assert!(gateways.is_complete());
+        assert!(gateways.has_all_snapshots());
         assert_eq!(
             gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])),
             [SessionFilter::Incarnation(gateway_at(1, 21))]
         );
-        assert!(gateways.is_complete());
+        assert!(gateways.has_all_snapshots());
     }
 
     #[test]
     fn remote_gateway_needs_new_snapshot_after_node_returns() {
         let remote = GatewayIncarnation { addr: ProcessAddr::new(wk_types::NodeId(2), 0), incarnation: 20 };
         let both_live = BTreeMap::from([(ADDRS[0], 10), (remote.addr, 20)]);
-        let mut gateways = Gateways::default();
+        let mut gateways = GatewayTracker::default();
         gateways.set_live(both_live.clone());
         for gateway in [gateway_at(0, 10), remote] {
             gateways.begin_snapshot(gateway);
@@ -185,15 +185,15 @@ mod tests {
         }
         assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])), [SessionFilter::Incarnation(remote)]);
         gateways.set_live(both_live);
-        assert!(!gateways.has_snapshot(remote.addr) && !gateways.is_complete());
+        assert!(!gateways.has_snapshot(remote.addr) && !gateways.has_all_snapshots());
         gateways.begin_snapshot(remote);
         gateways.end_snapshot(remote);
-        assert!(gateways.is_complete());
+        assert!(gateways.has_all_snapshots());
     }
 
     #[test]
     fn never_ready_gateway_needs_no_snapshot() {
-        let mut gateways = Gateways::default();
+        let mut gateways = GatewayTracker::default();
         let mut epoch = 0;
         let mut is_complete_after = |incarnation, state: RowState| {
             epoch += 1;
@@ -210,7 +210,7 @@ mod tests {
                 gateways.begin_snapshot(gateway_at(0, 10));
                 gateways.end_snapshot(gateway_at(0, 10));
             }
-            gateways.is_complete()
+            gateways.has_all_snapshots()
         };
         assert!(!is_complete_after(19, RowState::Starting), "who has just begun does not know whether it is new");
         for incarnation in 20..23 {
@@ -228,10 +228,10 @@ mod tests {
 
     #[test]
     fn snapshot_may_arrive_before_the_table() {
-        let mut gateways = Gateways::default();
+        let mut gateways = GatewayTracker::default();
         gateways.begin_snapshot(gateway_at(0, 10));
         gateways.end_snapshot(gateway_at(0, 10));
         gateways.set_live(BTreeMap::from([(ADDRS[0], 10)]));
-        assert!(gateways.is_complete());
+        assert!(gateways.has_all_snapshots());
     }
 }

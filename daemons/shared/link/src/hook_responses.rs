@@ -1,4 +1,4 @@
-//! Responses to the hook requests and pull requests of channel workers.
+//! Responses to the hook requests and datasource requests of channel workers.
 //!
 //! A request is settled only when its worker has received the response. If the responding process dies first, its next
 //! run gets the request again.
@@ -9,9 +9,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use wk_types::Bucket;
 
-use crate::item::{Body, Encoder, HookDecision, HookRequest, PullOutcome, PullRequest, PullResponse, Verdict};
+use crate::item::{
+    Body, DatasourceOutcome, DatasourceRequest, DatasourceResponse, Encoder, HookDecision, HookRequest, Verdict,
+};
+use crate::outbox::{Outgoing, Position, RetainUntil};
 use crate::receiver::{Delivery, Peer};
-use crate::ring::{Keep, Outgoing, Position};
 use crate::sender::LinkSet;
 use crate::{DecodeError, Kind};
 
@@ -38,9 +40,12 @@ impl RequestOrigin {
     /// Like [`RequestOrigin::decode_hook`], for a request about channel data.
     ///
     /// # Errors
-    /// The item is not a [`PullRequest`]. The caller must settle it.
-    pub fn decode_pull<'a>(worker: &Peer, item: &'a Delivery) -> Result<(Self, PullRequest<'a>), DecodeError> {
-        let request = PullRequest::decode(&item.body)?;
+    /// The item is not a [`DatasourceRequest`]. The caller must settle it.
+    pub fn decode_datasource<'a>(
+        worker: &Peer,
+        item: &'a Delivery,
+    ) -> Result<(Self, DatasourceRequest<'a>), DecodeError> {
+        let request = DatasourceRequest::decode(&item.body)?;
         Ok((Self { worker: worker.clone(), position: item.position, request_id: request.request_id }, request))
     }
 }
@@ -68,10 +73,13 @@ impl HookResponder {
         self.send(links, origin, Kind::Verdict, &verdict);
     }
 
-    /// Like [`HookResponder::send_verdict`], for a [`PullRequest`].
-    pub fn send_pull_response(&self, links: &LinkSet, origin: RequestOrigin, outcome: PullOutcome) {
-        let response =
-            PullResponse { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, outcome };
+    /// Like [`HookResponder::send_verdict`], for a [`DatasourceRequest`].
+    pub fn send_datasource_response(&self, links: &LinkSet, origin: RequestOrigin, outcome: DatasourceOutcome) {
+        let response = DatasourceResponse {
+            worker_incarnation: origin.worker.incarnation(),
+            request_id: origin.request_id,
+            outcome,
+        };
         self.send(links, origin, Kind::Pulled, &response);
     }
 
@@ -83,7 +91,11 @@ impl HookResponder {
         let body = state.encoder.encode(response);
         state.in_flight.insert(token, origin);
         drop(state);
-        links.push_to(worker, Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilReceived }, token);
+        links.push_to(
+            worker,
+            Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Received },
+            token,
+        );
     }
 
     /// Settles the requests whose responses have these tokens, because the workers have received them or never will.

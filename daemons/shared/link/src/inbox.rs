@@ -1,5 +1,5 @@
 //! Receiving end of a link, as a state machine without I/O: it drops duplicates, tracks unsettled items, and creates
-//! reports for the sender.
+//! acks for the sender.
 
 use std::collections::VecDeque;
 
@@ -9,12 +9,12 @@ use wk_types::Bucket;
 
 use crate::codec::{DecodeError, Reader};
 use crate::item::Kind;
-use crate::item_header::{FLAG_AWAITED, FLAG_CONFIRM, FLAG_REPLAY, KIND_GAP};
-use crate::ring::Position;
+use crate::item_header::{FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, FLAG_REPLAY, KIND_GAP};
+use crate::outbox::Position;
 
 /// An item as it was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReceivedItem {
+pub struct Delivery {
     /// Position on the link; 0 for an item of a preamble.
     pub position: Position,
     /// Kind of the item.
@@ -27,20 +27,20 @@ pub struct ReceivedItem {
     pub body: Bytes,
 }
 
-/// A report is sent at once when this many items have been settled. This limits how many are processed twice if this
-/// process dies before it reports.
-const UNREPORTED_OUTCOMES_MAX: u64 = 8;
+/// An ack is sent at once when this many items have been settled. This limits how many are processed twice if this
+/// process dies before it sends one.
+const UNACKED_SETTLED_MAX: u64 = 8;
 
-/// Urgency of the next report.
+/// Urgency of the next ack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReportUrgency {
-    /// There is nothing to report.
+pub enum AckUrgency {
+    /// There is nothing to acknowledge.
     Idle,
-    /// Items were received. Their outcomes follow soon, and one report can contain both.
-    Receipts,
-    /// Items were settled. Until the sender gets the report, it would send them again after a restart of this process.
-    Outcomes,
-    /// The sender waits for the report.
+    /// Items were received. Their outcomes follow soon, and one ack can contain both.
+    Received,
+    /// Items were settled. Until the sender gets the ack, it would send them again after a restart of this process.
+    Settled,
+    /// The sender waits for the ack.
     Immediate,
 }
 
@@ -55,17 +55,17 @@ enum PositionState {
     Awaited,
 }
 
-/// Maximum number of positions that a sender can skip at once. Its ring is far smaller.
+/// Maximum number of positions that a sender can skip at once. Its outbox is far smaller.
 const SKIP_MAX: u64 = 1 << 24;
 
-/// Maximum number of failed positions that are kept to be reported again. It is far above the ring size of a sender
-/// (`LinkSetConfig::ring_items_max`). So the sender must already know about older failures: otherwise its ring would
-/// have been too full for the later items.
+/// Maximum number of failed positions that are kept to be acknowledged again. It is far above the outbox size of a
+/// sender (`LinkSetConfig::outbox_items_max`). So the sender must already know about older failures: otherwise its
+/// outbox would have been too full for the later items.
 const FAILED_MAX: usize = 1 << 17;
 
-/// Report to the sender.
+/// Acknowledgements for the sender, sent together as one *ack*.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub struct Acks {
     /// Highest received position.
     pub received: Position,
     /// Settled positions, as ranges (first, count).
@@ -79,23 +79,23 @@ pub struct Report {
 pub struct Inbox {
     /// Highest received position.
     received: Position,
-    /// Position of `open[0]`. All lower positions are settled.
+    /// Position of `states[0]`. All lower positions are settled.
     base: Position,
     /// States of the positions from `base` on.
     states: VecDeque<PositionState>,
     unsettled_count: u64,
-    /// Positions settled since the last report, as ranges (first, count).
-    unreported: Vec<(Position, u64)>,
-    /// Number of positions in `unreported`.
-    unreported_count: u64,
+    /// Positions settled since the last ack, as ranges (first, count).
+    unacked: Vec<(Position, u64)>,
+    /// Number of positions in `unacked`.
+    unacked_count: u64,
     /// Failed positions in the order of their failures. The sender may not know about them yet.
     failed: VecDeque<Position>,
-    /// Number of positions at the end of `failed` that are new since the last report.
-    unreported_failed: usize,
-    /// True when `received` has changed since the last report.
-    dirty: bool,
-    /// True when the sender waits for the next report.
-    report_now: bool,
+    /// Number of positions at the end of `failed` that are new since the last ack.
+    unacked_failed: usize,
+    /// True when `received` has changed since the last ack.
+    received_changed: bool,
+    /// True when the sender waits for the next ack.
+    ack_now: bool,
     /// True when a preamble was received.
     has_preamble: bool,
 }
@@ -112,44 +112,39 @@ impl Inbox {
     }
 
     /// Number of items that are received and not settled.
-    pub fn unsettled(&self) -> u64 {
+    pub fn unsettled_count(&self) -> u64 {
         self.unsettled_count
     }
 
     /// Begins a stream. `first` is the oldest position that the sender still has.
-    /// Settled positions from `first` on are reported again, because the last report may have been lost.
+    /// Settled positions from `first` on are acknowledged again, because the last ack may have been lost.
     pub fn on_hello(&mut self, first: Position) {
-        self.unreported.clear();
+        self.unacked.clear();
         if self.states.is_empty() && self.received < first.saturating_sub(1) {
             self.received = first - 1;
             self.base = first;
         }
         let first = first.max(1);
         self.failed.retain(|position| *position >= first);
-        self.unreported_failed = self.failed.len();
+        self.unacked_failed = self.failed.len();
         let settled = self.base.min(self.received + 1).saturating_sub(first);
         if settled > 0 {
-            self.unreported.push((first, settled));
+            self.unacked.push((first, settled));
         }
         for (position, state) in (self.base..).zip(&self.states) {
             if position >= first && *state == PositionState::Done {
-                push_range(&mut self.unreported, position);
+                push_range(&mut self.unacked, position);
             }
         }
-        (self.dirty, self.report_now) = (true, true);
+        (self.received_changed, self.ack_now) = (true, true);
     }
 
-    /// Decodes a batch and returns the new items. Repeated ones are dropped. `wants_report` is true when the sender
-    /// waits for a report.
+    /// Decodes a batch and returns the new items. Repeated ones are dropped. `wants_ack` is true when the sender
+    /// waits for an ack.
     ///
     /// # Errors
     /// The bytes are not a valid batch. Nothing was received, and the stream must be refused.
-    pub fn on_batch(
-        &mut self,
-        first: Position,
-        items: &Bytes,
-        wants_report: bool,
-    ) -> Result<Vec<ReceivedItem>, DecodeError> {
+    pub fn on_batch(&mut self, first: Position, items: &Bytes, wants_ack: bool) -> Result<Vec<Delivery>, DecodeError> {
         let (decoded, end) = decode(first, items)?;
         if first == 0 {
             self.has_preamble = true;
@@ -158,13 +153,13 @@ impl Inbox {
         if end.saturating_sub(self.received) > SKIP_MAX {
             return Err(DecodeError::OutOfRange("position"));
         }
-        self.report_now |= wants_report;
+        self.ack_now |= wants_ack;
         let mut new_items = Vec::with_capacity(decoded.len());
         for (item, flags) in decoded {
-            self.report_now |= flags & FLAG_CONFIRM != 0;
+            self.ack_now |= flags & FLAG_ACK_ON_RECEIVE != 0;
             if item.position > self.received {
                 self.skip_to(item.position - 1);
-                self.states.push_back(if flags & FLAG_AWAITED == 0 {
+                self.states.push_back(if flags & FLAG_ACK_ON_SETTLE == 0 {
                     PositionState::Unsettled
                 } else {
                     PositionState::Awaited
@@ -175,7 +170,7 @@ impl Inbox {
             }
         }
         self.skip_to(end - 1);
-        self.dirty = true;
+        self.received_changed = true;
         Ok(new_items)
     }
 
@@ -192,24 +187,24 @@ impl Inbox {
     }
 
     /// Settles an item, which means that its outcome would survive a crash of this process. Returns true if the next
-    /// report has become more urgent.
+    /// ack has become more urgent.
     pub fn settle(&mut self, position: Position) -> bool {
-        let old_urgency = self.report_urgency();
+        let old_urgency = self.ack_urgency();
         self.mark_done(position);
-        self.report_urgency() > old_urgency
+        self.ack_urgency() > old_urgency
     }
 
-    /// Like [`Inbox::settle`], but the report is sent at once, because the item must not be repeated after the death of
+    /// Like [`Inbox::settle`], but the ack is sent at once, because the item must not be repeated after the death of
     /// this process.
     pub fn settle_urgently(&mut self, position: Position) -> bool {
-        let old_urgency = self.report_urgency();
-        self.report_now |= self.mark_done(position);
-        self.report_urgency() > old_urgency
+        let old_urgency = self.ack_urgency();
+        self.ack_now |= self.mark_done(position);
+        self.ack_urgency() > old_urgency
     }
 
-    /// Like [`Inbox::settle`], but reports the item as failed.
+    /// Like [`Inbox::settle`], but acknowledges the item as failed.
     pub fn fail(&mut self, position: Position) -> bool {
-        let old_urgency = self.report_urgency();
+        let old_urgency = self.ack_urgency();
         if !self.mark_done(position) {
             return false;
         }
@@ -217,8 +212,8 @@ impl Inbox {
             self.failed.pop_front();
         }
         self.failed.push_back(position);
-        self.unreported_failed = (self.unreported_failed + 1).min(FAILED_MAX);
-        self.report_urgency() > old_urgency
+        self.unacked_failed = (self.unacked_failed + 1).min(FAILED_MAX);
+        self.ack_urgency() > old_urgency
     }
 
     /// Marks an item as done. Returns false if it was done before.
@@ -226,14 +221,14 @@ impl Inbox {
         let Some(index) = position.checked_sub(self.base).and_then(|i| usize::try_from(i).ok()) else { return false };
         match self.states.get_mut(index) {
             Some(state) if *state != PositionState::Done => {
-                self.report_now |= *state == PositionState::Awaited;
+                self.ack_now |= *state == PositionState::Awaited;
                 *state = PositionState::Done;
             }
             _ => return false,
         }
         self.unsettled_count -= 1;
-        self.unreported_count += 1;
-        push_range(&mut self.unreported, position);
+        self.unacked_count += 1;
+        push_range(&mut self.unacked, position);
         while self.states.front() == Some(&PositionState::Done) {
             self.states.pop_front();
             self.base += 1;
@@ -241,30 +236,30 @@ impl Inbox {
         true
     }
 
-    /// Urgency of the next report.
-    pub fn report_urgency(&self) -> ReportUrgency {
-        match (self.dirty, self.unreported.is_empty()) {
-            (false, true) => ReportUrgency::Idle,
-            _ if self.report_now || self.unreported_count >= UNREPORTED_OUTCOMES_MAX => ReportUrgency::Immediate,
-            (_, false) => ReportUrgency::Outcomes,
-            (true, true) => ReportUrgency::Receipts,
+    /// Urgency of the next ack.
+    pub fn ack_urgency(&self) -> AckUrgency {
+        match (self.received_changed, self.unacked.is_empty()) {
+            (false, true) => AckUrgency::Idle,
+            _ if self.ack_now || self.unacked_count >= UNACKED_SETTLED_MAX => AckUrgency::Immediate,
+            (_, false) => AckUrgency::Settled,
+            (true, true) => AckUrgency::Received,
         }
     }
 
-    /// Returns the next report, if there is anything to report.
-    pub fn take_report(&mut self) -> Option<Report> {
-        if self.report_urgency() == ReportUrgency::Idle {
+    /// Returns the next ack, if there is anything to acknowledge.
+    pub fn take_acks(&mut self) -> Option<Acks> {
+        if self.ack_urgency() == AckUrgency::Idle {
             return None;
         }
-        self.dirty = false;
-        self.report_now = false;
-        self.unreported_count = 0;
-        let unreported = std::mem::take(&mut self.unreported_failed);
-        let failed = self.failed.iter().skip(self.failed.len() - unreported).copied().collect();
-        Some(Report { received: self.received, settled: std::mem::take(&mut self.unreported), failed })
+        self.received_changed = false;
+        self.ack_now = false;
+        self.unacked_count = 0;
+        let unacked = std::mem::take(&mut self.unacked_failed);
+        let failed = self.failed.iter().skip(self.failed.len() - unacked).copied().collect();
+        Some(Acks { received: self.received, settled: std::mem::take(&mut self.unacked), failed })
     }
 
-    /// Returns the state for a handover at a reexec. Pending reports are left out, because [`Inbox::on_hello`] rebuilds
+    /// Returns the state for a handover at a reexec. Pending acks are left out, because [`Inbox::on_hello`] rebuilds
     /// them.
     pub(crate) fn pack(&self) -> pb::InboxState {
         let Self {
@@ -272,20 +267,20 @@ impl Inbox {
             base,
             states,
             unsettled_count: _,
-            unreported: _,
-            unreported_count: _,
+            unacked: _,
+            unacked_count: _,
             failed,
-            unreported_failed: _,
-            dirty: _,
-            report_now: _,
+            unacked_failed: _,
+            received_changed: _,
+            ack_now: _,
             has_preamble: _,
         } = self;
-        let state = |state: &PositionState| match state {
+        let to_code = |state: &PositionState| match state {
             PositionState::Done => 0,
             PositionState::Unsettled => 1,
             PositionState::Awaited => 2,
         };
-        let codes = states.iter().map(state).collect::<Vec<u8>>().into();
+        let codes = states.iter().map(to_code).collect::<Vec<u8>>().into();
         pb::InboxState {
             received: *received,
             first: *base,
@@ -297,19 +292,19 @@ impl Inbox {
 
     /// Restores the state after a handover. Call [`Inbox::on_hello`] before using it. `None`: the state is invalid.
     pub(crate) fn unpack(state: &pb::InboxState) -> Option<Self> {
-        let code = |code: &u8| match code {
+        let from_code = |code: &u8| match code {
             0 => Some(PositionState::Done),
             1 => Some(PositionState::Unsettled),
             2 => Some(PositionState::Awaited),
             _ => None,
         };
-        let states = state.places.iter().map(code).collect::<Option<VecDeque<PositionState>>>()?;
+        let states = state.places.iter().map(from_code).collect::<Option<VecDeque<PositionState>>>()?;
         // `first` is 0 in an inbox that has not received anything.
         let end = state.first.max(1).checked_add(states.len() as u64)?;
         (state.received.checked_add(1)? == end).then(|| Self {
             received: state.received,
             base: state.first,
-            unsettled_count: states.iter().filter(|code| **code != PositionState::Done).count() as u64,
+            unsettled_count: states.iter().filter(|state| **state != PositionState::Done).count() as u64,
             states,
             failed: state.failed.iter().copied().collect(),
             has_preamble: true,
@@ -320,7 +315,7 @@ impl Inbox {
 
 /// Decodes the items of a batch with their flags, and the position after the batch. With `first` = 0 the items have no
 /// positions.
-fn decode(first: Position, items: &Bytes) -> Result<(Vec<(ReceivedItem, u8)>, Position), DecodeError> {
+fn decode(first: Position, items: &Bytes) -> Result<(Vec<(Delivery, u8)>, Position), DecodeError> {
     let mut decoded = Vec::new();
     let mut r = Reader::new(items);
     let mut position = first;
@@ -335,7 +330,7 @@ fn decode(first: Position, items: &Bytes) -> Result<(Vec<(ReceivedItem, u8)>, Po
         if kind != KIND_GAP {
             let kind = Kind::from_u8(kind).ok_or(DecodeError::OutOfRange("kind"))?;
             let bucket = Bucket::from_index(bucket).ok_or(DecodeError::OutOfRange("bucket"))?;
-            decoded.push((ReceivedItem { position, kind, replay: flags & FLAG_REPLAY != 0, bucket, body }, flags));
+            decoded.push((Delivery { position, kind, replay: flags & FLAG_REPLAY != 0, bucket, body }, flags));
         }
         if first != 0 {
             position = position.checked_add(step).ok_or(DecodeError::OutOfRange("position"))?;

@@ -9,24 +9,24 @@ pub use crate::codec::Body;
 
 mod clock;
 mod conn;
+mod datasource;
 mod event;
 mod frame;
 mod hook;
 mod message;
 mod notice;
-mod pull;
 
 pub use clock::to_local_clock;
 pub use conn::{ConnClosed, Connack, Connect, Kick, Session, Subscription};
+pub use datasource::{DatasourceOutcome, DatasourceRequest, DatasourceResponse};
 pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 pub use frame::{FrameOut, Receipt};
 pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
 pub use message::{
-    ApiSendack, ChannelSend, Deliver, DeviceSend, LongSendack, PersonRulesChanged, Receivers, RecvOut, Recvack, Send,
-    Sendack,
+    ApiSendack, ChannelSend, ChannelSendWithDevice, Deliver, LongSendack, PersonRulesChanged, Receivers, RecvOut,
+    Recvack, Send, Sendack,
 };
 pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
-pub use pull::{PullOutcome, PullRequest, PullResponse};
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
@@ -102,9 +102,9 @@ kinds! {
     Ask = 24,
     /// [`Verdict`], api and plugin host → channel.
     Verdict = 25,
-    /// [`PullRequest`], channel → api.
+    /// [`DatasourceRequest`], channel → api.
     Pull = 26,
-    /// [`PullResponse`], api → channel.
+    /// [`DatasourceResponse`], api → channel.
     Pulled = 27,
     /// [`Subscription`], gateway → push.
     Subscribe = 28,

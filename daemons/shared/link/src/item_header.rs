@@ -7,10 +7,10 @@ use wk_types::Bucket;
 const ITEM_HEADER_BYTES: usize = 4 + 1 + 1 + 2 + 2;
 /// Flag: a receiver may have seen this item before.
 pub(crate) const FLAG_REPLAY: u8 = 1;
-/// Flag: the sender is waiting for the item to be received, so the receiver reports that at once.
-pub(crate) const FLAG_CONFIRM: u8 = 2;
-/// Flag: the sender is waiting for the item to be settled, so the receiver reports that at once.
-pub(crate) const FLAG_AWAITED: u8 = 4;
+/// Flag: the sender is waiting for the item to be received, so the receiver acknowledges that at once.
+pub(crate) const FLAG_ACK_ON_RECEIVE: u8 = 2;
+/// Flag: the sender is waiting for the item to be settled, so the receiver acknowledges that at once.
+pub(crate) const FLAG_ACK_ON_SETTLE: u8 = 4;
 /// Kind number of a gap: a header without an item, which skips the number of positions in its `gap` field.
 pub(crate) const KIND_GAP: u8 = 0;
 

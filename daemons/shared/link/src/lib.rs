@@ -10,9 +10,9 @@
 //! Parts
 //! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without
 //!   copying.
-//! - [`ring`], [`inbox`]: the two ends as state machines, without sockets and clocks.
+//! - [`outbox`], [`inbox`]: the two ends as state machines, without sockets and clocks.
 //! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with the [`framing`] of this crate.
-//! - [`blackbox`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a
+//! - [`crash_record`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a
 //!   receiver twice.
 //!
 //! Invariants
@@ -31,28 +31,28 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
-pub mod blackbox;
 pub mod codec;
+pub mod crash_record;
 pub mod framing;
 pub mod gateways;
 pub mod hook_responses;
 pub mod inbox;
 pub mod item;
 mod item_header;
+pub mod outbox;
 pub mod quarantine;
 pub mod receiver;
 pub mod record;
-pub mod ring;
 pub mod routes;
 pub mod sender;
 #[cfg(test)]
 mod sim;
 
-pub use blackbox::{BlackBox, PreviousExit};
 pub use codec::DecodeError;
+pub use crash_record::{CrashRecord, PreviousExit};
 pub use item::{Kind, Kinds};
+pub use outbox::{Outgoing, Position, RetainUntil};
 pub use quarantine::Quarantine;
 pub use receiver::{Delivery, Handler, LinkServer, Peer, PeerEvent};
-pub use ring::{Keep, Outgoing, Position};
 pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};

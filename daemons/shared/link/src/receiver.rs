@@ -16,14 +16,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_base::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
-use wk_rpc::{RawHandler, Socket, Table, TableWatch};
+use wk_rpc::{NodeTableWatch, RawHandler, Socket, Table};
 use wk_types::{Incarnation, InstanceName, NodeId, ProcessAddr};
 
-use crate::blackbox::PreviousExit;
+use crate::crash_record::PreviousExit;
 use crate::framing::{self, PREFACE};
-use crate::inbox::{Inbox, Report, ReportUrgency};
+use crate::inbox::{AckUrgency, Acks, Inbox};
 use crate::item::{Kinds, to_local_clock};
-use crate::ring::Position;
+use crate::outbox::Position;
 
 mod handover;
 mod remote_senders;
@@ -31,19 +31,19 @@ mod remote_senders;
 pub(crate) use remote_senders::is_current_sender;
 
 /// An item for the process. Position 0: it belongs to a preamble, and must not be settled.
-pub use crate::inbox::ReceivedItem as Delivery;
+pub use crate::inbox::Delivery;
 
 /// A sender that connects and sends nothing is disconnected after this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of reports that wait for the socket. Each contains the current state, so a few are enough.
-const REPORT_QUEUE_LEN: usize = 2;
-/// Maximum delay of a report about settled items, if the sender is not waiting for it. The delay lets one report cover
-/// several items. It must be short, because a drain and a move of buckets wait for the last reports.
-const OUTCOME_DELAY_MAX: Duration = Duration::from_millis(5);
+/// Maximum number of acks that wait for the socket. Each contains the current state, so a few are enough.
+const ACK_QUEUE_LEN: usize = 2;
+/// Maximum delay of an ack about settled items, if the sender is not waiting for it. The delay lets one ack cover
+/// several items. It must be short, because a drain and a move of buckets wait for the last acks.
+const SETTLED_ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 /// Delay before [`Handler::has_capacity`] is called again.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum delay of a report about received items. Their outcomes follow soon.
-const RECEIPT_DELAY_MAX: Duration = Duration::from_millis(50);
+/// Maximum delay of an ack about received items. Their outcomes follow soon.
+const RECEIVED_ACK_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Handles the items of a process. The methods run on the thread of the runtime and must not block.
 pub trait Handler: Send + Sync + 'static {
@@ -157,7 +157,8 @@ impl Peer {
         }
     }
 
-    /// Like [`Peer::settle`], but reports the item as failed. A task that waits for it at the sender gets an error.
+    /// Like [`Peer::settle`], but acknowledges the item as failed. A task that waits for it at the sender gets an
+    /// error.
     pub fn fail(&self, position: Position) {
         if position == 0 {
             return;
@@ -169,8 +170,8 @@ impl Peer {
 
     /// Number of items that are received and not settled.
     #[must_use]
-    pub fn unsettled(&self) -> u64 {
-        self.inner.inbox.lock().unsettled()
+    pub fn unsettled_count(&self) -> u64 {
+        self.inner.inbox.lock().unsettled_count()
     }
 }
 
@@ -191,7 +192,7 @@ struct ServerInner {
     previous_exit: PreviousExit,
     peers: Mutex<HashMap<PeerKey, Peer>>,
     /// Node table. It decides which senders on other nodes may connect.
-    table: std::sync::OnceLock<TableWatch>,
+    table: std::sync::OnceLock<NodeTableWatch>,
     /// Cancelled when no more items are accepted.
     closing: CancellationToken,
     streams: TaskTracker,
@@ -233,7 +234,7 @@ impl LinkServer {
         Self { inner: Arc::new(inner) }
     }
 
-    fn welcome(&self, peer: &Peer) -> pb::Welcome {
+    fn build_welcome(&self, peer: &Peer) -> pb::Welcome {
         let (blameless, died_handling) = match &self.inner.previous_exit {
             PreviousExit::Crashed(item) if item.sender == peer.name() && item.incarnation == peer.incarnation() => {
                 (false, item.position)
@@ -278,8 +279,8 @@ impl LinkServer {
 
     /// Number of items of all senders that are received and not settled.
     #[must_use]
-    pub fn unsettled(&self) -> u64 {
-        self.inner.peers.lock().values().map(Peer::unsettled).sum()
+    pub fn unsettled_count(&self) -> u64 {
+        self.inner.peers.lock().values().map(Peer::unsettled_count).sum()
     }
 
     /// Removes senders of other nodes that are no longer in the table.
@@ -296,8 +297,8 @@ impl LinkServer {
         }
     }
 
-    /// Sends the last reports, ends all streams, and waits up to `timeout` until the senders have read them.
-    /// Without these reports, the senders would send settled items again to the next run of this process.
+    /// Sends the last acks, ends all streams, and waits up to `timeout` until the senders have read them.
+    /// Without these acks, the senders would send settled items again to the next run of this process.
     pub async fn close(&self, timeout: Duration) {
         self.inner.closing.cancel();
         self.inner.streams.close();
@@ -307,7 +308,7 @@ impl LinkServer {
     }
 
     /// Returns the peer of a Hello, the token that ends its stream, and the peer that it replaces.
-    fn admit(&self, hello: &pb::Hello) -> io::Result<Admission> {
+    fn accept_hello(&self, hello: &pb::Hello) -> io::Result<AcceptedStream> {
         let inner = &self.inner;
         if inner.closing.is_cancelled() {
             return Err(io::Error::other(format!("{} is shutting down", inner.instance)));
@@ -323,13 +324,13 @@ impl LinkServer {
         if !self.can_connect(ProcessAddr::new(NodeId(node), name.slot), name.daemon, hello.sender_incarnation) {
             return Err(io::Error::other(format!("{name} of node {node} is not known to {} yet", inner.instance)));
         }
-        let name = (NodeId(node), name);
-        let existing = peers.get(&name).filter(|p| p.incarnation() == hello.sender_incarnation).cloned();
+        let key = (NodeId(node), name);
+        let existing = peers.get(&key).filter(|p| p.incarnation() == hello.sender_incarnation).cloned();
         let (peer, is_first_stream, replaced) = match existing {
             Some(peer) => (peer, false, None),
             None => {
-                let peer = Peer::new(name, hello.sender_incarnation);
-                let replaced = peers.insert(name, peer.clone());
+                let peer = Peer::new(key, hello.sender_incarnation);
+                let replaced = peers.insert(key, peer.clone());
                 (peer, true, replaced)
             }
         };
@@ -339,11 +340,11 @@ impl LinkServer {
             replaced.inner.stream_cancel.lock().cancel();
         }
         peer.inner.inbox.lock().on_hello(hello.first_position);
-        Ok(Admission { peer, stream_cancel, is_first_stream, replaced })
+        Ok(AcceptedStream { peer, stream_cancel, is_first_stream, replaced })
     }
 }
 
-struct Admission {
+struct AcceptedStream {
     peer: Peer,
     stream_cancel: CancellationToken,
     is_first_stream: bool,
@@ -361,28 +362,28 @@ impl LinkServer {
         let Some(pb::up::Message::Hello(hello)) = first_message.and_then(|m| m.message) else {
             return Err(io::Error::other("the first message must be a hello"));
         };
-        let admission = self.admit(&hello)?;
+        let accepted = self.accept_hello(&hello)?;
         let handler = Arc::clone(&self.inner.handler);
-        let peer = admission.peer.clone();
-        if let Some(replaced) = &admission.replaced {
+        let peer = accepted.peer.clone();
+        if let Some(replaced) = &accepted.replaced {
             handler.on_peer_event(replaced, PeerEvent::Removed);
         }
-        handler.on_peer_event(&peer, PeerEvent::Connected { is_first_stream: admission.is_first_stream });
-        let (outgoing_tx, reports) = mpsc::channel(REPORT_QUEUE_LEN);
-        let welcome = pb::down::Message::Welcome(self.welcome(&peer));
+        handler.on_peer_event(&peer, PeerEvent::Connected { is_first_stream: accepted.is_first_stream });
+        let (outgoing_tx, outgoing_rx) = mpsc::channel(ACK_QUEUE_LEN);
+        let welcome = pb::down::Message::Welcome(self.build_welcome(&peer));
         outgoing_tx
             .try_send(pb::Down { message: Some(welcome) })
             .map_err(|_| io::Error::other("a new queue is full"))?;
         let closing = self.inner.closing.clone();
         self.inner.streams.spawn(async move {
-            let mut reports = ReportTimer::new();
+            let mut timer = AckTimer::new();
             let result = serve_stream(
                 &peer,
                 handler.as_ref(),
                 &mut reader,
                 outgoing_tx,
-                &mut reports,
-                [&admission.stream_cancel, &closing],
+                &mut timer,
+                [&accepted.stream_cancel, &closing],
             )
             .await;
             if let Err(err) = result {
@@ -390,38 +391,38 @@ impl LinkServer {
             }
             handler.on_peer_event(&peer, PeerEvent::Disconnected);
         });
-        Ok(reports)
+        Ok(outgoing_rx)
     }
 }
 
-/// Decides when the next report of a stream is sent.
-struct ReportTimer {
-    /// Time at which the next report must be sent.
+/// Decides when the next ack of a stream is sent.
+struct AckTimer {
+    /// Time at which the next ack must be sent.
     sleep: Pin<Box<Sleep>>,
     /// Urgency for which `sleep` was set.
-    urgency: ReportUrgency,
+    urgency: AckUrgency,
 }
 
-impl ReportTimer {
+impl AckTimer {
     fn new() -> Self {
-        Self { sleep: Box::pin(tokio::time::sleep(Duration::ZERO)), urgency: ReportUrgency::Idle }
+        Self { sleep: Box::pin(tokio::time::sleep(Duration::ZERO)), urgency: AckUrgency::Idle }
     }
 
-    /// Checks the urgency of the next report. True: send it now. Otherwise `deadline` wakes the task if there is
-    /// something to report.
+    /// Checks the urgency of the next ack. True: send it now. Otherwise `sleep` wakes the task if there is
+    /// something to acknowledge.
     fn is_due(&mut self, peer: &Peer, closing: bool) -> bool {
-        let urgency = peer.inner.inbox.lock().report_urgency();
+        let urgency = peer.inner.inbox.lock().ack_urgency();
         let old_urgency = std::mem::replace(&mut self.urgency, urgency);
         let delay = match urgency {
-            ReportUrgency::Idle => return false,
-            ReportUrgency::Immediate => return true,
+            AckUrgency::Idle => return false,
+            AckUrgency::Immediate => return true,
             _ if closing => return true,
-            ReportUrgency::Receipts => RECEIPT_DELAY_MAX,
-            ReportUrgency::Outcomes => OUTCOME_DELAY_MAX,
+            AckUrgency::Received => RECEIVED_ACK_DELAY_MAX,
+            AckUrgency::Settled => SETTLED_ACK_DELAY_MAX,
         };
         if urgency > old_urgency {
             let deadline = Instant::now() + delay;
-            if old_urgency == ReportUrgency::Idle || deadline < self.sleep.deadline() {
+            if old_urgency == AckUrgency::Idle || deadline < self.sleep.deadline() {
                 self.sleep.as_mut().reset(deadline);
             }
         }
@@ -429,35 +430,35 @@ impl ReportTimer {
     }
 }
 
-/// Serves one stream until it ends or the server closes. Receiving items never waits for reports to be sent.
+/// Serves one stream until it ends or the server closes. Receiving items never waits for acks to be sent.
 async fn serve_stream(
     peer: &Peer,
     handler: &dyn Handler,
     reader: &mut framing::MessageReader<pb::Up>,
     outgoing: mpsc::Sender<pb::Down>,
-    timer: &mut ReportTimer,
+    timer: &mut AckTimer,
     [stop, closing]: [&CancellationToken; 2],
 ) -> io::Result<()> {
     loop {
-        let (report_now, has_capacity) = (timer.is_due(peer, closing.is_cancelled()), handler.has_capacity(peer));
+        let (ack_now, has_capacity) = (timer.is_due(peer, closing.is_cancelled()), handler.has_capacity(peer));
         tokio::select! {
-            // Check the end first, so that reports for a newer stream are not sent here.
+            // Check the end first, so that acks for a newer stream are not sent here.
             biased;
             () = stop.cancelled() => return Err(io::Error::other("replaced by a newer stream")),
             // Cancel safe: a permit, a message and a wake-up are taken completely or not at all.
-            permit = outgoing.reserve(), if report_now => {
+            permit = outgoing.reserve(), if ack_now => {
                 let permit = permit.map_err(|_| io::Error::other("the sender disconnected"))?;
-                let report = peer.inner.inbox.lock().take_report();
-                timer.urgency = ReportUrgency::Idle;
-                if let Some(Report { received, settled, failed }) = report {
+                let acks = peer.inner.inbox.lock().take_acks();
+                timer.urgency = AckUrgency::Idle;
+                if let Some(Acks { received, settled, failed }) = acks {
                     let settled = settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
-                    let report = pb::Report { received, settled, failed };
-                    permit.send(pb::Down { message: Some(pb::down::Message::Report(report)) });
+                    let acks = pb::Report { received, settled, failed };
+                    permit.send(pb::Down { message: Some(pb::down::Message::Report(acks)) });
                 }
             }
-            () = closing.cancelled(), if !report_now => {
-                // An item may have been settled since the last check, or a delayed report may remain.
-                if peer.inner.inbox.lock().report_urgency() == ReportUrgency::Idle {
+            () = closing.cancelled(), if !ack_now => {
+                // An item may have been settled since the last check, or a delayed ack may remain.
+                if peer.inner.inbox.lock().ack_urgency() == AckUrgency::Idle {
                     break;
                 }
             }
@@ -474,7 +475,7 @@ async fn serve_stream(
                 }
                 Some(pb::up::Message::Ping(ping)) => {
                     let pong = pb::down::Message::Pong(pb::Pong { nonce: ping.nonce });
-                    // A full queue contains reports, which also show the sender that this process is alive.
+                    // A full queue contains acks, which also show the sender that this process is alive.
                     drop(outgoing.try_send(pb::Down { message: Some(pong) }));
                 }
                 Some(pb::up::Message::Hello(_)) => return Err(io::Error::other("a second hello")),
@@ -482,7 +483,7 @@ async fn serve_stream(
             },
             () = tokio::time::sleep(CAPACITY_POLL_INTERVAL), if !has_capacity => {}
             () = peer.inner.wake.notified() => {}
-            () = timer.sleep.as_mut(), if timer.urgency != ReportUrgency::Idle && !report_now => {}
+            () = timer.sleep.as_mut(), if timer.urgency != AckUrgency::Idle && !ack_now => {}
         }
     }
     drop(outgoing);

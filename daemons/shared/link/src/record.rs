@@ -49,8 +49,8 @@ impl<'a> Message<'a> {
 
     /// Length of the encoded message. Unit: bytes.
     pub fn encoded_len(&self) -> usize {
-        let texts = [self.from_uid, self.client_msg_no, self.topic, self.stream_no];
-        FIXED_BYTES + texts.iter().map(|text| text.len()).sum::<usize>() + self.payload.len()
+        let strings = [self.from_uid, self.client_msg_no, self.topic, self.stream_no];
+        FIXED_BYTES + strings.iter().map(|text| text.len()).sum::<usize>() + self.payload.len()
     }
 
     /// Decodes a message from the front of `r`.

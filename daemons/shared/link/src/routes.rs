@@ -2,8 +2,8 @@
 //!
 //! States of a bucket during a move (`docs/links-and-moves.md` §8):
 //! 1. *open*: items go to the old owner.
-//! 2. *held*: new items wait here while the old owner settles the earlier ones. Before the first table every bucket is
-//!    held.
+//! 2. *migrating*: new items wait here while the old owner settles the earlier ones. Before the first table every
+//!    bucket is migrating.
 //! 3. *open* again: the waiting items go to the new owner, in order.
 //!
 //! INVARIANT: an item never overtakes an earlier one of its bucket, whichever process owns the bucket.
@@ -11,13 +11,13 @@
 use wk_rpc::Table;
 use wk_types::{BUCKETS, Bucket, Daemon, ProcessAddr};
 
-use crate::ring::{Completion, Outgoing, Ring};
+use crate::outbox::{Completion, Outbox, Outgoing};
 
 /// A set of buckets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BucketSet([u64; WORDS]);
+pub struct BucketSet([u64; BITSET_WORDS]);
 
-const WORDS: usize = BUCKETS as usize / 64;
+const BITSET_WORDS: usize = BUCKETS as usize / 64;
 
 impl BucketSet {
     /// Returns the buckets for which `is_member` is true.
@@ -58,9 +58,9 @@ pub(crate) type WaitingItem = (Outgoing, Completion, bool);
 impl Routes<WaitingItem> {
     /// Takes over the items of a receiver that will not return. Items for the owners of buckets wait here, before newer
     /// ones. Returns the items that were for this receiver only.
-    pub(crate) fn reclaim_from(&mut self, ring: &mut Ring) -> Vec<(Outgoing, Completion)> {
-        self.prepend_waiting(ring.take_routed().into_iter().map(|waiting| (waiting.0.bucket, waiting)));
-        ring.clear()
+    pub(crate) fn reclaim_from(&mut self, outbox: &mut Outbox) -> Vec<(Outgoing, Completion)> {
+        self.prepend_waiting(outbox.take_routed().into_iter().map(|waiting| (waiting.0.bucket, waiting)));
+        outbox.clear()
     }
 }
 
@@ -72,14 +72,14 @@ pub(crate) struct Routes<T> {
     /// True after the first table.
     has_table: bool,
     /// Buckets that are moving, in either step.
-    held: BucketSet,
+    migrating: BucketSet,
     waiting: Vec<(Bucket, T)>,
 }
 
 impl<T> Default for Routes<T> {
     fn default() -> Self {
         let owners = vec![None; usize::from(BUCKETS)].into_boxed_slice();
-        Self { owners, has_table: false, held: BucketSet::from_fn(|_| true), waiting: Vec::new() }
+        Self { owners, has_table: false, migrating: BucketSet::from_fn(|_| true), waiting: Vec::new() }
     }
 }
 
@@ -89,10 +89,10 @@ impl<T> Routes<T> {
     pub(crate) fn apply_table(&mut self, table: &Table, pool: Daemon) -> Vec<(ProcessAddr, T)> {
         self.has_table = table.epoch > 0;
         let mut moving = [false; BUCKETS as usize];
-        for ((owner, moving), [now, next]) in self.owners.iter_mut().zip(&mut moving).zip(table.owners(pool)) {
-            (*owner, *moving) = (now, !self.has_table || now != next);
+        for ((owner, moving), [current, next]) in self.owners.iter_mut().zip(&mut moving).zip(table.owners(pool)) {
+            (*owner, *moving) = (current, !self.has_table || current != next);
         }
-        self.held = BucketSet::from_fn(|bucket| moving.get(usize::from(bucket.index())) == Some(&true));
+        self.migrating = BucketSet::from_fn(|bucket| moving.get(usize::from(bucket.index())) == Some(&true));
         let (mut released, mut still_waiting) = (Vec::new(), Vec::new());
         for (bucket, item) in std::mem::take(&mut self.waiting) {
             match self.active_owner(bucket) {
@@ -106,10 +106,10 @@ impl<T> Routes<T> {
 
     /// Returns the owner that can get an item of this bucket now. `None`: the item must wait.
     pub(crate) fn active_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
-        self.owner(bucket).filter(|_| !self.held.contains(bucket))
+        self.owner(bucket).filter(|_| !self.migrating.contains(bucket))
     }
 
-    /// Returns the owner, even while the bucket is held. `None` before the first table.
+    /// Returns the owner, even while the bucket is migrating. `None` before the first table.
     pub(crate) fn owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
         self.owners.get(usize::from(bucket.index())).copied().flatten()
     }
@@ -120,7 +120,7 @@ impl<T> Routes<T> {
     pub(crate) fn response_validity(&self, addr: ProcessAddr, bucket: Bucket) -> ResponseValidity {
         match self.has_table {
             true if self.owner(bucket) != Some(addr) => ResponseValidity::Stale,
-            true if self.held.contains(bucket) => ResponseValidity::Moving,
+            true if self.migrating.contains(bucket) => ResponseValidity::Moving,
             _ => ResponseValidity::Valid,
         }
     }
@@ -137,13 +137,13 @@ impl<T> Routes<T> {
     }
 
     /// Number of waiting items.
-    pub(crate) fn waiting(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Buckets that are held for a move. Before the first table these are all buckets.
-    pub(crate) fn held(&self) -> &BucketSet {
-        &self.held
+    /// Buckets whose new items wait for the end of a move. Before the first table these are all buckets.
+    pub(crate) fn migrating(&self) -> &BucketSet {
+        &self.migrating
     }
 }
 
@@ -194,10 +194,10 @@ mod tests {
     fn only_moving_buckets_wait_until_move_ends_or_is_cancelled() {
         let mut routes = Routes::default();
         routes.apply_table(&table(&[0], &[]), POOL);
-        assert!(routes.held().is_empty());
+        assert!(routes.migrating().is_empty());
         routes.apply_table(&table(&[0], &[0, 1]), POOL);
-        let moving = Bucket::all().find(|b| routes.held().contains(*b)).expect("half of them move");
-        let staying = Bucket::all().find(|b| !routes.held().contains(*b)).expect("half of them stay");
+        let moving = Bucket::all().find(|b| routes.migrating().contains(*b)).expect("half of them move");
+        let staying = Bucket::all().find(|b| !routes.migrating().contains(*b)).expect("half of them stay");
         assert_eq!(routes.active_owner(staying), Some(ProcessAddr::local(0)));
         assert_eq!((routes.active_owner(moving), routes.owner(moving)), (None, Some(ProcessAddr::local(0))));
         let validities =
@@ -217,7 +217,7 @@ mod tests {
     proptest! {
         /// Items of a bucket are returned in the order in which they were added, each exactly once, whatever tables
         /// arrive. While one owner still has old items of a bucket, no other owner gets new ones. (A table changes an
-        /// owner only after the held step.)
+        /// owner only after its bucket was migrating.)
         #[test]
         fn order_within_a_bucket_is_preserved(steps in prop::collection::vec((0u8..4, 0u16..6, 1u16..5), 1..120)) {
             let mut routes = Routes::default();
@@ -251,7 +251,7 @@ mod tests {
             for (_, (n, item)) in routes.apply_table(&table(&slots, &[]), POOL) {
                 out.entry(n).or_default().push(item);
             }
-            prop_assert_eq!(routes.waiting(), 0);
+            prop_assert_eq!(routes.waiting_count(), 0);
             for (n, items) in out {
                 prop_assert!(items.is_sorted());
                 prop_assert_eq!(items.len() as u64, sent[&n]);

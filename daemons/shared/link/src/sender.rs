@@ -10,12 +10,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_rpc::{Table, TableWatch};
+use wk_rpc::{NodeTableWatch, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 
 use crate::item::{Kind, Kinds};
+use crate::outbox::{Completion, Outbox, Outgoing, Position, RetainUntil, Window};
 use crate::quarantine::Quarantine;
-use crate::ring::{Completion, Keep, Outgoing, Position, Ring, Window};
 use crate::routes::{ResponseValidity, Routes, WaitingItem};
 
 mod dial;
@@ -27,10 +27,10 @@ mod stream;
 pub use handover::SenderHandover;
 use stream::LastReceiver;
 
-/// Default size limit of the items in a ring. Unit: bytes.
-const RING_BYTES_DEFAULT: usize = 64 << 20;
+/// Default size limit of the items in an outbox. Unit: bytes.
+const OUTBOX_BYTES_DEFAULT: usize = 64 << 20;
 
-/// Items that a new run of a receiver must get before the items of the ring.
+/// Items that a new run of a receiver must get before the items of the outbox.
 pub trait Preamble: Send + Sync {
     /// Returns the items for the receiver at this address, in order. Called when its stream is open, before anything
     /// else is sent.
@@ -72,7 +72,7 @@ impl std::fmt::Debug for LinkHooks {
     }
 }
 
-/// An item that was removed from its ring because it has crashed a receiver twice.
+/// An item that was removed from its outbox because it has crashed a receiver twice.
 #[derive(Debug)]
 pub struct PoisonedItem {
     /// Slot of the receiver.
@@ -120,11 +120,11 @@ pub struct LinkSetConfig {
     pub instance: InstanceName,
     /// Incarnation of this process.
     pub incarnation: Incarnation,
-    /// [`LinkSet::is_congested`] returns true when a ring has this many items.
-    pub ring_items_max: usize,
-    /// [`LinkSet::is_congested`] returns true when a ring has items of this size. For other nodes it is at least 64
+    /// [`LinkSet::is_congested`] returns true when an outbox has this many items.
+    pub outbox_items_max: usize,
+    /// [`LinkSet::is_congested`] returns true when an outbox has items of this size. For other nodes it is at least 64
     /// MiB. Unit: bytes.
-    pub ring_bytes_max: usize,
+    pub outbox_bytes_max: usize,
     /// Credit of each link.
     pub window: Window,
 }
@@ -136,8 +136,8 @@ impl LinkSetConfig {
             target,
             instance,
             incarnation,
-            ring_items_max: 65_536,
-            ring_bytes_max: RING_BYTES_DEFAULT,
+            outbox_items_max: 65_536,
+            outbox_bytes_max: OUTBOX_BYTES_DEFAULT,
             window: Window::default(),
         }
     }
@@ -161,13 +161,13 @@ pub struct LinkSet {
 struct Shared {
     config: LinkSetConfig,
     routing: RwLock<Routing>,
-    table: TableWatch,
+    table: NodeTableWatch,
     hooks: LinkHooks,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// True while buckets move. During that time `item_done` is notified of every finished item.
-    moving: AtomicBool,
-    /// Notified when an item is done while buckets are held.
+    buckets_moving: AtomicBool,
+    /// Notified when an item is done while buckets move.
     item_done: Notify,
     /// Kinds that all receivers support, as [`Kinds::bits`]. 0 until each has announced its kinds.
     common_kinds: AtomicU64,
@@ -185,11 +185,11 @@ struct Routing {
 /// Sending end of one link.
 struct Link {
     addr: ProcessAddr,
-    /// True when the receiver will not return, so that pushed items are lost. Written while the ring is locked.
-    gone: AtomicBool,
+    /// True when the receiver will not return, so that pushed items are lost. Written while the outbox is locked.
+    is_receiver_gone: AtomicBool,
     /// Kinds that the last process at this address supported, as [`Kinds::bits`]. 0: there was none.
     supported_kinds: AtomicU64,
-    ring: Mutex<Ring>,
+    outbox: Mutex<Outbox>,
     /// Run of the receiver that was last connected.
     last_receiver: Mutex<LastReceiver>,
     wake: Notify,
@@ -206,7 +206,7 @@ impl LinkSet {
     /// runtime. The tasks end with `stop`.
     pub fn start(
         config: LinkSetConfig,
-        table: TableWatch,
+        table: NodeTableWatch,
         hooks: LinkHooks,
         tasks: &TaskTracker,
         stop: CancellationToken,
@@ -219,13 +219,13 @@ impl LinkSet {
     pub fn resume(
         handover: SenderHandover,
         config: LinkSetConfig,
-        table: TableWatch,
+        table: NodeTableWatch,
         hooks: LinkHooks,
         tasks: &TaskTracker,
         stop: CancellationToken,
     ) -> Self {
         let (routing, tracker) = (RwLock::default(), tasks.clone());
-        let moving = AtomicBool::new(false);
+        let buckets_moving = AtomicBool::new(false);
         let item_done = Notify::new();
         let common_kinds = AtomicU64::new(0);
         let cluster_node_id = AtomicU16::new(0);
@@ -236,7 +236,7 @@ impl LinkSet {
             hooks,
             tasks: tracker,
             stop,
-            moving,
+            buckets_moving,
             item_done,
             common_kinds,
             cluster_node_id,
@@ -249,22 +249,36 @@ impl LinkSet {
 
     /// Sends an item to the owner of `bucket`. While the bucket moves, the item waits for its next owner, and there is
     /// no ticket. The done callback gets `token`; 0: no token.
-    pub fn push(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
+    pub fn push(
+        &self,
+        bucket: Bucket,
+        kind: Kind,
+        body: Bytes,
+        retain_until: RetainUntil,
+        token: u64,
+    ) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
-        self.push_to_owner(Outgoing { bucket, kind, body, keep }, completion, Link::push_routed)
+        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, Link::push_routed)
     }
 
     /// Like [`LinkSet::push`], but the item can wait until [`LinkSet::flush`]. So a thread outside the runtime wakes
     /// the runtime only once for many items.
-    pub fn push_buffered(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
+    pub fn push_buffered(
+        &self,
+        bucket: Bucket,
+        kind: Kind,
+        body: Bytes,
+        retain_until: RetainUntil,
+        token: u64,
+    ) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
-        self.push_to_owner(Outgoing { bucket, kind, body, keep }, completion, Link::buffer_routed)
+        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, Link::buffer_routed)
     }
 
     /// Sends the items of [`LinkSet::push_buffered`].
     pub fn flush(&self) {
         let routing = self.shared.routing.read();
-        routing.links.values().filter(|link| link.ring.lock().can_send()).for_each(|link| link.wake.notify_one());
+        routing.links.values().filter(|link| link.outbox.lock().can_send()).for_each(|link| link.wake.notify_one());
     }
 
     /// Like [`LinkSet::push`], but returns a oneshot channel. It completes when the item is done, and fails when the
@@ -325,7 +339,7 @@ impl LinkSet {
     fn push_with_completion(&self, addr: ProcessAddr, item: Outgoing, completion: Completion) -> Ticket {
         let link = self.shared.get_or_open_link(addr);
         let ticket = link.push(item, completion);
-        if link.gone.load(Ordering::Relaxed) {
+        if link.is_receiver_gone.load(Ordering::Relaxed) {
             // The receiver is gone, for example a gateway whose node is down. Remove the item now, because no later
             // table would.
             let removed = link.clear_if_gone();
@@ -340,8 +354,8 @@ impl LinkSet {
         let link = self.shared.routing.read().links.get(&ProcessAddr::from_raw(ticket.raw_addr)).cloned();
         link.is_some_and(|link| {
             let (was_pending, can_send) = {
-                let mut ring = link.ring.lock();
-                (ring.settle(ticket.position), ring.can_send())
+                let mut outbox = link.outbox.lock();
+                (outbox.settle(ticket.position), outbox.can_send())
             };
             if was_pending {
                 // Another item may have waited for the free space.
@@ -382,14 +396,15 @@ impl LinkSet {
         Kinds::from_bits(self.shared.common_kinds.load(Ordering::Relaxed)).contains(kind)
     }
 
-    /// True when a ring is full. Then the caller should accept no more work.
+    /// True when an outbox is full. Then the caller should accept no more work.
     pub fn is_congested(&self) -> bool {
         let config = &self.shared.config;
         let routing = self.shared.routing.read();
-        routing.routes.waiting() >= config.ring_items_max || routing.links.values().any(|link| link.is_full(config))
+        routing.routes.waiting_count() >= config.outbox_items_max
+            || routing.links.values().any(|link| link.is_full(config))
     }
 
-    /// Returns the processes whose rings are full.
+    /// Returns the processes whose outboxes are full.
     pub fn congested_addrs(&self) -> Vec<ProcessAddr> {
         let routing = self.shared.routing.read();
         routing.links.values().filter(|link| link.is_full(&self.shared.config)).map(|link| link.addr).collect()
@@ -397,31 +412,36 @@ impl LinkSet {
 
     /// Number of items on all links that wait for settlement, including those that wait for an owner.
     #[must_use]
-    pub fn unsettled(&self) -> u64 {
+    pub fn unsettled_count(&self) -> u64 {
         let routing = self.shared.routing.read();
-        routing.links.values().map(|link| link.ring.lock().unsettled()).sum::<u64>() + routing.routes.waiting() as u64
+        routing.links.values().map(|link| link.outbox.lock().unsettled_count()).sum::<u64>()
+            + routing.routes.waiting_count() as u64
     }
 
-    /// Number of items on all links that are not done, of every [`Keep`], including those that wait for an owner.
+    /// Number of items on all links that are not done, whatever their [`RetainUntil`], including those that wait for an
+    /// owner.
     #[must_use]
     pub fn pending_count(&self) -> usize {
         let routing = self.shared.routing.read();
-        routing.links.values().map(|link| link.ring.lock().len()).sum::<usize>() + routing.routes.waiting()
+        routing.links.values().map(|link| link.outbox.lock().len()).sum::<usize>() + routing.routes.waiting_count()
     }
 }
 
 impl Link {
     fn is_full(&self, config: &LinkSetConfig) -> bool {
-        // `LagDetector` detects a slow network only after items have waited in the ring for 20 s, so a ring to another
-        // node needs room for them.
-        let bytes_max =
-            if self.addr.is_local() { config.ring_bytes_max } else { config.ring_bytes_max.max(RING_BYTES_DEFAULT) };
-        let ring = self.ring.lock();
-        ring.len() >= config.ring_items_max || ring.bytes() >= bytes_max
+        // `LagDetector` detects a slow network only after items have waited in the outbox for 20 s, so an outbox to
+        // another node needs room for them.
+        let bytes_max = if self.addr.is_local() {
+            config.outbox_bytes_max
+        } else {
+            config.outbox_bytes_max.max(OUTBOX_BYTES_DEFAULT)
+        };
+        let outbox = self.outbox.lock();
+        outbox.len() >= config.outbox_items_max || outbox.bytes() >= bytes_max
     }
 
     fn push(&self, item: Outgoing, completion: Completion) -> Ticket {
-        let position = self.ring.lock().push(item, completion);
+        let position = self.outbox.lock().push(item, completion);
         self.wake.notify_one();
         Ticket { raw_addr: self.addr.to_raw(), position }
     }
@@ -429,8 +449,8 @@ impl Link {
     /// Removes all items if the receiver is still gone. If it has returned meanwhile, the items stay and are sent to
     /// it.
     fn clear_if_gone(&self) -> Vec<(Outgoing, Completion)> {
-        let mut ring = self.ring.lock();
-        if self.gone.load(Ordering::Relaxed) { ring.clear() } else { Vec::new() }
+        let mut outbox = self.outbox.lock();
+        if self.is_receiver_gone.load(Ordering::Relaxed) { outbox.clear() } else { Vec::new() }
     }
 
     /// Adds the address to items that the receiver will never settle.
@@ -450,7 +470,7 @@ impl Link {
 
     /// Adds an item without waking the sending task.
     fn buffer_routed(&self, item: Outgoing, completion: Completion, is_replay: bool) -> Ticket {
-        Ticket { raw_addr: self.addr.to_raw(), position: self.ring.lock().push_routed(item, completion, is_replay) }
+        Ticket { raw_addr: self.addr.to_raw(), position: self.outbox.lock().push_routed(item, completion, is_replay) }
     }
 }
 
@@ -464,23 +484,23 @@ impl Shared {
         let link = routing
             .links
             .entry(addr)
-            .or_insert_with(|| self.open_link(addr, LastReceiver::default(), Ring::new(self.config.window)));
+            .or_insert_with(|| self.open_link(addr, LastReceiver::default(), Outbox::new(self.config.window)));
         Arc::clone(link)
     }
 
     /// Creates the link to an address and starts its task.
-    fn open_link(self: &Arc<Self>, addr: ProcessAddr, last_receiver: LastReceiver, ring: Ring) -> Arc<Link> {
+    fn open_link(self: &Arc<Self>, addr: ProcessAddr, last_receiver: LastReceiver, outbox: Outbox) -> Arc<Link> {
         // A link to a node that is down is created only to report its items as lost.
-        let gone = !addr.is_local() && self.is_gone(&self.table.get(), addr);
-        if !gone {
+        let is_receiver_gone = !addr.is_local() && self.is_gone(&self.table.get(), addr);
+        if !is_receiver_gone {
             self.common_kinds.store(0, Ordering::Relaxed);
         }
-        let (gone, kinds) = (AtomicBool::new(gone), AtomicU64::new(0));
+        let (is_receiver_gone, supported_kinds) = (AtomicBool::new(is_receiver_gone), AtomicU64::new(0));
         let link = Arc::new(Link {
             addr,
-            gone,
-            supported_kinds: kinds,
-            ring: Mutex::new(ring),
+            is_receiver_gone,
+            supported_kinds,
+            outbox: Mutex::new(outbox),
             last_receiver: Mutex::new(last_receiver),
             wake: Notify::new(),
         });
@@ -509,17 +529,17 @@ impl Shared {
 
     /// Computes the kinds that all receivers support. Receivers that will not return are ignored.
     fn update_common_kinds(&self, routing: &Routing) {
-        let live_links = routing.links.values().filter(|link| !link.gone.load(Ordering::Relaxed));
+        let live_links = routing.links.values().filter(|link| !link.is_receiver_gone.load(Ordering::Relaxed));
         let kinds = live_links.map(|link| Kinds::from_bits(link.supported_kinds.load(Ordering::Relaxed)));
         self.common_kinds.store(kinds.reduce(Kinds::intersection).map_or(0, Kinds::bits), Ordering::Relaxed);
     }
 
-    fn notify_lost(&self, lost_item: Vec<(ProcessAddr, Outgoing, Completion)>) {
-        let Some(hook) = self.hooks.on_lost.as_ref().filter(|_| !lost_item.is_empty()) else {
-            return self.notify_done(lost_item.into_iter().map(|(.., completion)| completion).collect());
+    fn notify_lost(&self, lost_items: Vec<(ProcessAddr, Outgoing, Completion)>) {
+        let Some(hook) = self.hooks.on_lost.as_ref().filter(|_| !lost_items.is_empty()) else {
+            return self.notify_done(lost_items.into_iter().map(|(.., completion)| completion).collect());
         };
         let (mut items, mut others) = (Vec::new(), Vec::new());
-        for (receiver, Outgoing { bucket, kind, body, .. }, completion) in lost_item {
+        for (receiver, Outgoing { bucket, kind, body, .. }, completion) in lost_items {
             match completion {
                 Completion::Token(token) => items.push(LostItem { receiver, kind, bucket, body, token }),
                 other => others.push(other),

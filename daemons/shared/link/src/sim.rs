@@ -1,15 +1,15 @@
 //! Simulation of several nodes in one thread with a simulated clock.
 //! It tests what happens to messages when nodes die, hang or lose their network, and when the serving node changes.
 //!
-//! The state machines of the links are the real ones: merged tables, routes, rings, inboxes, gateways. Everything else
-//! is a minimal model: the network ([`simulator`]), the log ([`log`]), the cluster daemons ([`cluster`]), and the work
-//! of the processes ([`roles`]).
+//! The state machines of the links are the real ones: merged tables, routes, outboxes, inboxes, gateways. Everything
+//! else is a minimal model: the network ([`simulator`]), the log ([`message_log`]), the cluster daemons ([`cluster`]),
+//! and the work of the processes ([`roles`]).
 //!
 //! Each [`Protection`] can be switched off. Then at least one run must violate a guarantee, which proves that the
 //! simulation can detect violations.
 
 mod cluster;
-mod log;
+mod message_log;
 mod process;
 mod roles;
 mod simulator;

@@ -27,11 +27,11 @@ pub const MOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// State of the node, as its host sees it. Times are from the host's monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodeState {
+pub struct NodeConditions {
     /// Current time.
     pub now: Duration,
-    /// Clients are admitted, so messages may be in flight.
-    pub admitted: bool,
+    /// The node accepts clients, so messages may be in flight.
+    pub accepts_clients: bool,
     /// The node is stopping and takes no new work.
     pub quiescing: bool,
     /// Every process with links has applied the current epoch.
@@ -141,7 +141,7 @@ impl<S: Clone + PartialEq> Assignments<S> {
     }
 
     /// Time at which [`Self::advance`] must be called even if nothing happens. For `epoch_applied`, see
-    /// [`NodeState::epoch_applied`].
+    /// [`NodeConditions::epoch_applied`].
     pub fn deadline(&self, epoch_applied: bool) -> Option<Duration> {
         match self.current_move.as_ref()?.step {
             MoveStep::Hold { until } | MoveStep::Drain { until } => Some(until),
@@ -151,11 +151,15 @@ impl<S: Clone + PartialEq> Assignments<S> {
     }
 
     /// Makes the next step, if it is time. `desired` are the desired slots of the pools.
-    pub fn advance(&mut self, node: NodeState, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
+    pub fn advance(
+        &mut self,
+        node: NodeConditions,
+        desired: impl IntoIterator<Item = DesiredSlots<S>>,
+    ) -> MoveProgress {
         let Some(current_move) = self.current_move.as_mut() else { return self.begin_move(node, desired) };
         let pool = current_move.pool;
         match current_move.step {
-            _ if node.quiescing || !node.admitted => self.current_move = None,
+            _ if node.quiescing || !node.accepts_clients => self.current_move = None,
             MoveStep::Hold { until } if node.epoch_applied => current_move.step = MoveStep::Drain { until },
             MoveStep::Drain { .. } if node.epoch_applied => {
                 let target = current_move.target.clone();
@@ -178,12 +182,12 @@ impl<S: Clone + PartialEq> Assignments<S> {
     }
 
     /// Begins to move the first pool whose assignment is not the desired one, once all its instances are Ready.
-    fn begin_move(&mut self, node: NodeState, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
+    fn begin_move(&mut self, node: NodeConditions, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
         for DesiredSlots { pool, slots, ready } in desired {
             if self.owners.get(&pool) == Some(&slots) {
                 continue;
             }
-            if !node.admitted {
+            if !node.accepts_clients {
                 // No messages are in flight, so no move is needed.
                 self.owners.insert(pool, slots);
                 return MoveProgress::Changed;
@@ -207,8 +211,8 @@ mod tests {
     const USER: Daemon = Daemon::Worker(Pool::User);
     const PUSH: Daemon = Daemon::Worker(Pool::Push);
 
-    fn state_at(ms: u64, epoch_applied: bool) -> NodeState {
-        NodeState { now: Duration::from_millis(ms), admitted: true, quiescing: false, epoch_applied }
+    fn state_at(ms: u64, epoch_applied: bool) -> NodeConditions {
+        NodeConditions { now: Duration::from_millis(ms), accepts_clients: true, quiescing: false, epoch_applied }
     }
 
     fn desired(pool: Daemon, slots: u16) -> DesiredSlots<u16> {
@@ -265,25 +269,28 @@ mod tests {
     }
 
     #[test]
-    fn quiesce_cancels_move_and_unadmitted_node_skips_it() {
+    fn quiesce_cancels_move_and_node_without_clients_skips_it() {
         let mut assignments = assignments();
         assignments.advance(state_at(0, false), [desired(USER, 2)]);
-        assert_eq!(assignments.advance(NodeState { quiescing: true, ..state_at(1, false) }, []), MoveProgress::Changed);
+        assert_eq!(
+            assignments.advance(NodeConditions { quiescing: true, ..state_at(1, false) }, []),
+            MoveProgress::Changed
+        );
         assert_eq!((assignments.pending_move(), assignments.get(USER)), (None, Some(&1)));
         assert_eq!(
-            assignments.advance(NodeState { quiescing: true, ..state_at(1, true) }, [desired(USER, 2)]),
+            assignments.advance(NodeConditions { quiescing: true, ..state_at(1, true) }, [desired(USER, 2)]),
             MoveProgress::Unchanged
         );
         assert_eq!(
-            assignments.advance(NodeState { admitted: false, ..state_at(1, false) }, [desired(USER, 2)]),
+            assignments.advance(NodeConditions { accepts_clients: false, ..state_at(1, false) }, [desired(USER, 2)]),
             MoveProgress::Changed
         );
         assert_eq!(assignments.get(USER), Some(&2));
     }
 
     proptest! {
-        /// Desired slots change and processes agree late, in any order. One pool moves at a time, an assignment changes
-        /// only after all have agreed to both steps, and in the end the assignments are the desired ones.
+        /// Desired slots change and epochs are applied late, in any order. One pool moves at a time, an assignment
+        /// changes only after both steps were applied, and in the end the assignments are the desired ones.
         #[test]
         fn assignments_converge_to_desired_slots(steps in prop::collection::vec((any::<bool>(), 1u16..4, 1u16..4,
             1u64..900), 1..80)) {
@@ -294,15 +301,15 @@ mod tests {
             for (epoch_applied, user, push, ms) in steps.into_iter().chain(std::iter::repeat_n((true, 2, 3, 700), 20)) {
                 now += ms;
                 wanted_slots = [(USER, user), (PUSH, push)];
-                let (before, held) = (assignments.clone(),
+                let (before, was_moving) = (assignments.clone(),
                     assignments.pending_move().and_then(|(pool, _)| assignments.next_slots(pool)).is_some());
                 assignments.advance(state_at(now, epoch_applied),
                     wanted_slots.map(|(pool, slots)| desired(pool, slots)));
-                applied_steps = if held { applied_steps + u32::from(epoch_applied) } else { 0 };
+                applied_steps = if was_moving { applied_steps + u32::from(epoch_applied) } else { 0 };
                 for pool in [USER, PUSH] {
                     if assignments.get(pool) != before.get(pool) {
                         prop_assert!(applied_steps >= 2, "{before:?} {assignments:?}");
-                        prop_assert_eq!(before.next_slots(pool).map(|(target, held)| (Some(target), held)),
+                        prop_assert_eq!(before.next_slots(pool).map(|(target, draining)| (Some(target), draining)),
                             Some((assignments.get(pool), true)));
                     }
                 }

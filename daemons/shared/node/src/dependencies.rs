@@ -20,13 +20,13 @@ pub fn dependencies(daemon: Daemon) -> &'static [Daemon] {
     }
 }
 
-/// True when clients are admitted only after this daemon is ready.
+/// True when clients are allowed only after this daemon is ready.
 pub fn is_required(daemon: Daemon) -> bool {
     daemon != PluginHost
 }
 
-/// True when this daemon takes work from clients. It is told when clients are admitted, and a stop quiesces it first.
-pub fn accepts_clients(daemon: Daemon) -> bool {
+/// True when this daemon takes work from clients. It is told when clients are allowed, and a stop quiesces it first.
+pub fn is_client_facing(daemon: Daemon) -> bool {
     matches!(daemon, Gateway | Api)
 }
 

@@ -25,7 +25,7 @@ impl EpochFile {
     /// # Errors
     /// The file exists but does not hold a number. Guessing is not safe, because the cluster would refuse a lower
     /// epoch.
-    pub fn last(&self) -> io::Result<u64> {
+    pub fn read_last(&self) -> io::Result<u64> {
         match fs::read_to_string(&self.path) {
             Ok(text) => text.trim().parse::<u64>().map_err(io::Error::other),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
@@ -36,9 +36,9 @@ impl EpochFile {
     /// Returns the first epoch for this run. It is above every published one, and is on disk when this returns.
     ///
     /// # Errors
-    /// The same as for [`Self::last`], or the data folder cannot be written.
+    /// The same as for [`Self::read_last`], or the data folder cannot be written.
     pub fn advance(&self) -> io::Result<u64> {
-        let next = self.last()? + 1;
+        let next = self.read_last()? + 1;
         self.save(next)?;
         Ok(next)
     }

@@ -3,7 +3,7 @@
 //! The *host* of a node is the supervisor, or the cluster daemon if systemd runs the daemons. Both use this crate, so
 //! they apply the same rules:
 //! - which daemon requires which ([`dependencies`]);
-//! - when a daemon is activated and clients are admitted ([`rules`]);
+//! - when a daemon is activated and clients are allowed ([`activation`]);
 //! - how buckets move between the slots of a pool ([`assignment`]);
 //! - the node table ([`table`]), and its epoch, which never decreases ([`epoch`]);
 //! - when a daemon counts as hung ([`probe`]);
@@ -13,12 +13,12 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+pub mod activation;
 pub mod assignment;
 pub mod dependencies;
 pub mod epoch;
 pub mod password;
 pub mod probe;
-pub mod rules;
 pub mod table;
 
 pub use epoch::EpochFile;

@@ -10,14 +10,14 @@ pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// `docs/supervisor.md` §4.
 pub const MISSES_TO_HANG: u8 = 2;
 /// A check that exceeds its timeout by more than this does not count, because the host itself was late.
-pub const LAG_MAX: Duration = Duration::from_millis(250);
+pub const HOST_LAG_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of checks in one probe, including those that do not count.
-pub const ROUNDS_MAX: u8 = 8;
+pub const CHECKS_MAX: u8 = 8;
 /// Time between SIGABRT and SIGKILL after a probe, in which the daemon can write a core file.
 /// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why:
 /// `docs/supervisor.md` §4.
 pub const ABORT_GRACE: Duration = Duration::from_secs(1);
-const _: () = assert!(ROUNDS_MAX > MISSES_TO_HANG);
+const _: () = assert!(CHECKS_MAX > MISSES_TO_HANG);
 
 /// Result of a probe without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,8 +31,8 @@ pub enum Verdict {
 /// Unanswered checks of one probe.
 #[derive(Debug, Default)]
 pub struct MissCounter {
-    counted: u8,
-    rounds: u8,
+    misses: u8,
+    checks: u8,
 }
 
 impl MissCounter {
@@ -42,12 +42,12 @@ impl MissCounter {
     /// the whole machine would kill healthy daemons. After too many such checks, the decision is left to the
     /// supervisor's liveness checks or to the systemd watchdog.
     pub fn record(&mut self, elapsed: Duration) -> Option<Verdict> {
-        self.rounds += 1;
-        self.counted += u8::from(elapsed <= CHECK_TIMEOUT + LAG_MAX);
-        if self.counted >= MISSES_TO_HANG {
+        self.checks += 1;
+        self.misses += u8::from(elapsed <= CHECK_TIMEOUT + HOST_LAG_MAX);
+        if self.misses >= MISSES_TO_HANG {
             return Some(Verdict::Hung);
         }
-        (self.rounds >= ROUNDS_MAX).then_some(Verdict::Unknown)
+        (self.checks >= CHECKS_MAX).then_some(Verdict::Unknown)
     }
 }
 
@@ -64,17 +64,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_14_checks_delayed_by_the_host_do_not_count() {
+    fn fault_14_checks_delayed_by_the_host_do_not_count() {
         let (on_time, late) = (CHECK_TIMEOUT, CHECK_TIMEOUT * 2);
         let verdict = |rounds: &[Duration]| {
             let mut miss_counter = MissCounter::default();
             rounds.iter().map(|elapsed| miss_counter.record(*elapsed)).collect::<Vec<_>>()
         };
         assert_eq!(verdict(&[on_time, on_time]), [None, Some(Verdict::Hung)]);
-        assert_eq!(verdict(&[CHECK_TIMEOUT + LAG_MAX; 2]), [None, Some(Verdict::Hung)], "a little late is every host");
+        assert_eq!(
+            verdict(&[CHECK_TIMEOUT + HOST_LAG_MAX; 2]),
+            [None, Some(Verdict::Hung)],
+            "a little late is every host"
+        );
         assert_eq!(verdict(&[late, on_time, late, on_time]), [None, None, None, Some(Verdict::Hung)]);
-        let mut rounds = vec![None; usize::from(ROUNDS_MAX)];
-        rounds[usize::from(ROUNDS_MAX) - 1] = Some(Verdict::Unknown);
-        assert_eq!(verdict(&vec![late; usize::from(ROUNDS_MAX)]), rounds);
+        let mut rounds = vec![None; usize::from(CHECKS_MAX)];
+        rounds[usize::from(CHECKS_MAX) - 1] = Some(Verdict::Unknown);
+        assert_eq!(verdict(&vec![late; usize::from(CHECKS_MAX)]), rounds);
     }
 }

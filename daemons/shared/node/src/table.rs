@@ -10,8 +10,8 @@ pub struct TableHeader {
     pub epoch: u64,
     /// Cluster node id.
     pub node_id: u32,
-    /// Clients are admitted.
-    pub admitted: bool,
+    /// The node accepts clients.
+    pub accepts_clients: bool,
     /// The node is stopping.
     pub quiescing: bool,
 }
@@ -25,14 +25,14 @@ pub struct PoolAssignment {
     pub slots: Vec<u16>,
     /// Slots after the current move; empty: nothing moves.
     pub next_slots: Vec<u16>,
-    /// True in the second step of the move.
-    pub held: bool,
+    /// True in the second step of the move, in which the old owners finish their work.
+    pub draining: bool,
 }
 
 impl PoolAssignment {
     /// Creates an assignment without a move.
     pub fn new(daemon: Daemon, slots: Vec<u16>) -> Self {
-        Self { daemon, slots, next_slots: Vec::new(), held: false }
+        Self { daemon, slots, next_slots: Vec::new(), draining: false }
     }
 }
 
@@ -52,12 +52,12 @@ pub fn build(
         daemon: pool.daemon.name().into(),
         slots: sorted_u32(pool.slots),
         next: sorted_u32(pool.next_slots),
-        held: pool.held,
+        held: pool.draining,
     });
     pb::Table {
         epoch: header.epoch,
         node_id: header.node_id,
-        admitted: header.admitted,
+        admitted: header.accepts_clients,
         quiescing: header.quiescing,
         instances,
         pools: pools.collect(),

@@ -28,7 +28,7 @@ use wk_proto::cluster::v1::Code;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::CALLS_IN_FLIGHT_MAX;
-use crate::table::TableWatch;
+use crate::table::NodeTableWatch;
 use pending::PendingCalls;
 
 pub use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -148,7 +148,7 @@ struct State {
 impl ClusterDataClient {
     /// Finds the cluster daemon in `table` and keeps one stream to it. Must be called inside a tokio runtime.
     #[must_use]
-    pub fn connect(table: TableWatch) -> Self {
+    pub fn connect(table: NodeTableWatch) -> Self {
         let shared = Arc::new(Shared {
             state: Mutex::new(State::default()),
             permits: Semaphore::new(CALLS_IN_FLIGHT_MAX),
@@ -221,7 +221,7 @@ impl ClusterDataClient {
     }
 
     /// Time of the last edit or removal of any message, according to the last reply. While it stays the same, copies of
-    /// messages need no check with [`Self::current_messages`]. Unit: ms since 1970.
+    /// messages need no check with [`Self::current_versions`]. Unit: ms since 1970.
     pub fn last_change_ms(&self) -> i64 {
         self.shared.last_change_ms.load(Ordering::Relaxed)
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::limits::{CONNECT_TIMEOUT, FRAME_BYTES_MAX, WINDOW_BYTES};
+use crate::limits::{CONNECT_TIMEOUT, HTTP2_FRAME_BYTES_MAX, HTTP2_WINDOW_BYTES};
 use crate::socket::Socket;
 
 /// The socket could not be connected.
@@ -69,9 +69,9 @@ pub fn dial_lazy_with(path: impl Into<PathBuf>, options: DialOptions) -> Channel
 fn endpoint(options: DialOptions) -> Endpoint {
     let endpoint = Endpoint::from_static("http://unix")
         .connect_timeout(CONNECT_TIMEOUT)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX);
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES_MAX);
     let endpoint = match options.response_timeout {
         Some(timeout) => endpoint.timeout(timeout),
         None => endpoint,

@@ -32,14 +32,14 @@ const REPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Acknowledged epochs of this process.
 #[derive(Debug, Default)]
-pub(crate) struct Epochs {
+pub(crate) struct EpochTracker {
     state: Mutex<State>,
     wake: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    ackers: BTreeMap<u64, u64>,
+    epoch_by_acker: BTreeMap<u64, u64>,
     next_acker_id: u64,
     /// Epochs of the source tables, by the epoch of the merged table. Entries older than the last acknowledged epoch
     /// are removed.
@@ -53,14 +53,14 @@ struct State {
 }
 
 impl State {
-    fn acked(&self) -> Option<u64> {
-        self.ackers.values().copied().min()
+    fn acked_epoch(&self) -> Option<u64> {
+        self.epoch_by_acker.values().copied().min()
     }
 
     /// Returns the source epochs of the newest table that all ackers have acknowledged.
     /// If there are no ackers, that is the newest table received.
     fn acked_sources(&mut self, latest_epoch: u64) -> SourceEpochs {
-        let acked = self.acked().unwrap_or(latest_epoch);
+        let acked = self.acked_epoch().unwrap_or(latest_epoch);
         let Some((&epoch, sources)) = self.source_epochs.range(..=acked).next_back() else {
             return SourceEpochs::default();
         };
@@ -70,7 +70,7 @@ impl State {
     }
 }
 
-impl Epochs {
+impl EpochTracker {
     /// Stores the source epochs of a merged table.
     pub(crate) fn record(&self, epoch: u64, sources: SourceEpochs) {
         self.state.lock().source_epochs.insert(epoch, sources);
@@ -80,12 +80,12 @@ impl Epochs {
         let mut state = self.state.lock();
         let id = state.next_acker_id;
         state.next_acker_id += 1;
-        state.ackers.insert(id, 0);
+        state.epoch_by_acker.insert(id, 0);
         EpochAcker { id, epochs: Arc::clone(self) }
     }
 
-    pub(crate) fn acked(&self) -> Option<u64> {
-        self.state.lock().acked()
+    pub(crate) fn acked_epoch(&self) -> Option<u64> {
+        self.state.lock().acked_epoch()
     }
 
     /// Handles a new connection to a supervisor, which may not have the earlier reports.
@@ -98,23 +98,23 @@ impl Epochs {
     }
 }
 
-/// Handle with which a component acknowledges epochs, see [`crate::TableWatch::epoch_acker`]. A dropped acker no longer
-/// has to acknowledge anything.
+/// Handle with which a component acknowledges epochs, see [`crate::NodeTableWatch::epoch_acker`]. A dropped acker no
+/// longer has to acknowledge anything.
 #[derive(Debug)]
 pub struct EpochAcker {
     id: u64,
-    epochs: Arc<Epochs>,
+    epochs: Arc<EpochTracker>,
 }
 
 impl EpochAcker {
     /// Acknowledges an epoch: this component has done everything that its table requires.
     pub fn ack_epoch(&self, epoch: u64) {
         let mut state = self.epochs.state.lock();
-        let before = state.acked();
-        if let Some(acked) = state.ackers.get_mut(&self.id) {
+        let before = state.acked_epoch();
+        if let Some(acked) = state.epoch_by_acker.get_mut(&self.id) {
             *acked = (*acked).max(epoch);
         }
-        let changed = state.acked() != before;
+        let changed = state.acked_epoch() != before;
         drop(state);
         if changed {
             self.epochs.wake.notify_one();
@@ -124,18 +124,18 @@ impl EpochAcker {
 
 impl Drop for EpochAcker {
     fn drop(&mut self) {
-        self.epochs.state.lock().ackers.remove(&self.id);
+        self.epochs.state.lock().epoch_by_acker.remove(&self.id);
         self.epochs.wake.notify_one();
     }
 }
 
 /// Reports acknowledged epochs to the supervisor and the cluster daemon.
-pub(crate) struct Reporter {
+pub(crate) struct EpochReporter {
     pub(crate) node_sock: PathBuf,
     pub(crate) instance: String,
     pub(crate) incarnation: Incarnation,
     pub(crate) session_losses: u64,
-    pub(crate) epochs: Arc<Epochs>,
+    pub(crate) epochs: Arc<EpochTracker>,
     pub(crate) table: watch::Receiver<Arc<Table>>,
 }
 
@@ -148,7 +148,7 @@ struct DueReports {
     to_cluster: Option<(Incarnation, PathBuf, BTreeMap<NodeId, u64>)>,
 }
 
-impl Reporter {
+impl EpochReporter {
     /// Sends reports until the sender of the table is dropped.
     pub(crate) async fn run(mut self) {
         loop {
@@ -176,8 +176,8 @@ impl Reporter {
     fn due_reports(&self, table: &Table) -> (DueReports, u64) {
         let mut state = self.epochs.state.lock();
         let sources = state.acked_sources(table.epoch);
-        let to_supervisor = Some(sources.local.min(table.remote_acked_epoch()))
-            .filter(|to_supervisor| *to_supervisor > state.reported_to_supervisor);
+        let to_supervisor =
+            Some(sources.local.min(table.remote_acked_epoch())).filter(|epoch| *epoch > state.reported_to_supervisor);
         let cluster = table.instance(CLUSTER_INSTANCE).filter(|row| row.is_dialable() && sources.cluster > 0);
         let to_cluster = cluster.filter(|row| state.reported_to_cluster != (row.incarnation, sources.remote.clone()));
         let to_cluster = to_cluster.map(|row| (row.incarnation, row.link_socket.clone(), sources.remote));
@@ -212,21 +212,21 @@ mod tests {
 
     #[test]
     fn acked_epoch_is_the_minimum_of_live_ackers() {
-        let epochs: Arc<Epochs> = Arc::default();
-        assert_eq!(epochs.acked(), None);
+        let epochs: Arc<EpochTracker> = Arc::default();
+        assert_eq!(epochs.acked_epoch(), None);
         let (a, b) = (epochs.new_acker(), epochs.new_acker());
         a.ack_epoch(5);
-        assert_eq!(epochs.acked(), Some(0));
+        assert_eq!(epochs.acked_epoch(), Some(0));
         b.ack_epoch(4);
         b.ack_epoch(3);
-        assert_eq!(epochs.acked(), Some(4), "never back");
+        assert_eq!(epochs.acked_epoch(), Some(4), "never back");
         drop(b);
-        assert_eq!(epochs.acked(), Some(5));
+        assert_eq!(epochs.acked_epoch(), Some(5));
     }
 
     #[test]
     fn acked_epoch_maps_to_source_epochs() {
-        let epochs: Arc<Epochs> = Arc::default();
+        let epochs: Arc<EpochTracker> = Arc::default();
         let acker = epochs.new_acker();
         let source_epochs =
             |local, other| SourceEpochs { local, cluster: 1, remote: BTreeMap::from([(NodeId(2), other)]) };

@@ -11,7 +11,7 @@ use wk_types::Daemon;
 
 use crate::limits::{MESSAGE_BYTES_MAX, RECONNECT_BACKOFF};
 use crate::local_daemon::LocalDaemon;
-use crate::table::TableWatch;
+use crate::table::NodeTableWatch;
 
 /// Status of an api that is starting or stopping. The request was not carried out.
 const UNAVAILABLE: u32 = 503;
@@ -33,7 +33,7 @@ pub struct ApiHttpClient(LocalDaemon);
 
 impl ApiHttpClient {
     /// Creates a client that finds the api in `table`.
-    pub fn new(table: TableWatch) -> Self {
+    pub fn new(table: NodeTableWatch) -> Self {
         Self(LocalDaemon::new(Daemon::Api, table))
     }
 

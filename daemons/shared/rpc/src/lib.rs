@@ -28,4 +28,4 @@ pub use local_daemon::LocalDaemon;
 pub use message_ids::{IdAllocator, IdSource};
 pub use serve::{RawHandler, ServeOptions, serve, serve_incoming};
 pub use socket::Socket;
-pub use table::{Row, RowState, Table, TableWatch};
+pub use table::{InstanceRow, NodeTableWatch, RowState, Table};

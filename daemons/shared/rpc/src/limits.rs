@@ -6,9 +6,9 @@ use wk_base::backoff::Backoff;
 
 /// HTTP/2 flow-control window of a stream and of a connection. It is larger than the two batches of 256 KiB in flight.
 /// Unit: bytes.
-pub const WINDOW_BYTES: u32 = 8 << 20;
+pub const HTTP2_WINDOW_BYTES: u32 = 8 << 20;
 /// Largest HTTP/2 frame. Unit: bytes.
-pub const FRAME_BYTES_MAX: u32 = 256 << 10;
+pub const HTTP2_FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Maximum size of a gRPC message. It is larger than a batch with a single message of the largest size. Unit: bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Timeout of a connection attempt. A Unix socket accepts at once or not at all.
@@ -27,10 +27,12 @@ pub const CONTROL_DEADLINE: Duration = Duration::from_secs(5);
 pub const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
 /// Deadline of a request for a lease of message ids. The lease is synced to disk first, and it is of use as long as it
 /// has not expired.
-pub const LEASE_DEADLINE: Duration = wk_types::limits::ID_LEASE;
+pub const ID_LEASE_DEADLINE: Duration = wk_types::limits::ID_LEASE_DURATION;
 /// Deadline of a search in all channels. The cluster ends the search after 5 s.
 pub const SEARCH_DEADLINE: Duration = Duration::from_secs(8);
 
-const _: () =
-    assert!(wk_types::limits::BATCH_BYTES_MAX * 2 < WINDOW_BYTES as usize, "two batches in flight must fit the window");
+const _: () = assert!(
+    wk_types::limits::BATCH_BYTES_MAX * 2 < HTTP2_WINDOW_BYTES as usize,
+    "two batches in flight must fit the window"
+);
 const _: () = assert!(wk_types::limits::PAYLOAD_BYTES_MAX < MESSAGE_BYTES_MAX, "one message must fit");

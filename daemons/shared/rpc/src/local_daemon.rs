@@ -6,27 +6,27 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 use wk_types::{Daemon, Incarnation};
 
-use crate::table::{Row, TableWatch};
+use crate::table::{InstanceRow, NodeTableWatch};
 use crate::{DialError, dial};
 
 /// Client connection to the daemon, found in the node table. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct LocalDaemon {
     daemon: Daemon,
-    table: TableWatch,
+    table: NodeTableWatch,
     /// Connection to the current process. Locked only briefly.
     channel: Arc<Mutex<Option<(Incarnation, Channel)>>>,
 }
 
 impl LocalDaemon {
     /// Creates the connection to `daemon`, found in `table`.
-    pub fn new(daemon: Daemon, table: TableWatch) -> Self {
+    pub fn new(daemon: Daemon, table: NodeTableWatch) -> Self {
         Self { daemon, table, channel: Arc::default() }
     }
 
     /// True while the daemon is running.
     pub fn is_running(&self) -> bool {
-        self.table.get().instances_of(self.daemon).any(Row::is_dialable)
+        self.table.get().local_instances(self.daemon).any(InstanceRow::is_dialable)
     }
 
     /// Returns the connection. Waits until the daemon has started.
@@ -37,9 +37,9 @@ impl LocalDaemon {
     /// # Cancel safety
     /// Cancelling loses nothing.
     pub async fn connect(&self) -> Result<Channel, DialError> {
-        let endpoint = |row: &Row| row.is_dialable().then(|| (row.incarnation, row.link_socket.clone()));
+        let endpoint = |row: &InstanceRow| row.is_dialable().then(|| (row.incarnation, row.link_socket.clone()));
         let (incarnation, socket) =
-            self.table.clone().wait_for(|table| table.instances_of(self.daemon).find_map(endpoint)).await;
+            self.table.clone().wait_for(|table| table.local_instances(self.daemon).find_map(endpoint)).await;
         if let Some((_, channel)) = self.channel.lock().as_ref().filter(|(cached, _)| *cached == incarnation) {
             return Ok(channel.clone());
         }

@@ -50,7 +50,7 @@ struct Shared {
 }
 
 impl IdAllocator {
-    /// Creates a supply without a lease, for one run of a process.
+    /// Creates an allocator without a lease, for one run of a process.
     pub fn new(owner: Incarnation, source: IdSource) -> Self {
         Self::starting_after(0, owner, source)
     }

@@ -21,7 +21,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tower::util::MapResponseLayer;
 
-use crate::limits::{FRAME_BYTES_MAX, WINDOW_BYTES};
+use crate::limits::{HTTP2_FRAME_BYTES_MAX, HTTP2_WINDOW_BYTES};
 use crate::socket::Socket;
 
 /// Response header that carries the identity of the serving process (`docs/supervisor.md` §4):
@@ -96,8 +96,8 @@ where
     listener.set_nonblocking(true).map_err(ServeError::Listener)?;
     let listener = UnixListener::from_std(listener).map_err(ServeError::Listener)?;
     let incoming = match options.raw_handlers.clone() {
-        none if none.is_empty() => Either::Right(accept_allowed(listener)),
-        raw_handlers => Either::Left(dispatch_by_preface(accept_allowed(listener), raw_handlers)),
+        none if none.is_empty() => Either::Right(accept_allowed_peers(listener)),
+        raw_handlers => Either::Left(dispatch_by_preface(accept_allowed_peers(listener), raw_handlers)),
     };
     serve_incoming(incoming.filter_map(|stream| std::future::ready(into_socket(stream))), routes, options, shutdown)
         .await
@@ -140,9 +140,9 @@ where
         }
     };
     let serving = Server::builder()
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES_MAX)
         .layer(identity_layer)
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, shutdown);
@@ -165,7 +165,7 @@ fn into_socket(stream: io::Result<UnixStream>) -> Option<io::Result<Socket>> {
 }
 
 /// Returns the connections whose peers are allowed to connect.
-pub fn accept_allowed(listener: UnixListener) -> impl Stream<Item = io::Result<UnixStream>> {
+pub fn accept_allowed_peers(listener: UnixListener) -> impl Stream<Item = io::Result<UnixStream>> {
     stream::unfold(listener, |listener| async move {
         loop {
             match listener.accept().await {

@@ -31,7 +31,7 @@ pub struct Socket {
 pub struct ReadHalf {
     socket: Arc<AsyncFd<UnixStream>>,
     /// Size of the next read. Unit: bytes.
-    read_bytes: usize,
+    next_read_bytes: usize,
 }
 
 /// Sending direction of a socket. Dropping it closes this direction.
@@ -57,7 +57,7 @@ impl Socket {
     /// The runtime cannot watch the socket.
     pub fn new(stream: tokio::net::UnixStream) -> io::Result<Self> {
         let socket = Arc::new(register(stream.into_std()?, Interest::READABLE)?);
-        let read = ReadHalf { socket: Arc::clone(&socket), read_bytes: READ_BYTES_RANGE.0 };
+        let read = ReadHalf { socket: Arc::clone(&socket), next_read_bytes: READ_BYTES_RANGE.0 };
         Ok(Self { read, write: WriteHalf { socket, write_waiter: None } })
     }
 
@@ -80,7 +80,7 @@ impl AsyncRead for ReadHalf {
         let this = &mut *self;
         loop {
             let mut readable = ready!(this.socket.poll_read_ready(cx))?;
-            let read_bytes = this.read_bytes.min(out.remaining());
+            let read_bytes = this.next_read_bytes.min(out.remaining());
             match this.socket.get_ref().read(out.initialize_unfilled_to(read_bytes)) {
                 Ok(count) => {
                     // A short read means that the socket is empty. New data will wake the task again.
@@ -88,7 +88,7 @@ impl AsyncRead for ReadHalf {
                         readable.clear_ready();
                     }
                     out.advance(count);
-                    this.read_bytes = (count * 2).clamp(READ_BYTES_RANGE.0, READ_BYTES_RANGE.1);
+                    this.next_read_bytes = (count * 2).clamp(READ_BYTES_RANGE.0, READ_BYTES_RANGE.1);
                     return Poll::Ready(Ok(()));
                 }
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => readable.clear_ready(),
@@ -99,7 +99,7 @@ impl AsyncRead for ReadHalf {
 }
 
 impl WriteHalf {
-    fn poll(
+    fn poll_write_with(
         &mut self,
         cx: &mut Context<'_>,
         write: impl Fn(&UnixStream) -> io::Result<usize>,
@@ -121,7 +121,7 @@ impl WriteHalf {
 
 impl AsyncWrite for WriteHalf {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll(cx, |mut socket| socket.write(bytes))
+        self.poll_write_with(cx, |mut socket| socket.write(bytes))
     }
 
     fn poll_write_vectored(
@@ -129,7 +129,7 @@ impl AsyncWrite for WriteHalf {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll(cx, |mut socket| socket.write_vectored(slices))
+        self.poll_write_with(cx, |mut socket| socket.write_vectored(slices))
     }
 
     fn is_write_vectored(&self) -> bool {

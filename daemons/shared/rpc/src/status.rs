@@ -16,7 +16,7 @@ pub fn with_code(code: Code, detail: impl Into<String>) -> Status {
 }
 
 /// Returns the code of a status. `None`: it has none, for example a transport error or a status of another service.
-pub fn code_of(status: &Status) -> Option<Code> {
+pub fn code_from_status(status: &Status) -> Option<Code> {
     let number: i32 = status.metadata().get(CODE_KEY)?.to_str().ok()?.parse().ok()?;
     Code::try_from(number).ok()
 }
@@ -24,7 +24,7 @@ pub fn code_of(status: &Status) -> Option<Code> {
 /// True when the call can be retried. Uses the code of the status, or else the gRPC code (the connection was lost or
 /// refused).
 pub fn is_retryable(status: &Status) -> bool {
-    match code_of(status) {
+    match code_from_status(status) {
         Some(code) => code.is_retryable(),
         None => matches!(status.code(), GrpcCode::Unavailable | GrpcCode::DeadlineExceeded | GrpcCode::Cancelled),
     }
@@ -51,11 +51,11 @@ mod tests {
     #[test]
     fn code_round_trips_through_status() {
         let status = with_code(Code::Fenced, "generation 3 is over");
-        assert_eq!(code_of(&status), Some(Code::Fenced));
+        assert_eq!(code_from_status(&status), Some(Code::Fenced));
         assert_eq!(status.code(), GrpcCode::FailedPrecondition);
         assert!(!is_retryable(&status));
         assert!(is_retryable(&with_code(Code::NotReady, "")));
-        assert_eq!(code_of(&Status::internal("x")), None);
+        assert_eq!(code_from_status(&Status::internal("x")), None);
         assert!(is_retryable(&Status::unavailable("gone")));
     }
 }

@@ -1,4 +1,4 @@
-//! The node table: the list of running processes and bucket owners. [`TableWatch`] keeps it up to date.
+//! The node table: the list of running processes and bucket owners. [`NodeTableWatch`] keeps it up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ mod watch;
 
 use nodes::{Cluster, Node, PoolSlots, addr_on};
 
-pub use watch::{TableWatch, follow_node, watch, watch_in_cluster};
+pub use watch::{NodeTableWatch, follow_local_table, watch, watch_in_cluster};
 pub use wk_proto::node::v1::State as RowState;
 
 /// Name of the table's socket inside the runtime folder.
@@ -29,8 +29,8 @@ pub struct Table {
     pub epoch: u64,
     /// Id of this node; 0 before the first table.
     pub node_id: NodeId,
-    /// Clients are admitted.
-    pub admitted: bool,
+    /// The node may have clients.
+    pub accepts_clients: bool,
     /// The node is stopping.
     pub quiescing: bool,
     local: Node,
@@ -52,7 +52,7 @@ pub struct SourceEpochs {
 
 /// Row of an instance. It exists from the start of the process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Row {
+pub struct InstanceRow {
     /// Name of the instance.
     pub name: InstanceName,
     /// Spawn counter of the slot, from 1.
@@ -69,7 +69,7 @@ pub struct Row {
     pub pid: u32,
 }
 
-impl Row {
+impl InstanceRow {
     /// True when the process can be connected: it was started, and its exit was not seen.
     pub fn is_dialable(&self) -> bool {
         self.incarnation != 0
@@ -129,12 +129,12 @@ impl Table {
     }
 
     fn node(&self, id: NodeId) -> Option<&Node> {
-        if id.0 == 0 { Some(&self.local) } else { self.cluster.as_ref()?.others.get(&id) }
+        if id.0 == 0 { Some(&self.local) } else { self.cluster.as_ref()?.other_nodes.get(&id) }
     }
 
     /// Returns all nodes that are up, beginning with this one.
     fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
-        let others = self.cluster.iter().flat_map(|cluster| cluster.others.iter().map(|(id, node)| (*id, node)));
+        let others = self.cluster.iter().flat_map(|cluster| cluster.other_nodes.iter().map(|(id, node)| (*id, node)));
         std::iter::once((NodeId(0), &self.local)).chain(others)
     }
 
@@ -155,7 +155,7 @@ impl Table {
     #[must_use]
     pub fn next_owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
         let (serving_node, pool) = self.pool_slots(daemon)?;
-        pool.next(bucket).map(addr_on(serving_node))
+        pool.next_owner(bucket).map(addr_on(serving_node))
     }
 
     /// Returns the owners of all buckets, now and after the current move.
@@ -163,8 +163,8 @@ impl Table {
         let pool = self.pool_slots(daemon);
         Bucket::all().map(move |bucket| {
             let Some((serving_node, pool)) = pool else { return [None, None] };
-            let now = pool.owner(bucket).map(addr_on(serving_node));
-            [now, if pool.is_moving() { pool.next(bucket).map(addr_on(serving_node)) } else { now }]
+            let current = pool.owner(bucket).map(addr_on(serving_node));
+            [current, if pool.is_moving() { pool.next_owner(bucket).map(addr_on(serving_node)) } else { current }]
         })
     }
 
@@ -180,23 +180,23 @@ impl Table {
     }
 
     /// True in the second step of a move: no items for moving buckets are sent any more.
-    pub fn is_pool_held(&self, daemon: Daemon) -> bool {
-        self.pool_slots(daemon).is_some_and(|(_, pool)| pool.is_held())
+    pub fn is_pool_draining(&self, daemon: Daemon) -> bool {
+        self.pool_slots(daemon).is_some_and(|(_, pool)| pool.is_draining())
     }
 
     /// True when `bucket` is in the second step of a move.
-    pub fn is_bucket_held(&self, daemon: Daemon, bucket: Bucket) -> bool {
-        self.is_pool_held(daemon) && self.is_bucket_moving(daemon, bucket)
+    pub fn is_bucket_draining(&self, daemon: Daemon, bucket: Bucket) -> bool {
+        self.is_pool_draining(daemon) && self.is_bucket_moving(daemon, bucket)
     }
 
     /// Returns the addresses that get buckets in the current move.
     pub fn next_owners(&self, daemon: Daemon) -> BTreeSet<ProcessAddr> {
-        self.owners(daemon).filter(|[now, next]| now != next).filter_map(|[_, next]| next).collect()
+        self.owners(daemon).filter(|[current, next]| current != next).filter_map(|[_, next]| next).collect()
     }
 
     /// True when every bucket of the pool has the same owner as in `previous`.
     pub fn has_same_owners(&self, previous: &Self, daemon: Daemon) -> bool {
-        self.owners(daemon).map(|[now, _]| now).eq(previous.owners(daemon).map(|[now, _]| now))
+        self.owners(daemon).map(|[current, _]| current).eq(previous.owners(daemon).map(|[current, _]| current))
     }
 
     /// True when processes of this kind are active on a node: gateways on every node, the others only on the serving
@@ -223,12 +223,12 @@ impl Table {
     }
 
     /// Returns the row of the process at an address. `None`: the table has no such process.
-    pub fn row(&self, daemon: Daemon, addr: ProcessAddr) -> Option<&Row> {
+    pub fn row(&self, daemon: Daemon, addr: ProcessAddr) -> Option<&InstanceRow> {
         self.node(addr.node())?.instances.get(&InstanceName { daemon, slot: addr.slot() })
     }
 
     /// Returns the rows of one daemon on **all nodes**.
-    pub fn rows_on_all_nodes(&self, daemon: Daemon) -> impl Iterator<Item = (ProcessAddr, &Row)> {
+    pub fn rows_on_all_nodes(&self, daemon: Daemon) -> impl Iterator<Item = (ProcessAddr, &InstanceRow)> {
         self.nodes().flat_map(move |(id, node)| {
             let rows = node.instances.values().filter(move |row| row.name.daemon == daemon);
             rows.map(move |row| (ProcessAddr::new(id, row.name.slot), row))
@@ -236,17 +236,17 @@ impl Table {
     }
 
     /// Returns the row of an instance of this node. `None`: the table has no such instance.
-    pub fn instance(&self, name: InstanceName) -> Option<&Row> {
+    pub fn instance(&self, name: InstanceName) -> Option<&InstanceRow> {
         self.local.instances.get(&name)
     }
 
     /// Returns all rows of this node, sorted by name.
-    pub fn instances(&self) -> impl Iterator<Item = &Row> {
+    pub fn instances(&self) -> impl Iterator<Item = &InstanceRow> {
         self.local.instances.values()
     }
 
     /// Returns the rows of one daemon on **this node**, in the order of their slots.
-    pub fn instances_of(&self, daemon: Daemon) -> impl Iterator<Item = &Row> {
+    pub fn local_instances(&self, daemon: Daemon) -> impl Iterator<Item = &InstanceRow> {
         self.instances().filter(move |row| row.name.daemon == daemon)
     }
 }
@@ -257,7 +257,7 @@ impl From<pb::Table> for Table {
         Self {
             epoch: table.epoch,
             node_id: NodeId(u16::try_from(table.node_id).unwrap_or(0)),
-            admitted: table.admitted,
+            accepts_clients: table.admitted,
             quiescing: table.quiescing,
             local: Node::from(table),
             cluster: None,
@@ -265,9 +265,9 @@ impl From<pb::Table> for Table {
     }
 }
 
-fn parse_row(row: pb::Instance) -> Option<Row> {
+fn parse_row(row: pb::Instance) -> Option<InstanceRow> {
     let state = row.state();
-    Some(Row {
+    Some(InstanceRow {
         name: row.name.parse().ok()?,
         generation: row.generation,
         incarnation: row.incarnation,

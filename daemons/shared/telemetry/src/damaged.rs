@@ -44,11 +44,11 @@ pub enum Damaged {
     /// A state file of a process.
     File,
     /// An item that another daemon has sent over a link.
-    Item,
+    LinkItem,
 }
 
 impl Damaged {
-    const ALL: [Self; 3] = [Self::Row, Self::File, Self::Item];
+    const ALL: [Self; 3] = [Self::Row, Self::File, Self::LinkItem];
 
     /// Counts one case, and logs a rate-limited warning. `what` names the data, but no user or channel.
     pub fn report(self, what: impl Display, err: impl Display) {
@@ -61,7 +61,7 @@ impl Damaged {
     }
 
     /// Counts one case that the caller logs itself.
-    pub fn count(self) {
+    pub fn increment(self) {
         self.counter().inc();
     }
 
@@ -74,7 +74,7 @@ impl Damaged {
         match self {
             Self::Row => "row",
             Self::File => "file",
-            Self::Item => "item",
+            Self::LinkItem => "item",
         }
     }
 
@@ -84,7 +84,7 @@ impl Damaged {
 
     #[cold]
     fn count_and_warn(self, what: &dyn Display, id: Option<&str>, err: &dyn Display) {
-        self.count();
+        self.increment();
         if tracing::enabled!(tracing::Level::WARN) {
             self.warn(what, id, err);
         } else {
@@ -156,7 +156,7 @@ mod tests {
             }
         };
         assert!(Metrics::new().gather().contains("wk_damaged_data_total{kind=\"item\"} 0\n"));
-        assert_eq!("7".parse::<u8>().ok_or_report(Damaged::Item, "number"), Some(7));
+        assert_eq!("7".parse::<u8>().ok_or_report(Damaged::LinkItem, "number"), Some(7));
         assert_eq!("7".parse::<u8>().ok_or_report_row("number", "ann"), Some(7));
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
         assert!(read_text_or_report(&folder.join("Cargo.toml")).is_some());
@@ -167,8 +167,8 @@ mod tests {
         for _ in 0..3 {
             assert_eq!("x".parse::<u8>().ok_or_report_row("number", "ann"), None);
         }
-        assert_eq!("x".parse::<u8>().ok_or_report(Damaged::Item, "number"), None);
-        Damaged::Item.count();
+        assert_eq!("x".parse::<u8>().ok_or_report(Damaged::LinkItem, "number"), None);
+        Damaged::LinkItem.increment();
         assert_eq!(read_text_or_report(&std::env::current_exe().unwrap()), None, "a program is not UTF-8");
         expect_page([3, 1, 2]);
     }

@@ -15,8 +15,8 @@ mod rate_limit;
 pub mod trace;
 
 pub use damaged::{Damaged, OkOrReport, read_text_or_report};
-pub use log::{FilterError, Format, InitError, LogHandle, init};
-pub use merge::merge;
+pub use log::{FilterError, InitError, LogFormat, LogHandle, init_logging};
+pub use merge::merge_metrics;
 pub use metrics::{
     CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics,
 };

@@ -10,7 +10,7 @@ use tracing_subscriber::{Registry, reload};
 
 /// Form of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Format {
+pub enum LogFormat {
     /// `time level target: message field=value`; coloured on a terminal.
     #[default]
     Text,
@@ -18,8 +18,8 @@ pub enum Format {
     Json,
 }
 
-impl Format {
-    /// The format that `WK_LOG_FORMAT` names: `json` is [`Format::Json`], anything else is text.
+impl LogFormat {
+    /// The format that `WK_LOG_FORMAT` names: `json` is [`LogFormat::Json`], anything else is text.
     pub fn from_name(name: Option<&str>) -> Self {
         if name.is_some_and(|n| n.eq_ignore_ascii_case("json")) { Self::Json } else { Self::Text }
     }
@@ -75,16 +75,16 @@ impl LogHandle {
 ///
 /// # Errors
 /// [`InitError`] when the filter does not parse or a subscriber exists.
-pub fn init(directives: &str, format: Format) -> Result<LogHandle, InitError> {
+pub fn init_logging(directives: &str, format: LogFormat) -> Result<LogHandle, InitError> {
     let initial_filter = parse(directives)?;
     let (filter, handle) = reload::Layer::new(initial_filter.clone());
     let registry = tracing_subscriber::registry().with(filter);
     let installed = match format {
-        Format::Text => {
+        LogFormat::Text => {
             let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
             registry.with(layer).try_init()
         }
-        Format::Json => {
+        LogFormat::Json => {
             let layer = tracing_subscriber::fmt::layer().json().flatten_event(true).with_writer(io::stderr);
             registry.with(layer).try_init()
         }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn filter_reloads_and_survives_invalid_input() {
-        let handle = init("info", Format::Text).unwrap();
+        let handle = init_logging("info", LogFormat::Text).unwrap();
         assert!(!tracing::enabled!(tracing::Level::DEBUG));
         handle.set_filter("debug").unwrap();
         assert!(tracing::enabled!(tracing::Level::DEBUG));
@@ -151,7 +151,7 @@ mod tests {
             tracing::enabled!(tracing::Level::INFO)
                 && !tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE)
         );
-        assert!(matches!(init("info", Format::Json), Err(InitError::AlreadyInstalled)));
+        assert!(matches!(init_logging("info", LogFormat::Json), Err(InitError::AlreadyInstalled)));
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn parses_format_names() {
-        assert_eq!(Format::from_name(Some("JSON")), Format::Json);
-        assert_eq!(Format::from_name(None), Format::Text);
+        assert_eq!(LogFormat::from_name(Some("JSON")), LogFormat::Json);
+        assert_eq!(LogFormat::from_name(None), LogFormat::Text);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use prometheus::core::Collector;
 use prometheus::{
-    Encoder, Histogram, HistogramOpts, HistogramVec as Histograms, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
-    Opts, Registry, TextEncoder,
+    Encoder, Histogram, HistogramOpts, HistogramVec as PromHistogramVec, IntCounter, IntCounterVec, IntGauge,
+    IntGaugeVec, Opts, Registry, TextEncoder,
 };
 
 use crate::{damaged, process};
@@ -186,7 +186,8 @@ impl Metrics {
     #[must_use]
     pub fn histogram_vec(&self, name: &str, help: &str, buckets: &[f64], label: Label<'_>) -> HistogramVec {
         let opts = HistogramOpts::new(name, help).buckets(buckets.to_vec());
-        let vec = self.register(Histograms::new(opts, &[label.0]).expect("metric names are valid and bounds ascend"));
+        let vec =
+            self.register(PromHistogramVec::new(opts, &[label.0]).expect("metric names are valid and bounds ascend"));
         HistogramVec { series: label.1.iter().map(|v| vec.with_label_values(&[v])).collect() }
     }
 
@@ -204,8 +205,9 @@ impl Metrics {
         columns: Label<'_>,
     ) -> HistogramGrid {
         let opts = HistogramOpts::new(name, help).buckets(buckets.to_vec());
-        let vec = self
-            .register(Histograms::new(opts, &[rows.0, columns.0]).expect("metric names are valid and bounds ascend"));
+        let vec = self.register(
+            PromHistogramVec::new(opts, &[rows.0, columns.0]).expect("metric names are valid and bounds ascend"),
+        );
         Grid::new(rows, columns, |values| vec.with_label_values(values))
     }
 

@@ -182,7 +182,7 @@ pub fn entries(id: MessageId) -> Vec<Entry> {
     let read = |table: &[Record]| {
         let events = table.get(table_index(id, table.len())).filter(|_| id != 0)?.read(id)?;
         let steps: Vec<Entry> = events.into_iter().filter(|event| *event != 0).map(decode_entry).collect();
-        steps.first().is_some_and(|first_us| now_us.saturating_sub(first_us.at_us) < RETENTION_US).then_some(steps)
+        steps.first().is_some_and(|first| now_us.saturating_sub(first.at_us) < RETENTION_US).then_some(steps)
     };
     // Use the table with more steps: the record in `RECENT` may have been overwritten and then begun again.
     [read(&RECENT), read(&RETAINED)].into_iter().flatten().max_by_key(Vec::len).unwrap_or_default()
@@ -253,10 +253,14 @@ mod tests {
         assert!(steps(1).is_empty());
         assert_eq!(steps(other), [(3, 0)]);
 
-        let ann = |id: MessageId| RefusedMessage { uid: format!("ann{id}"), ..RefusedMessage::default() };
-        (1..).take(RETAINED_MAX + 1).for_each(|id| record_refusal(id, || Some(ann(id))));
-        assert_eq!((refused_messages(1), refused_messages(2)), (vec![], vec![(2, ann(2))]), "the last ones are kept");
-        assert_eq!((refused_messages(0).len(), &refused_messages(0)[0]), (RETAINED_MAX, &(2, ann(2))));
+        let refusal = |id: MessageId| RefusedMessage { uid: format!("ann{id}"), ..RefusedMessage::default() };
+        (1..).take(RETAINED_MAX + 1).for_each(|id| record_refusal(id, || Some(refusal(id))));
+        assert_eq!(
+            (refused_messages(1), refused_messages(2)),
+            (vec![], vec![(2, refusal(2))]),
+            "the last ones are kept"
+        );
+        assert_eq!((refused_messages(0).len(), &refused_messages(0)[0]), (RETAINED_MAX, &(2, refusal(2))));
     }
 
     #[test]

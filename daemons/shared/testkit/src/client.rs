@@ -89,13 +89,13 @@ pub enum Event {
 }
 
 /// Byte stream of a connection: TCP, or TLS on it.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug> Stream for T {}
+trait AsyncStream: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + fmt::Debug> AsyncStream for T {}
 
 /// A connection to the gateway.
 #[derive(Debug)]
 pub struct Client {
-    stream: Box<dyn Stream>,
+    stream: Box<dyn AsyncStream>,
     recv_buf: Vec<u8>,
     version: Version,
     keys: Option<SessionKeys>,
@@ -150,7 +150,7 @@ impl Client {
         Ok(client)
     }
 
-    async fn handshake(mut stream: Box<dyn Stream>, login: &Login) -> anyhow::Result<Self> {
+    async fn handshake(mut stream: Box<dyn AsyncStream>, login: &Login) -> anyhow::Result<Self> {
         let key_pair = KeyPair::generate()?;
         let connect = Connect {
             version: login.version,
@@ -223,14 +223,14 @@ impl Client {
         client_msg_no: &str,
         payload: &[u8],
     ) -> anyhow::Result<u32> {
-        self.send_with(Flags::RED_DOT, channel_id, channel_type, client_msg_no, payload).await
+        self.send_with_flags(Flags::RED_DOT, channel_id, channel_type, client_msg_no, payload).await
     }
 
     /// Like [`Client::send`], with header flags.
     ///
     /// # Errors
     /// Socket errors.
-    pub async fn send_with(
+    pub async fn send_with_flags(
         &mut self,
         flags: Flags,
         channel_id: &str,
@@ -249,7 +249,7 @@ impl Client {
     ///
     /// # Errors
     /// A field is too long.
-    pub fn encode(
+    pub fn encode_next_send(
         &mut self,
         channel_id: &str,
         channel_type: u8,
@@ -322,7 +322,7 @@ impl Client {
     ///
     /// # Errors
     /// A frame cannot be decoded.
-    pub async fn next_within(&mut self, timeout: Duration) -> anyhow::Result<Option<Event>> {
+    pub async fn next_event_within(&mut self, timeout: Duration) -> anyhow::Result<Option<Event>> {
         match self.pending_events.pop_front() {
             Some(event) => Ok(Some(event)),
             None => self.read_event(timeout).await,

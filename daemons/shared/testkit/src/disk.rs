@@ -11,12 +11,12 @@ const DISK_BYTES: u64 = 2 << 30;
 
 /// A mounted disk. Dropping it unmounts it and removes its file.
 #[derive(Debug)]
-pub struct Disk {
+pub struct SimulatedDisk {
     image: PathBuf,
     mount_point: PathBuf,
 }
 
-impl Disk {
+impl SimulatedDisk {
     /// Creates an empty disk and mounts it at `mount_point`. Its file is next to that folder.
     ///
     /// # Errors
@@ -86,7 +86,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for SimulatedDisk {
     fn drop(&mut self) {
         drop(run(Command::new("umount").arg(&self.mount_point)));
         drop(std::fs::remove_file(&self.image));
@@ -110,7 +110,7 @@ mod tests {
             return crate::skip("disks need root");
         }
         let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::new(&folder.path().join("disk")).unwrap();
+        let disk = SimulatedDisk::new(&folder.path().join("disk")).unwrap();
         let (synced, unsynced) = (disk.mount_point().join("synced"), disk.mount_point().join("other"));
         std::fs::write(&synced, "here").unwrap();
         disk.sync().unwrap();

@@ -63,8 +63,8 @@ impl Api {
     /// See [`Api::new`].
     pub fn with_tls(base_url: impl Into<String>, ca_pem: &str) -> anyhow::Result<Self> {
         drop(rustls::crypto::ring::default_provider().install_default());
-        let ca_pem = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
-        let http = reqwest::Client::builder().timeout(crate::TEST_TIMEOUT).tls_certs_only([ca_pem]).build()?;
+        let ca_cert = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
+        let http = reqwest::Client::builder().timeout(crate::TEST_TIMEOUT).tls_certs_only([ca_cert]).build()?;
         Ok(Self::from_parts([base_url.into()].into(), http))
     }
 

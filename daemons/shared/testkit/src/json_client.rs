@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
-use tokio_tungstenite::tungstenite::{self, Message as Ws};
+use tokio_tungstenite::tungstenite::{self, Message as WsMessage};
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 use wk_types::Reason;
 
@@ -40,10 +40,10 @@ impl JsonClient {
             "uid": login.uid, "token": login.token, "deviceId": login.device_id, "deviceFlag": login.device_flag,
                 "clientTimestamp": 1_700_000_000_000_u64,
         });
-        client.write(&json!({"jsonrpc": "2.0", "id": "connect", "method": "connect", "params": params})).await?;
+        client.write_json(&json!({"jsonrpc": "2.0", "id": "connect", "method": "connect", "params": params})).await?;
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         let response = client
-            .read(deadline)
+            .read_json(deadline)
             .await?
             .context("no answer to connect")?
             .context("closed before the answer to connect")?;
@@ -69,8 +69,10 @@ impl JsonClient {
             "channelId": channel_id, "channelType": channel_type, "clientMsgNo": client_msg_no,
             "header": {"redDot": true}, "payload": STANDARD.encode(payload),
         });
-        self.write(&json!({"jsonrpc": "2.0", "id": self.client_seq.to_string(), "method": "send", "params": params}))
-            .await?;
+        self.write_json(
+            &json!({"jsonrpc": "2.0", "id": self.client_seq.to_string(), "method": "send", "params": params}),
+        )
+        .await?;
         Ok(self.client_seq)
     }
 
@@ -81,10 +83,10 @@ impl JsonClient {
     /// Socket errors, or no answer in time.
     pub async fn subscribe(&mut self, method: &str, channel_id: &str, channel_type: u8) -> anyhow::Result<u64> {
         let params = json!({"subNo": "", "channelId": channel_id, "channelType": channel_type});
-        self.write(&json!({"jsonrpc": "2.0", "id": "sub", "method": method, "params": params})).await?;
+        self.write_json(&json!({"jsonrpc": "2.0", "id": "sub", "method": method, "params": params})).await?;
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
         loop {
-            let value = self.read(deadline).await?.context("no answer")?.context("closed before the answer")?;
+            let value = self.read_json(deadline).await?.context("no answer")?.context("closed before the answer")?;
             if value["id"] == "sub" {
                 return value["result"]["reasonCode"]
                     .as_u64()
@@ -102,12 +104,12 @@ impl JsonClient {
     ///
     /// # Cancel safety
     /// Not cancel-safe: a `recvack` may be half written.
-    pub async fn next_within(&mut self, timeout: Duration) -> anyhow::Result<Option<Event>> {
+    pub async fn next_event_within(&mut self, timeout: Duration) -> anyhow::Result<Option<Event>> {
         if let Some(event) = self.pending_events.pop_front() {
             return Ok(Some(event));
         }
         let deadline = tokio::time::Instant::now() + timeout;
-        match self.read(deadline).await? {
+        match self.read_json(deadline).await? {
             None => Ok(None),
             Some(None) => Ok(Some(Event::Closed)),
             Some(Some(value)) => self.handle_frame(&value).await.map(Some),
@@ -123,7 +125,7 @@ impl JsonClient {
                     let recvack = json!({"messageId": params["messageId"], "messageSeq": params["messageSeq"],
                         "header": params["header"]});
                     // If the server has closed the connection, the next read reports it.
-                    drop(self.write(&json!({"jsonrpc": "2.0", "method": "recvack", "params": recvack})).await);
+                    drop(self.write_json(&json!({"jsonrpc": "2.0", "method": "recvack", "params": recvack})).await);
                 }
                 Ok(Event::Message(message))
             }
@@ -145,19 +147,19 @@ impl JsonClient {
         }
     }
 
-    async fn write(&mut self, value: &Value) -> anyhow::Result<()> {
-        Ok(self.stream.send(Ws::text(value.to_string())).await?)
+    async fn write_json(&mut self, value: &Value) -> anyhow::Result<()> {
+        Ok(self.stream.send(WsMessage::text(value.to_string())).await?)
     }
 
     /// Reads the next value. `None`: there was none until the deadline. `Some(None)`: the connection is closed.
-    async fn read(&mut self, deadline: tokio::time::Instant) -> anyhow::Result<Option<Option<Value>>> {
+    async fn read_json(&mut self, deadline: tokio::time::Instant) -> anyhow::Result<Option<Option<Value>>> {
         loop {
             match tokio::time::timeout_at(deadline, self.stream.next()).await {
                 Err(_) => return Ok(None),
                 Ok(
                     None
                     | Some(
-                        Ok(Ws::Close(_))
+                        Ok(WsMessage::Close(_))
                         | Err(
                             tungstenite::Error::ConnectionClosed
                             | tungstenite::Error::Protocol(_)
@@ -168,7 +170,7 @@ impl JsonClient {
                     return Ok(Some(None));
                 }
                 Ok(Some(Err(err))) => return Err(err.into()),
-                Ok(Some(Ok(Ws::Text(text)))) => {
+                Ok(Some(Ok(WsMessage::Text(text)))) => {
                     return Ok(Some(Some(serde_json::from_str(&text).context("a text that is no JSON")?)));
                 }
                 Ok(Some(Ok(_))) => {}

@@ -37,7 +37,7 @@ pub async fn wait_until<T>(
     description: &str,
     mut poll: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let result = async {
+    let polling = async {
         loop {
             if let Some(result) = poll().await? {
                 return Ok(result);
@@ -45,7 +45,7 @@ pub async fn wait_until<T>(
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, result).await.map_err(|_| anyhow::anyhow!("{description}: not in time"))?
+    tokio::time::timeout(TEST_TIMEOUT, polling).await.map_err(|_| anyhow::anyhow!("{description}: not in time"))?
 }
 
 /// Reports that a test cannot run on this machine. With `CI` in the environment this is a failure, because there all

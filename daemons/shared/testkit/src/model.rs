@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-use wk_types::channel::{CMD_SUFFIX, person_parts};
+use wk_types::channel::{CMD_SUFFIX, split_person_id};
 use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
 
 /// A stored message.
@@ -44,10 +44,10 @@ pub struct ConversationView {
 
 /// State of all channels and users.
 #[derive(Debug, Clone, Default)]
-pub struct Model {
+pub struct ConversationModel {
     clock: u64,
-    /// Messages by channel. The message at index n has sequence n + 1. Each command log is a separate channel.
-    logs: BTreeMap<ChannelKey, Vec<Message>>,
+    /// Messages by channel. The message at index n has sequence n + 1. Command channels have their own entries.
+    messages: BTreeMap<ChannelKey, Vec<Message>>,
     states: BTreeMap<(String, ChannelKey), UserChannelState>,
     /// For each user, the responses to a command sync that are not acknowledged yet, oldest first.
     unacked_syncs: HashMap<String, Vec<Vec<(ChannelKey, u32)>>>,
@@ -56,33 +56,33 @@ pub struct Model {
 /// Maximum number of unacknowledged syncs that are kept for a user.
 const UNACKED_SYNCS_MAX: usize = 4;
 
-impl Model {
-    /// Returns the command log of a channel.
-    pub fn command_log(channel: &ChannelKey) -> ChannelKey {
+impl ConversationModel {
+    /// Returns the command channel of a channel.
+    pub fn command_channel(channel: &ChannelKey) -> ChannelKey {
         ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind)
     }
 
-    /// Returns the last sequence of a log.
-    pub fn last_seq(&self, log: &ChannelKey) -> u32 {
-        self.logs.get(log).map_or(0, |log| u32::try_from(log.len()).unwrap_or(u32::MAX))
+    /// Returns the last sequence of a channel.
+    pub fn last_seq(&self, channel: &ChannelKey) -> u32 {
+        self.messages.get(channel).map_or(0, |messages| u32::try_from(messages.len()).unwrap_or(u32::MAX))
     }
 
-    /// Stores a message, or a command if `log` is a command log. The first message between two users creates their
-    /// conversations.
-    pub fn send(&mut self, log: &ChannelKey, from: &str) {
-        let previous_seq = self.last_seq(log);
-        let channel_key = ChannelKey::new(log.routing_id(), log.kind);
-        let pair = if log.kind == ChannelType::PERSON { person_parts(&channel_key.id) } else { None };
-        for uid in pair.into_iter().flat_map(|(a, b)| [a, b]).filter(|uid| *uid != SYSTEM_UID) {
-            let state = self.states.entry((uid.to_owned(), channel_key.clone())).or_default();
-            if log.is_cmd() && !state.receives_commands {
+    /// Stores a message, or a command if `channel` is a command channel. The first message between two users creates
+    /// their conversations.
+    pub fn send(&mut self, channel: &ChannelKey, from: &str) {
+        let previous_seq = self.last_seq(channel);
+        let base_channel = ChannelKey::new(channel.routing_id(), channel.kind);
+        let person_uids = if channel.kind == ChannelType::PERSON { split_person_id(&base_channel.id) } else { None };
+        for uid in person_uids.into_iter().flat_map(|(a, b)| [a, b]).filter(|uid| *uid != SYSTEM_UID) {
+            let state = self.states.entry((uid.to_owned(), base_channel.clone())).or_default();
+            if channel.is_cmd() && !state.receives_commands {
                 (state.receives_commands, state.acked_command_seq) = (true, previous_seq);
-            } else if !log.is_cmd() && !state.has_conversation {
+            } else if !channel.is_cmd() && !state.has_conversation {
                 (state.has_conversation, state.read_seq) = (true, previous_seq);
             }
         }
         self.clock += 1;
-        self.logs.entry(log.clone()).or_default().push(Message {
+        self.messages.entry(channel.clone()).or_default().push(Message {
             from: from.to_owned(),
             time: self.clock,
             is_deleted: false,
@@ -92,7 +92,7 @@ impl Model {
     /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown
     /// again. Returns whether the member is new.
     pub fn join(&mut self, uid: &str, channel: &ChannelKey) -> bool {
-        let (last_seq, last_command_seq) = (self.last_seq(channel), self.last_seq(&Self::command_log(channel)));
+        let (last_seq, last_command_seq) = (self.last_seq(channel), self.last_seq(&Self::command_channel(channel)));
         let state = self.states.entry((uid.to_owned(), channel.clone())).or_default();
         state.has_conversation = true;
         state.read_seq = state.read_seq.max(last_seq);
@@ -133,50 +133,50 @@ impl Model {
     /// Deletes one message for all users.
     pub fn delete_message(&mut self, channel: &ChannelKey, seq: u32) {
         let index = usize::try_from(seq).unwrap_or(usize::MAX).checked_sub(1);
-        if let Some(message) = index.and_then(|index| self.logs.get_mut(channel)?.get_mut(index)) {
+        if let Some(message) = index.and_then(|index| self.messages.get_mut(channel)?.get_mut(index)) {
             message.is_deleted = true;
         }
     }
 
     /// Deletes the messages below the sequence `before_seq` for all users.
-    pub fn clear_before(&mut self, log: &ChannelKey, before_seq: u32) {
-        (1..before_seq.min(self.last_seq(log) + 1)).for_each(|seq| self.delete_message(log, seq));
+    pub fn clear_before(&mut self, channel: &ChannelKey, before_seq: u32) {
+        (1..before_seq.min(self.last_seq(channel) + 1)).for_each(|seq| self.delete_message(channel, seq));
     }
 
     /// Returns the conversations that a user sees, in the order of their newest messages.
     #[must_use]
     pub fn conversations(&self, uid: &str) -> Vec<ConversationView> {
-        let mut found: Vec<(u64, ConversationView)> = Vec::new();
+        let mut views: Vec<(u64, ConversationView)> = Vec::new();
         for ((_, channel), state) in
             self.states.iter().filter(|((owner, _), state)| owner == uid && state.has_conversation)
         {
-            let log = self.logs.get(channel).map(Vec::as_slice).unwrap_or_default();
-            let visible = (1..).zip(log).filter(|(_, message)| !message.is_deleted);
-            let own_last_seq =
-                (1..).zip(log).filter(|(_, message)| message.from == uid).map(|(seq, _)| seq).max().unwrap_or(0);
-            let read_seq = state.read_seq.max(own_last_seq);
+            let messages = self.messages.get(channel).map(Vec::as_slice).unwrap_or_default();
+            let visible = (1..).zip(messages).filter(|(_, message)| !message.is_deleted);
+            let last_sent_seq =
+                (1..).zip(messages).filter(|(_, message)| message.from == uid).map(|(seq, _)| seq).max().unwrap_or(0);
+            let read_seq = state.read_seq.max(last_sent_seq);
             let mut visible_seqs: Vec<u32> =
                 visible.map(|(seq, _)| seq).filter(|seq| *seq > state.deleted_seq).collect();
             visible_seqs.reverse();
             let unread = u32::try_from(visible_seqs.iter().filter(|seq| **seq > read_seq).count()).unwrap_or(u32::MAX);
-            if let (Some(last), false) = (log.last(), visible_seqs.is_empty()) {
-                found.push((last.time, ConversationView { channel: channel.clone(), unread, read_seq, visible_seqs }));
+            if let (Some(last), false) = (messages.last(), visible_seqs.is_empty()) {
+                views.push((last.time, ConversationView { channel: channel.clone(), unread, read_seq, visible_seqs }));
             }
         }
-        found.sort_by_key(|(time, _)| Reverse(*time));
-        found.into_iter().map(|(_, view)| view).collect()
+        views.sort_by_key(|(time, _)| Reverse(*time));
+        views.into_iter().map(|(_, view)| view).collect()
     }
 
-    /// Returns the oldest commands that a user has not acknowledged, as command log and sequence.
+    /// Returns the oldest commands that a user has not acknowledged, as command channel and sequence.
     pub fn sync_commands(&mut self, uid: &str, limit: usize) -> Vec<(ChannelKey, u32)> {
         let mut commands: Vec<(ChannelKey, u32)> = Vec::new();
         for ((_, channel), state) in
             self.states.iter().filter(|((owner, _), state)| owner == uid && state.receives_commands)
         {
-            let log = Self::command_log(channel);
-            let stored = (1..).zip(self.logs.get(&log).map(Vec::as_slice).unwrap_or_default());
+            let command_channel = Self::command_channel(channel);
+            let stored = (1..).zip(self.messages.get(&command_channel).map(Vec::as_slice).unwrap_or_default());
             let unacked = stored.filter(|(seq, command)| *seq > state.acked_command_seq && !command.is_deleted);
-            commands.extend(unacked.map(|(seq, _)| (log.clone(), seq)));
+            commands.extend(unacked.map(|(seq, _)| (command_channel.clone(), seq)));
         }
         // Sort by channel type first, like the server. [`ChannelKey`] itself sorts by id first.
         commands.sort_by(|(a, x), (b, y)| (a.kind, &a.id, x).cmp(&(b.kind, &b.id, y)));
@@ -204,10 +204,10 @@ impl Model {
         let newest = unacked_syncs.iter().rposition(matches_seq);
         let matching: Vec<_> =
             unacked_syncs.drain(..=newest.unwrap_or(0)).filter(|sync| newest.is_none() || matches_seq(sync)).collect();
-        for (log, seq) in
+        for (command_channel, seq) in
             matching.first().into_iter().flatten().filter(|command| matching.iter().all(|sync| sync.contains(command)))
         {
-            let channel = ChannelKey::new(log.routing_id(), log.kind);
+            let channel = ChannelKey::new(command_channel.routing_id(), command_channel.kind);
             if let Some(state) = self.states.get_mut(&(uid.to_owned(), channel)) {
                 state.acked_command_seq = state.acked_command_seq.max(*seq);
             }

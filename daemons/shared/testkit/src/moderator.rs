@@ -16,17 +16,17 @@ use crate::reserved_port::ReservedPort;
 
 /// Refuses messages that begin with `bad`, and replaces `damn` with `****`.
 #[derive(Debug)]
-pub struct Moderator {
+pub struct FakeModerator {
     port: ReservedPort,
     /// Number of requests for each `client_msg_no`.
-    request_count: Arc<Mutex<HashMap<String, u32>>>,
+    request_counts: Arc<Mutex<HashMap<String, u32>>>,
     message_count: watch::Sender<usize>,
     is_hanging: watch::Sender<bool>,
     /// Thread with its own runtime, so that all sockets close when it ends.
     server: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
-impl Moderator {
+impl FakeModerator {
     /// Listens on a free port of this machine.
     ///
     /// # Errors
@@ -34,7 +34,7 @@ impl Moderator {
     pub fn start() -> anyhow::Result<Self> {
         let mut moderator = Self {
             port: ReservedPort::new()?,
-            request_count: Arc::default(),
+            request_counts: Arc::default(),
             message_count: watch::Sender::new(0),
             is_hanging: watch::Sender::new(false),
             server: None,
@@ -49,7 +49,7 @@ impl Moderator {
     /// Another process uses the address.
     pub fn listen(&mut self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let request_counts = Arc::clone(&self.request_count);
+        let request_counts = Arc::clone(&self.request_counts);
         let message_count = self.message_count.clone();
         let is_hanging = self.is_hanging.subscribe();
         let handler = async move |body: String| {
@@ -107,18 +107,18 @@ impl Moderator {
 
     /// Watches the number of distinct `client_msg_no` values in the requests.
     #[must_use]
-    pub fn message_count(&self) -> watch::Receiver<usize> {
+    pub fn watch_message_count(&self) -> watch::Receiver<usize> {
         self.message_count.subscribe()
     }
 
     /// Returns the number of requests for this `client_msg_no`.
     #[must_use]
     pub fn request_count(&self, client_msg_no: &str) -> u32 {
-        self.request_count.lock().get(client_msg_no).copied().unwrap_or(0)
+        self.request_counts.lock().get(client_msg_no).copied().unwrap_or(0)
     }
 }
 
-impl Drop for Moderator {
+impl Drop for FakeModerator {
     fn drop(&mut self) {
         self.stop();
     }

@@ -9,7 +9,7 @@ use anyhow::Context;
 /// Largest number of machines in a network. Addresses have four bits for them.
 pub const MACHINES_MAX: u8 = 13;
 /// Last part of the address of the host.
-const HOST_NUMBER: u8 = 14;
+const HOST_ADDRESS_SUFFIX: u8 = 14;
 /// Hardware address that no machine has.
 const BLACKHOLE_MAC: &str = "02:00:00:00:00:99";
 
@@ -79,7 +79,7 @@ impl Network {
 
     /// Returns the address at which the machines reach the host.
     pub fn host_ip(&self) -> Ipv4Addr {
-        self.address(HOST_NUMBER)
+        self.address(HOST_ADDRESS_SUFFIX)
     }
 
     /// Returns a machine. Numbers start at 1.

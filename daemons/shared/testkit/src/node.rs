@@ -33,7 +33,7 @@ const NODE_ID: u16 = 1001;
 
 /// Options of a node.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct NodeOptions {
     /// YAML lines added to the configuration, unindented top-level keys.
     pub extra_yaml: String,
 }
@@ -50,14 +50,14 @@ pub struct Node {
 }
 
 /// Ports of a node that runs on a simulated machine: TCP, WebSocket, HTTP.
-pub const PORTS: [u16; 3] = [5100, 5200, 5001];
+pub const MACHINE_PORTS: [u16; 3] = [5100, 5200, 5001];
 
 impl Node {
     /// Starts a node and waits until it is ready.
     ///
     /// # Errors
     /// The node does not become ready. The error has the supervisor's output.
-    pub async fn start(options: &Options) -> anyhow::Result<Self> {
+    pub async fn start(options: &NodeOptions) -> anyhow::Result<Self> {
         let node = Self::spawn(options)?;
         node.wait_state("ready").await?;
         Ok(node)
@@ -67,7 +67,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Node::start`].
-    pub async fn start_with_env(options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
+    pub async fn start_with_env(options: &NodeOptions, env: &[(&str, &str)]) -> anyhow::Result<Self> {
         let node = Self::spawn_with_env(options, env)?;
         node.wait_state("ready").await?;
         Ok(node)
@@ -77,7 +77,7 @@ impl Node {
     ///
     /// # Errors
     /// The supervisor cannot be spawned.
-    pub fn spawn(options: &Options) -> anyhow::Result<Self> {
+    pub fn spawn(options: &NodeOptions) -> anyhow::Result<Self> {
         Self::spawn_with_env(options, &[])
     }
 
@@ -85,7 +85,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Node::start`]. Also if the folder cannot be copied.
-    pub async fn start_with_data(data: &Path, options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
+    pub async fn start_with_data(data: &Path, options: &NodeOptions, env: &[(&str, &str)]) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("wk").tempdir()?;
         for file in list_files(data) {
             let destination = dir.path().join("data").join(file.strip_prefix(data)?);
@@ -102,7 +102,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Node::start`]. Also if the backups are refused.
-    pub async fn start_restored(backups: &[&Path], options: &Options) -> anyhow::Result<Self> {
+    pub async fn start_restored(backups: &[&Path], options: &NodeOptions) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("wk").tempdir()?;
         let config = dir.path().join("wukongim.yaml");
         std::fs::write(&config, config_text(dir.path(), NODE_ID, None, &options.extra_yaml))?;
@@ -120,7 +120,7 @@ impl Node {
         Ok(node)
     }
 
-    fn spawn_with_env(options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
+    fn spawn_with_env(options: &NodeOptions, env: &[(&str, &str)]) -> anyhow::Result<Self> {
         Self::spawn_in(Self::create_dir()?, None, options, env)
     }
 
@@ -140,14 +140,14 @@ impl Node {
         Ok(tempfile::Builder::new().prefix("wk").tempdir_in(parent)?)
     }
 
-    /// Starts a node in this folder without waiting for it. With a `machine` it uses [`PORTS`].
+    /// Starts a node in this folder without waiting for it. With a `machine` it uses [`MACHINE_PORTS`].
     ///
     /// # Errors
     /// The supervisor cannot be spawned.
     pub fn spawn_in(
         dir: tempfile::TempDir,
         machine: Option<Machine>,
-        options: &Options,
+        options: &NodeOptions,
         env: &[(&str, &str)],
     ) -> anyhow::Result<Self> {
         std::fs::write(
@@ -234,7 +234,7 @@ impl Node {
     ///
     /// # Errors
     /// The supervisor does not report the address.
-    pub async fn address(&self, kind: &str) -> anyhow::Result<String> {
+    pub async fn listener_addr(&self, kind: &str) -> anyhow::Result<String> {
         let status = self.status().await?;
         let prefix = format!("{kind} ");
         status
@@ -248,16 +248,16 @@ impl Node {
     ///
     /// # Errors
     /// The supervisor does not report the address.
-    pub async fn tcp(&self) -> anyhow::Result<SocketAddr> {
-        Ok(self.address("tcp").await?.parse()?)
+    pub async fn tcp_addr(&self) -> anyhow::Result<SocketAddr> {
+        Ok(self.listener_addr("tcp").await?.parse()?)
     }
 
     /// Returns the WebSocket address for clients: `ws://host:port`.
     ///
     /// # Errors
     /// The supervisor does not report the address.
-    pub async fn ws(&self) -> anyhow::Result<String> {
-        Ok(format!("ws://{}", self.address("ws").await?))
+    pub async fn ws_url(&self) -> anyhow::Result<String> {
+        Ok(format!("ws://{}", self.listener_addr("ws").await?))
     }
 
     /// Returns a client for the business API.
@@ -265,15 +265,15 @@ impl Node {
     /// # Errors
     /// The supervisor does not report the address.
     pub async fn api(&self) -> anyhow::Result<Api> {
-        Api::new(format!("http://{}", self.address("api").await?))
+        Api::new(format!("http://{}", self.listener_addr("api").await?))
     }
 
     /// Returns a client for the manager port, which has the metrics.
     ///
     /// # Errors
     /// The supervisor does not report the address.
-    pub async fn manager(&self) -> anyhow::Result<Api> {
-        Api::new(format!("http://{}", self.address("manager").await?))
+    pub async fn manager_api(&self) -> anyhow::Result<Api> {
+        Api::new(format!("http://{}", self.listener_addr("manager").await?))
     }
 
     /// Returns the state of an instance.
@@ -297,7 +297,7 @@ impl Node {
     ///
     /// # Errors
     /// The instance does not run, or does not come back.
-    pub async fn kill_and_wait(&self, name: &str) -> anyhow::Result<()> {
+    pub async fn kill_and_wait_ready(&self, name: &str) -> anyhow::Result<()> {
         let before = self.instance(name).await?;
         signal_instance(&before, Signal::SIGKILL)?;
         let ready = wk_proto::node::v1::State::Ready;
@@ -456,13 +456,13 @@ fn signal_instance(instance: &InstanceStatus, signal: Signal) -> anyhow::Result<
 /// Returns the last lines of all logs below a folder.
 pub(crate) fn log_tail(dir: &Path) -> String {
     let mut log_tail = String::new();
-    for entry in list_files(dir) {
-        if entry.extension().is_some_and(|e| e == "log")
-            && let Ok(text) = std::fs::read_to_string(&entry)
+    for path in list_files(dir) {
+        if path.extension().is_some_and(|e| e == "log")
+            && let Ok(text) = std::fs::read_to_string(&path)
         {
             let lines: Vec<&str> = text.lines().collect();
             let tail = lines.iter().skip(lines.len().saturating_sub(15)).copied().collect::<Vec<_>>().join("\n");
-            log_tail.push_str(&format!("\n--- {}\n{tail}", entry.display()));
+            log_tail.push_str(&format!("\n--- {}\n{tail}", path.display()));
         }
     }
     log_tail
@@ -472,7 +472,7 @@ pub(crate) fn log_tail(dir: &Path) -> String {
 pub(crate) fn pids_using_dir(dir: &Path) -> anyhow::Result<Vec<u32>> {
     let needle = dir.as_os_str().as_encoded_bytes().to_vec();
     let own_pid = std::process::id();
-    let mut found = Vec::new();
+    let mut pids = Vec::new();
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()).filter(|&p| p != own_pid) else {
             continue;
@@ -482,10 +482,10 @@ pub(crate) fn pids_using_dir(dir: &Path) -> anyhow::Result<Vec<u32>> {
             .flat_map(|p| std::fs::read(p).unwrap_or_default())
             .collect::<Vec<u8>>();
         if text.windows(needle.len()).any(|w| w == needle) {
-            found.push(pid);
+            pids.push(pid);
         }
     }
-    Ok(found)
+    Ok(pids)
 }
 
 fn spawn_supervisor<'a>(
@@ -493,19 +493,19 @@ fn spawn_supervisor<'a>(
     machine: Option<&Machine>,
     env: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> anyhow::Result<Child> {
-    let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("supervisor.out"))?;
+    let log_file = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("supervisor.out"))?;
     let program = bin_dir()?.join("wksupervisor");
     let mut command = match machine {
         None => Command::new(program),
         Some(machine) => Command::from(machine.command(&program)),
     };
     command.arg("run").arg("--config").arg(dir.join("wukongim.yaml")).envs(env);
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("spawn wksupervisor")
+    command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file).spawn().context("spawn wksupervisor")
 }
 
 fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra_yaml: &str) -> String {
     let dir = dir.display();
-    let (ip, [tcp, ws, http]) = machine.map_or((Ipv4Addr::LOCALHOST, [0; 3]), |machine| (machine.ip, PORTS));
+    let (ip, [tcp, ws, http]) = machine.map_or((Ipv4Addr::LOCALHOST, [0; 3]), |machine| (machine.ip, MACHINE_PORTS));
     format!(
         "rootDir: {dir}\n\
          dataDir: {dir}/data\n\

@@ -37,19 +37,19 @@ type Params = Query<HashMap<String, String>>;
 #[derive(Debug)]
 pub struct FakeOriginal {
     addr: SocketAddr,
-    shared: Arc<Shared>,
+    state: Arc<ServerState>,
     runtime: Mutex<Option<Runtime>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct ServerState {
     data: Mutex<Value>,
     token: String,
-    faults: Mutex<Faults>,
+    faults: Mutex<FaultState>,
 }
 
 #[derive(Debug, Default)]
-struct Faults {
+struct FaultState {
     request_count: usize,
     /// Every n-th request fails. 0: none fails.
     fail_every: usize,
@@ -71,9 +71,9 @@ impl FakeOriginal {
             .filter_map(|(path, uids)| list_creation_entry(path, uids))
             .collect();
         data["entries"].as_array_mut().context("entries")?.extend(list_entries);
-        let shared = Arc::new(Shared { data: Mutex::new(data), token: token.to_owned(), faults: Mutex::default() });
-        let (addr, runtime) = serve(([127, 0, 0, 1], 0).into(), &shared)?;
-        Ok(Self { addr, shared, runtime: Mutex::new(Some(runtime)) })
+        let state = Arc::new(ServerState { data: Mutex::new(data), token: token.to_owned(), faults: Mutex::default() });
+        let (addr, runtime) = serve(([127, 0, 0, 1], 0).into(), &state)?;
+        Ok(Self { addr, state, runtime: Mutex::new(Some(runtime)) })
     }
 
     /// Stops the server with all its connections, and starts it again after a client has tried to connect.
@@ -89,7 +89,7 @@ impl FakeOriginal {
         let listener = tokio::net::TcpListener::bind(self.addr).await?;
         drop(listener.accept().await?);
         drop(listener);
-        *self.runtime.lock() = Some(serve(self.addr, &self.shared)?.1);
+        *self.runtime.lock() = Some(serve(self.addr, &self.state)?.1);
         Ok(())
     }
 
@@ -100,13 +100,13 @@ impl FakeOriginal {
 
     /// From now on, makes one in every `interval` requests fail. 0: none fails.
     pub fn fail_every(&self, interval: usize) {
-        self.shared.faults.lock().fail_every = interval;
+        self.state.faults.lock().fail_every = interval;
     }
 
     /// Returns the number of requests to paths that contain this text.
     #[must_use]
     pub fn request_count(&self, path: &str) -> usize {
-        self.shared
+        self.state
             .faults
             .lock()
             .requests_by_path
@@ -116,22 +116,23 @@ impl FakeOriginal {
             .sum()
     }
 
-    /// Adds a message to a channel's log, creating the log if needed. The default is a plain text from `user01`;
+    /// Adds a message to a channel, creating the channel if needed. The default is a plain text from `user01`;
     /// `overrides` overrides fields.
     ///
     /// # Errors
-    /// The data of the log has another form.
+    /// The data of the channel has another form.
     pub fn add_message(&self, channel: &str, channel_type: u8, overrides: &Value) -> anyhow::Result<u64> {
-        let mut data = self.shared.data.lock();
+        let mut data = self.state.data.lock();
         let key = format!("{channel}/{channel_type}");
-        let logs = data["logs"].as_array_mut().context("logs")?;
-        let existing = logs.iter().position(|log| log["channel_id"] == channel && log["channel_type"] == channel_type);
-        let seq = existing.map_or(0, |index| logs[index]["last_message_seq"].as_u64().unwrap_or(0)) + 1;
+        let channel_rows = data["logs"].as_array_mut().context("logs")?;
+        let existing =
+            channel_rows.iter().position(|row| row["channel_id"] == channel && row["channel_type"] == channel_type);
+        let seq = existing.map_or(0, |index| channel_rows[index]["last_message_seq"].as_u64().unwrap_or(0)) + 1;
         match existing {
-            Some(index) => logs[index]["last_message_seq"] = seq.into(),
+            Some(index) => channel_rows[index]["last_message_seq"] = seq.into(),
             None => {
-                let newest = logs.first().and_then(|log| log["created_at"].as_i64()).unwrap_or(1);
-                logs.insert(
+                let newest = channel_rows.first().and_then(|row| row["created_at"].as_i64()).unwrap_or(1);
+                channel_rows.insert(
                     0,
                     json!({"channel_id": channel, "channel_type": channel_type, "last_message_seq": seq,
                         "created_at": newest + 1}),
@@ -167,19 +168,19 @@ impl FakeOriginal {
     /// The data has no metadata logs.
     pub fn add_log_entry(&self, slot: u64, cmd: &str, data: &Value) -> anyhow::Result<()> {
         let entry = json!({"slot": slot, "cmd": cmd, "data": data.to_string()});
-        self.shared.data.lock()["entries"].as_array_mut().context("entries")?.push(entry);
+        self.state.data.lock()["entries"].as_array_mut().context("entries")?.push(entry);
         Ok(())
     }
 
     /// Changes the data directly. With `silent` in the data, the server does not report changes.
     pub fn mutate(&self, mutate: impl FnOnce(&mut Value)) {
-        mutate(&mut self.shared.data.lock());
+        mutate(&mut self.state.data.lock());
     }
 
     /// Returns the data, in the form of `original/data.json`.
     #[must_use]
     pub fn data(&self) -> Value {
-        self.shared.data.lock().clone()
+        self.state.data.lock().clone()
     }
 }
 
@@ -204,16 +205,16 @@ impl Drop for FakeOriginal {
 
 /// Starts the server on its own threads, so that ending them closes its connections.
 #[expect(clippy::disallowed_methods, reason = "the thread of a test may be busy or blocked while the server answers")]
-fn serve(addr: SocketAddr, shared: &Arc<Shared>) -> anyhow::Result<(SocketAddr, Runtime)> {
+fn serve(addr: SocketAddr, state: &Arc<ServerState>) -> anyhow::Result<(SocketAddr, Runtime)> {
     let routes = Router::new()
         .route(
             "/cluster/nodes",
             get(async || Json(json!({"total": 1, "data": [{"id": NODE_ID, "is_leader": 1, "online": 1}]}))),
         )
-        .route("/cluster/users", get(async |data, query| list_page(data, query, "users")))
-        .route("/cluster/devices", get(async |data, query| list_page(data, query, "devices")))
-        .route("/cluster/channels", get(async |data, query| list_page(data, query, "channels")))
-        .route("/cluster/nodes/{node}/channels", get(async |data, query| list_page(data, query, "logs")))
+        .route("/cluster/users", get(async |state, query| list_page(state, query, "users")))
+        .route("/cluster/devices", get(async |state, query| list_page(state, query, "devices")))
+        .route("/cluster/channels", get(async |state, query| list_page(state, query, "channels")))
+        .route("/cluster/nodes/{node}/channels", get(async |state, query| list_page(state, query, "logs")))
         .route("/cluster/channels/{id}/{type}/{list}", get(get_members))
         .route("/cluster/conversations", get(get_conversations))
         .route("/cluster/messages", get(get_messages))
@@ -221,14 +222,14 @@ fn serve(addr: SocketAddr, shared: &Arc<Shared>) -> anyhow::Result<(SocketAddr, 
         .route("/cluster/logs", get(get_log_entries))
         .route(
             "/user/systemuids",
-            get(async |State(shared): State<Arc<Shared>>| Json(shared.data.lock()["system_accounts"].clone())),
+            get(async |State(state): State<Arc<ServerState>>| Json(state.data.lock()["system_accounts"].clone())),
         )
         .route("/plugins", get(async || Json(json!([{"no": "wk.plugin.ai", "version": "1.0"}]))))
         .route("/plugin/bind", get(async || Json(Value::Null)))
         .route("/channel/messagesync", post(message_sync))
         .route("/conversation/sync", post(conversation_sync))
-        .layer(from_fn_with_state(Arc::clone(shared), auth_and_faults))
-        .with_state(Arc::clone(shared));
+        .layer(from_fn_with_state(Arc::clone(state), auth_and_faults))
+        .with_state(Arc::clone(state));
     let listener = std::net::TcpListener::bind(addr)?;
     listener.set_nonblocking(true)?;
     let addr = listener.local_addr()?;
@@ -237,13 +238,13 @@ fn serve(addr: SocketAddr, shared: &Arc<Shared>) -> anyhow::Result<(SocketAddr, 
     Ok((addr, runtime))
 }
 
-async fn auth_and_faults(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
+async fn auth_and_faults(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> Response {
     let sent_token = request.headers().get("token").and_then(|token| token.to_str().ok()).unwrap_or_default();
-    if !shared.token.is_empty() && sent_token != shared.token {
+    if !state.token.is_empty() && sent_token != state.token {
         return StatusCode::UNAUTHORIZED.into_response();
     }
     let should_fail = {
-        let mut faults = shared.faults.lock();
+        let mut faults = state.faults.lock();
         faults.request_count += 1;
         *faults.requests_by_path.entry(request.uri().path().to_owned()).or_default() += 1;
         faults.fail_every > 0 && faults.request_count.is_multiple_of(faults.fail_every)
@@ -257,12 +258,12 @@ fn query_u64(query: &HashMap<String, String>, name: &str) -> u64 {
 
 /// Returns one page of a list, newest first. `offset_created_at` is the `created_at` of the last entry of the previous
 /// page.
-fn list_page(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str) -> Json<Value> {
+fn list_page(State(state): State<Arc<ServerState>>, Query(query): Params, name: &str) -> Json<Value> {
     let (after, limit) = (
         query_u64(&query, "offset_created_at"),
         usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE),
     );
-    let data = shared.data.lock();
+    let data = state.data.lock();
     let rows: Vec<&Value> = data[name]
         .as_array()
         .into_iter()
@@ -280,20 +281,20 @@ fn list_page(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str
 
 /// Returns a member list. An id with a slash gets 404, because the original would treat it as another path.
 async fn get_members(
-    State(shared): State<Arc<Shared>>,
+    State(state): State<Arc<ServerState>>,
     Path((id, channel_type, list)): Path<(String, String, String)>,
 ) -> Response {
     if id.contains('/') {
         return StatusCode::NOT_FOUND.into_response();
     }
-    let uids = shared.data.lock()["lists"][format!("{id}/{channel_type}/{list}")].clone();
+    let uids = state.data.lock()["lists"][format!("{id}/{channel_type}/{list}")].clone();
     Json(if uids.is_null() { json!([]) } else { uids }).into_response()
 }
 
 /// Returns all conversations of a user, because the original ignores the limit.
-async fn get_conversations(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
+async fn get_conversations(State(state): State<Arc<ServerState>>, Query(query): Params) -> Json<Value> {
     let uid = query.get("uid").map(|uid| uid.trim()).unwrap_or_default();
-    let data = shared.data.lock();
+    let data = state.data.lock();
     let rows = data["conversations"]
         .as_array()
         .into_iter()
@@ -311,8 +312,8 @@ fn slot_entries(data: &Value, slot: u64) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns the slots. Every second answer omits slot 1.
-async fn get_slots(State(shared): State<Arc<Shared>>) -> Response {
-    let mut data = shared.data.lock();
+async fn get_slots(State(state): State<Arc<ServerState>>) -> Response {
+    let mut data = state.data.lock();
     if data["silent"] == true {
         return StatusCode::NOT_FOUND.into_response();
     }
@@ -326,7 +327,7 @@ async fn get_slots(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 /// Returns log entries, newest first: those after the index `pre`, or those before the index `next`. 0 means not given.
-async fn get_log_entries(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
+async fn get_log_entries(State(state): State<Arc<ServerState>>, Query(query): Params) -> Json<Value> {
     let pre = query_u64(&query, "pre");
     let next = query_u64(&query, "next");
     let limit = query_u64(&query, "limit").clamp(1, PAGE_SIZE as u64);
@@ -335,10 +336,10 @@ async fn get_log_entries(State(shared): State<Arc<Shared>>, Query(query): Params
         (_, 0) => pre + 1..pre + limit + 1,
         _ => next.saturating_sub(limit + 1)..next,
     };
-    let data = shared.data.lock();
+    let data = state.data.lock();
     let numbered = (1_u64..).zip(slot_entries(&data, query_u64(&query, "slot")));
-    let entry = |(index, entry): (u64, &Value)| json!({"index": index, "cmd": entry["cmd"], "data": entry["data"]});
-    let mut entries: Vec<Value> = numbered.filter(|(index, _)| index_range.contains(index)).map(entry).collect();
+    let to_json = |(index, entry): (u64, &Value)| json!({"index": index, "cmd": entry["cmd"], "data": entry["data"]});
+    let mut entries: Vec<Value> = numbered.filter(|(index, _)| index_range.contains(index)).map(to_json).collect();
     entries.reverse();
     entries.truncate(usize::try_from(limit).unwrap_or(PAGE_SIZE));
     Json(json!({"logs": entries}))
@@ -346,34 +347,33 @@ async fn get_log_entries(State(shared): State<Arc<Shared>>, Query(query): Params
 
 /// Returns messages of all channels by id, or of one channel by sequence. This is the only route that returns the
 /// commands of a person channel. Messages have no flags, and their ids are strings.
-async fn get_messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
+async fn get_messages(State(state): State<Arc<ServerState>>, Query(query): Params) -> Json<Value> {
     let channel_filter = query.get("channel_id").map(|id| format!("{id}/{}", query_u64(&query, "channel_type")));
-    let (sort_field, offset) = if channel_filter.is_some() {
+    let (sort_field, offset_param) = if channel_filter.is_some() {
         ("message_seq", "offset_message_seq")
     } else {
         ("message_id", "offset_message_id")
     };
     let (after, limit) = (
-        query_u64(&query, offset),
+        query_u64(&query, offset_param),
         usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE),
     );
-    let data = shared.data.lock();
-    let logs = data["messages"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(log, _)| channel_filter.as_ref().is_none_or(|channel_filter| *log == channel_filter));
-    let row = |log: &str, row: &Value| {
-        let (id, channel_type) = log.rsplit_once('/')?;
+    let data = state.data.lock();
+    let channels =
+        data["messages"].as_object().into_iter().flatten().filter(|(channel_key, _)| {
+            channel_filter.as_ref().is_none_or(|channel_filter| *channel_key == channel_filter)
+        });
+    let to_row = |channel_key: &str, row: &Value| {
+        let (id, channel_type) = channel_key.rsplit_once('/')?;
         let mut row = row.clone();
         (row["channel_id"], row["channel_type"]) = (id.into(), channel_type.parse::<u8>().ok()?.into());
         row["is_stream"] = u8::from(row["setting"] == 2).into();
-        row.as_object_mut()?
-            .retain(|sort_field, _| !matches!(sort_field.as_str(), "header" | "setting" | "event_meta"));
+        row.as_object_mut()?.retain(|name, _| !matches!(name.as_str(), "header" | "setting" | "event_meta"));
         Some(row)
     };
-    let rows =
-        logs.flat_map(|(log, rows)| rows.as_array().into_iter().flatten().filter_map(|message| row(log, message)));
+    let rows = channels.flat_map(|(channel_key, rows)| {
+        rows.as_array().into_iter().flatten().filter_map(|message| to_row(channel_key, message))
+    });
     let mut rows: Vec<Value> = rows.filter(|row| row[sort_field].as_u64() > Some(after)).collect();
     rows.sort_unstable_by_key(|row| row[sort_field].as_u64());
     rows.truncate(limit);
@@ -382,9 +382,9 @@ async fn get_messages(State(shared): State<Arc<Shared>>, Query(query): Params) -
     Json(json!({"total": 0, "data": rows}))
 }
 
-/// Returns the log of a channel. The id of a person channel consists of both uids, the one with the larger checksum
-/// first.
-fn channel_log(data: &Value, login_uid: &str, channel_id: &str, channel_type: u64) -> Vec<Value> {
+/// Returns the messages of a channel. The id of a person channel consists of both uids, the one with the larger
+/// checksum first.
+fn channel_messages(data: &Value, login_uid: &str, channel_id: &str, channel_type: u64) -> Vec<Value> {
     let id = if channel_type == 1 {
         wk_types::channel::person_channel_id(login_uid, channel_id)
     } else {
@@ -395,15 +395,15 @@ fn channel_log(data: &Value, login_uid: &str, channel_id: &str, channel_type: u6
 
 /// Returns messages of a channel. Start 0 means the newest messages in both pull modes. The first message of each
 /// answer has no flags.
-async fn message_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
+async fn message_sync(State(state): State<Arc<ServerState>>, Json(body): Json<Value>) -> Json<Value> {
     let text = |name: &str| body[name].as_str().unwrap_or_default();
     let (start, limit) = (
         body["start_message_seq"].as_u64().unwrap_or(0),
         usize::try_from(body["limit"].as_u64().unwrap_or(0)).unwrap_or(0),
     );
     let limit = limit.min(PAGE_SIZE);
-    let rows = channel_log(
-        &shared.data.lock(),
+    let rows = channel_messages(
+        &state.data.lock(),
         text("login_uid"),
         text("channel_id"),
         body["channel_type"].as_u64().unwrap_or(0),
@@ -422,28 +422,30 @@ async fn message_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>
 }
 
 /// Returns the conversations that have messages the user has not deleted. The user's own messages count as read.
-async fn conversation_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
-    let (data, uid) = (shared.data.lock(), body["uid"].as_str().unwrap_or_default());
+async fn conversation_sync(State(state): State<Arc<ServerState>>, Json(body): Json<Value>) -> Json<Value> {
+    let (data, uid) = (state.data.lock(), body["uid"].as_str().unwrap_or_default());
     let rows =
         data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid && row["type"] == 0);
-    let row = |row: &Value| {
+    let to_conversation = |row: &Value| {
         let (id, channel_type) = (row["channel_id"].as_str()?, row["channel_type"].as_u64()?);
         let channel = person_peer(id, uid).filter(|_| channel_type == 1).unwrap_or(id);
-        let log = channel_log(&data, uid, channel, channel_type);
+        let messages = channel_messages(&data, uid, channel, channel_type);
         let seq = |message: &Value| message["message_seq"].as_u64().unwrap_or(0);
         let entries = data["entries"].as_array().into_iter().flatten();
         let contents = entries.filter_map(|entry| serde_json::from_str::<Value>(entry["data"].as_str()?).ok());
         let row_entries = contents.filter(|content| content["uid"] == uid && content["channelId"] == id);
         let deleted_seq = row_entries.filter_map(|content| content["deletedAtMsgSeq"].as_u64()).max().unwrap_or(0);
-        let (last, own_last_seq) =
-            (seq(log.last()?), log.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0));
-        let read_seq = row["readed_to_msg_seq"].as_u64()?.max(own_last_seq);
-        (deleted_seq < last).then(|| {
+        let (last_seq, last_sent_seq) = (
+            seq(messages.last()?),
+            messages.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0),
+        );
+        let read_seq = row["readed_to_msg_seq"].as_u64()?.max(last_sent_seq);
+        (deleted_seq < last_seq).then(|| {
             json!({
-                "channel_id": channel, "channel_type": channel_type, "unread": last.saturating_sub(read_seq),
-                    "readed_to_msg_seq": read_seq, "last_msg_seq": last
+                "channel_id": channel, "channel_type": channel_type, "unread": last_seq.saturating_sub(read_seq),
+                    "readed_to_msg_seq": read_seq, "last_msg_seq": last_seq
             })
         })
     };
-    Json(rows.filter_map(row).collect())
+    Json(rows.filter_map(to_conversation).collect())
 }

@@ -23,42 +23,42 @@ type Channel = (String, u8);
 
 /// A phone with one account.
 #[derive(Debug)]
-pub struct Phone {
+pub struct SimulatedPhone {
     sdk: MobileSdk,
     uid: String,
     /// `None`: the phone is not connected.
     connection: Option<(Api, Client)>,
-    channels: BTreeMap<Channel, History>,
+    channels: BTreeMap<Channel, ChannelHistory>,
     /// Largest version of the conversations.
     sync_version: i64,
     request_count: usize,
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct ChannelHistory {
     /// Sequence of each message, by `client_msg_no`. That number is unique on the phone, but sequences may not be.
-    messages: BTreeMap<String, u64>,
+    seqs_by_msg_no: BTreeMap<String, u64>,
     unread: u64,
 }
 
-impl History {
+impl ChannelHistory {
     /// Stores the messages of an answer. Returns their sequences.
     fn store(&mut self, messages: &Value) -> anyhow::Result<Vec<u64>> {
         let store_one = |message: &Value| {
             let (client_msg_no, seq) = (message["client_msg_no"].as_str(), message["message_seq"].as_u64());
             let (client_msg_no, seq) = client_msg_no.zip(seq).with_context(|| format!("no message: {message}"))?;
-            self.messages.entry(client_msg_no.to_owned()).or_insert(seq);
+            self.seqs_by_msg_no.entry(client_msg_no.to_owned()).or_insert(seq);
             anyhow::Ok(seq)
         };
         messages.as_array().into_iter().flatten().map(store_one).collect()
     }
 
     fn newest_seq(&self) -> u64 {
-        self.messages.values().copied().max().unwrap_or(0)
+        self.seqs_by_msg_no.values().copied().max().unwrap_or(0)
     }
 }
 
-impl Phone {
+impl SimulatedPhone {
     /// Creates a phone without messages.
     pub fn new(sdk: MobileSdk, uid: &str) -> Self {
         Self {
@@ -76,7 +76,7 @@ impl Phone {
     /// # Errors
     /// The login or the sync failed.
     pub async fn connect(&mut self, node: &Node) -> anyhow::Result<()> {
-        let (api, client) = (node.api().await?, Client::connect(node.tcp().await?, &Login::new(&self.uid)).await?);
+        let (api, client) = (node.api().await?, Client::connect(node.tcp_addr().await?, &Login::new(&self.uid)).await?);
         let last_seqs = self
             .channels
             .iter()
@@ -111,7 +111,7 @@ impl Phone {
         let id = if message.channel_id == self.uid { message.from_uid } else { message.channel_id };
         let history = self.channels.entry((id, message.channel_type)).or_default();
         if message.message_seq > 0
-            && let Entry::Vacant(entry) = history.messages.entry(message.client_msg_no)
+            && let Entry::Vacant(entry) = history.seqs_by_msg_no.entry(message.client_msg_no)
         {
             entry.insert(message.message_seq);
             history.unread += u64::from(message.flags & Flags::RED_DOT.get() != 0);
@@ -122,7 +122,7 @@ impl Phone {
     /// Adds messages that only this phone has, as if the server had lost them.
     pub fn add_local_messages(&mut self, id: &str, channel_type: u8, seqs: RangeInclusive<u64>) {
         let history = self.channels.entry((id.to_owned(), channel_type)).or_default();
-        history.messages.extend(seqs.map(|seq| (format!("lost-{seq}"), seq)));
+        history.seqs_by_msg_no.extend(seqs.map(|seq| (format!("lost-{seq}"), seq)));
     }
 
     /// Opens a channel and scrolls up as far as the app allows. Returns the sequences of the shown messages, from top
@@ -150,18 +150,18 @@ impl Phone {
             let Some(request) = self.sdk.next_request(&page, before_seq).filter(|_| attempts_left > 0) else {
                 return Ok(page);
             };
-            let response = self.fetch(channel, request).await?;
-            let is_error = self.sdk == MobileSdk::Ios && before_seq == 0 && response.is_empty();
+            let fetched_seqs = self.fetch(channel, request).await?;
+            let is_error = self.sdk == MobileSdk::Ios && before_seq == 0 && fetched_seqs.is_empty();
             anyhow::ensure!(!is_error, "the app shows no first page of {channel:?}: nothing came for {request:?}");
             attempts_left =
-                if self.sdk.should_stop(&page, before_seq, request, &response) { 0 } else { attempts_left - 1 };
+                if self.sdk.should_stop(&page, before_seq, request, &fetched_seqs) { 0 } else { attempts_left - 1 };
         }
     }
 
     /// Returns a page from the phone's database.
     fn local_page(&self, channel: &Channel, before_seq: u64) -> Vec<u64> {
         let (sdk, history) = (self.sdk, self.channels.get(channel));
-        let seqs = history.into_iter().flat_map(|history| history.messages.values().copied());
+        let seqs = history.into_iter().flat_map(|history| history.seqs_by_msg_no.values().copied());
         let mut seqs: Vec<u64> =
             seqs.filter(|seq| before_seq == 0 || sdk.sort_key(*seq) < sdk.sort_key(before_seq)).collect();
         seqs.sort_unstable_by_key(|seq| sdk.sort_key(*seq));
@@ -187,7 +187,7 @@ impl Phone {
 
     /// Returns the largest sequence on the phone.
     pub fn newest_seq(&self, id: &str, channel_type: u8) -> u64 {
-        self.channels.get(&(id.to_owned(), channel_type)).map_or(0, History::newest_seq)
+        self.channels.get(&(id.to_owned(), channel_type)).map_or(0, ChannelHistory::newest_seq)
     }
 
     /// Returns the number of requests to `/channel/messagesync` so far.

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use tonic::transport::Channel;
 use wk_config::Env;
 use wk_proto::plugin::v1::host_client::HostClient;
-use wk_proto::plugin::v1::{ListRequest, Plugin as Row, Status};
+use wk_proto::plugin::v1::{ListRequest, Plugin as PluginInfo, Status};
 use wk_types::{Daemon, InstanceName};
 
 use crate::TEST_TIMEOUT;
@@ -20,7 +20,7 @@ use crate::node::Node;
 
 /// Process of a plugin. Dropping it kills the process.
 #[derive(Debug)]
-pub struct Plugin {
+pub struct PluginProcess {
     plugin_no: String,
     child: Child,
 }
@@ -38,18 +38,22 @@ pub async fn connect_host(node: &Node) -> anyhow::Result<HostClient<Channel>> {
     Ok(HostClient::new(wk_rpc::dial(socket).await?))
 }
 
-/// Waits until the host's row for a plugin satisfies `predicate`, and returns it.
+/// Waits until the host's entry for a plugin satisfies `predicate`, and returns it.
 ///
 /// # Errors
 /// The condition is not met within [`TEST_TIMEOUT`].
-pub async fn wait_plugin(node: &Node, plugin_no: &str, predicate: impl Fn(&Row) -> bool) -> anyhow::Result<Row> {
+pub async fn wait_plugin(
+    node: &Node,
+    plugin_no: &str,
+    predicate: impl Fn(&PluginInfo) -> bool,
+) -> anyhow::Result<PluginInfo> {
     let poll = async {
         loop {
             if let Ok(mut host) = connect_host(node).await
                 && let Ok(response) = host.list(ListRequest { no: plugin_no.into() }).await
-                && let Some(row) = response.into_inner().plugins.into_iter().find(&predicate)
+                && let Some(info) = response.into_inner().plugins.into_iter().find(&predicate)
             {
-                return row;
+                return info;
             }
             // The host has no notification for changes, so poll.
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -60,7 +64,7 @@ pub async fn wait_plugin(node: &Node, plugin_no: &str, predicate: impl Fn(&Row) 
         .map_err(|_| anyhow::anyhow!("{plugin_no} is not as it should be:\n{}", node.log_tail()))
 }
 
-impl Plugin {
+impl PluginProcess {
     /// Starts the plugin `name` of `daemons/shared/testkit/plugins`, and waits until it is ready for calls.
     ///
     /// # Errors
@@ -72,7 +76,7 @@ impl Plugin {
         let child = Command::new(dir.join(name))
             .args(["--socket", &socket, "--sandbox"])
             .arg(node.dir().join("sandbox"))
-            // The kit writes a log into the current folder.
+            // The plugin kit writes a log into the current folder.
             .current_dir(node.dir())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -81,8 +85,8 @@ impl Plugin {
             .spawn()
             .with_context(|| format!("start the plugin {name}"))?;
         let plugin = Self { plugin_no: format!("wk.plugin.{name}"), child };
-        wait_plugin(node, &plugin.plugin_no, |row| {
-            row.status() == Status::Running && Some(row.pid) == plugin.child.id()
+        wait_plugin(node, &plugin.plugin_no, |info| {
+            info.status() == Status::Running && Some(info.pid) == plugin.child.id()
         })
         .await?;
         Ok(plugin)

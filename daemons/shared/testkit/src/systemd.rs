@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
-use wk_rpc::{Row, RowState, Table, TableWatch};
+use wk_rpc::{InstanceRow, NodeTableWatch, RowState, Table};
 use wk_types::{Daemon, InstanceName};
 
 use crate::TEST_TIMEOUT;
@@ -29,7 +29,7 @@ const NODE_ID: u16 = 1001;
 #[derive(Debug)]
 pub struct SystemdNode {
     dir: tempfile::TempDir,
-    /// Listeners of the socket units: `tcp`, `ws` of the gateway; `http`, `manager` of the api.
+    /// Listeners of the socket units: `tcp_addr`, `ws` of the gateway; `http`, `manager` of the api.
     listeners: Vec<(Daemon, TcpListener)>,
     units: BTreeMap<InstanceName, Unit>,
 }
@@ -102,11 +102,11 @@ impl SystemdNode {
     /// The daemon cannot be started.
     pub fn spawn(&mut self, name: InstanceName) -> anyhow::Result<()> {
         let (binary, args) = unit_command(name);
-        let path = self.dir.path().join(format!("notify-{name}"));
+        let notify_path = self.dir.path().join(format!("notify-{name}"));
         // Left over from the previous process.
-        drop(std::fs::remove_file(&path));
-        let notify_socket = UnixDatagram::bind(&path)?;
-        let log =
+        drop(std::fs::remove_file(&notify_path));
+        let notify_socket = UnixDatagram::bind(&notify_path)?;
+        let log_file =
             std::fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join(format!("{name}.log")))?;
         let listen_fds = self
             .listeners
@@ -120,11 +120,11 @@ impl SystemdNode {
         command.arg("--config").arg(self.dir.path().join("wukongim.yaml")).args(args);
         command
             .env_clear()
-            .env("NOTIFY_SOCKET", &path)
+            .env("NOTIFY_SOCKET", &notify_path)
             .env("WATCHDOG_USEC", "20000000")
             .env("LISTEN_FDS", listen_fds.len().to_string());
         command.env("LISTEN_FDNAMES", vec!["public"; listen_fds.len()].join(":"));
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
         let mappings = (FIRST_FD..)
             .zip(listen_fds)
             .map(|(child_fd, listener)| FdMapping { parent_fd: OwnedFd::from(listener), child_fd })
@@ -253,7 +253,7 @@ impl SystemdNode {
         self.signal(name, Signal::SIGSTOP)
     }
 
-    fn watch_table(&self) -> TableWatch {
+    fn watch_table(&self) -> NodeTableWatch {
         wk_rpc::table::watch(self.runtime_dir().join(wk_rpc::table::NODE_SOCKET), "test", 0)
     }
 
@@ -261,7 +261,11 @@ impl SystemdNode {
     ///
     /// # Errors
     /// There was no value in time.
-    pub async fn wait_table<T>(&self, description: &str, select: impl FnMut(&Table) -> Option<T>) -> anyhow::Result<T> {
+    pub async fn wait_node_table<T>(
+        &self,
+        description: &str,
+        select: impl FnMut(&Table) -> Option<T>,
+    ) -> anyhow::Result<T> {
         let (mut table, timeout_context) = (self.watch_table(), || {
             format!("the node table does not say {description}\n{}", log_tail(self.dir.path()))
         });
@@ -272,13 +276,13 @@ impl SystemdNode {
     ///
     /// # Errors
     /// There was no such row in time.
-    pub async fn wait_row(
+    pub async fn wait_instance(
         &self,
         name: InstanceName,
         description: &str,
-        predicate: impl Fn(&Row) -> bool,
-    ) -> anyhow::Result<Row> {
-        self.wait_table(&format!("that {name} is {description}"), |t| {
+        predicate: impl Fn(&InstanceRow) -> bool,
+    ) -> anyhow::Result<InstanceRow> {
+        self.wait_node_table(&format!("that {name} is {description}"), |t| {
             t.instance(name).filter(|row| predicate(row)).cloned()
         })
         .await
@@ -288,8 +292,8 @@ impl SystemdNode {
     ///
     /// # Errors
     /// The instance was not ready in time.
-    pub async fn wait_row_ready(&self, name: InstanceName) -> anyhow::Result<Row> {
-        self.wait_row(name, "ready", |row| row.state == RowState::Ready).await
+    pub async fn wait_ready_in_table(&self, name: InstanceName) -> anyhow::Result<InstanceRow> {
+        self.wait_instance(name, "ready", |row| row.state == RowState::Ready).await
     }
 
     fn listener_addr(&self, index: usize) -> anyhow::Result<SocketAddr> {
@@ -300,7 +304,7 @@ impl SystemdNode {
     ///
     /// # Errors
     /// Never fails, because the listener belongs to the test.
-    pub fn tcp(&self) -> anyhow::Result<SocketAddr> {
+    pub fn tcp_addr(&self) -> anyhow::Result<SocketAddr> {
         self.listener_addr(0)
     }
 

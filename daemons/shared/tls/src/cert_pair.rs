@@ -19,7 +19,7 @@ use crate::pem::{self, PemError};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// A warning is given this long before a certificate expires. Unit: s.
 const EXPIRY_WARNING_S: u64 = 14 * 24 * 3600;
-/// For a short-lived certificate, the warning comes later: when less than `1 / ENDING_PART` of its lifetime is left.
+/// For a short-lived certificate, the warning comes later: when less than a quarter of its lifetime is left.
 /// Such certificates are usually renewed when a third is left, so a normal renewal causes no warning.
 const EXPIRY_WARNING_DIVISOR: u64 = 4;
 
@@ -99,10 +99,10 @@ impl CertError {
                     file.display()
                 )
             }
-            Self::NotPem { file, is_key: key, .. } => {
+            Self::NotPem { file, is_key, .. } => {
                 format!(
                     "openssl {} -inform der -in {1} -out {1}.pem",
-                    if *key { "pkey" } else { "x509" },
+                    if *is_key { "pkey" } else { "x509" },
                     file.display()
                 )
             }
@@ -180,7 +180,7 @@ impl CertProblem {
 #[derive(Debug)]
 pub struct CertPair {
     file: PathBuf,
-    certified: Arc<CertifiedKey>,
+    certified_key: Arc<CertifiedKey>,
     not_before: DateTime,
     not_after: DateTime,
 }
@@ -199,16 +199,16 @@ impl CertPair {
         let signing_key = any_supported_type(&private_key).map_err(|_| CertError::UnsupportedKey(key.clone()))?;
         let parse = |der: &CertificateDer<'_>| Certificate::from_der(der).map_err(|_| CertError::Damaged(file.clone()));
         let mut certs = found.into_iter().map(|der| Ok((parse(&der)?, der))).collect::<Result<Vec<_>, CertError>>()?;
-        let own = |der: &CertificateDer<'static>| {
+        let matches_key = |der: &CertificateDer<'static>| {
             CertifiedKey::new(vec![der.clone()], Arc::clone(&signing_key)).keys_match().is_ok()
         };
-        let Some(leaf) = certs.iter().position(|(_, der)| own(der)) else {
+        let Some(leaf_index) = certs.iter().position(|(_, der)| matches_key(der)) else {
             // `keys_match` always fails for a version 1 certificate. Compare the keys here, to report the right error.
             let is_matching_v1 = |(parsed, _): &(Certificate, CertificateDer<'_>)| {
                 let tbs = parsed.tbs_certificate();
                 let key = tbs.subject_public_key_info().to_der().ok();
                 tbs.version() == Version::V1
-                    && signing_key.public_key().is_some_and(|own| key.as_deref() == Some(own.as_ref()))
+                    && signing_key.public_key().is_some_and(|public_key| key.as_deref() == Some(public_key.as_ref()))
             };
             return Err(if certs.iter().any(is_matching_v1) {
                 CertError::X509Version1(files.clone())
@@ -216,7 +216,7 @@ impl CertPair {
                 CertError::KeyMismatch(files.clone())
             });
         };
-        let (leaf, der) = certs.remove(leaf);
+        let (leaf, der) = certs.remove(leaf_index);
         let (mut chain, mut issuer) = (vec![der], leaf.tbs_certificate().issuer().clone());
         while let Some(next) = certs.iter().position(|(other, _)| *other.tbs_certificate().subject() == issuer) {
             let (other, der) = certs.remove(next);
@@ -229,20 +229,20 @@ impl CertPair {
         let (not_before, not_after) = (validity.not_before.to_date_time(), validity.not_after.to_date_time());
         Ok(Self {
             file: file.clone(),
-            certified: Arc::new(CertifiedKey::new(chain, signing_key)),
+            certified_key: Arc::new(CertifiedKey::new(chain, signing_key)),
             not_before,
             not_after,
         })
     }
 
     /// Certificate and key for the handshake.
-    pub(crate) fn certified(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.certified)
+    pub(crate) fn certified_key(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.certified_key)
     }
 
     /// True when both are the same certificate.
     pub fn is_same(&self, other: &Self) -> bool {
-        self.certified.cert == other.certified.cert
+        self.certified_key.cert == other.certified_key.cert
     }
 
     /// Returns the last day on which the certificate is valid, as `YYYY-MM-DD`.
@@ -292,7 +292,7 @@ impl CertPair {
 
     /// True when the certificate is valid for this host name or address.
     pub fn matches_host(&self, host: &str) -> bool {
-        let parsed = self.certified.end_entity_cert().ok().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+        let parsed = self.certified_key.end_entity_cert().ok().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         let name = ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']')).ok();
         parsed.zip(name).is_some_and(|(leaf, name)| verify_server_name(&leaf, &name).is_ok())
     }

@@ -33,7 +33,7 @@ struct Inner {
 
 impl ResolvesServerCert for Inner {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.current.load().as_ref().map(|pair| pair.certified())
+        self.current.load().as_ref().map(|pair| pair.certified_key())
     }
 }
 
@@ -108,7 +108,7 @@ impl Certificates {
 impl Inner {
     fn reload(&self, now_s: u64) -> Option<CertProblem> {
         let current = self.current.load_full();
-        let (next, problem) = choose(current.clone(), CertPair::read(&self.files).map(Arc::new), now_s);
+        let (next, problem) = select_certificate(current.clone(), CertPair::read(&self.files).map(Arc::new), now_s);
         if let Some(next) = next.filter(|next| current.is_none_or(|current| !current.is_same(next))) {
             tracing::info!(file = %self.files.certificate.display(), last_day = next.expiry_date(),
                 "certificate in use");
@@ -120,7 +120,7 @@ impl Inner {
 
 /// Returns the certificate to use, and the problem to report. The old certificate stays in use if the new one cannot be
 /// read, or if the old one is valid now and the new one is not.
-fn choose(
+fn select_certificate(
     current: Option<Arc<CertPair>>,
     loaded: Result<Arc<CertPair>, CertError>,
     now_s: u64,
@@ -139,7 +139,7 @@ fn choose(
         (old.is_valid_at(now_s), format!("; still using the previous one, which ends on {}", old.expiry_date()))
     });
     let problem = rejection.map(|rejection| match fallback {
-        Some((is_serving, fallback)) => CertProblem { is_serving, advice: rejection.advice + &fallback, ..rejection },
+        Some((is_serving, suffix)) => CertProblem { is_serving, advice: rejection.advice + &suffix, ..rejection },
         None => rejection,
     });
     (current, problem)

@@ -13,7 +13,7 @@ use ring::hmac::{self, Key};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use users::{Login, Refusal, UserTokenKeys};
+pub use users::{LoginAttempt, TokenRefusal, UserTokenKeys};
 
 #[derive(Deserialize)]
 struct Header {
@@ -80,11 +80,11 @@ pub fn sign(key: &Key, claims: &impl Serialize) -> String {
 /// # Errors
 /// The text is not a token, was signed with another key, or has claims that cannot be deserialized as `T`.
 pub fn verify<T: DeserializeOwned>(key: &Key, token: &str) -> Result<T, TokenError> {
-    let token_parts = TokenParts::parse(token)?;
-    if token_parts.algorithm != "HS256" || !token_parts.is_signed_with(key) {
+    let parts = TokenParts::parse(token)?;
+    if parts.algorithm != "HS256" || !parts.is_signed_with(key) {
         return Err(TokenError::Invalid);
     }
-    decode(token_parts.claims).ok_or(TokenError::Invalid)
+    decode(parts.claims).ok_or(TokenError::Invalid)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// Time by which `nbf` may be ahead of the node's clock. Unit: ms.
 const NBF_TOLERANCE_MS: i64 = 60_000;
 /// Largest `iat` or `nbf` that is read as seconds, in the year 5138.
-const SECONDS_MAX: f64 = 1e11;
+const UNIX_SECONDS_MAX: f64 = 1e11;
 /// Period of each warning in the log.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -30,11 +30,11 @@ pub struct UserTokenKeys(Vec<[Key; 3]>);
 
 /// Login for which a token is checked.
 #[derive(Debug, Clone, Copy)]
-pub struct Login<'a> {
+pub struct LoginAttempt<'a> {
     /// User who logs in.
     pub uid: &'a str,
     /// Device class of the login.
-    pub flag: DeviceFlag,
+    pub device_flag: DeviceFlag,
     /// Time of the last sign-out of this user and device class; 0: there was none. Unit: ms since 1970.
     pub signed_out_ms: i64,
     /// Current time. Unit: ms since 1970.
@@ -44,7 +44,7 @@ pub struct Login<'a> {
 /// Cause for which a signed token is refused. The text is for the developer of the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error texts describe the variants")]
-pub enum Refusal {
+pub enum TokenRefusal {
     #[error("the token is not a JSON Web Token of at most 4 KiB")]
     Malformed,
     #[error("alg is not HS256, HS384 or HS512")]
@@ -75,12 +75,12 @@ pub enum Refusal {
     SignedOut,
 }
 
-impl Refusal {
+impl TokenRefusal {
     /// Writes the cause to the log. Each cause has its own rate limit, so that a frequent one does not hide the others.
     pub fn log(self, uid: &str) {
-        const CAUSES: usize = Refusal::SignedOut as usize + 1;
-        static LIMITS: [LogRateLimiter; CAUSES] = [const { LogRateLimiter::every(WARN_INTERVAL) }; CAUSES];
-        if let Some(suppressed) = LIMITS[self as usize].check() {
+        const CAUSES: usize = TokenRefusal::SignedOut as usize + 1;
+        static WARN_LIMITERS: [LogRateLimiter; CAUSES] = [const { LogRateLimiter::every(WARN_INTERVAL) }; CAUSES];
+        if let Some(suppressed) = WARN_LIMITERS[self as usize].check() {
             tracing::warn!(uid, cause = %self, suppressed, "a signed token was refused");
         }
     }
@@ -124,50 +124,50 @@ impl UserTokenKeys {
         self.verified_claims(token).is_ok()
     }
 
-    fn verified_claims(&self, token: &str) -> Result<Claims, Refusal> {
-        let token_parts = (token.len() <= TOKEN_BYTES_MAX)
+    fn verified_claims(&self, token: &str) -> Result<Claims, TokenRefusal> {
+        let parts = (token.len() <= TOKEN_BYTES_MAX)
             .then(|| TokenParts::parse(token).ok())
             .flatten()
-            .ok_or(Refusal::Malformed)?;
-        let algorithm = ALGORITHMS
+            .ok_or(TokenRefusal::Malformed)?;
+        let algorithm_index = ALGORITHMS
             .iter()
-            .position(|(name, _)| *name == token_parts.algorithm)
-            .ok_or(Refusal::UnsupportedAlgorithm)?;
-        if !self.0.iter().any(|keys| token_parts.is_signed_with(&keys[algorithm])) {
-            return Err(Refusal::BadSignature);
+            .position(|(name, _)| *name == parts.algorithm)
+            .ok_or(TokenRefusal::UnsupportedAlgorithm)?;
+        if !self.0.iter().any(|keys| parts.is_signed_with(&keys[algorithm_index])) {
+            return Err(TokenRefusal::BadSignature);
         }
-        decode(token_parts.claims).ok_or(Refusal::Malformed)
+        decode(parts.claims).ok_or(TokenRefusal::Malformed)
     }
 
     /// Checks a token for this login, and returns the device level that it grants.
     ///
     /// # Errors
     /// The first cause for which the token is not valid for this login.
-    pub fn verify_login(&self, token: &str, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
+    pub fn verify_login(&self, token: &str, login: &LoginAttempt<'_>) -> Result<DeviceLevel, TokenRefusal> {
         let Claims { sub, exp, iat, nbf, flag, level } = self.verified_claims(token)?;
         let require = |condition: bool, refusal| if condition { Ok(()) } else { Err(refusal) };
         let as_u8 = |claim: &Value| claim.as_u64().and_then(|number| u8::try_from(number).ok());
         require(
             sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid),
-            Refusal::SubjectMismatch,
+            TokenRefusal::SubjectMismatch,
         )?;
         // The system account may write to everybody. A backend might sign a token for it if it lets users choose their
         // uids.
-        require(login.uid != SYSTEM_UID, Refusal::SystemAccount)?;
-        require(as_u8(&flag).ok_or(Refusal::InvalidFlag)? == login.flag.0, Refusal::FlagMismatch)?;
-        let level = if level.is_null() { 0 } else { as_u8(&level).ok_or(Refusal::InvalidLevel)? };
+        require(login.uid != SYSTEM_UID, TokenRefusal::SystemAccount)?;
+        require(as_u8(&flag).ok_or(TokenRefusal::InvalidFlag)? == login.device_flag.0, TokenRefusal::FlagMismatch)?;
+        let level = if level.is_null() { 0 } else { as_u8(&level).ok_or(TokenRefusal::InvalidLevel)? };
         // COMPAT: `exp` is always read as seconds. Libraries compute it from an `iat` in milliseconds, and such tokens
         // would expire at once.
         require(
-            exp.as_f64().ok_or(Refusal::InvalidExpiry)? * 1000.0 >= login.now_ms.saturating_add(1) as f64,
-            Refusal::Expired,
+            exp.as_f64().ok_or(TokenRefusal::InvalidExpiry)? * 1000.0 >= login.now_ms.saturating_add(1) as f64,
+            TokenRefusal::Expired,
         )?;
         let latest_ms = login.now_ms.saturating_add(NBF_TOLERANCE_MS) as f64;
         let not_before = nbf.as_f64().or_else(|| nbf.as_str()?.parse().ok());
-        require(not_before.is_none_or(|time| to_unix_ms(time, login.uid) <= latest_ms), Refusal::NotYetValid)?;
+        require(not_before.is_none_or(|time| to_unix_ms(time, login.uid) <= latest_ms), TokenRefusal::NotYetValid)?;
         let issued_ms =
-            if iat.is_null() { 0.0 } else { to_unix_ms(iat.as_f64().ok_or(Refusal::InvalidIssuedAt)?, login.uid) };
-        require(login.signed_out_ms == 0 || issued_ms >= login.signed_out_ms as f64, Refusal::SignedOut)?;
+            if iat.is_null() { 0.0 } else { to_unix_ms(iat.as_f64().ok_or(TokenRefusal::InvalidIssuedAt)?, login.uid) };
+        require(login.signed_out_ms == 0 || issued_ms >= login.signed_out_ms as f64, TokenRefusal::SignedOut)?;
         Ok(if level == DeviceLevel::MASTER.0 { DeviceLevel::MASTER } else { DeviceLevel::SLAVE })
     }
 }
@@ -175,11 +175,11 @@ impl UserTokenKeys {
 /// Converts `iat` or `nbf` to ms since 1970. They should be seconds, but some backends write milliseconds or smaller
 /// units.
 fn to_unix_ms(time: f64, uid: &str) -> f64 {
-    static WRONG_UNIT: LogRateLimiter = LogRateLimiter::every(WARN_INTERVAL);
-    if time <= SECONDS_MAX {
+    static WARN_LIMITER: LogRateLimiter = LogRateLimiter::every(WARN_INTERVAL);
+    if time <= UNIX_SECONDS_MAX {
         return time * 1000.0;
     }
-    if let Some(suppressed) = WRONG_UNIT.check() {
+    if let Some(suppressed) = WARN_LIMITER.check() {
         tracing::warn!(
             uid,
             suppressed,
@@ -187,7 +187,7 @@ fn to_unix_ms(time: f64, uid: &str) -> f64 {
              expire"
         );
     }
-    [time, time / 1e3].into_iter().find(|ms| *ms <= SECONDS_MAX * 1000.0).unwrap_or(time / 1e6)
+    [time, time / 1e3].into_iter().find(|ms| *ms <= UNIX_SECONDS_MAX * 1000.0).unwrap_or(time / 1e6)
 }
 
 #[cfg(test)]
@@ -199,14 +199,15 @@ mod tests {
     use crate::{BASE64, encode, sign};
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
-    const ANN: Login<'_> = Login { uid: "ann", flag: DeviceFlag(1), signed_out_ms: 0, now_ms: 50_000 };
+    const ANN: LoginAttempt<'_> =
+        LoginAttempt { uid: "ann", device_flag: DeviceFlag(1), signed_out_ms: 0, now_ms: 50_000 };
 
     fn sign_claims(secret: &str, claims: &Value) -> String {
         sign(&Key::new(HMAC_SHA256, secret.as_bytes()), claims)
     }
 
     /// Checks a valid token for [`ANN`] in which some claims are replaced.
-    fn verify_with(overrides: &Value, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
+    fn verify_with(overrides: &Value, login: &LoginAttempt<'_>) -> Result<DeviceLevel, TokenRefusal> {
         let mut claims = json!({"sub": "ann", "exp": 51, "flag": 1});
         claims.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         UserTokenKeys::new(["another one, which is being replaced", SECRET])
@@ -221,38 +222,38 @@ mod tests {
             (json!({"exp": 50.5, "iat": 1.5, "level": 1, "name": "Ann"}), master),
             (json!({"nbf": 110, "iat": 9_999, "aud": "billing", "level": null}), slave),
             (json!({"nbf": "soon"}), slave),
-            (json!({"nbf": 111}), Err(Refusal::NotYetValid)),
-            (json!({"sub": "ben"}), Err(Refusal::SubjectMismatch)),
-            (json!({"sub": null}), Err(Refusal::SubjectMismatch)),
-            (json!({"exp": null}), Err(Refusal::InvalidExpiry)),
-            (json!({"exp": 50}), Err(Refusal::Expired)),
-            (json!({"flag": null}), Err(Refusal::InvalidFlag)),
-            (json!({"flag": "1"}), Err(Refusal::InvalidFlag)),
-            (json!({"flag": 0}), Err(Refusal::FlagMismatch)),
-            (json!({"level": "1"}), Err(Refusal::InvalidLevel)),
-            (json!({"iat": "1"}), Err(Refusal::InvalidIssuedAt)),
-            (json!({"more": "x".repeat(TOKEN_BYTES_MAX)}), Err(Refusal::Malformed)),
+            (json!({"nbf": 111}), Err(TokenRefusal::NotYetValid)),
+            (json!({"sub": "ben"}), Err(TokenRefusal::SubjectMismatch)),
+            (json!({"sub": null}), Err(TokenRefusal::SubjectMismatch)),
+            (json!({"exp": null}), Err(TokenRefusal::InvalidExpiry)),
+            (json!({"exp": 50}), Err(TokenRefusal::Expired)),
+            (json!({"flag": null}), Err(TokenRefusal::InvalidFlag)),
+            (json!({"flag": "1"}), Err(TokenRefusal::InvalidFlag)),
+            (json!({"flag": 0}), Err(TokenRefusal::FlagMismatch)),
+            (json!({"level": "1"}), Err(TokenRefusal::InvalidLevel)),
+            (json!({"iat": "1"}), Err(TokenRefusal::InvalidIssuedAt)),
+            (json!({"more": "x".repeat(TOKEN_BYTES_MAX)}), Err(TokenRefusal::Malformed)),
         ] {
             assert_eq!(verify_with(&claims, &ANN), expected, "{claims}");
         }
         assert_eq!(
-            verify_with(&json!({"sub": SYSTEM_UID}), &Login { uid: SYSTEM_UID, ..ANN }),
-            Err(Refusal::SystemAccount)
+            verify_with(&json!({"sub": SYSTEM_UID}), &LoginAttempt { uid: SYSTEM_UID, ..ANN }),
+            Err(TokenRefusal::SystemAccount)
         );
-        assert_eq!(verify_with(&json!({"sub": 4711}), &Login { uid: "4711", ..ANN }), slave);
-        assert_eq!(verify_with(&json!({"flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
+        assert_eq!(verify_with(&json!({"sub": 4711}), &LoginAttempt { uid: "4711", ..ANN }), slave);
+        assert_eq!(verify_with(&json!({"flag": 7}), &LoginAttempt { device_flag: DeviceFlag(7), ..ANN }), slave);
     }
 
     #[test]
     fn sign_out_revokes_earlier_tokens_in_any_iat_unit() {
         const SIGNED_OUT_MS: i64 = 1_800_000_000_500;
-        let signed_out = Login { signed_out_ms: SIGNED_OUT_MS, now_ms: SIGNED_OUT_MS + 1_000, ..ANN };
+        let signed_out = LoginAttempt { signed_out_ms: SIGNED_OUT_MS, now_ms: SIGNED_OUT_MS + 1_000, ..ANN };
         let refusal_for_iat =
             |iat: Value| verify_with(&json!({"exp": 1_800_003_600, "iat": iat, "nbf": iat}), &signed_out).err();
         for (before, after) in
             [(json!(1_800_000_000), json!(1_800_000_001)), (json!(1_800_000_000.25), json!(1_800_000_000.5))]
         {
-            assert_eq!((refusal_for_iat(before), refusal_for_iat(after)), (Some(Refusal::SignedOut), None));
+            assert_eq!((refusal_for_iat(before), refusal_for_iat(after)), (Some(TokenRefusal::SignedOut), None));
         }
         for unit in [1, 1_000, 1_000_000] {
             assert_eq!(
@@ -260,10 +261,10 @@ mod tests {
                     refusal_for_iat(json!((SIGNED_OUT_MS - 1) * unit)),
                     refusal_for_iat(json!((SIGNED_OUT_MS + 1) * unit))
                 ),
-                (Some(Refusal::SignedOut), None)
+                (Some(TokenRefusal::SignedOut), None)
             );
         }
-        assert_eq!(refusal_for_iat(Value::Null), Some(Refusal::SignedOut));
+        assert_eq!(refusal_for_iat(Value::Null), Some(TokenRefusal::SignedOut));
     }
 
     #[test]
@@ -281,15 +282,16 @@ mod tests {
                 UserTokenKeys::new([SECRET]).verify_login(&token(name, algorithm), &ANN),
                 Ok(DeviceLevel::SLAVE)
             );
-            for user_token_keys in
-                [UserTokenKeys::default(), UserTokenKeys::new(["another secret of thirty-two characters"])]
-            {
-                assert_eq!(user_token_keys.verify_login(&token(name, algorithm), &ANN), Err(Refusal::BadSignature));
+            for keys in [UserTokenKeys::default(), UserTokenKeys::new(["another secret of thirty-two characters"])] {
+                assert_eq!(keys.verify_login(&token(name, algorithm), &ANN), Err(TokenRefusal::BadSignature));
             }
         }
         let refusals = [token("none", HMAC_SHA256), token("HS512", HMAC_SHA256), "t1".into()]
             .map(|token| UserTokenKeys::new([SECRET]).verify_login(&token, &ANN));
-        assert_eq!(refusals, [Refusal::UnsupportedAlgorithm, Refusal::BadSignature, Refusal::Malformed].map(Err));
+        assert_eq!(
+            refusals,
+            [TokenRefusal::UnsupportedAlgorithm, TokenRefusal::BadSignature, TokenRefusal::Malformed].map(Err)
+        );
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl ChannelKey {
     /// The id that decides bucket and owner: the id without [`CMD_SUFFIX`], so that a command channel has the same
     /// owner as its base channel.
     pub fn routing_id(&self) -> &str {
-        base_id(&self.id)
+        strip_cmd_suffix(&self.id)
     }
 
     /// The bucket of the channel.
@@ -89,7 +89,7 @@ impl fmt::Debug for ChannelKey {
 }
 
 /// The id without [`CMD_SUFFIX`].
-pub fn base_id(id: &str) -> &str {
+pub fn strip_cmd_suffix(id: &str) -> &str {
     id.strip_suffix(CMD_SUFFIX).unwrap_or(id)
 }
 
@@ -104,8 +104,8 @@ pub fn person_channel_id(a: &str, b: &str) -> String {
 /// The two uids of a person channel's internal id (command suffix allowed), or `None` when it does not have exactly two
 /// parts.
 #[must_use]
-pub fn person_parts(internal_id: &str) -> Option<(&str, &str)> {
-    let mut parts = base_id(internal_id).split('@');
+pub fn split_person_id(internal_id: &str) -> Option<(&str, &str)> {
+    let mut parts = strip_cmd_suffix(internal_id).split('@');
     match (parts.next(), parts.next(), parts.next()) {
         (Some(a), Some(b), None) => Some((a, b)),
         _ => None,
@@ -115,7 +115,7 @@ pub fn person_parts(internal_id: &str) -> Option<(&str, &str)> {
 /// Returns the other user of a person channel. `None`: the id does not consist of two uids, or `uid` is not one of
 /// them.
 pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
-    match person_parts(internal_id)? {
+    match split_person_id(internal_id)? {
         (a, b) if a == uid => Some(b),
         (a, b) if b == uid => Some(a),
         _ => None,
@@ -127,7 +127,7 @@ pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
 pub fn internal_id<'a>(kind: ChannelType, external_id: &'a str, sender: &str) -> Cow<'a, str> {
     match kind {
         ChannelType::PERSON => Cow::Owned(person_channel_id(external_id, sender)),
-        ChannelType::AGENT => match person_parts(external_id) {
+        ChannelType::AGENT => match split_person_id(external_id) {
             Some((a, b)) if a == sender || b == sender => Cow::Borrowed(external_id),
             _ => Cow::Owned(format!("{sender}@{external_id}")),
         },
@@ -135,16 +135,16 @@ pub fn internal_id<'a>(kind: ChannelType, external_id: &'a str, sender: &str) ->
     }
 }
 
-/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `external_id` is
-/// the id from the sender's request if it cannot be derived from the internal id. Otherwise `external_id` is empty.
+/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `requested_id` is
+/// the id from the sender's request if it cannot be derived from the internal id. Otherwise it is empty.
 ///
 /// Temporary channels keep the suffix, because a command to a list of users has no base channel.
-pub fn external_id<'a>(kind: ChannelType, internal_id: &'a str, external_id: &'a str, sender: &str) -> &'a str {
+pub fn external_id<'a>(kind: ChannelType, internal_id: &'a str, requested_id: &'a str, sender: &str) -> &'a str {
     if kind == ChannelType::TEMP {
         return internal_id;
     }
-    let base = base_id(if external_id.is_empty() { internal_id } else { external_id });
-    let peer = (kind == ChannelType::PERSON && external_id.is_empty()).then(|| person_peer(base, sender)).flatten();
+    let base = strip_cmd_suffix(if requested_id.is_empty() { internal_id } else { requested_id });
+    let peer = (kind == ChannelType::PERSON && requested_id.is_empty()).then(|| person_peer(base, sender)).flatten();
     peer.unwrap_or(base)
 }
 
@@ -165,7 +165,7 @@ pub enum Recipients<'a> {
 /// Returns the user who receives the messages of `sender` because the channel id names this user. That user's deny list
 /// applies to them.
 pub fn addressee<'a>(kind: ChannelType, channel_id: &'a str, sender: &str) -> Option<&'a str> {
-    let base = base_id(channel_id);
+    let base = strip_cmd_suffix(channel_id);
     match kind {
         ChannelType::PERSON | ChannelType::AGENT => person_peer(channel_id, sender),
         ChannelType::CUSTOMER_SERVICE => {
@@ -178,9 +178,9 @@ pub fn addressee<'a>(kind: ChannelType, channel_id: &'a str, sender: &str) -> Op
 
 /// Returns who receives the messages of a channel (`docs/protocol/semantics.md` §10).
 pub fn recipients(kind: ChannelType, channel_id: &str) -> Recipients<'_> {
-    let base = base_id(channel_id);
+    let base = strip_cmd_suffix(channel_id);
     match kind {
-        ChannelType::PERSON | ChannelType::AGENT => match person_parts(base) {
+        ChannelType::PERSON | ChannelType::AGENT => match split_person_id(base) {
             Some((a, b)) if a == b => Recipients::Fixed(vec![a]),
             Some((a, b)) => Recipients::Fixed(vec![a, b]),
             None => Recipients::Fixed(Vec::new()),

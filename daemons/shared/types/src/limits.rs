@@ -21,7 +21,7 @@ pub const BATCHES_IN_FLIGHT: usize = 2;
 /// error).
 pub const SEND_DEADLINE: Duration = Duration::from_secs(5);
 /// Duration of a lease for message ids. A process creates ids without asking the cluster daemon during this time.
-pub const ID_LEASE: Duration = Duration::from_secs(8);
+pub const ID_LEASE_DURATION: Duration = Duration::from_secs(8);
 /// Interval at which the lease is renewed. The time that is then left of the lease is enough for a restart of the
 /// cluster daemon.
 pub const ID_LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub const STREAM_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of event keys of one stream message. Further keys are refused.
 pub const STREAM_KEYS_MAX: usize = 64;
 /// Memory that one `io_uring` of the gateway locks. Unit: bytes.
-pub const RING_LOCKED_BYTES_MAX: u64 = 576 << 10;
+pub const IO_URING_LOCKED_BYTES_MAX: u64 = 576 << 10;
 
 /// Returns how many file descriptors a gateway may use for clients, if its limit of open files is `fd_limit`. The rest
 /// is reserved for links to other daemons, health checks and files, and for telling clients that the gateway is full.

@@ -21,7 +21,7 @@ use crate::{MessageId, NodeId};
 pub const EPOCH_MS: u64 = 1_288_834_974_657;
 /// Length of the time range that ids can represent, starting at [`EPOCH_MS`]. A clock outside this range is ignored.
 /// Unit: ms.
-pub const SPAN_MS: u64 = 1 << 41;
+pub const TIME_RANGE_MS: u64 = 1 << 41;
 /// Number of lanes, and so the number of processes per node that can create ids at the same time. Even lanes normally
 /// use the major values 0 to 3, and odd lanes 4 to 7.
 pub const LANES: usize = 8;
@@ -51,7 +51,7 @@ pub fn node_of(id: MessageId) -> NodeId {
 /// Returns the first id that a lane of a node has for the time `time_ms`, in ms since 1970. The time is clamped to the
 /// range that ids can represent.
 pub fn first_id(time_ms: i64, node: NodeId, lane: usize) -> MessageId {
-    let ms = time_ms.saturating_sub_unsigned(EPOCH_MS).clamp(0, SPAN_MS.cast_signed() - 1);
+    let ms = time_ms.saturating_sub_unsigned(EPOCH_MS).clamp(0, TIME_RANGE_MS.cast_signed() - 1);
     ms << TIME_SHIFT | i64::from(node.0 & 0x3ff) << NODE_SHIFT | lane_bits(lane)
 }
 
@@ -104,7 +104,7 @@ impl IdGenerator {
     pub fn generate(&self, now_ms: i64) -> Option<MessageId> {
         let wall_ms = now_ms.saturating_sub_unsigned(EPOCH_MS);
         // If the clock is outside the range that ids can represent, use 0. New ids then continue from the last id.
-        let wall_ms = if wall_ms < SPAN_MS.cast_signed() { wall_ms.max(0) } else { 0 };
+        let wall_ms = if wall_ms < TIME_RANGE_MS.cast_signed() { wall_ms.max(0) } else { 0 };
         loop {
             let last = self.last.load(Ordering::Acquire);
             let lead_ms = self.lead_ms.load(Ordering::Relaxed);
@@ -149,17 +149,17 @@ const fn lane_of(id: MessageId) -> i64 {
     id & (0x3ff << NODE_SHIFT | 0xf << LANE_SHIFT)
 }
 
-/// Returns the time to use for the next id. `last` is the time in the last id, and `wall_ms` is the system clock, both
-/// in ms since [`EPOCH_MS`]. `lead_ms` is how many ms the ids are ahead of the system clock.
+/// Returns the time to use for the next id. `last_ms` is the time in the last id, and `wall_ms` is the system clock,
+/// both in ms since [`EPOCH_MS`]. `lead_ms` is how many ms the ids are ahead of the system clock.
 ///
 /// If the system clock was set back, new ids must stay above the old ones. The time in ids then advances only in
 /// milliseconds in which a message arrives, so the system clock eventually catches up.
-fn next_id_time(last: i64, wall_ms: i64, lead_ms: i64) -> i64 {
+fn next_id_time(last_ms: i64, wall_ms: i64, lead_ms: i64) -> i64 {
     let adjusted = wall_ms + lead_ms;
-    if lead_ms > 0 && adjusted > last {
-        wall_ms.max(last + 1)
-    } else if last > adjusted + 2 * AHEAD_MS_MAX {
-        last
+    if lead_ms > 0 && adjusted > last_ms {
+        wall_ms.max(last_ms + 1)
+    } else if last_ms > adjusted + 2 * AHEAD_MS_MAX {
+        last_ms
     } else {
         adjusted
     }

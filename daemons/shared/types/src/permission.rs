@@ -1,7 +1,7 @@
 //! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). The order of the rules must not
 //! change, because it decides which reason code a client gets.
 
-use crate::channel::{addressee, base_id, person_parts, person_peer};
+use crate::channel::{addressee, person_peer, split_person_id, strip_cmd_suffix};
 use crate::{ChannelType, Reason};
 
 /// A sender and the channel to write to.
@@ -30,23 +30,23 @@ pub struct ChannelFlags {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PermissionData {
     /// Stored state of the channel.
-    pub info: Option<ChannelFlags>,
+    pub channel_flags: Option<ChannelFlags>,
     /// The sender is a system account.
     pub system_sender: Option<bool>,
     /// Person channels: the receiver is a system account.
     pub system_receiver: Option<bool>,
     /// The sender is on the deny list. In a person channel this is the receiver's list, otherwise the channel's list.
-    pub denied: Option<bool>,
+    pub on_denylist: Option<bool>,
     /// Other than person channels: the sender is on the deny list of the [`addressee`].
     pub blocked_by_addressee: Option<bool>,
     /// The sender is a member of the channel.
     pub member: Option<bool>,
     /// The channel's allow list has entries.
-    pub has_allow_list: Option<bool>,
+    pub has_allowlist: Option<bool>,
     /// The sender is on the allow list. In a person channel this is the receiver's list, otherwise the channel's list.
-    pub allowed: Option<bool>,
+    pub on_allowlist: Option<bool>,
     /// The configuration disables allow lists in person channels.
-    pub person_allow_list_off: bool,
+    pub person_allowlist_disabled: bool,
 }
 
 /// Set of fields of [`PermissionData`] that must be looked up.
@@ -56,18 +56,18 @@ pub struct MissingData(u8);
 impl MissingData {
     /// No field.
     pub const NONE: Self = Self(0);
-    /// [`PermissionData::info`].
-    pub const INFO: Self = Self(1);
+    /// [`PermissionData::channel_flags`].
+    pub const CHANNEL_FLAGS: Self = Self(1);
     /// [`PermissionData::system_sender`] and [`PermissionData::system_receiver`].
     pub const SYSTEM: Self = Self(2);
-    /// [`PermissionData::denied`].
-    pub const DENIED: Self = Self(4);
+    /// [`PermissionData::on_denylist`].
+    pub const ON_DENYLIST: Self = Self(4);
     /// [`PermissionData::member`].
     pub const MEMBER: Self = Self(8);
-    /// [`PermissionData::has_allow_list`].
-    pub const HAS_ALLOW_LIST: Self = Self(16);
-    /// [`PermissionData::allowed`].
-    pub const ALLOWED: Self = Self(32);
+    /// [`PermissionData::has_allowlist`].
+    pub const HAS_ALLOWLIST: Self = Self(16);
+    /// [`PermissionData::on_allowlist`].
+    pub const ON_ALLOWLIST: Self = Self(32);
     /// [`PermissionData::blocked_by_addressee`].
     pub const BLOCKED_BY_ADDRESSEE: Self = Self(64);
 
@@ -127,11 +127,11 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
         query.kind,
         ChannelType::INFO | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS | ChannelType::AGENT
     ) {
-        match data.info {
-            Some(info) if info.ban => return eval.finish(Reason::BAN),
-            Some(info) if info.disband => return eval.finish(Reason::DISBAND),
+        match data.channel_flags {
+            Some(flags) if flags.ban => return eval.finish(Reason::BAN),
+            Some(flags) if flags.disband => return eval.finish(Reason::DISBAND),
             Some(_) => {}
-            None => eval.missing = MissingData::INFO,
+            None => eval.missing = MissingData::CHANNEL_FLAGS,
         }
     }
     // A personal deny list also applies to the other channel types that reach a user through their id.
@@ -144,8 +144,8 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
         return eval.finish(Reason::IN_BLACKLIST);
     }
     // Senders that may always write (`docs/protocol/semantics.md` §4.2, rows 1 to 5).
-    let base = base_id(query.channel_id);
-    let is_participant = || person_parts(base).is_some_and(|(a, b)| a == query.from_uid || b == query.from_uid);
+    let base = strip_cmd_suffix(query.channel_id);
+    let is_participant = || split_person_id(base).is_some_and(|(a, b)| a == query.from_uid || b == query.from_uid);
     if matches!(query.kind, ChannelType::INFO | ChannelType::CUSTOMER_SERVICE)
         || (query.kind == ChannelType::AGENT && is_participant())
         || (query.kind == ChannelType::VISITORS && query.from_uid == base)
@@ -174,12 +174,12 @@ fn check_person(
     if eval.require(data.system_receiver, MissingData::SYSTEM) {
         return eval.finish(Reason::SUCCESS);
     }
-    if eval.require(data.denied, MissingData::DENIED) {
+    if eval.require(data.on_denylist, MissingData::ON_DENYLIST) {
         return eval.finish(Reason::IN_BLACKLIST);
     }
-    if !data.person_allow_list_off {
-        let allowed = eval.require(data.allowed, MissingData::ALLOWED);
-        if data.allowed.is_some() && !allowed {
+    if !data.person_allowlist_disabled {
+        let allowed = eval.require(data.on_allowlist, MissingData::ON_ALLOWLIST);
+        if data.on_allowlist.is_some() && !allowed {
             return eval.finish(Reason::NOT_IN_WHITELIST);
         }
     }
@@ -188,7 +188,7 @@ fn check_person(
 
 /// All other channels (`docs/protocol/semantics.md` §4.2, rows 10 to 13).
 fn check_member(kind: ChannelType, data: &PermissionData, mut eval: Evaluation) -> Result<Reason, MissingData> {
-    if eval.require(data.denied, MissingData::DENIED) {
+    if eval.require(data.on_denylist, MissingData::ON_DENYLIST) {
         return eval.finish(Reason::IN_BLACKLIST);
     }
     if kind == ChannelType::TEMP {
@@ -199,10 +199,10 @@ fn check_member(kind: ChannelType, data: &PermissionData, mut eval: Evaluation) 
     if data.member.is_some() && !member {
         return eval.finish(Reason::SUBSCRIBER_NOT_EXIST);
     }
-    let has_allow_list = eval.require(data.has_allow_list, MissingData::HAS_ALLOW_LIST);
-    if has_allow_list || data.has_allow_list.is_none() {
-        let allowed = eval.require(data.allowed, MissingData::ALLOWED);
-        if has_allow_list && data.allowed.is_some() && !allowed {
+    let has_allowlist = eval.require(data.has_allowlist, MissingData::HAS_ALLOWLIST);
+    if has_allowlist || data.has_allowlist.is_none() {
+        let allowed = eval.require(data.on_allowlist, MissingData::ON_ALLOWLIST);
+        if has_allowlist && data.on_allowlist.is_some() && !allowed {
             return eval.finish(Reason::NOT_IN_WHITELIST);
         }
     }
@@ -216,14 +216,14 @@ mod tests {
 
     fn permissive() -> PermissionData {
         PermissionData {
-            info: Some(ChannelFlags::default()),
+            channel_flags: Some(ChannelFlags::default()),
             system_sender: Some(false),
             system_receiver: Some(false),
-            denied: Some(false),
+            on_denylist: Some(false),
             member: Some(true),
-            has_allow_list: Some(false),
-            allowed: Some(false),
-            person_allow_list_off: true,
+            has_allowlist: Some(false),
+            on_allowlist: Some(false),
+            person_allowlist_disabled: true,
             blocked_by_addressee: Some(false),
         }
     }
@@ -235,8 +235,9 @@ mod tests {
 
     #[test]
     fn ban_and_disband_rules() {
-        let ban = PermissionData { info: Some(ChannelFlags { ban: true, disband: true }), ..permissive() };
-        let disband = PermissionData { info: Some(ChannelFlags { ban: false, disband: true }), ..permissive() };
+        let ban = PermissionData { channel_flags: Some(ChannelFlags { ban: true, disband: true }), ..permissive() };
+        let disband =
+            PermissionData { channel_flags: Some(ChannelFlags { ban: false, disband: true }), ..permissive() };
         for kind in [1, 2, 4, 5, 7, 8, 9, 12, 77] {
             assert_eq!(verdict(kind, "u2@u1", "u1", ban), Reason::BAN);
             assert_eq!(verdict(kind, "u2@u1", "u1", disband), Reason::DISBAND);
@@ -251,7 +252,7 @@ mod tests {
 
     #[test]
     fn person_channel_rules() {
-        let denied = PermissionData { denied: Some(true), ..permissive() };
+        let denied = PermissionData { on_denylist: Some(true), ..permissive() };
         assert_eq!(verdict(1, "u2@u1", "u1", permissive()), Reason::SUCCESS);
         assert_eq!(verdict(1, "u2@u1", "u1", denied), Reason::IN_BLACKLIST);
         assert_eq!(
@@ -260,10 +261,13 @@ mod tests {
         );
         assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { system_sender: Some(true), ..denied }), Reason::SUCCESS);
         assert_eq!(verdict(1, "u2@u1____cmd", "u1", denied), Reason::IN_BLACKLIST);
-        let strict = PermissionData { person_allow_list_off: false, ..permissive() };
+        let strict = PermissionData { person_allowlist_disabled: false, ..permissive() };
         assert_eq!(verdict(1, "u2@u1", "u1", strict), Reason::NOT_IN_WHITELIST);
-        assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { allowed: Some(true), ..strict }), Reason::SUCCESS);
-        assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { denied: Some(true), ..strict }), Reason::IN_BLACKLIST);
+        assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { on_allowlist: Some(true), ..strict }), Reason::SUCCESS);
+        assert_eq!(
+            verdict(1, "u2@u1", "u1", PermissionData { on_denylist: Some(true), ..strict }),
+            Reason::IN_BLACKLIST
+        );
         assert_eq!(verdict(1, "u2@u1", "eve", permissive()), Reason::CHANNEL_ID_ERROR);
         // The deny list does not apply to the API.
         let api =
@@ -276,10 +280,16 @@ mod tests {
         let non_member = PermissionData { member: Some(false), ..permissive() };
         assert_eq!(verdict(2, "g1", "u1", permissive()), Reason::SUCCESS);
         assert_eq!(verdict(2, "g1", "u1", non_member), Reason::SUBSCRIBER_NOT_EXIST);
-        assert_eq!(verdict(2, "g1", "u1", PermissionData { denied: Some(true), ..non_member }), Reason::IN_BLACKLIST);
-        let with_allow_list = PermissionData { has_allow_list: Some(true), ..permissive() };
-        assert_eq!(verdict(2, "g1", "u1", with_allow_list), Reason::NOT_IN_WHITELIST);
-        assert_eq!(verdict(2, "g1", "u1", PermissionData { allowed: Some(true), ..with_allow_list }), Reason::SUCCESS);
+        assert_eq!(
+            verdict(2, "g1", "u1", PermissionData { on_denylist: Some(true), ..non_member }),
+            Reason::IN_BLACKLIST
+        );
+        let with_allowlist = PermissionData { has_allowlist: Some(true), ..permissive() };
+        assert_eq!(verdict(2, "g1", "u1", with_allowlist), Reason::NOT_IN_WHITELIST);
+        assert_eq!(
+            verdict(2, "g1", "u1", PermissionData { on_allowlist: Some(true), ..with_allowlist }),
+            Reason::SUCCESS
+        );
         assert_eq!(verdict(8, "t", "u1", permissive()), Reason::SUBSCRIBER_NOT_EXIST);
         // Visitors and agents may write to their own channel. Others must be members.
         assert_eq!(verdict(10, "v1", "v1", non_member), Reason::SUCCESS);
@@ -293,27 +303,27 @@ mod tests {
     #[test]
     fn reports_all_missing_data_at_once() {
         let query = PermissionQuery { kind: ChannelType::GROUP, channel_id: "g", from_uid: "u", system_device: false };
-        let all = MissingData::INFO
+        let all = MissingData::CHANNEL_FLAGS
             .with(MissingData::SYSTEM)
-            .with(MissingData::DENIED)
+            .with(MissingData::ON_DENYLIST)
             .with(MissingData::MEMBER)
-            .with(MissingData::HAS_ALLOW_LIST)
-            .with(MissingData::ALLOWED);
+            .with(MissingData::HAS_ALLOWLIST)
+            .with(MissingData::ON_ALLOWLIST);
         assert_eq!(check(&query, &PermissionData::default()), Err(all));
         let known = PermissionData {
-            info: Some(ChannelFlags::default()),
+            channel_flags: Some(ChannelFlags::default()),
             system_sender: Some(false),
             ..PermissionData::default()
         };
-        assert_eq!(check(&query, &PermissionData { denied: Some(true), ..known }), Ok(Reason::IN_BLACKLIST));
+        assert_eq!(check(&query, &PermissionData { on_denylist: Some(true), ..known }), Ok(Reason::IN_BLACKLIST));
         let api = PermissionQuery { system_device: true, ..query };
-        assert_eq!(check(&api, &PermissionData::default()), Err(MissingData::INFO));
+        assert_eq!(check(&api, &PermissionData::default()), Err(MissingData::CHANNEL_FLAGS));
         let person =
             PermissionQuery { kind: ChannelType::PERSON, channel_id: "b@a", from_uid: "a", system_device: false };
-        let allow_list_off = PermissionData { person_allow_list_off: true, ..PermissionData::default() };
+        let allowlist_disabled = PermissionData { person_allowlist_disabled: true, ..PermissionData::default() };
         assert_eq!(
-            check(&person, &allow_list_off),
-            Err(MissingData::INFO.with(MissingData::SYSTEM).with(MissingData::DENIED))
+            check(&person, &allowlist_disabled),
+            Err(MissingData::CHANNEL_FLAGS.with(MissingData::SYSTEM).with(MissingData::ON_DENYLIST))
         );
     }
 
@@ -327,25 +337,25 @@ mod tests {
         #[test]
         fn missing_data_never_changes_a_verdict(
             kind in 0_u8..14,
-            info in proptest::option::of((any::<bool>(), any::<bool>())),
+            channel_flags in proptest::option::of((any::<bool>(), any::<bool>())),
             flags in (any_flag(), any_flag(), any_flag(), any_flag(), any_flag(), any_flag(), any::<bool>(),
                 any::<bool>()),
             fill in any::<[bool; 8]>(),
         ) {
-            let (system_sender, system_receiver, denied, member, has_allow_list, allowed, person_allow_list_off,
-                system_device) = flags;
-            let info = info.map(|(ban, disband)| ChannelFlags { ban, disband });
-            let partial = PermissionData { info, system_sender, system_receiver, denied, member, has_allow_list,
-                allowed, person_allow_list_off, blocked_by_addressee: Some(false) };
+            let (system_sender, system_receiver, on_denylist, member, has_allowlist, on_allowlist,
+                person_allowlist_disabled, system_device) = flags;
+            let channel_flags = channel_flags.map(|(ban, disband)| ChannelFlags { ban, disband });
+            let partial = PermissionData { channel_flags, system_sender, system_receiver, on_denylist, member,
+                has_allowlist, on_allowlist, person_allowlist_disabled, blocked_by_addressee: Some(false) };
             let full = PermissionData {
-                info: info.or(Some(ChannelFlags { ban: fill[0], disband: fill[1] })),
+                channel_flags: channel_flags.or(Some(ChannelFlags { ban: fill[0], disband: fill[1] })),
                 system_sender: system_sender.or(Some(fill[2])),
                 system_receiver: system_receiver.or(Some(fill[3])),
-                denied: denied.or(Some(fill[4])),
+                on_denylist: on_denylist.or(Some(fill[4])),
                 member: member.or(Some(fill[5])),
-                has_allow_list: has_allow_list.or(Some(fill[6])),
-                allowed: allowed.or(Some(fill[7])),
-                person_allow_list_off, blocked_by_addressee: Some(false) };
+                has_allowlist: has_allowlist.or(Some(fill[6])),
+                on_allowlist: on_allowlist.or(Some(fill[7])),
+                person_allowlist_disabled, blocked_by_addressee: Some(false) };
             let query = PermissionQuery { kind: ChannelType(kind), channel_id: "b@a", from_uid: "a", system_device };
             let verdict = check(&query, &full);
             prop_assert!(verdict.is_ok());

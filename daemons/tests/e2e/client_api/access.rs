@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use wk_base::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_types::channel::person_channel_id;
 use wk_types::{ChannelType, Reason};
 
@@ -115,12 +115,12 @@ async fn send_as_ann(api: &Api, (id, channel_type): (&str, u8), is_command: bool
 #[tokio::test]
 async fn only_channel_receivers_can_read_it() -> anyhow::Result<()> {
     let extra_yaml = "tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1".into();
-    let node = Node::start(&Options { extra_yaml }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
     check_all_channel_types(&node).await.map_err(|err| err.context(node.log_tail()))
 }
 
 async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
-    let (api, client_api_url) = (node.api().await?, format!("http://{}", node.address("clients").await?));
+    let (api, client_api_url) = (node.api().await?, format!("http://{}", node.listener_addr("clients").await?));
     let user = |uid| ApiUser::new(&api, &client_api_url, uid);
     let ann = user("ann").await?;
     let eve = user("eve").await?;
@@ -195,9 +195,9 @@ async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
 
 /// Checks channels with two participants: two users, or a user and an agent.
 async fn check_two_party_channels(api: &Api, ann: &ApiUser, eve: &ApiUser) -> anyhow::Result<()> {
-    let internal_id = [person_channel_id("ann", "ben"), "ann@bot".to_owned()];
+    let internal_ids = [person_channel_id("ann", "ben"), "ann@bot".to_owned()];
     for ((peer, channel_type), internal_id) in
-        [("ben", ChannelType::PERSON.0), ("bot", ChannelType::AGENT.0)].into_iter().zip(&internal_id)
+        [("ben", ChannelType::PERSON.0), ("bot", ChannelType::AGENT.0)].into_iter().zip(&internal_ids)
     {
         let message_id = send_as_ann(api, (peer, channel_type), false).await?;
         // With the same channel id, eve gets her own chat with this peer, not ann's.
@@ -225,14 +225,14 @@ async fn signed_token_authorizes_until_sign_out() -> anyhow::Result<()> {
     let secret = "0123456789abcdef0123456789abcdef";
     let extra_yaml =
         format!("tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  secret: {secret}\nlogger:\n  level: 1");
-    let node = Node::start(&Options { extra_yaml }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
     check_signed_tokens(&node, secret).await.map_err(|err| err.context(node.log_tail()))
 }
 
 async fn check_signed_tokens(node: &Node, secret: &str) -> anyhow::Result<()> {
     let api = node.api().await?;
-    let client_api_url = format!("http://{}", node.address("clients").await?);
-    let tcp = node.tcp().await?;
+    let client_api_url = format!("http://{}", node.listener_addr("clients").await?);
+    let tcp = node.tcp_addr().await?;
     let now = Duration::from_millis(unix_ms().unsigned_abs()).as_secs_f64();
     let issue = |secret: &str, lifetime_s: f64| {
         let claims = json!({"sub": "ann", "flag": 0, "iat": now, "exp": now + lifetime_s});

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use wk_base::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::WebhookSink;
 
 pub(crate) const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -17,7 +17,7 @@ pub(crate) const SECRET: &str = "0123456789abcdef0123456789abcdef";
 /// Id and type of a channel.
 pub(super) type Channel<'a> = (&'a str, u8);
 
-pub(super) const TEAM: Channel<'static> = ("team", 2);
+pub(super) const TEST_GROUP: Channel<'static> = ("team", 2);
 
 pub(super) struct Fixture {
     pub(super) node: Node,
@@ -38,7 +38,7 @@ pub(super) struct ExtraConfig<'a> {
 }
 
 impl Fixture {
-    /// Starts a node on which ann, ben and eve are the members of [`TEAM`].
+    /// Starts a node on which ann, ben and eve are the members of [`TEST_GROUP`].
     pub(super) async fn start(ExtraConfig { clients, webhook, top_level }: ExtraConfig<'_>) -> anyhow::Result<Self> {
         let sink = WebhookSink::start().await?;
         let extra_yaml = format!(
@@ -46,16 +46,16 @@ impl Fixture {
              webhook: {{{webhook} httpAddr: '{}', focusEvents: [msg.notify, msg.offline, msg.updated]}}\n{top_level}",
             sink.url()
         );
-        let node = Node::start(&Options { extra_yaml }).await?;
-        let (api, client_api_url) = (node.api().await?, format!("http://{}", node.address("clients").await?));
-        api.create_group(TEAM.0, &["ann", "ben", "eve"]).await?;
+        let node = Node::start(&NodeOptions { extra_yaml }).await?;
+        let (api, client_api_url) = (node.api().await?, format!("http://{}", node.listener_addr("clients").await?));
+        api.create_group(TEST_GROUP.0, &["ann", "ben", "eve"]).await?;
         Ok(Self { node, api, sink, client_api_url })
     }
 
     /// Connects a phone: a client of level master that gets no EVENTs.
     pub(super) async fn connect_phone(&self, uid: &str) -> anyhow::Result<Client> {
         Client::connect(
-            self.node.tcp().await?,
+            self.node.tcp_addr().await?,
             &Login { token: signed_token(uid, &json!({})), version: 4, ..Login::new(uid) },
         )
         .await
@@ -66,24 +66,24 @@ impl Fixture {
         Api::for_user(&self.client_api_url, uid, &signed_token(uid, &json!({})))
     }
 
-    /// Starts a stream of bot in [`TEAM`], and returns the id of its message.
+    /// Starts a stream of bot in [`TEST_GROUP`], and returns the id of its message.
     pub(super) async fn start_stream(&self, client_msg_no: &str) -> anyhow::Result<i64> {
         let message = channel_body(
-            TEAM,
+            TEST_GROUP,
             &json!({"from_uid": "bot", "client_msg_no": client_msg_no, "is_stream": 1,
                 "payload": STANDARD.encode(text_payload(""))}),
         );
         self.api.post_ok("/message/send", &message).await?["data"]["message_id"].as_i64().context("an id")
     }
 
-    /// Sends an event of a stream in [`TEAM`]. Returns the status and the answer.
+    /// Sends an event of a stream in [`TEST_GROUP`]. Returns the status and the answer.
     pub(super) async fn send_event(
         &self,
         client_msg_no: &str,
         event_kind: &str,
         fields: &Value,
     ) -> anyhow::Result<(u16, Value)> {
-        let mut event = channel_body(TEAM, fields);
+        let mut event = channel_body(TEST_GROUP, fields);
         event["event_id"] =
             format!("{event_kind} {}", wk_types::hash::hash_payload(fields.to_string().as_bytes())).into();
         (event["client_msg_no"], event["event_type"]) = (client_msg_no.into(), format!("stream.{event_kind}").into());
@@ -141,8 +141,8 @@ pub(super) async fn send_text(
     (id, channel_type): Channel<'_>,
     content: &str,
 ) -> anyhow::Result<i64> {
-    let sent = client.send(id, channel_type, content, &text_payload(content)).await?;
-    Ok(client.wait_ack(sent).await?.message_id)
+    let client_seq = client.send(id, channel_type, content, &text_payload(content)).await?;
+    Ok(client.wait_ack(client_seq).await?.message_id)
 }
 
 /// Edits a message on either port. Returns the status, and the code of a refusal.

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 
-use super::fixture::{ExtraConfig, Fixture, TEAM, channel_body, edit_message, send_text, signed_token};
+use super::fixture::{ExtraConfig, Fixture, TEST_GROUP, channel_body, edit_message, send_text, signed_token};
 
 /// Sends a request over a connection with a small receive buffer. `head`: the request line and the headers.
 async fn send_raw_request(fixture: &Fixture, head: &str, body: &str) -> anyhow::Result<TcpStream> {
@@ -28,11 +28,12 @@ async fn send_raw_request(fixture: &Fixture, head: &str, body: &str) -> anyhow::
 #[tokio::test]
 async fn unread_responses_do_not_block_other_users() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    let message = channel_body(TEAM, &json!({"from_uid": "ann", "payload": STANDARD.encode(vec![b'x'; 1_000_000])}));
+    let message =
+        channel_body(TEST_GROUP, &json!({"from_uid": "ann", "payload": STANDARD.encode(vec![b'x'; 1_000_000])}));
     for _ in 0..4 {
         fixture.api.post_ok("/message/send", &message).await?;
     }
-    let request = channel_body(TEAM, &json!({"limit": 9}));
+    let request = channel_body(TEST_GROUP, &json!({"limit": 9}));
     let credentials = STANDARD.encode(format!("eve:{}", signed_token("eve", &json!({}))));
     let (head, mut stalled_streams) =
         (format!("POST /channel/messagesync HTTP/1.1\r\nAuthorization: Basic {credentials}"), Vec::new());
@@ -55,23 +56,27 @@ async fn failed_logins_and_edits_are_rate_limited() -> anyhow::Result<()> {
     })
     .await?;
     fixture.api.set_token("kim", "stored", 1).await?;
-    let (kim, guesser) = (
+    let (kim, wrong_token_api) = (
         Api::for_user(&fixture.client_api_url, "kim", "stored")?,
         Api::for_user(&fixture.client_api_url, "kim", "guessed")?,
     );
-    let status = async |api: &Api| anyhow::Ok(api.post("/message/syncack", &json!({"last_message_seq": 1})).await?.0);
-    ensure!(status(&kim).await? == 200);
+    let request_status =
+        async |api: &Api| anyhow::Ok(api.post("/message/syncack", &json!({"last_message_seq": 1})).await?.0);
+    ensure!(request_status(&kim).await? == 200);
     let guessing = async {
-        while status(&guesser).await? == 401 {}
+        while request_status(&wrong_token_api).await? == 401 {}
         anyhow::Ok(())
     };
     timeout(TEST_TIMEOUT, guessing).await.context("wrong tokens have no limit")??;
-    ensure!((status(&kim).await?, status(&fixture.user_api("ben")?).await?) == (200, 200), "users at the same address");
+    ensure!(
+        (request_status(&kim).await?, request_status(&fixture.user_api("ben")?).await?) == (200, 200),
+        "users at the same address"
+    );
 
     let (id, user_api) =
-        (send_text(&mut fixture.connect_phone("ann").await?, TEAM, "text").await?, fixture.user_api("ann")?);
+        (send_text(&mut fixture.connect_phone("ann").await?, TEST_GROUP, "text").await?, fixture.user_api("ann")?);
     let mut version = 0;
-    while edit_message(&user_api, TEAM, id, version, "edited").await?.0 == 200 && version < 50 {
+    while edit_message(&user_api, TEST_GROUP, id, version, "edited").await?.0 == 200 && version < 50 {
         version += 1;
     }
     ensure!((5..50).contains(&version), "{version} edits");

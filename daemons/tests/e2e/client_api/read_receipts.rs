@@ -7,11 +7,12 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use wk_testkit::{wait_until, webhook_sink};
 
-use super::fixture::{ExtraConfig, Fixture, TEAM, channel_body, send_text};
+use super::fixture::{ExtraConfig, Fixture, TEST_GROUP, channel_body, send_text};
 
 /// Counts and names of the readers of ann's message 1: read, unread, names.
 async fn read_receipts(fixture: &Fixture) -> anyhow::Result<Value> {
-    let counts = fixture.api.post_ok("/message/readers", &channel_body(TEAM, &json!({"message_seqs": [1]}))).await?;
+    let counts =
+        fixture.api.post_ok("/message/readers", &channel_body(TEST_GROUP, &json!({"message_seqs": [1]}))).await?;
     let page: Value = serde_json::from_str(
         &fixture.user_api("ann")?.get("/channel/readers?channel_id=team&channel_type=2&traceId=7&_=1").await?.1,
     )?;
@@ -24,16 +25,19 @@ async fn read_receipts(fixture: &Fixture) -> anyhow::Result<Value> {
 #[tokio::test]
 async fn membership_changes_do_not_affect_read_receipts() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    send_text(&mut fixture.connect_phone("ann").await?, TEAM, "hello").await?;
-    let (ben, kim, request) =
-        (fixture.user_api("ben")?, fixture.user_api("kim")?, channel_body(TEAM, &json!({"limit": 9, "msg_count": 1})));
-    fixture.api.post_ok("/channel/subscriber_add", &channel_body(TEAM, &json!({"subscribers": ["kim"]}))).await?;
-    fixture.api.post_ok("/conversations/delete", &channel_body(TEAM, &json!({"uid": "kim"}))).await?;
+    send_text(&mut fixture.connect_phone("ann").await?, TEST_GROUP, "hello").await?;
+    let (ben, kim, request) = (
+        fixture.user_api("ben")?,
+        fixture.user_api("kim")?,
+        channel_body(TEST_GROUP, &json!({"limit": 9, "msg_count": 1})),
+    );
+    fixture.api.post_ok("/channel/subscriber_add", &channel_body(TEST_GROUP, &json!({"subscribers": ["kim"]}))).await?;
+    fixture.api.post_ok("/conversations/delete", &channel_body(TEST_GROUP, &json!({"uid": "kim"}))).await?;
     ensure!(read_receipts(&fixture).await? == json!([0, 2, []]));
     ensure!(ben.post_ok("/conversation/sync", &request).await?[0]["unread"] == 1);
 
-    let members = channel_body(TEAM, &json!({"subscribers": ["ann", "ben", "eve", "kim"], "reset": 1}));
-    let denied = channel_body(TEAM, &json!({"uids": ["kim"]}));
+    let members = channel_body(TEST_GROUP, &json!({"subscribers": ["ann", "ben", "eve", "kim"], "reset": 1}));
+    let denied = channel_body(TEST_GROUP, &json!({"uids": ["kim"]}));
     for (path, body) in
         [("", &members), ("/subscriber_add", &members), ("/blacklist_add", &denied), ("/blacklist_remove", &denied)]
     {
@@ -95,12 +99,12 @@ async fn read_access_pulls_members_from_datasource() -> anyhow::Result<()> {
         ..ExtraConfig::default()
     })
     .await?;
-    let status = async |uid, id| {
+    let sync_status = async |uid, id| {
         anyhow::Ok(fixture.user_api(uid)?.post("/channel/messagesync", &channel_body((id, 2), &json!({}))).await?.0)
     };
-    ensure!(status("eve", "empty").await? == 200, "a group without messages");
+    ensure!(sync_status("eve", "empty").await? == 200, "a group without messages");
     send_text(&mut fixture.connect_phone("ann").await?, ("quiet", 2), "hello").await?;
     is_replaced.store(true, Ordering::Relaxed);
-    ensure!((status("eve", "quiet").await?, status("kim", "quiet").await?) == (403, 200));
+    ensure!((sync_status("eve", "quiet").await?, sync_status("kim", "quiet").await?) == (403, 200));
     Ok(())
 }

@@ -8,8 +8,8 @@ use wk_types::Reason;
 use wk_wire::Flags;
 
 use super::fixture::{
-    ExtraConfig, Fixture, TEAM, channel_body, delete_message, edit_message, message_text, payload_text, send_text,
-    text_payload,
+    ExtraConfig, Fixture, TEST_GROUP, channel_body, delete_message, edit_message, message_text, payload_text,
+    send_text, text_payload,
 };
 
 const EDIT_WINDOW_CONFIG: &str = "editFor: 15m,";
@@ -23,10 +23,10 @@ async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Resul
         Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, webhook: &webhook, ..ExtraConfig::default() })
             .await?;
     let (mut ann, mut ben) = (fixture.connect_phone("ann").await?, fixture.connect_phone("ben").await?);
-    let id = send_text(&mut ann, TEAM, "first").await?;
+    let id = send_text(&mut ann, TEST_GROUP, "first").await?;
     ensure!(payload_text(&ben.next_message().await?.payload) == "first");
 
-    ensure!(edit_message(&fixture.user_api("ann")?, TEAM, id, 0, "second").await? == EDIT_OK);
+    ensure!(edit_message(&fixture.user_api("ann")?, TEST_GROUP, id, 0, "second").await? == EDIT_OK);
     let command: Value = serde_json::from_slice(&ben.next_message().await?.payload)?;
     ensure!(
         command == json!({"type": 99, "cmd": "syncMessageExtra", "param": {"channel_id": "team", "channel_type": 2}}),
@@ -40,12 +40,12 @@ async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Resul
     ensure!(fixture.sink.events("msg.notify").len() == 1, "msg.notify comes first");
 
     fixture.sink.set_status(503);
-    ensure!(edit_message(&fixture.api, TEAM, id, 1, "third").await? == EDIT_OK);
-    fixture.node.kill_and_wait("cluster@0").await?;
-    fixture.node.kill_and_wait("api@0").await?;
+    ensure!(edit_message(&fixture.api, TEST_GROUP, id, 1, "third").await? == EDIT_OK);
+    fixture.node.kill_and_wait_ready("cluster@0").await?;
+    fixture.node.kill_and_wait_ready("api@0").await?;
     fixture.sink.set_status(200);
     ensure!(fixture.wait_webhook("msg.updated", "third").await?["change"] == "backend_edit");
-    delete_message(&fixture.api, TEAM, id).await?;
+    delete_message(&fixture.api, TEST_GROUP, id).await?;
     let event = fixture.wait_webhook("msg.updated", "").await?;
     ensure!(
         (&event["change"], &event["version"], &event["from_uid"]) == (&json!("delete"), &json!("3"), &json!("ann")),
@@ -58,7 +58,7 @@ async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Resul
     ben.next_message().await?;
     ensure!(serde_json::from_slice::<Value>(&ben.next_message().await?.payload)?["param"]["channel_id"] == "ann");
 
-    send_text(&mut ann, TEAM, "last").await?;
+    send_text(&mut ann, TEST_GROUP, "last").await?;
     default_events_sink
         .wait_events("msg.offline", |events| events.iter().any(|item| message_text(item) == "last"))
         .await?;
@@ -78,15 +78,16 @@ async fn queued_webhook_events_carry_current_text() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.set_status(503);
-    let (edited, deleted) = (send_text(&mut ann, TEAM, "old one").await?, send_text(&mut ann, TEAM, "old two").await?);
-    send_text(&mut ann, TEAM, "kept").await?;
+    let (edited, deleted) =
+        (send_text(&mut ann, TEST_GROUP, "old one").await?, send_text(&mut ann, TEST_GROUP, "old two").await?);
+    send_text(&mut ann, TEST_GROUP, "kept").await?;
     wait_until("both events have failed", async || {
         let list = fixture.node.wkctl_ok(&["webhooks", "-o", "json"]).await?;
         Ok((list.contains("503") && !list.replace(' ', "").contains("\"notices\":0")).then_some(()))
     })
     .await?;
-    ensure!(edit_message(&fixture.api, TEAM, edited, 0, "new").await? == EDIT_OK);
-    delete_message(&fixture.api, TEAM, deleted).await?;
+    ensure!(edit_message(&fixture.api, TEST_GROUP, edited, 0, "new").await? == EDIT_OK);
+    delete_message(&fixture.api, TEST_GROUP, deleted).await?;
     fixture.sink.set_status(200);
     for event in ["msg.notify", "msg.offline"] {
         fixture.wait_webhook(event, "kept").await?;
@@ -131,8 +132,8 @@ async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
         Fixture::start(ExtraConfig { webhook: "msgNotifyEventRetryMaxCount: 1,", ..ExtraConfig::default() }).await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.refuse_containing(Some("poison"));
-    let sent = ann.send("ben", 1, "poison", &text_payload("old")).await?;
-    let id = ann.wait_ack(sent).await?.message_id;
+    let client_seq = ann.send("ben", 1, "poison", &text_payload("old")).await?;
+    let id = ann.wait_ack(client_seq).await?.message_id;
     let mut filler_count = 0;
     wait_until("a dead letter of msg.offline", async || {
         filler_count += 1;
@@ -140,7 +141,10 @@ async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
             .api
             .post_ok(
                 "/message/send",
-                &channel_body(TEAM, &json!({"payload": "e30=", "client_msg_no": format!("other {filler_count}")})),
+                &channel_body(
+                    TEST_GROUP,
+                    &json!({"payload": "e30=", "client_msg_no": format!("other {filler_count}")}),
+                ),
             )
             .await?;
         Ok(fixture.node.wkctl_ok(&["webhook", "dead", "default"]).await?.contains("msg.offline").then_some(()))
@@ -157,15 +161,21 @@ async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
 async fn author_cannot_undo_or_evade_moderation() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, ..ExtraConfig::default() }).await?;
     let (mut ann, user_api) = (fixture.connect_phone("ann").await?, fixture.user_api("ann")?);
-    let id = send_text(&mut ann, TEAM, "rude").await?;
-    ensure!(edit_message(&user_api, TEAM, id, 0, "ruder").await? == EDIT_OK);
-    ensure!(edit_message(&user_api, TEAM, id, u32::MAX, "from the future").await? == (409, "version_conflict".into()));
-    ensure!(edit_message(&fixture.api, TEAM, id, 1, "removed").await? == EDIT_OK);
-    ensure!(edit_message(&user_api, TEAM, id, 2, "rude again").await? == (403, "edited_by_backend".into()));
+    let id = send_text(&mut ann, TEST_GROUP, "rude").await?;
+    ensure!(edit_message(&user_api, TEST_GROUP, id, 0, "ruder").await? == EDIT_OK);
+    ensure!(
+        edit_message(&user_api, TEST_GROUP, id, u32::MAX, "from the future").await? == (409, "version_conflict".into())
+    );
+    ensure!(edit_message(&fixture.api, TEST_GROUP, id, 1, "removed").await? == EDIT_OK);
+    ensure!(edit_message(&user_api, TEST_GROUP, id, 2, "rude again").await? == (403, "edited_by_backend".into()));
 
-    let sent = ann.send_with(Flags::SYNC_ONCE, TEAM.0, TEAM.1, "flagged", &text_payload("rude")).await?;
-    let id = ann.wait_ack(sent).await?.message_id;
-    ensure!(edit_message(&fixture.api, TEAM, id, 0, "removed").await? == EDIT_OK, "a client's flag makes no command");
+    let client_seq =
+        ann.send_with_flags(Flags::SYNC_ONCE, TEST_GROUP.0, TEST_GROUP.1, "flagged", &text_payload("rude")).await?;
+    let id = ann.wait_ack(client_seq).await?.message_id;
+    ensure!(
+        edit_message(&fixture.api, TEST_GROUP, id, 0, "removed").await? == EDIT_OK,
+        "a client's flag makes no command"
+    );
     Ok(())
 }
 
@@ -173,14 +183,14 @@ async fn author_cannot_undo_or_evade_moderation() -> anyhow::Result<()> {
 async fn edit_retry_is_idempotent_after_edit_window() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig { clients: "editFor: 3s,", ..ExtraConfig::default() }).await?;
     let (mut ann, user_api) = (fixture.connect_phone("ann").await?, fixture.user_api("ann")?);
-    let id = send_text(&mut ann, TEAM, "old").await?;
-    ensure!(edit_message(&user_api, TEAM, id, 0, "new").await? == EDIT_OK);
+    let id = send_text(&mut ann, TEST_GROUP, "old").await?;
+    ensure!(edit_message(&user_api, TEST_GROUP, id, 0, "new").await? == EDIT_OK);
     wait_until("the time limit", async || {
-        Ok((edit_message(&user_api, TEAM, id, 9, "late").await?.1 == "too_late").then_some(()))
+        Ok((edit_message(&user_api, TEST_GROUP, id, 9, "late").await?.1 == "too_late").then_some(()))
     })
     .await?;
-    ensure!(edit_message(&user_api, TEAM, id, 0, "new").await? == EDIT_OK);
-    ensure!(edit_message(&user_api, TEAM, id, 0, "other").await? == (403, "too_late".into()));
+    ensure!(edit_message(&user_api, TEST_GROUP, id, 0, "new").await? == EDIT_OK);
+    ensure!(edit_message(&user_api, TEST_GROUP, id, 0, "other").await? == (403, "too_late".into()));
     Ok(())
 }
 
@@ -196,8 +206,8 @@ async fn deny_list_applies_to_all_owner_channel_types() -> anyhow::Result<()> {
             .post_ok(&format!("/channel/blacklist_{change}"), &channel_body(("ann", 1), &json!({"uids": ["eve"]})))
             .await?;
         for (id, channel_type) in [("ann", 1), ("ann|x", 3), ("ann", 10), ("ann", 11), ("ann@eve", 11)] {
-            let sent = eve.send(id, channel_type, "", &text_payload("hello")).await?;
-            let reason = eve.wait_ack(sent).await?.reason;
+            let client_seq = eve.send(id, channel_type, "", &text_payload("hello")).await?;
+            let reason = eve.wait_ack(client_seq).await?.reason;
             ensure!(reason == expected, "{id} of type {channel_type} after {change}: {reason:?}");
         }
     }

@@ -12,7 +12,7 @@ use super::fixture::{ExtraConfig, Fixture, signed_token};
 
 async fn can_log_in(fixture: &Fixture, token: &str, device_flag: u8) -> anyhow::Result<bool> {
     let login = Login { token: token.to_owned(), device_flag, ..Login::new("ann") };
-    Ok(Client::try_connect(fixture.node.tcp().await?, &login).await?.connack.reason == Reason::SUCCESS)
+    Ok(Client::try_connect(fixture.node.tcp_addr().await?, &login).await?.connack.reason == Reason::SUCCESS)
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use wk_types::limits::{STREAM_BYTES_MAX, STREAM_KEYS_MAX};
 
 use super::fixture::{
-    ExtraConfig, Fixture, TEAM, channel_body, delete_message, edit_message, message_text, payload_text,
+    ExtraConfig, Fixture, TEST_GROUP, channel_body, delete_message, edit_message, message_text, payload_text,
 };
 
 fn is_closed((status, response): (u16, Value)) -> bool {
@@ -29,8 +29,8 @@ async fn stream_end_is_reported_and_empty_failure_sends_no_notice() -> anyhow::R
     fixture.wait_webhook("msg.offline", "It is noon. Or not.").await?;
     ensure!(fixture.sink.events("msg.offline").iter().all(|item| item["message_id"] == id));
 
-    ensure!(edit_message(&fixture.api, TEAM, id, 1, "It is noon.").await?.0 == 200);
-    let history = fixture.api.history("ann", TEAM.0, TEAM.1).await?;
+    ensure!(edit_message(&fixture.api, TEST_GROUP, id, 1, "It is noon.").await?.0 == 200);
+    let history = fixture.api.history("ann", TEST_GROUP.0, TEST_GROUP.1).await?;
     ensure!(message_text(&history[1]) == "It is noon." && history[1]["stream_data"].is_null(), "{}", history[1]);
     Ok(())
 }
@@ -44,24 +44,26 @@ async fn deleting_message_closes_its_stream() -> anyhow::Result<()> {
         fixture.send_delta(client_msg_no, "one").await?;
         fixture.send_delta(client_msg_no, " two").await?;
     }
-    delete_message(&fixture.api, TEAM, growing).await?;
-    delete_message(&fixture.api, TEAM, silent).await?;
+    delete_message(&fixture.api, TEST_GROUP, growing).await?;
+    delete_message(&fixture.api, TEST_GROUP, silent).await?;
     ensure!(
         is_closed(fixture.send_delta("growing", " three").await?)
             && is_closed(fixture.send_delta("silent", "one").await?)
     );
     ensure!(fixture.send_delta("other", " three").await?.0 == 200);
-    fixture.node.kill_and_wait("worker.channel@0").await?;
+    fixture.node.kill_and_wait_ready("worker.channel@0").await?;
     ensure!(is_closed(fixture.send_event("growing", "close", &json!({})).await?));
-    let synced =
-        fixture.api.post_ok("/message/eventsync", &channel_body(TEAM, &json!({"client_msg_no": "growing"}))).await?;
+    let synced = fixture
+        .api
+        .post_ok("/message/eventsync", &channel_body(TEST_GROUP, &json!({"client_msg_no": "growing"})))
+        .await?;
     ensure!(synced["data"]["events"] == json!([]), "{synced}");
     fixture.send_event("other", "close", &json!({})).await?;
     fixture.wait_webhook("msg.updated", "one two three").await?;
 
     fixture.start_stream("cleared").await?;
     fixture.send_delta("cleared", "one").await?;
-    fixture.api.post_ok("/channel/messages/clear", &channel_body(TEAM, &json!({}))).await?;
+    fixture.api.post_ok("/channel/messages/clear", &channel_body(TEST_GROUP, &json!({}))).await?;
     ensure!(is_closed(fixture.send_delta("cleared", " two").await?));
     Ok(())
 }
@@ -82,7 +84,7 @@ async fn stream_at_size_limit_can_be_closed() -> anyhow::Result<()> {
     }
     ensure!(fixture.send_event("wide", "finish", &json!({})).await?.0 == 200);
     for id in [max_bytes_id, max_keys_id] {
-        ensure!(edit_message(&fixture.api, TEAM, id, 0, "recalled").await?.0 == 200);
+        ensure!(edit_message(&fixture.api, TEST_GROUP, id, 0, "recalled").await?.0 == 200);
     }
     Ok(())
 }
@@ -94,11 +96,11 @@ async fn timed_out_stream_reaches_phones_and_can_resume() -> anyhow::Result<()> 
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.start_stream("answer").await?;
     fixture.send_delta("answer", "half").await?;
-    fixture.node.kill_and_wait("worker.channel@0").await?;
-    fixture.node.kill_and_wait("api@0").await?;
+    fixture.node.kill_and_wait_ready("worker.channel@0").await?;
+    fixture.node.kill_and_wait_ready("api@0").await?;
     ensure!(payload_text(&ann.next_message().await?.payload) == "half");
     fixture.wait_webhook("msg.offline", "half").await?;
-    ensure!(fixture.api.history("ann", TEAM.0, TEAM.1).await?[0]["error"] == "timeout");
+    ensure!(fixture.api.history("ann", TEST_GROUP.0, TEST_GROUP.1).await?[0]["error"] == "timeout");
 
     ensure!(fixture.send_delta("answer", " and more").await?.0 == 200);
     fixture.wait_webhook("msg.updated", "half and more").await?;
@@ -106,8 +108,8 @@ async fn timed_out_stream_reaches_phones_and_can_resume() -> anyhow::Result<()> 
         fixture.send_delta("answer", ", done").await?.0 == 200
             && fixture.send_event("answer", "close", &json!({})).await?.0 == 200
     );
-    fixture.node.kill_and_wait("worker.channel@0").await?;
-    let message = fixture.api.history("ann", TEAM.0, TEAM.1).await?.remove(0);
+    fixture.node.kill_and_wait_ready("worker.channel@0").await?;
+    let message = fixture.api.history("ann", TEST_GROUP.0, TEST_GROUP.1).await?.remove(0);
     ensure!(message_text(&message) == "half and more, done" && message["error"].is_null(), "{message}");
     ensure!(message["event_meta"]["events"][0]["snapshot"]["text"] == "half and more, done", "{message}");
     Ok(())
@@ -129,13 +131,13 @@ async fn timed_out_stream_cannot_resume_after_recall_or_delete() -> anyhow::Resu
     for client_msg_no in ["recalled", "deleted"] {
         fixture.wait_webhook("msg.updated", client_msg_no).await?;
     }
-    ensure!(edit_message(&fixture.api, TEAM, recalled, 1, "removed").await?.0 == 200);
-    delete_message(&fixture.api, TEAM, deleted).await?;
-    delete_message(&fixture.api, TEAM, thinking).await?;
+    ensure!(edit_message(&fixture.api, TEST_GROUP, recalled, 1, "removed").await?.0 == 200);
+    delete_message(&fixture.api, TEST_GROUP, deleted).await?;
+    delete_message(&fixture.api, TEST_GROUP, thinking).await?;
     for client_msg_no in ["recalled", "deleted", "thinking"] {
         ensure!(is_closed(fixture.send_delta(client_msg_no, " more").await?), "{client_msg_no}");
     }
-    ensure!(edit_message(&fixture.api, TEAM, recalled, 2, "removed again").await?.0 == 200);
+    ensure!(edit_message(&fixture.api, TEST_GROUP, recalled, 2, "removed again").await?.0 == 200);
     Ok(())
 }
 
@@ -153,7 +155,7 @@ async fn users_cannot_read_private_keys() -> anyhow::Result<()> {
     fixture.send_event("answer", "close", &json!({"event_key": "c", "visibility": "private"})).await?;
     fixture.send_delta("answer", "public").await?;
     fixture.send_event("answer", "close", &json!({})).await?;
-    let request = channel_body(TEAM, &json!({"uid": "ann", "limit": 9, "msg_count": 1, "update_cursor": "0"}));
+    let request = channel_body(TEST_GROUP, &json!({"uid": "ann", "limit": 9, "msg_count": 1, "update_cursor": "0"}));
     for path in ["/channel/messagesync", "/conversation/sync", "/channel/messageupdates"] {
         let (user_view, backend_view) = (
             fixture.user_api("ann")?.post_ok(path, &request).await?.to_string(),
@@ -164,7 +166,7 @@ async fn users_cannot_read_private_keys() -> anyhow::Result<()> {
             "{path}: {user_view}"
         );
     }
-    let request = channel_body(TEAM, &json!({"client_msg_no": "answer", "from_msg_event_seq": 1, "limit": 1}));
+    let request = channel_body(TEST_GROUP, &json!({"client_msg_no": "answer", "from_msg_event_seq": 1, "limit": 1}));
     let synced = fixture.api.post_ok("/message/eventsync", &request).await?;
     ensure!(
         synced["data"]["events"][0]["event_key"] == "main",

@@ -13,7 +13,7 @@ use crate::client_api::fixture::{SECRET, signed_token};
 
 #[tokio::test]
 async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let sink = WebhookSink::start().await?;
     sink.set_status(429);
     let [mut first, second, third] =
@@ -45,37 +45,38 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn follower_forwards_3000_concurrent_syncs() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
     let [first, follower, _third] =
         start_three_nodes_with(&format!("tokenAuthOn: true\nclients: {{addr: '127.0.0.1:0', secret: {SECRET}}}\n"))
             .await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
-    let (address, mut apps) = (follower.address("clients").await?, Vec::new());
+    let (address, mut connections) = (follower.listener_addr("clients").await?, Vec::new());
     for index in 0..3_000 {
         let credentials = STANDARD.encode(format!("u{index}:{}", signed_token(&format!("u{index}"), &json!({}))));
         let head = format!(
             "POST /conversation/sync HTTP/1.1\r\nHost: im\r\nAuthorization: Basic {credentials}\r\n\
              Content-Length: 15\r\n\r\n"
         );
-        apps.push((TcpStream::connect(&address).await?, head + r#"{"msg_count":1}"#));
+        connections.push((TcpStream::connect(&address).await?, head + r#"{"msg_count":1}"#));
     }
-    let sync_conversations = async |(mut app, request): (TcpStream, String)| {
+    let sync_conversations = async |(mut stream, request): (TcpStream, String)| {
         let mut status = [0; 12];
-        app.write_all(request.as_bytes()).await?;
-        app.read_exact(&mut status).await?;
+        stream.write_all(request.as_bytes()).await?;
+        stream.read_exact(&mut status).await?;
         std::io::Result::Ok(&status == b"HTTP/1.1 200")
     };
-    let (results, sent) = tokio::join!(join_all(apps.into_iter().map(sync_conversations)), send(&follower, "b25l"));
-    let succeeded = results.iter().filter(|sync_conversations| matches!(sync_conversations, Ok(true))).count();
+    let (results, send_result) =
+        tokio::join!(join_all(connections.into_iter().map(sync_conversations)), send(&follower, "b25l"));
+    let succeeded = results.iter().filter(|result| matches!(result, Ok(true))).count();
     ensure!(succeeded == 3_000, "only {succeeded} apps got their list: {}", follower.log_tail());
-    sent.context("a backend at the same node")
+    send_result.context("a backend at the same node")
 }
 
 #[tokio::test]
 async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let [first, _second, mut slow] = start_three_nodes_with("mode: test\n").await?;
     slow.stop().await?;
     slow.set_env("WK_FAULT_WRITE_DELAY_MS", "2100");
@@ -91,24 +92,24 @@ async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<(
     for path in ["/readyz", "/route"] {
         poll_until(path, async || Ok(api.get(path).await?.0 == 503)).await?;
     }
-    let mut ann = Client::connect(slow.tcp().await?, &Login::new("ann")).await?;
-    let sent = ann.send("bob", 1, "no1", b"one").await?;
-    ensure!(ann.wait_ack(sent).await?.reason.is_success(), "{}", slow.log_tail());
+    let mut ann = Client::connect(slow.tcp_addr().await?, &Login::new("ann")).await?;
+    let client_seq = ann.send("bob", 1, "no1", b"one").await?;
+    ensure!(ann.wait_ack(client_seq).await?.reason.is_success(), "{}", slow.log_tail());
     Ok(())
 }
 
 #[tokio::test]
 async fn follower_clients_survive_serving_node_restart() -> anyhow::Result<()> {
-    let _machine = MACHINE_LOCK.lock().await;
+    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
-    let mut ann = Client::connect(second.tcp().await?, &Login::new("ann")).await?;
-    let mut bob = Client::connect(third.tcp().await?, &Login::new("bob")).await?;
+    let mut ann = Client::connect(second.tcp_addr().await?, &Login::new("ann")).await?;
+    let mut bob = Client::connect(third.tcp_addr().await?, &Login::new("bob")).await?;
     first.kill_all().await?;
     first.restart().await?;
     wait_serving_node([(&first, 1001), (&second, 1002), (&third, 1003)]).await?;
     poll_until("a stored message", async || {
-        let sent = ann.send("bob", 1, "no1", b"one").await?;
-        Ok(ann.wait_ack(sent).await?.reason.is_success())
+        let client_seq = ann.send("bob", 1, "no1", b"one").await?;
+        Ok(ann.wait_ack(client_seq).await?.reason.is_success())
     })
     .await?;
     wait_message(&mut bob, "one").await.with_context(|| first.log_tail())

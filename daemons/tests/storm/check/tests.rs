@@ -1,34 +1,34 @@
 //! Tests the checker with made-up records: a clean run passes, and each kind of violation is found.
 
 use super::*;
-use crate::plan::{Channel, Conn, Protocol};
+use crate::plan::{ChannelSpec, ConnSpec, Protocol};
 use crate::records::{Delivery, SendResponse, SentMessage};
 
 /// Ann (two devices), Ben and Cat; a person channel and a group; one backend.
 struct FakeRun {
-    plan: Plan,
+    plan: LoadPlan,
     sources: Vec<SourceRecord>,
-    logs: Vec<Vec<LogEntry>>,
+    histories: Vec<Vec<HistoryEntry>>,
     webhooks: Vec<WebhookRecord>,
 }
 
 impl FakeRun {
     /// A run without violations: ann sends two messages to ben, and ben and the backend each send one to the group.
     fn clean() -> Self {
-        let conn = |user, device_flag| Conn { user, device_flag, protocol: Protocol::Binary(5), is_stuck: false };
-        let plan = Plan {
+        let conn = |user, device_flag| ConnSpec { user, device_flag, protocol: Protocol::Binary(5), is_stuck: false };
+        let plan = LoadPlan {
             users: vec!["ann".into(), "ben".into(), "cat".into()],
             conns: vec![conn(0, 0), conn(0, 1), conn(1, 0), conn(2, 0)],
             channels: vec![
-                Channel::Person(0, 1),
-                Channel::Group { id: "g".into(), members: vec![0, 1, 2], offline: vec!["dan".into()] },
+                ChannelSpec::Person(0, 1),
+                ChannelSpec::Group { id: "g".into(), members: vec![0, 1, 2], offline_members: vec!["dan".into()] },
             ],
-            backends: 1,
-            ..Plan::new(1)
+            backend_count: 1,
+            ..LoadPlan::new(1)
         };
         let mut run = Self {
             sources: vec![SourceRecord::default(); plan.source_count()],
-            logs: vec![Vec::new(); 2],
+            histories: vec![Vec::new(); 2],
             webhooks: Vec::new(),
             plan,
         };
@@ -45,14 +45,14 @@ impl FakeRun {
             source: u16::try_from(source).unwrap(),
             index: u32::try_from(self.sources[source].sent.len()).unwrap(),
         };
-        let (seq, id) = (self.logs[channel].len() as u64 + 1, 1000 + i64::try_from(self.webhooks.len()).unwrap());
+        let (seq, id) = (self.histories[channel].len() as u64 + 1, 1000 + i64::try_from(self.webhooks.len()).unwrap());
         let acked_seq = if source < self.plan.conns.len() { seq } else { 0 };
         self.sources[source].sent.push(SentMessage {
             channel,
             at_us: 0,
             responses: vec![SendResponse { reason: 1, id, seq: acked_seq, at_us: 1 }],
         });
-        self.logs[channel].push(LogEntry { seq, id, key: Some(key), from: from.into() });
+        self.histories[channel].push(HistoryEntry { seq, id, key: Some(key), from: from.into() });
         self.webhooks.push(WebhookRecord { key: Some(key), id, seq });
         for conn in self.plan.receivers(channel, source).collect::<Vec<_>>() {
             self.sources[conn].deliveries.push(Delivery { key: Some(key), channel: Some(channel), id, seq });
@@ -60,8 +60,13 @@ impl FakeRun {
         key
     }
 
-    fn findings(&self) -> Findings {
-        check(&RunRecords { plan: &self.plan, sources: &self.sources, logs: &self.logs, webhooks: &self.webhooks })
+    fn findings(&self) -> CheckFindings {
+        check(&RunRecords {
+            plan: &self.plan,
+            sources: &self.sources,
+            histories: &self.histories,
+            webhooks: &self.webhooks,
+        })
     }
 
     fn violation_kinds(&self) -> Vec<&'static str> {
@@ -76,7 +81,14 @@ fn clean_run_has_no_violations() {
     let run = FakeRun::clean();
     let findings = run.findings();
     assert_eq!(findings.violations, []);
-    let expected = Counts { sent: 4, acked: 4, stored: 4, delivered: 2 * 2 + 3 + 4, notified: 4, ..Counts::default() };
+    let expected = MessageCounts {
+        sent: 4,
+        acked: 4,
+        stored: 4,
+        delivered: 2 * 2 + 3 + 4,
+        notified: 4,
+        ..MessageCounts::default()
+    };
     assert_eq!(findings.counts, expected);
 }
 
@@ -108,10 +120,10 @@ fn detects_echo_to_sender() {
 #[test]
 fn detects_lost_acked_message() {
     let mut run = FakeRun::clean();
-    run.logs[1].pop();
+    run.histories[1].pop();
     run.webhooks.pop();
     for source in &mut run.sources {
-        source.deliveries.retain(|g| g.key.unwrap().source != 4);
+        source.deliveries.retain(|d| d.key.unwrap().source != 4);
     }
     assert_eq!(run.violation_kinds(), ["acknowledged but lost"]);
 }
@@ -127,9 +139,9 @@ fn detects_ack_mismatch() {
 #[test]
 fn detects_sequence_gap_and_duplicate() {
     let mut run = FakeRun::clean();
-    run.logs[0][1].seq = 3;
+    run.histories[0][1].seq = 3;
     for delivery in
-        run.sources.iter_mut().flat_map(|s| &mut s.deliveries).filter(|g| g.seq == 2 && g.channel == Some(0))
+        run.sources.iter_mut().flat_map(|s| &mut s.deliveries).filter(|d| d.seq == 2 && d.channel == Some(0))
     {
         delivery.seq = 3;
     }
@@ -137,40 +149,45 @@ fn detects_sequence_gap_and_duplicate() {
     run.webhooks[1].seq = 3;
     assert_eq!(run.findings().violations, [Violation::SequenceBreak { channel: 0, expected: 2, found: 3 }]);
     let mut run = FakeRun::clean();
-    run.logs[0][1].seq = 1;
+    run.histories[0][1].seq = 1;
     assert!(run.violation_kinds().contains(&"gap or duplicate in sequence"));
 }
 
 #[test]
 fn detects_double_store_and_duplicate_id() {
     let mut run = FakeRun::clean();
-    let duplicate = LogEntry { seq: 3, id: 5, ..run.logs[0][1].clone() };
-    run.logs[0].push(duplicate);
+    let duplicate = HistoryEntry { seq: 3, id: 5, ..run.histories[0][1].clone() };
+    run.histories[0].push(duplicate);
     assert!(run.violation_kinds().contains(&"stored twice"));
     let mut run = FakeRun::clean();
-    run.logs[0][1].id = run.logs[0][0].id;
+    run.histories[0][1].id = run.histories[0][0].id;
     assert!(run.violation_kinds().contains(&"one id for two messages"));
 }
 
 #[test]
 fn detects_unknown_message_in_log() {
     let mut run = FakeRun::clean();
-    run.logs[0].push(LogEntry { seq: 3, id: 9, key: Some(MessageKey { source: 3, index: 0 }), from: "cat".into() });
+    run.histories[0].push(HistoryEntry {
+        seq: 3,
+        id: 9,
+        key: Some(MessageKey { source: 3, index: 0 }),
+        from: "cat".into(),
+    });
     assert_eq!(run.violation_kinds(), ["stranger in the log"]);
     let mut run = FakeRun::clean();
-    run.logs[0].push(LogEntry { seq: 3, id: 9, key: None, from: "cat".into() });
+    run.histories[0].push(HistoryEntry { seq: 3, id: 9, key: None, from: "cat".into() });
     assert_eq!(run.violation_kinds(), ["stranger in the log"]);
     let mut run = FakeRun::clean();
-    run.logs[0][0].from = "ben".into();
+    run.histories[0][0].from = "ben".into();
     assert!(run.violation_kinds().contains(&"stranger in the log"));
 }
 
 #[test]
 fn detects_sender_order_violation() {
     let mut run = FakeRun::clean();
-    run.logs[0].swap(0, 1);
-    run.logs[0][0].seq = 1;
-    run.logs[0][1].seq = 2;
+    run.histories[0].swap(0, 1);
+    run.histories[0][0].seq = 1;
+    run.histories[0][1].seq = 2;
     assert!(run.violation_kinds().contains(&"order of a sender"));
 }
 
@@ -203,7 +220,7 @@ fn detects_missing_and_mismatched_delivery() {
     let lost = run.sources[1].deliveries.remove(0);
     let expected = Violation::NotDelivered { key: lost.key.unwrap(), channel: 0, seq: 1, conn: 1, acked: true };
     assert_eq!(run.findings().violations, std::slice::from_ref(&expected));
-    assert!(expected.may_resolve());
+    assert!(expected.may_be_transient());
     let mut run = FakeRun::clean();
     run.sources[3].deliveries.push(Delivery { key: None, channel: None, id: 77, seq: 1 });
     assert_eq!(run.findings().violations, [Violation::DeliveryMismatch { conn: 3, id: 77, seq: 1 }]);
@@ -248,7 +265,7 @@ fn detects_ended_connection_unless_stuck() {
 
 #[test]
 fn plan_is_deterministic_and_covers_all_protocols() {
-    let plan = Plan::new(7);
+    let plan = LoadPlan::new(7);
     assert_eq!((plan.conns.len(), plan.channels.len()), (64, 200));
     for conn in &plan.conns {
         assert!(!plan.user_channels(conn.user).is_empty());
@@ -257,9 +274,13 @@ fn plan_is_deterministic_and_covers_all_protocols() {
         plan.conns.iter().filter_map(|c| if let Protocol::Binary(v) = c.protocol { Some(v) } else { None }).collect();
     assert_eq!(versions, HashSet::from([2, 3, 4, 5, 6]));
     assert!(plan.conns.iter().any(|c| c.protocol == Protocol::Json));
-    assert!(plan.channels.iter().any(|c| matches!(c, Channel::Group { offline, .. } if !offline.is_empty())));
-    assert_eq!(format!("{plan:?}"), format!("{:?}", Plan::new(7)));
-    assert_ne!(format!("{plan:?}"), format!("{:?}", Plan::new(8)));
+    assert!(
+        plan.channels
+            .iter()
+            .any(|c| matches!(c, ChannelSpec::Group { offline_members, .. } if !offline_members.is_empty()))
+    );
+    assert_eq!(format!("{plan:?}"), format!("{:?}", LoadPlan::new(7)));
+    assert_ne!(format!("{plan:?}"), format!("{:?}", LoadPlan::new(8)));
 }
 
 #[test]
@@ -285,6 +306,6 @@ fn missed_delivery_is_allowed_only_while_disconnected() {
     }
     assert_eq!(run.findings().violations.len(), 1, "the early one is missed: {:?}", run.findings().violations);
     // A source that reads the history must not miss a message.
-    run.plan.catches_up = true;
+    run.plan.fetches_missed = true;
     assert_eq!(run.findings().counts_by_kind(), [("not delivered", 2)]);
 }

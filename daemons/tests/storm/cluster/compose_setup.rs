@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use wk_testkit::node::PORTS;
+use wk_testkit::node::MACHINE_PORTS;
 
 /// Ports of the proxy for clients: TCP, WebSocket.
 const PROXY_PORTS: [u16; 2] = [15_100, 15_200];
@@ -54,7 +54,9 @@ pub(super) struct Proxy {
 impl Proxy {
     pub(super) async fn start(listen_ip: Ipv4Addr, nodes: &[Ipv4Addr]) -> io::Result<Self> {
         let (mut tasks, next_node) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
-        for (port, (node_port, proxy_protocol)) in PROXY_PORTS.into_iter().zip(PORTS.into_iter().zip([true, false])) {
+        for (port, (node_port, proxy_protocol)) in
+            PROXY_PORTS.into_iter().zip(MACHINE_PORTS.into_iter().zip([true, false]))
+        {
             let listener = TcpListener::bind((listen_ip, port)).await?;
             let nodes: Arc<[SocketAddr]> = nodes.iter().map(|ip| SocketAddr::from((*ip, node_port))).collect();
             tasks.spawn(serve(listener, nodes, Arc::clone(&next_node), proxy_protocol));

@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use wk_testkit::node::Node;
 
-use crate::cluster::harness::{NODES, TestCluster, machine_number, node_id};
+use crate::cluster::harness::{NODE_COUNT, TestCluster, machine_number, node_id};
 use crate::recorder::Recorder;
 
 /// Shortest time for which a node hangs, even if another one serves sooner.
@@ -14,17 +14,17 @@ const HANG_DURATION: Duration = Duration::from_secs(8);
 /// Time for which both followers are down.
 const NO_QUORUM_DURATION: Duration = Duration::from_secs(6);
 /// Time between the snapshot of a disk and the rollback to this snapshot. Messages are sent meanwhile.
-const DISK_AGE: Duration = Duration::from_secs(5);
+const DISK_SNAPSHOT_AGE: Duration = Duration::from_secs(5);
 
 /// A fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// Kills all processes of the node that serves with SIGKILL.
-    Kill,
+    KillServingNode,
     /// Kills the node that serves, and starts it again at once.
-    Restart,
+    RestartServingNode,
     /// Stops all processes of the node that serves with SIGSTOP.
-    Hang,
+    HangServingNode,
     /// Kills the cluster daemon of the node that serves with SIGKILL.
     KillClusterDaemon,
     /// Stops the cluster daemon of the node that serves with SIGSTOP.
@@ -62,9 +62,9 @@ pub(super) enum Fault {
 impl Fault {
     pub(super) fn name(self) -> String {
         match self {
-            Self::Kill => "kill the home".into(),
-            Self::Restart => "kill and start the home".into(),
-            Self::Hang => "hang the home".into(),
+            Self::KillServingNode => "kill the home".into(),
+            Self::RestartServingNode => "kill and start the home".into(),
+            Self::HangServingNode => "hang the home".into(),
             Self::KillClusterDaemon => "kill the home's cluster daemon".into(),
             Self::HangClusterDaemon => "hang the home's cluster daemon".into(),
             Self::KillFollowerClusterDaemon => "kill a copy's cluster daemon".into(),
@@ -87,11 +87,11 @@ impl Fault {
     pub(super) fn causes_failover(self, serving: usize) -> bool {
         match self {
             Self::KillNode(node) => node == serving,
-            Self::Kill | Self::Hang | Self::Drain | Self::PowerCut | Self::DiskRollback => true,
+            Self::KillServingNode | Self::HangServingNode | Self::Drain | Self::PowerCut | Self::DiskRollback => true,
             // A node counts as down after 2 s without an answer.
             Self::Partition(seconds) | Self::OneWayPartition(seconds) => seconds > 4,
             // The killed process may be back in time.
-            Self::Restart
+            Self::RestartServingNode
             | Self::PowerCutAll
             | Self::KillClusterDaemon
             | Self::HangClusterDaemon
@@ -119,7 +119,7 @@ impl Fault {
         match self {
             Self::KillNode(killed) => node == killed,
             Self::KillFollower | Self::KillFollowerClusterDaemon | Self::PartitionFollower(_) | Self::ChangeAddress => {
-                node == (serving + 1) % NODES
+                node == (serving + 1) % NODE_COUNT
             }
             // The node hands its work over, and keeps its clients.
             Self::Drain | Self::Scale => false,
@@ -132,14 +132,14 @@ impl TestCluster {
     /// Applies the fault to the node `serving`. After a fault that blocks all messages, enough nodes are started again
     /// before this returns.
     pub(super) async fn inject(&mut self, fault: Fault, serving: usize, recorder: &Recorder) -> anyhow::Result<()> {
-        let followers = [(serving + 1) % NODES, (serving + 2) % NODES];
+        let followers = [(serving + 1) % NODE_COUNT, (serving + 2) % NODE_COUNT];
         match fault {
-            Fault::Kill => self.nodes[serving].kill_all().await,
-            Fault::Restart => {
+            Fault::KillServingNode => self.nodes[serving].kill_all().await,
+            Fault::RestartServingNode => {
                 self.nodes[serving].kill_all().await?;
                 self.nodes[serving].respawn()
             }
-            Fault::Hang => self.nodes[serving].signal_all(Signal::SIGSTOP),
+            Fault::HangServingNode => self.nodes[serving].signal_all(Signal::SIGSTOP),
             Fault::KillClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGKILL).await,
             Fault::HangClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGSTOP).await,
             Fault::KillFollowerClusterDaemon => self.nodes[followers[0]].signal("cluster@0", Signal::SIGKILL).await,
@@ -152,13 +152,13 @@ impl TestCluster {
             Fault::Scale => self.scale(serving, 2).await,
             Fault::PowerCut => self.cut_power(&[serving]).await,
             Fault::PowerCutAll => {
-                let all: Vec<usize> = (0..NODES).collect();
+                let all: Vec<usize> = (0..NODE_COUNT).collect();
                 self.cut_power(&all).await?;
                 self.nodes.iter_mut().try_for_each(Node::respawn)
             }
             Fault::DiskRollback => {
                 self.snapshot_disk(serving)?;
-                tokio::time::sleep(DISK_AGE).await;
+                tokio::time::sleep(DISK_SNAPSHOT_AGE).await;
                 self.roll_back_disk(serving).await
             }
             Fault::ChangeAddress => {
@@ -188,8 +188,8 @@ impl TestCluster {
     pub(super) async fn heal_network(&self, fault: Fault, serving: usize, injected_at: Instant) -> anyhow::Result<()> {
         if let Fault::Partition(seconds) | Fault::PartitionFollower(seconds) | Fault::OneWayPartition(seconds) = fault {
             tokio::time::sleep(Duration::from_secs(seconds).saturating_sub(injected_at.elapsed())).await;
-            (0..NODES).try_for_each(|node| self.network.set_link_up(machine_number(node), true))?;
-            (0..NODES).filter(|follower| *follower != serving).try_for_each(|follower| {
+            (0..NODE_COUNT).try_for_each(|node| self.network.set_link_up(machine_number(node), true))?;
+            (0..NODE_COUNT).filter(|follower| *follower != serving).try_for_each(|follower| {
                 self.network.set_reachable(machine_number(follower), machine_number(serving), true)
             })?;
         }
@@ -198,15 +198,15 @@ impl TestCluster {
 
     /// Undoes the faults that do not end by themselves.
     pub(super) async fn undo(&mut self, fault: Fault, serving: usize, injected_at: Instant) -> anyhow::Result<()> {
-        let followers = [(serving + 1) % NODES, (serving + 2) % NODES];
+        let followers = [(serving + 1) % NODE_COUNT, (serving + 2) % NODE_COUNT];
         match fault {
-            Fault::Kill | Fault::PowerCut | Fault::DiskRollback => self.nodes[serving].respawn(),
-            Fault::Hang => {
+            Fault::KillServingNode | Fault::PowerCut | Fault::DiskRollback => self.nodes[serving].respawn(),
+            Fault::HangServingNode => {
                 tokio::time::sleep(HANG_DURATION.saturating_sub(injected_at.elapsed())).await;
                 self.nodes[serving].signal_all(Signal::SIGCONT)
             }
             // The node is already back, or its supervisor restarts the process.
-            Fault::Restart
+            Fault::RestartServingNode
             | Fault::PowerCutAll
             | Fault::KillClusterDaemon
             | Fault::HangClusterDaemon

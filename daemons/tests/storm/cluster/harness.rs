@@ -14,18 +14,18 @@ use wk_proto::cluster::v1 as pb;
 use wk_rpc::client::ReplyResult;
 use wk_rpc::{ClusterDataClient, Op};
 use wk_testkit::client::{Client, Login};
-use wk_testkit::disk::Disk;
+use wk_testkit::disk::SimulatedDisk;
 use wk_testkit::http::Api;
 use wk_testkit::network::{Machine, Network};
-use wk_testkit::node::{Node, Options, PORTS};
+use wk_testkit::node::{MACHINE_PORTS, Node, NodeOptions};
 use wk_types::channel::person_channel_id;
 
 use crate::cluster::compose_setup::{self, Proxy};
-use crate::endpoint::Resolver;
-use crate::plan::{Channel, Plan};
+use crate::endpoint::EndpointResolver;
+use crate::plan::{ChannelSpec, LoadPlan};
 
 /// Number of nodes.
-pub(super) const NODES: usize = 3;
+pub(super) const NODE_COUNT: usize = 3;
 /// Timeout for the start of three nodes on one machine, and for a node to catch up.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time after the last message within which all replicas must be equal.
@@ -56,7 +56,7 @@ pub(super) struct TestCluster {
     /// API of each node.
     apis: Arc<[Api]>,
     /// Disks with the folders of the nodes, if their power can be cut.
-    disks: Vec<Disk>,
+    disks: Vec<SimulatedDisk>,
     /// Other parts that must live as long as the nodes.
     proxy_and_dir: (Option<Proxy>, TempDir),
     /// Dropped after the nodes.
@@ -69,49 +69,51 @@ pub(super) enum ConfigStyle {
     /// Settings of `docs/cluster.md`.
     Documented,
     /// Settings of the original's compose file.
-    Original,
+    OriginalCompose,
 }
 
 /// Raw messages of one node, for each channel of a plan.
-type ChannelLogs = Vec<Vec<u8>>;
+type ChannelRecords = Vec<Vec<u8>>;
 
 impl TestCluster {
     /// Starts all nodes at once and waits until each has a complete replica. `extra_yaml`: top-level keys for every
-    /// node. `disks`: use disks whose power can be cut.
+    /// node. `with_disks`: use disks whose power can be cut.
     pub(super) async fn start(
         network: Network,
         config_style: ConfigStyle,
-        disks: bool,
+        with_disks: bool,
         extra_yaml: &str,
     ) -> anyhow::Result<Self> {
-        let (folder, addresses) = (Node::create_dir()?, (0..NODES).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
+        let (folder, addresses) =
+            (Node::create_dir()?, (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
         let proxy = match config_style {
             ConfigStyle::Documented => None,
-            ConfigStyle::Original => Some(Proxy::start(network.host_ip(), &addresses).await?),
+            ConfigStyle::OriginalCompose => Some(Proxy::start(network.host_ip(), &addresses).await?),
         };
         let hosts_file = folder.path().join("hosts");
-        let names = (0..NODES)
+        let host_lines = (0..NODE_COUNT)
             .map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n))))
             .collect::<String>();
-        std::fs::write(&hosts_file, format!("127.0.0.1 localhost\n{names}"))?;
-        let disk = |n: usize| Disk::new(&folder.path().join(n.to_string()));
-        let disks = if disks { (0..NODES).map(disk).collect::<anyhow::Result<_>>()? } else { Vec::new() };
+        std::fs::write(&hosts_file, format!("127.0.0.1 localhost\n{host_lines}"))?;
+        let disk = |n: usize| SimulatedDisk::new(&folder.path().join(n.to_string()));
+        let disks = if with_disks { (0..NODE_COUNT).map(disk).collect::<anyhow::Result<_>>()? } else { Vec::new() };
         let mut nodes = Vec::new();
-        for n in 0..NODES {
+        for n in 0..NODE_COUNT {
             let (machine, options) = (
                 network.machine(machine_number(n)),
-                Options { extra_yaml: format!("{extra_yaml}\n{}", cluster_config(config_style, n, &addresses)) },
+                NodeOptions { extra_yaml: format!("{extra_yaml}\n{}", cluster_config(config_style, n, &addresses)) },
             );
             let (machine, env) = match config_style {
                 ConfigStyle::Documented => (machine, Vec::new()),
-                ConfigStyle::Original => (
+                ConfigStyle::OriginalCompose => (
                     Machine { hosts_file: Some(hosts_file.clone()), ..machine },
                     compose_setup::node_env(machine_number(n), network.host_ip()),
                 ),
             };
             let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-            let folder =
-                disks.get(n).map_or_else(Node::create_dir, |disk: &Disk| Node::create_dir_in(disk.mount_point()))?;
+            let folder = disks
+                .get(n)
+                .map_or_else(Node::create_dir, |disk: &SimulatedDisk| Node::create_dir_in(disk.mount_point()))?;
             nodes.push(Node::spawn_in(folder, Some(machine), &options, &env)?);
         }
         let apis = addresses
@@ -132,8 +134,8 @@ impl TestCluster {
     }
 
     /// Returns the addresses for clients.
-    pub(super) fn resolver(&self) -> anyhow::Result<Resolver> {
-        Ok(Resolver::Routed {
+    pub(super) fn resolver(&self) -> anyhow::Result<EndpointResolver> {
+        Ok(EndpointResolver::Routed {
             nodes: Arc::clone(&self.apis),
             history_api: self.backend_api()?,
             has_shared_proxy: self.has_shared_proxy(),
@@ -147,22 +149,22 @@ impl TestCluster {
 
     /// Returns the API for backends.
     pub(super) fn backend_api(&self) -> anyhow::Result<Api> {
-        Api::with_failover((0..NODES).map(|n| api_url(node_ip(&self.network, n))), BACKEND_TIMEOUT)
+        Api::with_failover((0..NODE_COUNT).map(|n| api_url(node_ip(&self.network, n))), BACKEND_TIMEOUT)
     }
 
     /// Returns the nodes that serve according to their cluster daemons, and that answer.
     async fn serving_nodes(&self) -> Vec<usize> {
-        let healthy = async |api: &Api| api.get("/health").await.is_ok_and(|(code, _)| code == 200);
-        let healthy = join_all(self.apis.iter().map(healthy)).await;
+        let is_healthy = async |api: &Api| api.get("/health").await.is_ok_and(|(code, _)| code == 200);
+        let healthy = join_all(self.apis.iter().map(is_healthy)).await;
         let is_serving = |n: usize| {
-            ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|serving| serving.is_held_by(node_id(n)))
+            ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|lease| lease.is_held_by(node_id(n)))
         };
-        (0..NODES).filter(|n| healthy[*n] && is_serving(*n)).collect()
+        (0..NODE_COUNT).filter(|n| healthy[*n] && is_serving(*n)).collect()
     }
 
     /// Syncs all disks, so that everything written until now survives.
     pub(super) fn sync_disks(&self) -> anyhow::Result<()> {
-        self.disks.iter().try_for_each(Disk::sync)
+        self.disks.iter().try_for_each(SimulatedDisk::sync)
     }
 
     /// Cuts the power of these nodes at once.
@@ -207,7 +209,7 @@ impl TestCluster {
 
     /// Checks that a new client can log in at this node. The login is handled by the workers of the node that serves.
     pub(super) async fn wait_accepts_clients(&self, node: usize) -> anyhow::Result<()> {
-        let [tcp, ..] = PORTS;
+        let [tcp, ..] = MACHINE_PORTS;
         let (addr, started_at) = (SocketAddr::from((node_ip(&self.network, node), tcp)), Instant::now());
         let try_login = async || Client::connect(addr, &Login::new("comes-back")).await.map(drop);
         loop {
@@ -227,9 +229,9 @@ impl TestCluster {
 
     /// Undoes all possible faults.
     pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
-        for n in 0..NODES {
+        for n in 0..NODE_COUNT {
             self.network.set_link_up(machine_number(n), true)?;
-            (0..NODES)
+            (0..NODE_COUNT)
                 .filter(|to| *to != n)
                 .try_for_each(|to| self.network.set_reachable(machine_number(to), machine_number(n), true))?;
             self.nodes[n].signal_all(Signal::SIGCONT)?;
@@ -279,12 +281,12 @@ impl TestCluster {
                 && node["groups_missing"] == 0
                 && node["entries_behind"].as_u64().is_some_and(|behind| behind <= LAG_ENTRIES_MAX)
         };
-        Ok((nodes.len() != NODES || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
+        Ok((nodes.len() != NODE_COUNT || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
     }
 
     /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of
     /// messages.
-    pub(super) async fn wait_replicas_equal(&self, plan: &Plan) -> anyhow::Result<u32> {
+    pub(super) async fn wait_replicas_equal(&self, plan: &LoadPlan) -> anyhow::Result<u32> {
         let started_at = Instant::now();
         loop {
             let mut replicas = Vec::new();
@@ -305,43 +307,43 @@ impl TestCluster {
 
     /// Returns the last log lines of all nodes.
     pub(super) fn log_tail(&self) -> String {
-        (0..NODES).map(|n| format!("\n===== node {}{}", node_id(n), self.nodes[n].log_tail())).collect()
+        (0..NODE_COUNT).map(|n| format!("\n===== node {}{}", node_id(n), self.nodes[n].log_tail())).collect()
     }
 }
 
 /// Returns the messages in the replica of one node, and their number.
-async fn read_replica(node: &Node, plan: &Plan) -> anyhow::Result<(ChannelLogs, u32)> {
-    let data = ClusterDataClient::connect(wk_rpc::table::watch(
+async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRecords, u32)> {
+    let client = ClusterDataClient::connect(wk_rpc::table::watch(
         node.runtime_dir().join(wk_rpc::table::NODE_SOCKET),
         "test",
         0,
     ));
-    let (mut logs, mut total) = (ChannelLogs::new(), 0);
+    let (mut records, mut total) = (ChannelRecords::new(), 0);
     for channel in &plan.channels {
         let (id, r#type) = match channel {
-            Channel::Person(a, b) => (person_channel_id(&plan.users[*a], &plan.users[*b]), 1),
-            Channel::Group { id, .. } => (id.clone(), 2),
+            ChannelSpec::Person(a, b) => (person_channel_id(&plan.users[*a], &plan.users[*b]), 1),
+            ChannelSpec::Group { id, .. } => (id.clone(), 2),
         };
         let channel = Some(pb::ChannelRef { id, r#type });
-        let read = pb::ReadRequest { channel, first: 1, last: 0, limit: READ_LIMIT, newest: false };
-        let ReplyResult::Read(read) = data.call(Op::Read(read), CLUSTER_TIMEOUT).await? else {
+        let request = pb::ReadRequest { channel, first: 1, last: 0, limit: READ_LIMIT, newest: false };
+        let ReplyResult::Read(reply) = client.call(Op::Read(request), CLUSTER_TIMEOUT).await? else {
             bail!("unexpected reply to a read")
         };
         ensure!(
-            read.count < READ_LIMIT && u64::from(read.count) == read.last_seq,
+            reply.count < READ_LIMIT && u64::from(reply.count) == reply.last_seq,
             "{} of {} messages",
-            read.count,
-            read.last_seq
+            reply.count,
+            reply.last_seq
         );
-        total += read.count;
-        logs.push(read.records.into());
+        total += reply.count;
+        records.push(reply.records.into());
     }
-    Ok((logs, total))
+    Ok((records, total))
 }
 
 /// Returns the section `cluster` of the configuration. The original's settings are environment variables.
 fn cluster_config(config_style: ConfigStyle, n: usize, addresses: &[Ipv4Addr]) -> String {
-    if config_style == ConfigStyle::Original {
+    if config_style == ConfigStyle::OriginalCompose {
         return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}");
     }
     let init_nodes: Vec<String> =
@@ -366,7 +368,7 @@ pub(super) fn machine_number(n: usize) -> u8 {
 }
 
 fn api_url(ip: Ipv4Addr) -> String {
-    let [_, _, http] = PORTS;
+    let [_, _, http] = MACHINE_PORTS;
     format!("http://{ip}:{http}")
 }
 

@@ -32,7 +32,7 @@ impl StallMonitor {
     }
 
     /// Returns the longest stall since the last call.
-    pub(super) fn longest_stall(&self) -> Duration {
+    pub(super) fn take_longest_stall(&self) -> Duration {
         Duration::from_micros(self.longest_stall.swap(0, Ordering::Relaxed))
     }
 }

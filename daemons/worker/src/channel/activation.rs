@@ -17,16 +17,16 @@ use tokio::sync::oneshot;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_rpc::limits::RECONNECT_BACKOFF;
-use wk_rpc::{CallError, ClusterDataClient, TableWatch};
+use wk_rpc::{CallError, ClusterDataClient, NodeTableWatch};
 use wk_types::{Bucket, InstanceName};
 
-use super::pool::Control;
-use crate::fault::Bug;
+use super::executor::Control;
+use crate::fault::InjectedBug;
 use crate::inbox::{Event, Inbox};
 use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT};
 
 /// Consumer name of the dispatch cursors.
-pub const CONSUMER: &str = "dispatch";
+pub const CURSOR_CONSUMER: &str = "dispatch";
 
 /// A failed step that may succeed next time.
 #[derive(Debug, thiserror::Error)]
@@ -49,12 +49,12 @@ pub struct Activation {
     /// Inbox of the pool.
     pub inbox: Arc<Inbox<Control>>,
     /// Node table with the owners of the buckets.
-    pub table: TableWatch,
+    pub table: NodeTableWatch,
     pub instance: InstanceName,
     /// Identity that the cluster checks against newer owners.
     pub owner: pb::Owner,
     /// Fixed bug that a test has enabled again.
-    pub bug: Option<Bug>,
+    pub bug: Option<InjectedBug>,
 }
 
 impl Activation {
@@ -75,7 +75,7 @@ impl Activation {
             }
             // An earlier owner may have used this epoch. In that case, use the newer epoch of the node table.
             let owner = pb::Owner { epoch: self.owner.epoch.max(table.owner_epoch()), ..self.owner };
-            match self.try_once(&buckets, owner).await {
+            match self.try_activate(&buckets, owner).await {
                 Ok(()) | Err(ActivateError::PoolClosed) => return,
                 Err(ActivateError::Call(err)) if err.code() == Code::Fenced => {
                     tracing::error!(
@@ -91,10 +91,10 @@ impl Activation {
         }
     }
 
-    async fn try_once(&self, buckets: &[u16], owner: pb::Owner) -> Result<(), ActivateError> {
+    async fn try_activate(&self, buckets: &[u16], owner: pb::Owner) -> Result<(), ActivateError> {
         let (cluster, inbox) = (&self.cluster, &*self.inbox);
-        let mut loaded = cluster.load_cursors(CONSUMER).await?;
-        if self.bug == Some(Bug::NoCursor) {
+        let mut loaded = cluster.load_cursors(CURSOR_CONSUMER).await?;
+        if self.bug == Some(InjectedBug::NoCursor) {
             loaded.cursors.clear();
         }
         let group_count = u32::try_from(loaded.applied.len()).unwrap_or(0);
@@ -102,9 +102,10 @@ impl Activation {
             return Err(ActivateError::NoGroups);
         }
         let start_indexes = start_indexes(&loaded, group_count, buckets);
-        let cursors = start_indexes.iter().map(|(bucket, index)| cursor(*bucket, group_count, *index)).collect();
-        let applied = match self.bug {
-            Some(Bug::NoFence) => loaded.applied,
+        let cursors =
+            start_indexes.iter().map(|(bucket, index)| dispatch_cursor(*bucket, group_count, *index)).collect();
+        let applied_indexes = match self.bug {
+            Some(InjectedBug::NoFence) => loaded.applied,
             _ => cluster.take_over_buckets(cursors, owner).await?,
         };
         inbox.push(Event::Control(Control::CursorsLoaded(
@@ -118,8 +119,11 @@ impl Activation {
         }
         // Each channel belongs to one group, so its entries stay in order even when groups are read in parallel.
         let reads = by_group.into_iter().map(|(group, start_indexes)| {
-            let last_index =
-                usize::try_from(group).ok().and_then(|group_index| applied.get(group_index)).copied().unwrap_or(0);
+            let last_index = usize::try_from(group)
+                .ok()
+                .and_then(|group_index| applied_indexes.get(group_index))
+                .copied()
+                .unwrap_or(0);
             replay_group(cluster, inbox, group, start_indexes, last_index)
         });
         stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect::<()>().await?;
@@ -131,14 +135,14 @@ impl Activation {
 
 /// Journal index after which the distribution of each bucket continues.
 fn start_indexes(loaded: &pb::LoadCursorsReply, group_count: u32, buckets: &[u16]) -> BTreeMap<u16, u64> {
-    let applied = |bucket: u16| {
+    let applied_index = |bucket: u16| {
         usize::try_from(u32::from(bucket) % group_count)
             .ok()
             .and_then(|group_index| loaded.applied.get(group_index))
             .copied()
     };
     let mut start_indexes: BTreeMap<u16, u64> =
-        buckets.iter().map(|bucket| (*bucket, applied(*bucket).unwrap_or(0))).collect();
+        buckets.iter().map(|bucket| (*bucket, applied_index(*bucket).unwrap_or(0))).collect();
     for cursor in &loaded.cursors {
         let bucket = u16::try_from(cursor.bucket).ok();
         if let Some(start) = bucket.and_then(|bucket| start_indexes.get_mut(&bucket)) {
@@ -148,9 +152,9 @@ fn start_indexes(loaded: &pb::LoadCursorsReply, group_count: u32, buckets: &[u16
     start_indexes
 }
 
-fn cursor(bucket: u16, group_count: u32, index: u64) -> pb::Cursor {
+fn dispatch_cursor(bucket: u16, group_count: u32, index: u64) -> pb::Cursor {
     let bucket = u32::from(bucket);
-    pb::Cursor { consumer: CONSUMER.to_owned(), group: bucket % group_count, bucket, index, remove: false }
+    pb::Cursor { consumer: CURSOR_CONSUMER.to_owned(), group: bucket % group_count, bucket, index, remove: false }
 }
 
 /// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `start_indexes`
@@ -177,7 +181,7 @@ async fn replay_group(
             bare: false,
             changes: false,
         };
-        let reply = cluster.journal(request).await?;
+        let reply = cluster.read_journal(request).await?;
         let next = reply.upto.max(reply.entries.last().map_or(0, |entry| entry.index));
         if !reply.entries.is_empty() {
             let (reply_tx, reply_rx) = oneshot::channel();
@@ -199,7 +203,10 @@ mod tests {
 
     #[test]
     fn bucket_without_cursor_starts_at_applied_index() {
-        let loaded = pb::LoadCursorsReply { cursors: vec![cursor(1, 2, 7), cursor(900, 2, 3)], applied: vec![10, 20] };
+        let loaded = pb::LoadCursorsReply {
+            cursors: vec![dispatch_cursor(1, 2, 7), dispatch_cursor(900, 2, 3)],
+            applied: vec![10, 20],
+        };
         let start_indexes = start_indexes(&loaded, 2, &[0, 1, 2, 3]);
         assert_eq!(start_indexes, BTreeMap::from([(0, 10), (1, 7), (2, 10), (3, 20)]));
     }

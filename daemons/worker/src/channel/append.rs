@@ -17,9 +17,9 @@ use wk_types::limits::APPEND_CHANNELS_MAX;
 
 use super::buckets::Buckets;
 use super::handler::{ChannelWorker, Output, Rules};
-use super::state::{Append, Channel, DecidedMessage, Incoming, Verdict};
+use super::state::{Channel, DecidedMessage, IncomingMessage, PendingAppend, Verdict};
 use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT};
-use crate::origin::Now;
+use crate::types::Now;
 
 /// Channels that have messages to append.
 #[derive(Debug, Default)]
@@ -34,34 +34,34 @@ pub struct AppendQueue {
 
 impl AppendQueue {
     /// Queues a channel for the next request, unless it is queued already.
-    pub(super) fn enqueue(&mut self, index: usize, channel: &mut Channel) {
+    pub(super) fn enqueue(&mut self, channel_index: usize, channel: &mut Channel) {
         if !channel.in_append_queue {
             channel.in_append_queue = true;
-            self.ready.push_back(index);
+            self.ready.push_back(channel_index);
         }
     }
 
-    /// Sends the next requests and returns their number. `prepare` returns the frame of a channel and the number of its
+    /// Sends the next requests and returns their number. `prepare` returns the batch of a channel and the number of its
     /// messages.
     fn send(&mut self, mut prepare: impl FnMut(usize) -> Option<(Bytes, usize)>, output: &mut impl Output) -> u64 {
         let mut sent = 0;
         while !self.ready.is_empty() && self.in_flight.len() < APPENDS_IN_FLIGHT {
-            let mut indexes = Vec::new();
+            let mut channel_indexes = Vec::new();
             let mut batches = BytesMut::new();
             let mut message_count = 0;
             while batches.len() < APPEND_BYTES_MAX
                 && message_count < APPEND_MESSAGES_MAX
-                && indexes.len() < APPEND_CHANNELS_MAX
+                && channel_indexes.len() < APPEND_CHANNELS_MAX
             {
-                let Some(index) = self.ready.pop_front() else { break };
-                let Some((frame, count)) = prepare(index) else { continue };
-                batches.extend_from_slice(&frame);
+                let Some(channel_index) = self.ready.pop_front() else { break };
+                let Some((batch, count)) = prepare(channel_index) else { continue };
+                batches.extend_from_slice(&batch);
                 message_count += count;
-                indexes.push(index);
+                channel_indexes.push(channel_index);
             }
-            let Ok(channel_count @ 1..) = u32::try_from(indexes.len()) else { continue };
+            let Ok(channel_count @ 1..) = u32::try_from(channel_indexes.len()) else { continue };
             sent += 1;
-            let request_id = self.in_flight.insert(indexes);
+            let request_id = self.in_flight.insert(channel_indexes);
             output.send_append(request_id, channel_count, batches.freeze());
         }
         sent
@@ -71,24 +71,30 @@ impl AppendQueue {
 impl ChannelWorker {
     /// Finishes messages at the front of the queue that need no append. Queues the channel when the message in front
     /// has to be stored.
-    pub(super) fn advance_queue(&mut self, index: usize, now: Now, output: &mut impl Output) {
+    pub(super) fn advance_queue(&mut self, channel_index: usize, now: Now, output: &mut impl Output) {
         loop {
-            let Some(channel) = self.channels.get_mut(index) else { return };
+            let Some(channel) = self.channels.get_mut(channel_index) else { return };
             if channel.append.is_some() {
                 return;
             }
             match channel.append_queue.front().map(|entry| entry.verdict) {
                 None => return,
-                Some(Verdict::Store) => return self.appends.enqueue(index, channel),
+                Some(Verdict::Store) => return self.appends.enqueue(channel_index, channel),
                 Some(_) => {}
             }
             let Some(decided) = channel.append_queue.pop_front() else { return };
-            self.apply_verdict(index, decided, now, output);
+            self.apply_verdict(channel_index, decided, now, output);
         }
     }
 
     /// Carries out a verdict that needs no append.
-    pub(super) fn apply_verdict(&mut self, index: usize, decided: DecidedMessage, now: Now, output: &mut impl Output) {
+    pub(super) fn apply_verdict(
+        &mut self,
+        channel_index: usize,
+        decided: DecidedMessage,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         let DecidedMessage { incoming, verdict } = decided;
         match verdict {
             Verdict::Refuse(reason) => {
@@ -108,7 +114,7 @@ impl ChannelWorker {
                 // journal after its start.
                 respond(&incoming, Reason::SUCCESS, (id, seq), output);
             }
-            Verdict::DistributeOnly => self.enqueue_unstored(index, incoming, now),
+            Verdict::DistributeOnly => self.enqueue_unstored(channel_index, incoming, now),
             // INVARIANT: never called with this verdict.
             Verdict::Store => self.counts.malformed += 1,
         }
@@ -118,7 +124,8 @@ impl ChannelWorker {
     /// distribution.
     pub(super) fn start_appends(&mut self, output: &mut impl Output) {
         if self.distribution.has_capacity() {
-            let prepare = |index| prepare_frame(self.channels.get_mut(index)?, &mut self.buckets, &self.rules);
+            let prepare =
+                |channel_index| prepare_batch(self.channels.get_mut(channel_index)?, &mut self.buckets, &self.rules);
             self.counts.appends += self.appends.send(prepare, output);
         }
     }
@@ -131,38 +138,38 @@ impl ChannelWorker {
         now: Now,
         output: &mut impl Output,
     ) {
-        let Some(indexes) = self.appends.in_flight.try_remove(request_id) else { return };
+        let Some(channel_indexes) = self.appends.in_flight.try_remove(request_id) else { return };
         let mut results = match reply {
             // A reply with the wrong number of channels is a bug in the cluster. Its results cannot be matched to the
             // channels.
-            Ok(reply) if reply.channels.len() == indexes.len() => reply.channels.into_iter().map(Ok).collect(),
-            Ok(_) => vec![Err(Code::UnknownOutcome); indexes.len()],
-            Err(code) => vec![Err(code); indexes.len()],
+            Ok(reply) if reply.channels.len() == channel_indexes.len() => reply.channels.into_iter().map(Ok).collect(),
+            Ok(_) => vec![Err(Code::UnknownOutcome); channel_indexes.len()],
+            Err(code) => vec![Err(code); channel_indexes.len()],
         }
         .into_iter();
-        for index in indexes {
+        for channel_index in channel_indexes {
             match results.next() {
                 Some(Ok(pb::ChannelAppended { error: Some(error), .. })) => {
-                    self.on_append_failed(index, error.code(), now, output)
+                    self.on_append_failed(channel_index, error.code(), now, output)
                 }
-                Some(Ok(appended)) => self.on_stored(index, &appended, now, output),
-                Some(Err(code)) => self.on_append_failed(index, code, now, output),
+                Some(Ok(appended)) => self.on_stored(channel_index, &appended, now, output),
+                Some(Err(code)) => self.on_append_failed(channel_index, code, now, output),
                 None => {}
             }
-            self.channels.mark_dirty(index);
+            self.channels.mark_dirty(channel_index);
         }
     }
 
     /// Acknowledges and distributes the messages of a stored batch, in order.
     pub(super) fn on_stored(
         &mut self,
-        index: usize,
+        channel_index: usize,
         appended: &pb::ChannelAppended,
         now: Now,
         output: &mut impl Output,
     ) {
-        let Some(channel) = self.channels.get_mut(index) else { return };
-        if channel.conversations.hold_responses(appended) {
+        let Some(channel) = self.channels.get_mut(channel_index) else { return };
+        if channel.conversation_state.defer_responses(appended) {
             return;
         }
         let Some(append) = channel.append.take() else { return };
@@ -170,7 +177,7 @@ impl ChannelWorker {
         if appended.message_ids.len() != append.message_count || appended.message_seqs.len() != append.message_count {
             // The result is unreadable. Repeat the append: the cluster reports stored messages as duplicates.
             channel.append = Some(append);
-            self.on_append_failed(index, Code::UnknownOutcome, now, output);
+            self.on_append_failed(channel_index, Code::UnknownOutcome, now, output);
             return;
         }
         let (cursor_floor, retried) = (append.cursor_floor, append.attempts > 1);
@@ -179,17 +186,17 @@ impl ChannelWorker {
         let mut retried_count = 0_u32;
         for decided in append.entries {
             if decided.verdict != Verdict::Store {
-                self.apply_verdict(index, decided, now, output);
+                self.apply_verdict(channel_index, decided, now, output);
                 continue;
             }
             let incoming = decided.incoming;
             let id = appended.message_ids.get(position).copied().unwrap_or_default();
             let seq = appended.message_seqs.get(position).copied().unwrap_or_default();
-            let duplicate = appended.duplicates.get(position).copied().unwrap_or(false);
+            let is_duplicate = appended.duplicates.get(position).copied().unwrap_or(false);
             position += 1;
             if seq == 0 {
                 self.apply_verdict(
-                    index,
+                    channel_index,
                     DecidedMessage { incoming, verdict: Verdict::StoreFailed(Code::Importing) },
                     now,
                     output,
@@ -197,7 +204,7 @@ impl ChannelWorker {
                 continue;
             }
             respond(&incoming, Reason::SUCCESS, (id, seq), output);
-            if duplicate {
+            if is_duplicate {
                 self.counts.duplicates += 1;
                 // An earlier attempt of this append stored it and the reply was lost, so it still has to be
                 // distributed. Messages that were stored before a restart of this worker were distributed from the
@@ -208,14 +215,14 @@ impl ChannelWorker {
                 // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the cursor
                 // must not pass `cursor_floor` yet.
                 retried_count += 1;
-                self.enqueue_stored(index, incoming, seq, appended.timestamp, cursor_floor + 1);
+                self.enqueue_stored(channel_index, incoming, seq, appended.timestamp, cursor_floor + 1);
                 continue;
             }
             self.counts.stored += 1;
             new_count += 1;
-            self.enqueue_stored(index, incoming, seq, appended.timestamp, appended.index);
+            self.enqueue_stored(channel_index, incoming, seq, appended.timestamp, appended.index);
         }
-        let tracker = self.buckets.tracker(bucket);
+        let tracker = self.buckets.cursor_tracker(bucket);
         tracker.add_messages(cursor_floor + 1, retried_count);
         tracker.add_messages(appended.index, new_count);
         tracker.end_append(cursor_floor);
@@ -223,63 +230,63 @@ impl ChannelWorker {
     }
 
     /// Handles a batch that was not stored, or whose outcome is unknown.
-    fn on_append_failed(&mut self, index: usize, code: Code, now: Now, output: &mut impl Output) {
-        if let Some(append) = self.channels.get_mut(index).and_then(|channel| channel.append.as_mut()) {
+    fn on_append_failed(&mut self, channel_index: usize, code: Code, now: Now, output: &mut impl Output) {
+        if let Some(append) = self.channels.get_mut(channel_index).and_then(|channel| channel.append.as_mut()) {
             append.in_flight = false;
         }
         if code == Code::Fenced {
-            self.on_fenced(index, now, output);
+            self.on_fenced(channel_index, now, output);
         }
-        let should_retry = self.should_retry(index, code);
-        let Some(channel) = self.channels.get_mut(index) else { return };
+        let should_retry = self.should_retry_append(channel_index, code);
+        let Some(channel) = self.channels.get_mut(channel_index) else { return };
         let Some(append) = &mut channel.append else { return };
         append.outcome_unknown |= code == Code::UnknownOutcome;
         if should_retry {
             self.counts.append_retries += 1;
             let backoff_ms = millis(APPEND_BACKOFF.delay_after(append.attempts));
-            self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms), index));
+            self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms), channel_index));
             return;
         }
         let Some(append) = channel.append.take() else { return };
-        self.release_floor(index, append.cursor_floor);
+        self.release_cursor_floor(channel_index, append.cursor_floor);
         for mut decided in append.entries {
             if decided.verdict == Verdict::Store {
                 decided.verdict = Verdict::StoreFailed(code);
             }
-            self.apply_verdict(index, decided, now, output);
+            self.apply_verdict(channel_index, decided, now, output);
         }
     }
 
-    pub(super) fn release_floor(&mut self, index: usize, cursor_floor: u64) {
-        if let Some(channel) = self.channels.get(index) {
-            self.buckets.tracker(channel.bucket).end_append(cursor_floor);
+    pub(super) fn release_cursor_floor(&mut self, channel_index: usize, cursor_floor: u64) {
+        if let Some(channel) = self.channels.get(channel_index) {
+            self.buckets.cursor_tracker(channel.bucket).end_append(cursor_floor);
         }
     }
 
     /// Queues appends whose retry is due. Responds to clients whose deadline has passed.
     pub(super) fn retry_appends(&mut self, now: Now, output: &mut impl Output) {
         let due: Vec<_> = self.appends.retries.extract_if(.., |(due_ms, _)| *due_ms <= now.mono_ms).collect();
-        for (_, index) in due {
-            if self.expire_append(index, now, output) {
+        for (_, channel_index) in due {
+            if self.expire_append(channel_index, now, output) {
                 continue;
             }
-            if let Some(channel) = self.channels.get_mut(index)
+            if let Some(channel) = self.channels.get_mut(channel_index)
                 && channel.append.is_some()
             {
-                self.appends.enqueue(index, channel);
+                self.appends.enqueue(channel_index, channel);
             }
         }
         let in_flight: Vec<usize> =
-            self.appends.in_flight.iter().flat_map(|(_, indexes)| indexes.iter().copied()).collect();
-        for index in in_flight {
-            self.expire_append(index, now, output);
+            self.appends.in_flight.iter().flat_map(|(_, channel_indexes)| channel_indexes.iter().copied()).collect();
+        for channel_index in in_flight {
+            self.expire_append(channel_index, now, output);
         }
     }
 
     /// Responds to clients that have waited too long, with reason 15. Returns true if the append was cancelled, which
     /// is possible only if none of its messages was stored. Its messages are then in the queue again.
-    fn expire_append(&mut self, index: usize, now: Now, output: &mut impl Output) -> bool {
-        let Some(channel) = self.channels.get_mut(index) else { return false };
+    fn expire_append(&mut self, channel_index: usize, now: Now, output: &mut impl Output) -> bool {
+        let Some(channel) = self.channels.get_mut(channel_index) else { return false };
         let Some(append) = &mut channel.append else { return false };
         let is_overdue = |entry: &DecidedMessage| {
             entry.verdict == Verdict::Store && !entry.incoming.responded && Self::is_expired(&entry.incoming, now)
@@ -304,21 +311,21 @@ impl ChannelWorker {
             }
             channel.append_queue.push_front(decided);
         }
-        self.release_floor(index, append.cursor_floor);
-        self.channels.mark_dirty(index);
-        self.advance_queue(index, now, output);
+        self.release_cursor_floor(channel_index, append.cursor_floor);
+        self.channels.mark_dirty(channel_index);
+        self.advance_queue(channel_index, now, output);
         true
     }
 }
 
 /// Responds to the client or api that sent a message, unless it has a response already.
-fn respond(incoming: &Incoming, reason: Reason, id_and_seq: (i64, u64), output: &mut impl Output) {
+fn respond(incoming: &IncomingMessage, reason: Reason, id_and_seq: (i64, u64), output: &mut impl Output) {
     respond_with_code(incoming, reason, Code::Unspecified, id_and_seq, output);
 }
 
 /// Like [`respond`], with the error of the cluster.
 fn respond_with_code(
-    incoming: &Incoming,
+    incoming: &IncomingMessage,
     reason: Reason,
     code: Code,
     id_and_seq: (i64, u64),
@@ -331,13 +338,13 @@ fn respond_with_code(
             message_seq: id_and_seq.1,
             reason,
         };
-        output.send_sendack(incoming.conn, &ack, code, incoming.origin);
+        output.send_sendack(incoming.conn, &ack, code, incoming.settle_token);
     }
 }
 
-/// Returns the frame of a channel's append and the number of its messages. Repeats an unfinished append, or gathers a
-/// new one from the queue.
-fn prepare_frame(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
+/// Returns the encoded batch of a channel's append and the number of its messages. Repeats an unfinished append, or
+/// gathers a new one from the queue.
+fn prepare_batch(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
     channel.in_append_queue = false;
     if !buckets.is_open(channel.bucket) {
         // The channel is queued again when its bucket opens.
@@ -345,15 +352,15 @@ fn prepare_frame(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) ->
     }
     let append = match channel.append.take() {
         Some(append) => append,
-        None => build_batch(buckets.tracker(channel.bucket).begin_append(), channel, rules),
+        None => build_batch(buckets.cursor_tracker(channel.bucket).begin_append(), channel, rules),
     };
-    let append = channel.append.insert(Append { attempts: append.attempts + 1, in_flight: true, ..append });
-    Some((append.frame.clone(), append.message_count))
+    let append = channel.append.insert(PendingAppend { attempts: append.attempts + 1, in_flight: true, ..append });
+    Some((append.encoded_batch.clone(), append.message_count))
 }
 
 /// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no
 /// append are included, so that all responses stay in order.
-fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> Append {
+fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> PendingAppend {
     let mut entries = Vec::new();
     let mut message_count = 0;
     let mut bytes = 0;
@@ -369,17 +376,23 @@ fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> Appen
         let Some(next) = channel.append_queue.pop_front() else { break };
         entries.push(next);
     }
-    let mut frame = BytesMut::with_capacity(bytes + message_count * 12 + channel.key.id.len() + 16);
+    let mut encoded_batch = BytesMut::with_capacity(bytes + message_count * 12 + channel.key.id.len() + 16);
     let to_store: Vec<&[u8]> =
         entries.iter().filter(|entry| entry.verdict == Verdict::Store).map(|entry| &*entry.incoming.message).collect();
     let senders = entries
         .iter()
         .filter(|entry| entry.verdict == Verdict::Store)
         .map(|entry| (entry.incoming.conn, &*entry.incoming.sender_channel_id));
-    ChannelBatch::encode_with_senders(&mut frame, &channel.key.id, channel.key.kind, to_store.into_iter(), senders);
-    Append {
+    ChannelBatch::encode_with_senders(
+        &mut encoded_batch,
+        &channel.key.id,
+        channel.key.kind,
+        to_store.into_iter(),
+        senders,
+    );
+    PendingAppend {
         entries,
-        frame: frame.freeze(),
+        encoded_batch: encoded_batch.freeze(),
         message_count,
         attempts: 0,
         outcome_unknown: false,

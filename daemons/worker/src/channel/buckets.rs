@@ -3,7 +3,7 @@
 use wk_proto::cluster::v1 as pb;
 use wk_types::{BUCKETS, Bucket};
 
-use super::activation::CONSUMER;
+use super::activation::CURSOR_CONSUMER;
 use super::cursor::CursorTracker;
 use crate::limits::CURSOR_LAG_MAX;
 
@@ -46,7 +46,7 @@ impl Buckets {
     }
 
     /// Cursor of a bucket.
-    pub fn tracker(&mut self, bucket: Bucket) -> &mut CursorTracker {
+    pub fn cursor_tracker(&mut self, bucket: Bucket) -> &mut CursorTracker {
         &mut self.state_mut(bucket).tracker
     }
 
@@ -156,8 +156,8 @@ impl Buckets {
             if include_idle || max_index > state.tracker.cursor().saturating_add(CURSOR_LAG_MAX) {
                 state.tracker.catch_up(max_index);
             }
-            if let Some(index) = state.tracker.unsaved() {
-                cursors.push(pb::Cursor { consumer: CONSUMER.to_owned(), group, bucket, index, remove: false });
+            if let Some(index) = state.tracker.unsaved_cursor() {
+                cursors.push(pb::Cursor { consumer: CURSOR_CONSUMER.to_owned(), group, bucket, index, remove: false });
             }
         }
         cursors
@@ -169,7 +169,7 @@ impl Buckets {
             if let Some(state) =
                 usize::try_from(cursor.bucket).ok().and_then(|bucket_index| self.states.get_mut(bucket_index))
             {
-                state.tracker.saved_up_to(cursor.index);
+                state.tracker.mark_saved(cursor.index);
             }
         }
     }
@@ -177,7 +177,7 @@ impl Buckets {
     /// True when all messages of owned buckets that match `is_moving` are distributed, and the cursors are stored.
     pub fn can_release(&self, is_moving: impl Fn(Bucket) -> bool) -> bool {
         let is_busy =
-            |state: &BucketState| !state.open || !state.tracker.is_idle() || state.tracker.unsaved().is_some();
+            |state: &BucketState| !state.open || !state.tracker.is_idle() || state.tracker.unsaved_cursor().is_some();
         !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && is_busy(state))
     }
 }

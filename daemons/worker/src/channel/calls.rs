@@ -7,15 +7,15 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_rpc::{CallError, ClusterDataClient, TableWatch};
+use wk_rpc::{CallError, ClusterDataClient, NodeTableWatch};
 use wk_types::InstanceName;
 
 use super::activation::Activation;
-use super::pool::Control;
+use super::executor::Control;
 use super::stream::completion::{self, CompletedMessage, StreamEnd};
 use super::stream::store::{self, StoredStream};
 use crate::conversations::cluster::read_members;
-use crate::fault::Bug;
+use crate::fault::InjectedBug;
 use crate::inbox::Inbox;
 use crate::limits::{APPEND_TIMEOUT, CONVERSATIONS_TIMEOUT};
 
@@ -61,7 +61,7 @@ pub enum Reply {
     CursorsSaved(Vec<pb::Cursor>, bool),
     /// Indexes of streams, and their stored state; `None`: it cannot be read.
     StreamsLoaded(Vec<usize>, Option<Vec<StoredStream>>),
-    /// Index of a stream, and the result of [`complete`](complete::complete).
+    /// Index of a stream, and the result of [`completion::complete_message`].
     MessageCompleted(usize, Result<Option<CompletedMessage>, Code>),
     /// Id of the request, and the error if the streams are not saved.
     StreamsSaved(usize, Result<(), Code>),
@@ -75,11 +75,11 @@ pub struct ClusterCaller {
     pub instance: InstanceName,
     /// Client for log, rows and journal.
     pub cluster: ClusterDataClient,
-    pub table: TableWatch,
+    pub table: NodeTableWatch,
     /// Inbox of the pool.
     pub inbox: Arc<Inbox<Control>>,
     /// Fixed bug that a test has enabled again.
-    pub bug: Option<Bug>,
+    pub bug: Option<InjectedBug>,
 }
 
 impl ClusterCaller {
@@ -113,8 +113,8 @@ impl ClusterCaller {
                     )
                 })
             }
-            Call::CreateConversations(request_id, changes) => Box::pin(async move {
-                let created = timeout(CONVERSATIONS_TIMEOUT, propose_all(&cluster, changes))
+            Call::CreateConversations(request_id, conversation_commands) => Box::pin(async move {
+                let created = timeout(CONVERSATIONS_TIMEOUT, propose_all(&cluster, conversation_commands))
                     .await
                     .unwrap_or(Err(CallError::UnknownOutcome));
                 if let Err(err) = &created {
@@ -147,17 +147,17 @@ impl ClusterCaller {
             }),
             Call::LoadStreams(streams) => Box::pin(async move {
                 let (indexes, streams) = streams.into_iter().unzip();
-                let stored = store::request_id(&cluster, streams).await;
+                let stored = store::load_streams(&cluster, streams).await;
                 Reply::StreamsLoaded(
                     indexes,
                     stored.inspect_err(|err| tracing::debug!(%err, "cannot read streams, will retry")).ok(),
                 )
             }),
-            Call::CompleteMessage(stream, stream_end) => Box::pin(async move {
+            Call::CompleteMessage(stream_index, stream_end) => Box::pin(async move {
                 let completed = completion::complete_message(&cluster, &stream_end).await;
                 let completed =
                     completed.inspect_err(|err| tracing::debug!(%err, "message of a stream has no text yet"));
-                Reply::MessageCompleted(stream, completed.map_err(|err| error_code(&err)))
+                Reply::MessageCompleted(stream_index, completed.map_err(|err| error_code(&err)))
             }),
             Call::SaveStreams(request_id, commands) => Box::pin(async move {
                 let saved =
@@ -169,16 +169,16 @@ impl ClusterCaller {
 }
 
 /// Proposes changes that do not depend on each other. Skips those that the cluster refuses permanently.
-async fn propose_all(cluster: &ClusterDataClient, changes: Vec<pb::Command>) -> Result<(), CallError> {
-    let mut batches = vec![changes];
+async fn propose_all(cluster: &ClusterDataClient, commands: Vec<pb::Command>) -> Result<(), CallError> {
+    let mut batches = vec![commands];
     while let Some(mut batch) = batches.pop() {
         match cluster.propose(batch.clone()).await {
             // One bad change makes the cluster refuse the whole batch, so halve it.
-            Err(err) if is_refused(&err) && batch.len() > 1 => {
+            Err(err) if is_permanent_error(&err) && batch.len() > 1 => {
                 let second_half = batch.split_off(batch.len() / 2);
                 batches.extend([second_half, batch]);
             }
-            Err(err) if !is_refused(&err) => return Err(err),
+            Err(err) if !is_permanent_error(&err) => return Err(err),
             _ => {}
         }
     }
@@ -186,7 +186,7 @@ async fn propose_all(cluster: &ClusterDataClient, changes: Vec<pb::Command>) -> 
 }
 
 /// True for an error that a retry cannot fix. No message or cursor waits for such a change.
-fn is_refused(err: &CallError) -> bool {
+fn is_permanent_error(err: &CallError) -> bool {
     matches!(err.code(), Code::Rejected | Code::TooLarge)
 }
 
@@ -194,7 +194,7 @@ fn is_refused(err: &CallError) -> bool {
 /// channel has no members.
 fn members_or_retry(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
     match members {
-        Err(err) if is_refused(&err) => Some(Vec::new()),
+        Err(err) if is_permanent_error(&err) => Some(Vec::new()),
         members => members.inspect_err(|err| tracing::debug!(%err, "members cannot be read")).ok(),
     }
 }
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn only_transient_member_errors_are_retried() {
         let refused = |code| CallError::from(pb::Error { code: i32::from(code), ..pb::Error::default() });
-        // The backend may send to `____cmd`, a command log without a channel.
+        // The backend may send to `____cmd`, a command channel without a base channel.
         assert_eq!(members_or_retry(Err(refused(Code::Rejected))), Some(Vec::new()));
         assert_eq!(members_or_retry(Err(refused(Code::NotReady))), None);
         assert_eq!(members_or_retry(Err(CallError::NotSent)), None);

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
 use wk_types::ChannelType;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 
 use super::handler::{ChannelWorker, Output};
 use super::permissions::{QueryContext, QueryKind};
@@ -26,7 +26,7 @@ use super::state::Channel;
 use crate::conversations::cluster::seq_to_u32;
 use crate::conversations::rules;
 use crate::limits::{CONVERSATION_BATCH_MAX, CONVERSATIONS_IN_FLIGHT};
-use crate::origin::Now;
+use crate::types::Now;
 
 /// State of the conversations of the users whose uids are part of the channel id.
 #[derive(Debug, Default)]
@@ -34,8 +34,8 @@ pub enum ConversationState {
     /// Not queried yet.
     #[default]
     Unknown,
-    /// They exist, or the id contains no uid. Holds the versions of the users' rows at the time of the query.
-    Exist(u32),
+    /// They exist, or the id contains no uid. Holds the sum of the users' row versions at the time of the query.
+    Ready(u32),
     /// The cluster is being queried, or is creating them.
     Pending(Box<PendingConversations>),
 }
@@ -43,22 +43,22 @@ pub enum ConversationState {
 /// Conversations that are being queried or created.
 #[derive(Debug, Default)]
 pub struct PendingConversations {
-    /// Versions of the users' rows before the queries.
-    versions: u32,
+    /// Sum of the users' row versions before the queries.
+    row_version_sum: u32,
     /// Number of outstanding queries.
     pending_queries: usize,
     /// Users without the conversation.
     missing_uids: Vec<Box<str>>,
     /// Stored messages whose distribution waits for the conversations, as indexes in `Distribution::in_flight`.
-    held_messages: Vec<usize>,
+    waiting_messages: Vec<usize>,
     /// Sequence before the first of these messages.
     read_seq: u32,
     /// The conversations are being created, or an attempt has failed and the next tick retries.
     is_creating: bool,
     /// Append whose responses wait for the conversations.
-    held_append: Option<pb::ChannelAppended>,
+    deferred_append: Option<pb::ChannelAppended>,
     /// An append has waited already, so later ones are answered at once.
-    has_held_append: bool,
+    has_deferred_once: bool,
 }
 
 /// Requests that create conversations.
@@ -73,39 +73,39 @@ pub struct ConversationRequests {
 impl ConversationState {
     /// True when a message waits for the conversations, or the cluster is creating them.
     pub fn is_busy(&self) -> bool {
-        matches!(self, Self::Pending(pending) if pending.is_creating || !pending.held_messages.is_empty()
-            || pending.held_append.is_some())
+        matches!(self, Self::Pending(pending) if pending.is_creating || !pending.waiting_messages.is_empty()
+            || pending.deferred_append.is_some())
     }
 
     /// Holds back the responses to an append until the conversations exist. Returns false if they exist, if queries are
     /// outstanding, or if an append has waited already.
-    pub(super) fn hold_responses(&mut self, appended: &pb::ChannelAppended) -> bool {
+    pub(super) fn defer_responses(&mut self, appended: &pb::ChannelAppended) -> bool {
         let Self::Pending(pending) = self else { return false };
         let first_new =
             appended.message_seqs.iter().zip(&appended.duplicates).find(|(seq, duplicate)| **seq != 0 && !**duplicate);
-        let Some((first_seq, _)) = first_new.filter(|_| pending.pending_queries == 0 && !pending.has_held_append)
+        let Some((first_seq, _)) = first_new.filter(|_| pending.pending_queries == 0 && !pending.has_deferred_once)
         else {
             return false;
         };
         pending.read_seq = seq_to_u32(first_seq.saturating_sub(1));
-        pending.held_append = Some(appended.clone());
-        pending.has_held_append = true;
+        pending.deferred_append = Some(appended.clone());
+        pending.has_deferred_once = true;
         true
     }
 
     /// Holds back the cursor for a stored message until the conversations exist. `slot` is its index in
     /// `Distribution::in_flight`. Returns false if the conversations exist already.
-    pub(super) fn hold_cursor(&mut self, seq: u64, slot: usize) -> bool {
+    pub(super) fn block_cursor(&mut self, seq: u64, slot: usize) -> bool {
         let Self::Pending(pending) = self else { return false };
         let read_seq = seq_to_u32(seq.saturating_sub(1));
-        pending.read_seq = if pending.held_messages.is_empty() { read_seq } else { pending.read_seq.min(read_seq) };
-        pending.held_messages.push(slot);
+        pending.read_seq = if pending.waiting_messages.is_empty() { read_seq } else { pending.read_seq.min(read_seq) };
+        pending.waiting_messages.push(slot);
         true
     }
 
     /// Forgets that the conversations exist, because a change of lists may have removed one.
     pub fn invalidate(&mut self) {
-        if matches!(self, Self::Exist(_)) {
+        if matches!(self, Self::Ready(_)) {
             *self = Self::Unknown;
         }
     }
@@ -120,33 +120,33 @@ impl ChannelWorker {
     /// Queries the conversations of a channel that has a message to store, once for each version of its users' rows.
     pub(super) fn query_conversations(&mut self, index: usize) {
         let Some(channel) = self.channels.get_mut(index) else { return };
-        let versions = match channel.key.kind {
+        let row_version_sum = match channel.key.kind {
             ChannelType::PERSON | ChannelType::AGENT | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS => {
-                let participants = base_id(&channel.key.id).split(['@', '|']);
-                participants.fold(0_u32, |sum, uid| sum.wrapping_add(self.versions.get(uid)))
+                let participants = strip_cmd_suffix(&channel.key.id).split(['@', '|']);
+                participants.fold(0_u32, |sum, uid| sum.wrapping_add(self.row_versions.get(uid)))
             }
             _ => 0,
         };
-        match channel.conversations {
+        match channel.conversation_state {
             ConversationState::Pending(_) => return,
-            ConversationState::Exist(cached_versions) if cached_versions == versions => return,
-            ConversationState::Exist(_) | ConversationState::Unknown => {}
+            ConversationState::Ready(cached_sum) if cached_sum == row_version_sum => return,
+            ConversationState::Ready(_) | ConversationState::Unknown => {}
         }
-        let uids = rules::participants(channel.key.kind, &channel.key.id, self.rules.person_allow_list_off);
+        let uids = rules::participants(channel.key.kind, &channel.key.id, self.rules.person_allowlist_disabled);
         if uids.is_empty() {
-            channel.conversations = ConversationState::Exist(versions);
+            channel.conversation_state = ConversationState::Ready(row_version_sum);
             return;
         }
         let channel_ref =
-            pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
+            pb::ChannelRef { id: strip_cmd_suffix(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
         for uid in &uids {
             let key = pb::ConversationKey { uid: (*uid).to_owned(), channel: Some(channel_ref.clone()) };
             let query = pb::Query { of: Some(pb::query::Of::Conversation(key)) };
             self.lookups.enqueue(QueryContext::new(index, QueryKind::Conversation((*uid).into())), query);
         }
         channel.pending_queries += u32::try_from(uids.len()).unwrap_or(0);
-        channel.conversations = ConversationState::Pending(Box::new(PendingConversations {
-            versions,
+        channel.conversation_state = ConversationState::Pending(Box::new(PendingConversations {
+            row_version_sum,
             pending_queries: uids.len(),
             ..PendingConversations::default()
         }));
@@ -154,15 +154,15 @@ impl ChannelWorker {
 
     /// Creates missing conversations as soon as a message waits for them. If none are missing, lets the messages
     /// continue.
-    pub(super) fn queue_conversations(&mut self, index: usize, now: Now, output: &mut impl Output) {
+    pub(super) fn queue_conversation_request(&mut self, index: usize, now: Now, output: &mut impl Output) {
         let Some(channel) = self.channels.get_mut(index) else { return };
-        let ConversationState::Pending(pending) = &mut channel.conversations else { return };
+        let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
         if pending.pending_queries > 0 || pending.is_creating {
             return;
         }
         if pending.missing_uids.is_empty() {
-            self.finish_conversations(index, true, now, output);
-        } else if !pending.held_messages.is_empty() || pending.held_append.is_some() {
+            self.finish_conversation_setup(index, true, now, output);
+        } else if !pending.waiting_messages.is_empty() || pending.deferred_append.is_some() {
             pending.is_creating = true;
             let (key, read_seq) = (&channel.key, pending.read_seq);
             let to_command = |uid: &str| rules::first_message_command(uid, &key.id, key.kind, read_seq);
@@ -173,11 +173,11 @@ impl ChannelWorker {
     }
 
     /// Sends waiting requests while fewer than [`CONVERSATIONS_IN_FLIGHT`] are in flight.
-    pub(super) fn send_conversations(&mut self, output: &mut impl Output) {
+    pub(super) fn send_conversation_requests(&mut self, output: &mut impl Output) {
         let ConversationRequests { queued, in_flight } = &mut self.conversation_requests;
         while in_flight.len() < CONVERSATIONS_IN_FLIGHT && !queued.is_empty() {
-            let (indexes, changes): (_, Vec<_>) = queued.drain(..queued.len().min(CONVERSATION_BATCH_MAX)).unzip();
-            output.create_conversations(in_flight.insert(indexes), changes.into_iter().flatten().collect());
+            let (indexes, commands): (_, Vec<_>) = queued.drain(..queued.len().min(CONVERSATION_BATCH_MAX)).unzip();
+            output.create_conversations(in_flight.insert(indexes), commands.into_iter().flatten().collect());
         }
     }
 
@@ -185,23 +185,23 @@ impl ChannelWorker {
     /// channels are sent although their conversations do not exist yet.
     pub fn on_conversations_created(&mut self, request_id: usize, created: bool, now: Now, output: &mut impl Output) {
         for index in self.conversation_requests.in_flight.try_remove(request_id).unwrap_or_default() {
-            self.finish_conversations(index, created, now, output);
+            self.finish_conversation_setup(index, created, now, output);
         }
         if !created {
             for (index, _) in std::mem::take(&mut self.conversation_requests.queued) {
-                self.finish_conversations(index, false, now, output);
+                self.finish_conversation_setup(index, false, now, output);
             }
         }
     }
 
-    fn finish_conversations(&mut self, index: usize, created: bool, now: Now, output: &mut impl Output) {
+    fn finish_conversation_setup(&mut self, index: usize, created: bool, now: Now, output: &mut impl Output) {
         let Some(channel) = self.channels.get_mut(index) else { return };
-        let ConversationState::Pending(pending) = &mut channel.conversations else { return };
-        let appended = pending.held_append.take();
+        let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
+        let appended = pending.deferred_append.take();
         if created {
-            let held_messages = std::mem::take(&mut pending.held_messages);
-            channel.conversations = ConversationState::Exist(pending.versions);
-            for slot in held_messages {
+            let waiting_messages = std::mem::take(&mut pending.waiting_messages);
+            channel.conversation_state = ConversationState::Ready(pending.row_version_sum);
+            for slot in waiting_messages {
                 self.on_deliver_settled(slot, output);
             }
         } else {
@@ -217,7 +217,7 @@ impl ChannelWorker {
     pub(super) fn retry_conversations(&mut self) {
         for index in std::mem::take(&mut self.conversation_retries) {
             if let Some(ConversationState::Pending(pending)) =
-                self.channels.mark_dirty(index).map(|channel| &mut channel.conversations)
+                self.channels.mark_dirty(index).map(|channel| &mut channel.conversation_state)
             {
                 pending.is_creating = false;
             }
@@ -227,8 +227,8 @@ impl ChannelWorker {
 
 /// Records whether a user has the conversation. A missing response counts as yes, so that no message waits forever.
 pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: Option<&pb::Answer>) {
-    let required_kinds = i32::from(rules::kinds_for_log(&channel.key.id));
-    let ConversationState::Pending(pending) = &mut channel.conversations else { return };
+    let required_kinds = i32::from(rules::kinds_for_channel(&channel.key.id));
+    let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
     pending.pending_queries = pending.pending_queries.saturating_sub(1);
     if response.is_some_and(|response| {
         response.conversation.as_ref().is_none_or(|existing| existing.kinds & required_kinds == 0)

@@ -100,12 +100,12 @@ impl CursorTracker {
     }
 
     /// The cursor, when it is ahead of what the cluster has stored.
-    pub fn unsaved(&self) -> Option<u64> {
+    pub fn unsaved_cursor(&self) -> Option<u64> {
         Some(self.cursor()).filter(|cursor| *cursor > self.saved_up_to)
     }
 
     /// Records that the cluster has stored `index`.
-    pub fn saved_up_to(&mut self, index: u64) {
+    pub fn mark_saved(&mut self, index: u64) {
         self.saved_up_to = self.saved_up_to.max(index);
     }
 }
@@ -144,9 +144,9 @@ mod tests {
         tracker.settle_message(6, 1);
         assert_eq!(tracker.cursor(), 5);
         tracker.settle_message(6, 1);
-        assert_eq!((tracker.cursor(), tracker.unsaved()), (8, Some(8)));
-        tracker.saved_up_to(8);
-        assert_eq!(tracker.unsaved(), None);
+        assert_eq!((tracker.cursor(), tracker.unsaved_cursor()), (8, Some(8)));
+        tracker.mark_saved(8);
+        assert_eq!(tracker.unsaved_cursor(), None);
     }
 
     #[test]

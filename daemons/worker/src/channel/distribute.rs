@@ -6,22 +6,22 @@ use std::sync::Arc;
 
 use slab::Slab;
 use wk_link::item::{self, Body as _, Receivers};
-use wk_link::record::{Message, StoredMessage as Row, encode_message};
+use wk_link::record::{Message, StoredMessage, encode_message};
 use wk_link::sender::LostItem;
-use wk_link::{Keep, Kind};
+use wk_link::{Kind, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::{Recipients, base_id, recipients};
+use wk_types::channel::{Recipients, recipients, strip_cmd_suffix};
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, Pool, ProcessAddr, Reason};
 
 use super::handler::{ChannelWorker, Counts, Output, Sizes};
-use super::state::{Channel, DeferredAck, Incoming, MemberDelta, OutgoingMessage, TagState};
+use super::receiver_tag::{PushOwners, ReceiverTag};
+use super::state::{Channel, DeferredAck, IncomingMessage, MemberDelta, OutgoingMessage, ReceiverTagState};
 use super::stream::completion::is_streaming_message;
-use super::tag::{PushOwners, Tag};
-use crate::fault::Bug;
+use crate::fault::InjectedBug;
 use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, UNDISTRIBUTED_BYTES_MAX};
-use crate::origin::{Now, Origin};
+use crate::types::{Now, SettleToken};
 
 /// Delivers of one message that are in flight.
 #[derive(Debug)]
@@ -39,10 +39,10 @@ struct InFlightMessage {
     /// Response to an unstored message, sent when all Delivers are settled.
     deferred_ack: Option<(DeferredAck, ConnId)>,
     /// Item to settle when all Delivers are settled.
-    item_to_settle: Option<Origin>,
+    item_to_settle: Option<SettleToken>,
 }
 
-/// Top bit of a token, set for every Deliver. A token without this bit encodes an [`Origin`].
+/// Top bit of a token, set for every Deliver. A token without this bit encodes a [`SettleToken`].
 const DELIVER_TOKEN_BIT: u64 = 1 << 63;
 
 /// State of the distribution to push workers.
@@ -113,14 +113,16 @@ impl ChannelWorker {
     pub(super) fn enqueue_stored(
         &mut self,
         channel_index: usize,
-        incoming: Incoming,
+        incoming: IncomingMessage,
         seq: u64,
         timestamp_s: i64,
         journal_index: u64,
     ) {
-        let Incoming { message, conn, sender_channel_id, .. } = incoming;
-        let cursor_generation =
-            self.channels.get(channel_index).map_or(0, |channel| self.buckets.tracker(channel.bucket).generation());
+        let IncomingMessage { message, conn, sender_channel_id, .. } = incoming;
+        let cursor_generation = self
+            .channels
+            .get(channel_index)
+            .map_or(0, |channel| self.buckets.cursor_tracker(channel.bucket).generation());
         self.enqueue(
             channel_index,
             OutgoingMessage {
@@ -136,9 +138,9 @@ impl ChannelWorker {
     }
 
     /// Adds an unstored message to the distribution queue of its channel.
-    pub(super) fn enqueue_unstored(&mut self, channel_index: usize, incoming: Incoming, now: Now) {
-        let deferred_ack = Some(DeferredAck { origin: incoming.origin, message_id: incoming.message_id });
-        let Incoming { message, conn, sender_channel_id, receivers, .. } = incoming;
+    pub(super) fn enqueue_unstored(&mut self, channel_index: usize, incoming: IncomingMessage, now: Now) {
+        let deferred_ack = Some(DeferredAck { settle_token: incoming.settle_token, message_id: incoming.message_id });
+        let IncomingMessage { message, conn, sender_channel_id, receivers, .. } = incoming;
         let timestamp_s = now.unix_ms / 1000;
         self.enqueue(
             channel_index,
@@ -153,8 +155,8 @@ impl ChannelWorker {
         );
     }
 
-    pub(super) fn enqueue(&mut self, index: usize, outgoing: OutgoingMessage) {
-        if let Some(channel) = self.channels.mark_dirty(index) {
+    pub(super) fn enqueue(&mut self, channel_index: usize, outgoing: OutgoingMessage) {
+        if let Some(channel) = self.channels.mark_dirty(channel_index) {
             self.distribution.undistributed_bytes += outgoing.message.len();
             channel.outgoing.push_back(outgoing);
         }
@@ -162,19 +164,20 @@ impl ChannelWorker {
 
     /// Distributes the messages of a journal entry again, because their Delivers were not settled before this worker
     /// took the bucket over. For messages that come from a backup, only missing conversations are created.
-    pub fn replay(&mut self, entry: &pb::JournalEntry, now: Now) {
+    pub fn replay_journal_entry(&mut self, entry: &pb::JournalEntry, now: Now) {
         let Some(channel_ref) = &entry.channel else { return };
-        let kind = wk_types::ChannelType(u8::try_from(channel_ref.r#type).unwrap_or(0));
-        let index = self.channels.get_or_insert(&channel_ref.id, kind, now.mono_ms);
-        let Some(bucket) = self.channels.get(index).map(|state| state.bucket) else { return };
-        if entry.index <= self.buckets.tracker(bucket).cursor() || self.buckets.is_open(bucket) {
+        let channel_type = wk_types::ChannelType(u8::try_from(channel_ref.r#type).unwrap_or(0));
+        let channel_index = self.channels.get_or_insert(&channel_ref.id, channel_type, now.mono_ms);
+        let Some(bucket) = self.channels.get(channel_index).map(|channel| channel.bucket) else { return };
+        if entry.index <= self.buckets.cursor_tracker(bucket).cursor() || self.buckets.is_open(bucket) {
             return;
         }
-        let Some(rows) = Row::read_all(&entry.records).ok_or_report_row("message row", &channel_ref.id) else {
+        let Some(rows) = StoredMessage::read_all(&entry.records).ok_or_report_row("message row", &channel_ref.id)
+        else {
             self.counts.malformed += 1;
             return;
         };
-        let tracker = self.buckets.tracker(bucket);
+        let tracker = self.buckets.cursor_tracker(bucket);
         tracker.add_messages(entry.index, u32::try_from(rows.len()).unwrap_or(u32::MAX));
         self.counts.replayed += u64::try_from(rows.len()).unwrap_or(0);
         let cursor_generation = tracker.generation();
@@ -196,69 +199,77 @@ impl ChannelWorker {
                 cursor_generation,
                 ..OutgoingMessage::new(message)
             };
-            self.enqueue(index, OutgoingMessage { edited: row.last_edit.is_some(), ..outgoing });
+            self.enqueue(channel_index, OutgoingMessage { edited: row.last_edit.is_some(), ..outgoing });
         }
         if self.creates_conversations {
-            self.query_conversations(index);
+            self.query_conversations(channel_index);
         }
     }
 
     /// Sends the Delivers of a channel's queue, in order. Stops when receivers are not known or distribution is paused.
-    pub(super) fn distribute(&mut self, index: usize, now: Now, output: &mut impl Output) {
+    pub(super) fn distribute(&mut self, channel_index: usize, now: Now, output: &mut impl Output) {
         loop {
-            let Some(channel) = self.channels.get_mut(index) else { return };
+            let Some(channel) = self.channels.get_mut(channel_index) else { return };
             if channel.outgoing.is_empty() || channel.blocked {
                 return;
             }
             if self.distribution.is_paused(output) {
                 channel.blocked = true;
-                self.distribution.blocked.push_back(index);
+                self.distribution.blocked.push_back(channel_index);
                 return;
             }
-            let Some(tag) = next_receivers(index, channel, &self.distribution.owners, &mut self.counts, now, output)
+            let Some(tag) =
+                next_receivers(channel_index, channel, &self.distribution.owners, &mut self.counts, now, output)
             else {
                 return;
             };
             let Some(outgoing) = channel.outgoing.pop_front() else { return };
             let bytes = &mut self.distribution.undistributed_bytes;
             *bytes = bytes.saturating_sub(outgoing.message.len());
-            self.send_to_receivers(index, outgoing, &tag, output);
+            self.send_to_receivers(channel_index, outgoing, &tag, output);
         }
     }
 
     /// Handles the members of a channel; `None`: they could not be read, and the next tick tries again.
-    pub fn on_members_loaded(&mut self, index: usize, epoch: u32, members: Option<Vec<String>>, now: Now) {
-        let Some(channel) = self.channels.get_mut(index) else { return };
-        if !matches!(channel.tag, TagState::Loading(load_epoch) if load_epoch == epoch) {
+    pub fn on_members_loaded(&mut self, channel_index: usize, epoch: u32, members: Option<Vec<String>>, now: Now) {
+        let Some(channel) = self.channels.get_mut(channel_index) else { return };
+        if !matches!(channel.receiver_tag, ReceiverTagState::Loading(load_epoch) if load_epoch == epoch) {
             // The receivers were dropped meanwhile. The channel reads them again when it needs them.
             return;
         }
         let Some(members) = members else {
-            self.member_retries.push(index);
+            self.member_retries.push(channel_index);
             return;
         };
         let extra_uid = match recipients(channel.key.kind, &channel.key.id) {
             Recipients::Members(extra_uid) => extra_uid.filter(|uid| !members.iter().any(|member| member == uid)),
             Recipients::Fixed(_) => None,
         };
-        let mut tag = Tag::build(members.iter().map(String::as_str).chain(extra_uid), &self.distribution.owners);
+        let mut tag =
+            ReceiverTag::build(members.iter().map(String::as_str).chain(extra_uid), &self.distribution.owners);
         if channel.key.kind == ChannelType::DATA {
             tag = tag.with_all_workers(&self.distribution.owners);
         }
         self.counts.tags_built += 1;
-        channel.set_tag(Arc::new(tag), now);
-        self.channels.mark_dirty(index);
+        channel.set_receiver_tag(Arc::new(tag), now);
+        self.channels.mark_dirty(channel_index);
     }
 
-    fn send_to_receivers(&mut self, index: usize, outgoing: OutgoingMessage, tag: &Tag, output: &mut impl Output) {
-        let Some(channel) = self.channels.get_mut(index) else { return };
+    fn send_to_receivers(
+        &mut self,
+        channel_index: usize,
+        outgoing: OutgoingMessage,
+        tag: &ReceiverTag,
+        output: &mut impl Output,
+    ) {
+        let Some(channel) = self.channels.get_mut(channel_index) else { return };
         let bucket = channel.bucket;
         match outgoing.kind {
             Kind::EventOut => return send_event(bucket, &outgoing.message, tag, output),
             Kind::EditNotice => return send_edit_notice(bucket, &outgoing.message, tag, output),
             _ => {}
         }
-        let keep = if outgoing.deferred_ack.is_some() { Keep::UntilConfirmed } else { Keep::UntilSettled };
+        let retain_until = if outgoing.deferred_ack.is_some() { RetainUntil::Confirmed } else { RetainUntil::Settled };
         let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.sender_conn));
         let slot = self.distribution.in_flight.insert(InFlightMessage {
             bucket,
@@ -287,19 +298,20 @@ impl ChannelWorker {
                     part.worker,
                     bucket,
                     &deliver,
-                    keep,
+                    retain_until,
                     DELIVER_TOKEN_BIT | u64::try_from(slot).unwrap_or(0),
                 );
                 self.counts.delivers += 1;
-                if let Some(slot) = self.distribution.in_flight.get_mut(slot) {
-                    slot.unsettled += 1;
+                if let Some(in_flight) = self.distribution.in_flight.get_mut(slot) {
+                    in_flight.unsettled += 1;
                 }
             }
         }
         // The cursor also waits for the conversations that a first message creates.
-        let held_slot = if self.rules.bug == Some(Bug::NoConversationWait) { usize::MAX } else { slot };
-        let is_held = outgoing.journal_index > 0 && channel.conversations.hold_cursor(outgoing.seq, held_slot);
-        if !is_held || held_slot != slot {
+        let blocking_slot = if self.rules.bug == Some(InjectedBug::NoConversationWait) { usize::MAX } else { slot };
+        let is_cursor_blocked =
+            outgoing.journal_index > 0 && channel.conversation_state.block_cursor(outgoing.seq, blocking_slot);
+        if !is_cursor_blocked || blocking_slot != slot {
             self.on_deliver_settled(slot, output);
         }
     }
@@ -336,16 +348,17 @@ impl ChannelWorker {
             message.lost -= 1;
             if let Ok(deliver) = item::Deliver::decode(&body) {
                 let owners = &self.distribution.owners;
-                let tag = Tag::build(deliver.receivers.iter(), owners);
+                let tag = ReceiverTag::build(deliver.receivers.iter(), owners);
                 // In a data channel, the Deliver was also for connections that had subscribed at that push worker.
                 let tag = if deliver.channel_type == ChannelType::DATA { tag.with_all_workers(owners) } else { tag };
-                let keep = if message.deferred_ack.is_some() { Keep::UntilConfirmed } else { Keep::UntilSettled };
+                let retain_until =
+                    if message.deferred_ack.is_some() { RetainUntil::Confirmed } else { RetainUntil::Settled };
                 for part in &tag.parts {
                     output.send_deliver(
                         part.worker,
                         bucket,
                         &item::Deliver { receivers: Receivers::new(part.count, &part.bytes), ..deliver },
-                        keep,
+                        retain_until,
                         token,
                     );
                     message.unsettled += 1;
@@ -365,12 +378,14 @@ impl ChannelWorker {
         }
         let message = self.distribution.in_flight.remove(slot);
         if message.journal_index > 0 {
-            self.buckets.tracker(message.bucket).settle_message(message.journal_index, message.cursor_generation);
+            self.buckets
+                .cursor_tracker(message.bucket)
+                .settle_message(message.journal_index, message.cursor_generation);
         }
-        message.item_to_settle.into_iter().for_each(|origin| output.settle(origin));
-        if let Some((DeferredAck { origin, message_id }, conn)) = message.deferred_ack {
+        message.item_to_settle.into_iter().for_each(|settle_token| output.settle(settle_token));
+        if let Some((DeferredAck { settle_token, message_id }, conn)) = message.deferred_ack {
             let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SUCCESS };
-            output.send_sendack(conn, &ack, pb::Code::Unspecified, origin);
+            output.send_sendack(conn, &ack, pb::Code::Unspecified, settle_token);
         }
     }
 
@@ -378,21 +393,21 @@ impl ChannelWorker {
     pub fn unblock_all(&mut self, now: Now, output: &mut impl Output) {
         self.resend_lost_delivers(output);
         while !self.distribution.is_paused(output) {
-            let Some(index) = self.distribution.blocked.pop_front() else { return };
-            self.unblock(index);
-            self.distribute(index, now, output);
+            let Some(channel_index) = self.distribution.blocked.pop_front() else { return };
+            self.unblock(channel_index);
+            self.distribute(channel_index, now, output);
         }
     }
 
-    pub(super) fn unblock(&mut self, index: usize) {
-        if let Some(channel) = self.channels.mark_dirty(index) {
+    pub(super) fn unblock(&mut self, channel_index: usize) {
+        if let Some(channel) = self.channels.mark_dirty(channel_index) {
             channel.blocked = false;
         }
     }
 }
 
 /// Sends an event to the push workers. Nothing waits until it is settled.
-fn send_event(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) {
+fn send_event(bucket: Bucket, body: &[u8], tag: &ReceiverTag, output: &mut impl Output) {
     let Ok(event) = item::EventOut::decode(body) else { return };
     for part in &tag.parts {
         output.send_event(
@@ -404,7 +419,7 @@ fn send_event(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) 
 }
 
 /// Sends the notice of an edited message to the push workers, like an event.
-fn send_edit_notice(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) {
+fn send_edit_notice(bucket: Bucket, body: &[u8], tag: &ReceiverTag, output: &mut impl Output) {
     let Ok(notice) = item::EditNotice::decode(body) else { return };
     // Clients that show this message in their list of conversations read the list again. In a large channel, this would
     // cause thousands of reads at once, so the notice leaves out the message id.
@@ -419,9 +434,9 @@ fn send_edit_notice(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Ou
 }
 
 /// Current receivers of a channel, if they are known.
-fn cached_tag(channel: &mut Channel, owners: &PushOwners) -> Option<Arc<Tag>> {
-    let TagState::Ready(tag) = &mut channel.tag else { return None };
-    if tag.version != owners.version {
+fn cached_tag(channel: &mut Channel, owners: &PushOwners) -> Option<Arc<ReceiverTag>> {
+    let ReceiverTagState::Ready(tag) = &mut channel.receiver_tag else { return None };
+    if tag.owners_version != owners.version {
         return None;
     }
     if !channel.member_delta.is_empty() {
@@ -435,40 +450,42 @@ fn cached_tag(channel: &mut Channel, owners: &PushOwners) -> Option<Arc<Tag>> {
 /// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while they
 /// are being read.
 fn next_receivers(
-    index: usize,
+    channel_index: usize,
     channel: &mut Channel,
     owners: &PushOwners,
     counts: &mut Counts,
     now: Now,
     output: &mut impl Output,
-) -> Option<Arc<Tag>> {
+) -> Option<Arc<ReceiverTag>> {
     if let Some(uids) = channel.outgoing.front().and_then(|outgoing| outgoing.receivers.as_ref()) {
         counts.tags_built += 1;
-        return Some(Arc::new(Tag::build(uids.iter().map(|uid| &**uid), owners)));
+        return Some(Arc::new(ReceiverTag::build(uids.iter().map(|uid| &**uid), owners)));
     }
     if let Some(tag) = cached_tag(channel, owners) {
         channel.tag_used_ms = now.mono_ms;
         channel.tag_uses += 1;
         return Some(tag);
     }
-    if matches!(channel.tag, TagState::Loading(_)) {
+    if matches!(channel.receiver_tag, ReceiverTagState::Loading(_)) {
         return None;
     }
     match recipients(channel.key.kind, &channel.key.id) {
         Recipients::Fixed(uids) => {
-            let tag = Arc::new(Tag::build(uids, owners));
+            let tag = Arc::new(ReceiverTag::build(uids, owners));
             counts.tags_built += 1;
-            channel.set_tag(Arc::clone(&tag), now);
+            channel.set_receiver_tag(Arc::clone(&tag), now);
             channel.tag_uses = 1;
             Some(tag)
         }
         Recipients::Members(_) => {
-            (channel.tag, channel.member_delta) =
-                (TagState::Loading(channel.permissions.epoch), MemberDelta::default());
-            let channel_ref =
-                pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
+            (channel.receiver_tag, channel.member_delta) =
+                (ReceiverTagState::Loading(channel.permissions.epoch), MemberDelta::default());
+            let channel_ref = pb::ChannelRef {
+                id: strip_cmd_suffix(&channel.key.id).to_owned(),
+                r#type: u32::from(channel.key.kind.0),
+            };
             let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref) };
-            output.load_members(index, channel.permissions.epoch, list);
+            output.load_members(channel_index, channel.permissions.epoch, list);
             None
         }
     }

@@ -10,7 +10,7 @@ use wk_base::clock::millis;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::Ticket;
-use wk_link::{Delivery, Keep, Kind};
+use wk_link::{Delivery, Kind, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::limits::SEND_DEADLINE;
@@ -19,43 +19,51 @@ use wk_types::{Bucket, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr
 use super::append::AppendQueue;
 use super::buckets::Buckets;
 use super::conversation_setup::ConversationRequests;
+use super::datasource::DatasourceRequests;
 use super::distribute::Distribution;
 use super::hooks::{BeforeSendConfig, Hook, Hooks};
 use super::move_deadline::BucketMove;
 use super::permissions::QueryContext;
-use super::pull::PullRequests;
 use super::registry::ChannelRegistry;
-use super::state::{DecidedMessage, Incoming, OutgoingMessage};
-use crate::fault::Bug;
+use super::state::{DecidedMessage, IncomingMessage, OutgoingMessage};
+use crate::fault::InjectedBug;
 use crate::lookups::{DedupState, Lookups};
-use crate::origin::{Now, Origin, Sender};
 use crate::row_versions::RowVersions;
+use crate::types::{Now, SenderInfo, SettleToken};
 
 /// Carries out decisions.
 pub trait Output {
     /// Records that a message was received.
     fn trace_received(&mut self, _message_id: MessageId) {}
     /// Records the item that is being handled, so that a crash can be traced to it. Ends with [`Output::end_item`].
-    fn begin_item(&mut self, origin: Origin);
+    fn begin_item(&mut self, settle_token: SettleToken);
     /// Records that no item is being handled.
     fn end_item(&mut self);
     /// Settles an item whose outcome would survive a crash of this process.
-    fn settle(&mut self, origin: Origin);
+    fn settle(&mut self, settle_token: SettleToken);
     /// Settles an item that cannot be read. Its sender must not take it for a success.
-    fn fail(&mut self, origin: Origin);
+    fn fail(&mut self, settle_token: SettleToken);
     /// Sends a response to the gateway of the connection. Without a connection, it goes to the api that sent the
-    /// message. Item `origin` is settled with it. `code`: error of the cluster, for the api.
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, origin: Origin);
-    /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `keep` names.
-    fn send_deliver(&mut self, target: ProcessAddr, bucket: Bucket, item: &item::Deliver<'_>, keep: Keep, token: u64);
+    /// message. The item of `settle_token` is settled with it. `code`: error of the cluster, for the api.
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken);
+    /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `retain_until`
+    /// names.
+    fn send_deliver(
+        &mut self,
+        push_worker: ProcessAddr,
+        bucket: Bucket,
+        item: &item::Deliver<'_>,
+        retain_until: RetainUntil,
+        token: u64,
+    );
     /// Sends an event to a push worker.
-    fn send_event(&mut self, target: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>);
+    fn send_event(&mut self, push_worker: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>);
     /// Sends the notice of an edited message to a push worker.
-    fn send_edit_notice(&mut self, target: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>);
+    fn send_edit_notice(&mut self, push_worker: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>);
     /// Asks a hook about a message. The response comes back as an item.
     fn send_hook_request(&mut self, hook: Hook, request: &item::HookRequest<'_>) -> Ticket;
     /// Asks the api for the rows of a channel.
-    fn send_pull(&mut self, request: &item::PullRequest<'_>) -> Ticket;
+    fn send_datasource_request(&mut self, request: &item::DatasourceRequest<'_>) -> Ticket;
     /// Settles a request to a hook that is answered or no longer needed.
     fn settle_request(&mut self, hook: Hook, ticket: Ticket);
     /// Sends queries to the cluster in one request. The responses come back with the id `request_id`.
@@ -63,7 +71,7 @@ pub trait Output {
     /// Reads all members of a list. The reply carries the same `channel_index` and `epoch`.
     fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey);
     /// Creates conversations for first messages. The result comes back with the id `request_id`.
-    fn create_conversations(&mut self, request_id: usize, changes: Vec<pb::Command>);
+    fn create_conversations(&mut self, request_id: usize, commands: Vec<pb::Command>);
     /// Sends one append request. The reply comes back with the id `request_id`.
     fn send_append(&mut self, request_id: usize, channel_count: u32, batches: Bytes);
     /// Activates gained buckets: loads their cursors and reads their journals. Afterwards,
@@ -77,19 +85,19 @@ pub trait Output {
 #[derive(Debug, Clone)]
 pub struct Rules {
     /// Allow lists of users are not checked.
-    pub person_allow_list_off: bool,
+    pub person_allowlist_disabled: bool,
     /// The first message of a channel creates conversations for its users.
     pub conversations_enabled: bool,
     /// Hook that is asked before a message is sent.
     pub before_send: Option<BeforeSendConfig>,
     /// The backend provides rows of channels.
-    pub pull_enabled: bool,
+    pub datasource_enabled: bool,
     /// `plugin.required` names plugins. Messages are refused while these plugins are unavailable.
     pub plugins_required: bool,
     /// Incarnation of this worker. Responses to requests of an earlier incarnation are ignored.
     pub incarnation: Incarnation,
     /// Fixed bug that a test has enabled again.
-    pub bug: Option<Bug>,
+    pub bug: Option<InjectedBug>,
     /// A cached list of receivers (a *tag*) is dropped when it was unused for this long. Unit: ms.
     pub tag_expire_ms: u64,
     /// A channel unused for this long leaves memory. Unit: ms.
@@ -105,10 +113,10 @@ pub struct Rules {
 impl Default for Rules {
     fn default() -> Self {
         Self {
-            person_allow_list_off: true,
+            person_allowlist_disabled: true,
             conversations_enabled: true,
             before_send: None,
-            pull_enabled: false,
+            datasource_enabled: false,
             plugins_required: false,
             incarnation: 0,
             bug: None,
@@ -174,9 +182,9 @@ pub struct ChannelWorker {
     pub(super) channels: ChannelRegistry,
     pub(super) buckets: Buckets,
     pub(super) hooks: Hooks,
-    pub(super) pulls: PullRequests,
+    pub(super) datasource_requests: DatasourceRequests,
     /// Versions of the rules of users.
-    pub(super) versions: RowVersions,
+    pub(super) row_versions: RowVersions,
     /// System accounts; `None`: not read yet.
     pub(super) system_uids: Option<HashSet<Box<str>>>,
     pub(super) appends: AppendQueue,
@@ -213,59 +221,61 @@ impl ChannelWorker {
 
     /// Handles the first contact with a new incarnation of a sender. A user worker that has restarted may have lost
     /// notices about changed rules of users, so cached permission data about users becomes stale.
-    pub fn on_new_sender(&mut self, sender: Sender) {
+    pub fn on_new_sender(&mut self, sender: SenderInfo) {
         if sender.daemon == Daemon::Worker(Pool::User) {
-            self.versions.bump_all();
+            self.row_versions.bump_all();
         }
     }
 
     /// Handles one received item.
-    pub fn on_item(&mut self, sender: Sender, delivery: Delivery, now: Now, output: &mut impl Output) {
-        let origin = Origin::new(sender.id, delivery.position);
+    pub fn on_item(&mut self, sender: SenderInfo, delivery: Delivery, now: Now, output: &mut impl Output) {
+        let settle_token = SettleToken::new(sender.id, delivery.position);
         match delivery.kind {
             Kind::ChannelSend => match item::ChannelSend::decode_with_message(&delivery.body) {
                 Ok((item, message, device)) => {
                     output.trace_received(item.message.message_id);
-                    let mut incoming = Incoming::new(origin, &item, delivery.body.slice_ref(message), delivery.replay);
+                    let mut incoming =
+                        IncomingMessage::new(settle_token, &item, delivery.body.slice_ref(message), delivery.replay);
                     if self.hooks.is_enabled() {
                         self.init_hook_state(&mut incoming, &item, device);
                     }
                     self.accept_message(incoming, &item, now);
                 }
                 Err(err) => {
-                    Damaged::Item.report("message to store", err);
-                    self.fail_malformed(origin, output);
+                    Damaged::LinkItem.report("message to store", err);
+                    self.fail_malformed(settle_token, output);
                 }
             },
             Kind::Pulled | Kind::Verdict | Kind::SendHook => {
                 let decoded = match delivery.kind {
-                    Kind::Pulled => {
-                        item::PullResponse::decode(&delivery.body).map(|item| self.on_pulled(&item, now, output))
-                    }
+                    Kind::Pulled => item::DatasourceResponse::decode(&delivery.body)
+                        .map(|item| self.on_datasource_response(&item, now, output)),
                     Kind::Verdict => {
                         item::Verdict::decode(&delivery.body).map(|item| self.on_hook_response(&item, output))
                     }
                     _ => item::SendHook::decode(&delivery.body).map(|item| self.set_plugins_enabled(item.enabled)),
                 };
                 self.counts.malformed +=
-                    u64::from(decoded.ok_or_report(Damaged::Item, "item of the api or plugin host").is_none());
-                output.settle(origin);
+                    u64::from(decoded.ok_or_report(Damaged::LinkItem, "item of the api or plugin host").is_none());
+                output.settle(settle_token);
             }
             Kind::PersonRulesChanged => {
-                match item::PersonRulesChanged::decode(&delivery.body).ok_or_report(Damaged::Item, "change of rules") {
-                    Some(item) => self.versions.bump(item.uid),
+                match item::PersonRulesChanged::decode(&delivery.body)
+                    .ok_or_report(Damaged::LinkItem, "change of rules")
+                {
+                    Some(item) => self.row_versions.bump(item.uid),
                     None => self.counts.malformed += 1,
                 }
-                output.settle(origin);
+                output.settle(settle_token);
             }
             Kind::EditNotice => match self.enqueue_edit_notice(delivery.body, now) {
-                Ok(()) => output.settle(origin),
+                Ok(()) => output.settle(settle_token),
                 Err(err) => {
-                    Damaged::Item.report("notice of an edit", err);
-                    self.fail_malformed(origin, output);
+                    Damaged::LinkItem.report("notice of an edit", err);
+                    self.fail_malformed(settle_token, output);
                 }
             },
-            _ => self.fail_malformed(origin, output),
+            _ => self.fail_malformed(settle_token, output),
         }
     }
 
@@ -286,16 +296,16 @@ impl ChannelWorker {
         Ok(())
     }
 
-    fn fail_malformed(&mut self, origin: Origin, output: &mut impl Output) {
+    fn fail_malformed(&mut self, settle_token: SettleToken, output: &mut impl Output) {
         self.counts.malformed += 1;
-        output.fail(origin);
+        output.fail(settle_token);
     }
 
-    fn accept_message(&mut self, incoming: Incoming, send: &item::ChannelSend<'_>, now: Now) {
+    fn accept_message(&mut self, incoming: IncomingMessage, send: &item::ChannelSend<'_>, now: Now) {
         self.counts.received += 1;
         let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
         if incoming.dedup == DedupState::Pending {
-            self.query_stored(index, &incoming, &send.message);
+            self.query_duplicate(index, &incoming, &send.message);
         }
         if let Some(channel) = self.channels.mark_dirty(index) {
             channel.incoming.push_back(incoming);
@@ -311,13 +321,13 @@ impl ChannelWorker {
                 }
                 self.assign_verdicts(index, now, output);
                 self.distribute(index, now, output);
-                self.queue_conversations(index, now, output);
+                self.queue_conversation_request(index, now, output);
             }
         }
-        self.send_conversations(output);
+        self.send_conversation_requests(output);
         self.start_appends(output);
         self.send_hook_requests(now, output);
-        self.send_pulls(now, output);
+        self.send_datasource_requests(now, output);
         self.send_lookups(output);
     }
 
@@ -334,10 +344,10 @@ impl ChannelWorker {
         {
             self.query_conversations(index);
         }
-        while let Some(origin) =
-            self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.origin)
+        while let Some(settle_token) =
+            self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.settle_token)
         {
-            output.begin_item(origin);
+            output.begin_item(settle_token);
             let Some(verdict) = self.next_verdict(index, now) else { break };
             let Some(channel) = self.channels.get_mut(index) else { break };
             let Some(incoming) = channel.incoming.pop_front() else { break };
@@ -361,7 +371,7 @@ impl ChannelWorker {
         }
         self.retry_conversations();
         self.expire_hook_requests(now, output);
-        self.expire_pulls(now, output);
+        self.expire_datasource_requests(now, output);
         self.retry_appends(now, output);
         if stalled || self.system_uids.is_none() {
             // Refuse messages whose deadline has passed while they waited for a lookup.
@@ -378,7 +388,7 @@ impl ChannelWorker {
     }
 
     /// True when a client has waited for its response longer than [`SEND_DEADLINE`].
-    pub(super) fn is_expired(incoming: &Incoming, now: Now) -> bool {
+    pub(super) fn is_expired(incoming: &IncomingMessage, now: Now) -> bool {
         incoming.wants_ack() && now.mono_ms >= incoming.accepted_ms.saturating_add(millis(SEND_DEADLINE))
     }
 }

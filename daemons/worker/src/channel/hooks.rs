@@ -19,13 +19,13 @@ use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, ConnId, Reason};
 
 use super::handler::{ChannelWorker, Output};
-use super::state::{Channel, DecidedMessage, Incoming, Verdict};
+use super::state::{Channel, DecidedMessage, IncomingMessage, Verdict};
 use crate::limits::{HOOK_REQUESTS_MAX, OVERTAKE_DEPTH_MAX, PLUGIN_TIMEOUT_MS};
 use crate::lookups::DedupState;
-use crate::origin::Now;
 use crate::plugin_host::PluginHostState;
+use crate::types::Now;
 
-static TIMEOUT_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
+static TIMEOUT_LOG_LIMITER: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
 
 /// Hooks, in the order in which they are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub struct Hooks {
     last_request_id: u64,
     in_flight: BTreeMap<u64, PendingRequest>,
     /// Requests that the next flush sends: id, channel, hook.
-    new: Vec<(u64, usize, Hook)>,
+    queued: Vec<(u64, usize, Hook)>,
 }
 
 impl Hooks {
@@ -105,19 +105,20 @@ impl Hooks {
     }
 
     /// First hook, from `hook` on, that wants messages of this channel type. Plugins see only messages of clients.
-    fn next_hook(&self, hook: Hook, kind: ChannelType, conn: ConnId) -> Option<Hook> {
-        let covers_type =
-            |config: &BeforeSendConfig| config.channel_types.is_empty() || config.channel_types.contains(&kind.0);
+    fn next_hook(&self, hook: Hook, channel_type: ChannelType, conn: ConnId) -> Option<Hook> {
+        let covers_type = |config: &BeforeSendConfig| {
+            config.channel_types.is_empty() || config.channel_types.contains(&channel_type.0)
+        };
         match hook {
             Hook::Backend if self.backend.as_ref().is_some_and(covers_type) => Some(Hook::Backend),
             _ => (self.plugins_enabled && !conn.is_none()).then_some(Hook::Plugins),
         }
     }
 
-    fn progress(&self, incoming: &Incoming, kind: ChannelType) -> HookProgress {
+    fn progress(&self, incoming: &IncomingMessage, channel_type: ChannelType) -> HookProgress {
         match incoming.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress) {
             HookProgress::Next(hook) => {
-                self.next_hook(hook, kind, incoming.conn).map_or(HookProgress::Allowed, HookProgress::Next)
+                self.next_hook(hook, channel_type, incoming.conn).map_or(HookProgress::Allowed, HookProgress::Next)
             }
             progress => progress,
         }
@@ -141,7 +142,7 @@ impl Hooks {
     }
 }
 
-impl Incoming {
+impl IncomingMessage {
     fn is_waiting_for(&self, request_id: u64) -> bool {
         self.hook_state.as_ref().is_some_and(|state| state.progress == HookProgress::Pending(request_id))
     }
@@ -149,7 +150,7 @@ impl Incoming {
     /// State of the hooks for this message. Created here if a hook was added while the message waited.
     fn hook_state_mut(&mut self) -> &mut HookState {
         let payload_hash = if self.hook_state.is_none() {
-            self.message().map_or(0, |message| hash_payload(message.payload))
+            self.decode_message().map_or(0, |message| hash_payload(message.payload))
         } else {
             0
         };
@@ -161,7 +162,7 @@ impl Incoming {
     /// Replaces the payload that was sent.
     fn replace_payload(&mut self, payload: &[u8], stores_payload_hash: bool) {
         let payload_hash = self.hook_state_mut().payload_hash;
-        let changed = self.message().map(|message| {
+        let changed = self.decode_message().map(|message| {
             let message = wk_link::record::Message { payload, ..message };
             encode_with_original_hash(&message, stores_payload_hash.then_some(payload_hash))
         });
@@ -175,7 +176,7 @@ impl Incoming {
         {
             return false;
         }
-        let (Some(first), Some(second)) = (self.message(), candidate.message()) else { return false };
+        let (Some(first), Some(second)) = (self.decode_message(), candidate.decode_message()) else { return false };
         !first.client_msg_no.is_empty()
             && (first.from_uid, first.client_msg_no) == (second.from_uid, second.client_msg_no)
     }
@@ -191,19 +192,20 @@ enum EarlierAttempt {
 
 fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
     let Some(candidate) = channel.incoming.get(position) else { return EarlierAttempt::None };
-    let payload =
-        |first: &Incoming| first.message().map_or_else(Bytes::new, |message| first.message.slice_ref(message.payload));
-    let waiting = channel.incoming.iter().take(position).find(|first| first.is_duplicated_by(candidate));
-    if let Some(first) = waiting {
-        let progress = first.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
-        return EarlierAttempt::Found(progress, payload(first));
+    let payload_of = |earlier: &IncomingMessage| {
+        earlier.decode_message().map_or_else(Bytes::new, |message| earlier.message.slice_ref(message.payload))
+    };
+    let waiting = channel.incoming.iter().take(position).find(|earlier| earlier.is_duplicated_by(candidate));
+    if let Some(earlier) = waiting {
+        let progress = earlier.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
+        return EarlierAttempt::Found(progress, payload_of(earlier));
     }
     let decided = channel.append.iter().flat_map(|append| &append.entries).chain(&channel.append_queue);
     let stored = decided
         .filter(|entry| entry.verdict == Verdict::Store)
         .map(|entry| &entry.incoming)
-        .find(|first| first.is_duplicated_by(candidate));
-    stored.map_or(EarlierAttempt::None, |first| EarlierAttempt::Found(HookProgress::Allowed, payload(first)))
+        .find(|earlier| earlier.is_duplicated_by(candidate));
+    stored.map_or(EarlierAttempt::None, |earlier| EarlierAttempt::Found(HookProgress::Allowed, payload_of(earlier)))
 }
 
 impl ChannelWorker {
@@ -232,7 +234,7 @@ impl ChannelWorker {
     }
 
     /// Prepares a new message for the hooks. If it may be a repetition, the log is searched for it first.
-    pub(super) fn init_hook_state(&self, incoming: &mut Incoming, send: &ChannelSend<'_>, device: &[u8]) {
+    pub(super) fn init_hook_state(&self, incoming: &mut IncomingMessage, send: &ChannelSend<'_>, device: &[u8]) {
         if self.hooks.next_hook(Hook::Backend, send.channel_type, send.conn).is_none() {
             return;
         }
@@ -263,7 +265,7 @@ impl ChannelWorker {
     pub(super) fn let_api_messages_overtake(&mut self, index: usize) {
         let Some(channel) = self.channels.get(index) else { return };
         let is_waiting =
-            |front: &Incoming| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
+            |front: &IncomingMessage| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
         if !channel.incoming.front().is_some_and(is_waiting) {
             return;
         }
@@ -329,7 +331,7 @@ impl ChannelWorker {
             // The hook has not been asked about the earlier attempt yet. This repetition waits for that.
             EarlierAttempt::Found(HookProgress::Next(_), _) => {}
             EarlierAttempt::Found(progress, payload) => {
-                if incoming.message().is_some_and(|message| *message.payload != *payload) {
+                if incoming.decode_message().is_some_and(|message| *message.payload != *payload) {
                     incoming.replace_payload(&payload, stores_payload_hash);
                 }
                 incoming.hook_state_mut().progress = progress;
@@ -337,19 +339,19 @@ impl ChannelWorker {
             EarlierAttempt::None => {
                 self.hooks.last_request_id += 1;
                 incoming.hook_state_mut().progress = HookProgress::Pending(self.hooks.last_request_id);
-                self.hooks.new.push((self.hooks.last_request_id, index, hook));
+                self.hooks.queued.push((self.hooks.last_request_id, index, hook));
             }
         }
     }
 
     /// Sends the requests that were collected since the last flush.
     pub(super) fn send_hook_requests(&mut self, now: Now, output: &mut impl Output) {
-        for (request_id, index, hook) in std::mem::take(&mut self.hooks.new) {
+        for (request_id, index, hook) in std::mem::take(&mut self.hooks.queued) {
             let Some(channel) = self.channels.get(index) else { continue };
             let Some(incoming) = channel.incoming.iter().find(|incoming| incoming.is_waiting_for(request_id)) else {
                 continue;
             };
-            let Some(message) = incoming.message() else { continue };
+            let Some(message) = incoming.decode_message() else { continue };
             let deadline_ms = now.mono_ms.saturating_add(self.hooks.timeout_ms(hook));
             let device =
                 incoming.hook_state.as_ref().and_then(|state| Device::decode(&state.device).ok()).unwrap_or_default();
@@ -383,7 +385,7 @@ impl ChannelWorker {
         }
     }
 
-    fn apply_hook_response(&mut self, request_id: u64, request: &PendingRequest, response: HookDecision<'_>) {
+    fn apply_hook_response(&mut self, request_id: u64, request: &PendingRequest, decision: HookDecision<'_>) {
         let stores_payload_hash = self.hooks.stores_payload_hash;
         let Some(channel) = self.channels.mark_dirty(request.channel_index) else { return };
         let next = match request.hook {
@@ -391,7 +393,7 @@ impl ChannelWorker {
             Hook::Plugins => HookProgress::Allowed,
         };
         for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(request_id)) {
-            let progress = match response {
+            let progress = match decision {
                 HookDecision::Allow => next,
                 HookDecision::ReplacePayload(payload) if payload.len() <= PAYLOAD_BYTES_MAX => {
                     incoming.replace_payload(payload, stores_payload_hash);
@@ -431,7 +433,7 @@ impl ChannelWorker {
             self.counts.hook_timeouts += 1;
             if request.deadline_ms > now.mono_ms {
                 tracing::debug!(request_id, "a message stops waiting for its hook, because buckets are moving");
-            } else if let Some(suppressed) = TIMEOUT_LOG.check() {
+            } else if let Some(suppressed) = TIMEOUT_LOG_LIMITER.check() {
                 let who = if request.hook == Hook::Backend { "api" } else { "plugin host" };
                 tracing::error!(who, suppressed, "a hook request timed out: see the log of the process named in `who`");
             }

@@ -8,7 +8,7 @@ use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, Recipients, recipients};
 
 use super::handler::ChannelWorker;
-use super::state::{Channel, TagState};
+use super::state::{Channel, ReceiverTagState};
 use crate::limits::RECEIVERS_PER_DELIVER;
 
 /// Effect of a change on the members of a channel.
@@ -47,10 +47,12 @@ impl MemberChange {
 impl ChannelWorker {
     /// Handles a change of a channel's rows or lists in the cluster. Drops the cached permission data of the channel
     /// and of its command channel, and updates their receivers.
-    pub fn invalidate(&mut self, id: &str, kind: ChannelType, change: &MemberChange) {
-        let command_id = format!("{id}{CMD_SUFFIX}");
-        for id in [id, &command_id] {
-            if let Some(channel) = self.channels.find(id, kind).and_then(|index| self.channels.mark_dirty(index)) {
+    pub fn invalidate(&mut self, id: &str, channel_type: ChannelType, change: &MemberChange) {
+        let command_channel_id = format!("{id}{CMD_SUFFIX}");
+        for id in [id, &command_channel_id] {
+            if let Some(channel) =
+                self.channels.find(id, channel_type).and_then(|index| self.channels.mark_dirty(index))
+            {
                 channel.invalidate_permissions();
                 if !record_member_change(channel, change) {
                     channel.invalidate_receivers();
@@ -61,7 +63,7 @@ impl ChannelWorker {
 
     /// Drops everything that is cached, because rows and lists of any channel or user may have changed.
     pub fn invalidate_all(&mut self) {
-        self.versions.bump_all();
+        self.row_versions.bump_all();
         self.channels.iter_mut().for_each(|(_, channel)| channel.invalidate());
         self.channels.mark_dirty_where(|_| true);
     }
@@ -76,14 +78,15 @@ fn record_member_change(channel: &mut Channel, change: &MemberChange) -> bool {
         MemberChange::Unknown => return false,
     };
     let Recipients::Members(participant) = recipients(channel.key.kind, &channel.key.id) else { return true };
-    if matches!(channel.tag, TagState::Unknown) {
+    if matches!(channel.receiver_tag, ReceiverTagState::Unknown) {
         return true;
     }
     // A user whose uid is part of the channel id receives messages without being a member.
     let changed = uids.iter().map(String::as_str).filter(|uid| Some(*uid) != participant);
     channel.member_delta.extend(changed.map(|uid| (uid.into(), joined)));
     // When there are more changes than receivers, a new read of the members is cheaper.
-    !matches!(&channel.tag, TagState::Ready(tag) if channel.member_delta.len() > tag.uid_count + RECEIVERS_PER_DELIVER)
+    !matches!(&channel.receiver_tag,
+        ReceiverTagState::Ready(tag) if channel.member_delta.len() > tag.uid_count + RECEIVERS_PER_DELIVER)
 }
 
 #[cfg(test)]

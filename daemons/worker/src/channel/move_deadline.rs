@@ -11,7 +11,7 @@ use wk_types::{Bucket, Daemon, Pool};
 use super::handler::ChannelWorker;
 use super::state::Channel;
 use crate::limits::{MOVE_HOOK_TIMEOUT_MIN_MS, MOVE_HOOK_TIMEOUT_MS};
-use crate::origin::Now;
+use crate::types::Now;
 
 /// Move of buckets in progress.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ impl BucketMove {
                 .incoming
                 .iter()
                 .filter(|incoming| !incoming.conn.is_none())
-                .filter_map(|incoming| incoming.message())
+                .filter_map(|incoming| incoming.decode_message())
         };
         self.channel_buckets.contains(channel.bucket)
             || !self.user_buckets.is_empty() && client_messages().any(|message| is_moving(message.from_uid))
@@ -59,13 +59,13 @@ impl ChannelWorker {
 
     /// True when a move waits for the response to a request about this channel, and the time for this response has run
     /// out.
-    pub(super) fn is_overdue_for_move(&self, channel: usize, sent_ms: u64, now: Now) -> bool {
+    pub(super) fn is_overdue_for_move(&self, channel_index: usize, sent_ms: u64, now: Now) -> bool {
         let is_overdue = |bucket_move: &&BucketMove| {
             bucket_move.deadline_ms <= now.mono_ms && sent_ms.saturating_add(MOVE_HOOK_TIMEOUT_MIN_MS) <= now.mono_ms
         };
         let bucket_move = self.bucket_move.as_ref().filter(is_overdue);
         bucket_move
-            .zip(self.channels.get(channel))
+            .zip(self.channels.get(channel_index))
             .is_some_and(|(bucket_move, channel)| bucket_move.is_waiting_for(channel))
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use wk_link::item::{self, Encoder};
 use wk_link::sender::Ticket;
-use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, ConnId, MessageId, ProcessAddr, Reason};
@@ -12,8 +12,8 @@ use super::calls::Call;
 use super::handler::Output;
 use super::hooks::Hook;
 use crate::lazy_links::LazyLinks;
-use crate::origin::Origin;
 use crate::peers::Peers;
+use crate::types::SettleToken;
 
 #[derive(Debug)]
 pub struct Links {
@@ -38,11 +38,11 @@ impl Links {
     }
 
     /// Number of items that receivers have not settled.
-    pub fn pending(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.gateways.pending_count()
             + self.push_workers.pending_count()
             + self.apis.pending_count()
-            + self.plugins.pending()
+            + self.plugins.pending_count()
     }
 
     pub(super) fn encode<'a>(&mut self, item: &impl item::Body<'a>) -> Bytes {
@@ -62,31 +62,35 @@ impl Output for Links {
         trace::record(Step::Dequeued, message_id);
     }
 
-    fn begin_item(&mut self, origin: Origin) {
+    fn begin_item(&mut self, settle_token: SettleToken) {
         self.peers.end_item();
-        self.peers.resume_item(origin);
+        self.peers.resume_item(settle_token);
     }
 
     fn end_item(&mut self) {
         self.peers.end_item();
     }
 
-    fn settle(&mut self, origin: Origin) {
-        self.peers.settle(origin);
+    fn settle(&mut self, settle_token: SettleToken) {
+        self.peers.settle(settle_token);
     }
 
-    fn fail(&mut self, origin: Origin) {
-        self.peers.fail(origin);
+    fn fail(&mut self, settle_token: SettleToken) {
+        self.peers.fail(settle_token);
     }
 
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, origin: Origin) {
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
         trace::record_response(Step::Decided, ack.message_id, ack.reason);
-        let outgoing =
-            |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, keep: Keep::UntilReceived };
+        let outgoing = |body| Outgoing {
+            bucket: Bucket::default(),
+            kind: Kind::Sendack,
+            body,
+            retain_until: RetainUntil::Received,
+        };
         if conn.is_none() {
-            if let Some(api) = self.peers.sender_address(origin) {
+            if let Some(api) = self.peers.sender_addr(settle_token) {
                 let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code: Some(code) });
-                self.apis.push_to(api, outgoing(body), origin.token());
+                self.apis.push_to(api, outgoing(body), settle_token.to_raw());
             }
             return;
         }
@@ -94,40 +98,40 @@ impl Output for Links {
         // told that it was refused. So send the response first, and then settle the item in a way that rules out a
         // replay.
         let is_refused = ack.reason != Reason::SUCCESS;
-        let token = if is_refused { 0 } else { origin.token() };
+        let token = if is_refused { 0 } else { settle_token.to_raw() };
         self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), token);
         if is_refused {
-            self.peers.settle_no_replay(origin);
+            self.peers.settle_no_replay(settle_token);
         }
     }
 
     fn send_deliver(
         &mut self,
-        target: ProcessAddr,
+        push_worker: ProcessAddr,
         bucket: Bucket,
         deliver: &item::Deliver<'_>,
-        keep: Keep,
+        retain_until: RetainUntil,
         token: u64,
     ) {
         trace::record_partial(Step::Distributed, deliver.message.message_id, deliver.receivers.len().into());
         let body = self.encoder.encode(deliver);
-        self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::Deliver, body, keep }, token);
+        self.push_workers.push_to(push_worker, Outgoing { bucket, kind: Kind::Deliver, body, retain_until }, token);
     }
 
-    fn send_event(&mut self, target: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>) {
+    fn send_event(&mut self, push_worker: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>) {
         let body = self.encoder.encode(event);
         self.push_workers.push_to(
-            target,
-            Outgoing { bucket, kind: Kind::EventOut, body, keep: Keep::UntilReceived },
+            push_worker,
+            Outgoing { bucket, kind: Kind::EventOut, body, retain_until: RetainUntil::Received },
             0,
         );
     }
 
-    fn send_edit_notice(&mut self, target: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>) {
+    fn send_edit_notice(&mut self, push_worker: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>) {
         let body = self.encoder.encode(notice);
         self.push_workers.push_to(
-            target,
-            Outgoing { bucket, kind: Kind::EditNotice, body, keep: Keep::UntilReceived },
+            push_worker,
+            Outgoing { bucket, kind: Kind::EditNotice, body, retain_until: RetainUntil::Received },
             0,
         );
     }
@@ -136,16 +140,16 @@ impl Output for Links {
         let body = self.encoder.encode(request);
         self.hook_links(hook).push_to_slot(
             0,
-            Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, keep: Keep::UntilSettled },
+            Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, retain_until: RetainUntil::Settled },
             0,
         )
     }
 
-    fn send_pull(&mut self, request: &item::PullRequest<'_>) -> Ticket {
+    fn send_datasource_request(&mut self, request: &item::DatasourceRequest<'_>) -> Ticket {
         let body = self.encoder.encode(request);
         self.apis.push_to_slot(
             0,
-            Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, keep: Keep::UntilSettled },
+            Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, retain_until: RetainUntil::Settled },
             0,
         )
     }
@@ -163,8 +167,8 @@ impl Output for Links {
         self.calls.push(Call::LoadMembers(channel_index, epoch, list));
     }
 
-    fn create_conversations(&mut self, request_id: usize, changes: Vec<pb::Command>) {
-        self.calls.push(Call::CreateConversations(request_id, changes));
+    fn create_conversations(&mut self, request_id: usize, commands: Vec<pb::Command>) {
+        self.calls.push(Call::CreateConversations(request_id, commands));
     }
 
     fn send_append(&mut self, request_id: usize, channel_count: u32, batches: Bytes) {

@@ -10,20 +10,20 @@ use wk_types::{Bucket, Daemon, Pool, ProcessAddr, Reason};
 
 use super::handler::{ChannelWorker, Output};
 use super::state::Verdict;
-use crate::origin::Now;
+use crate::types::Now;
 
-const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
+const CHANNEL_POOL: Daemon = Daemon::Worker(Pool::Channel);
 
 impl ChannelWorker {
-    /// Applies a node table. `address` is the address of this worker in the channel pool. Returns true when it gains
+    /// Applies a node table. `own_addr` is the address of this worker in the channel pool. Returns true when it gains
     /// buckets.
-    pub fn on_table(&mut self, table: &wk_rpc::Table, address: ProcessAddr, output: &mut impl Output) -> bool {
+    pub fn on_table(&mut self, table: &wk_rpc::Table, own_addr: ProcessAddr, output: &mut impl Output) -> bool {
         // Distribution is paused while receivers move, so that later messages do not overtake those being delivered.
         // Lists of receivers that were grouped by the former owners are rebuilt on their next use.
         for index in self.distribution.on_table(table) {
             self.unblock(index);
         }
-        table.epoch > 0 && self.set_owned(|bucket| table.owner(CHANNEL, bucket) == Some(address), output)
+        table.epoch > 0 && self.set_owned(|bucket| table.owner(CHANNEL_POOL, bucket) == Some(own_addr), output)
     }
 
     /// Sets the owned buckets, and activates those that are new. Returns true if there are any.
@@ -89,14 +89,14 @@ impl ChannelWorker {
         }
         // Refuse the waiting messages: no other worker will respond to them.
         let append = channel.append.take();
-        let cursor_floor = append.as_ref().map(|pending| pending.cursor_floor);
+        let cursor_floor = append.as_ref().map(|append| append.cursor_floor);
         let queued: Vec<_> = append
             .into_iter()
-            .flat_map(|pending| pending.entries)
+            .flat_map(|append| append.entries)
             .chain(std::mem::take(&mut channel.append_queue))
             .collect();
         if let Some(cursor_floor) = cursor_floor {
-            self.release_floor(index, cursor_floor);
+            self.release_cursor_floor(index, cursor_floor);
         }
         for mut decided in queued {
             if decided.verdict == Verdict::Store {
@@ -107,7 +107,7 @@ impl ChannelWorker {
     }
 
     /// True when a failed append has to be retried.
-    pub(super) fn should_retry(&self, index: usize, code: Code) -> bool {
+    pub(super) fn should_retry_append(&self, index: usize, code: Code) -> bool {
         let append = self.channels.get(index).and_then(|channel| channel.append.as_ref());
         match code {
             Code::Fenced => append.is_some(),
@@ -124,10 +124,10 @@ impl ChannelWorker {
         if self.distribution.blocks_receiver_move(unsettled_delivers) {
             return false;
         }
-        if !table.is_pool_held(CHANNEL) {
+        if !table.is_pool_draining(CHANNEL_POOL) {
             return true;
         }
-        let is_moving = |bucket: Bucket| table.is_bucket_moving(CHANNEL, bucket);
+        let is_moving = |bucket: Bucket| table.is_bucket_moving(CHANNEL_POOL, bucket);
         let has_messages =
             || self.channels.iter().any(|(_, channel)| channel.has_messages() && is_moving(channel.bucket));
         self.buckets.can_release(is_moving) && !self.distribution.is_delivering(is_moving) && !has_messages()

@@ -4,7 +4,7 @@
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::Damaged;
-use wk_types::channel::{SYSTEM_UID, addressee, base_id, person_peer};
+use wk_types::channel::{SYSTEM_UID, addressee, person_peer, strip_cmd_suffix};
 use wk_types::permission::{self, ChannelFlags, MissingData, PermissionData, PermissionQuery};
 use wk_types::{ChannelType, Reason};
 
@@ -12,10 +12,10 @@ use prost::Message as _;
 
 use super::conversation_setup;
 use super::handler::{ChannelWorker, Output};
-use super::state::{Channel, Incoming, SenderPermissions, Verdict};
+use super::state::{Channel, IncomingMessage, SenderPermissions, Verdict};
 use crate::limits::{LOOKUP_QUERIES_MAX, SENDERS_PER_CHANNEL_MAX};
 use crate::lookups::DedupState;
-use crate::origin::Now;
+use crate::types::Now;
 
 /// Number of messages, from the front of the queue, whose permission data is queried in the same lookup.
 const PREFETCH_MESSAGES_MAX: usize = 256;
@@ -51,8 +51,8 @@ impl ChannelWorker {
     /// Verdict for the first message in the queue. `None` if there is no message, or if missing permission data had to
     /// be queried.
     pub(super) fn next_verdict(&mut self, index: usize, now: Now) -> Option<Verdict> {
-        if self.rules.pull_enabled
-            && let Some(verdict) = self.pull_verdict(index, now)
+        if self.rules.datasource_enabled
+            && let Some(verdict) = self.datasource_verdict(index, now)
         {
             return verdict;
         }
@@ -90,9 +90,9 @@ impl ChannelWorker {
     pub(super) fn check_permission(
         &self,
         channel: &Channel,
-        incoming: &Incoming,
+        incoming: &IncomingMessage,
     ) -> Option<Result<Reason, MissingData>> {
-        let message = incoming.message()?;
+        let message = incoming.decode_message()?;
         let query = PermissionQuery {
             kind: channel.key.kind,
             channel_id: &channel.key.id,
@@ -108,22 +108,21 @@ impl ChannelWorker {
         let sender = channel.permissions.senders.get(from_uid).copied().unwrap_or_default();
         // The lists of a user are changed by that user's worker, which raises the version. Data of an older version is
         // stale.
-        let is_fresh = peer.is_none_or(|peer_uid| sender.version == self.versions.get(peer_uid));
+        let is_fresh = peer.is_none_or(|peer_uid| sender.version == self.row_versions.get(peer_uid));
         let if_fresh = |value: Option<bool>| value.filter(|_| is_fresh);
-        let info = channel
-            .permissions
-            .info
-            .filter(|_| !is_person || channel.permissions.info_version == self.versions.get(base_id(&channel.key.id)));
+        let channel_flags = channel.permissions.channel_flags.filter(|_| {
+            !is_person || channel.permissions.flags_version == self.row_versions.get(strip_cmd_suffix(&channel.key.id))
+        });
         PermissionData {
-            info,
+            channel_flags,
             system_sender: self.is_system_uid(from_uid),
             system_receiver: peer.map_or(Some(false), |peer_uid| self.is_system_uid(peer_uid)),
-            denied: if_fresh(sender.denied),
+            on_denylist: if_fresh(sender.on_denylist),
             blocked_by_addressee: if_fresh(sender.blocked_by_addressee),
             member: if_fresh(sender.member),
-            has_allow_list: channel.permissions.has_allow_list,
-            allowed: if_fresh(sender.allowed),
-            person_allow_list_off: self.rules.person_allow_list_off,
+            has_allowlist: channel.permissions.has_allowlist,
+            on_allowlist: if_fresh(sender.on_allowlist),
+            person_allowlist_disabled: self.rules.person_allowlist_disabled,
         }
     }
 
@@ -149,7 +148,7 @@ impl ChannelWorker {
         let mut missing: Vec<(Box<str>, MissingData)> = Vec::new();
         for incoming in channel.incoming.iter().take(PREFETCH_MESSAGES_MAX) {
             let Some(Err(missing_data)) = self.check_permission(channel, incoming) else { continue };
-            let Some(message) = incoming.message() else { continue };
+            let Some(message) = incoming.decode_message() else { continue };
             match missing.iter_mut().find(|(uid, _)| **uid == *message.from_uid) {
                 Some((_, combined)) => *combined = combined.with(missing_data),
                 None => missing.push((message.from_uid.into(), missing_data)),
@@ -163,9 +162,10 @@ impl ChannelWorker {
     /// Queries permission data that has no outstanding query. System accounts are left out: the pool reads them
     /// periodically.
     fn query_permissions(&mut self, index: usize, uid: &str, missing_data: MissingData) {
-        let channel_version = self.channels.get(index).map_or(0, |state| self.versions.get(base_id(&state.key.id)));
-        let peer = self.channels.get(index).and_then(|state| addressee(state.key.kind, &state.key.id, uid));
-        let peer_version = peer.map_or(0, |peer| self.versions.get(peer));
+        let channel_version =
+            self.channels.get(index).map_or(0, |channel| self.row_versions.get(strip_cmd_suffix(&channel.key.id)));
+        let peer = self.channels.get(index).and_then(|channel| addressee(channel.key.kind, &channel.key.id, uid));
+        let peer_version = peer.map_or(0, |peer| self.row_versions.get(peer));
         let Some(channel) = self.channels.get_mut(index) else { return };
         if channel.permissions.senders.len() >= SENDERS_PER_CHANNEL_MAX
             && !channel.permissions.senders.contains_key(uid)
@@ -173,16 +173,16 @@ impl ChannelWorker {
             channel.permissions.senders.retain(|_, sender| !sender.pending.is_empty());
         }
         let epoch = channel.permissions.epoch;
-        for need in [
-            MissingData::INFO,
-            MissingData::HAS_ALLOW_LIST,
-            MissingData::DENIED,
+        for missing_item in [
+            MissingData::CHANNEL_FLAGS,
+            MissingData::HAS_ALLOWLIST,
+            MissingData::ON_DENYLIST,
             MissingData::BLOCKED_BY_ADDRESSEE,
             MissingData::MEMBER,
-            MissingData::ALLOWED,
+            MissingData::ON_ALLOWLIST,
         ] {
-            let is_channel_level = matches!(need, MissingData::INFO | MissingData::HAS_ALLOW_LIST);
-            if !missing_data.contains(need) {
+            let is_channel_level = matches!(missing_item, MissingData::CHANNEL_FLAGS | MissingData::HAS_ALLOWLIST);
+            if !missing_data.contains(missing_item) {
                 continue;
             }
             let pending = if is_channel_level {
@@ -195,15 +195,20 @@ impl ChannelWorker {
                 }
                 &mut sender_data.pending
             };
-            if pending.contains(need) {
+            if pending.contains(missing_item) {
                 continue;
             }
-            let Some(query) = permission_query(&channel.key.id, channel.key.kind, uid, need) else { continue };
-            *pending = pending.with(need);
+            let Some(query) = permission_query(&channel.key.id, channel.key.kind, uid, missing_item) else { continue };
+            *pending = pending.with(missing_item);
             channel.pending_queries += 1;
             let version = if is_channel_level { channel_version } else { peer_version };
             self.lookups.enqueue(
-                QueryContext { channel_index: index, epoch, version, kind: QueryKind::Permission(need, uid.into()) },
+                QueryContext {
+                    channel_index: index,
+                    epoch,
+                    version,
+                    kind: QueryKind::Permission(missing_item, uid.into()),
+                },
                 query,
             );
         }
@@ -211,7 +216,7 @@ impl ChannelWorker {
 
     /// Queries whether a message is stored. A replayed message is looked up by its id. A message that hooks may see is
     /// also looked up by sender, `client_msg_no` and payload, to find earlier attempts.
-    pub(super) fn query_stored(&mut self, index: usize, incoming: &Incoming, message: &Message<'_>) {
+    pub(super) fn query_duplicate(&mut self, index: usize, incoming: &IncomingMessage, message: &Message<'_>) {
         let Some(channel) = self.channels.get_mut(index) else { return };
         let by_payload = incoming.hook_state.is_some() && !message.client_msg_no.is_empty();
         let key = pb::StoredKey {
@@ -249,16 +254,16 @@ impl ChannelWorker {
     pub(super) fn retry_lookups(&mut self) {
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
-            if let (QueryKind::Permission(need, uid), Some(channel)) =
+            if let (QueryKind::Permission(missing_item, uid), Some(channel)) =
                 (&context.kind, self.channels.get(context.channel_index))
             {
-                let is_channel_level = matches!(*need, MissingData::INFO | MissingData::HAS_ALLOW_LIST);
+                let is_channel_level = matches!(*missing_item, MissingData::CHANNEL_FLAGS | MissingData::HAS_ALLOWLIST);
                 let subject = if is_channel_level {
-                    Some(base_id(&channel.key.id))
+                    Some(strip_cmd_suffix(&channel.key.id))
                 } else {
                     addressee(channel.key.kind, &channel.key.id, uid)
                 };
-                context.version = subject.map_or(0, |id| self.versions.get(id));
+                context.version = subject.map_or(0, |id| self.row_versions.get(id));
             }
         });
     }
@@ -282,11 +287,11 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, response: Optio
             }
         }
         QueryKind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
-        QueryKind::Permission(need, uid) => {
+        QueryKind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.
             if channel.permissions.epoch == context.epoch {
                 match response {
-                    Some(response) => cache_permission(channel, *need, uid, context.version, response),
+                    Some(response) => cache_permission(channel, *missing_item, uid, context.version, response),
                     None => refuse_waiting(channel, uid),
                 }
             }
@@ -294,17 +299,17 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, response: Optio
     }
 }
 
-fn cache_permission(channel: &mut Channel, need: MissingData, uid: &str, version: u32, response: &pb::Answer) {
-    match need {
-        MissingData::INFO => {
+fn cache_permission(channel: &mut Channel, missing_item: MissingData, uid: &str, version: u32, response: &pb::Answer) {
+    match missing_item {
+        MissingData::CHANNEL_FLAGS => {
             let row = response.value.as_deref().map(pb::ChannelInfoRow::decode).transpose();
-            channel.permissions.pending = channel.permissions.pending.without(need);
+            channel.permissions.pending = channel.permissions.pending.without(missing_item);
             match row {
                 Ok(row) => {
                     let row = row.unwrap_or_default();
-                    channel.permissions.info = Some(ChannelFlags { ban: row.ban, disband: row.disband });
+                    channel.permissions.channel_flags = Some(ChannelFlags { ban: row.ban, disband: row.disband });
                     channel.permissions.ban_until_ms = row.banned.map_or(0, |ban| ban.until_ms);
-                    channel.permissions.info_version = version;
+                    channel.permissions.flags_version = version;
                 }
                 Err(err) => {
                     Damaged::report_row("channel row", &channel.key.id, err);
@@ -312,22 +317,22 @@ fn cache_permission(channel: &mut Channel, need: MissingData, uid: &str, version
                 }
             }
         }
-        MissingData::HAS_ALLOW_LIST => {
-            channel.permissions.pending = channel.permissions.pending.without(need);
-            channel.permissions.has_allow_list = Some(response.number > 0);
+        MissingData::HAS_ALLOWLIST => {
+            channel.permissions.pending = channel.permissions.pending.without(missing_item);
+            channel.permissions.has_allowlist = Some(response.number > 0);
         }
         _ => {
             let Some(sender_data) = channel.permissions.senders.get_mut(uid).filter(|sender| sender.version == version)
             else {
                 return;
             };
-            sender_data.pending = sender_data.pending.without(need);
+            sender_data.pending = sender_data.pending.without(missing_item);
             let value = Some(response.number > 0);
-            match need {
-                MissingData::DENIED => sender_data.denied = value,
+            match missing_item {
+                MissingData::ON_DENYLIST => sender_data.on_denylist = value,
                 MissingData::BLOCKED_BY_ADDRESSEE => sender_data.blocked_by_addressee = value,
                 MissingData::MEMBER => sender_data.member = value,
-                _ => sender_data.allowed = value,
+                _ => sender_data.on_allowlist = value,
             }
         }
     }
@@ -338,35 +343,46 @@ fn refuse_waiting(channel: &mut Channel, uid: &str) {
     channel.permissions.pending = MissingData::NONE;
     channel.permissions.senders.remove(uid);
     for incoming in &mut channel.incoming {
-        incoming.lookup_failed |= incoming.message().is_some_and(|message| message.from_uid == uid);
+        incoming.lookup_failed |= incoming.decode_message().is_some_and(|message| message.from_uid == uid);
     }
 }
 
-fn channel_ref(id: &str, kind: ChannelType) -> pb::ChannelRef {
-    pb::ChannelRef { id: id.to_owned(), r#type: u32::from(kind.0) }
+fn channel_ref(id: &str, channel_type: ChannelType) -> pb::ChannelRef {
+    pb::ChannelRef { id: id.to_owned(), r#type: u32::from(channel_type.0) }
 }
 
 /// The query for one kind of permission data; `None` when a person channel has no peer.
-fn permission_query(id: &str, kind: ChannelType, uid: &str, need: MissingData) -> Option<pb::Query> {
+fn permission_query(
+    channel_id: &str,
+    channel_type: ChannelType,
+    uid: &str,
+    missing_item: MissingData,
+) -> Option<pb::Query> {
     use pb::query::Of;
     // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the
     // receiver's uid.
     let list = |list: pb::List| {
-        let owner = if kind == ChannelType::PERSON { person_peer(id, uid)? } else { base_id(id) };
-        Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(owner, kind)) })
+        let list_owner = if channel_type == ChannelType::PERSON {
+            person_peer(channel_id, uid)?
+        } else {
+            strip_cmd_suffix(channel_id)
+        };
+        Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(list_owner, channel_type)) })
     };
     let contains = |list_kind: pb::List| {
         Some(Of::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }))
     };
-    let subject = match need {
+    let subject = match missing_item {
         // The info row is stored under the internal id, including the command suffix.
-        MissingData::INFO => {
-            Of::Row(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.to_owned(), sub: u32::from(kind.0) })
-        }
-        MissingData::HAS_ALLOW_LIST => Of::Count(list(pb::List::Allow)?),
-        MissingData::DENIED => contains(pb::List::Deny)?,
+        MissingData::CHANNEL_FLAGS => Of::Row(pb::RowKey {
+            table: pb::Table::ChannelInfo.into(),
+            id: channel_id.to_owned(),
+            sub: u32::from(channel_type.0),
+        }),
+        MissingData::HAS_ALLOWLIST => Of::Count(list(pb::List::Allow)?),
+        MissingData::ON_DENYLIST => contains(pb::List::Deny)?,
         MissingData::BLOCKED_BY_ADDRESSEE => {
-            let channel = Some(channel_ref(addressee(kind, id, uid)?, ChannelType::PERSON));
+            let channel = Some(channel_ref(addressee(channel_type, channel_id, uid)?, ChannelType::PERSON));
             Of::Contains(pb::MemberKey {
                 list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }),
                 member: uid.to_owned(),

@@ -5,22 +5,22 @@ use slab::Slab;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::handler::Rules;
-use super::state::{Channel, TagState};
-use crate::limits::TAG_UIDS_MAX;
-use crate::origin::Now;
+use super::state::{Channel, ReceiverTagState};
+use crate::limits::RECEIVER_TAG_UIDS_MAX;
+use crate::types::Now;
 
 /// Period of the sweep that drops unused channels. Unit: ms.
 const SWEEP_INTERVAL_MS: u64 = 5_000;
 
 /// Borrowed channel key for lookups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct KeyRef<'a> {
+pub struct ChannelKeyRef<'a> {
     /// Internal id. The fields have the order of [`ChannelKey`], so that both types hash alike.
     pub id: &'a str,
     pub kind: ChannelType,
 }
 
-impl Equivalent<ChannelKey> for KeyRef<'_> {
+impl Equivalent<ChannelKey> for ChannelKeyRef<'_> {
     fn equivalent(&self, key: &ChannelKey) -> bool {
         self.kind == key.kind && *self.id == *key.id
     }
@@ -40,7 +40,7 @@ pub struct ChannelRegistry {
 impl ChannelRegistry {
     /// Index of a channel, if it is in memory.
     pub(super) fn find(&self, id: &str, kind: ChannelType) -> Option<usize> {
-        self.indexes.get(&KeyRef { id, kind }).copied()
+        self.indexes.get(&ChannelKeyRef { id, kind }).copied()
     }
 
     /// Returns the index of a channel. Creates the channel if it is new.
@@ -122,17 +122,19 @@ impl ChannelRegistry {
         let tag_uids: usize = self
             .channels
             .iter()
-            .map(|(_, entry)| {
-                entry.member_delta.len() + if let TagState::Ready(tag) = &entry.tag { tag.uid_count } else { 0 }
+            .map(|(_, channel)| {
+                channel.member_delta.len()
+                    + if let ReceiverTagState::Ready(tag) = &channel.receiver_tag { tag.uid_count } else { 0 }
             })
             .sum();
         // Above a bound, drop everything that was unused for one sweep period.
-        let effective_ttl = |max: u64, over_limit: bool| if over_limit { SWEEP_INTERVAL_MS.min(max) } else { max };
-        let tag_ttl_ms = effective_ttl(rules.tag_expire_ms, tag_uids > TAG_UIDS_MAX);
+        let effective_ttl =
+            |ttl_ms: u64, over_limit: bool| if over_limit { SWEEP_INTERVAL_MS.min(ttl_ms) } else { ttl_ms };
+        let tag_ttl_ms = effective_ttl(rules.tag_expire_ms, tag_uids > RECEIVER_TAG_UIDS_MAX);
         let idle_ttl_ms = effective_ttl(rules.idle_ttl_ms, self.channels.len() > rules.channels_max);
         let indexes = &mut self.indexes;
         self.channels.retain(|_, channel| {
-            if matches!(channel.tag, TagState::Ready(_))
+            if matches!(channel.receiver_tag, ReceiverTagState::Ready(_))
                 && channel.outgoing.is_empty()
                 && now.mono_ms >= channel.tag_used_ms.saturating_add(tag_ttl_ms)
             {
@@ -158,8 +160,8 @@ mod tests {
     fn key_ref_hashes_like_channel_key() {
         let mut map = HashMap::new();
         map.insert(ChannelKey::new("g1", ChannelType::GROUP), 1);
-        assert_eq!(map.get(&KeyRef { id: "g1", kind: ChannelType::GROUP }), Some(&1));
-        assert_eq!(map.get(&KeyRef { id: "g1", kind: ChannelType::LIVE }), None);
+        assert_eq!(map.get(&ChannelKeyRef { id: "g1", kind: ChannelType::GROUP }), Some(&1));
+        assert_eq!(map.get(&ChannelKeyRef { id: "g1", kind: ChannelType::LIVE }), None);
     }
 
     #[test]

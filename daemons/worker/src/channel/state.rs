@@ -14,20 +14,20 @@ use wk_types::{Bucket, ChannelKey, ConnId, MessageId, MessageSeq, Reason};
 use wk_wire::Flags;
 
 use super::conversation_setup::ConversationState;
+use super::datasource::DatasourceState;
 use super::hooks::HookState;
-use super::pull::PullState;
-use super::tag::Tag;
+use super::receiver_tag::ReceiverTag;
 use crate::lookups::DedupState;
-use crate::origin::{Now, Origin};
+use crate::types::{Now, SettleToken};
 
 /// Explicit list of receivers of a message.
 pub type Uids = Box<[Box<str>]>;
 
 /// Message that a channel has received.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingMessage {
     /// Item that contained the message.
-    pub origin: Origin,
+    pub settle_token: SettleToken,
     /// Connection that gets the response.
     pub conn: ConnId,
     /// Time when the message was accepted. Unit: monotonic ms.
@@ -54,12 +54,12 @@ pub struct Incoming {
     pub hook_state: Option<Box<HookState>>,
 }
 
-impl Incoming {
+impl IncomingMessage {
     /// Message of an item. `message` has its encoded bytes.
-    pub fn new(origin: Origin, send: &ChannelSend<'_>, message: Bytes, replay: bool) -> Self {
+    pub fn new(settle_token: SettleToken, send: &ChannelSend<'_>, message: Bytes, replay: bool) -> Self {
         let is_persistent = !Flags::from_byte(send.message.flags).no_persist();
         Self {
-            origin,
+            settle_token,
             conn: send.conn,
             accepted_ms: send.accepted_ms,
             from_api: send.system_device,
@@ -78,7 +78,7 @@ impl Incoming {
     }
 
     /// Decodes the message; `None` if it is unreadable.
-    pub fn message(&self) -> Option<Message<'_>> {
+    pub fn decode_message(&self) -> Option<Message<'_>> {
         Message::decode(&self.message).ok()
     }
 
@@ -116,19 +116,19 @@ pub enum Verdict {
 /// Message with its verdict.
 #[derive(Debug)]
 pub struct DecidedMessage {
-    pub incoming: Incoming,
+    pub incoming: IncomingMessage,
     pub verdict: Verdict,
 }
 
 /// Append of a channel that is in flight or waits for a retry.
 #[derive(Debug)]
-pub struct Append {
+pub struct PendingAppend {
     /// Entries taken from the queue, in order. The batch contains those to store; the others are answered together with
     /// them.
     pub entries: Vec<DecidedMessage>,
     /// Encoded batch of this channel in the request. Retries send it unchanged.
-    pub frame: Bytes,
-    /// Number of messages in the frame.
+    pub encoded_batch: Bytes,
+    /// Number of messages in the batch.
     pub message_count: usize,
     /// Number of attempts.
     pub attempts: u32,
@@ -167,7 +167,7 @@ pub struct OutgoingMessage {
     /// The message was edited after it was stored. If it is the message of a stream, that stream has ended.
     pub edited: bool,
     /// Item that is settled when the push workers have settled the message.
-    pub item_to_settle: Option<Origin>,
+    pub item_to_settle: Option<SettleToken>,
 }
 
 impl OutgoingMessage {
@@ -194,7 +194,7 @@ impl OutgoingMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeferredAck {
     /// Item to settle.
-    pub origin: Origin,
+    pub settle_token: SettleToken,
     pub message_id: MessageId,
 }
 
@@ -203,25 +203,25 @@ pub type MemberDelta = HashMap<Box<str>, bool>;
 
 /// Receivers of a channel.
 #[derive(Debug, Default)]
-pub enum TagState {
+pub enum ReceiverTagState {
     #[default]
     Unknown,
     /// The members are being read. Holds the [`PermissionCache::epoch`] at which the read began.
     Loading(u32),
-    Ready(Arc<Tag>),
+    Ready(Arc<ReceiverTag>),
 }
 
 /// Cached permission data about one sender.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SenderPermissions {
     /// See [`wk_types::permission::PermissionData`].
-    pub denied: Option<bool>,
+    pub on_denylist: Option<bool>,
     /// On the deny list of the user whom the channel id names.
     pub blocked_by_addressee: Option<bool>,
     /// See [`wk_types::permission::PermissionData`].
     pub member: Option<bool>,
     /// See [`wk_types::permission::PermissionData`].
-    pub allowed: Option<bool>,
+    pub on_allowlist: Option<bool>,
     /// Data with an outstanding query.
     pub pending: MissingData,
     /// Person channels: version of the receiver's rules when the data was queried.
@@ -231,14 +231,14 @@ pub struct SenderPermissions {
 /// Cached permission data about a channel.
 #[derive(Debug, Default)]
 pub struct PermissionCache {
-    /// Stored state.
-    pub info: Option<ChannelFlags>,
+    /// Flags from the channel's row.
+    pub channel_flags: Option<ChannelFlags>,
     /// End of a temporary ban; 0: the ban has no end. Unit: ms since 1970.
     pub ban_until_ms: i64,
-    /// Only for person channels: the row version for the channel id at the time when `info` was queried.
-    pub info_version: u32,
+    /// Only for person channels: the row version for the channel id at the time when the flags were queried.
+    pub flags_version: u32,
     /// The allow list has entries.
-    pub has_allow_list: Option<bool>,
+    pub has_allowlist: Option<bool>,
     /// Data of the channel with an outstanding query.
     pub pending: MissingData,
     /// Permission data by sender.
@@ -252,7 +252,7 @@ impl PermissionCache {
     pub fn expire_ban(&mut self, now_ms: i64) {
         if self.ban_until_ms != 0 && self.ban_until_ms <= now_ms {
             self.ban_until_ms = 0;
-            self.info = self.info.map(|info| ChannelFlags { ban: false, ..info });
+            self.channel_flags = self.channel_flags.map(|flags| ChannelFlags { ban: false, ..flags });
         }
     }
 }
@@ -263,27 +263,27 @@ pub struct Channel {
     pub key: ChannelKey,
     pub bucket: Bucket,
     /// Messages without a verdict, in order.
-    pub incoming: VecDeque<Incoming>,
+    pub incoming: VecDeque<IncomingMessage>,
     /// Messages with a verdict that wait to be appended or answered, in order.
     pub append_queue: VecDeque<DecidedMessage>,
     /// Append that is in flight or waits for a retry. A channel has at most one.
-    pub append: Option<Append>,
+    pub append: Option<PendingAppend>,
     /// Messages that wait for their distribution, in order.
     pub outgoing: VecDeque<OutgoingMessage>,
     pub permissions: PermissionCache,
     /// Conversations of the users whose uids are part of the channel id.
-    pub conversations: ConversationState,
+    pub conversation_state: ConversationState,
     /// State of the rows that the backend provides.
-    pub pull_state: PullState,
-    pub tag: TagState,
-    /// Changes of members since `tag` was built, or since the members are being read. The next message applies them to
-    /// the tag. So a change is cheap, however large the channel is.
+    pub datasource_state: DatasourceState,
+    pub receiver_tag: ReceiverTagState,
+    /// Changes of members since `receiver_tag` was built, or since the members are being read. The next message applies
+    /// them to the tag. So a change is cheap, however large the channel is.
     pub member_delta: MemberDelta,
-    /// Last use of `tag`. Unit: monotonic ms.
+    /// Last use of `receiver_tag`. Unit: monotonic ms.
     pub tag_used_ms: u64,
-    /// Time when `tag` was built. Unit: monotonic ms.
+    /// Time when `receiver_tag` was built. Unit: monotonic ms.
     pub tag_built_ms: u64,
-    /// Number of messages distributed with `tag`.
+    /// Number of messages distributed with `receiver_tag`.
     pub tag_uses: u64,
     /// Time of the last message. Unit: monotonic ms.
     pub last_used_ms: u64,
@@ -311,9 +311,9 @@ impl Channel {
             append: None,
             outgoing: VecDeque::new(),
             permissions: PermissionCache::default(),
-            conversations: ConversationState::Unknown,
-            pull_state: PullState::Unknown,
-            tag: TagState::Unknown,
+            conversation_state: ConversationState::Unknown,
+            datasource_state: DatasourceState::Unknown,
+            receiver_tag: ReceiverTagState::Unknown,
             member_delta: MemberDelta::default(),
             tag_used_ms: now_ms,
             tag_built_ms: now_ms,
@@ -328,8 +328,8 @@ impl Channel {
     }
 
     /// Sets newly built receivers.
-    pub fn set_tag(&mut self, tag: Arc<Tag>, now: Now) {
-        self.tag = TagState::Ready(tag);
+    pub fn set_receiver_tag(&mut self, tag: Arc<ReceiverTag>, now: Now) {
+        self.receiver_tag = ReceiverTagState::Ready(tag);
         self.tag_used_ms = now.mono_ms;
         self.tag_built_ms = now.mono_ms;
         self.tag_uses = 0;
@@ -345,12 +345,12 @@ impl Channel {
     pub fn invalidate_permissions(&mut self) {
         let epoch = self.permissions.epoch.wrapping_add(1);
         self.permissions = PermissionCache { epoch, ..PermissionCache::default() };
-        self.conversations.invalidate();
+        self.conversation_state.invalidate();
     }
 
     /// Drops the receivers. The next message reads the members again.
     pub fn invalidate_receivers(&mut self) {
-        self.tag = TagState::Unknown;
+        self.receiver_tag = ReceiverTagState::Unknown;
         self.member_delta = MemberDelta::default();
     }
 
@@ -374,10 +374,10 @@ impl Channel {
             && self.append.is_none()
             && self.outgoing.is_empty()
             && self.pending_queries == 0
-            && !self.conversations.is_busy()
+            && !self.conversation_state.is_busy()
             && !self.dirty
             && !self.in_append_queue
             && !self.blocked
-            && !matches!(self.tag, TagState::Loading(_))
+            && !matches!(self.receiver_tag, ReceiverTagState::Loading(_))
     }
 }

@@ -1,8 +1,8 @@
 //! Streams: messages whose text arrives piece by piece in events (`docs/protocol/semantics.md` §13).
 //!
-//! [`state`] applies events, [`payload`] parses their JSON, [`event_data`] encodes them for clients. [`session`] is one
-//! stream in memory, [`handler`] holds all of them. [`save_queue`] decides when they are saved, [`store`] reads them,
-//! [`pool`] carries out the decisions. [`completion`] writes the text of a stream that ends into its message.
+//! [`state`] applies events, [`payload`] parses their JSON, [`event_data`] encodes them for clients. [`active_stream`]
+//! is one stream in memory, [`handler`] holds all of them. [`save_queue`] decides when they are saved, [`store`] reads
+//! them, [`executor`] carries out the decisions. [`completion`] writes the text of a stream that ends into its message.
 //!
 //! Invariants
 //! - An event is settled when the cluster has stored everything that it changed. The stored state records the last
@@ -13,13 +13,13 @@
 //! - Each save has the next revision of its stream, and the cluster refuses any other. So a late save of a former owner
 //!   overwrites nothing.
 
+mod active_stream;
 pub mod completion;
 mod event_data;
+mod executor;
 pub mod handler;
 mod payload;
-mod pool;
 mod save_queue;
-mod session;
 mod state;
 pub mod store;
 

@@ -7,11 +7,11 @@ use wk_proto::cluster::v1::ChannelRef;
 use wk_proto::worker::v1 as pb;
 use wk_types::ChannelType;
 
+use super::receiver_tag::PushOwners;
 use super::registry::ChannelRegistry;
-use super::state::{Channel, TagState};
-use super::tag::PushOwners;
+use super::state::{Channel, ReceiverTagState};
 use crate::limits::TAGS_RESPONSE_BYTES_MAX;
-use crate::origin::Now;
+use crate::types::Now;
 
 impl ChannelRegistry {
     /// Returns the tag of one channel, or, if the request names no channel, up to `limit` tags. Once the uids in the
@@ -29,14 +29,14 @@ impl ChannelRegistry {
     }
 
     fn get_by_ref(&self, channel_ref: &ChannelRef) -> Option<&Channel> {
-        let kind = ChannelType(u8::try_from(channel_ref.r#type).ok()?);
-        self.get(self.find(&channel_ref.id, kind)?)
+        let channel_type = ChannelType(u8::try_from(channel_ref.r#type).ok()?);
+        self.get(self.find(&channel_ref.id, channel_type)?)
     }
 }
 
 /// Returns the tag of a channel, if it has one. `total_bytes` is the size of the uids shown so far.
 fn describe_tag(channel: &Channel, now: Now, total_bytes: &mut usize) -> Option<pb::Tag> {
-    let TagState::Ready(tag) = &channel.tag else { return None };
+    let ReceiverTagState::Ready(tag) = &channel.receiver_tag else { return None };
     // Include pending changes of members, so that the list has the users that a message would reach now. Their push
     // workers are not shown.
     let tag = if channel.member_delta.is_empty() {

@@ -7,28 +7,28 @@ use tokio::time::Instant;
 use tonic::Status;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_rpc::status::code_of;
+use wk_rpc::status::code_from_status;
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_types::channel::CMD_SUFFIX;
 
 use crate::limits::{LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX};
-use crate::rpc::propose;
+use crate::rpc::propose_with_retry;
 
 /// Calls as in [`ClusterDataClient`].
 pub trait ClusterClient: Clone + Debug + Send + Sync + 'static {
-    /// See [`ClusterDataClient::features`].
-    fn features(&self) -> u32;
+    /// See [`ClusterDataClient::feature_level`].
+    fn feature_level(&self) -> u32;
     /// See [`ClusterDataClient::ready`].
     fn ready(&self) -> impl Future<Output = ()> + Send;
     /// See [`ClusterDataClient::propose`].
     fn propose(&self, commands: Vec<pb::Command>) -> impl Future<Output = Result<u64, CallError>> + Send;
     /// See [`ClusterDataClient::lookup`].
     fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::Answer>, CallError>> + Send;
-    /// See [`ClusterDataClient::scan`].
+    /// See [`ClusterDataClient::scan_list`].
     fn scan(&self, request: pb::ScanRequest) -> impl Future<Output = Result<pb::ScanReply, CallError>> + Send;
     /// See [`ClusterDataClient::pending_updates`].
     fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send;
-    /// See [`ClusterDataClient::channels`].
+    /// See [`ClusterDataClient::list_channels`].
     fn list_channels(
         &self,
         request: pb::ChannelsRequest,
@@ -36,7 +36,7 @@ pub trait ClusterClient: Clone + Debug + Send + Sync + 'static {
 }
 
 impl ClusterClient for ClusterDataClient {
-    fn features(&self) -> u32 {
+    fn feature_level(&self) -> u32 {
         Self::feature_level(self)
     }
 
@@ -53,7 +53,7 @@ impl ClusterClient for ClusterDataClient {
     }
 
     fn scan(&self, request: pb::ScanRequest) -> impl Future<Output = Result<pb::ScanReply, CallError>> + Send {
-        Self::scan(self, request)
+        Self::scan_list(self, request)
     }
 
     fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send {
@@ -64,7 +64,7 @@ impl ClusterClient for ClusterDataClient {
         &self,
         request: pb::ChannelsRequest,
     ) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send {
-        Self::channels(self, request)
+        Self::list_channels(self, request)
     }
 }
 
@@ -107,24 +107,21 @@ pub async fn are_members(
     Ok(is_member)
 }
 
-/// Reads the last sequences of channels and of their command logs.
-pub async fn last_seqs(
+/// Reads the last sequences of channels and of their command channels.
+pub async fn read_last_seqs(
     cluster: &impl ClusterClient,
     channels: &[pb::ChannelRef],
 ) -> Result<Vec<(u32, u32)>, CallError> {
     let query = |id: String, r#type| pb::Query { of: Some(pb::query::Of::LastSeq(pb::ChannelRef { id, r#type })) };
-    let log_pair = |channel: &pb::ChannelRef| {
+    let queries_for = |channel: &pb::ChannelRef| {
         [query(channel.id.clone(), channel.r#type), query(format!("{}{CMD_SUFFIX}", channel.id), channel.r#type)]
     };
-    let responses = cluster.lookup(channels.iter().flat_map(log_pair).collect()).await?;
+    let responses = cluster.lookup(channels.iter().flat_map(queries_for).collect()).await?;
     let seqs = responses
         .into_iter()
         .map(|response| response.error.map_or(Ok(seq_to_u32(response.number)), |error| Err(CallError::from(error))));
     let seqs: Vec<u32> = seqs.collect::<Result<_, _>>()?;
-    Ok(seqs
-        .chunks(2)
-        .map(|log_pair| (log_pair.first().copied().unwrap_or(0), log_pair.last().copied().unwrap_or(0)))
-        .collect())
+    Ok(seqs.chunks(2).map(|pair| (pair.first().copied().unwrap_or(0), pair.last().copied().unwrap_or(0))).collect())
 }
 
 /// Changes conversations in order. A change that the cluster refuses permanently is skipped, so that nothing waits for
@@ -139,11 +136,11 @@ pub async fn apply_changes(
 ) -> Result<(), Status> {
     let mut batches: Vec<&[pb::Command]> = changes.chunks(PROPOSE_COMMANDS_MAX).rev().collect();
     while let Some(batch) = batches.pop() {
-        match (propose(cluster, batch.to_vec(), deadline).await, batch) {
-            (Err(err), [command]) if is_refused(&err) => {
+        match (propose_with_retry(cluster, batch.to_vec(), deadline).await, batch) {
+            (Err(err), [command]) if is_permanent_error(&err) => {
                 tracing::warn!(%err, uid = command.routing_id, "cannot create a conversation")
             }
-            (Err(err), commands) if is_refused(&err) => {
+            (Err(err), commands) if is_permanent_error(&err) => {
                 let (first, rest) = commands.split_at(commands.len() / 2);
                 batches.extend([rest, first]);
             }
@@ -153,8 +150,8 @@ pub async fn apply_changes(
     Ok(())
 }
 
-fn is_refused(err: &Status) -> bool {
-    matches!(code_of(err), Some(Code::Rejected | Code::TooLarge))
+fn is_permanent_error(err: &Status) -> bool {
+    matches!(code_from_status(err), Some(Code::Rejected | Code::TooLarge))
 }
 
 /// Converts a sequence to the 32 bits that conversations store. Sequences of a channel end at `u32::MAX`.

@@ -13,18 +13,18 @@ use wk_proto::cluster::v1::Code;
 use wk_proto::cluster::v1::command::Change;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
-use wk_rpc::{ClusterDataClient, TableWatch};
-use wk_types::channel::base_id;
-use wk_types::features::{CHANGES, CONVERSATIONS};
+use wk_rpc::{ClusterDataClient, NodeTableWatch};
+use wk_types::channel::strip_cmd_suffix;
+use wk_types::features::{LEVEL_CONVERSATIONS, LEVEL_MESSAGE_CHANGES};
 use wk_types::{Bucket, ChannelType, Daemon, InstanceName, Pool};
 
-use super::cluster::{ClusterClient, apply_changes, are_members, last_seqs};
+use super::cluster::{ClusterClient, apply_changes, are_members, read_last_seqs};
 use super::rules;
 use crate::channel::member_change::MemberChange;
-use crate::fault::Bug;
+use crate::fault::InjectedBug;
 use crate::limits::{PENDING_POLL_INTERVAL, PENDING_RETRY_DELAY};
-use crate::rpc::changes::{self, ChangeTracker};
-use crate::rpc::{RETRY_DELAY, propose, routing_id, to_status};
+use crate::rpc::change_tracker::{self, ChangeTracker};
+use crate::rpc::{RETRY_DELAY, propose_with_retry, routing_id, to_status};
 
 /// Carries out the list changes of a pool, and knows which buckets still have pending conversation changes. Cheap to
 /// clone.
@@ -41,11 +41,11 @@ impl<C> Clone for PendingUpdates<C> {
 struct Shared<C> {
     instance: InstanceName,
     cluster: C,
-    table: TableWatch,
-    changes: ChangeTracker,
+    table: NodeTableWatch,
+    change_tracker: ChangeTracker,
     /// Value of `conversation.on`.
     enabled: bool,
-    bug: Option<Bug>,
+    bug: Option<InjectedBug>,
     /// Lock of each bucket. It is held while lists of the bucket change, until the pending updates are written.
     bucket_locks: Vec<tokio::sync::Mutex<()>>,
     /// Buckets that may have pending updates: newly owned ones, and those with an unfinished change.
@@ -57,7 +57,7 @@ struct Shared<C> {
 /// Lock on a bucket: no other change of its lists is in progress.
 #[derive(Debug)]
 pub(super) struct BucketGuard<'a> {
-    _change: changes::ChangeGuard,
+    _change: change_tracker::ChangeGuard,
     _lock: MutexGuard<'a, ()>,
 }
 
@@ -77,17 +77,17 @@ impl<C: ClusterClient> PendingUpdates<C> {
     pub fn new(
         instance: InstanceName,
         cluster: C,
-        table: TableWatch,
-        changes: ChangeTracker,
+        table: NodeTableWatch,
+        change_tracker: ChangeTracker,
         enabled: bool,
-        bug: Option<Bug>,
+        bug: Option<InjectedBug>,
     ) -> Self {
         let bucket_locks = Bucket::all().map(|_| tokio::sync::Mutex::default()).collect();
         Self(Arc::new(Shared {
             instance,
             cluster,
             table,
-            changes,
+            change_tracker,
             enabled,
             bug,
             bucket_locks,
@@ -117,9 +117,9 @@ impl<C: ClusterClient> PendingUpdates<C> {
         if !self.0.enabled {
             return Ok(false);
         }
-        // The features of the cluster are known once there is a stream to it.
+        // The feature level of the cluster is known once there is a stream to it.
         timeout_at(deadline, self.0.cluster.ready()).await.map_err(|_| timeout_error())?;
-        Ok(self.0.cluster.features() >= CONVERSATIONS)
+        Ok(self.0.cluster.feature_level() >= LEVEL_CONVERSATIONS)
     }
 
     /// Stores changes of one routing id, and the conversations that follow from them. The callback `on_applied` is
@@ -137,44 +137,44 @@ impl<C: ClusterClient> PendingUpdates<C> {
         F: Future<Output = Result<(), Status>>,
     {
         let (shared, deadline) = (&*self.0, Instant::now() + CONTROL_DEADLINE);
-        let bucket = Bucket::for_key(base_id(routing_id(&commands)?));
-        let guard = shared.changes.begin(&shared.table, shared.instance, bucket)?;
+        let bucket = Bucket::for_key(strip_cmd_suffix(routing_id(&commands)?));
+        let guard = shared.change_tracker.begin(&shared.table, shared.instance, bucket)?;
         let mut updates = rules::pending_updates(&commands);
         if updates.is_empty() || !self.is_enabled(deadline).await? {
             let _lock = match MemberChange::from_commands(&commands) {
                 MemberChange::Unchanged => None,
                 _ => Some(timeout_at(deadline, self.lock(bucket)).await.map_err(|_| timeout_error())?),
             };
-            let stored = propose(&shared.cluster, commands, deadline).await;
-            on_applied(stored.is_ok()).await?;
-            return stored;
+            let result = propose_with_retry(&shared.cluster, commands, deadline).await;
+            on_applied(result.is_ok()).await?;
+            return result;
         }
         let _lock = self.lock_and_flush(guard, bucket, deadline).await?;
         self.fill_last_seqs(&mut updates).await?;
-        if shared.cluster.features() >= CHANGES {
-            updates = self.with_receipts(updates).await?;
+        if shared.cluster.feature_level() >= LEVEL_MESSAGE_CHANGES {
+            updates = self.adapt_for_read_receipts(updates).await?;
         }
-        if shared.bug != Some(Bug::NoPendingUpdate) {
-            let update = |update: &pb::Owe| pb::Command {
+        if shared.bug != Some(InjectedBug::NoPendingUpdate) {
+            let to_command = |update: &pb::Owe| pb::Command {
                 routing_id: channel_id(update).to_owned(),
                 change: Some(Change::Owe(update.clone())),
             };
-            commands.extend(updates.iter().map(update));
+            commands.extend(updates.iter().map(to_command));
         }
         shared.pending_buckets.lock().insert(bucket.index());
         let _wake_on_drop = WakeOnDrop(shared, bucket);
-        let stored = propose(&shared.cluster, commands, deadline).await;
-        on_applied(stored.is_ok()).await?;
-        let index = stored?;
-        self.write_updates(&updates, index, deadline).await?;
+        let result = propose_with_retry(&shared.cluster, commands, deadline).await;
+        on_applied(result.is_ok()).await?;
+        let raft_index = result?;
+        self.write_updates(&updates, raft_index, deadline).await?;
         shared.pending_buckets.lock().remove(&bucket.index());
-        Ok(index)
+        Ok(raft_index)
     }
 
     /// Waits for the lock on a bucket, then writes its pending updates.
     pub(super) async fn lock_and_flush(
         &self,
-        guard: changes::ChangeGuard,
+        guard: change_tracker::ChangeGuard,
         bucket: Bucket,
         deadline: Instant,
     ) -> Result<BucketGuard<'_>, Status> {
@@ -189,7 +189,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
 
     /// Locks a bucket for a change that the caller makes itself.
     pub(super) async fn begin_change(&self, bucket: Bucket, deadline: Instant) -> Result<BucketGuard<'_>, Status> {
-        let guard = self.0.changes.begin(&self.0.table, self.0.instance, bucket)?;
+        let guard = self.0.change_tracker.begin(&self.0.table, self.0.instance, bucket)?;
         self.lock_and_flush(guard, bucket, deadline).await
     }
 
@@ -210,31 +210,31 @@ impl<C: ClusterClient> PendingUpdates<C> {
                 continue;
             };
             let seqs =
-                last_seqs(&self.0.cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
+                read_last_seqs(&self.0.cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
             (update.last, update.last_command) = seqs.first().copied().unwrap_or_default();
         }
         Ok(())
     }
 
-    /// Applies [`rules::with_receipts`]. Call it before the lists change.
-    async fn with_receipts(&self, updates: Vec<pb::Owe>) -> Result<Vec<pb::Owe>, Status> {
+    /// Applies [`rules::adapt_for_read_receipts`]. Call it before the lists change.
+    async fn adapt_for_read_receipts(&self, updates: Vec<pb::Owe>) -> Result<Vec<pb::Owe>, Status> {
         let mut converted = Vec::with_capacity(updates.len());
         for update in updates {
             let added = if update.how() == pb::How::Join { &update.uids[..] } else { &[] };
             let is_member =
                 are_members(&self.0.cluster, update.channel.as_ref(), added).await.map_err(|err| to_status(&err))?;
-            converted.extend(rules::with_receipts(update, &is_member));
+            converted.extend(rules::adapt_for_read_receipts(update, &is_member));
         }
         Ok(converted)
     }
 
     /// Writes the conversation changes that were stored as pending under one index, then removes the records of them.
-    async fn write_updates(&self, updates: &[pb::Owe], index: u64, deadline: Instant) -> Result<(), Status> {
-        let changes: Vec<pb::Command> = updates.iter().flat_map(rules::to_commands).collect();
-        apply_changes(&self.0.cluster, &changes, deadline).await?;
+    async fn write_updates(&self, updates: &[pb::Owe], raft_index: u64, deadline: Instant) -> Result<(), Status> {
+        let commands: Vec<pb::Command> = updates.iter().flat_map(rules::to_commands).collect();
+        apply_changes(&self.0.cluster, &commands, deadline).await?;
         let Some(update) = updates.first() else { return Ok(()) };
-        let clear = Change::Paid(pb::OwedKey { channel: update.channel.clone(), index });
-        propose(
+        let clear = Change::Paid(pb::OwedKey { channel: update.channel.clone(), index: raft_index });
+        propose_with_retry(
             &self.0.cluster,
             vec![pb::Command { routing_id: channel_id(update).to_owned(), change: Some(clear) }],
             deadline,
@@ -248,12 +248,13 @@ impl<C: ClusterClient> PendingUpdates<C> {
         loop {
             let result = self.0.cluster.pending_updates(buckets.iter().copied().map(u32::from).collect()).await;
             let found = result.map_err(|err| to_status(&err))?;
-            let local: Vec<&pb::Owed> = found.owed.iter().filter(|pending| self.is_for_this_pool(pending)).collect();
+            let pool_records: Vec<&pb::Owed> =
+                found.owed.iter().filter(|record| self.is_for_this_pool(record)).collect();
             // The records of one entry are removed together.
             let same_entry = |a: &&pb::Owed, b: &&pb::Owed| a.index == b.index && channel_of(a) == channel_of(b);
-            for records in local.chunk_by(same_entry) {
-                let pending: Vec<pb::Owe> = records.iter().filter_map(|pending| pending.owe.clone()).collect();
-                self.write_updates(&pending, records.first().map_or(0, |pending| pending.index), deadline).await?;
+            for records in pool_records.chunk_by(same_entry) {
+                let updates: Vec<pb::Owe> = records.iter().filter_map(|record| record.owe.clone()).collect();
+                self.write_updates(&updates, records.first().map_or(0, |record| record.index), deadline).await?;
             }
             if !found.more {
                 return Ok(());
@@ -261,7 +262,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
             if Instant::now() >= deadline {
                 return Err(timeout_error());
             }
-            if local.is_empty() {
+            if pool_records.is_empty() {
                 // The response is full of records that belong to the other pool. Wait until it has written their
                 // changes.
                 sleep(RETRY_DELAY).await;
@@ -317,12 +318,13 @@ impl<C: ClusterClient> PendingUpdates<C> {
         // Skip a bucket that is about to move, because its next owner writes the pending updates. Skip a bucket with a
         // list change in progress, because that change writes them. Waiting here would let one slow change hold up all
         // buckets.
-        let try_lock = |index: u16| {
-            let guard = shared.changes.begin(&shared.table, shared.instance, Bucket::from_index(index)?).ok()?;
-            Some((index, guard, shared.bucket_locks.get(usize::from(index))?.try_lock().ok()?))
+        let try_lock = |bucket_index: u16| {
+            let guard =
+                shared.change_tracker.begin(&shared.table, shared.instance, Bucket::from_index(bucket_index)?).ok()?;
+            Some((bucket_index, guard, shared.bucket_locks.get(usize::from(bucket_index))?.try_lock().ok()?))
         };
         let locked: Vec<_> = pending_buckets.into_iter().filter_map(try_lock).collect();
-        let buckets: Vec<u16> = locked.iter().map(|(index, ..)| *index).collect();
+        let buckets: Vec<u16> = locked.iter().map(|(bucket_index, ..)| *bucket_index).collect();
         if buckets.is_empty() {
             return true;
         }

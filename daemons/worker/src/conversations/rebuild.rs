@@ -18,18 +18,18 @@ use wk_proto::cluster::v1::{Code, How, Kinds, List};
 use wk_proto::worker::v1::RebuildConversationsReply as Progress;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
-use wk_rpc::{ClusterDataClient, TableWatch};
+use wk_rpc::{ClusterDataClient, NodeTableWatch};
 use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID, person_peer};
-use wk_types::features::CONVERSATIONS;
+use wk_types::features::LEVEL_CONVERSATIONS;
 use wk_types::{Bucket, ChannelType};
 
-use super::cluster::{ClusterClient, apply_changes, last_seqs, read_members};
+use super::cluster::{ClusterClient, apply_changes, read_last_seqs, read_members};
 use super::pending_updates::PendingUpdates;
 use super::rules;
 use crate::limits::{
     PROPOSE_COMMANDS_MAX, REBUILD_PAGE_CHANNELS, REBUILD_RETRY_DELAY, REBUILD_START_DELAY, REBUILD_TIME_PER_ROW,
 };
-use crate::rpc::{propose, to_status};
+use crate::rpc::{propose_with_retry, to_status};
 
 /// Id of the rows that mark finished buckets.
 const MARKER_ROW_ID: &str = "conversations";
@@ -46,7 +46,7 @@ pub struct RebuildJob<C = ClusterDataClient> {
     enabled: bool,
     /// Allow lists of users are not checked. If this is false, the entries of these lists create the chats of person
     /// channels.
-    person_allow_list_off: bool,
+    person_allowlist_disabled: bool,
     progress: Arc<Mutex<Progress>>,
     wake: Arc<Notify>,
 }
@@ -57,7 +57,7 @@ impl<C> Clone for RebuildJob<C> {
         Self {
             pending_updates: self.pending_updates.clone(),
             enabled: self.enabled,
-            person_allow_list_off: self.person_allow_list_off,
+            person_allowlist_disabled: self.person_allowlist_disabled,
             progress,
             wake,
         }
@@ -66,8 +66,8 @@ impl<C> Clone for RebuildJob<C> {
 
 impl<C: ClusterClient> RebuildJob<C> {
     /// Creates the job for the buckets of `pending_updates`.
-    pub fn new(pending_updates: PendingUpdates<C>, enabled: bool, person_allow_list_off: bool) -> Self {
-        Self { pending_updates, enabled, person_allow_list_off, progress: Arc::default(), wake: Arc::default() }
+    pub fn new(pending_updates: PendingUpdates<C>, enabled: bool, person_allowlist_disabled: bool) -> Self {
+        Self { pending_updates, enabled, person_allowlist_disabled, progress: Arc::default(), wake: Arc::default() }
     }
 
     #[must_use]
@@ -98,7 +98,7 @@ impl<C: ClusterClient> RebuildJob<C> {
     }
 
     /// Runs until it is dropped.
-    pub async fn run(self, mut table: TableWatch) {
+    pub async fn run(self, mut table: NodeTableWatch) {
         let mut finished = BTreeSet::new();
         sleep(REBUILD_START_DELAY).await;
         loop {
@@ -124,7 +124,7 @@ impl<C: ClusterClient> RebuildJob<C> {
     async fn try_rebuild_all(&self, owned: &BTreeSet<u16>) -> Result<(), Status> {
         let cluster = self.pending_updates.cluster();
         cluster.ready().await;
-        if cluster.features() < CONVERSATIONS {
+        if cluster.feature_level() < LEVEL_CONVERSATIONS {
             return Err(with_code(Code::NotReady, "the cluster has no conversations yet"));
         }
         let marker_query = |bucket: &u16| pb::Query { of: Some(Of::Row(marker_key(*bucket))) };
@@ -165,7 +165,8 @@ impl<C: ClusterClient> RebuildJob<C> {
         let commands = buckets
             .iter()
             .map(|bucket| pb::Command { routing_id: MARKER_ROW_ID.to_owned(), change: Some(change(bucket)) });
-        propose(self.pending_updates.cluster(), commands.collect(), Instant::now() + CONTROL_DEADLINE).await?;
+        propose_with_retry(self.pending_updates.cluster(), commands.collect(), Instant::now() + CONTROL_DEADLINE)
+            .await?;
         let mut progress = self.progress.lock();
         progress.buckets_left =
             progress.buckets_left.saturating_sub(if is_finished { saturating_u32(buckets.len()) } else { 0 });
@@ -223,17 +224,17 @@ impl<C: ClusterClient> RebuildJob<C> {
         if channels.is_empty() {
             return Ok(0);
         }
-        let seqs = last_seqs(self.pending_updates.cluster(), channels).await.map_err(|err| to_status(&err))?;
+        let seqs = read_last_seqs(self.pending_updates.cluster(), channels).await.map_err(|err| to_status(&err))?;
         let mut expected: Vec<ExpectedConversation<'_>> = channels
             .iter()
             .zip(seqs)
             .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs))
             .collect();
-        if !self.person_allow_list_off {
+        if !self.person_allowlist_disabled {
             let result = self
                 .pending_updates
                 .cluster()
-                .lookup(expected.iter().map(ExpectedConversation::allow_list_query).collect())
+                .lookup(expected.iter().map(ExpectedConversation::allowlist_query).collect())
                 .await;
             let mut responses = result.map_err(|err| to_status(&err))?.into_iter();
             expected.retain_mut(|expected| {
@@ -254,14 +255,13 @@ impl<C: ClusterClient> RebuildJob<C> {
             .pending_updates
             .begin_change(Bucket::from_index(bucket).unwrap_or_default(), Instant::now() + CONTROL_DEADLINE)
             .await?;
-        let seqs = last_seqs(cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
+        let seqs = read_last_seqs(cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
         let seqs = seqs.first().copied().unwrap_or_default();
         let mut expected = ExpectedConversation::for_participants(channel, seqs);
         let kinds = rules::kinds_for_members(rules::channel_type(channel));
         if kinds != Kinds::Unspecified {
-            let read_list = |read_list: List| {
-                read_members(cluster, pb::ListKey { list: read_list.into(), channel: Some(channel.clone()) })
-            };
+            let read_list =
+                |list: List| read_members(cluster, pb::ListKey { list: list.into(), channel: Some(channel.clone()) });
             let denied: BTreeSet<String> =
                 read_list(List::Deny).await.map_err(|err| to_status(&err))?.into_iter().collect();
             let members = read_list(List::Subscribers).await.map_err(|err| to_status(&err))?;
@@ -295,26 +295,29 @@ struct ExpectedConversation<'a> {
     uid: String,
     channel: &'a pb::ChannelRef,
     kinds: Kinds,
-    /// Last sequences of the channel and of its command log.
+    /// Last sequences of the channel and of its command channel.
     last_seqs: (u32, u32),
 }
 
 impl<'a> ExpectedConversation<'a> {
-    /// Conversations of the users whose uids are part of the channel id. The chat and the command log count only if
+    /// Conversations of the users whose uids are part of the channel id. The chat and the command channel count only if
     /// they have messages.
     fn for_participants(channel: &'a pb::ChannelRef, last_seqs: (u32, u32)) -> Vec<Self> {
-        let command_log_id = format!("{}{CMD_SUFFIX}", channel.id);
+        let command_channel_id = format!("{}{CMD_SUFFIX}", channel.id);
         let mut expected: Vec<Self> = Vec::new();
-        for (id, _) in [(&channel.id, last_seqs.0), (&command_log_id, last_seqs.1)]
+        for (id, _) in [(&channel.id, last_seqs.0), (&command_channel_id, last_seqs.1)]
             .into_iter()
             .filter(|(_, last_seq)| *last_seq > 0)
         {
             for uid in rules::participants(rules::channel_type(channel), id, true) {
                 match expected.iter_mut().find(|other| other.uid == uid) {
                     Some(other) => other.kinds = Kinds::Both,
-                    None => {
-                        expected.push(Self { uid: uid.to_owned(), channel, kinds: rules::kinds_for_log(id), last_seqs })
-                    }
+                    None => expected.push(Self {
+                        uid: uid.to_owned(),
+                        channel,
+                        kinds: rules::kinds_for_channel(id),
+                        last_seqs,
+                    }),
                 }
             }
         }
@@ -322,7 +325,7 @@ impl<'a> ExpectedConversation<'a> {
     }
 
     /// Query whether the user is on the allow list of the other user in the chat.
-    fn allow_list_query(&self) -> pb::Query {
+    fn allowlist_query(&self) -> pb::Query {
         let id = person_peer(&self.channel.id, &self.uid).unwrap_or_default().to_owned();
         let list =
             pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };
@@ -347,9 +350,9 @@ impl<'a> ExpectedConversation<'a> {
 
 /// True when the user lacks a conversation of these kinds.
 fn is_missing(response: &pb::Answer, kinds: Kinds) -> bool {
-    let expected = i32::from(kinds);
+    let expected_kinds = i32::from(kinds);
     response.error.is_none()
-        && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected != expected)
+        && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected_kinds != expected_kinds)
 }
 
 fn marker_key(bucket: u16) -> pb::RowKey {

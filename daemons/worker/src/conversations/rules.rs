@@ -6,12 +6,12 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{How, Kinds, List};
 use wk_types::ChannelType;
-use wk_types::channel::{CMD_SUFFIX, Recipients, SYSTEM_UID, base_id, person_channel_id, recipients};
+use wk_types::channel::{CMD_SUFFIX, Recipients, SYSTEM_UID, person_channel_id, recipients, strip_cmd_suffix};
 
 /// Kinds of conversations that the members of a channel have. Live channels have none. Data channels have no
 /// conversation for commands, as in the original server.
-pub fn kinds_for_members(kind: ChannelType) -> Kinds {
-    match kind {
+pub fn kinds_for_members(channel_type: ChannelType) -> Kinds {
+    match channel_type {
         ChannelType::LIVE => Kinds::Unspecified,
         ChannelType::TEMP => Kinds::Commands,
         ChannelType::DATA | ChannelType::PERSON => Kinds::Chat,
@@ -34,15 +34,15 @@ fn pending_update(command: &pb::Command) -> Option<pb::Owe> {
     };
     let list = change.list.as_ref()?;
     let channel = list.channel.clone()?;
-    let kind = channel_type(&channel);
-    let how = match (list.list(), is_add, kind == ChannelType::PERSON) {
+    let channel_type = channel_type(&channel);
+    let how = match (list.list(), is_add, channel_type == ChannelType::PERSON) {
         (List::Subscribers, true, false) => How::Join,
         (List::Subscribers, false, false) | (List::Deny, true, false) => How::Leave,
         // COMPAT: nothing is marked as read.
         (List::Deny, false, false) | (List::Allow, true, true) => How::IfMissing,
         _ => return None,
     };
-    let is_noop = kinds_for_members(kind) == Kinds::Unspecified || change.members.is_empty();
+    let is_noop = kinds_for_members(channel_type) == Kinds::Unspecified || change.members.is_empty();
     // A member on the deny list still gets the commands of the channel.
     let kinds = if list.list() == List::Deny && is_add { Kinds::Chat } else { Kinds::Unspecified };
     let uids = change.members.clone();
@@ -58,7 +58,7 @@ fn pending_update(command: &pb::Command) -> Option<pb::Owe> {
 /// Converts a change for feature level 7, which keeps read receipts and hidden history apart from unread counts.
 /// `is_member` tells for each of its users whether they were on the member list before the change; it is needed only
 /// for [`How::Join`].
-pub fn with_receipts(mut update: pb::Owe, is_member: &[bool]) -> Vec<pb::Owe> {
+pub fn adapt_for_read_receipts(mut update: pb::Owe, is_member: &[bool]) -> Vec<pb::Owe> {
     match (update.how(), update.kinds()) {
         (How::Join, _) => {
             let mut is_member = is_member.iter();
@@ -77,13 +77,13 @@ pub fn with_receipts(mut update: pb::Owe, is_member: &[bool]) -> Vec<pb::Owe> {
 /// Commands that make the pending conversation changes in `update`.
 pub fn to_commands(update: &pb::Owe) -> Vec<pb::Command> {
     let channel = update.channel.clone().unwrap_or_default();
-    let kind = channel_type(&channel);
+    let channel_type = channel_type(&channel);
     let read = matches!(update.how(), How::Join | How::Enter | How::Stay).then_some(update.last);
-    let kinds = if update.kinds() == Kinds::Unspecified { kinds_for_members(kind) } else { update.kinds() };
+    let kinds = if update.kinds() == Kinds::Unspecified { kinds_for_members(channel_type) } else { update.kinds() };
     let uids = update.uids.iter().filter(|uid| *uid != SYSTEM_UID);
     uids.filter_map(|uid| {
         let mut channel = channel.clone();
-        if kind == ChannelType::PERSON {
+        if channel_type == ChannelType::PERSON {
             if channel.id == *uid {
                 return None;
             }
@@ -115,18 +115,18 @@ pub fn conversation_command(
 }
 
 /// Users who get their conversation with the first message of a channel, because they are on no member list. For a
-/// command log, `id` includes the suffix.
-pub fn participants(kind: ChannelType, id: &str, person_allow_list_off: bool) -> SmallVec<[&str; 2]> {
+/// command channel, `id` includes the suffix.
+pub fn participants(channel_type: ChannelType, id: &str, person_allowlist_disabled: bool) -> SmallVec<[&str; 2]> {
     let is_command = id.ends_with(CMD_SUFFIX);
-    let creates = match kind {
+    let creates = match channel_type {
         // If allow lists of users are checked, their entries create the conversations.
-        ChannelType::PERSON => is_command || person_allow_list_off,
+        ChannelType::PERSON => is_command || person_allowlist_disabled,
         // COMPAT: a chat with an agent begins when it is first read. Only members have the chat of a visitors channel.
         ChannelType::AGENT | ChannelType::VISITORS => is_command,
         ChannelType::CUSTOMER_SERVICE => true,
         _ => false,
     };
-    let uids = match recipients(kind, id) {
+    let uids = match recipients(channel_type, id) {
         _ if !creates => Vec::new(),
         Recipients::Fixed(uids) => uids,
         Recipients::Members(participant) => participant.into_iter().collect(),
@@ -134,20 +134,20 @@ pub fn participants(kind: ChannelType, id: &str, person_allow_list_off: bool) ->
     uids.into_iter().filter(|uid| !uid.is_empty() && *uid != SYSTEM_UID).collect()
 }
 
-/// Kind of the conversations to which messages of this log belong. Commands have a log of their own.
-pub fn kinds_for_log(id: &str) -> Kinds {
+/// Kind of the conversations to which messages of this channel belong. Commands have a channel of their own.
+pub fn kinds_for_channel(id: &str) -> Kinds {
     if id.ends_with(CMD_SUFFIX) { Kinds::Commands } else { Kinds::Chat }
 }
 
 /// Command that creates the conversation of a user whose uid is part of the channel id, unless it exists. Everything up
 /// to `read_seq` counts as read.
-pub fn first_message_command(uid: &str, id: &str, kind: ChannelType, read_seq: u32) -> pb::Command {
-    let channel = pb::ChannelRef { id: base_id(id).to_owned(), r#type: u32::from(kind.0) };
-    let positions = match kinds_for_log(id) {
+pub fn first_message_command(uid: &str, id: &str, channel_type: ChannelType, read_seq: u32) -> pb::Command {
+    let channel = pb::ChannelRef { id: strip_cmd_suffix(id).to_owned(), r#type: u32::from(channel_type.0) };
+    let positions = match kinds_for_channel(id) {
         Kinds::Commands => pb::ConversationChange { commands: Some(read_seq), ..pb::ConversationChange::default() },
         _ => pb::ConversationChange { read: Some(read_seq), ..pb::ConversationChange::default() },
     };
-    conversation_command(uid, channel, kinds_for_log(id), How::IfMissing, positions)
+    conversation_command(uid, channel, kinds_for_channel(id), How::IfMissing, positions)
 }
 
 /// Type of a channel; 0 if the number is invalid.
@@ -159,8 +159,8 @@ pub fn channel_type(channel: &pb::ChannelRef) -> ChannelType {
 mod tests {
     use super::*;
 
-    fn list_command(list: List, kind: u8, add: bool, uids: &[&str]) -> pb::Command {
-        let channel = Some(pb::ChannelRef { id: "u9".into(), r#type: kind.into() });
+    fn list_command(list: List, channel_type: u8, add: bool, uids: &[&str]) -> pb::Command {
+        let channel = Some(pb::ChannelRef { id: "u9".into(), r#type: channel_type.into() });
         let members = uids.iter().map(|uid| (*uid).to_owned()).collect();
         let change = pb::ListChange { list: Some(pb::ListKey { list: list.into(), channel }), members };
         pb::Command {
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn participants_are_derived_from_channel_id() {
-        let uids_for = |kind, id| participants(ChannelType(kind), id, true).join(",");
+        let uids_for = |channel_type, id| participants(ChannelType(channel_type), id, true).join(",");
         assert_eq!((uids_for(1, "u2@u1"), uids_for(1, "u2@u1____cmd")), ("u2,u1".into(), "u2,u1".into()));
         assert_eq!(
             (uids_for(1, "u1@____system"), uids_for(1, "u1@u1"), uids_for(1, "odd")),
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!((uids_for(10, "v"), uids_for(10, "v____cmd")), (String::new(), "v".into()));
         assert_eq!((uids_for(11, "u1@bot"), uids_for(11, "u1@bot____cmd")), (String::new(), "u1,bot".into()));
         assert_eq!((uids_for(2, "g____cmd"), uids_for(8, "t____cmd")), (String::new(), String::new()));
-        let count_with_allow_list = |id| participants(ChannelType::PERSON, id, false).len();
-        assert_eq!((count_with_allow_list("u2@u1"), count_with_allow_list("u2@u1____cmd")), (0, 2));
+        let count_with_allowlist = |id| participants(ChannelType::PERSON, id, false).len();
+        assert_eq!((count_with_allowlist("u2@u1"), count_with_allowlist("u2@u1____cmd")), (0, 2));
     }
 }

@@ -17,21 +17,21 @@ use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::{How, List};
 use wk_proto::node::v1 as node;
-use wk_rpc::{CallError, Table, TableWatch};
+use wk_rpc::{CallError, NodeTableWatch, Table};
 use wk_types::{Bucket, Daemon, InstanceName, Pool};
 
 use super::cluster::ClusterClient;
 use super::pending_updates::PendingUpdates;
 use super::rebuild::RebuildJob;
-use crate::fault::Bug;
-use crate::rpc::changes::ChangeTracker;
+use crate::fault::InjectedBug;
+use crate::rpc::change_tracker::ChangeTracker;
 
-const GROUP: u32 = 2;
-const GROUPS: [&str; 2] = ["g1", "g2"];
+const GROUP_TYPE: u32 = 2;
+const GROUP_IDS: [&str; 2] = ["g1", "g2"];
 const INSTANCE: InstanceName = InstanceName { daemon: Daemon::Worker(Pool::Channel), slot: 0 };
 
 /// Kinds, position read, position of commands.
-type Row = (i32, u32, u32);
+type ConversationRow = (i32, u32, u32);
 
 /// Simulated cluster and network.
 #[derive(Debug, Clone, Default)]
@@ -42,10 +42,10 @@ struct ClusterState {
     /// Seed for the faults of the network; 0: everything arrives at once.
     seed: u64,
     index: u64,
-    /// Last sequence of each log.
+    /// Last sequence of each channel.
     last_seqs: BTreeMap<(String, u32), u64>,
     lists: BTreeMap<(i32, String), BTreeSet<String>>,
-    conversations: BTreeMap<(String, String), Row>,
+    conversations: BTreeMap<(String, String), ConversationRow>,
     pending_updates: BTreeMap<(String, u64), Vec<pb::Owe>>,
     rebuild_markers: BTreeSet<u32>,
 }
@@ -105,8 +105,8 @@ impl ClusterState {
     fn respond(&self, query: &pb::Query) -> pb::Answer {
         match query.of.as_ref().expect("a query") {
             Of::LastSeq(channel) => {
-                let index = self.last_seqs.get(&(channel.id.clone(), channel.r#type)).copied().unwrap_or(0);
-                pb::Answer { number: index, ..pb::Answer::default() }
+                let last_seq = self.last_seqs.get(&(channel.id.clone(), channel.r#type)).copied().unwrap_or(0);
+                pb::Answer { number: last_seq, ..pb::Answer::default() }
             }
             Of::Conversation(key) => {
                 let row = self.conversations.get(&(key.uid.clone(), key.channel.clone().expect("a channel").id));
@@ -116,8 +116,8 @@ impl ClusterState {
             Of::Contains(key) => {
                 let list = key.list.clone().expect("a list");
                 let members = self.lists.get(&(list.list, list.channel.expect("a channel").id));
-                let index = u64::from(members.is_some_and(|members| members.contains(&key.member)));
-                pb::Answer { number: index, ..pb::Answer::default() }
+                let is_member = members.is_some_and(|members| members.contains(&key.member));
+                pb::Answer { number: u64::from(is_member), ..pb::Answer::default() }
             }
             Of::Row(key) => {
                 pb::Answer { value: self.rebuild_markers.contains(&key.sub).then(|| vec![1]), ..pb::Answer::default() }
@@ -145,8 +145,8 @@ impl FakeCluster {
 }
 
 impl ClusterClient for FakeCluster {
-    fn features(&self) -> u32 {
-        wk_types::features::CONVERSATIONS
+    fn feature_level(&self) -> u32 {
+        wk_types::features::LEVEL_CONVERSATIONS
     }
 
     async fn ready(&self) {}
@@ -183,11 +183,14 @@ impl ClusterClient for FakeCluster {
 
     async fn list_channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, CallError> {
         let channels = |state: &mut ClusterState| {
-            let logs = state.last_seqs.keys().map(|(id, kind)| (wk_types::channel::base_id(id).to_owned(), *kind));
+            let with_messages = state
+                .last_seqs
+                .keys()
+                .map(|(id, channel_type)| (wk_types::channel::strip_cmd_suffix(id).to_owned(), *channel_type));
             let all: BTreeSet<(String, u32)> =
-                logs.chain(state.lists.keys().map(|(_, id)| (id.clone(), GROUP))).collect();
+                with_messages.chain(state.lists.keys().map(|(_, id)| (id.clone(), GROUP_TYPE))).collect();
             let matching = all.into_iter().filter(|(id, _)| u32::from(Bucket::for_key(id).index()) == request.bucket);
-            matching.map(|(id, kind)| pb::ChannelRef { id, r#type: kind }).collect()
+            matching.map(|(id, channel_type)| pb::ChannelRef { id, r#type: channel_type }).collect()
         };
         Ok(pb::ChannelsReply { channels: self.call(channels).await?, ..Default::default() })
     }
@@ -196,19 +199,23 @@ impl ClusterClient for FakeCluster {
 /// Action of a backend on one user and one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
-    Add,
-    Remove,
-    Deny,
-    Allow,
+    AddMember,
+    RemoveMember,
+    AddToDenylist,
+    RemoveFromDenylist,
 }
 
 impl Action {
     fn command(self, uid: &str, group: &str) -> pb::Command {
-        let list = if matches!(self, Self::Add | Self::Remove) { List::Subscribers } else { List::Deny };
-        let channel = Some(pb::ChannelRef { id: group.to_owned(), r#type: GROUP });
+        let list = if matches!(self, Self::AddMember | Self::RemoveMember) { List::Subscribers } else { List::Deny };
+        let channel = Some(pb::ChannelRef { id: group.to_owned(), r#type: GROUP_TYPE });
         let change =
             pb::ListChange { list: Some(pb::ListKey { list: list.into(), channel }), members: vec![uid.to_owned()] };
-        let change = if matches!(self, Self::Add | Self::Deny) { Change::Add(change) } else { Change::Remove(change) };
+        let change = if matches!(self, Self::AddMember | Self::AddToDenylist) {
+            Change::Add(change)
+        } else {
+            Change::Remove(change)
+        };
         pb::Command { routing_id: group.to_owned(), change: Some(change) }
     }
 
@@ -216,32 +223,34 @@ impl Action {
     /// before and after.
     fn expected_range(self, before: Option<(u64, u64)>, last_seqs: (u64, u64)) -> Option<(u64, u64)> {
         match self {
-            Self::Add => before.map_or(Some(last_seqs), |old| Some((old.0.max(last_seqs.0), old.1.max(last_seqs.1)))),
-            Self::Remove | Self::Deny => None,
-            Self::Allow => before.or(Some((0, 0))),
+            Self::AddMember => {
+                before.map_or(Some(last_seqs), |old| Some((old.0.max(last_seqs.0), old.1.max(last_seqs.1))))
+            }
+            Self::RemoveMember | Self::AddToDenylist => None,
+            Self::RemoveFromDenylist => before.or(Some((0, 0))),
         }
     }
 }
 
 /// Owner of the groups, which can crash and start again.
 #[derive(Clone)]
-struct Owner {
+struct ChannelOwner {
     cluster: FakeCluster,
-    table: TableWatch,
-    bug: Option<Bug>,
+    table: NodeTableWatch,
+    bug: Option<InjectedBug>,
     process: Arc<Mutex<(PendingUpdates<FakeCluster>, JoinSet<()>)>>,
 }
 
-impl Owner {
-    fn new(cluster: FakeCluster, table: TableWatch, bug: Option<Bug>) -> Self {
+impl ChannelOwner {
+    fn new(cluster: FakeCluster, table: NodeTableWatch, bug: Option<InjectedBug>) -> Self {
         let process = Arc::new(Mutex::new(Self::start(&cluster, &table, bug)));
         Self { cluster, table, bug, process }
     }
 
     fn start(
         cluster: &FakeCluster,
-        table: &TableWatch,
-        bug: Option<Bug>,
+        table: &NodeTableWatch,
+        bug: Option<InjectedBug>,
     ) -> (PendingUpdates<FakeCluster>, JoinSet<()>) {
         let updates =
             PendingUpdates::new(INSTANCE, cluster.clone(), table.clone(), ChangeTracker::default(), true, bug);
@@ -276,7 +285,7 @@ impl Owner {
 struct History {
     seed: u64,
     /// Actions on each user, in order.
-    users: Vec<Vec<(usize, Action)>>,
+    actions_by_user: Vec<Vec<(usize, Action)>>,
     /// Backends add and remove users without repeating what fails.
     no_retries: bool,
     /// Delays between crashes of the owner. Unit: ms.
@@ -284,40 +293,47 @@ struct History {
 }
 
 fn history() -> impl Strategy<Value = History> {
-    let action = prop_oneof![3 => Just(Action::Add), 2 => Just(Action::Remove), 1 => Just(Action::Deny),
-        1 => Just(Action::Allow)];
-    let user = proptest::collection::vec((0..GROUPS.len(), action), 1..6);
+    let action = prop_oneof![3 => Just(Action::AddMember), 2 => Just(Action::RemoveMember), 1 => Just(Action::AddToDenylist),
+        1 => Just(Action::RemoveFromDenylist)];
+    let user = proptest::collection::vec((0..GROUP_IDS.len(), action), 1..6);
     let crash_delays_ms = proptest::collection::vec(1_u64..150, 0..8);
     let all = (1_u64.., proptest::collection::vec(user, 1..4), any::<bool>(), crash_delays_ms);
-    all.prop_map(|(seed, users, no_retries, crash_delays_ms)| History { seed, users, no_retries, crash_delays_ms })
+    all.prop_map(|(seed, actions_by_user, no_retries, crash_delays_ms)| History {
+        seed,
+        actions_by_user,
+        no_retries,
+        crash_delays_ms,
+    })
 }
 
-fn table() -> (watch::Sender<Arc<Table>>, TableWatch) {
+fn table() -> (watch::Sender<Arc<Table>>, NodeTableWatch) {
     let pools =
         vec![node::PoolSlots { daemon: INSTANCE.daemon.to_string(), slots: vec![0], ..node::PoolSlots::default() }];
     let table = Table::from(node::Table { epoch: 1, pools, ..node::Table::default() });
     let (sender, receiver) = watch::channel(Arc::new(table));
-    (sender, TableWatch::from_channel(receiver))
+    (sender, NodeTableWatch::from_channel(receiver))
 }
 
 /// Runs a test in simulated time.
-fn simulated<T>(test: impl Future<Output = T>) -> T {
+fn run_with_paused_time<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(test)
 }
 
 fn last_seq(cluster: &FakeCluster, group: &str) -> u64 {
-    cluster.0.lock().last_seqs.get(&(group.to_owned(), GROUP)).copied().unwrap_or(0)
+    cluster.0.lock().last_seqs.get(&(group.to_owned(), GROUP_TYPE)).copied().unwrap_or(0)
 }
 
 /// Changes lists without repeating what fails.
 async fn backend_without_retries(
-    owner: Owner,
+    owner: ChannelOwner,
     uid: String,
     actions: Vec<(usize, Action)>,
 ) -> Vec<(String, String, Option<(u64, u64)>)> {
-    for (group, action) in actions.into_iter().filter(|(_, action)| matches!(action, Action::Add | Action::Remove)) {
-        owner.attempt(action.command(&uid, GROUPS[group])).await;
+    for (group, action) in
+        actions.into_iter().filter(|(_, action)| matches!(action, Action::AddMember | Action::RemoveMember))
+    {
+        owner.attempt(action.command(&uid, GROUP_IDS[group])).await;
     }
     // Wait for the requests in flight. Afterwards, exactly the members must have a conversation.
     sleep(Duration::from_secs(1)).await;
@@ -325,33 +341,33 @@ async fn backend_without_retries(
         owner.cluster.0.lock().lists.get(&(List::Subscribers.into(), group.to_owned())).cloned().unwrap_or_default()
     };
     let row = |group: &&str| (uid.clone(), (*group).to_owned(), members(group).contains(&uid).then_some((0, u64::MAX)));
-    GROUPS.iter().map(row).collect()
+    GROUP_IDS.iter().map(row).collect()
 }
 
 /// Changes lists, and returns the conversations that each user should have once everything is answered.
 async fn backend_with_retries(
-    owner: Owner,
+    owner: ChannelOwner,
     uid: String,
     actions: Vec<(usize, Action)>,
 ) -> Vec<(String, String, Option<(u64, u64)>)> {
-    let mut expected = [None; GROUPS.len()];
+    let mut expected = [None; GROUP_IDS.len()];
     for (group, action) in actions {
-        let before = last_seq(&owner.cluster, GROUPS[group]);
-        while !owner.attempt(action.command(&uid, GROUPS[group])).await {
+        let before = last_seq(&owner.cluster, GROUP_IDS[group]);
+        while !owner.attempt(action.command(&uid, GROUP_IDS[group])).await {
             sleep(Duration::from_millis(5)).await;
         }
-        expected[group] = action.expected_range(expected[group], (before, last_seq(&owner.cluster, GROUPS[group])));
+        expected[group] = action.expected_range(expected[group], (before, last_seq(&owner.cluster, GROUP_IDS[group])));
     }
-    GROUPS.iter().zip(expected).map(|(group, row)| (uid.clone(), (*group).to_owned(), row)).collect()
+    GROUP_IDS.iter().zip(expected).map(|(group, row)| (uid.clone(), (*group).to_owned(), row)).collect()
 }
 
-async fn run_history(history: History, bug: Option<Bug>) -> Result<(), String> {
+async fn run_history(history: History, bug: Option<InjectedBug>) -> Result<(), String> {
     let (_sender, table) = table();
     let cluster = FakeCluster::default();
     cluster.0.lock().seed = history.seed;
-    let owner = Owner::new(cluster.clone(), table, bug);
+    let owner = ChannelOwner::new(cluster.clone(), table, bug);
     let mut backends = JoinSet::new();
-    for (index, actions) in history.users.into_iter().enumerate() {
+    for (index, actions) in history.actions_by_user.into_iter().enumerate() {
         let (owner, uid) = (owner.clone(), format!("u{index}"));
         match history.no_retries {
             true => backends.spawn(backend_without_retries(owner, uid, actions)),
@@ -362,8 +378,8 @@ async fn run_history(history: History, bug: Option<Bug>) -> Result<(), String> {
     let writer = tokio::spawn(async move {
         loop {
             sleep(Duration::from_millis(7)).await;
-            for group in GROUPS {
-                *writer_cluster.0.lock().last_seqs.entry((group.to_owned(), GROUP)).or_default() += 1;
+            for group in GROUP_IDS {
+                *writer_cluster.0.lock().last_seqs.entry((group.to_owned(), GROUP_TYPE)).or_default() += 1;
             }
         }
     });
@@ -402,7 +418,7 @@ proptest! {
 
     #[test]
     fn conversations_match_lists_despite_crashes(history in history()) {
-        prop_assert_eq!(simulated(run_history(history, None)), Ok(()));
+        prop_assert_eq!(run_with_paused_time(run_history(history, None)), Ok(()));
     }
 }
 
@@ -410,9 +426,9 @@ proptest! {
 fn detects_change_without_pending_update() {
     let (mut runner, histories) = (TestRunner::deterministic(), history());
     let fails = |_| {
-        simulated(run_history(
+        run_with_paused_time(run_history(
             histories.new_tree(&mut runner).expect("a history").current(),
-            Some(Bug::NoPendingUpdate),
+            Some(InjectedBug::NoPendingUpdate),
         ))
         .is_err()
     };
@@ -429,14 +445,14 @@ async fn wait_for_rebuild(rebuild: &RebuildJob<FakeCluster>, cluster: &FakeClust
 
 #[test]
 fn rebuild_creates_missing_conversations_once() {
-    simulated(async {
+    run_with_paused_time(async {
         let (_sender, table) = table();
         let cluster = FakeCluster::default();
         {
             let mut state = cluster.0.lock();
             state.last_seqs.extend([
-                (("g1".to_owned(), GROUP), 9),
-                (("g1____cmd".to_owned(), GROUP), 4),
+                (("g1".to_owned(), GROUP_TYPE), 9),
+                (("g1____cmd".to_owned(), GROUP_TYPE), 4),
                 (("u2@u1".to_owned(), 1), 5),
             ]);
             let members = ["u1", "u2", "u3"].map(str::to_owned);
@@ -444,7 +460,7 @@ fn rebuild_creates_missing_conversations_once() {
             state.lists.insert((List::Deny.into(), "g1".into()), BTreeSet::from(["u3".to_owned()]));
             state.conversations.insert(("u2".into(), "g1".into()), (3, 1, 0));
         }
-        let owner = Owner::new(cluster.clone(), table.clone(), None);
+        let owner = ChannelOwner::new(cluster.clone(), table.clone(), None);
         let updates = owner.process.lock().0.clone();
         let rebuild = RebuildJob::new(updates, true, true);
         let job = tokio::spawn(rebuild.clone().run(table));
@@ -468,8 +484,8 @@ fn rebuild_creates_missing_conversations_once() {
 }
 
 #[test]
-fn rebuild_respects_person_allow_lists() {
-    simulated(async {
+fn rebuild_respects_person_allowlists() {
+    run_with_paused_time(async {
         let (_sender, table) = table();
         let cluster = FakeCluster::default();
         {
@@ -481,7 +497,7 @@ fn rebuild_respects_person_allow_lists() {
             ]);
             state.lists.insert((List::Allow.into(), "u1".into()), BTreeSet::from(["u2".to_owned()]));
         }
-        let owner = Owner::new(cluster.clone(), table.clone(), None);
+        let owner = ChannelOwner::new(cluster.clone(), table.clone(), None);
         let rebuild = RebuildJob::new(owner.process.lock().0.clone(), true, false);
         let job = tokio::spawn(rebuild.clone().run(table));
         assert_eq!(wait_for_rebuild(&rebuild, &cluster).await, 3);

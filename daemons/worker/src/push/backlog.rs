@@ -55,9 +55,9 @@ impl Backlog {
     /// Takes the oldest item of a gateway that has capacity. All connections of the item get it now.
     pub fn pop_ready(&mut self, full: &[ProcessAddr]) -> Option<DeferredItem> {
         self.blocked.clear();
-        let queue = self.queues.iter_mut().find(|(gateway, _)| !full.contains(gateway))?;
-        let (gateway, deferred_item) = (*queue.0, queue.1.pop_front());
-        if queue.1.is_empty() {
+        let (&gateway, queue) = self.queues.iter_mut().find(|(gateway, _)| !full.contains(gateway))?;
+        let deferred_item = queue.pop_front();
+        if queue.is_empty() {
             self.queues.remove(&gateway);
         }
         self.bytes -= deferred_item.as_ref().map_or(0, DeferredItem::size_bytes);

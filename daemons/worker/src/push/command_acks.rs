@@ -1,8 +1,9 @@
 //! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation advances the
-//! user's position in the command log (`docs/protocol/semantics.md` §9).
+//! user's cursor in the command channel (`docs/protocol/semantics.md` §9).
 //!
 //! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched and
-//! written once for each user and log. If a crash loses them, the user gets these commands again, with the same ids.
+//! written once for each user and channel. If a crash loses them, the user gets these commands again, with the same
+//! ids.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use hashbrown::HashMap;
 use wk_link::item::Deliver;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{How, Kinds};
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::{ChannelKey, MessageId};
 use wk_wire::Flags;
 
@@ -22,18 +23,18 @@ use crate::limits::{COMMAND_ACK_BATCH_MS, COMMAND_ACKS_MAX, SENT_COMMANDS_MAX};
 
 /// Stored command.
 #[derive(Debug, Clone)]
-pub struct Command {
-    log: Arc<ChannelKey>,
+pub struct CommandMessage {
+    channel: Arc<ChannelKey>,
     seq: u32,
     id: MessageId,
 }
 
-impl Command {
+impl CommandMessage {
     /// Command in a Deliver; `None` if the message is no command, or is not stored.
     pub fn from_deliver(deliver: &Deliver<'_>) -> Option<Self> {
         let is_command = deliver.message_seq > 0 && Flags::from_byte(deliver.message.flags).sync_once();
         is_command.then(|| Self {
-            log: Arc::new(ChannelKey::new(deliver.channel_id, deliver.channel_type)),
+            channel: Arc::new(ChannelKey::new(deliver.channel_id, deliver.channel_type)),
             seq: seq_to_u32(deliver.message_seq),
             id: deliver.message.message_id,
         })
@@ -46,12 +47,12 @@ pub struct SentCommands(Option<Box<CommandQueue>>);
 
 #[derive(Debug, Default)]
 struct CommandQueue {
-    commands: VecDeque<Command>,
+    commands: VecDeque<CommandMessage>,
 }
 
 impl SentCommands {
     /// Remembers a command. Above [`SENT_COMMANDS_MAX`], the oldest one is dropped.
-    pub fn push(&mut self, command: &Command) {
+    pub fn push(&mut self, command: &CommandMessage) {
         let commands = &mut self.0.get_or_insert_default().commands;
         if commands.len() == SENT_COMMANDS_MAX {
             commands.pop_front();
@@ -60,23 +61,23 @@ impl SentCommands {
     }
 
     /// Removes and returns the command that a RECVACK confirms.
-    pub fn confirm(&mut self, key: AckKey) -> Option<Command> {
+    pub fn confirm(&mut self, key: AckKey) -> Option<CommandMessage> {
         let commands = &mut self.0.as_mut()?.commands;
         let index = find_acked(commands.iter().map(|command| (command.id, command.seq.into())), key)?;
         commands.remove(index)
     }
 }
 
-/// User and log.
+/// User and channel.
 type CursorKey = (Arc<str>, Arc<ChannelKey>);
 
-/// Positions to write to the cluster.
+/// Cursors to write to the cluster.
 pub type CursorUpdates = Vec<(CursorKey, u32)>;
 
-/// Confirmed positions that are not written yet.
+/// Confirmed cursors that are not written yet.
 #[derive(Debug, Default)]
 pub struct CommandAcks {
-    positions: HashMap<CursorKey, u32>,
+    cursors: HashMap<CursorKey, u32>,
     /// Time of the next write; 0: not set yet. Unit: monotonic ms.
     due_ms: u64,
 }
@@ -84,25 +85,25 @@ pub struct CommandAcks {
 impl CommandAcks {
     /// Records a command that a user has confirmed. Above [`COMMAND_ACKS_MAX`] it is not recorded, and the user gets
     /// the command again.
-    pub fn add(&mut self, uid: &Arc<str>, command: Command) {
-        self.advance((Arc::clone(uid), command.log), command.seq);
+    pub fn add(&mut self, uid: &Arc<str>, command: CommandMessage) {
+        self.advance((Arc::clone(uid), command.channel), command.seq);
     }
 
     fn advance(&mut self, key: CursorKey, seq: u32) {
-        if self.positions.len() < COMMAND_ACKS_MAX || self.positions.contains_key(&key) {
-            let position = self.positions.entry(key).or_default();
-            *position = (*position).max(seq);
+        if self.cursors.len() < COMMAND_ACKS_MAX || self.cursors.contains_key(&key) {
+            let cursor = self.cursors.entry(key).or_default();
+            *cursor = (*cursor).max(seq);
         }
     }
 
-    /// Queues positions again that could not be written.
-    pub fn requeue(&mut self, positions: CursorUpdates) {
-        positions.into_iter().for_each(|(key, seq)| self.advance(key, seq));
+    /// Queues cursors again that could not be written.
+    pub fn requeue(&mut self, updates: CursorUpdates) {
+        updates.into_iter().for_each(|(key, seq)| self.advance(key, seq));
     }
 
-    /// Takes the positions to write, once the batching time is over.
+    /// Takes the cursors to write, once the batching time is over.
     pub fn take_due(&mut self, now_ms: u64) -> Option<CursorUpdates> {
-        if self.positions.is_empty() {
+        if self.cursors.is_empty() {
             return None;
         }
         if self.due_ms == 0 {
@@ -111,24 +112,25 @@ impl CommandAcks {
         (now_ms >= self.due_ms).then(|| self.take())
     }
 
-    /// Takes all positions.
+    /// Takes all cursors.
     pub fn take(&mut self) -> CursorUpdates {
         self.due_ms = 0;
-        self.positions.drain().collect()
+        self.cursors.drain().collect()
     }
 }
 
-/// Command that moves the position in a conversation. A user who has left the channel does not get the conversation
+/// Command that moves the cursor in a conversation. A user who has left the channel does not get the conversation
 /// back.
-pub fn to_cluster_command(((uid, log), seq): &(CursorKey, u32)) -> pb::Command {
-    let channel = pb::ChannelRef { id: base_id(&log.id).to_owned(), r#type: u32::from(log.kind.0) };
-    let positions = match rules::kinds_for_log(&log.id) {
+pub fn to_cluster_command(((uid, channel_key), seq): &(CursorKey, u32)) -> pb::Command {
+    let channel =
+        pb::ChannelRef { id: strip_cmd_suffix(&channel_key.id).to_owned(), r#type: u32::from(channel_key.kind.0) };
+    let change = match rules::kinds_for_channel(&channel_key.id) {
         Kinds::Commands => pb::ConversationChange { commands: Some(*seq), ..pb::ConversationChange::default() },
         // COMPAT: a client may send a command into the chat itself. Confirming it marks the chat as read up to this
         // command.
         _ => pb::ConversationChange { read: Some(*seq), ..pb::ConversationChange::default() },
     };
-    rules::conversation_command(uid, channel, Kinds::Unspecified, How::IfPresent, positions)
+    rules::conversation_command(uid, channel, Kinds::Unspecified, How::IfPresent, change)
 }
 
 #[cfg(test)]
@@ -136,8 +138,12 @@ mod tests {
     use super::*;
     use wk_types::ChannelType;
 
-    fn command(id: MessageId, log: &str) -> Command {
-        Command { log: Arc::new(ChannelKey::new(log, ChannelType::GROUP)), seq: u32::try_from(id).expect("small"), id }
+    fn command(id: MessageId, channel_id: &str) -> CommandMessage {
+        CommandMessage {
+            channel: Arc::new(ChannelKey::new(channel_id, ChannelType::GROUP)),
+            seq: u32::try_from(id).expect("small"),
+            id,
+        }
     }
 
     #[test]
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_batched_and_written_once() {
+    fn cursors_are_batched_and_written_once() {
         let (mut acks, uid) = (CommandAcks::default(), Arc::from("u1"));
         assert!(acks.take_due(5).is_none());
         for id in [7, 9, 8] {

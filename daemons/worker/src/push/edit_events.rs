@@ -6,11 +6,11 @@ use wk_types::channel::person_peer;
 use wk_wire::Event;
 
 use super::handler::{Output, PushWorker};
-use crate::origin::Origin;
+use crate::types::SettleToken;
 
 impl PushWorker {
     /// Notifies the receivers of an edit. In a personal chat, the channel is named after the other user.
-    pub(super) fn handle_edit(&mut self, origin: Origin, body: &[u8], output: &mut impl Output) {
+    pub(super) fn handle_edit(&mut self, settle_token: SettleToken, body: &[u8], output: &mut impl Output) {
         match EditNotice::decode(body) {
             // Do not go through the members if no client has asked for edits.
             _ if !self.sessions.has_edit_subscribers() => {}
@@ -27,7 +27,7 @@ impl PushWorker {
             Ok(edit) => self.send_edit_event(&edit, edit.channel_id, edit.receivers.iter(), output),
             Err(err) => self.counts.record_malformed("notice of an edit", &err),
         }
-        output.settle(origin);
+        output.settle(settle_token);
     }
 
     fn send_edit_event<'x>(

@@ -7,11 +7,11 @@ use wk_wire::{Event, encode};
 use super::backlog::DeferredItem;
 use super::frames::ReceiverView;
 use super::handler::{Output, PushWorker};
-use crate::origin::Origin;
+use crate::types::SettleToken;
 
 impl PushWorker {
     /// Sends an EVENT to each connection of the receivers. EVENTs are neither acknowledged nor repeated.
-    pub(super) fn handle_event(&mut self, origin: Origin, body: &[u8], output: &mut impl Output) {
+    pub(super) fn handle_event(&mut self, settle_token: SettleToken, body: &[u8], output: &mut impl Output) {
         match EventOut::decode(body) {
             Ok(event) => {
                 for uid in event.receivers.iter() {
@@ -23,7 +23,7 @@ impl PushWorker {
             }
             Err(err) => self.counts.record_malformed("event", &err),
         }
-        self.settle_event(origin, body, output);
+        self.settle_event(settle_token, body, output);
     }
 
     /// Sends an EVENT to connections whose gateway was blocked before.

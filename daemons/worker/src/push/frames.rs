@@ -33,7 +33,7 @@ struct FrameKey {
 
 /// Connection that gets a frame.
 #[derive(Debug, Clone, Copy)]
-pub struct Target {
+pub struct FrameTarget {
     /// Index in [`FrameBatch::frames`].
     frame_index: usize,
     pub conn: ConnId,
@@ -42,7 +42,7 @@ pub struct Target {
     pub keys: Option<SessionKeys>,
 }
 
-impl Target {
+impl FrameTarget {
     #[must_use]
     pub fn new(conn: &Conn) -> Self {
         Self { frame_index: 0, conn: conn.id, version: conn.version, keys: conn.keys.filter(|_| !conn.json) }
@@ -53,7 +53,7 @@ impl Target {
 #[derive(Debug, Default)]
 pub struct FrameBatch {
     frames: Vec<(FrameKey, Bytes)>,
-    targets: Vec<Target>,
+    targets: Vec<FrameTarget>,
     scratch: Vec<u8>,
     encoder: Encoder,
 }
@@ -73,9 +73,9 @@ impl FrameBatch {
         let Conn { version, json, snake_case, .. } = *conn;
         let key =
             FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.keys.is_some(), view };
-        let existing = self.frames.iter().enumerate().find(|(_, (existing, _))| *existing == key);
+        let existing = self.frames.iter().enumerate().find(|(_, (frame_key, _))| *frame_key == key);
         let (frame_index, frame_bytes) = match existing {
-            Some((frame_index, (_, frame_bytes))) => (frame_index, frame_bytes.len()),
+            Some((frame_index, (_, frame))) => (frame_index, frame.len()),
             None => {
                 self.scratch.clear();
                 encode(&mut self.scratch)?;
@@ -83,7 +83,7 @@ impl FrameBatch {
                 (self.frames.len() - 1, self.scratch.len())
             }
         };
-        self.targets.push(Target { frame_index, ..Target::new(conn) });
+        self.targets.push(FrameTarget { frame_index, ..FrameTarget::new(conn) });
         Ok(frame_bytes)
     }
 
@@ -92,10 +92,9 @@ impl FrameBatch {
     pub fn send(&mut self, token: u64, output: &mut impl Output) -> u32 {
         let mut items = 0;
         self.targets.sort_unstable_by_key(|target| target.frame_index);
-        for (target, (_, frame_index)) in self.targets.chunk_by(|a, b| a.frame_index == b.frame_index).zip(&self.frames)
-        {
-            for chunk in target.chunks((FAN_OUT_ITEM_BYTES_MAX / frame_index.len().max(1)).max(1)) {
-                output.send_frame(chunk, frame_index, token);
+        for (targets, (_, frame)) in self.targets.chunk_by(|a, b| a.frame_index == b.frame_index).zip(&self.frames) {
+            for chunk in targets.chunks((FAN_OUT_ITEM_BYTES_MAX / frame.len().max(1)).max(1)) {
+                output.send_frame(chunk, frame, token);
                 items += 1;
             }
         }

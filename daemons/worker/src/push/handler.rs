@@ -13,14 +13,14 @@ use wk_types::{ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
 
 use super::backlog::{Backlog, DeferredItem};
 use super::command_acks::CommandAcks;
-use super::frames::{FrameBatch, Target};
+use super::frames::{FrameBatch, FrameTarget};
 use super::missed::MissedMessages;
 use super::retry::RetryPolicy;
 use super::sessions::{Conn, Sessions};
-use crate::gateways::{Gateways, SessionFilter};
+use crate::gateways::{GatewayTracker, SessionFilter};
 use crate::limits::YIELD_AFTER_BYTES;
-use crate::origin::{Now, Origin, Sender};
 use crate::plugin_host::PluginHostState;
+use crate::types::{Now, SenderInfo, SettleToken};
 use resend::Resends;
 
 mod fan_out;
@@ -34,16 +34,16 @@ pub trait Output {
     /// Records that a client has acknowledged a message.
     fn trace_received(&mut self, _message_id: MessageId) {}
     /// Records the item that is being handled, so that a crash can be traced to it. Ends with [`Output::end_item`].
-    fn begin_item(&mut self, origin: Origin);
+    fn begin_item(&mut self, settle_token: SettleToken);
     /// Records that no item is being handled.
     fn end_item(&mut self);
     /// Settles an item whose outcome would survive a crash of this process.
-    fn settle(&mut self, origin: Origin);
+    fn settle(&mut self, settle_token: SettleToken);
     /// Sends a frame to connections of one gateway. `token` is returned when the gateway has received it; 0: nothing
     /// waits for that.
-    fn send_frame(&mut self, targets: &[Target], frame: &[u8], token: u64);
+    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64);
     /// Sends a frame again that a client has not acknowledged.
-    fn resend(&mut self, target: Target, frame: &[u8]) {
+    fn resend(&mut self, target: FrameTarget, frame: &[u8]) {
         self.send_frame(&[target], frame, 0);
     }
     /// True when the backend wants to know which users were offline.
@@ -99,14 +99,14 @@ impl Counts {
     /// Counts and reports an item that cannot be decoded.
     pub(super) fn record_malformed(&mut self, what: &str, err: &wk_link::codec::DecodeError) {
         self.malformed += 1;
-        Damaged::Item.report(what, err);
+        Damaged::LinkItem.report(what, err);
     }
 }
 
 /// A Deliver in progress.
 #[derive(Debug)]
-struct Job {
-    origin: Origin,
+struct DeliveryJob {
+    settle_token: SettleToken,
     /// Items that the gateways have not received yet, plus one while the Deliver is being handled.
     pending: u32,
 }
@@ -115,16 +115,16 @@ struct Job {
 #[derive(Debug, Default)]
 pub struct PushWorker {
     policy: RetryPolicy,
-    gateways: Gateways,
+    gateways: GatewayTracker,
     pub(super) sessions: Sessions,
     /// Delivers and events of streams that wait for sessions or for link capacity, in order. The send windows of the
     /// channel workers bound the queue.
-    queue: VecDeque<(Origin, Kind, Bytes)>,
+    queue: VecDeque<(SettleToken, Kind, Bytes)>,
     /// Items that wait for a gateway of another node whose link is full.
     pub(super) backlog: Backlog,
-    jobs: Slab<Job>,
+    jobs: Slab<DeliveryJob>,
     /// Connections with frames that wait for a RECVACK.
-    scan_list: Vec<ConnId>,
+    unacked_conns: Vec<ConnId>,
     next_scan_ms: u64,
     /// Frames that are due for a resend.
     resends: Resends,
@@ -171,12 +171,12 @@ impl PushWorker {
 
     /// Number of frames that wait for a RECVACK. This is an estimate, because only listed connections are counted.
     pub fn unacked_count(&self) -> usize {
-        self.scan_list.iter().filter_map(|id| self.sessions.get(*id)).map(|conn| conn.unacked.len()).sum()
+        self.unacked_conns.iter().filter_map(|id| self.sessions.get(*id)).map(|conn| conn.unacked.len()).sum()
     }
 
     /// True when the sessions of every live gateway are known.
     pub fn knows_all_sessions(&self) -> bool {
-        self.gateways.is_complete()
+        self.gateways.has_all_snapshots()
     }
 
     /// Applies a new node table.
@@ -194,7 +194,7 @@ impl PushWorker {
     }
 
     /// Handles the first contact with a new incarnation of a sender.
-    pub fn on_new_sender(&mut self, sender: Sender) {
+    pub fn on_new_sender(&mut self, sender: SenderInfo) {
         if sender.daemon == Daemon::Gateway {
             let filter = self.gateways.on_new_incarnation(sender.gateway_incarnation());
             self.end_stale_conns(filter);
@@ -209,11 +209,11 @@ impl PushWorker {
     }
 
     /// Handles one received item.
-    pub fn on_item(&mut self, sender: Sender, delivery: Delivery, output: &mut impl Output) {
-        let origin = Origin::new(sender.id, delivery.position);
+    pub fn on_item(&mut self, sender: SenderInfo, delivery: Delivery, output: &mut impl Output) {
+        let settle_token = SettleToken::new(sender.id, delivery.position);
         match delivery.kind {
             Kind::Deliver | Kind::EventOut | Kind::EditNotice => {
-                self.queue.push_back((origin, delivery.kind, delivery.body));
+                self.queue.push_back((settle_token, delivery.kind, delivery.body));
                 return;
             }
             Kind::SnapshotBegin => {
@@ -256,26 +256,26 @@ impl PushWorker {
                 Err(err) => self.counts.record_malformed("RECVACK", &err),
             },
             Kind::Bound => match item::UserBindings::decode(&delivery.body) {
-                Ok(subscription) => self.update_plugin_uids(&subscription),
+                Ok(bindings) => self.update_plugin_uids(&bindings),
                 Err(err) => self.counts.record_malformed("bindings of users", &err),
             },
             _ => self.counts.malformed += 1,
         }
-        output.settle(origin);
+        output.settle(settle_token);
     }
 
     /// Records whether a plugin host runs. If one runs when this worker starts, Delivers wait until the host has
     /// reported the users that are bound to plugins.
-    pub fn plugin_host(&mut self, is_running: bool, now: Now) {
+    pub fn set_plugin_host_running(&mut self, is_running: bool, now: Now) {
         self.plugin_host.on_table(is_running, now);
     }
 
-    fn update_plugin_uids(&mut self, bound: &item::UserBindings<'_>) {
+    fn update_plugin_uids(&mut self, bindings: &item::UserBindings<'_>) {
         self.plugin_host = PluginHostState::Ready;
-        if bound.reset {
+        if bindings.reset {
             self.plugin_uids.clear();
         }
-        self.plugin_uids.extend(bound.uids.iter().map(Box::from));
+        self.plugin_uids.extend(bindings.uids.iter().map(Box::from));
     }
 
     /// Handles a RECVACK and returns the id of its message. Clients fill in a RECVACK in different ways. So it is
@@ -296,7 +296,7 @@ impl PushWorker {
             self.counts.unmatched_acks += u64::from(!conn.unacked.is_empty());
             return ack.message_id;
         };
-        if conn.level == DeviceLevel::MASTER {
+        if conn.device_level == DeviceLevel::MASTER {
             let uid = Arc::clone(&conn.uid);
             let devices = self.sessions.user_conns(&uid);
             for index in devices.iter().filter(|_| devices.len() > 1) {
@@ -310,17 +310,17 @@ impl PushWorker {
 
     /// Handles Delivers while sessions are known and the gateways of this node have capacity, [`YIELD_AFTER_BYTES`] at
     /// a time. Clients of other nodes whose links are full get them later.
-    pub fn run(&mut self, now: Now, output: &mut impl Output) {
+    pub fn process_queue(&mut self, now: Now, output: &mut impl Output) {
         self.yielded = false;
-        if self.waiting_count() == 0 || !self.gateways.is_complete() || self.plugin_host.is_waiting(now) {
+        if self.waiting_count() == 0 || !self.gateways.has_all_snapshots() || self.plugin_host.is_waiting(now) {
             return;
         }
         let bytes_before = self.counts.recv_bytes;
         loop {
-            let full = output.full_gateways();
+            let full_gateways = output.full_gateways();
             // If the link to one gateway of this node is full, all clients wait. Inside a node, a full link is not
             // normal, so nothing is buffered for it.
-            if full.iter().any(|gateway| gateway.is_local()) {
+            if full_gateways.iter().any(|gateway| gateway.is_local()) {
                 return;
             }
             if self.counts.recv_bytes - bytes_before >= YIELD_AFTER_BYTES {
@@ -328,40 +328,40 @@ impl PushWorker {
                 return;
             }
             // Alternate between deferred items and new ones, so that neither holds up the other.
-            let deferred = self.backlog.pop_ready(&full);
+            let deferred = self.backlog.pop_ready(&full_gateways);
             deferred.iter().for_each(|item| self.send_deferred(item, now, output));
-            self.backlog.set_blocked(full);
+            self.backlog.set_blocked(full_gateways);
             let next = if self.backlog.is_full() { None } else { self.queue.pop_front() };
-            let Some((origin, kind, body)) = next else {
+            let Some((settle_token, kind, body)) = next else {
                 if deferred.is_some() {
                     continue;
                 }
                 return;
             };
-            output.begin_item(origin);
+            output.begin_item(settle_token);
             match kind {
-                Kind::EventOut => self.handle_event(origin, &body, output),
-                Kind::EditNotice => self.handle_edit(origin, &body, output),
-                _ => self.fan_out(origin, &body, now, output),
+                Kind::EventOut => self.handle_event(settle_token, &body, output),
+                Kind::EditNotice => self.handle_edit(settle_token, &body, output),
+                _ => self.fan_out(settle_token, &body, now, output),
             }
             output.end_item();
         }
     }
 
-    /// True when the last [`PushWorker::run`] stopped before its work was done.
-    pub fn yielded(&self) -> bool {
+    /// True when the last [`PushWorker::process_queue`] stopped before its work was done.
+    pub fn has_yielded(&self) -> bool {
         self.yielded
     }
 
     /// Sends a deferred item whose gateway has capacity again.
     fn send_deferred(&mut self, deferred_item: &DeferredItem, now: Now, output: &mut impl Output) {
-        let Some(origin) = self.jobs.get(deferred_item.job).map(|job| job.origin) else { return };
-        output.begin_item(origin);
+        let Some(settle_token) = self.jobs.get(deferred_item.job).map(|job| job.settle_token) else { return };
+        output.begin_item(settle_token);
         match deferred_item.kind {
             Kind::EventOut => self.send_deferred_event(deferred_item, output),
             _ => self.fan_out_deferred(deferred_item, now, output),
         }
-        self.complete_one(deferred_item.job, output);
+        self.decrement_pending(deferred_item.job, output);
         output.end_item();
     }
 
@@ -372,12 +372,12 @@ impl PushWorker {
     }
 
     /// Settles an event at once, or, if some gateways were blocked, when it has been sent to all of them.
-    pub(super) fn settle_event(&mut self, origin: Origin, body: &[u8], output: &mut impl Output) {
+    pub(super) fn settle_event(&mut self, settle_token: SettleToken, body: &[u8], output: &mut impl Output) {
         if self.backlog.has_deferred() {
-            let job = self.jobs.insert(Job { origin, pending: 0 });
+            let job = self.jobs.insert(DeliveryJob { settle_token, pending: 0 });
             self.defer_item(job, Kind::EventOut, body);
         } else {
-            output.settle(origin);
+            output.settle(settle_token);
         }
     }
 
@@ -391,16 +391,16 @@ impl PushWorker {
     pub fn on_settled(&mut self, tokens: &[u64], output: &mut impl Output) {
         for token in tokens {
             if let Some(job) = job_index(*token) {
-                self.complete_one(job, output);
+                self.decrement_pending(job, output);
             }
         }
     }
 
-    fn complete_one(&mut self, index: usize, output: &mut impl Output) {
+    fn decrement_pending(&mut self, index: usize, output: &mut impl Output) {
         let Some(job) = self.jobs.get_mut(index) else { return };
         job.pending = job.pending.saturating_sub(1);
         if job.pending == 0 {
-            output.settle(job.origin);
+            output.settle(job.settle_token);
             self.jobs.remove(index);
         }
     }

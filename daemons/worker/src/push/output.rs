@@ -4,17 +4,17 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use wk_link::item::{Encoder, FrameOut, OfflineNotice, RecvOut};
-use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, MessageId, ProcessAddr};
 use wk_wire::{decode_recv, encode};
 
-use super::frames::Target;
+use super::frames::FrameTarget;
 use super::handler::Output;
 use crate::lazy_links::LazyLinks;
 use crate::notices::NoticeSender;
-use crate::origin::{Now, Origin};
 use crate::peers::Peers;
+use crate::types::{Now, SettleToken};
 
 #[derive(Debug)]
 pub struct Links {
@@ -46,21 +46,21 @@ impl Output for Links {
         trace::record_partial(Step::Acknowledged, message_id, 1);
     }
 
-    fn begin_item(&mut self, origin: Origin) {
+    fn begin_item(&mut self, settle_token: SettleToken) {
         self.peers.end_item();
-        self.peers.resume_item(origin);
+        self.peers.resume_item(settle_token);
     }
 
     fn end_item(&mut self) {
         self.peers.end_item();
     }
 
-    fn settle(&mut self, origin: Origin) {
-        self.peers.settle(origin);
+    fn settle(&mut self, settle_token: SettleToken) {
+        self.peers.settle(settle_token);
     }
 
-    fn send_frame(&mut self, target: &[Target], frame: &[u8], token: u64) {
-        let Some((last, others)) = target.split_last() else { return };
+    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64) {
+        let Some((last, others)) = targets.split_last() else { return };
         // UNTIL 0.4: remove this branch. A gateway of an earlier release gets a frame for each connection, with an
         // encrypted payload.
         if !self.gateways.supports(Kind::FrameOut) {
@@ -72,7 +72,7 @@ impl Output for Links {
             return;
         }
         self.conns.clear();
-        self.conns.extend(target.iter().map(|target| target.conn.0.to_le_bytes()));
+        self.conns.extend(targets.iter().map(|target| target.conn.0.to_le_bytes()));
         let body = self.encoder.encode(&FrameOut { conns: &self.conns, frame });
         self.gateways.push_to_conn(last.conn, outgoing(Kind::FrameOut, body), token);
     }
@@ -95,7 +95,7 @@ impl Output for Links {
         if has_capacity {
             plugins.push_to_slot(
                 0,
-                Outgoing { bucket: Bucket::default(), kind: Kind::Receive, body, keep: Keep::UntilReceived },
+                Outgoing { bucket: Bucket::default(), kind: Kind::Receive, body, retain_until: RetainUntil::Received },
                 0,
             );
         }
@@ -108,12 +108,12 @@ impl Output for Links {
 }
 
 fn outgoing(kind: Kind, body: Bytes) -> Outgoing {
-    Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilReceived }
+    Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Received }
 }
 
 /// UNTIL 0.4: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it
 /// themselves.
-fn encrypt_recv<'a>(target: &Target, frame: &'a [u8]) -> Cow<'a, [u8]> {
+fn encrypt_recv<'a>(target: &FrameTarget, frame: &'a [u8]) -> Cow<'a, [u8]> {
     let mut encrypted = Vec::new();
     let keys = target.keys.as_ref().zip(decode_recv(frame, target.version));
     match keys.map(|(keys, recv)| encode::recv_sealed(&mut encrypted, &recv, target.version, keys)) {
@@ -139,7 +139,7 @@ mod tests {
             let (template, conn) = (RecvTemplate::new(&deliver), conn(version, false, Some(keys)));
             let (mut frame, mut plain) = (Vec::new(), Vec::new());
             template.encode(template.view("u2"), &conn, &mut frame).expect("fits a frame");
-            let encrypted = encrypt_recv(&Target::new(&conn), &frame);
+            let encrypted = encrypt_recv(&FrameTarget::new(&conn), &frame);
             keys.open_recv(&decode_recv(&encrypted, conn.version).expect("a RECV"), &mut plain).expect("own keys");
             assert_eq!(plain, b"hello");
         }

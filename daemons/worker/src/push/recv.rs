@@ -119,7 +119,7 @@ impl<'a> RecvTemplate<'a> {
     ///
     /// # Errors
     /// The message does not fit into a frame of this connection's version.
-    pub fn encode(&self, receiver_view: ReceiverView, conn: &Conn, out: &mut Vec<u8>) -> Result<(), EncodeError> {
+    pub fn encode(&self, view: ReceiverView, conn: &Conn, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let message = &self.deliver.message;
         // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted,
         // so they need no flag.
@@ -134,11 +134,11 @@ impl<'a> RecvTemplate<'a> {
             StreamRef::default()
         };
         let recv = RecvRef {
-            flags: self.flags.for_recv(receiver_view.is_sender),
+            flags: self.flags.for_recv(view.is_sender),
             setting,
             msg_key: "",
             from_uid: self.from_uid,
-            channel_id: if receiver_view.is_addressee { self.from_uid } else { self.sender_channel_id },
+            channel_id: if view.is_addressee { self.from_uid } else { self.sender_channel_id },
             channel_type: self.deliver.channel_type,
             expire: message.expire,
             client_msg_no: message.client_msg_no,

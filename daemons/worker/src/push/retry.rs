@@ -132,13 +132,13 @@ impl UnackedFrames {
 
     /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and
     /// returns their number. `uid` is the user of the connection.
-    pub fn scan(&mut self, now_ms: u64, retry_policy: RetryPolicy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
+    pub fn scan(&mut self, now_ms: u64, policy: RetryPolicy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
         let (bytes, mut dropped) = (&mut self.bytes, 0);
         self.entries.retain_mut(|entry| {
-            if now_ms < entry.last_sent_ms.saturating_add(retry_policy.interval_ms) {
+            if now_ms < entry.last_sent_ms.saturating_add(policy.interval_ms) {
                 return true;
             }
-            if entry.resends >= retry_policy.resends_max {
+            if entry.resends >= policy.resends_max {
                 *bytes -= entry.frame_bytes;
                 dropped += 1;
                 return false;

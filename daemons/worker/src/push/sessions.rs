@@ -31,7 +31,7 @@ pub struct Conn {
     /// Payloads must be encrypted. Without keys, nothing is sent.
     pub encrypted: bool,
     pub keys: Option<SessionKeys>,
-    pub level: DeviceLevel,
+    pub device_level: DeviceLevel,
     /// The app is suspended: the connection is open, but does not acknowledge messages. Ends with the next RECVACK.
     pub suspended: bool,
     pub uid: Arc<str>,
@@ -41,8 +41,9 @@ pub struct Conn {
     pub sent_commands: SentCommands,
     /// The client has subscribed to notices about edited messages.
     pub wants_edits: bool,
-    /// True while the connection is in `PushWorker::scan_list`, the connections with frames that wait for a RECVACK.
-    pub in_scan_list: bool,
+    /// True while the connection is in `PushWorker::unacked_conns`, the connections with frames that wait for a
+    /// RECVACK.
+    pub in_unacked_conns: bool,
     /// Data channels to which the connection has subscribed.
     subscriptions: Vec<Box<str>>,
     recent_ids: RecentIds,
@@ -59,13 +60,13 @@ impl Conn {
             snake_case: session.snake_case,
             encrypted: session.encrypted,
             keys: gateways::session_keys(session),
-            level: session.device_level,
+            device_level: session.device_level,
             suspended: false,
             uid: session.uid.into(),
             unacked: UnackedFrames::default(),
             sent_commands: SentCommands::default(),
             wants_edits: false,
-            in_scan_list: false,
+            in_unacked_conns: false,
             subscriptions: Vec::new(),
             recent_ids: RecentIds::default(),
         }
@@ -73,7 +74,7 @@ impl Conn {
 
     /// True for a device of level master whose app runs.
     pub fn is_active_master(&self) -> bool {
-        self.level == DeviceLevel::MASTER && !self.suspended
+        self.device_level == DeviceLevel::MASTER && !self.suspended
     }
 
     /// True when the client supports EVENTs, and so gets the text of a stream while it is written.
@@ -145,7 +146,7 @@ impl Sessions {
             subscriptions = old.subscriptions;
             conn.suspended = old.suspended;
             conn.unacked = old.unacked;
-            conn.in_scan_list = old.in_scan_list;
+            conn.in_unacked_conns = old.in_unacked_conns;
             conn.sent_commands = old.sent_commands;
             conn.recent_ids = old.recent_ids;
             conn.wants_edits = old.wants_edits;

@@ -11,11 +11,11 @@ use wk_proto::worker::v1::{
     RebuildConversationsRequest, ReloadSystemUidsReply, ReloadSystemUidsRequest, TagsReply, TagsRequest,
 };
 use wk_types::ChannelType;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 
 use super::{affected_channel, stopping_error};
+use crate::channel::executor::Control;
 use crate::channel::member_change::MemberChange;
-use crate::channel::pool::Control;
 use crate::conversations::pending_updates::PendingUpdates;
 use crate::conversations::rebuild::RebuildJob;
 use crate::inbox::{Event, Inbox};
@@ -37,7 +37,7 @@ impl ChannelAdmin for ChannelAdminService {
         let mut channels: Vec<_> = commands
             .iter()
             .filter_map(affected_channel)
-            .map(|(id, channel_type)| (base_id(&id).to_owned(), channel_type))
+            .map(|(id, channel_type)| (strip_cmd_suffix(&id).to_owned(), channel_type))
             .collect();
         channels.sort_unstable();
         channels.dedup();
@@ -71,7 +71,7 @@ impl ChannelAdmin for ChannelAdminService {
         let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
         let (reply_tx, reply_rx) = oneshot::channel();
         self.inbox.push(Event::Control(Control::Invalidate(
-            vec![(base_id(&channel.id).to_owned(), channel_type)],
+            vec![(strip_cmd_suffix(&channel.id).to_owned(), channel_type)],
             MemberChange::Unknown,
             reply_tx,
         )));

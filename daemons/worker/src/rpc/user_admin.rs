@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use wk_base::clock::unix_ms;
 use wk_link::item::{Encoder, PersonRulesChanged};
-use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_proto::worker::v1::user_admin_server::UserAdmin;
@@ -18,17 +18,17 @@ use wk_proto::worker::v1::{
 };
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
-use wk_rpc::{ClusterDataClient, TableWatch};
+use wk_rpc::{ClusterDataClient, NodeTableWatch};
 use wk_telemetry::Damaged;
 use wk_types::{Bucket, ChannelType, ConnId, DeviceFlag, DeviceLevel, InstanceName, Reason};
 
-use super::changes::ChangeTracker;
-use super::{check_owner, propose, routing_id, stopping_error, to_status};
+use super::change_tracker::ChangeTracker;
+use super::{check_owner, propose_with_retry, routing_id, stopping_error, to_status};
 use crate::conversations::pending_updates::PendingUpdates;
 use crate::inbox::{Event, Inbox};
 use crate::limits::RULES_NOTIFY_TIMEOUT;
+use crate::user::executor::Control;
 use crate::user::kick;
-use crate::user::pool::Control;
 
 /// Status of a successful call.
 const STATUS_OK: u32 = 200;
@@ -41,15 +41,15 @@ pub struct UserAdminService {
     /// Client for rows of users.
     pub cluster: ClusterDataClient,
     /// Node table with the owners of the buckets.
-    pub table: TableWatch,
+    pub table: NodeTableWatch,
     /// Links to the channel workers, for notices about changed rules.
-    pub channels: LinkSet,
+    pub channel_workers: LinkSet,
     /// Changes of rows in progress.
-    pub changes: ChangeTracker,
+    pub change_tracker: ChangeTracker,
     /// Applies changes of rows and lists.
     pub pending_updates: PendingUpdates,
     /// The backend signs tokens, so users may have a token without a device row.
-    pub signs_tokens: bool,
+    pub backend_signs_tokens: bool,
 }
 
 impl UserAdminService {
@@ -66,11 +66,12 @@ impl UserAdminService {
         uid: &str,
         flags: &[DeviceFlag],
     ) -> Result<(pb::ChannelInfoRow, bool, Vec<Option<pb::DeviceRow>>), Status> {
-        let key = |table: pb::Table, sub: u32| pb::Query {
+        let row_query = |table: pb::Table, sub: u32| pb::Query {
             of: Some(pb::query::Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
         };
-        let mut queries = vec![key(pb::Table::ChannelInfo, u32::from(ChannelType::PERSON.0)), key(pb::Table::User, 0)];
-        queries.extend(flags.iter().map(|flag| key(pb::Table::Device, u32::from(flag.0))));
+        let mut queries =
+            vec![row_query(pb::Table::ChannelInfo, u32::from(ChannelType::PERSON.0)), row_query(pb::Table::User, 0)];
+        queries.extend(flags.iter().map(|flag| row_query(pb::Table::Device, u32::from(flag.0))));
         let responses = self.cluster.lookup(queries).await.map_err(|e| to_status(&e))?;
         if let Some(error) = responses.iter().find_map(|response| response.error.as_ref()) {
             return Err(with_code(error.code(), error.detail.clone()));
@@ -93,9 +94,14 @@ impl UserAdminService {
     async fn notify_channel_workers(&self, uid: &str) {
         let body = Encoder::default().encode(&PersonRulesChanged { uid });
         let bucket = Bucket::for_key(uid);
-        let item = || Outgoing { bucket, kind: Kind::PersonRulesChanged, body: body.clone(), keep: Keep::UntilSettled };
-        let push = |worker| self.channels.push_to_acked(worker, item());
-        let waits: Vec<_> = self.channels.addrs().into_iter().map(push).collect();
+        let item = || Outgoing {
+            bucket,
+            kind: Kind::PersonRulesChanged,
+            body: body.clone(),
+            retain_until: RetainUntil::Settled,
+        };
+        let push = |worker| self.channel_workers.push_to_acked(worker, item());
+        let waits: Vec<_> = self.channel_workers.addrs().into_iter().map(push).collect();
         let all = futures_util::future::join_all(waits);
         if tokio::time::timeout(RULES_NOTIFY_TIMEOUT, all).await.is_err() {
             tracing::warn!(uid, "not every channel worker has acknowledged the changed rules in time");
@@ -107,7 +113,7 @@ impl UserAdminService {
 impl UserAdmin for UserAdminService {
     async fn set_token(&self, request: Request<SetTokenRequest>) -> Result<Response<SetTokenReply>, Status> {
         let req = request.into_inner();
-        let _guard = self.changes.begin(&self.table, self.instance, Bucket::for_key(&req.uid))?;
+        let _guard = self.change_tracker.begin(&self.table, self.instance, Bucket::for_key(&req.uid))?;
         let flag = parse_device_flag(req.device_flag)?;
         let (info, user_exists, devices) = self.read_rows(&req.uid, &[flag]).await?;
         let refusal = match (info.ban, info.disband) {
@@ -126,18 +132,18 @@ impl UserAdmin for UserAdminService {
         let quit_ms = devices.into_iter().flatten().next().map_or(0, |device| device.quit_ms);
         let row = pb::DeviceRow { token: req.token, level: req.device_level, updated_at_ms: unix_ms(), quit_ms };
         commands.push(put_command(&req.uid, pb::Table::Device, req.device_flag, row.encode_to_vec()));
-        let result = propose(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
+        let result = propose_with_retry(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
         self.invalidate_cache(&req.uid, vec![flag]).await?;
         result?;
         if req.device_level == u32::from(DeviceLevel::MASTER.0) {
-            self.inbox.push(Event::Control(Control::Kick(req.uid, vec![flag], kick::BY_TOKEN)));
+            self.inbox.push(Event::Control(Control::Kick(req.uid, vec![flag], kick::ON_NEW_TOKEN)));
         }
         Ok(Response::new(SetTokenReply { status: STATUS_OK }))
     }
 
     async fn quit(&self, request: Request<QuitRequest>) -> Result<Response<QuitReply>, Status> {
         let req = request.into_inner();
-        let _guard = self.changes.begin(&self.table, self.instance, Bucket::for_key(&req.uid))?;
+        let _guard = self.change_tracker.begin(&self.table, self.instance, Bucket::for_key(&req.uid))?;
         let flags = match u32::try_from(req.device_flag) {
             Ok(value) => vec![parse_device_flag(value)?],
             Err(_) => DeviceFlag::STANDARD.to_vec(),
@@ -151,16 +157,16 @@ impl UserAdmin for UserAdminService {
             quit_ms: now_ms,
         };
         let value = row.encode_to_vec();
-        let stored = flags.iter().zip(devices).filter(|(_, device)| device.is_some() || self.signs_tokens);
-        let commands: Vec<_> = stored
+        let to_revoke = flags.iter().zip(devices).filter(|(_, device)| device.is_some() || self.backend_signs_tokens);
+        let commands: Vec<_> = to_revoke
             .map(|(flag, _)| put_command(&req.uid, pb::Table::Device, u32::from(flag.0), value.clone()))
             .collect();
         if !commands.is_empty() {
-            let stored = propose(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
+            let result = propose_with_retry(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
             self.invalidate_cache(&req.uid, flags.clone()).await?;
-            stored?;
+            result?;
         }
-        self.inbox.push(Event::Control(Control::Kick(req.uid, flags, kick::BY_QUIT)));
+        self.inbox.push(Event::Control(Control::Kick(req.uid, flags, kick::ON_DEVICE_QUIT)));
         Ok(Response::new(QuitReply {}))
     }
 
@@ -223,7 +229,7 @@ fn put_command(uid: &str, table: pb::Table, sub: u32, value: Vec<u8>) -> pb::Com
 /// Flag of the device row that a command changes.
 fn changed_device_flag(command: &pb::Command) -> Option<DeviceFlag> {
     let key = match command.change.as_ref()? {
-        pb::command::Change::Put(put_command) => put_command.key.as_ref()?,
+        pb::command::Change::Put(put) => put.key.as_ref()?,
         pb::command::Change::Delete(key) => key,
         _ => return None,
     };

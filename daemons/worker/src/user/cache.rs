@@ -25,8 +25,8 @@ pub struct Session {
     pub uid: Arc<str>,
     pub device_id: Box<str>,
     /// Device class.
-    pub flag: DeviceFlag,
-    pub level: DeviceLevel,
+    pub device_flag: DeviceFlag,
+    pub device_level: DeviceLevel,
     /// Session keys; `None` if payloads are not encrypted.
     pub keys: Option<SessionKeys>,
     pub has_valid_token: bool,
@@ -42,8 +42,8 @@ impl Session {
             gateway,
             uid: conn_closed.uid.into(),
             device_id: Box::default(),
-            flag: conn_closed.device_flag,
-            level: DeviceLevel::SLAVE,
+            device_flag: conn_closed.device_flag,
+            device_level: DeviceLevel::SLAVE,
             keys: None,
             has_valid_token: false,
             kicked: false,
@@ -65,7 +65,7 @@ impl Presence {
 
     /// Connections of a uid.
     pub fn user_sessions<'a>(&'a self, uid: &str) -> impl Iterator<Item = &'a Session> {
-        let conns = self.users.get(uid).map_or(&[][..], |conn| conn);
+        let conns = self.users.get(uid).map_or(&[][..], |conns| conns);
         conns.iter().filter_map(|conn| self.conns.get(conn))
     }
 
@@ -123,7 +123,7 @@ impl Presence {
     }
 
     /// Number of users with a connection.
-    pub fn users(&self) -> usize {
+    pub fn user_count(&self) -> usize {
         self.users.len()
     }
 
@@ -132,7 +132,7 @@ impl Presence {
     /// # Panics
     /// They do not agree.
     #[cfg(test)]
-    pub fn check(&self) {
+    pub fn assert_consistent(&self) {
         assert_eq!(self.conns.len(), self.users.values().map(SmallVec::len).sum::<usize>());
         for (uid, conns) in &self.users {
             assert!(!conns.is_empty());
@@ -148,8 +148,8 @@ pub fn parse_session(item: &item::Session<'_>, gateway: GatewayIncarnation) -> S
         gateway,
         uid: item.uid.into(),
         device_id: item.device_id.into(),
-        flag: item.device_flag,
-        level: item.device_level,
+        device_flag: item.device_flag,
+        device_level: item.device_level,
         keys: gateways::session_keys(item),
         has_valid_token: item.has_valid_token,
         kicked: false,
@@ -181,7 +181,7 @@ impl StoredRestrictions {
             restriction
                 .as_ref()
                 .map(|restriction| restriction.until_ms)
-                .filter(|expiry_ms| *expiry_ms != 0)
+                .filter(|until_ms| *until_ms != 0)
                 .unwrap_or(i64::MAX)
         };
         Self {

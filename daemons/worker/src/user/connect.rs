@@ -8,13 +8,13 @@ use wk_proto::worker::v1::Cause;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
 
 use super::cache::{RowKind, Session};
-use super::handler::{Output, Progress, UserWorker, WorkItem};
+use super::handler::{HandleOutcome, Output, UserWorker, WorkItem};
 use super::login::Credential;
 use super::{kick, login};
-use crate::origin::{Now, Origin};
+use crate::types::{Now, SettleToken};
 
 /// Result of an accepted login.
-struct Admission {
+struct AcceptedLogin {
     level: DeviceLevel,
     keys: login::KeyExchange,
     has_valid_token: bool,
@@ -28,26 +28,28 @@ impl UserWorker {
         connect: &item::Connect<'_>,
         now: Now,
         output: &mut impl Output,
-    ) -> Progress {
+    ) -> HandleOutcome {
         if let Some(session) = self.presence.get(connect.conn) {
             // A replay. The gateway has registered the session, so it already has the CONNACK with these keys.
-            self.report_presence(session, true, Some(work_item.origin), now, output);
-            output.settle(work_item.origin);
-            return Progress::Done;
+            self.report_presence(session, true, Some(work_item.settle_token), now, output);
+            output.settle(work_item.settle_token);
+            return HandleOutcome::Done;
         }
-        if !self.gateways.is_complete() {
+        if !self.gateways.has_all_snapshots() {
             self.park(work_item, output);
-            return Progress::Done;
+            return HandleOutcome::Done;
         }
         let mut credential = login::required_credential(&self.rules, connect.uid);
         if credential == Credential::TokenIfSet {
-            let Some(has_token) = self.rows.has_token(connect.uid) else { return Progress::NeedsRow(RowKind::User) };
+            let Some(has_token) = self.row_cache.has_token(connect.uid) else {
+                return HandleOutcome::NeedsRow(RowKind::User);
+            };
             credential = if has_token { Credential::Token } else { Credential::None };
         }
         let mut device =
-            match (credential == Credential::Token).then(|| self.rows.device(connect.uid, connect.device_flag)) {
+            match (credential == Credential::Token).then(|| self.row_cache.device(connect.uid, connect.device_flag)) {
                 None => None,
-                Some(None) => return Progress::NeedsRow(RowKind::Device(connect.device_flag)),
+                Some(None) => return HandleOutcome::NeedsRow(RowKind::Device(connect.device_flag)),
                 Some(Some(row)) => row,
             };
         if credential == Credential::Token
@@ -58,26 +60,26 @@ impl UserWorker {
             // all classes.
             let mut all_quit_ms = i64::MAX;
             for flag in DeviceFlag::STANDARD {
-                let Some(row) = self.rows.device(connect.uid, flag) else {
-                    return Progress::NeedsRow(RowKind::Device(flag));
+                let Some(row) = self.row_cache.device(connect.uid, flag) else {
+                    return HandleOutcome::NeedsRow(RowKind::Device(flag));
                 };
                 all_quit_ms = all_quit_ms.min(row.map_or(0, |row| row.quit_ms));
             }
             let device = device.get_or_insert_default();
             device.quit_ms = device.quit_ms.max(all_quit_ms);
         }
-        let Some(restrictions) = self.rows.restrictions(connect.uid, now.unix_ms) else {
-            return Progress::NeedsRow(RowKind::Restrictions);
+        let Some(restrictions) = self.row_cache.restrictions(connect.uid, now.unix_ms) else {
+            return HandleOutcome::NeedsRow(RowKind::Restrictions);
         };
         let verdict = login::authenticate(&self.rules, credential, connect, device.as_ref(), restrictions, now.unix_ms);
         match verdict.and_then(|level| {
-            Ok(Admission {
+            Ok(AcceptedLogin {
                 level,
                 keys: login::negotiate_keys(&self.rules, connect)?,
                 has_valid_token: credential != Credential::None,
             })
         }) {
-            Ok(admission) => self.accept_login(work_item, connect, &admission, now, output),
+            Ok(accepted) => self.accept_login(work_item, connect, &accepted, now, output),
             Err(reason) => {
                 let cause =
                     login::refusal_cause(&self.rules, credential, connect, device.as_ref(), reason, now.unix_ms);
@@ -89,28 +91,30 @@ impl UserWorker {
                     .map(|refusal| refusal.to_string())
                     .unwrap_or_default();
                 self.refused_logins.record(connect, reason, (cause, detail), now.unix_ms);
-                self.refuse_connect(work_item.origin, connect, reason, now, output);
+                self.refuse_connect(work_item.settle_token, connect, reason, now, output);
             }
         }
-        Progress::Done
+        HandleOutcome::Done
     }
 
     fn accept_login(
         &mut self,
         work_item: &WorkItem,
         connect: &item::Connect<'_>,
-        admission: &Admission,
+        accepted: &AcceptedLogin,
         now: Now,
         output: &mut impl Output,
     ) {
-        let Admission { level, keys, has_valid_token } = admission;
+        let AcceptedLogin { level, keys, has_valid_token } = accepted;
         let (level, has_valid_token) = (*level, *has_valid_token);
         let same_flag = self
             .presence
             .user_sessions(connect.uid)
-            .filter(|session| session.flag == connect.device_flag && !session.kicked);
+            .filter(|session| session.device_flag == connect.device_flag && !session.kicked);
         let kicks: SmallVec<[(ConnId, kick::KickAction); 2]> = same_flag
-            .filter_map(|session| Some((session.conn, kick::by_login(level, connect.device_id, &session.device_id)?)))
+            .filter_map(|session| {
+                Some((session.conn, kick::action_for_login(level, connect.device_id, &session.device_id)?))
+            })
             .collect();
         for (conn, action) in kicks {
             self.kick(conn, action, now, output);
@@ -120,14 +124,14 @@ impl UserWorker {
             gateway: work_item.sender.gateway_incarnation(),
             uid: Arc::from(connect.uid),
             device_id: connect.device_id.into(),
-            flag: connect.device_flag,
-            level,
+            device_flag: connect.device_flag,
+            device_level: level,
             keys: keys.session_keys,
             has_valid_token,
             kicked: false,
         };
         self.presence.insert(session.clone());
-        self.report_presence(&session, true, Some(work_item.origin), now, output);
+        self.report_presence(&session, true, Some(work_item.settle_token), now, output);
         self.counts.logins += 1;
         let (aes_key, aes_iv) =
             keys.session_keys.map_or(([0; 16], [0; 16]), |session_keys| split_key_iv(&session_keys.to_bytes()));
@@ -143,12 +147,12 @@ impl UserWorker {
             salt: &keys.salt,
             has_valid_token,
         };
-        output.send_connack(&connack, work_item.origin);
+        output.send_connack(&connack, work_item.settle_token);
     }
 
     pub(super) fn refuse_connect(
         &mut self,
-        origin: Origin,
+        settle_token: SettleToken,
         connect: &item::Connect<'_>,
         reason: Reason,
         now: Now,
@@ -167,7 +171,7 @@ impl UserWorker {
             salt: "",
             has_valid_token: false,
         };
-        output.send_connack(&connack, origin);
+        output.send_connack(&connack, settle_token);
     }
 
     fn kick(&mut self, conn: ConnId, action: kick::KickAction, now: Now, output: &mut impl Output) {
@@ -179,7 +183,7 @@ impl UserWorker {
         self.presence.mark_kicked(conn);
         output.send_kick(&item::Kick {
             conn,
-            disconnect_reason: action.disconnect,
+            disconnect_reason: action.disconnect_reason,
             text: action.text,
             close_after_ms: action.close_after_ms,
         });
@@ -197,7 +201,7 @@ impl UserWorker {
         let conns: SmallVec<[ConnId; 4]> = self
             .presence
             .user_sessions(uid)
-            .filter(|session| flags.contains(&session.flag))
+            .filter(|session| flags.contains(&session.device_flag))
             .map(|session| session.conn)
             .collect();
         for conn in conns {

@@ -26,19 +26,19 @@ use super::rate_limit::RateLimiter;
 use super::recovery::Recovery;
 use super::refused_logins::RefusedLogins;
 use super::send;
-use crate::gateways::{Gateways, SessionFilter};
+use crate::gateways::{GatewayTracker, SessionFilter};
 use crate::lookups::{DedupState, Lookups};
-use crate::origin::{Now, Origin, Sender};
+use crate::types::{Now, SenderInfo, SettleToken};
 
 /// Carries out decisions.
 pub trait Output {
     /// Settles an item whose outcome would survive a crash of this process.
-    fn settle(&mut self, origin: Origin);
-    /// Sends a CONNACK to the gateway of the connection. `origin` is settled when the gateway has received it.
-    fn send_connack(&mut self, connack: &item::Connack<'_>, origin: Origin);
-    /// Notifies the backend that a connection was opened or closed. `origin` is settled only when the backend has this
-    /// notice, or when it is stored. Everything else that `origin` waits for must be finished too.
-    fn report_presence(&mut self, presence_change: PresenceChange<'_>, origin: Option<Origin>, now: Now);
+    fn settle(&mut self, settle_token: SettleToken);
+    /// Sends a CONNACK to the gateway of the connection. `settle_token` is settled when the gateway has received it.
+    fn send_connack(&mut self, connack: &item::Connack<'_>, settle_token: SettleToken);
+    /// Notifies the backend that a connection was opened or closed. `settle_token` is settled only when the backend has
+    /// this notice, or when it is stored. Everything else that `settle_token` waits for must be finished too.
+    fn report_presence(&mut self, change: PresenceChange<'_>, settle_token: Option<SettleToken>, now: Now);
     /// Tracks a connection that a gateway reports. The connection may be new here. Its end will be reported to the
     /// backend, too.
     fn track_conn(&mut self, session: &Session);
@@ -46,16 +46,16 @@ pub trait Output {
     fn forget_conn(&mut self, conn: ConnId);
     /// Sends a kick to the gateway of the connection.
     fn send_kick(&mut self, kick: &item::Kick<'_>);
-    /// Sends a SENDACK to the gateway of the connection. `origin` is settled when the gateway has received it.
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, origin: Origin);
-    /// Sends a message to the owner of the channel, with the device if a plugin wants to know it. `origin` is settled
-    /// when the owner has settled the message.
+    /// Sends a SENDACK to the gateway of the connection. `settle_token` is settled when the gateway has received it.
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken);
+    /// Sends a message to the owner of the channel, with the device if a plugin wants to know it. `settle_token` is
+    /// settled when the owner has settled the message.
     fn forward_to_channel(
         &mut self,
         bucket: Bucket,
         send: &item::ChannelSend<'_>,
         device: Option<item::Device<'_>>,
-        origin: Origin,
+        settle_token: SettleToken,
     );
     /// Sends queries to the cluster in one request. The responses come back with `request_id`.
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
@@ -67,7 +67,7 @@ pub struct PresenceChange<'a> {
     pub conn: ConnId,
     pub uid: &'a Arc<str>,
     /// Device class.
-    pub flag: DeviceFlag,
+    pub device_flag: DeviceFlag,
     /// True if the connection was opened, false if it was closed.
     pub online: bool,
     /// Number of the user's connections with this device class, and of all connections, after the change.
@@ -99,15 +99,15 @@ impl Counts {
     /// Counts and reports an item that cannot be decoded.
     fn record_malformed(&mut self, what: &str, err: &wk_link::codec::DecodeError) {
         self.malformed += 1;
-        Damaged::Item.report(what, err);
+        Damaged::LinkItem.report(what, err);
     }
 }
 
 /// Item to handle, now or later.
 #[derive(Debug)]
 pub(super) struct WorkItem {
-    pub(super) origin: Origin,
-    pub(super) sender: Sender,
+    pub(super) settle_token: SettleToken,
+    pub(super) sender: SenderInfo,
     pub(super) kind: Kind,
     pub(super) body: Bytes,
     pub(super) dedup: DedupState,
@@ -129,7 +129,7 @@ impl<'a> DecodedItem<'a> {
             Kind::Send => item::Send::decode(body).map(Self::Send),
             _ => item::ConnClosed::decode(body).map(Self::Closed),
         }
-        .ok_or_report(Damaged::Item, "item of a connection")
+        .ok_or_report(Damaged::LinkItem, "item of a connection")
     }
 
     fn uid(&self) -> &'a str {
@@ -149,7 +149,7 @@ pub(super) struct UserQueue {
 }
 
 /// Result of trying one item.
-pub(super) enum Progress {
+pub(super) enum HandleOutcome {
     Done,
     NeedsRow(RowKind),
     Wait,
@@ -159,10 +159,10 @@ pub(super) enum Progress {
 #[derive(Debug, Default)]
 pub struct UserWorker {
     pub(super) rules: Rules,
-    pub(super) gateways: Gateways,
+    pub(super) gateways: GatewayTracker,
     pub(super) presence: Presence,
     pub(super) recovery: Recovery,
-    pub(super) rows: RowCache,
+    pub(super) row_cache: RowCache,
     pub(super) queues: HashMap<Box<str>, UserQueue>,
     /// Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those
     /// of its own gateway.
@@ -189,7 +189,7 @@ impl UserWorker {
 
     /// True when the sessions of every live gateway are known.
     pub fn knows_all_sessions(&self) -> bool {
-        self.gateways.is_complete()
+        self.gateways.has_all_snapshots()
     }
 
     /// Refused logins, for operators.
@@ -214,7 +214,7 @@ impl UserWorker {
 
     /// Number of cached rows, for metrics.
     pub fn cached_row_count(&self) -> usize {
-        self.rows.len()
+        self.row_cache.len()
     }
 
     /// Applies a new node table. `owners_changed`: owners in this pool have changed, so cached rows may belong to
@@ -224,13 +224,13 @@ impl UserWorker {
             self.end_stale_sessions(filter, now, output);
         }
         if owners_changed {
-            self.rows.clear();
+            self.row_cache.clear();
         }
         self.unpark(now, output);
     }
 
     /// Handles the first contact with a new incarnation of a sender.
-    pub fn on_new_sender(&mut self, sender: Sender, now: Now, output: &mut impl Output) {
+    pub fn on_new_sender(&mut self, sender: SenderInfo, now: Now, output: &mut impl Output) {
         if sender.daemon == Daemon::Gateway {
             let filter = self.gateways.on_new_incarnation(sender.gateway_incarnation());
             self.end_stale_sessions(filter, now, output);
@@ -252,25 +252,27 @@ impl UserWorker {
         &self,
         session: &Session,
         online: bool,
-        origin: Option<Origin>,
+        settle_token: Option<SettleToken>,
         now: Now,
         output: &mut impl Output,
     ) {
-        let (uid, flag) = (&session.uid, session.flag);
+        let (uid, device_flag) = (&session.uid, session.device_flag);
         let count = |all: bool| {
-            u32::try_from(self.presence.user_sessions(uid).filter(|other| all || other.flag == flag).count())
-                .unwrap_or(u32::MAX)
+            u32::try_from(
+                self.presence.user_sessions(uid).filter(|other| all || other.device_flag == device_flag).count(),
+            )
+            .unwrap_or(u32::MAX)
         };
         output.report_presence(
-            PresenceChange { conn: session.conn, uid, flag, online, conn_counts: (count(false), count(true)) },
-            origin,
+            PresenceChange { conn: session.conn, uid, device_flag, online, conn_counts: (count(false), count(true)) },
+            settle_token,
             now,
         );
     }
 
     /// Handles one received item.
-    pub fn on_item(&mut self, sender: Sender, delivery: Delivery, now: Now, output: &mut impl Output) {
-        let origin = Origin::new(sender.id, delivery.position);
+    pub fn on_item(&mut self, sender: SenderInfo, delivery: Delivery, now: Now, output: &mut impl Output) {
+        let settle_token = SettleToken::new(sender.id, delivery.position);
         match delivery.kind {
             Kind::SnapshotBegin => {
                 // The gateway reports all its sessions again right after this.
@@ -287,7 +289,7 @@ impl UserWorker {
                     }
                     Err(err) => self.counts.record_malformed("new session", &err),
                 }
-                output.settle(origin);
+                output.settle(settle_token);
             }
             Kind::SnapshotEnd => {
                 self.gateways.end_snapshot(sender.gateway_incarnation());
@@ -298,12 +300,12 @@ impl UserWorker {
                     Ok(hook) => self.include_device = hook.enabled,
                     Err(err) => self.counts.record_malformed("state of the hook", &err),
                 }
-                output.settle(origin);
+                output.settle(settle_token);
             }
             Kind::Connect | Kind::Send | Kind::Closed => {
                 self.handle_or_enqueue(
                     WorkItem {
-                        origin,
+                        settle_token,
                         sender,
                         kind: delivery.kind,
                         body: delivery.body,
@@ -316,7 +318,7 @@ impl UserWorker {
             }
             _ => {
                 self.counts.malformed += 1;
-                output.settle(origin);
+                output.settle(settle_token);
             }
         }
     }
@@ -326,12 +328,12 @@ impl UserWorker {
         let body = work_item.body.clone();
         let Some(decoded_item) = DecodedItem::decode(work_item.kind, &body) else {
             self.counts.malformed += 1;
-            output.settle(work_item.origin);
+            output.settle(work_item.settle_token);
             return;
         };
         let uid = decoded_item.uid();
         if let DecodedItem::Closed(closed) = &decoded_item
-            && self.cancel_parked_connect(closed.conn, work_item.origin, output)
+            && self.cancel_parked_connect(closed.conn, work_item.settle_token, output)
         {
             return;
         }
@@ -342,7 +344,7 @@ impl UserWorker {
             && !Flags::from_byte(send.flags).no_persist()
         {
             work_item.dedup = DedupState::Pending;
-            self.query_stored(send, work_item.origin);
+            self.query_duplicate(send, work_item.settle_token);
         }
         if let Some(user_queue) = self.queues.get_mut(uid) {
             user_queue.items.push_back(work_item);
@@ -350,9 +352,9 @@ impl UserWorker {
         }
         // The usual case: nothing is missing, and nothing is allocated.
         let pending_rows = match self.try_handle(&work_item, &decoded_item, now, output) {
-            Progress::Done => return,
-            Progress::Wait => SmallVec::new(),
-            Progress::NeedsRow(kind) => {
+            HandleOutcome::Done => return,
+            HandleOutcome::Wait => SmallVec::new(),
+            HandleOutcome::NeedsRow(kind) => {
                 self.query_row(uid, kind);
                 SmallVec::from_slice(&[kind])
             }
@@ -366,14 +368,14 @@ impl UserWorker {
             // INVARIANT: queued items were readable before.
             let Some(decoded_item) = DecodedItem::decode(work.kind, &work.body) else { continue };
             match self.try_handle(&work, &decoded_item, now, output) {
-                Progress::Done => continue,
-                Progress::NeedsRow(kind) => {
+                HandleOutcome::Done => continue,
+                HandleOutcome::NeedsRow(kind) => {
                     if !user_queue.pending_rows.contains(&kind) {
                         user_queue.pending_rows.push(kind);
                         self.query_row(uid, kind);
                     }
                 }
-                Progress::Wait => {}
+                HandleOutcome::Wait => {}
             }
             user_queue.items.push_front(work);
             break;
@@ -383,14 +385,14 @@ impl UserWorker {
         }
     }
 
-    /// Handles one item. `decoded_item` is the decoded body of `work_item`.
+    /// Handles one item, unless it has to wait.
     pub(super) fn try_handle(
         &mut self,
         work_item: &WorkItem,
         decoded_item: &DecodedItem<'_>,
         now: Now,
         output: &mut impl Output,
-    ) -> Progress {
+    ) -> HandleOutcome {
         match decoded_item {
             DecodedItem::Connect(c) => self.handle_connect(work_item, c, now, output),
             DecodedItem::Send(send) => self.handle_send(work_item, send, now, output),
@@ -402,22 +404,22 @@ impl UserWorker {
                         .then(|| Session::from_closed(c, work_item.sender.gateway_incarnation()))
                 };
                 if let Some(session) = removed.or_else(from_recovery) {
-                    self.report_presence(&session, false, Some(work_item.origin), now, output);
+                    self.report_presence(&session, false, Some(work_item.settle_token), now, output);
                 }
-                output.settle(work_item.origin);
-                Progress::Done
+                output.settle(work_item.settle_token);
+                HandleOutcome::Done
             }
         }
     }
 
     /// Drops cached rows of a uid after a change.
     pub fn invalidate(&mut self, uid: &str, flags: &[DeviceFlag]) {
-        self.rows.invalidate(uid, flags.iter().copied());
+        self.row_cache.invalidate(uid, flags.iter().copied());
     }
 
     /// Drops all cached rows, because rows of any user may have changed.
     pub fn invalidate_all(&mut self) {
-        self.rows.clear();
+        self.row_cache.clear();
     }
 
     fn handle_send(
@@ -426,28 +428,28 @@ impl UserWorker {
         send: &item::Send<'_>,
         now: Now,
         output: &mut impl Output,
-    ) -> Progress {
+    ) -> HandleOutcome {
         match work_item.dedup {
-            DedupState::Pending => return Progress::Wait,
+            DedupState::Pending => return HandleOutcome::Wait,
             DedupState::Stored(id, seq) => {
-                respond_sendack(send, Reason::SUCCESS, (id, seq), work_item.origin, output);
-                return Progress::Done;
+                respond_sendack(send, Reason::SUCCESS, (id, seq), work_item.settle_token, output);
+                return HandleOutcome::Done;
             }
             DedupState::NotNeeded | DedupState::NotStored => {}
         }
         let Some(session) = self.presence.get(send.conn) else {
-            if self.gateways.has_snapshot(work_item.sender.place) {
+            if self.gateways.has_snapshot(work_item.sender.addr) {
                 return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
             }
             self.park(work_item, output);
-            return Progress::Done;
+            return HandleOutcome::Done;
         };
         let deadline_ms = send.accepted_ms.saturating_add(millis(SEND_DEADLINE));
         if now.mono_ms >= deadline_ms {
             return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
         }
-        let Some(restrictions) = self.rows.restrictions(send.uid, now.unix_ms) else {
-            return Progress::NeedsRow(RowKind::Restrictions);
+        let Some(restrictions) = self.row_cache.restrictions(send.uid, now.unix_ms) else {
+            return HandleOutcome::NeedsRow(RowKind::Restrictions);
         };
         // Replayed messages were counted when they first came.
         if self.rate_limiter.is_enabled()
@@ -468,7 +470,7 @@ impl UserWorker {
             return self.refuse_send(work_item, send, reason, output);
         }
         let (channel_id, sender_channel_id) = send::channel_ids(send);
-        let bucket = Bucket::for_key(wk_types::channel::base_id(&channel_id));
+        let bucket = Bucket::for_key(wk_types::channel::strip_cmd_suffix(&channel_id));
         self.counts.sends += 1;
         self.counts.send_bytes += u64::try_from(self.plaintext.len()).unwrap_or(0);
         let message = Message {
@@ -494,9 +496,9 @@ impl UserWorker {
             receivers: item::Receivers::NONE,
             message,
         };
-        let device = || item::Device { flag: session.flag, level: session.level, id: &session.device_id };
-        output.forward_to_channel(bucket, &forward, self.include_device.then(device), work_item.origin);
-        Progress::Done
+        let device = || item::Device { flag: session.device_flag, level: session.device_level, id: &session.device_id };
+        output.forward_to_channel(bucket, &forward, self.include_device.then(device), work_item.settle_token);
+        HandleOutcome::Done
     }
 
     pub(super) fn refuse_send(
@@ -505,19 +507,19 @@ impl UserWorker {
         send: &item::Send<'_>,
         reason: Reason,
         output: &mut impl Output,
-    ) -> Progress {
+    ) -> HandleOutcome {
         self.counts.refused_sends += 1;
-        respond_sendack(send, reason, (send.message_id, 0), work_item.origin, output);
-        Progress::Done
+        respond_sendack(send, reason, (send.message_id, 0), work_item.settle_token, output);
+        HandleOutcome::Done
     }
 
     /// Refuses a SEND that crashed two channel workers.
-    pub fn refuse_poisoned(&mut self, body: &[u8], origin: Option<Origin>, output: &mut impl Output) {
-        let (Ok(send), Some(origin)) = (item::ChannelSend::decode(body), origin) else { return };
+    pub fn refuse_poisoned(&mut self, body: &[u8], settle_token: Option<SettleToken>, output: &mut impl Output) {
+        let (Ok(send), Some(settle_token)) = (item::ChannelSend::decode(body), settle_token) else { return };
         self.counts.refused_sends += 1;
         let message_id = send.message.message_id;
         let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SYSTEM_ERROR };
-        output.send_sendack(send.conn, &ack, origin);
+        output.send_sendack(send.conn, &ack, settle_token);
     }
 }
 
@@ -525,11 +527,11 @@ fn respond_sendack(
     send: &item::Send<'_>,
     reason: Reason,
     stored: (MessageId, MessageSeq),
-    origin: Origin,
+    settle_token: SettleToken,
     output: &mut impl Output,
 ) {
     let ack = item::Sendack { message_id: send.message_id, stored_id: stored.0, message_seq: stored.1, reason };
-    output.send_sendack(send.conn, &ack, origin);
+    output.send_sendack(send.conn, &ack, settle_token);
 }
 
 #[cfg(test)]

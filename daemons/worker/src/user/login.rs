@@ -2,7 +2,7 @@
 
 use wk_link::item::Connect;
 use wk_proto::worker::v1::Cause;
-use wk_token::{Login, Refusal, UserTokenKeys as TokenKeys};
+use wk_token::{LoginAttempt, TokenRefusal, UserTokenKeys as TokenKeys};
 use wk_types::visitors::Visitors;
 use wk_types::{DeviceLevel, Reason};
 use wk_wire::crypto::{self, SessionKeys};
@@ -86,10 +86,10 @@ pub fn token_level(
     connect: &Connect<'_>,
     device: Option<&Device>,
     now_ms: i64,
-) -> Result<DeviceLevel, Refusal> {
-    let login = Login {
+) -> Result<DeviceLevel, TokenRefusal> {
+    let login = LoginAttempt {
         uid: connect.uid,
-        flag: connect.device_flag,
+        device_flag: connect.device_flag,
         signed_out_ms: device.map_or(0, |device| device.quit_ms),
         now_ms,
     };

@@ -19,7 +19,7 @@ impl LogoutLog {
         }
         self.0.push_back(Logout {
             uid: session.uid.to_string(),
-            device_flag: session.flag.0.into(),
+            device_flag: session.device_flag.0.into(),
             cause: cause.into(),
             at_ms: now_ms,
         });

@@ -12,7 +12,7 @@ use super::cache::{RowKind, row_query};
 use super::handler::{DecodedItem, Output, UserQueue, UserWorker, WorkItem};
 use super::send;
 use crate::lookups::DedupState;
-use crate::origin::{Now, Origin};
+use crate::types::{Now, SettleToken};
 
 /// Query of a lookup, with the user that needs the response.
 #[derive(Debug)]
@@ -25,16 +25,16 @@ pub struct QueryContext {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QueryKind {
     Row(RowKind),
-    Dedup(Origin),
+    Dedup(SettleToken),
 }
 
 impl UserWorker {
     pub(super) fn query_row(&mut self, uid: &str, row: RowKind) {
-        let context = QueryContext { uid: uid.into(), kind: QueryKind::Row(row), version: self.rows.version(uid) };
+        let context = QueryContext { uid: uid.into(), kind: QueryKind::Row(row), version: self.row_cache.version(uid) };
         self.lookups.enqueue(context, row_query(uid, row));
     }
 
-    pub(super) fn query_stored(&mut self, send: &item::Send<'_>, origin: Origin) {
+    pub(super) fn query_duplicate(&mut self, send: &item::Send<'_>, settle_token: SettleToken) {
         let (channel_id, _) = send::channel_ids(send);
         let key = pb::StoredKey {
             channel: Some(pb::ChannelRef { id: channel_id.into_owned(), r#type: u32::from(send.channel_type.0) }),
@@ -44,7 +44,8 @@ impl UserWorker {
             payload: None,
         };
         let query = pb::Query { of: Some(pb::query::Of::Stored(key)) };
-        self.lookups.enqueue(QueryContext { uid: send.uid.into(), kind: QueryKind::Dedup(origin), version: 0 }, query);
+        self.lookups
+            .enqueue(QueryContext { uid: send.uid.into(), kind: QueryKind::Dedup(settle_token), version: 0 }, query);
     }
 
     /// Sends all collected queries in one request.
@@ -95,7 +96,8 @@ impl UserWorker {
         }
         match context.kind {
             QueryKind::Row(row) => {
-                let cached = self.rows.insert_if_current(&context.uid, row, response.value.as_deref(), context.version);
+                let cached =
+                    self.row_cache.insert_if_current(&context.uid, row, response.value.as_deref(), context.version);
                 match cached {
                     // `insert_if_current` returns false if the row changed during the query. It is then not cached, so
                     // the next run queries it again.
@@ -103,7 +105,7 @@ impl UserWorker {
                     Err(_) => self.fail_queue(&context, now, output),
                 }
             }
-            QueryKind::Dedup(origin) => {
+            QueryKind::Dedup(settle_token) => {
                 // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with
                 // another id counts as not stored here; the append detects it later.
                 let is_same_message = |of: &pb::query::Of| {
@@ -114,7 +116,9 @@ impl UserWorker {
                     .then_some((response.message_id, response.number));
                 let dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
                 let queue = self.queues.get_mut(&*context.uid);
-                if let Some(work) = queue.and_then(|queue| queue.items.iter_mut().find(|item| item.origin == origin)) {
+                if let Some(work) =
+                    queue.and_then(|queue| queue.items.iter_mut().find(|item| item.settle_token == settle_token))
+                {
                     work.dedup = dedup;
                 }
             }
@@ -139,7 +143,7 @@ impl UserWorker {
                         (Cause::Unspecified, String::new()),
                         now.unix_ms,
                     );
-                    self.refuse_connect(work.origin, &connect, Reason::SYSTEM_ERROR, now, output);
+                    self.refuse_connect(work.settle_token, &connect, Reason::SYSTEM_ERROR, now, output);
                 }
                 Some(DecodedItem::Send(send)) => {
                     self.refuse_send(&work, &send, Reason::SYSTEM_ERROR, output);
@@ -156,7 +160,7 @@ impl UserWorker {
     /// rows.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
         self.rate_limiter.remove_idle(now.mono_ms);
-        self.lookups.requeue_failed(|context| context.version = self.rows.version(&context.uid));
+        self.lookups.requeue_failed(|context| context.version = self.row_cache.version(&context.uid));
         let expired: Vec<Box<str>> =
             self.queues.iter().filter(|(_, queue)| has_expired_send(queue, now)).map(|(uid, _)| uid.clone()).collect();
         for uid in expired {

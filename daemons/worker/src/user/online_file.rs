@@ -33,7 +33,7 @@ static FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(std::time::Duration::
 pub struct OnlineEntry {
     pub conn: ConnId,
     /// Device class.
-    pub flag: DeviceFlag,
+    pub device_flag: DeviceFlag,
     pub uid: Arc<str>,
 }
 
@@ -77,7 +77,7 @@ impl OnlineFile {
         };
         let entries = conns
             .iter()
-            .map(|(conn, (flag, uid))| OnlineEntry { conn: *conn, flag: *flag, uid: Arc::clone(uid) })
+            .map(|(conn, (flag, uid))| OnlineEntry { conn: *conn, device_flag: *flag, uid: Arc::clone(uid) })
             .collect();
         let path = Arc::new(path);
         (
@@ -234,12 +234,12 @@ mod tests {
     use super::*;
 
     fn describe(entries: Vec<OnlineEntry>) -> Vec<String> {
-        let mut describe: Vec<String> = entries
+        let mut lines: Vec<String> = entries
             .into_iter()
-            .map(|entries| format!("{}-{}-{}", entries.uid, entries.flag.0, entries.conn.0))
+            .map(|entry| format!("{}-{}-{}", entry.uid, entry.device_flag.0, entry.conn.0))
             .collect();
-        describe.sort_unstable();
-        describe
+        lines.sort_unstable();
+        lines
     }
 
     fn flush(file: &mut OnlineFile) {
@@ -308,7 +308,8 @@ mod tests {
     fn matches_v1_golden_file() {
         let sample = include_bytes!("../../testdata/online/v1/roll");
         let conns = decode_file(sample);
-        let entries = conns.into_iter().map(|(conn, (flag, uid))| OnlineEntry { conn, flag, uid }).collect();
+        let entries =
+            conns.into_iter().map(|(conn, (device_flag, uid))| OnlineEntry { conn, device_flag, uid }).collect();
         assert_eq!(describe(entries), ["ben-1-2"]);
         let mut changes = BytesMut::new();
         encode_insert(&mut changes, ConnId(1), DeviceFlag(0), "ann");

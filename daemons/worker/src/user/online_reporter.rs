@@ -13,9 +13,9 @@ use wk_types::ConnId;
 use super::handler::PresenceChange;
 use super::online_file::{OnlineEntry, OnlineFile};
 use crate::notices::NoticeSender;
-use crate::origin::{Now, Origin};
+use crate::types::{Now, SettleToken};
 
-/// Top bit of a token, set for reports of closed connections. All other tokens encode an [`Origin`].
+/// Top bit of a token, set for reports of closed connections. All other tokens encode a [`SettleToken`].
 const CLOSED_TOKEN_BIT: u64 = 1 << 63;
 
 /// Report that has not been sent yet.
@@ -37,7 +37,7 @@ pub struct OnlineReporter {
     pub file: OnlineFile,
     queue: VecDeque<QueuedReport>,
     /// Reports of closed connections that are in flight, each with the item that waits for it.
-    closes_in_flight: Slab<(ConnId, Option<Origin>)>,
+    closes_in_flight: Slab<(ConnId, Option<SettleToken>)>,
 }
 
 impl OnlineReporter {
@@ -46,16 +46,16 @@ impl OnlineReporter {
     }
 
     /// Queues the report of a connection that was opened or closed. When the backend has the report,
-    /// [`OnlineReporter::on_settled`] returns the item `origin`.
-    pub fn enqueue(&mut self, presence_change: PresenceChange<'_>, origin: Option<Origin>) {
-        let PresenceChange { conn, uid, flag, online, conn_counts } = presence_change;
+    /// [`OnlineReporter::on_settled`] returns `settle_token`.
+    pub fn enqueue(&mut self, change: PresenceChange<'_>, settle_token: Option<SettleToken>) {
+        let PresenceChange { conn, uid, device_flag, online, conn_counts } = change;
         let (required_seq, token) = if online {
-            (self.file.insert(conn, flag, uid), origin.map_or(0, Origin::token))
+            (self.file.insert(conn, device_flag, uid), settle_token.map_or(0, SettleToken::to_raw))
         } else {
-            (0, CLOSED_TOKEN_BIT | u64::try_from(self.closes_in_flight.insert((conn, origin))).unwrap_or(0))
+            (0, CLOSED_TOKEN_BIT | u64::try_from(self.closes_in_flight.insert((conn, settle_token))).unwrap_or(0))
         };
         self.queue.push_back(QueuedReport {
-            entry: OnlineEntry { conn, flag, uid: Arc::clone(uid) },
+            entry: OnlineEntry { conn, device_flag, uid: Arc::clone(uid) },
             online,
             conn_counts,
             required_seq,
@@ -74,7 +74,7 @@ impl OnlineReporter {
             let notice = item::OnlineNotice {
                 conn: entry.conn,
                 online,
-                device_flag: entry.flag,
+                device_flag: entry.device_flag,
                 device_conn_count,
                 total_conn_count,
                 last_spooled_ms,
@@ -85,13 +85,14 @@ impl OnlineReporter {
     }
 
     /// Handles the token of a report that the backend has, or that is stored. Returns the item that waited for it.
-    pub fn on_settled(&mut self, token: u64) -> Option<Origin> {
+    pub fn on_settled(&mut self, token: u64) -> Option<SettleToken> {
         if token & CLOSED_TOKEN_BIT == 0 {
-            return Origin::from_token(token);
+            return SettleToken::from_raw(token);
         }
-        let (conn, origin) = self.closes_in_flight.try_remove(usize::try_from(token & !CLOSED_TOKEN_BIT).ok()?)?;
+        let (conn, settle_token) =
+            self.closes_in_flight.try_remove(usize::try_from(token & !CLOSED_TOKEN_BIT).ok()?)?;
         self.file.remove(conn);
-        origin
+        settle_token
     }
 
     /// Stores reports that the api has not settled in time.
@@ -100,7 +101,7 @@ impl OnlineReporter {
     }
 
     /// Number of reports that have not reached the backend and are not stored, plus one if a write is in progress.
-    pub fn pending(&self) -> usize {
-        self.queue.len() + self.notices.pending() + usize::from(self.file.is_writing())
+    pub fn pending_count(&self) -> usize {
+        self.queue.len() + self.notices.pending_count() + usize::from(self.file.is_writing())
     }
 }

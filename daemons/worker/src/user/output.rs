@@ -2,7 +2,7 @@
 
 use hashbrown::HashMap;
 use wk_link::item::{self, Body, Encoder};
-use wk_link::{Keep, Kind, LinkSet, Outgoing};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, ConnId, Reason};
@@ -10,39 +10,39 @@ use wk_types::{Bucket, ConnId, Reason};
 use super::cache::Session;
 use super::handler::{Output, PresenceChange};
 use super::online_reporter::OnlineReporter;
-use crate::fault::Fault;
-use crate::origin::{Now, Origin};
+use crate::fault::FaultInjector;
 use crate::peers::Peers;
+use crate::types::{Now, SettleToken};
 
 #[derive(Debug)]
 pub struct Links {
     /// To the gateways: CONNACKs, kicks, SENDACKs of refused messages.
     pub gateways: LinkSet,
     /// To the channel workers.
-    pub channels: LinkSet,
+    pub channel_workers: LinkSet,
     /// Processes that send items to this worker.
     pub peers: Peers,
     /// Reports to the backend; `None` if it does not want to know which users go online or offline.
     pub reporter: Option<OnlineReporter>,
     /// Items that need several confirmations, with the number still missing.
-    extra_acks: HashMap<Origin, u32>,
+    extra_acks: HashMap<SettleToken, u32>,
     /// Lookups that the pool's task has to send.
     pub lookups: Vec<(usize, Vec<pb::Query>)>,
     encoder: Encoder,
-    fault: Fault,
+    fault: FaultInjector,
 }
 
 impl Links {
     pub fn new(
         gateways: LinkSet,
-        channels: LinkSet,
+        channel_workers: LinkSet,
         reporter: Option<OnlineReporter>,
         peers: Peers,
-        fault: Fault,
+        fault: FaultInjector,
     ) -> Self {
         Self {
             gateways,
-            channels,
+            channel_workers,
             peers,
             reporter,
             extra_acks: HashMap::new(),
@@ -53,21 +53,21 @@ impl Links {
     }
 
     /// Number of items that receivers have not settled.
-    pub fn pending(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.gateways.pending_count()
-            + self.channels.pending_count()
-            + self.reporter.as_ref().map_or(0, OnlineReporter::pending)
+            + self.channel_workers.pending_count()
+            + self.reporter.as_ref().map_or(0, OnlineReporter::pending_count)
     }
 
     /// Handles tokens of items that other processes have settled.
     pub fn on_settled(&mut self, tokens: &[u64]) {
         for token in tokens {
-            let origin = self
+            let settle_token = self
                 .reporter
                 .as_mut()
-                .map_or_else(|| Origin::from_token(*token), |reporter| reporter.on_settled(*token));
-            if let Some(origin) = origin {
-                self.settle(origin);
+                .map_or_else(|| SettleToken::from_raw(*token), |reporter| reporter.on_settled(*token));
+            if let Some(settle_token) = settle_token {
+                self.settle(settle_token);
             }
         }
     }
@@ -81,32 +81,32 @@ impl Links {
 
     fn send_to_gateway<'a>(&mut self, conn: ConnId, kind: Kind, body: &impl Body<'a>, token: u64) {
         let body = self.encoder.encode(body);
-        let item = Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilReceived };
+        let item = Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Received };
         self.gateways.push_to_conn(conn, item, token);
     }
 }
 
 impl Output for Links {
-    fn settle(&mut self, origin: Origin) {
-        match self.extra_acks.get_mut(&origin) {
+    fn settle(&mut self, settle_token: SettleToken) {
+        match self.extra_acks.get_mut(&settle_token) {
             Some(remaining) if *remaining > 1 => *remaining -= 1,
-            Some(_) => drop(self.extra_acks.remove(&origin)),
-            None => self.peers.settle(origin),
+            Some(_) => drop(self.extra_acks.remove(&settle_token)),
+            None => self.peers.settle(settle_token),
         }
     }
 
-    fn report_presence(&mut self, presence_change: PresenceChange<'_>, waiting_item: Option<Origin>, now: Now) {
+    fn report_presence(&mut self, change: PresenceChange<'_>, waiting_item: Option<SettleToken>, now: Now) {
         let Some(reporter) = &mut self.reporter else { return };
-        if let Some(origin) = waiting_item {
-            *self.extra_acks.entry(origin).or_default() += 1;
+        if let Some(settle_token) = waiting_item {
+            *self.extra_acks.entry(settle_token).or_default() += 1;
         }
-        reporter.enqueue(presence_change, waiting_item);
+        reporter.enqueue(change, waiting_item);
         reporter.flush(&mut self.encoder, now);
     }
 
     fn track_conn(&mut self, session: &Session) {
         if let Some(reporter) = &mut self.reporter {
-            reporter.file.insert(session.conn, session.flag, &session.uid);
+            reporter.file.insert(session.conn, session.device_flag, &session.uid);
         }
     }
 
@@ -116,17 +116,17 @@ impl Output for Links {
         }
     }
 
-    fn send_connack(&mut self, connack: &item::Connack<'_>, origin: Origin) {
-        self.send_to_gateway(connack.conn, Kind::Connack, connack, origin.token());
+    fn send_connack(&mut self, connack: &item::Connack<'_>, settle_token: SettleToken) {
+        self.send_to_gateway(connack.conn, Kind::Connack, connack, settle_token.to_raw());
     }
 
     fn send_kick(&mut self, kick: &item::Kick<'_>) {
         self.send_to_gateway(kick.conn, Kind::Kick, kick, 0);
     }
 
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, origin: Origin) {
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken) {
         trace::record_response(Step::Checked, ack.message_id, ack.reason);
-        self.send_to_gateway(conn, Kind::Sendack, ack, origin.token());
+        self.send_to_gateway(conn, Kind::Sendack, ack, settle_token.to_raw());
     }
 
     fn forward_to_channel(
@@ -134,16 +134,16 @@ impl Output for Links {
         bucket: Bucket,
         send: &item::ChannelSend<'_>,
         device: Option<item::Device<'_>>,
-        origin: Origin,
+        settle_token: SettleToken,
     ) {
         trace::record_response(Step::Checked, send.message.message_id, Reason::SUCCESS);
-        self.peers.resume_item(origin);
-        self.fault.check(send.message.payload);
+        self.peers.resume_item(settle_token);
+        self.fault.abort_on_match(send.message.payload);
         let body = match device {
-            Some(device) => self.encoder.encode(&item::DeviceSend { send: *send, device }),
+            Some(device) => self.encoder.encode(&item::ChannelSendWithDevice { send: *send, device }),
             None => self.encoder.encode(send),
         };
-        self.channels.push(bucket, Kind::ChannelSend, body, Keep::UntilSettled, origin.token());
+        self.channel_workers.push(bucket, Kind::ChannelSend, body, RetainUntil::Settled, settle_token.to_raw());
         self.peers.end_item();
     }
 

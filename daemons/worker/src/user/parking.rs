@@ -6,8 +6,8 @@ use wk_link::item::{self, Body as _};
 use wk_types::{ConnId, Reason};
 
 use super::handler::{DecodedItem, Output, UserWorker, WorkItem};
-use crate::limits::PARKED_MAX;
-use crate::origin::{Now, Origin};
+use crate::limits::PARKED_ITEMS_MAX;
+use crate::types::{Now, SettleToken};
 
 impl UserWorker {
     /// Drops the sessions of users that other workers own.
@@ -17,17 +17,17 @@ impl UserWorker {
         }
     }
 
-    /// Keeps an item until sessions are known. Above [`PARKED_MAX`], the item is refused.
+    /// Keeps an item until sessions are known. Above [`PARKED_ITEMS_MAX`], the item is refused.
     pub(super) fn park(&mut self, work_item: &WorkItem, output: &mut impl Output) {
-        if self.parked.len() < PARKED_MAX {
-            let WorkItem { origin, sender, kind, ref body, dedup, replay } = *work_item;
-            self.parked.push_back(WorkItem { origin, sender, kind, body: body.clone(), dedup, replay });
+        if self.parked.len() < PARKED_ITEMS_MAX {
+            let WorkItem { settle_token, sender, kind, ref body, dedup, replay } = *work_item;
+            self.parked.push_back(WorkItem { settle_token, sender, kind, body: body.clone(), dedup, replay });
             return;
         }
         match DecodedItem::decode(work_item.kind, &work_item.body) {
             Some(DecodedItem::Connect(connect)) => {
                 self.refuse_connect(
-                    work_item.origin,
+                    work_item.settle_token,
                     &connect,
                     Reason::SYSTEM_ERROR,
                     Now { mono_ms: 0, unix_ms: connect.client_timestamp_ms },
@@ -37,21 +37,26 @@ impl UserWorker {
             Some(DecodedItem::Send(send)) => {
                 self.refuse_send(work_item, &send, Reason::SYSTEM_ERROR, output);
             }
-            _ => output.settle(work_item.origin),
+            _ => output.settle(work_item.settle_token),
         }
     }
 
     /// Settles a parked CONNECT and the end of its connection. Returns false if no CONNECT of this connection is
     /// parked.
-    pub(super) fn cancel_parked_connect(&mut self, conn: ConnId, closed: Origin, output: &mut impl Output) -> bool {
+    pub(super) fn cancel_parked_connect(
+        &mut self,
+        conn: ConnId,
+        close_token: SettleToken,
+        output: &mut impl Output,
+    ) -> bool {
         let is_its_connect = |work: &WorkItem| {
             work.kind == Kind::Connect && item::Connect::decode(&work.body).is_ok_and(|connect| connect.conn == conn)
         };
         let Some(index) = self.parked.iter().position(is_its_connect) else { return false };
         if let Some(work_item) = self.parked.remove(index) {
-            output.settle(work_item.origin);
+            output.settle(work_item.settle_token);
         }
-        output.settle(closed);
+        output.settle(close_token);
         true
     }
 
@@ -61,11 +66,11 @@ impl UserWorker {
         if self.parked.is_empty() {
             return;
         }
-        let all_known = self.gateways.is_complete();
+        let all_known = self.gateways.has_all_snapshots();
         let parked = std::mem::take(&mut self.parked);
         for work in parked {
             let ready = match work.kind {
-                Kind::Send => self.gateways.has_snapshot(work.sender.place),
+                Kind::Send => self.gateways.has_snapshot(work.sender.addr),
                 _ => all_known,
             };
             if ready {

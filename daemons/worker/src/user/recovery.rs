@@ -10,7 +10,7 @@ use super::cache::Session;
 use super::handler::{Output, UserWorker};
 use super::online_file::OnlineEntry;
 use crate::gateways::GatewayIncarnation;
-use crate::origin::Now;
+use crate::types::Now;
 
 /// State of these connections.
 #[derive(Debug, Default)]
@@ -35,12 +35,12 @@ impl Recovery {
 
 impl UserWorker {
     /// Sets the connections that were reported to the backend before the restart.
-    pub fn restore_reported(&mut self, reported: Vec<OnlineEntry>) {
-        self.recovery.unconfirmed = reported;
+    pub fn restore_online_conns(&mut self, conns: Vec<OnlineEntry>) {
+        self.recovery.unconfirmed = conns;
     }
 
     /// Drops connections of users that other workers own.
-    pub fn retain_owned_restored(&mut self, is_owned: impl Fn(&str) -> bool, output: &mut impl Output) {
+    pub fn drop_unowned_restored_conns(&mut self, is_owned: impl Fn(&str) -> bool, output: &mut impl Output) {
         for unowned in self.recovery.unconfirmed.extract_if(.., |entry| !is_owned(&entry.uid)) {
             output.forget_conn(unowned.conn);
         }
@@ -48,12 +48,12 @@ impl UserWorker {
 
     /// Reports the connections that have ended, once the sessions of every live gateway are known.
     pub(super) fn finish_recovery(&mut self, now: Now, output: &mut impl Output) {
-        if self.recovery.unconfirmed.is_empty() || !self.gateways.is_complete() {
+        if self.recovery.unconfirmed.is_empty() || !self.gateways.has_all_snapshots() {
             return;
         }
         for entry in std::mem::take(&mut self.recovery.unconfirmed) {
             if self.presence.get(entry.conn).is_none() {
-                let conn_closed = ConnClosed { conn: entry.conn, uid: &entry.uid, device_flag: entry.flag };
+                let conn_closed = ConnClosed { conn: entry.conn, uid: &entry.uid, device_flag: entry.device_flag };
                 self.report_presence(
                     &Session::from_closed(&conn_closed, GatewayIncarnation::default()),
                     false,

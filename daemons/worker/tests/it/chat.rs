@@ -1,7 +1,7 @@
 //! Logins, messages and control calls without crashes.
 
 use prost::Message as _;
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::user_admin_client::UserAdminClient;
@@ -19,8 +19,8 @@ fn success_ack(id: i64, seq: u64) -> Ack {
     Ack { stored_id: id, seq, reason: Reason::SUCCESS }
 }
 
-fn add_members(list: pb::List, id: &str, kind: u32, members: &[&str]) -> ChangeRequest {
-    let channel = Some(pb::ChannelRef { id: id.to_owned(), r#type: kind });
+fn add_members(list: pb::List, id: &str, channel_type: u32, members: &[&str]) -> ChangeRequest {
+    let channel = Some(pb::ChannelRef { id: id.to_owned(), r#type: channel_type });
     let list = Some(pb::ListKey { list: list.into(), channel });
     let change = pb::command::Change::Add(pb::ListChange {
         list,
@@ -29,17 +29,17 @@ fn add_members(list: pb::List, id: &str, kind: u32, members: &[&str]) -> ChangeR
     ChangeRequest { commands: vec![pb::Command { routing_id: id.to_owned(), change: Some(change) }] }
 }
 
-async fn wait_until_settled(test_node: &TestNode) {
+async fn wait_until_settled(node: &TestNode) {
     eventually(|| {
-        let workers = Pool::ALL.iter().map(|item| test_node.unsettled(*item)).sum::<u64>();
-        (workers + test_node.gateway.unsettled() == 0).then_some(())
+        let workers = Pool::ALL.iter().map(|pool| node.unsettled(*pool)).sum::<u64>();
+        (workers + node.gateway.unsettled() == 0).then_some(())
     })
     .await;
 }
 
 async fn run_chat_scenario(window: Window) {
-    let test_node = TestNode::start(window, |_| {}).await;
-    let gateway = &test_node.gateway;
+    let node = TestNode::start(window, |_| {}).await;
+    let gateway = &node.gateway;
     let u1 = gateway.login(1, "u1", "phone", "").await.unwrap();
     let u1_pc = gateway.login(2, "u1", "pc", "").await.unwrap();
     let u2 = gateway.login(3, "u2", "phone", "").await.unwrap();
@@ -65,7 +65,7 @@ async fn run_chat_scenario(window: Window) {
     // A message to a group without and with membership, and an unstored message.
     gateway.send(&u1, 101, ("g1", GROUP), 2, b"nobody");
     assert_eq!(gateway.wait_ack(101).await.reason, Reason::SUBSCRIBER_NOT_EXIST);
-    let channel = wk_rpc::dial(test_node.socket(Pool::Channel)).await.unwrap();
+    let channel = wk_rpc::dial(node.socket(Pool::Channel)).await.unwrap();
     let mut admin = ChannelAdminClient::new(channel);
     admin.change(add_members(pb::List::Subscribers, "g1", GROUP_TYPE_CODE, &["u1", "u2", "u3"])).await.unwrap();
     gateway.send(&u1, 102, ("g1", GROUP), 2, b"all");
@@ -73,11 +73,11 @@ async fn run_chat_scenario(window: Window) {
     assert_eq!((gateway.wait_ack(102).await, gateway.wait_ack(103).await), (success_ack(102, 1), success_ack(103, 0)));
     let received = gateway.wait_recvs(&u2, 22).await;
     let tail: Vec<_> =
-        received[20..].iter().map(|(recv, item)| (recv.message_id, recv.message_seq, item.as_slice())).collect();
+        received[20..].iter().map(|(recv, payload)| (recv.message_id, recv.message_seq, payload.as_slice())).collect();
     assert_eq!(tail, [(102, 1, b"all".as_slice()), (103, 0, b"fleeting")]);
-    assert_eq!(test_node.cluster.message_ids("u2@u1", 1), (1..=20).collect::<Vec<_>>());
-    assert_eq!(test_node.cluster.message_ids("g1", 2), [102]);
-    wait_until_settled(&test_node).await;
+    assert_eq!(node.cluster.message_ids("u2@u1", 1), (1..=20).collect::<Vec<_>>());
+    assert_eq!(node.cluster.message_ids("g1", 2), [102]);
+    wait_until_settled(&node).await;
     assert_eq!(gateway.received(&u2).len(), 22);
 }
 
@@ -93,10 +93,10 @@ async fn messages_are_delivered_with_window_of_one() {
 
 #[tokio::test]
 async fn tokens_kicks_and_presence() {
-    let test_node = TestNode::start(Window::default(), |item| item.token_auth_on = true).await;
-    let gateway = &test_node.gateway;
+    let node = TestNode::start(Window::default(), |config| config.token_auth_on = true).await;
+    let gateway = &node.gateway;
     assert_eq!(gateway.login(1, "u1", "old", "t1").await.err(), Some(Reason::AUTH_FAIL));
-    let mut admin = UserAdminClient::new(wk_rpc::dial(test_node.socket(Pool::User)).await.unwrap());
+    let mut admin = UserAdminClient::new(wk_rpc::dial(node.socket(Pool::User)).await.unwrap());
     let token =
         |token: &str| SetTokenRequest { uid: "u1".into(), token: token.into(), device_flag: 1, device_level: 1 };
     assert_eq!(admin.set_token(token("t1")).await.unwrap().into_inner().status, 200);
@@ -107,7 +107,7 @@ async fn tokens_kicks_and_presence() {
     assert_eq!(kicks, [(old.conn, "login in other device".to_owned())]);
     let online = admin.online(OnlineRequest { uids: vec!["u1".into(), "u9".into()] }).await.unwrap().into_inner().conns;
     assert_eq!(
-        online.iter().map(|item| (item.uid.as_str(), item.device_flag, item.device_level)).collect::<Vec<_>>(),
+        online.iter().map(|conn| (conn.uid.as_str(), conn.device_flag, conn.device_level)).collect::<Vec<_>>(),
         [("u1", 1, 1), ("u1", 1, 1)]
     );
     // A new token kicks the connections of the user. A quit clears the token.
@@ -126,24 +126,24 @@ async fn tokens_kicks_and_presence() {
 
 #[tokio::test]
 async fn deny_list_applies_once_change_returns() {
-    let test_node = TestNode::start(Window::default(), |_| {}).await;
-    let gateway = &test_node.gateway;
+    let node = TestNode::start(Window::default(), |_| {}).await;
+    let gateway = &node.gateway;
     let u1 = gateway.login(1, "u1", "d", "").await.unwrap();
     gateway.send(&u1, 1, ("u2", PERSON), 2, b"one");
     assert_eq!(gateway.wait_ack(1).await, success_ack(1, 1));
-    let mut admin = UserAdminClient::new(wk_rpc::dial(test_node.socket(Pool::User)).await.unwrap());
+    let mut admin = UserAdminClient::new(wk_rpc::dial(node.socket(Pool::User)).await.unwrap());
     admin.change(add_members(pb::List::Deny, "u2", 1, &["u1"])).await.unwrap();
     gateway.send(&u1, 2, ("u2", PERSON), 2, b"two");
     assert_eq!(gateway.wait_ack(2).await.reason, Reason::IN_BLACKLIST);
-    wait_until_settled(&test_node).await;
+    wait_until_settled(&node).await;
 }
 
 #[tokio::test]
 async fn system_uid_can_send_to_any_group_after_reload() {
-    let test_node = TestNode::start(Window::default(), |_| {}).await;
-    let gateway = &test_node.gateway;
+    let node = TestNode::start(Window::default(), |_| {}).await;
+    let gateway = &node.gateway;
     let robot = gateway.login(1, "robot", "d", "").await.unwrap();
-    let mut admin = ChannelAdminClient::new(wk_rpc::dial(test_node.socket(Pool::Channel)).await.unwrap());
+    let mut admin = ChannelAdminClient::new(wk_rpc::dial(node.socket(Pool::Channel)).await.unwrap());
     admin.change(add_members(pb::List::Subscribers, "g1", GROUP_TYPE_CODE, &["u1"])).await.unwrap();
     gateway.send(&robot, 1, ("g1", GROUP), 2, b"one");
     assert_eq!(gateway.wait_ack(1).await.reason, Reason::SUBSCRIBER_NOT_EXIST);
@@ -151,14 +151,14 @@ async fn system_uid_can_send_to_any_group_after_reload() {
     admin.reload_system_uids(ReloadSystemUidsRequest {}).await.unwrap();
     gateway.send(&robot, 2, ("g1", GROUP), 2, b"two");
     assert_eq!(gateway.wait_ack(2).await, success_ack(2, 1));
-    wait_until_settled(&test_node).await;
+    wait_until_settled(&node).await;
 }
 
 #[tokio::test]
 async fn online_query_accepts_100k_uids() {
-    let test_node = TestNode::start(Window::default(), |_| {}).await;
-    test_node.gateway.login(1, "u1", "d", "").await.unwrap();
-    let mut admin = UserAdminClient::new(wk_rpc::dial(test_node.socket(Pool::User)).await.unwrap());
+    let node = TestNode::start(Window::default(), |_| {}).await;
+    node.gateway.login(1, "u1", "d", "").await.unwrap();
+    let mut admin = UserAdminClient::new(wk_rpc::dial(node.socket(Pool::User)).await.unwrap());
     let offline_uids = (0..100_000).map(|n| format!("{n:0>64}"));
     let uids = offline_uids.chain(["u1".to_owned()]).collect();
     let online = admin.online(OnlineRequest { uids }).await.unwrap().into_inner().conns;

@@ -21,7 +21,7 @@ use wk_proto::cluster::v1::request::Op;
 
 type ChannelKey = (String, u32);
 
-/// Channel, sequences, senders and names of a journal entry.
+/// Channel, sequences, senders and their channel ids of a journal entry.
 type JournalRow = (ChannelKey, Vec<u64>, Vec<u64>, Vec<String>);
 
 /// Everything the cluster remembers.
@@ -31,10 +31,10 @@ pub(crate) struct State {
     /// Members, by list, channel id and channel type.
     pub(crate) lists: BTreeMap<(i32, String, u32), BTreeSet<String>>,
     /// Rows of each channel in order.
-    pub(crate) log: BTreeMap<ChannelKey, Vec<(i64, Vec<u8>)>>,
+    pub(crate) messages: BTreeMap<ChannelKey, Vec<(i64, Vec<u8>)>>,
     /// Journal entries, by group and index.
     pub(crate) journal: BTreeMap<(u32, u64), JournalRow>,
-    pub(crate) applied: [u64; GROUPS],
+    pub(crate) applied_index: [u64; GROUPS],
     pub(crate) cursors: BTreeMap<(String, u32, u32), u64>,
     pub(crate) lookups: u64,
     /// Appends are stored, but not answered.
@@ -61,11 +61,11 @@ impl FakeCluster {
     }
 
     /// Message ids of a channel in the order of the log.
-    pub(crate) fn message_ids(&self, id: &str, kind: u32) -> Vec<i64> {
+    pub(crate) fn message_ids(&self, id: &str, channel_type: u32) -> Vec<i64> {
         self.0
             .lock()
-            .log
-            .get(&(id.to_owned(), kind))
+            .messages
+            .get(&(id.to_owned(), channel_type))
             .map(|rows| rows.iter().map(|row| row.0).collect())
             .unwrap_or_default()
     }
@@ -101,7 +101,7 @@ impl State {
     }
 
     fn seq(&self, channel: &ChannelKey, id: i64) -> Option<u64> {
-        let rows = self.log.get(channel)?;
+        let rows = self.messages.get(channel)?;
         rows.iter().position(|row| row.0 == id).map(|index| u64::try_from(index).unwrap() + 1)
     }
 
@@ -113,8 +113,8 @@ impl State {
             let key = (batch.channel_id.to_owned(), u32::from(batch.channel_type.0));
             let bucket = wk_types::ChannelKey::new(batch.channel_id, batch.channel_type).bucket();
             let group = usize::from(bucket.index()) % GROUPS;
-            self.applied[group] += 1;
-            let index = self.applied[group];
+            self.applied_index[group] += 1;
+            let index = self.applied_index[group];
             let mut appended = pb::ChannelAppended {
                 group: u32::try_from(group).unwrap(),
                 index,
@@ -123,23 +123,23 @@ impl State {
             };
             let mut seqs = Vec::new();
             let mut senders = Vec::new();
-            let mut names = Vec::new();
+            let mut sender_channel_ids = Vec::new();
             for (bytes, (conn, sender_channel_id)) in batch.messages().zip(batch.senders()) {
                 let bytes = bytes.unwrap();
                 let id = Message::decode(bytes).unwrap().message_id;
                 let existing_seq = self.seq(&key, id);
                 if existing_seq.is_none() {
-                    self.log.entry(key.clone()).or_default().push((id, bytes.to_vec()));
+                    self.messages.entry(key.clone()).or_default().push((id, bytes.to_vec()));
                     seqs.push(self.seq(&key, id).unwrap());
                     senders.push(conn.0);
-                    names.push(sender_channel_id.to_owned());
+                    sender_channel_ids.push(sender_channel_id.to_owned());
                 }
                 appended.message_ids.push(id);
                 appended.message_seqs.push(self.seq(&key, id).unwrap());
                 appended.duplicates.push(existing_seq.is_some());
             }
             if !seqs.is_empty() {
-                self.journal.insert((u32::try_from(group).unwrap(), index), (key, seqs, senders, names));
+                self.journal.insert((u32::try_from(group).unwrap(), index), (key, seqs, senders, sender_channel_ids));
             }
             channels.push(appended);
         }
@@ -173,39 +173,38 @@ impl State {
     fn journal(&self, req: &pb::JournalRequest) -> pb::JournalReply {
         let rows =
             self.journal.range((req.group, req.after + 1)..(req.group + 1, 0)).filter(|((_, index), (key, ..))| {
-                let kind = wk_types::ChannelType(u8::try_from(key.1).unwrap());
-                let bucket = wk_types::ChannelKey::new(key.0.as_str(), kind).bucket();
+                let channel_type = wk_types::ChannelType(u8::try_from(key.1).unwrap());
+                let bucket = wk_types::ChannelKey::new(key.0.as_str(), channel_type).bucket();
                 let position = req.buckets.iter().position(|candidate| *candidate == u32::from(bucket.index()));
                 req.buckets.is_empty()
                     || position.is_some_and(|position| req.after_each.get(position).is_none_or(|after| index > after))
             });
-        let entries = rows.map(|((_, index), (key, seqs, senders, names))| {
+        let entries = rows.map(|((_, index), (key, seqs, senders, sender_channel_ids))| {
             let mut records = BytesMut::new();
             for seq in seqs {
-                let bytes = &self.log[key][usize::try_from(*seq).unwrap() - 1].1;
+                let bytes = &self.messages[key][usize::try_from(*seq).unwrap() - 1].1;
                 StoredMessage::encode_from_row(&mut records, *seq, &encode_row(1_700_000_000, bytes));
             }
             let channel = Some(pb::ChannelRef { id: key.0.clone(), r#type: key.1 });
             let count = u32::try_from(seqs.len()).unwrap();
             let senders = senders.clone();
-            let sender_channel_id = names.clone();
             pb::JournalEntry {
                 index: *index,
                 channel,
                 count,
                 records: records.freeze(),
                 senders,
-                named: sender_channel_id,
+                named: sender_channel_ids.clone(),
                 ..Default::default()
             }
         });
-        let upto = self.applied[usize::try_from(req.group).unwrap()];
+        let upto = self.applied_index[usize::try_from(req.group).unwrap()];
         pb::JournalReply { entries: entries.collect(), upto, groups: u32::try_from(GROUPS).unwrap() }
     }
 
     /// Payload and version of a message.
     pub(crate) fn message(&self, channel: &ChannelKey, id: i64) -> (Vec<u8>, u32) {
-        let bytes = &self.log[channel].iter().find(|row| row.0 == id).unwrap().1;
+        let bytes = &self.messages[channel].iter().find(|row| row.0 == id).unwrap().1;
         let message = Message::decode(bytes).unwrap();
         (
             message.payload.to_vec(),
@@ -217,7 +216,7 @@ impl State {
         let channel = req.channel.clone().unwrap();
         let mut records = BytesMut::new();
         for seq in req.first..=req.last {
-            let bytes = &self.log[&(channel.id.clone(), channel.r#type)][usize::try_from(seq).unwrap() - 1].1;
+            let bytes = &self.messages[&(channel.id.clone(), channel.r#type)][usize::try_from(seq).unwrap() - 1].1;
             StoredMessage::encode_from_row(&mut records, seq, &encode_row(1_700_000_000, bytes));
         }
         pb::ReadReply { records: records.freeze(), ..pb::ReadReply::default() }
@@ -225,26 +224,28 @@ impl State {
 
     fn edit(&mut self, req: &pb::EditRequest) -> pb::EditReply {
         let channel = req.channel.clone().unwrap();
-        let rows = self.log.get_mut(&(channel.id, channel.r#type)).unwrap();
+        let rows = self.messages.get_mut(&(channel.id, channel.r#type)).unwrap();
         let bytes = &mut rows[usize::try_from(req.message_seq).unwrap() - 1].1;
         let row = bytes.clone();
         let message = Message::decode(&row).unwrap();
-        let last = EditInfo::read(&row[message.encoded_len()..]);
-        let version = last.map_or(0, |edit_info| edit_info.version);
+        let last_edit = EditInfo::read(&row[message.encoded_len()..]);
+        let version = last_edit.map_or(0, |edit_info| edit_info.version);
         let mut hasher = DefaultHasher::new();
         (&req.request_id, &req.payload).hash(&mut hasher);
         let request_hash = hasher.finish();
-        if last.is_some_and(|last| (last.version, last.request_hash) == (req.expected_version + 1, request_hash)) {
+        if last_edit.is_some_and(|last_edit| {
+            (last_edit.version, last_edit.request_hash) == (req.expected_version + 1, request_hash)
+        }) {
             return pb::EditReply { result: pb::EditResult::Done.into(), version, time_ms: 5 };
         }
         if version != req.expected_version {
             return pb::EditReply { result: pb::EditResult::Conflict.into(), version, time_ms: 0 };
         }
-        let mut edit_info =
+        let mut edited =
             BytesMut::from(&encode_with_original_hash(&Message { payload: &req.payload, ..message }, Some(1))[..]);
         EditInfo { version: version + 1, time_ms: 5, request_hash, change: pb::MessageChange::Unspecified }
-            .encode(&mut edit_info);
-        *bytes = edit_info.to_vec();
+            .encode(&mut edited);
+        *bytes = edited.to_vec();
         self.edits += 1;
         pb::EditReply { result: pb::EditResult::Done.into(), version: version + 1, time_ms: 5 }
     }
@@ -274,7 +275,7 @@ impl State {
                 for cursor in req.cursors {
                     self.cursors.insert((cursor.consumer, cursor.group, cursor.bucket), cursor.index);
                 }
-                let applied = if req.owner.is_some() { self.applied.to_vec() } else { Vec::new() };
+                let applied = if req.owner.is_some() { self.applied_index.to_vec() } else { Vec::new() };
                 ReplyResult::SaveCursors(pb::SaveCursorsReply { applied })
             }
             Op::LoadCursors(req) => {
@@ -288,7 +289,7 @@ impl State {
                 });
                 ReplyResult::LoadCursors(pb::LoadCursorsReply {
                     cursors: cursors.collect(),
-                    applied: self.applied.to_vec(),
+                    applied: self.applied_index.to_vec(),
                 })
             }
             Op::Scan(req) => {

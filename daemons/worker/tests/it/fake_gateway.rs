@@ -10,12 +10,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_base::clock::monotonic_ms;
 use wk_link::item::{Body as _, Connack, Connect, Encoder, FrameOut, Kick, Receipt, Send, Sendack, Session};
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_link::sender::Ticket;
 use wk_link::{
-    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble,
+    Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble,
+    RetainUntil,
 };
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::crypto::{self, KeyPair, Salt, SessionKeys};
 use wk_wire::{Flags, Recv, SendRef, Setting, Version, decode_recv};
@@ -56,11 +57,11 @@ pub(crate) struct FakeGateway {
     push_workers: LinkSet,
 }
 
-struct Receiver {
+struct RecordingHandler {
     state: Arc<Mutex<State>>,
 }
 
-impl Handler for Receiver {
+impl Handler for RecordingHandler {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         let mut state = self.state.lock();
         for delivery in items {
@@ -94,9 +95,9 @@ impl Handler for Receiver {
     fn on_peer_event(&self, _peer: &Peer, _event: PeerEvent) {}
 }
 
-struct Snapshot(Arc<Mutex<State>>);
+struct SessionSnapshot(Arc<Mutex<State>>);
 
-impl Preamble for Snapshot {
+impl Preamble for SessionSnapshot {
     fn items(&self, _to: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let mut items = vec![(Kind::SnapshotBegin, Bucket::default(), Bytes::new())];
         items.extend(
@@ -108,17 +109,17 @@ impl Preamble for Snapshot {
 }
 
 impl FakeGateway {
-    pub(crate) fn start(table: TableWatch, incarnation: u64, socket: &Path, window: Window) -> Self {
+    pub(crate) fn start(table: NodeTableWatch, incarnation: u64, socket: &Path, window: Window) -> Self {
         let state: Arc<Mutex<State>> = Arc::default();
         let instance = instance_name(Daemon::Gateway);
         let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
-        let server = LinkServer::new(instance, incarnation, Arc::new(Receiver { state: Arc::clone(&state) }));
+        let server = LinkServer::new(instance, incarnation, Arc::new(RecordingHandler { state: Arc::clone(&state) }));
         let options = wk_rpc::ServeOptions { identity: None, raw_handlers: vec![server.raw_handler()] };
         tokio::spawn(wk_rpc::serve(listener, Default::default(), options, std::future::pending()));
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let link = |target| {
             let config = LinkSetConfig { window, ..LinkSetConfig::new(target, instance, incarnation) };
-            let preamble: Option<Arc<dyn Preamble>> = Some(Arc::new(Snapshot(Arc::clone(&state))));
+            let preamble: Option<Arc<dyn Preamble>> = Some(Arc::new(SessionSnapshot(Arc::clone(&state))));
             let hooks = LinkHooks {
                 preamble,
                 on_done: Arc::new(|_| {}),
@@ -149,7 +150,7 @@ impl FakeGateway {
             client_key: &pair.public_b64(),
             peer_addr: "test",
         });
-        self.user_workers.push(Bucket::for_key(uid), Kind::Connect, body, Keep::UntilSettled, 0);
+        self.user_workers.push(Bucket::for_key(uid), Kind::Connect, body, RetainUntil::Settled, 0);
         let (reason, server_key, salt, body) = eventually(|| self.state.lock().connacks.get(&conn).cloned()).await;
         if !reason.is_success() {
             return Err(reason);
@@ -174,7 +175,12 @@ impl FakeGateway {
         self.state.lock().sessions.insert(conn, (uid.to_owned(), session.clone()));
         let registered = self.push_workers.push_to_acked(
             ProcessAddr::local(0),
-            Outgoing { bucket: Bucket::for_key(uid), kind: Kind::SessionUp, body: session, keep: Keep::UntilReceived },
+            Outgoing {
+                bucket: Bucket::for_key(uid),
+                kind: Kind::SessionUp,
+                body: session,
+                retain_until: RetainUntil::Received,
+            },
         );
         registered.await.unwrap();
         assert!(connack.device_level == DeviceLevel::SLAVE || !token.is_empty());
@@ -184,7 +190,7 @@ impl FakeGateway {
 
     /// Sends a SEND, encrypted as a client would encrypt it.
     pub(crate) fn send(&self, client: &Client, id: i64, to: (&str, ChannelType), flags: u8, payload: &[u8]) {
-        let (channel, kind) = to;
+        let (channel, channel_type) = to;
         let mut ciphertext = Vec::new();
         client.keys.encrypt_payload(payload, &mut ciphertext);
         let client_msg_no = format!("no-{id}");
@@ -195,7 +201,7 @@ impl FakeGateway {
             client_msg_no: &client_msg_no,
             stream_no: "",
             channel_id: channel,
-            channel_type: kind,
+            channel_type,
             expire: 0,
             msg_key: "",
             topic: "",
@@ -211,7 +217,7 @@ impl FakeGateway {
             setting: 0,
             client_seq: 1,
             expire: 0,
-            channel_type: kind,
+            channel_type,
             uid: &client.uid,
             channel_id: channel,
             client_msg_no: &client_msg_no,
@@ -220,7 +226,7 @@ impl FakeGateway {
             msg_key: send_ref.msg_key,
             payload: &ciphertext,
         });
-        let ticket = self.user_workers.push(Bucket::for_key(&client.uid), Kind::Send, body, Keep::UntilSettled, 0);
+        let ticket = self.user_workers.push(Bucket::for_key(&client.uid), Kind::Send, body, RetainUntil::Settled, 0);
         // Without a node table, or while its bucket moves, an item has no ticket yet.
         self.state.lock().tickets.extend(ticket.map(|ticket| (id, ticket)));
     }
@@ -250,11 +256,11 @@ impl FakeGateway {
     pub(crate) fn recvack(&self, client: &Client, recv: &Recv) {
         let receipt = Receipt { conn: client.conn, message_id: recv.message_id, message_seq: recv.message_seq };
         let body = receipt.to_bytes().concat().into();
-        self.push_workers.push(Bucket::for_key(&client.uid), Kind::Receipts, body, Keep::UntilReceived, 0);
+        self.push_workers.push(Bucket::for_key(&client.uid), Kind::Receipts, body, RetainUntil::Received, 0);
     }
 
     /// Number of items that the user workers have not settled.
     pub(crate) fn unsettled(&self) -> u64 {
-        self.user_workers.unsettled()
+        self.user_workers.unsettled_count()
     }
 }

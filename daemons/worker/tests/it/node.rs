@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_proto::node::v1 as pb;
-use wk_rpc::{ClusterDataClient, Table, TableWatch};
+use wk_rpc::{ClusterDataClient, NodeTableWatch, Table};
 use wk_types::{Daemon, InstanceName, Pool};
 use wk_worker::service::{RunningPool, WorkerContext};
 
@@ -53,7 +53,7 @@ impl TestNode {
         };
         configure(&mut config);
         let table = watch::channel(Arc::new(Table::default())).0;
-        let watch = TableWatch::from_channel(table.subscribe());
+        let watch = NodeTableWatch::from_channel(table.subscribe());
         let cluster = FakeCluster::default();
         let gateway = FakeGateway::start(watch, 77, &dir.path().join("gateway.sock"), window);
         let mut node = Self {
@@ -84,7 +84,7 @@ impl TestNode {
         let incarnation = self.instances.get(&instance.to_string()).map_or(100, |entry| entry.0) + 1;
         let socket = self.dir.path().join(format!("{}.{incarnation}.sock", pool.name()));
         let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-        let watch = TableWatch::from_channel(self.table.subscribe());
+        let watch = NodeTableWatch::from_channel(self.table.subscribe());
         let context = WorkerContext {
             incarnation,
             generation: incarnation,
@@ -95,10 +95,10 @@ impl TestNode {
             stop: CancellationToken::new(),
             config: Arc::clone(&self.config),
             window: self.window,
-            fault: None,
+            abort_payloads: None,
             bug: None,
-            black_box_dir: Some(self.dir.path().join("boxes")),
-            context: None,
+            crash_record_dir: Some(self.dir.path().join("boxes")),
+            process_context: None,
         };
         let running = context.start(pool, instance, &wk_telemetry::Metrics::new());
         let routes = running.routes.clone();
@@ -115,7 +115,7 @@ impl TestNode {
     }
 
     pub(crate) async fn wait_ready(&self, pool: Pool) {
-        let mut ready = self.workers[&pool].running.state.ready();
+        let mut ready = self.workers[&pool].running.state.watch_ready();
         tokio::time::timeout(TIMEOUT, ready.wait_for(|ready| *ready)).await.expect("ready in time").unwrap();
     }
 
@@ -138,7 +138,7 @@ impl TestNode {
 
     /// Items of a pool that are received and not settled.
     pub(crate) fn unsettled(&self, pool: Pool) -> u64 {
-        self.workers[&pool].running.links.unsettled()
+        self.workers[&pool].running.links.unsettled_count()
     }
 
     pub(crate) fn socket(&self, pool: Pool) -> PathBuf {

@@ -1,6 +1,6 @@
 //! Tests workers that crash or stop gracefully, and then start again.
 
-use wk_link::ring::Window;
+use wk_link::outbox::Window;
 use wk_types::{ChannelType, Pool, Reason};
 
 use crate::fake_gateway::{Ack, Client};
@@ -9,25 +9,25 @@ use crate::node::{TestNode, eventually};
 const PERSON: ChannelType = ChannelType::PERSON;
 
 async fn start() -> (TestNode, Client, Client) {
-    let test_node = TestNode::start(Window::default(), |_| {}).await;
-    let u1 = test_node.gateway.login(1, "u1", "d", "").await.unwrap();
-    let u2 = test_node.gateway.login(2, "u2", "d", "").await.unwrap();
-    (test_node, u1, u2)
+    let node = TestNode::start(Window::default(), |_| {}).await;
+    let u1 = node.gateway.login(1, "u1", "d", "").await.unwrap();
+    let u2 = node.gateway.login(2, "u2", "d", "").await.unwrap();
+    (node, u1, u2)
 }
 
 /// Checks that all messages `1..=last` are acknowledged, stored once and in order, and received at least once. Their
 /// first deliveries must be in order.
-async fn assert_all_delivered(test_node: &TestNode, to: &Client, last: i64) {
+async fn assert_all_delivered(node: &TestNode, to: &Client, last: i64) {
     for id in 1..=last {
         assert_eq!(
-            test_node.gateway.wait_ack(id).await,
+            node.gateway.wait_ack(id).await,
             Ack { stored_id: id, seq: u64::try_from(id).unwrap(), reason: Reason::SUCCESS }
         );
     }
-    assert_eq!(test_node.cluster.message_ids("u2@u1", 1), (1..=last).collect::<Vec<_>>());
+    assert_eq!(node.cluster.message_ids("u2@u1", 1), (1..=last).collect::<Vec<_>>());
     let first_deliveries = eventually(|| {
         let mut ids = Vec::new();
-        for (recv, _) in test_node.gateway.received(to) {
+        for (recv, _) in node.gateway.received(to) {
             if !ids.contains(&recv.message_id) {
                 ids.push(recv.message_id);
             }
@@ -38,9 +38,9 @@ async fn assert_all_delivered(test_node: &TestNode, to: &Client, last: i64) {
     assert_eq!(first_deliveries, (1..=last).collect::<Vec<_>>());
 }
 
-fn send(test_node: &TestNode, from: &Client, ids: std::ops::RangeInclusive<i64>) {
+fn send(node: &TestNode, from: &Client, ids: std::ops::RangeInclusive<i64>) {
     for id in ids {
-        test_node.gateway.send(from, id, ("u2", PERSON), 2, format!("m{id}").as_bytes());
+        node.gateway.send(from, id, ("u2", PERSON), 2, format!("m{id}").as_bytes());
     }
 }
 

@@ -8,8 +8,8 @@ use wk_link::item::{Body as _, EditNotice};
 use wk_link::record::{Message, encode_message};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1 as node;
-use wk_rpc::{ClusterDataClient, Table, TableWatch};
-use wk_types::features::{EDITS, to_reply};
+use wk_rpc::{ClusterDataClient, NodeTableWatch, Table};
+use wk_types::features::{LEVEL_EDITS, to_wire_level};
 use wk_worker::channel::stream::completion::{StreamEnd, complete_message};
 
 use crate::fake_cluster::FakeCluster;
@@ -27,8 +27,8 @@ async fn start_stream(payload: &[u8]) -> Fixture {
     start_stream_in("g", 2, payload).await
 }
 
-async fn start_stream_in(id: &str, kind: u32, payload: &[u8]) -> Fixture {
-    let channel = pb::ChannelRef { id: id.into(), r#type: kind };
+async fn start_stream_in(id: &str, channel_type: u32, payload: &[u8]) -> Fixture {
+    let channel = pb::ChannelRef { id: id.into(), r#type: channel_type };
     let dir = tempfile::tempdir().unwrap();
     let (cluster, socket) = (FakeCluster::default(), dir.path().join("cluster.sock"));
     cluster.serve(&socket);
@@ -51,7 +51,7 @@ async fn start_stream_in(id: &str, kind: u32, payload: &[u8]) -> Fixture {
         ..node::Table::default()
     };
     let table = watch::channel(Arc::new(Table::from(table))).0;
-    let client = ClusterDataClient::connect(TableWatch::from_channel(table.subscribe()));
+    let client = ClusterDataClient::connect(NodeTableWatch::from_channel(table.subscribe()));
     let message = Message {
         message_id: 7,
         flags: 0,
@@ -67,8 +67,8 @@ async fn start_stream_in(id: &str, kind: u32, payload: &[u8]) -> Fixture {
     let row = pb::StreamRow { channel: Some(channel.clone()), from_uid: "bot".into(), message_id: 7, deleted: false };
     {
         let mut cluster = cluster.0.lock();
-        cluster.features = to_reply(EDITS);
-        cluster.log.insert((id.into(), kind), vec![(7, encode_message(&message).to_vec())]);
+        cluster.features = to_wire_level(LEVEL_EDITS);
+        cluster.messages.insert((id.into(), channel_type), vec![(7, encode_message(&message).to_vec())]);
         cluster.rows.insert((pb::Table::Stream.into(), "no".into(), 0), prost::Message::encode_to_vec(&row));
     }
     // The client learns the feature level of the cluster from the first reply.
@@ -78,7 +78,7 @@ async fn start_stream_in(id: &str, kind: u32, payload: &[u8]) -> Fixture {
 
 impl Fixture {
     /// Ends a stream with this text. Returns the message id and version in the edit notice for clients.
-    async fn end_stream_with_no(&self, client_msg_no: &str, text: &str) -> Option<(i64, u32)> {
+    async fn end_stream_by_client_msg_no(&self, client_msg_no: &str, text: &str) -> Option<(i64, u32)> {
         let stream = pb::EventsOf { channel: Some(self.channel.clone()), client_msg_no: client_msg_no.into() };
         let completed =
             complete_message(&self.client, &StreamEnd { stream, text: text.into(), failed: false }).await.unwrap()?;
@@ -92,7 +92,7 @@ impl Fixture {
     }
 
     async fn end_stream(&self, text: &str) -> Option<u32> {
-        self.end_stream_with_no("no", text).await.map(|(_, version)| version)
+        self.end_stream_by_client_msg_no("no", text).await.map(|(_, version)| version)
     }
 
     /// Payload and version of the message, and the number of edits.
@@ -131,12 +131,12 @@ async fn non_text_or_missing_message_is_not_edited() {
     let fixture = start_stream(b"thinking").await;
     assert_eq!(fixture.end_stream("a").await, None);
     assert_eq!(fixture.stored(), ("thinking".into(), 0, 0));
-    assert_eq!(fixture.end_stream_with_no("other", "a").await, None, "events without a message");
+    assert_eq!(fixture.end_stream_by_client_msg_no("other", "a").await, None, "events without a message");
 }
 
 #[tokio::test]
 async fn edit_notice_has_message_id_only_in_person_channel() {
     let payload = br#"{"content":""}"#;
-    assert_eq!(start_stream_in("g", 2, payload).await.end_stream_with_no("no", "a").await, Some((0, 1)));
-    assert_eq!(start_stream_in("bot@ann", 1, payload).await.end_stream_with_no("no", "a").await, Some((7, 1)));
+    assert_eq!(start_stream_in("g", 2, payload).await.end_stream_by_client_msg_no("no", "a").await, Some((0, 1)));
+    assert_eq!(start_stream_in("bot@ann", 1, payload).await.end_stream_by_client_msg_no("no", "a").await, Some((7, 1)));
 }

@@ -34,7 +34,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const IDLE_TIME: Duration = Duration::from_secs(3);
 
 /// A server that is measured.
-struct Server {
+struct BenchTarget {
     name: &'static str,
     http: HttpClient,
     api: String,
@@ -60,7 +60,8 @@ impl Bench {
             let mut servers = Vec::new();
             for (name, api, tcp, pids) in [ours].into_iter().chain(theirs) {
                 let progress = spinner(&format!("{name}: {} groups with messages", GROUP_COUNTS[2]));
-                let mut server = Server { name, http: HttpClient::connect(&api)?, api, tcp, pids, idle_ns_per_s: 0.0 };
+                let mut server =
+                    BenchTarget { name, http: HttpClient::connect(&api)?, api, tcp, pids, idle_ns_per_s: 0.0 };
                 let requests = server.populate()?;
                 server.idle_ns_per_s = server.cpu_ns(|_| {
                     sleep(IDLE_TIME);
@@ -82,7 +83,7 @@ impl Bench {
     }
 
     /// Measures each kind of request on all servers, one after the other.
-    fn run_round(&self, round_index: u32, servers: &mut [(Server, Requests, Series)]) -> anyhow::Result<()> {
+    fn run_round(&self, round_index: u32, servers: &mut [(BenchTarget, Requests, Series)]) -> anyhow::Result<()> {
         let mut lines = vec![Map::new(); servers.len()];
         let kinds: Vec<String> =
             servers.first().map(|(_, requests, _)| requests.keys().cloned().collect()).unwrap_or_default();
@@ -125,7 +126,7 @@ impl Bench {
     }
 }
 
-impl Server {
+impl BenchTarget {
     /// CPU time that `work` costs the server, without what it needs when idle. Unit: ns.
     fn cpu_ns(&mut self, work: impl FnOnce(&mut HttpClient) -> anyhow::Result<()>) -> anyhow::Result<f64> {
         let (before, start) = (total_cpu_ns(&self.pids), Instant::now());

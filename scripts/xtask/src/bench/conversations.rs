@@ -11,7 +11,7 @@ use super::report::{as_f64, round};
 use crate::steps::spinner;
 
 /// Numbers of conversations. The response contains the newest 1,000 (`conversation.userMaxCount`).
-const SIZES: [usize; 3] = [200, 1_000, 10_000];
+const CONVERSATION_COUNTS: [usize; 3] = [200, 1_000, 10_000];
 /// Number of requests in one measurement.
 const REQUESTS: u64 = 50;
 /// Messages in one request while the conversations are created.
@@ -19,10 +19,10 @@ const BATCH_SIZE: usize = 1_000;
 
 impl Bench {
     pub(super) fn conversations(&self) -> anyhow::Result<()> {
-        SIZES.into_iter().try_for_each(|size| self.conversations_with(size))
+        CONVERSATION_COUNTS.into_iter().try_for_each(|size| self.measure_conversation_sync(size))
     }
 
-    fn conversations_with(&self, size: usize) -> anyhow::Result<()> {
+    fn measure_conversation_sync(&self, size: usize) -> anyhow::Result<()> {
         let name = format!("conversations-{size}");
         self.run_series(&name, |_| {
             self.with_node(&name, &self.config, |node| {

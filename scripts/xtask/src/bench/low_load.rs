@@ -19,7 +19,7 @@ use super::report::{Series, round};
 use super::startup::sleep;
 use crate::steps::spinner;
 
-/// Parts of the benchmark, and the fields whose ratio between two builds is shown.
+/// Cases of the benchmark, and the fields whose ratio between two builds is shown.
 const CASES: [(&str, &[&str]); 4] = [
     ("lone", &["server_cpu_us", "switches", "writes", "p50_ms", "p99_ms"]),
     ("lone-a-second", &["cpu_us_per_s", "switches", "writes", "p50_ms"]),

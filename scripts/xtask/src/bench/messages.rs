@@ -9,12 +9,12 @@ use super::Bench;
 use super::node::BenchNode;
 use crate::steps::spinner;
 
-/// Messages of the benchmark `start`, in [`START_CHANNELS`] channels.
-pub(super) const START_MESSAGES: u64 = 1_000_000;
+/// Messages of the benchmark `start`, in [`STARTUP_CHANNELS`] channels.
+pub(super) const STARTUP_MESSAGES: u64 = 1_000_000;
 /// Channels of the benchmark `start`.
-pub(super) const START_CHANNELS: usize = 10_000;
-/// Total number of messages in flight in the benchmark `sizes`. It is fixed, so that all runs have the same load.
-const SIZES_IN_FLIGHT: usize = 1000;
+pub(super) const STARTUP_CHANNELS: usize = 10_000;
+/// Total number of messages in flight in the scaling benchmark. It is fixed, so that all runs have the same load.
+const SCALING_IN_FLIGHT: usize = 1000;
 
 /// Minimum number of messages of a run that only creates channels. wk-load compares sent with received messages, so
 /// those in flight at the end must be a small part of all.
@@ -59,8 +59,12 @@ impl Workload {
     pub(super) const ECHO: Self = Self { subcommand: "echo", ..Self::SEND };
 
     /// 1,000,000 messages in 10,000 channels.
-    pub(super) const FILL: Self =
-        Self { in_flight: 4, peers: START_CHANNELS / Self::SEND.connections, messages: START_MESSAGES, ..Self::SEND };
+    pub(super) const POPULATE: Self = Self {
+        in_flight: 4,
+        peers: STARTUP_CHANNELS / Self::SEND.connections,
+        messages: STARTUP_MESSAGES,
+        ..Self::SEND
+    };
 
     /// Load for `channels` person channels: at most 1,000 senders, with 1,000 messages in flight in total.
     fn for_channels(channels: usize) -> Self {
@@ -68,7 +72,7 @@ impl Workload {
         let senders = (2 * channels).min(connections);
         Self {
             senders,
-            in_flight: SIZES_IN_FLIGHT / senders,
+            in_flight: SCALING_IN_FLIGHT / senders,
             peers: if channels < connections { 0 } else { channels / connections },
             ..Self::SEND
         }
@@ -77,7 +81,7 @@ impl Workload {
 
 impl Bench {
     /// Runs one benchmark with messages on its own node.
-    pub(super) fn messages(&self, name: &str, workload: &Workload) -> anyhow::Result<()> {
+    pub(super) fn run_workload(&self, name: &str, workload: &Workload) -> anyhow::Result<()> {
         self.with_node(name, &self.config, |node| {
             self.run_series(name, |n| {
                 let prefix = format!("b{n}x");
@@ -94,23 +98,23 @@ impl Bench {
 
     /// Latency of a single message, and with 64 messages in flight.
     pub(super) fn latency(&self) -> anyhow::Result<()> {
-        self.messages("latency-1", &Workload::SINGLE)?;
-        self.messages("latency-64", &Workload { connections: 64, ..Workload::SEND })
+        self.run_workload("latency-1", &Workload::SINGLE)?;
+        self.run_workload("latency-64", &Workload { connections: 64, ..Workload::SEND })
     }
 
     /// CPU time per message for different numbers of connections and channels.
-    pub(super) fn sizes(&self) -> anyhow::Result<()> {
+    pub(super) fn scaling(&self) -> anyhow::Result<()> {
         for connections in [100, 1000, 9000] {
             // Keep the total number of messages in flight constant, but give each connection at least one.
-            let in_flight = (SIZES_IN_FLIGHT / connections).max(1);
+            let in_flight = (SCALING_IN_FLIGHT / connections).max(1);
             let workload = Workload { connections, in_flight, ..Workload::SEND };
-            self.messages(&format!("sizes-connections-{connections}"), &workload)?;
+            self.run_workload(&format!("sizes-connections-{connections}"), &workload)?;
         }
-        [100, 10_000, 100_000].into_iter().try_for_each(|channels| self.with_channels(channels))
+        [100, 10_000, 100_000].into_iter().try_for_each(|channels| self.measure_channel_count(channels))
     }
 
     /// CPU time per message with this many channels. The channels are created before the measurement.
-    fn with_channels(&self, channels: usize) -> anyhow::Result<()> {
+    fn measure_channel_count(&self, channels: usize) -> anyhow::Result<()> {
         let name = format!("sizes-channels-{channels}");
         let workload = Workload::for_channels(channels);
         self.with_node(&name, &self.config, |node| {
@@ -179,6 +183,6 @@ mod tests {
         assert_eq!(shape(100), (200, 5, 0));
         assert_eq!(shape(10_000), (1000, 1, 10));
         assert_eq!(shape(100_000), (1000, 1, 100));
-        assert_eq!(Workload::FILL.peers, 10);
+        assert_eq!(Workload::POPULATE.peers, 10);
     }
 }

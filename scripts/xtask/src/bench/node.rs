@@ -25,7 +25,7 @@ pub(super) struct BenchNode {
     runtime_dir: PathBuf,
     supervisor: Child,
     /// Time from the spawn of the supervisor to READY.
-    pub(super) start: Duration,
+    pub(super) startup_time: Duration,
     status: Value,
 }
 
@@ -56,8 +56,13 @@ impl BenchNode {
         let start = Instant::now();
         let supervisor = command.spawn().context("start wksupervisor")?;
         let runtime_dir = base.join("1001");
-        let mut node =
-            Self { bin_dir: bin_dir.to_owned(), runtime_dir, supervisor, start: Duration::ZERO, status: Value::Null };
+        let mut node = Self {
+            bin_dir: bin_dir.to_owned(),
+            runtime_dir,
+            supervisor,
+            startup_time: Duration::ZERO,
+            status: Value::Null,
+        };
         let progress = spinner("start a node");
         let outcome = node.wait_ready(&notify_socket, start).and_then(|()| node.fetch_status());
         progress.finish_and_clear();
@@ -80,7 +85,7 @@ impl BenchNode {
                 .get(..len)
                 .is_some_and(|message| message.split(|byte| *byte == b'\n').any(|line| line == b"READY=1"))
             {
-                self.start = start.elapsed();
+                self.startup_time = start.elapsed();
                 return Ok(());
             }
             if let Some(status) = self.supervisor.try_wait()? {
@@ -171,7 +176,7 @@ fn address(status: &Value, kind: &str) -> Option<String> {
     let all = status.get("addresses")?.as_array()?.iter().filter_map(Value::as_str);
     all.filter_map(|entry| entry.split_once(' '))
         .find(|(entry_kind, _)| *entry_kind == kind)
-        .map(|(_, entry)| entry.trim().to_owned())
+        .map(|(_, address)| address.trim().to_owned())
 }
 
 /// Processes whose CPU time is measured, by instance.

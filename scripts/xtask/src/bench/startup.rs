@@ -8,14 +8,14 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
 use super::Bench;
-use super::messages::{START_MESSAGES, Workload};
+use super::messages::{STARTUP_MESSAGES, Workload};
 use super::node::BenchNode;
 use super::procfs::{memory_bytes, total_cpu_ns};
 use super::report::{as_f64, round};
 use crate::steps::spinner;
 
 /// Slot groups of the benchmark `groups`.
-const GROUPS: u16 = 1024;
+const SLOT_GROUPS: u16 = 1024;
 /// Duration of the measurement of an idle node.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// Pause before the measurement, because a node still has work to do just after it is ready.
@@ -64,11 +64,11 @@ impl Bench {
 
     fn startup_with_data(&self, dir: &Path) -> anyhow::Result<()> {
         let node = BenchNode::start(&self.bin_dir, dir, &self.config)?;
-        let progress = spinner(&format!("store {START_MESSAGES} messages"));
-        let report = self.run_load(&node, &Workload::FILL, "full")?;
+        let progress = spinner(&format!("store {STARTUP_MESSAGES} messages"));
+        let report = self.run_load(&node, &Workload::POPULATE, "full")?;
         progress.finish_and_clear();
         let stored = report.get("messages").and_then(Value::as_u64).unwrap_or(0);
-        ensure!(stored >= START_MESSAGES, "only {stored} messages were stored");
+        ensure!(stored >= STARTUP_MESSAGES, "only {stored} messages were stored");
         node.stop()?;
         self.run_series("start-full", |_| {
             let node = BenchNode::start(&self.bin_dir, dir, &self.config)?;
@@ -83,7 +83,7 @@ impl Bench {
     pub(super) fn groups(&self) -> anyhow::Result<()> {
         let dir = self.data_dir("groups");
         let config = format!(
-            "cluster: {{addr: \"127.0.0.1:0\", slotGroupCount: {GROUPS}, slotCount: {GROUPS}}}\n{}",
+            "cluster: {{addr: \"127.0.0.1:0\", slotGroupCount: {SLOT_GROUPS}, slotCount: {SLOT_GROUPS}}}\n{}",
             self.config
         );
         let outcome = self.run_series("groups", |n| {
@@ -98,7 +98,7 @@ impl Bench {
 }
 
 fn startup_report(node: &BenchNode) -> Value {
-    json!({"start_ms": round(node.start.as_secs_f64() * 1e3)})
+    json!({"start_ms": round(node.startup_time.as_secs_f64() * 1e3)})
 }
 
 /// Time of the start, idle CPU in percent of one core, and memory of `wk-cluster`.
@@ -113,7 +113,8 @@ fn measure_idle(node: &BenchNode, fresh: bool) -> anyhow::Result<Value> {
     let percent = round(spent.as_secs_f64() / start.elapsed().as_secs_f64() * 100.0);
     progress.finish_and_clear();
     let memory_mb = round(as_f64(memory_bytes(cluster, "VmRSS")) / 1e6);
-    Ok(json!({"start_ms": round(node.start.as_secs_f64() * 1e3), "idle_cpu_percent": percent, "cluster_mb": memory_mb,
+    Ok(json!({"start_ms": round(node.startup_time.as_secs_f64() * 1e3), "idle_cpu_percent": percent,
+            "cluster_mb": memory_mb,
             "fresh": fresh}))
 }
 

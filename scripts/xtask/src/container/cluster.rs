@@ -95,12 +95,12 @@ pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()
         };
         nodes.push(ContainerNode::spawn(image, &run_options).with_context(|| format!("start {name}"))?);
     }
-    nodes.iter_mut().try_for_each(ContainerNode::health_check)?;
+    nodes.iter_mut().try_for_each(ContainerNode::wait_healthy)?;
     let first = wait_serving_node(&nodes)?;
     let message = send_message(&nodes[first])?;
     // Wait for complete replicas, because until then the message is on one disk only.
-    nodes[first].wait_until("three whole copies", |container_node| {
-        let stdout = container_node.exec(&["wkctl", "nodes"])?.stdout;
+    nodes[first].wait_until("three whole copies", |node| {
+        let stdout = node.exec(&["wkctl", "nodes"])?.stdout;
         Ok(String::from_utf8_lossy(&stdout).matches("whole").count() == 3)
     })?;
     nodes[first].kill_and_wait("KILL")?;
@@ -125,8 +125,8 @@ fn wait_serving_node(nodes: &[ContainerNode]) -> anyhow::Result<usize> {
 }
 
 /// Whether a node reports that it serves.
-fn is_serving(container_node: &ContainerNode) -> bool {
-    let stdout = container_node.exec(&["wkctl", "nodes", "-o", "json"]).map(|output| output.stdout).unwrap_or_default();
+fn is_serving(node: &ContainerNode) -> bool {
+    let stdout = node.exec(&["wkctl", "nodes", "-o", "json"]).map(|output| output.stdout).unwrap_or_default();
     let status: Value = serde_json::from_slice(&stdout).unwrap_or_default();
     let mut nodes = status.get("nodes").and_then(Value::as_array).into_iter().flatten();
     nodes.any(|entry| entry.get("id") == status.get("node") && entry.get("serves") == Some(&Value::Bool(true)))

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::archive;
 use crate::release::tar;
-use crate::rootfs::{self, MINIMAL};
+use crate::rootfs::{self, MINIMAL_ROOTFS};
 use crate::steps::run_quiet;
 use crate::{deb, third_party};
 
@@ -49,7 +49,12 @@ impl Image {
         }
         third_party::write(source, &stage.join("out/doc"))?;
         let base = image.buildah(["from", "scratch"])?;
-        image.buildah([OsStr::new("add"), base.as_ref(), rootfs::ensure_rootfs(MINIMAL)?.as_ref(), "/".as_ref()])?;
+        image.buildah([
+            OsStr::new("add"),
+            base.as_ref(),
+            rootfs::ensure_rootfs(MINIMAL_ROOTFS)?.as_ref(),
+            "/".as_ref(),
+        ])?;
         let mount_point = image.buildah(["mount", &base])?;
         run_quiet(Command::new("sh").args(["-c", CLEANUP_SCRIPT]).current_dir(mount_point))?;
         image.buildah(["umount", &base])?;

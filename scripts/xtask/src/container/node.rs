@@ -55,7 +55,7 @@ impl ContainerNode {
     /// Starts a container and waits until its health check passes.
     pub(crate) fn start(image: &Image, options: &RunOptions) -> anyhow::Result<Self> {
         let mut node = Self::spawn(image, options)?;
-        node.health_check()?;
+        node.wait_healthy()?;
         Ok(node)
     }
 
@@ -81,7 +81,7 @@ impl ContainerNode {
     }
 
     /// Waits until its health check passes.
-    pub(crate) fn health_check(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn wait_healthy(&mut self) -> anyhow::Result<()> {
         self.wait_until("its health check passes", |node| Ok(node.exec(&node.health_check)?.status.success()))
     }
 

@@ -20,7 +20,7 @@ const KNOWN_DUPLICATES: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn problems(metadata: &Metadata) -> Vec<String> {
-    let linked = metadata.linked();
+    let linked = metadata.linked_packages();
     let mut versions: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for package in metadata.packages.iter().filter(|pkg| linked.contains(pkg.id.as_str())) {
         versions.entry(&package.name).or_default().insert(&package.version);

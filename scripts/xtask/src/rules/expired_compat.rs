@@ -6,10 +6,10 @@ use crate::workspace::SourceFile;
 
 /// Extensions of files with code.
 pub(crate) const EXTENSIONS: &[&str] = &["rs", "js", "proto", "toml", "sh", "py"];
-/// Start of a mark, if a number follows.
+/// Start of a marker, if a number follows.
 const MARKER: &str = "UNTIL ";
 
-/// Checks all marks. `version` is that of the workspace.
+/// Checks all markers. `version` is that of the workspace.
 pub(crate) fn check(version: &str, files: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for file in files {
@@ -27,7 +27,7 @@ pub(crate) fn check(version: &str, files: &[SourceFile]) -> anyhow::Result<()> {
     ensure_no_problems(problems)
 }
 
-/// Text after each mark of a line.
+/// Text after each marker of a line.
 fn markers(line: &str) -> impl Iterator<Item = &str> {
     line.split(MARKER).skip(1).filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     fn problems(version: &str, text: &str) -> Vec<String> {
-        // The tests write `$` for the mark. Otherwise this rule would report the examples in this file.
+        // The tests write `$` for the marker. Otherwise this rule would report the examples in this file.
         let file = SourceFile { path: "a.rs".to_owned(), text: text.replace('$', MARKER) };
         check(version, &[file])
             .err()

@@ -1,6 +1,6 @@
 //! Checks the width of lines that rustfmt leaves alone: comments and the bodies of macros.
 
-use crate::rules::{ensure_no_problems, released_tests};
+use crate::rules::{ensure_no_problems, frozen_wire_tests};
 use crate::workspace::SourceFile;
 
 /// The same as `max_width` in `rustfmt.toml`.
@@ -8,7 +8,7 @@ const COLUMNS_MAX: usize = 120;
 
 pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
-    for source in sources.iter().filter(|source| !source.path.starts_with(released_tests::WIRE_TESTS_DIR)) {
+    for source in sources.iter().filter(|source| !source.path.starts_with(frozen_wire_tests::WIRE_TESTS_DIR)) {
         let too_wide = (1..).zip(source.text.lines()).filter(|(_, line)| is_too_wide(line));
         problems.extend(too_wide.map(|(number, _)| format!("{}:{number}: wider than {COLUMNS_MAX}", source.path)));
     }

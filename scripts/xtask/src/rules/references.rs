@@ -1,8 +1,8 @@
-//! Checks that references in texts exist: a chapter of a page (`docs/protocol/client.md §8.3`), the target of a link, a
+//! Checks that references in texts exist: a section of a page (`docs/protocol/client.md §8.3`), the target of a link, a
 //! path in backticks.
 //!
-//! A page is named by its path, or by the end of the path if it is unique. Several chapters can follow one page. Inside
-//! a page, a chapter without a page belongs to this page. Chapters of an RFC are not checked.
+//! A page is named by its path, or by the end of the path if it is unique. Several sections can follow one page. Inside
+//! a page, a section without a page belongs to this page. Sections of an RFC are not checked.
 //!
 //! A file in backticks can be named by the end of its path (`rules/references.rs`). A folder needs its whole path.
 
@@ -14,26 +14,26 @@ use crate::workspace::SourceFile;
 
 /// Extensions of files that can refer to pages.
 pub(crate) const EXTENSIONS: &[&str] = &["rs", "md", "proto", "toml", "yaml", "sh", "py", "txt"];
-/// Sign before the number of a chapter.
+/// Sign before the number of a section.
 const SECTION_SIGN: char = '§';
-/// Words that may separate two chapters of the same page.
+/// Words that may separate two sections of the same page.
 const LIST_SEPARATORS: &[&str] = &["", ",", "and", "or", "to"];
 /// Extensions of files that are checked when they are in backticks.
 const CHECKED_SUFFIXES: &[&str] = &[".rs", ".md", ".proto", ".yaml", ".sh"];
 
 /// Possible targets in a page.
 #[derive(Default)]
-struct Targets {
-    /// Numbers of its chapters.
-    chapters: BTreeSet<String>,
+struct LinkTargets {
+    /// Numbers of its sections.
+    sections: BTreeSet<String>,
     /// Anchors of its headings, as in links.
     anchors: BTreeSet<String>,
 }
 
 /// Pages by path.
-type Pages<'a> = BTreeMap<&'a str, Targets>;
+type Pages<'a> = BTreeMap<&'a str, LinkTargets>;
 
-/// Document that a chapter reference points to.
+/// Document that a section reference points to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Document<'a> {
     Named(&'a str),
@@ -44,17 +44,20 @@ enum Document<'a> {
 
 /// Checks all references in the tree. `files` are those of [`EXTENSIONS`].
 pub(crate) fn check(root: &Path, files: &[SourceFile]) -> anyhow::Result<()> {
-    let pages: Pages<'_> =
-        files.iter().filter(|f| f.path.ends_with(".md")).map(|f| (f.path.as_str(), Targets::parse(&f.text))).collect();
+    let pages: Pages<'_> = files
+        .iter()
+        .filter(|f| f.path.ends_with(".md"))
+        .map(|f| (f.path.as_str(), LinkTargets::parse(&f.text)))
+        .collect();
     let mut problems = Vec::new();
     for file in files {
-        let mut previous = "";
+        let mut previous_line = "";
         for (line_no, line) in file.text.lines().enumerate() {
-            let bad_chapters = chapter_refs(previous, line)
+            let bad_sections = section_refs(previous_line, line)
                 .into_iter()
-                .filter_map(|(document, chapter)| chapter_problem(&file.path, document, chapter, &pages));
-            problems.extend(bad_chapters.map(|text| format!("{}:{}: {text}", file.path, line_no + 1)));
-            previous = line;
+                .filter_map(|(document, section)| section_problem(&file.path, document, section, &pages));
+            problems.extend(bad_sections.map(|text| format!("{}:{}: {text}", file.path, line_no + 1)));
+            previous_line = line;
         }
         let missing_paths =
             prose_lines(&file.text).flat_map(|(line_no, line)| quoted_paths(line).map(move |path| (line_no, path)));
@@ -72,14 +75,14 @@ pub(crate) fn check(root: &Path, files: &[SourceFile]) -> anyhow::Result<()> {
     ensure_no_problems(problems)
 }
 
-impl Targets {
+impl LinkTargets {
     fn parse(text: &str) -> Self {
         let mut page = Self::default();
         for (_, line) in prose_lines(text).filter(|(_, line)| line.starts_with('#')) {
             let title = line.trim_start_matches('#').trim();
             let first = title.split(' ').next().unwrap_or_default().trim_end_matches('.');
             if first.starts_with(|c: char| c.is_ascii_digit()) {
-                page.chapters.insert(first.to_owned());
+                page.sections.insert(first.to_owned());
             }
             let slug = title.to_lowercase().replace(' ', "-");
             page.anchors.insert(slug.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect());
@@ -98,27 +101,29 @@ fn prose_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Returns the chapter references in a line, each with its page. `previous` is the previous line: if this line begins
-/// with a chapter sign, the page is named at the end of `previous`.
-fn chapter_refs<'a>(previous: &'a str, line: &'a str) -> Vec<(Document<'a>, &'a str)> {
+/// Returns the section references in a line, each with its page. If this line begins
+/// with a section sign, the page is named at the end of `previous_line`.
+fn section_refs<'a>(previous_line: &'a str, line: &'a str) -> Vec<(Document<'a>, &'a str)> {
     let mut parts = line.split(SECTION_SIGN);
     let mut before = parts.next().unwrap_or_default();
     if before.chars().all(|c| " /!#*".contains(c)) {
-        before = previous;
+        before = previous_line;
     }
     let mut found = Vec::new();
     for rest in parts {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let chapter = rest.get(..end).unwrap_or_default().trim_end_matches('.');
-        if !chapter.is_empty() {
-            let document = match (document(before), found.last()) {
-                // In a list of chapters, this one belongs to the same page as the previous one.
-                (Document::Current, Some((previous, last_chapter))) if is_list(before.strip_prefix(last_chapter)) => {
-                    *previous
+        let section = rest.get(..end).unwrap_or_default().trim_end_matches('.');
+        if !section.is_empty() {
+            let document = match (parse_document(before), found.last()) {
+                // In a list of sections, this one belongs to the same page as the previous one.
+                (Document::Current, Some((last_document, last_section)))
+                    if is_list(before.strip_prefix(last_section)) =>
+                {
+                    *last_document
                 }
                 (document, _) => document,
             };
-            found.push((document, chapter));
+            found.push((document, section));
         }
         before = rest;
     }
@@ -129,8 +134,8 @@ fn is_list(between: Option<&str>) -> bool {
     between.is_some_and(|text| text.split(' ').all(|word| LIST_SEPARATORS.contains(&word)))
 }
 
-/// Finds the document that is named in the text before a chapter sign.
-fn document(before: &str) -> Document<'_> {
+/// Finds the document that is named in the text before a section sign.
+fn parse_document(before: &str) -> Document<'_> {
     let mut words = before.split_whitespace().rev();
     let last = words.next().unwrap_or_default();
     let path = last
@@ -145,14 +150,14 @@ fn document(before: &str) -> Document<'_> {
     }
 }
 
-/// Reason why a chapter cannot be found. `None`: it exists.
-fn chapter_problem(file: &str, document: Document<'_>, chapter: &str, pages: &Pages<'_>) -> Option<String> {
+/// Reason why a section cannot be found. `None`: it exists.
+fn section_problem(file: &str, document: Document<'_>, section: &str, pages: &Pages<'_>) -> Option<String> {
     let (name, page) = match document {
         Document::Rfc => return None,
-        Document::Current => match pages.get_key_value(file).filter(|(_, page)| !page.chapters.is_empty()) {
+        Document::Current => match pages.get_key_value(file).filter(|(_, page)| !page.sections.is_empty()) {
             Some(current) => current,
             None => {
-                return Some(format!("chapter {chapter} of which page? Write docs/PAGE.md {SECTION_SIGN}{chapter}"));
+                return Some(format!("chapter {section} of which page? Write docs/PAGE.md {SECTION_SIGN}{section}"));
             }
         },
         Document::Named(name) => {
@@ -166,7 +171,7 @@ fn chapter_problem(file: &str, document: Document<'_>, chapter: &str, pages: &Pa
             }
         }
     };
-    (!page.chapters.contains(chapter)).then(|| format!("{name} has no chapter {chapter}"))
+    (!page.sections.contains(section)).then(|| format!("{name} has no chapter {section}"))
 }
 
 /// Paths in backticks. A text with placeholders or shell characters is not a path.
@@ -213,7 +218,7 @@ mod tests {
     use super::*;
 
     fn file(path: &str, text: &str) -> SourceFile {
-        // The tests write `$` for the chapter sign and `~` for backticks. Otherwise this rule would report the examples
+        // The tests write `$` for the section sign and `~` for backticks. Otherwise this rule would report the examples
         // in this file.
         SourceFile { path: path.to_owned(), text: text.replace('$', "§").replace('~', "`") }
     }
@@ -239,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_chapter_references_pass() {
+    fn valid_section_references_pass() {
         let code = "// docs/protocol/client.md $3\n//! (`client.md` $3.1, $3), RFC 6455 $9.9\n\
             /// client.md $3 and $3.1, client.md\n/// $3.\nlet sign = '$';\n";
         assert_eq!(problems(&[page(), file("a/x.rs", code)]), [""; 0]);

@@ -17,7 +17,7 @@ const FILE_NAME_PATTERN: &str = "wukongim-0000-00-00T000000.000Z.tar";
 
 /// Backup on the disk, with its manifest.
 #[derive(Debug, Clone)]
-pub(crate) struct Backup {
+pub(crate) struct BackupFile {
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
     pub(crate) manifest: Manifest,
@@ -36,26 +36,26 @@ fn is_backup_name(name: &str) -> bool {
 }
 
 /// Reads the manifest of a backup. `None`: the file does not have the size that follows from the manifest.
-pub(crate) fn read_backup(path: &Path) -> Result<Option<Backup>, ReadError> {
+pub(crate) fn read_backup(path: &Path) -> Result<Option<BackupFile>, ReadError> {
     read_backup_from(File::open(path), path)
 }
 
 /// Like [`read_backup`], for an open file.
-pub(super) fn read_backup_from(file: io::Result<File>, path: &Path) -> Result<Option<Backup>, ReadError> {
+pub(super) fn read_backup_from(file: io::Result<File>, path: &Path) -> Result<Option<BackupFile>, ReadError> {
     let read_error = |source| ReadError::Read { name: path.display().to_string(), offset: 0, source };
     let file = file.map_err(read_error)?;
     let bytes = file.metadata().map_err(read_error)?.len();
     let manifest = Reader::new(file)?.manifest().clone();
     let is_complete = total_size(&manifest).map_err(read_error)? == bytes;
-    Ok(is_complete.then(|| Backup { path: path.to_owned(), bytes, manifest }))
+    Ok(is_complete.then(|| BackupFile { path: path.to_owned(), bytes, manifest }))
 }
 
 /// Complete backups in a folder, newest first.
-fn list_backups(folder: &Path) -> io::Result<Vec<Backup>> {
+fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
     let is_backup_file = |entry: &fs::DirEntry| {
         entry.file_name().to_str().is_some_and(is_backup_name) && entry.file_type().is_ok_and(|kind| kind.is_file())
     };
-    let mut found: Vec<Backup> = fs::read_dir(folder)?
+    let mut found: Vec<BackupFile> = fs::read_dir(folder)?
         .flatten()
         .filter(is_backup_file)
         .filter_map(|entry| read_backup(&entry.path()).ok()?)
@@ -65,7 +65,7 @@ fn list_backups(folder: &Path) -> io::Result<Vec<Backup>> {
 }
 
 /// Finds the full backup for `--since`. If `path` is a folder, this is the newest one in it.
-pub(super) fn find_full_backup(path: &Path) -> Result<Backup, Failure> {
+pub(super) fn find_full_backup(path: &Path) -> Result<BackupFile, Failure> {
     let usage_failure = |text: String| Failure::new(Exit::Usage, text);
     if path.is_dir() {
         let found = list_backups(path)
@@ -101,9 +101,9 @@ pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes incomplete files of killed runs. Then deletes old backups of the same cluster as `newest`, so that `keep`
-/// are left. Returns the deleted backups.
-pub(super) fn prune(folder: &Path, newest: &Path, keep: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
+/// Deletes incomplete files of killed runs. Then deletes old backups of the same cluster as `newest`, so that
+/// `keep_count` are left. Returns the deleted backups.
+pub(super) fn prune(folder: &Path, newest: &Path, keep_count: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
     let delete_failure = |path: &Path, err: &io::Error| {
         let text = format!(
             "{} is complete, but an older one could not be deleted: {}: {err}",
@@ -113,33 +113,35 @@ pub(super) fn prune(folder: &Path, newest: &Path, keep: Option<u32>) -> Result<V
         Failure::new(Exit::Incomplete, text)
     };
     remove_partial_files(folder).map_err(|err| delete_failure(folder, &err))?;
-    let Some(keep) = keep else { return Ok(Vec::new()) };
+    let Some(keep_count) = keep_count else { return Ok(Vec::new()) };
     let found = list_backups(folder).map_err(|err| delete_failure(folder, &err))?;
-    let Some(cluster) = found.iter().find(|backup| backup.path == newest).map(|backup| backup.manifest.cluster.clone())
+    let Some(cluster_id) =
+        found.iter().find(|backup| backup.path == newest).map(|backup| backup.manifest.cluster.clone())
     else {
         return Ok(Vec::new());
     };
-    let mut backups: Vec<Backup> = found.into_iter().filter(|backup| backup.manifest.cluster == cluster).collect();
+    let mut backups: Vec<BackupFile> =
+        found.into_iter().filter(|backup| backup.manifest.cluster == cluster_id).collect();
     // Put the new backup first, so that it is kept. An earlier one may have a later time, if the clock was ahead.
     backups.sort_by_key(|backup| backup.path != newest);
-    let expired = select_expired(&backups, usize::try_from(keep).unwrap_or(usize::MAX));
+    let expired = select_expired(&backups, usize::try_from(keep_count).unwrap_or(usize::MAX));
     for path in &expired {
         fs::remove_file(path).map_err(|err| delete_failure(path, &err))?;
     }
     Ok(expired)
 }
 
-/// Selects the backups to delete, so that `keep` are left. `backups`: newest first. A full backup also stays while one
-/// of the kept increments needs it. An increment whose full backup is gone does not count.
-fn select_expired(backups: &[Backup], keep: usize) -> Vec<PathBuf> {
-    let base_time_ms = |backup: &Backup| backup.manifest.base.as_ref().map(|base| base.created_at_ms);
+/// Selects the backups to delete, so that `keep_count` are left. `backups`: newest first. A full backup also stays
+/// while one of the kept increments needs it. An increment whose full backup is gone does not count.
+fn select_expired(backups: &[BackupFile], keep_count: usize) -> Vec<PathBuf> {
+    let base_time_ms = |backup: &BackupFile| backup.manifest.base.as_ref().map(|base| base.created_at_ms);
     let has_full_backup = |created_at_ms: u64| {
         backups.iter().any(|backup| backup.manifest.created_at_ms == created_at_ms && base_time_ms(backup).is_none())
     };
-    let retained: Vec<&Backup> =
-        backups.iter().filter(|backup| base_time_ms(backup).is_none_or(has_full_backup)).take(keep).collect();
+    let retained: Vec<&BackupFile> =
+        backups.iter().filter(|backup| base_time_ms(backup).is_none_or(has_full_backup)).take(keep_count).collect();
     let oldest_ms = retained.iter().map(|backup| backup.manifest.created_at_ms).min();
-    let Some(oldest_ms) = oldest_ms.filter(|_| retained.len() == keep) else { return Vec::new() };
+    let Some(oldest_ms) = oldest_ms.filter(|_| retained.len() == keep_count) else { return Vec::new() };
     let is_needed = |created_at_ms: u64| retained.iter().any(|backup| base_time_ms(backup) == Some(created_at_ms));
     let expired = backups
         .iter()
@@ -153,11 +155,11 @@ mod tests {
 
     use super::*;
 
-    fn write_backup(folder: &Path, cluster: &str, created_at_ms: u64, since: Option<u64>) -> PathBuf {
+    fn write_backup(folder: &Path, cluster_id: &str, created_at_ms: u64, since: Option<u64>) -> PathBuf {
         let since = since.map(|created_at_ms| BaseBackup { created_at_ms, files: Vec::new() });
         let manifest = Manifest {
             format: FORMAT_VERSION,
-            cluster: cluster.to_owned(),
+            cluster: cluster_id.to_owned(),
             created_at_ms,
             base: since,
             ..Manifest::default()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use wk_base::clock::millis;
 
-use crate::cli::Output;
+use crate::cli::OutputFormat;
 use crate::humanize::{format_bytes, format_duration};
 use crate::json;
 
@@ -18,9 +18,9 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Prints the progress. If the reader of the output is gone, the work continues.
-pub(crate) struct Progress {
+pub(crate) struct ProgressPrinter {
     out: Box<dyn Write + Send>,
-    output: Output,
+    output_format: OutputFormat,
     /// The output is a line on a terminal, which is overwritten each time.
     in_place: bool,
     total_bytes: u64,
@@ -28,15 +28,15 @@ pub(crate) struct Progress {
     printed_at: Instant,
 }
 
-impl fmt::Debug for Progress {
+impl fmt::Debug for ProgressPrinter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Progress").field("total_bytes", &self.total_bytes).finish_non_exhaustive()
+        f.debug_struct("ProgressPrinter").field("total_bytes", &self.total_bytes).finish_non_exhaustive()
     }
 }
 
-impl Progress {
+impl ProgressPrinter {
     /// `to_stderr`: write to standard error, because standard output has the data.
-    pub(crate) fn new(output: Output, to_stderr: bool, total_bytes: u64) -> Self {
+    pub(crate) fn new(output_format: OutputFormat, to_stderr: bool, total_bytes: u64) -> Self {
         let (out, is_terminal): (Box<dyn Write + Send>, bool) = if to_stderr {
             (Box::new(io::stderr()), io::stderr().is_terminal())
         } else {
@@ -45,8 +45,8 @@ impl Progress {
         let now = Instant::now();
         Self {
             out,
-            output,
-            in_place: is_terminal && output == Output::Table,
+            output_format,
+            in_place: is_terminal && output_format == OutputFormat::Table,
             total_bytes,
             started_at: now,
             printed_at: now,
@@ -59,15 +59,20 @@ impl Progress {
             return;
         }
         self.printed_at = Instant::now();
-        let text = match self.output {
-            Output::Table if self.in_place => {
+        let text = match self.output_format {
+            OutputFormat::Table if self.in_place => {
                 format!("\r\x1b[2K{}", format_line(done_bytes, self.total_bytes, self.started_at.elapsed()))
             }
-            Output::Table => format!("{}\n", format_line(done_bytes, self.total_bytes, self.started_at.elapsed())),
-            Output::Json | Output::Yaml => {
-                format!("{}\n", json::stream_item(&json!({ "done": done_bytes, "all": self.total_bytes }), self.output))
+            OutputFormat::Table => {
+                format!("{}\n", format_line(done_bytes, self.total_bytes, self.started_at.elapsed()))
             }
-            Output::Name => return,
+            OutputFormat::Json | OutputFormat::Yaml => {
+                format!(
+                    "{}\n",
+                    json::stream_item(&json!({ "done": done_bytes, "all": self.total_bytes }), self.output_format)
+                )
+            }
+            OutputFormat::Name => return,
         };
         self.print(&text);
     }
@@ -78,7 +83,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressPrinter {
     /// Clears the line, so that the next output replaces it.
     fn drop(&mut self) {
         if self.in_place {

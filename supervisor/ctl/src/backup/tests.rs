@@ -27,7 +27,7 @@ fn backup_parts_for(manifest: Manifest) -> Vec<Result<BackupPart, Status>> {
 }
 
 async fn receive_into(parts: Vec<Result<BackupPart, Status>>, target: &Path) -> Result<CompletedBackup, Failure> {
-    receive(iter(parts), &Target::from_arg(target).unwrap(), None, Output::Name).await
+    receive(iter(parts), &BackupTarget::from_arg(target).unwrap(), None, OutputFormat::Name).await
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn only_a_complete_backup_replaces_the_old_file() {
     fs::write(&partial_path, "half").unwrap();
     let completed = receive_into(backup_parts(), &file).await.unwrap();
     assert_eq!(
-        (completed.moment_ms, completed.bytes, partial_path.exists()),
+        (completed.created_at_ms, completed.bytes, partial_path.exists()),
         (BACKUP_TIME_MS, fs::metadata(&file).unwrap().len(), false)
     );
     assert!(folder::read_backup(&file).unwrap().is_some());
@@ -82,16 +82,16 @@ async fn folder_target_gets_generated_file_name() {
 async fn rejects_increment_after_data_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let sst_files = |bytes| vec![wk_backup::FileEntry::new("cluster/data/000007.sst", bytes)];
-    let full = Backup {
+    let full = BackupFile {
         path: dir.path().join("full.tar"),
         bytes: 0,
         manifest: Manifest { files: sst_files(5), ..manifest() },
     };
-    let target = Target::from_arg(&dir.path().join("new.tar")).unwrap();
+    let target = BackupTarget::from_arg(&dir.path().join("new.tar")).unwrap();
     for (bytes, code) in [(5, None), (6, Some(Exit::Usage.code()))] {
-        let since = Some(BaseBackup { created_at_ms: BACKUP_TIME_MS, files: sst_files(bytes) });
+        let base = Some(BaseBackup { created_at_ms: BACKUP_TIME_MS, files: sst_files(bytes) });
         let completed =
-            receive(iter(backup_parts_for(Manifest { base: since, ..manifest() })), &target, Some(&full), Output::Name)
+            receive(iter(backup_parts_for(Manifest { base, ..manifest() })), &target, Some(&full), OutputFormat::Name)
                 .await;
         assert_eq!(completed.err().map(|failure| failure.code), code);
     }
@@ -109,17 +109,21 @@ async fn stale_partial_file_is_removed_first() {
 #[test]
 fn rejects_target_that_is_not_a_regular_file() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(Target::from_arg(Path::new("/dev/null")).unwrap_err().code, Exit::Usage.code());
-    assert_eq!(Target::from_arg(dir.path()).unwrap(), Target::Folder(dir.path().to_owned()));
+    assert_eq!(BackupTarget::from_arg(Path::new("/dev/null")).unwrap_err().code, Exit::Usage.code());
+    assert_eq!(BackupTarget::from_arg(dir.path()).unwrap(), BackupTarget::Folder(dir.path().to_owned()));
     let (link, file) = (dir.path().join("latest"), dir.path().join("a.tar"));
     fs::write(&file, "").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
-    assert_eq!(Target::from_arg(&link).unwrap(), Target::File(fs::canonicalize(file).unwrap()), "the link stays");
+    assert_eq!(
+        BackupTarget::from_arg(&link).unwrap(),
+        BackupTarget::File(fs::canonicalize(file).unwrap()),
+        "the link stays"
+    );
 }
 
 #[test]
 fn status_line_flags_stale_backup() {
-    let line = |moment_ms| LastBackup { moment_ms, bytes: 3 << 20 }.status_line(BACKUP_TIME_MS);
+    let line = |created_at_ms| LastBackup { created_at_ms, bytes: 3 << 20 }.status_line(BACKUP_TIME_MS);
     assert_eq!(line(BACKUP_TIME_MS - 3_600_000), ("last backup 1h0m ago, 3M".to_owned(), true));
     assert!(!line(BACKUP_TIME_MS - 3 * 86_400_000).1 && !line(0).1 && line(0).0.contains("wkctl backup"));
     assert!(line(BACKUP_TIME_MS + 5_000).1, "a clock that was set back");

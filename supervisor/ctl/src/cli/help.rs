@@ -6,7 +6,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory, Error, FromArgMatches};
 
 use super::Cli;
-use crate::scale::Resize;
+use crate::scale::PoolResize;
 
 pub(super) const EXIT_CODES: &str = "Exit codes:
   0  done; status: all are ready     8   roll stopped at a failure
@@ -85,12 +85,12 @@ fn improve_error(error: &Error, args: &[OsString]) -> Option<Error> {
     }
     // Parse only the options before the command, and keep the rest as words.
     let command = Cli::command();
-    let outer = Command::new("wkctl")
+    let global_matches = Command::new("wkctl")
         .args(command.get_arguments())
         .allow_external_subcommands(true)
         .try_get_matches_from(args)
         .ok()?;
-    let text = match outer.subcommand() {
+    let text = match global_matches.subcommand() {
         None => format!("a command is missing\n\n{}", overview(&command)),
         Some(("scale", rest)) => {
             scale_syntax_hint(&rest.get_many::<OsString>("")?.filter_map(|word| word.to_str()).collect::<Vec<_>>())?
@@ -105,7 +105,7 @@ fn improve_error(error: &Error, args: &[OsString]) -> Option<Error> {
 fn scale_syntax_hint(words: &[&str]) -> Option<String> {
     let joined =
         words.windows(2).filter(|pair| pair.iter().all(|word| !word.starts_with("--"))).map(|pair| pair.join("="));
-    let suggested = joined.into_iter().find(|text| text.parse::<Resize>().is_ok())?;
+    let suggested = joined.into_iter().find(|text| text.parse::<PoolResize>().is_ok())?;
     Some(format!("pool and number are one argument: `wkctl scale {suggested}`"))
 }
 

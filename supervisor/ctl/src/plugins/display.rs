@@ -5,7 +5,7 @@ use wk_proto::plugin::v1 as pb;
 
 use crate::humanize::format_duration;
 use crate::paint::Paint;
-use crate::report::{plain_table, render};
+use crate::report::{plain_table, table_to_string};
 use crate::screen;
 
 /// Name of a plugin: its id (`no`), or its file name if it has not reported an id yet.
@@ -25,7 +25,7 @@ pub(super) fn state_label(plugin: &pb::Plugin) -> &'static str {
 
 /// Values for programs. This is a stable schema: fields are added, but never renamed or removed.
 pub(super) fn plugin_json(plugin: &pb::Plugin, log_lines: &[String]) -> Value {
-    let calls = |calls: &pb::Calls| {
+    let calls_json = |calls: &pb::Calls| {
         json!({
             "method": calls.method, "calls": calls.calls, "failed": calls.failed, "median_us": calls.median_us,
                 "p99_us": calls.p99_us,
@@ -38,7 +38,7 @@ pub(super) fn plugin_json(plugin: &pb::Plugin, log_lines: &[String]) -> Value {
         "priority": plugin.priority, "pid": plugin.pid, "started_at_ms": plugin.started_at_ms,
             "restarts": plugin.restarts,
         "last_error": plugin.last_error, "external": plugin.external,
-            "calls": plugin.calls.iter().map(calls).collect::<Vec<_>>(),
+            "calls": plugin.calls.iter().map(calls_json).collect::<Vec<_>>(),
         "log": log_lines,
     })
 }
@@ -70,7 +70,7 @@ pub(super) fn render_table(plugins: &[(&pb::Plugin, Vec<String>)], now_ms: i64, 
             slowest(|calls| calls.p99_us),
         ]);
     }
-    let rendered = render(&table);
+    let rendered = table_to_string(&table);
     let mut lines = rendered.lines();
     let mut text = lines.next().unwrap_or_default().to_owned();
     for (line, (plugin, log)) in lines.zip(plugins) {
@@ -117,7 +117,7 @@ pub(super) fn render_settings(plugin: &pb::Plugin, config: &Map<String, Value>) 
     for (key, value) in config.iter().filter(|(key, _)| !plugin.template.iter().any(|field| field.name == **key)) {
         table.add_row(vec![key.clone(), String::new(), format_value(Some(value)), String::new()]);
     }
-    render(&table)
+    table_to_string(&table)
 }
 
 #[cfg(test)]

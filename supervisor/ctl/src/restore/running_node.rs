@@ -15,7 +15,7 @@ use wk_types::Exit;
 use super::target_paths::TargetPaths;
 use crate::failure::Failure;
 use crate::installation::{self, RUNTIME_BASE, SAVED_CONFIG_FILE};
-use crate::unit_sets::{UnitSet, UnitSetStates};
+use crate::systemd_mode::{SystemdMode, UnitStates};
 
 /// Longest wait for a node that is stopping.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,20 +41,20 @@ pub(super) fn ensure_stopped(paths: &TargetPaths) -> Result<(), Failure> {
 /// Advice on how to stop the node. `None`: it does not run.
 fn stop_advice(paths: &TargetPaths) -> Option<String> {
     let uses_target_data = |config: Config| resolve_symlinks(&config.data_path()) == resolve_symlinks(&paths.data);
-    let installed_set = UnitSetStates::query().running();
-    if let Some(unit_set) = installed_set.filter(|_| installation::load_config().is_ok_and(uses_target_data)) {
-        let command = match unit_set {
-            UnitSet::Service => "`systemctl stop wukongim`",
-            UnitSet::Target => "`wkctl stop`, or `systemctl stop wukongim.target`",
+    let running_mode = UnitStates::query().running_mode();
+    if let Some(mode) = running_mode.filter(|_| installation::load_config().is_ok_and(uses_target_data)) {
+        let command = match mode {
+            SystemdMode::Supervised => "`systemctl stop wukongim`",
+            SystemdMode::UnitPerDaemon => "`wkctl stop`, or `systemctl stop wukongim.target`",
         };
         return Some(command.to_owned());
     }
     // Several nodes can have the same default runtime folder, so compare the data folder wherever it is known: that of
     // the installed node was compared above, and a supervisor records its own.
-    let is_installed = |dir: &Path| installed_set.is_some() && dir.starts_with(RUNTIME_BASE);
-    let has_target_id =
+    let is_installed = |dir: &Path| running_mode.is_some() && dir.starts_with(RUNTIME_BASE);
+    let matches_node_id =
         |dir: &Path| paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir);
-    let is_target_node = |dir: &Path| saved_config(dir).map_or_else(|| has_target_id(dir), uses_target_data);
+    let is_target_node = |dir: &Path| saved_config(dir).map_or_else(|| matches_node_id(dir), uses_target_data);
     if let Some(dir) = runtime_folders(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
         return Some(match UnixStream::connect(dir.join("control.sock")) {
             Ok(_) => format!("`wkctl --runtime {} stop --supervisor`", dir.display()),
@@ -64,10 +64,10 @@ fn stop_advice(paths: &TargetPaths) -> Option<String> {
             ),
         });
     }
-    let is_held = |lock: &str| {
+    let is_locked = |lock: &str| {
         File::open(paths.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     };
-    LOCK_FILES.into_iter().any(is_held).then(|| "`wkctl stop --supervisor`, or `systemctl stop wukongim`".to_owned())
+    LOCK_FILES.into_iter().any(is_locked).then(|| "`wkctl stop --supervisor`, or `systemctl stop wukongim`".to_owned())
 }
 
 /// Possible runtime folders: those that follow from the configuration, and those of running processes, which may have

@@ -38,9 +38,9 @@ impl StagedRestore {
     /// Creates the folders for files with these names.
     pub(super) fn create<'a>(paths: &TargetPaths, names: impl Iterator<Item = &'a str>) -> Result<Self, Failure> {
         let data = paths.data.clone();
-        let plugins = empty_or_alternate(&paths.plugins)?;
+        let plugins = choose_target_dir(&paths.plugins)?;
         let is_nested = paths.plugin_data.starts_with(&paths.plugins);
-        let plugin_data = if is_nested { plugins.join("plugindata") } else { empty_or_alternate(&paths.plugin_data)? };
+        let plugin_data = if is_nested { plugins.join("plugindata") } else { choose_target_dir(&paths.plugin_data)? };
         let owner = choose_owner(&data);
         let mut staged = Self {
             target_dirs: vec![data.clone()],
@@ -107,7 +107,7 @@ impl StagedRestore {
     /// Moves everything into place. Returns the file with the settings of the backup, if there is one, and the folders
     /// that were restored under another name because the usual one was not empty.
     pub(super) fn commit(mut self, paths: &TargetPaths) -> Result<(Option<PathBuf>, Vec<PathBuf>), Failure> {
-        let text = self.take_config().map_err(|err| io_failure(&self.data, &err))?;
+        let config_bytes = self.take_config().map_err(|err| io_failure(&self.data, &err))?;
         for folder in self.target_dirs.clone() {
             // Change the owner of the folder too, because a new disk belongs to root.
             chown_and_sync_tree(&folder.join(RESTORE_TEMP_DIR), self.owner)
@@ -117,7 +117,7 @@ impl StagedRestore {
         for folder in self.target_dirs.clone() {
             self.move_into_place(&folder).map_err(|err| io_failure(&folder, &err))?;
         }
-        let settings_file = text.map(|text| self.write_settings(paths, &text)).transpose()?;
+        let settings_file = config_bytes.map(|config_bytes| self.write_settings(paths, &config_bytes)).transpose()?;
         for folder in self.created_dirs.iter().rev() {
             chown(folder, self.owner).and_then(|()| sync_parent(folder)).map_err(|err| io_failure(folder, &err))?;
         }
@@ -189,7 +189,7 @@ impl Drop for StagedRestore {
 }
 
 /// The folder itself, or a new one beside it if it is not empty.
-fn empty_or_alternate(folder: &Path) -> Result<PathBuf, Failure> {
+fn choose_target_dir(folder: &Path) -> Result<PathBuf, Failure> {
     Ok(if is_empty_dir(folder)? { folder.to_owned() } else { unused_path(&folder.with_extension("restored")) })
 }
 

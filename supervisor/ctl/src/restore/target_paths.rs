@@ -11,7 +11,7 @@ use wk_types::Exit;
 use crate::backup::partial_file::io_failure;
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH};
-use crate::unit_sets::UnitSetStates;
+use crate::systemd_mode::UnitStates;
 
 /// File in `rootDir` for the settings of the backup, if the node has its own configuration.
 const RESTORED_SETTINGS_FILE: &str = "wukongim.restored.yaml";
@@ -43,7 +43,7 @@ pub(super) struct TargetPaths {
     /// Whether the node has no configuration of its own, so that it starts with the settings of the backup.
     pub(super) has_no_config: bool,
     /// Security settings that the node already has, from its configuration or from variables.
-    pub(super) protections: Vec<String>,
+    pub(super) security_settings: Vec<String>,
 }
 
 impl TargetPaths {
@@ -62,7 +62,7 @@ impl TargetPaths {
             |config_file| config_file == Path::new(CONFIG_PATH),
         );
         if is_installed {
-            let start_command = format!("systemctl start {}", UnitSetStates::query().in_use().name());
+            let start_command = format!("systemctl start {}", UnitStates::query().effective_mode().unit_name());
             return Ok(Self::from_config(&installation::load_config().map_err(config_failure)?, env, start_command));
         }
         let absolute = |path: &Path| std::path::absolute(path).map(|path| path.display().to_string());
@@ -110,7 +110,7 @@ impl TargetPaths {
             settings_file: config.root_path().join(RESTORED_SETTINGS_FILE),
             start_command,
             has_no_config: false,
-            protections: config.protections(),
+            security_settings: config.security_settings(),
         }
     }
 

@@ -11,7 +11,7 @@ const BACKUP_TIME_MS: u64 = 1_700_000_000_123;
 const SST_FILE: &str = "cluster/data/000007.sst";
 
 /// Writes a backup of these files, each with its name as content.
-fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, since: Option<BaseBackup>) -> Manifest {
+fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, base: Option<BaseBackup>) -> Manifest {
     let content = |name: &str| format!("{name} of {created_at_ms}");
     let files = names.iter().map(|name| FileEntry::new(*name, content(name).len().try_into().unwrap())).collect();
     let cluster = "c".to_owned();
@@ -20,7 +20,7 @@ fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, since: Option<B
         cluster,
         created_at_ms,
         id_time_max_ms: created_at_ms + 1,
-        base: since,
+        base,
         files,
         ..Manifest::default()
     };
@@ -50,7 +50,7 @@ fn run_restore(file: &Path, increment: Option<&Path>, paths: &TargetPaths, salva
         BackupInputs::open(file, increment)?,
         paths,
         RestoreOptions { salvage, ..RestoreOptions::default() },
-        Output::Name,
+        OutputFormat::Name,
         &AtomicBool::new(false),
     )
 }
@@ -119,14 +119,14 @@ fn restores_files_to_their_target_folders() {
 }
 
 /// A backup with this configuration.
-fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
-    let protections = protections.iter().map(|setting| (*setting).to_owned()).collect();
+fn write_backup_with_config(path: &Path, config: &str, security_settings: &[&str]) {
+    let security_settings = security_settings.iter().map(|setting| (*setting).to_owned()).collect();
     let files = [(CONFIG_ENTRY, config), (SST_FILE, "rows")];
     let list = files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect();
     let manifest = Manifest {
         format: FORMAT_VERSION,
         created_at_ms: BACKUP_TIME_MS,
-        protections,
+        security_settings,
         files: list,
         ..Manifest::default()
     };
@@ -136,7 +136,7 @@ fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
 }
 
 #[test]
-fn restores_settings_and_records_required_protections() {
+fn restores_config_and_records_required_security_settings() {
     let dir = tempfile::tempdir().unwrap();
     let (file, root) = (dir.path().join("node.tar"), dir.path().join("new"));
     let config = "rootDir: /srv/old\ntokenAuthOn: true\nmanagerToken: secret\ncluster: {nodeId: 7}\n";
@@ -152,16 +152,17 @@ fn restores_settings_and_records_required_protections() {
         (restored_config.data_path(), restored_config.token_auth_on, restored_config.cluster.node_id),
         (paths.data.clone(), true, wk_config::Cluster::default().node_id)
     );
-    let required = RestoreMarker::read(&paths.data).unwrap().unwrap().protections;
+    let required = RestoreMarker::read(&paths.data).unwrap().unwrap().security_settings;
     assert_eq!(required, ["httpsOnly: true", "managerToken", "tokenAuthOn: true"]);
     let marker = RestoreMarker::read(&paths.data).unwrap().unwrap();
-    assert_eq!(missing_protections(&paths, &marker, Some(&path)), ["httpsOnly: true"], "a variable had set it");
+    assert_eq!(missing_security_settings(&paths, &marker, Some(&path)), ["httpsOnly: true"], "a variable had set it");
     assert!(paths.start_command(Some(&path)).ends_with(&format!("--config {}", path.display())));
 
     let paths = TargetPaths::resolve(None, Some(&dir.path().join("other")), &env).unwrap();
-    let options = RestoreOptions { ignore_protections: true, ..RestoreOptions::default() };
-    restore(BackupInputs::open(&file, None).unwrap(), &paths, options, Output::Name, &AtomicBool::new(false)).unwrap();
-    assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().protections.is_empty());
+    let options = RestoreOptions { skip_security_settings: true, ..RestoreOptions::default() };
+    restore(BackupInputs::open(&file, None).unwrap(), &paths, options, OutputFormat::Name, &AtomicBool::new(false))
+        .unwrap();
+    assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().security_settings.is_empty());
 }
 
 #[test]
@@ -186,8 +187,8 @@ fn failed_restore_cleans_up_and_can_be_retried() {
     let truncated = dir.path().join("cut.tar");
     let node = dir.path().join("node");
     write_backup(&file, &["api/password", "plugins/robot", SST_FILE], BACKUP_TIME_MS, None);
-    let text = fs::read(&file).unwrap();
-    fs::write(&truncated, &text[..text.len() - 3_000]).unwrap();
+    let archive = fs::read(&file).unwrap();
+    fs::write(&truncated, &archive[..archive.len() - 3_000]).unwrap();
     let paths = target_paths(&node);
     let failure = run_restore(&truncated, None, &paths, false).unwrap_err();
     assert!(failure.code == Exit::Incomplete.code() && failure.message.contains("truncated"), "{failure}");
@@ -196,7 +197,7 @@ fn failed_restore_cleans_up_and_can_be_retried() {
         BackupInputs::open(&file, None).unwrap(),
         &paths,
         RestoreOptions::default(),
-        Output::Name,
+        OutputFormat::Name,
         &AtomicBool::new(true),
     )
     .unwrap_err();
@@ -285,11 +286,11 @@ fn salvage_skips_damaged_files() {
     let dir = tempfile::tempdir().unwrap();
     let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
     write_backup(&file, &["api/password", SST_FILE], BACKUP_TIME_MS, None);
-    let mut text = fs::read(&file).unwrap();
+    let mut archive = fs::read(&file).unwrap();
     let content = format!("{SST_FILE} of {BACKUP_TIME_MS}");
-    let offset = text.windows(content.len()).position(|window| window == content.as_bytes()).unwrap();
-    text[offset] ^= 1;
-    fs::write(&file, text).unwrap();
+    let offset = archive.windows(content.len()).position(|window| window == content.as_bytes()).unwrap();
+    archive[offset] ^= 1;
+    fs::write(&file, archive).unwrap();
     let paths = target_paths(&node);
     let failure = run_restore(&file, None, &paths, false).unwrap_err();
     assert!(failure.message.contains(SST_FILE) && failure.message.contains("--salvage") && !node.exists(), "{failure}");
@@ -304,8 +305,8 @@ fn salvage_exit_code_reports_truncation() {
     let file = dir.path().join("node.tar");
     write_backup(&file, &["api/password", SST_FILE, "cluster/data/000008.sst"], BACKUP_TIME_MS, None);
     assert_eq!(run_restore(&file, None, &target_paths(&dir.path().join("whole")), true).unwrap(), Exit::Success);
-    let text = fs::read(&file).unwrap();
-    fs::write(&file, &text[..text.len() / 2]).unwrap();
+    let archive = fs::read(&file).unwrap();
+    fs::write(&file, &archive[..archive.len() / 2]).unwrap();
     assert_eq!(run_restore(&file, None, &target_paths(&dir.path().join("half")), true).unwrap(), Exit::Incomplete);
 }
 
@@ -327,10 +328,10 @@ fn check_works_without_target_folder() {
     let dir = tempfile::tempdir().unwrap();
     let (file, other) = (dir.path().join("node.tar"), dir.path().join("other"));
     let manifest = write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
-    let run_check = |path: &Path| check(BackupInputs::open(path, None)?, Output::Name, &AtomicBool::new(false));
+    let run_check = |path: &Path| check(BackupInputs::open(path, None)?, OutputFormat::Name, &AtomicBool::new(false));
     assert_eq!(run_check(&file).unwrap(), Exit::Success);
     assert!(
-        describe_backup("a", &manifest, Output::Table)
+        describe_backup("a", &manifest, OutputFormat::Table)
             .starts_with("a is intact: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z")
     );
     fs::write(&other, "text").unwrap();
@@ -347,13 +348,13 @@ fn rejects_newer_features_and_clock_behind_backup() {
     let dir = tempfile::tempdir().unwrap();
     let paths = target_paths(dir.path());
     let check_with = |features, now_ms| {
-        let newest_ms =
+        let manifest =
             Manifest { created_at_ms: BACKUP_TIME_MS, features, version: "9.0.0".to_owned(), ..Manifest::default() };
-        check_preconditions(&newest_ms, &paths, 0, now_ms).map_err(|failure| failure.message)
+        check_preconditions(&manifest, &paths, 0, now_ms).map_err(|failure| failure.message)
     };
-    assert_eq!(check_with(features::NEWEST, BACKUP_TIME_MS), Ok(()));
-    assert!(check_with(features::NEWEST + 1, BACKUP_TIME_MS).unwrap_err().contains("9.0.0"));
-    assert!(check_with(features::NEWEST, BACKUP_TIME_MS - 1).unwrap_err().contains("clock"));
+    assert_eq!(check_with(features::LEVEL_NEWEST, BACKUP_TIME_MS), Ok(()));
+    assert!(check_with(features::LEVEL_NEWEST + 1, BACKUP_TIME_MS).unwrap_err().contains("9.0.0"));
+    assert!(check_with(features::LEVEL_NEWEST, BACKUP_TIME_MS - 1).unwrap_err().contains("clock"));
 }
 
 #[test]

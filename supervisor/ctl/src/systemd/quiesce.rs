@@ -24,15 +24,15 @@ const NODE_TABLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// is skipped.
 pub(crate) async fn run(runtime_dir: Option<&Path>, env: &Env) -> Result<Exit, Failure> {
     for socket in node_sockets(runtime_dir, env) {
-        let mut table = wk_rpc::table::watch(&socket, "wkctl", 0);
+        let mut node_table = wk_rpc::table::watch(&socket, "wkctl", 0);
         let first_table =
-            tokio::time::timeout(NODE_TABLE_TIMEOUT, table.wait_for(|t| (t.epoch > 0).then(|| t.clone()))).await;
-        let Ok(table) = first_table else {
+            tokio::time::timeout(NODE_TABLE_TIMEOUT, node_table.wait_for(|t| (t.epoch > 0).then(|| t.clone()))).await;
+        let Ok(node_table) = first_table else {
             writeln!(io::stdout(), "{}: no table, nothing was quiesced", socket.display())?;
             continue;
         };
         let last_counts = std::cell::Cell::new(InFlightCounts::default());
-        quiesce::run(lifecycle_channels(&table), QUIESCE_DEADLINE, |counts, _| {
+        quiesce::run(lifecycle_channels(&node_table), QUIESCE_DEADLINE, |counts, _| {
             last_counts.set(counts);
             std::future::ready(())
         })
@@ -51,9 +51,10 @@ pub(crate) async fn run(runtime_dir: Option<&Path>, env: &Env) -> Result<Exit, F
 }
 
 /// Connections to the live processes.
-fn lifecycle_channels(table: &Table) -> Vec<(InstanceName, Channel)> {
-    let live =
-        table.instances().filter(|row| matches!(row.state, RowState::Ready | RowState::Degraded | RowState::Starting));
+fn lifecycle_channels(node_table: &Table) -> Vec<(InstanceName, Channel)> {
+    let live = node_table
+        .instances()
+        .filter(|row| matches!(row.state, RowState::Ready | RowState::Degraded | RowState::Starting));
     live.map(|row| (row.name, wk_rpc::dial_lazy(row.health_socket.clone()))).collect()
 }
 

@@ -8,7 +8,7 @@ use wk_types::unit_status::{PROBLEM_PREFIX, READY, WAITING_PREFIX};
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::failure::Failure;
-use crate::names::{self, instance_of_unit as instance, unit_name};
+use crate::names::{self, instance_of_unit, unit_name};
 
 /// Properties to query for each unit.
 pub(crate) const PROPERTIES: [&str; 8] =
@@ -17,7 +17,7 @@ pub(crate) const PROPERTIES: [&str; 8] =
 /// Known units: those in `list` (from `systemctl list-units` or `Wants=`), those of `configured` slots, and those of a
 /// default node.
 pub(crate) fn known_units(list: &str, configured: &[(Pool, u16)]) -> Vec<String> {
-    let listed = list.split_whitespace().filter_map(instance);
+    let listed = list.split_whitespace().filter_map(instance_of_unit);
     let default = Daemon::ALL.into_iter().map(|daemon| InstanceName { daemon, slot: 0 });
     let slots = configured
         .iter()
@@ -35,13 +35,16 @@ pub(crate) fn select(names: &[String], known: &[String]) -> Result<Vec<String>, 
     for name in names {
         let matching: Vec<String> = known
             .iter()
-            .filter(|u| instance(u).is_some_and(|i| names::matches_instance(name, &i.to_string())))
+            .filter(|u| instance_of_unit(u).is_some_and(|i| names::matches_instance(name, &i.to_string())))
             .cloned()
             .collect();
         if matching.is_empty() {
             return Err(Failure::new(
                 Exit::NotFound,
-                names::unknown_name_message(name, &names::valid_names(known.iter().filter_map(|u| instance(u)))),
+                names::unknown_name_message(
+                    name,
+                    &names::valid_names(known.iter().filter_map(|u| instance_of_unit(u))),
+                ),
             ));
         }
         found.extend(matching.into_iter().filter(|u| !found.contains(u)).collect::<Vec<_>>());
@@ -51,7 +54,8 @@ pub(crate) fn select(names: &[String], known: &[String]) -> Result<Vec<String>, 
 
 /// Size of a pool with these units.
 pub(crate) fn pool_size(pool: Pool, units: &[String]) -> u32 {
-    let slots = units.iter().filter_map(|unit| instance(unit)).filter(|name| name.daemon == Daemon::Worker(pool));
+    let slots =
+        units.iter().filter_map(|unit| instance_of_unit(unit)).filter(|name| name.daemon == Daemon::Worker(pool));
     slots.map(|name| u32::from(name.slot) + 1).max().unwrap_or(1)
 }
 
@@ -59,7 +63,7 @@ pub(crate) fn pool_size(pool: Pool, units: &[String]) -> u32 {
 pub(crate) fn plan_scale(pool: Pool, slots: u16, known: &[String]) -> (Vec<String>, Vec<String>) {
     let daemon = Daemon::Worker(pool);
     let to_start = (0..slots).map(|slot| unit_name(InstanceName { daemon, slot })).collect();
-    let is_surplus = |u: &&String| instance(u).is_some_and(|i| i.daemon == daemon && i.slot >= slots);
+    let is_surplus = |u: &&String| instance_of_unit(u).is_some_and(|i| i.daemon == daemon && i.slot >= slots);
     (to_start, known.iter().filter(is_surplus).cloned().collect())
 }
 
@@ -73,7 +77,7 @@ pub(crate) fn parse_show_output(text: &str, now_us: u64) -> Vec<pb::InstanceStat
 fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<pb::InstanceStatus> {
     let text = |key: &str| properties.get(key).copied().unwrap_or_default();
     let number = |key: &str| text(key).parse::<u64>().unwrap_or(0);
-    let name = instance(text("Id"))?;
+    let name = instance_of_unit(text("Id"))?;
     let status_text = text("StatusText");
     let backoff_state = || (State::Backoff, format!("ended ({}), about to be started again", text("Result")));
     let (state, reason) = match (text("ActiveState"), text("SubState")) {
@@ -116,9 +120,9 @@ fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<
 }
 
 /// State of the whole node in one word.
-pub(crate) fn overall_state(rows: &[pb::InstanceStatus]) -> &'static str {
-    let all = |state: State| rows.iter().all(|r| r.state() == state);
-    let any = |state: State| rows.iter().any(|r| r.state() == state);
+pub(crate) fn overall_state(instances: &[pb::InstanceStatus]) -> &'static str {
+    let all = |state: State| instances.iter().all(|r| r.state() == state);
+    let any = |state: State| instances.iter().any(|r| r.state() == state);
     match () {
         () if all(State::Down) => "down",
         () if all(State::Ready) => "ready",
@@ -145,9 +149,9 @@ mod tests {
         ] {
             let name: InstanceName = text.parse().unwrap();
             assert_eq!(unit_name(name), expected);
-            assert_eq!(instance(expected), Some(name));
+            assert_eq!(instance_of_unit(expected), Some(name));
         }
-        assert!(instance("wk-boot.service").is_none() && instance("ssh.service").is_none());
+        assert!(instance_of_unit("wk-boot.service").is_none() && instance_of_unit("ssh.service").is_none());
     }
 
     #[test]
@@ -217,13 +221,13 @@ mod tests {
             block("wk-plugin-host.service", "inactive", "dead", ""),
         ]
         .join("\n");
-        let rows = parse_show_output(&text, 3_000_000);
-        let states: Vec<State> = rows.iter().map(pb::InstanceStatus::state).collect();
+        let instances = parse_show_output(&text, 3_000_000);
+        let states: Vec<State> = instances.iter().map(pb::InstanceStatus::state).collect();
         assert_eq!(states, [State::Ready, State::Waiting, State::Backoff, State::Failed, State::Down]);
-        assert_eq!((rows[0].up_ms, rows[0].restarts, rows[0].why.as_str()), (2000, 2, ""));
-        assert!(rows[1..].iter().all(|r| !r.why.is_empty()), "a state that is not ready has a reason");
-        assert_eq!(overall_state(&rows), "starting");
-        assert_eq!(overall_state(&rows[..1]), "ready");
-        assert_eq!(overall_state(&rows[4..]), "down");
+        assert_eq!((instances[0].up_ms, instances[0].restarts, instances[0].why.as_str()), (2000, 2, ""));
+        assert!(instances[1..].iter().all(|r| !r.why.is_empty()), "a state that is not ready has a reason");
+        assert_eq!(overall_state(&instances), "starting");
+        assert_eq!(overall_state(&instances[..1]), "ready");
+        assert_eq!(overall_state(&instances[4..]), "down");
     }
 }

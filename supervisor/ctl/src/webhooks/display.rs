@@ -9,7 +9,7 @@ use wk_proto::cluster::v1::dead_letter::What;
 
 use crate::humanize::{format_duration, format_utc};
 use crate::paint::Paint;
-use crate::report::{plain_table, render};
+use crate::report::{plain_table, table_to_string};
 
 /// Maximum number of characters of a body in the table. `-o json` shows all of it.
 const BODY_CHARS_MAX: usize = 60;
@@ -18,7 +18,7 @@ const PLUGIN_PREFIX: &str = "plugin:";
 
 /// Values of an endpoint, for programs.
 pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
-    let replay = |replay: &pb::ReplayProgress| {
+    let replay_json = |replay: &pb::ReplayProgress| {
         json!({ "from_ms": replay.from_ms, "at_ms": replay.at_ms,
         "messages": replay.messages })
     };
@@ -41,7 +41,7 @@ pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
         "oldest_ms": endpoint.oldest_ms,
         "keep_for_ms": endpoint.keep_for_ms,
         "dead": endpoint.dead,
-        "replay": endpoint.replay.as_ref().map(replay),
+        "replay": endpoint.replay.as_ref().map(replay_json),
     })
 }
 
@@ -88,7 +88,7 @@ pub(super) fn render_table(endpoints: &[pb::Endpoint], now_ms: u64, paint: Paint
         EndpointState::Slow => line.replacen(" slow ", &format!(" {} ", paint.warn("slow")), 1),
         _ => line.to_owned(),
     };
-    let text = render(&table);
+    let text = table_to_string(&table);
     let (header, lines) = text.split_once('\n').unwrap_or((&text, ""));
     let lines = lines.lines().zip(endpoints).map(colorize);
     let advice = endpoints.iter().flat_map(|endpoint| advice_lines(endpoint, now_ms));
@@ -107,7 +107,7 @@ fn format_backlog(events: u64, notices: u64) -> String {
 
 /// Possible next steps for an operator.
 fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
-    let (name, mut text) = (&endpoint.name, Vec::new());
+    let (name, mut lines) = (&endpoint.name, Vec::new());
     let error_suffix =
         if endpoint.error.is_empty() { String::new() } else { format!(": {}", sanitize(&endpoint.error)) };
     match endpoint.state() {
@@ -117,40 +117,40 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
             } else {
                 String::new()
             };
-            text.push(format!("\n{name} accepts no events{error_suffix}"));
+            lines.push(format!("\n{name} accepts no events{error_suffix}"));
             let hint = if endpoint.gone { "" } else { "; you need not do anything here" };
-            text.push(format!("  Messages wait{retention} and are sent in order when it is back{hint}."));
-            text.push(format!("  Is it back?                         wkctl webhook test {name}"));
-            text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
+            lines.push(format!("  Messages wait{retention} and are sent in order when it is back{hint}."));
+            lines.push(format!("  Is it back?                         wkctl webhook test {name}"));
+            lines.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
         }
         EndpointState::Slow if !endpoint.error.is_empty() => {
-            text.push(format!("\n{name} accepts some events and refuses others{error_suffix}"));
-            text.push(
+            lines.push(format!("\n{name} accepts some events and refuses others{error_suffix}"));
+            lines.push(
                 "  What it refuses is sent again, alone. If others succeed meanwhile, it becomes a dead letter."
                     .to_owned(),
             );
         }
         EndpointState::Slow => {
-            text.push(format!("\n{name} is behind"));
-            text.push(
+            lines.push(format!("\n{name} is behind"));
+            lines.push(
                 "  It gets the backlog, oldest first. If LAG grows, make it answer 200 before it does its work."
                     .to_owned(),
             );
-            text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
+            lines.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
         }
         _ if endpoint.refused > 0 => {
-            text.push(format!(
+            lines.push(format!(
                 "\n{name} refused {} of its last {} requests{error_suffix}",
                 endpoint.refused, endpoint.requests
             ));
-            text.push("  They are sent again.".to_owned());
+            lines.push("  They are sent again.".to_owned());
         }
         _ => {}
     }
     if endpoint.dead > 0 {
-        text.push(format!("\n{name} has {}: events that it never accepted", pluralize(endpoint.dead, "dead letter")));
-        text.push(format!("  Which, and why:                     wkctl webhook dead {name}"));
-        text.push(format!("  Send them again after a fix:        wkctl webhook retry-dead {name}"));
+        lines.push(format!("\n{name} has {}: events that it never accepted", pluralize(endpoint.dead, "dead letter")));
+        lines.push(format!("  Which, and why:                     wkctl webhook dead {name}"));
+        lines.push(format!("  Send them again after a fix:        wkctl webhook retry-dead {name}"));
     }
     if let Some(replay) = &endpoint.replay {
         let behind = if replay.at_ms > 0 {
@@ -158,13 +158,13 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
         } else {
             String::new()
         };
-        text.push(format!(
+        lines.push(format!(
             "\n{name} gets old messages again: {} since {}{behind}",
             pluralize(replay.messages, "message"),
             format_since(replay.from_ms)
         ));
     }
-    text
+    lines
 }
 
 /// Builds the command line to suggest for an endpoint: `wkctl webhook …`, or `wkctl plugin …` for a plugin.
@@ -173,8 +173,8 @@ fn suggested_command(name: &str, verb: &str) -> String {
         .map_or_else(|| format!("wkctl webhook {verb} {name}"), |plugin_id| format!("wkctl plugin {verb} {plugin_id}"))
 }
 
-fn pluralize(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+fn pluralize(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn format_since(ms: u64) -> String {
@@ -296,12 +296,12 @@ pub(super) fn dead_letter_row(dead_letter: &cluster::DeadLetter) -> Vec<String> 
             describe_notice(body).map_or_else(|| truncate_body(&String::from_utf8_lossy(body)), |text| sanitize(&text))
         }
         Some(What::Passed(skipped_range)) => {
-            let number = if skipped_range.messages > 0 {
+            let count_text = if skipped_range.messages > 0 {
                 pluralize(skipped_range.messages, "message")
             } else {
                 "messages".to_owned()
             };
-            format!("{number} up to {}", format_time(skipped_range.until_ms))
+            format!("{count_text} up to {}", format_time(skipped_range.until_ms))
         }
         None => String::new(),
     };
@@ -342,11 +342,9 @@ fn describe_notice(body: &[u8]) -> Option<String> {
             .as_u64()
             .filter(|seq| *seq > 0)
             .map_or_else(|| "a message".to_owned(), |seq| format!("message {seq}"));
-        let offline_users = first["to_uids"].as_array().map(Vec::len).filter(|count| *count > 0);
-        let offline_users = offline_users.map_or_else(
-            || "users".to_owned(),
-            |offline_users| pluralize(u64::try_from(offline_users).unwrap_or(0), "user"),
-        );
+        let user_count = first["to_uids"].as_array().map(Vec::len).filter(|count| *count > 0);
+        let offline_users =
+            user_count.map_or_else(|| "users".to_owned(), |count| pluralize(u64::try_from(count).unwrap_or(0), "user"));
         format!("{message} of channel {channel} (type {kind}), for {offline_users} offline")
     };
     Some(if others == 0 { text } else { format!("{text}, and {others} more") })
@@ -361,7 +359,10 @@ pub(super) fn dead_letter_table(name: &str, rows: Vec<Vec<String>>) -> String {
     table.set_content_arrangement(ContentArrangement::Disabled);
     table.add_rows(rows);
     let (retry_command, forget_command) = (suggested_command(name, "retry-dead"), suggested_command(name, "dead"));
-    format!("{}\n\nsend them again: {retry_command}\nforget them:     {forget_command} --forget", render(&table))
+    format!(
+        "{}\n\nsend them again: {retry_command}\nforget them:     {forget_command} --forget",
+        table_to_string(&table)
+    )
 }
 
 #[cfg(test)]

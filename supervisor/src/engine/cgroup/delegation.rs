@@ -39,7 +39,7 @@ pub(super) fn delegated_group() -> Result<PathBuf, String> {
 ///
 /// # Errors
 /// The kernel refuses to create the leaf, or a process stays in the group.
-pub(super) fn vacate(base: &Path) -> io::Result<()> {
+pub(super) fn move_self_to_leaf(base: &Path) -> io::Result<()> {
     if current_group().as_deref() != Some(base) {
         if current_group().is_some_and(|current| current == base.join(SYSTEMD_LEAF)) {
             // Remove the leaf that a supervisor used before systemd was upgraded. It may not exist.
@@ -85,7 +85,7 @@ fn move_processes(base: &Path, leaf: &Path) -> io::Result<()> {
 
 /// Groups that may be the delegated one, as seen from a process of the unit.
 fn candidates(current: &Path) -> Vec<PathBuf> {
-    let is_leaf = [SYSTEMD_LEAF, SELF_CREATED_LEAF, CONTROL_LEAF].iter().any(|is_leaf| current.ends_with(is_leaf));
+    let is_leaf = [SYSTEMD_LEAF, SELF_CREATED_LEAF, CONTROL_LEAF].iter().any(|leaf| current.ends_with(leaf));
     let parent = current.parent().filter(|_| is_leaf);
     [Some(current), parent].into_iter().flatten().map(Path::to_path_buf).collect()
 }

@@ -50,9 +50,9 @@ struct CrashSeries {
     crashes: usize,
     last_crash_at: Instant,
     reported_at: Instant,
-    /// Number of crashes that were held back since [`Self::told`], and the last of them.
+    /// Number of crashes that were held back since [`Self::reported_at`], and the last of them.
     suppressed: u32,
-    crash: Option<pb::Event>,
+    last_suppressed: Option<pb::Event>,
     /// State after the last crash, also held back.
     pending_state: Option<(pb::Event, Instant)>,
 }
@@ -65,7 +65,7 @@ impl CrashSeries {
             last_crash_at: now,
             reported_at: now,
             suppressed: 0,
-            crash: None,
+            last_suppressed: None,
             pending_state: None,
         }
     }
@@ -74,7 +74,7 @@ impl CrashSeries {
         self.crashes >= CRASH_LOOP_COUNT
     }
 
-    fn crash(&mut self, event: pb::Event, now: Instant) -> Option<pb::Event> {
+    fn record_crash(&mut self, event: pb::Event, now: Instant) -> Option<pb::Event> {
         let looping = self.is_loop();
         self.crashes += 1;
         self.last_crash_at = now;
@@ -84,13 +84,13 @@ impl CrashSeries {
             return Some(event);
         }
         self.suppressed += 1;
-        self.crash = Some(event);
+        self.last_suppressed = Some(event);
         if now.saturating_duration_since(self.reported_at) < REPORT_INTERVAL { None } else { self.take_summary(now) }
     }
 
     /// The last crash, with the number of the others that were held back.
     fn take_summary(&mut self, now: Instant) -> Option<pb::Event> {
-        let event = self.crash.take()?;
+        let event = self.last_suppressed.take()?;
         let others = std::mem::take(&mut self.suppressed).saturating_sub(1);
         let since = now.saturating_duration_since(self.reported_at).as_secs();
         self.reported_at = now;
@@ -106,8 +106,8 @@ impl CrashSeries {
     }
 
     fn due_at(&self) -> Option<Instant> {
-        let settled = self.pending_state.as_ref().map(|(_, at)| *at + STABLE_STATE_DELAY);
-        settled.or_else(|| self.crash.as_ref().map(|_| self.last_crash_at + CRASH_GAP_MAX))
+        let stable_at = self.pending_state.as_ref().map(|(_, at)| *at + STABLE_STATE_DELAY);
+        stable_at.or_else(|| self.last_suppressed.as_ref().map(|_| self.last_crash_at + CRASH_GAP_MAX))
     }
 }
 
@@ -122,7 +122,7 @@ impl Coalescer {
             return vec![event];
         }
         self.0.retain(|_, s| {
-            s.crash.is_some()
+            s.last_suppressed.is_some()
                 || s.pending_state.is_some()
                 || now.saturating_duration_since(s.last_crash_at) < CRASH_GAP_MAX
         });
@@ -136,7 +136,9 @@ impl Coalescer {
         let same_cause = series.cause == event.cause;
         let phase = LoopPhase::from_state(&event.to, same_cause);
         match phase {
-            LoopPhase::Crash if is_recent && same_cause => return series.crash(event, now).into_iter().collect(),
+            LoopPhase::Crash if is_recent && same_cause => {
+                return series.record_crash(event, now).into_iter().collect();
+            }
             LoopPhase::Recovering if is_recent && series.is_loop() => {
                 series.pending_state = Some((event, now));
                 return Vec::new();
@@ -163,7 +165,7 @@ impl Coalescer {
         self.0.values_mut().flat_map(|s| s.flush(now)).collect()
     }
 
-    /// Next time at which [`Self::due`] returns something.
+    /// Next time at which [`Self::take_due`] returns something.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.0.values().filter_map(CrashSeries::due_at).min()
     }

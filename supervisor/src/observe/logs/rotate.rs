@@ -24,33 +24,33 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, writers: impl Fn() -> Vec<LogWriter>) {
     let mut ticker = interval(LOG_CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut failed, mut lost) = (BTreeSet::new(), BTreeSet::new());
+    let (mut rotate_warned, mut recreate_warned) = (BTreeSet::new(), BTreeSet::new());
     let watcher = FolderWatcher::watch(&dir);
     loop {
         // Both branches are cancel-safe.
-        let due = tokio::select! {
+        let is_size_check_due = tokio::select! {
             _ = ticker.tick() => true,
             () = watcher.changed() => false,
         };
         for writer in writers().into_iter().filter(is_log_moved) {
             let owned = writer.clone();
             if let Err(err) = run_blocking(move || recreate_log(&owned)).await
-                && lost.insert((writer.path.clone(), writer.pid))
+                && recreate_warned.insert((writer.path.clone(), writer.pid))
             {
                 tracing::warn!(%err, path = %writer.path.display(),
                     "log was moved away, its new lines are lost until the next start of its daemon");
             }
         }
         watcher.rewatch();
-        for path in if due { oversized_logs(&dir, bytes_max) } else { Vec::new() } {
+        for path in if is_size_check_due { oversized_logs(&dir, bytes_max) } else { Vec::new() } {
             let (owned, writer) = (path.clone(), writers().into_iter().find(|writer| writer.path == path));
             match run_blocking(move || rotate(&owned, bytes_max, writer.as_ref())).await {
                 Ok(()) => {
                     counters.log_rotations.inc();
-                    failed.remove(&path);
+                    rotate_warned.remove(&path);
                 }
                 // Warn only once, because the warning itself is written to a log.
-                Err(err) if failed.insert(path.clone()) => {
+                Err(err) if rotate_warned.insert(path.clone()) => {
                     tracing::warn!(%err, path = %path.display(), "log not rotated")
                 }
                 Err(_) => {}

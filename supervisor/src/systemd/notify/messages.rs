@@ -6,7 +6,7 @@ use wk_ctl::event_format::state_name;
 use wk_types::InstanceName;
 
 use crate::engine::Snapshot;
-use crate::table::{NodeState, State};
+use crate::process_table::{NodeState, State};
 
 /// Interval between two status lines, and between two requests for time.
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,32 +39,32 @@ pub(super) struct NotifyState {
 
 impl NotifyState {
     /// Returns `STOPPING=1` on the first call only.
-    pub(super) fn stopping(&mut self) -> Option<String> {
+    pub(super) fn on_stopping(&mut self) -> Option<String> {
         (!std::mem::replace(&mut self.stopping, true)).then(|| "STOPPING=1\n".to_owned())
     }
 
     /// Returns `RELOADING=1`. Returns `None` during a stop and before the first `READY=1`, because the `READY=1` that
     /// ends a reload would wrongly say that clients are served.
-    pub(super) fn reloading(&mut self, monotonic_us: u64) -> Option<String> {
+    pub(super) fn on_reloading(&mut self, monotonic_us: u64) -> Option<String> {
         self.reloading = self.ready_sent && !self.stopping;
         self.reloading.then(|| format!("RELOADING=1\nMONOTONIC_USEC={monotonic_us}\n"))
     }
 
     /// The `READY=1` that systemd expects after `RELOADING=1`.
-    pub(super) fn reloaded(&mut self) -> Option<String> {
+    pub(super) fn on_reloaded(&mut self) -> Option<String> {
         (std::mem::take(&mut self.reloading) && !self.stopping).then(|| READY_MESSAGE.to_owned())
     }
 
     /// Messages to send now.
     pub(super) fn update(&mut self, now: Instant, snapshot: &Snapshot, has_deadline: bool) -> Vec<String> {
         let mut messages = Vec::new();
-        if snapshot.node.admitted && !self.stopping && !std::mem::replace(&mut self.ready_sent, true) {
+        if snapshot.node_status.admitted && !self.stopping && !std::mem::replace(&mut self.ready_sent, true) {
             messages.push(READY_MESSAGE.to_owned());
         }
         self.in_transition = self.stopping || !self.ready_sent;
         messages.extend(self.extend_timeout(now, snapshot, has_deadline));
         let due = self.status_sent_at.is_none_or(|at| now >= at + SEND_INTERVAL);
-        let status = status(snapshot);
+        let status = status_text(snapshot);
         self.status_pending = status != self.status;
         if due && self.status_pending {
             self.status_pending = false;
@@ -97,16 +97,16 @@ impl NotifyState {
 }
 
 /// Status text such as `5/6 ready · waiting: plugin-host@0 (starting 12 s) · restarts 2`.
-fn status(snapshot: &Snapshot) -> String {
+fn status_text(snapshot: &Snapshot) -> String {
     let wanted = snapshot.instances.iter().filter(|i| i.wanted);
     let ready = wanted.clone().filter(|i| i.state == State::Ready).count();
-    let mut text = match snapshot.overall {
+    let mut text = match snapshot.node_state {
         // systemd calls the unit active while the supervisor runs, so `systemctl start` would do nothing.
         NodeState::Down => "down · `wkctl start` starts the daemons".to_owned(),
         NodeState::Stopping => "stopping".to_owned(),
         _ => format!("{ready}/{} ready", wanted.count()),
     };
-    let is_pending = |i: &&crate::table::InstanceView| !matches!(i.state, State::Ready | State::Down);
+    let is_pending = |i: &&crate::process_table::InstanceView| !matches!(i.state, State::Ready | State::Down);
     let waiting: Vec<String> = snapshot
         .instances
         .iter()
@@ -126,7 +126,7 @@ fn status(snapshot: &Snapshot) -> String {
     if restarts > 0 {
         text += &format!(" · restarts {restarts}");
     }
-    if !snapshot.node.config_refused.is_empty() {
+    if !snapshot.node_status.config_refused.is_empty() {
         text += " · configuration file refused, see `wkctl status`";
     }
     text
@@ -134,14 +134,14 @@ fn status(snapshot: &Snapshot) -> String {
 
 /// Snapshot of a node that serves clients.
 #[cfg(test)]
-pub(super) fn ready() -> Snapshot {
+pub(super) fn ready_snapshot() -> Snapshot {
     tests::snapshot(true, NodeState::Ready, Vec::new())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::InstanceView;
+    use crate::process_table::InstanceView;
 
     fn view(name: &str, state: State, uptime_s: u64) -> InstanceView {
         InstanceView {
@@ -160,95 +160,95 @@ mod tests {
             crash_loop: false,
             wanted: true,
             adopted: false,
-            held: false,
+            on_hold: false,
             last_exit: None,
-            crashes: 0,
+            weighted_crashes: 0,
             next_attempt: None,
             waits_externally: false,
             capabilities: wk_proto::lifecycle::v1::ActivateReply::default(),
         }
     }
 
-    pub(super) fn snapshot(admitted: bool, overall: NodeState, instances: Vec<InstanceView>) -> Snapshot {
-        let node = wk_proto::supervisor::v1::Snapshot { admitted, ..Default::default() };
-        Snapshot { overall, instances, node, ..Snapshot::empty() }
+    pub(super) fn snapshot(accepts_clients: bool, node_state: NodeState, instances: Vec<InstanceView>) -> Snapshot {
+        let node_status = wk_proto::supervisor::v1::Snapshot { admitted: accepts_clients, ..Default::default() };
+        Snapshot { node_state, instances, node_status, ..Snapshot::empty() }
     }
 
     #[test]
     fn status_lists_pending_instances() {
         let instances = vec![view("cluster@0", State::Ready, 60), view("plugin-host@0", State::Starting, 12)];
-        let text = status(&snapshot(true, NodeState::Degraded, instances));
+        let text = status_text(&snapshot(true, NodeState::Degraded, instances));
         assert_eq!(text, "1/2 ready · waiting: plugin-host@0 (starting 12 s) · restarts 2");
-        let stopping = status(&snapshot(true, NodeState::Stopping, vec![view("gateway@0", State::Draining, 0)]));
+        let stopping = status_text(&snapshot(true, NodeState::Stopping, vec![view("gateway@0", State::Draining, 0)]));
         assert_eq!(stopping, "stopping · waiting: gateway@0 (draining) · restarts 1");
     }
 
     #[test]
     fn external_wait_extends_timeout_and_shows_in_status() {
-        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let (mut state, start) = (NotifyState::default(), Instant::now());
         let cluster = InstanceView {
             waits_externally: true,
             reason: "waits for node 2".into(),
             ..view("cluster@0", State::Starting, 90)
         };
         let waiting = snapshot(false, NodeState::Starting, vec![cluster, view("api@0", State::Waiting, 90)]);
-        messages.update(start, &waiting, false);
+        state.update(start, &waiting, false);
         for hour in 1..9 {
-            let sent = messages.update(start + SEND_INTERVAL * 3_600 * hour, &waiting, false);
+            let sent = state.update(start + SEND_INTERVAL * 3_600 * hour, &waiting, false);
             assert_eq!(sent, [extend_timeout_message()], "nothing changes, but systemd must keep waiting");
         }
-        assert_eq!(status(&waiting), "0/2 ready · cluster@0 waits for node 2 · restarts 2");
+        assert_eq!(status_text(&waiting), "0/2 ready · cluster@0 waits for node 2 · restarts 2");
     }
 
     #[test]
     fn reload_is_paired_and_only_between_ready_and_stop() {
-        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let (mut state, start) = (NotifyState::default(), Instant::now());
         assert_eq!(
-            (messages.reloading(7), messages.reloaded()),
+            (state.on_reloading(7), state.on_reloaded()),
             (None, None),
             "a start is no reload, and nothing is ready yet"
         );
-        messages.update(start, &ready(), false);
+        state.update(start, &ready_snapshot(), false);
         assert_eq!(
-            (messages.reloading(8), messages.reloaded()),
+            (state.on_reloading(8), state.on_reloaded()),
             (Some("RELOADING=1\nMONOTONIC_USEC=8\n".to_owned()), Some(READY_MESSAGE.to_owned()))
         );
-        assert_eq!(messages.reloaded(), None);
-        messages.reloading(9);
-        messages.stopping();
-        assert_eq!((messages.reloaded(), messages.reloading(10), messages.reloaded()), (None, None, None), "it leaves");
+        assert_eq!(state.on_reloaded(), None);
+        state.on_reloading(9);
+        state.on_stopping();
+        assert_eq!((state.on_reloaded(), state.on_reloading(10), state.on_reloaded()), (None, None, None), "it leaves");
     }
 
     #[test]
     fn ready_is_sent_once_and_status_is_rate_limited() {
-        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let (mut state, start) = (NotifyState::default(), Instant::now());
         let starting = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
         let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
-        let first = messages.update(start, &starting, true);
+        let first = state.update(start, &starting, true);
         assert!(
             first.len() == 2 && first[0] == extend_timeout_message() && first[1].starts_with("STATUS="),
             "{first:?}"
         );
-        assert_eq!(messages.update(start, &ready, false), [READY_MESSAGE]);
-        assert_eq!(messages.next_due(), Some(start + SEND_INTERVAL), "the newer status waits");
-        assert_eq!(messages.update(start + SEND_INTERVAL, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);
-        assert_eq!(messages.update(start + SEND_INTERVAL * 2, &ready, false), [""; 0]);
-        assert_eq!(messages.next_due(), None);
+        assert_eq!(state.update(start, &ready, false), [READY_MESSAGE]);
+        assert_eq!(state.next_due(), Some(start + SEND_INTERVAL), "the newer status waits");
+        assert_eq!(state.update(start + SEND_INTERVAL, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);
+        assert_eq!(state.update(start + SEND_INTERVAL * 2, &ready, false), [""; 0]);
+        assert_eq!(state.next_due(), None);
     }
 
     #[test]
     fn timeout_is_extended_only_on_progress_or_deadline() {
-        let (mut messages, start) = (NotifyState::default(), Instant::now());
+        let (mut state, start) = (NotifyState::default(), Instant::now());
         let stuck = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
-        let extends = |messages: Vec<String>| messages.contains(&extend_timeout_message());
-        assert!(extends(messages.update(start, &stuck, false)), "the first look is progress");
-        assert!(!extends(messages.update(start + SEND_INTERVAL, &stuck, false)));
-        assert!(extends(messages.update(start + SEND_INTERVAL * 2, &stuck, true)));
-        let has_changed = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Ready, 0)]);
-        assert!(extends(messages.update(start + SEND_INTERVAL * 3, &has_changed, false)));
+        let extends = |sent: Vec<String>| sent.contains(&extend_timeout_message());
+        assert!(extends(state.update(start, &stuck, false)), "the first look is progress");
+        assert!(!extends(state.update(start + SEND_INTERVAL, &stuck, false)));
+        assert!(extends(state.update(start + SEND_INTERVAL * 2, &stuck, true)));
+        let progressed = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Ready, 0)]);
+        assert!(extends(state.update(start + SEND_INTERVAL * 3, &progressed, false)));
         let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
-        assert!(!extends(messages.update(start + SEND_INTERVAL * 4, &ready, true)), "nothing is under way");
-        assert_eq!(messages.stopping(), Some("STOPPING=1\n".to_owned()));
-        assert!(extends(messages.update(start + SEND_INTERVAL * 5, &ready, true)));
+        assert!(!extends(state.update(start + SEND_INTERVAL * 4, &ready, true)), "nothing is under way");
+        assert_eq!(state.on_stopping(), Some("STOPPING=1\n".to_owned()));
+        assert!(extends(state.update(start + SEND_INTERVAL * 5, &ready, true)));
     }
 }

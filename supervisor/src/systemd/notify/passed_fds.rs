@@ -54,12 +54,12 @@ impl PassedFds {
     }
 
     /// Name under which a public listener is stored.
-    pub fn listener_name(name: &str) -> String {
+    pub fn listener_fd_name(name: &str) -> String {
         format!("{LISTENER_PREFIX}{name}")
     }
 
     /// Name under which the pidfd of a child is stored.
-    pub fn child_name(name: InstanceName) -> String {
+    pub fn child_fd_name(name: InstanceName) -> String {
         format!("{CHILD_PREFIX}{name}")
     }
 
@@ -67,7 +67,7 @@ impl PassedFds {
     /// still has the configured address.
     #[must_use]
     pub fn take_listener(&mut self, public_addr: &PublicAddr) -> Option<TcpListener> {
-        let stored = Self::listener_name(public_addr.name);
+        let stored = Self::listener_fd_name(public_addr.name);
         let is_match = |(name, fd): &(String, OwnedFd)| match listener_address(fd) {
             None => false,
             Some(_) if [public_addr.name, public_addr.key].contains(&name.as_str()) => true,

@@ -15,12 +15,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use wk_base::clock::unix_ms;
 use wk_business::channels::{ChannelTarget, read_list};
-use wk_business::error::INTERNAL;
+use wk_business::error::GENERIC_FAILURE;
 use wk_business::metrics::LastResponse;
 use wk_business::node::Node;
 use wk_config::Pull as PullKind;
 use wk_link::hook_responses::RequestOrigin;
-use wk_link::item::PullOutcome;
+use wk_link::item::DatasourceOutcome;
 use wk_link::{Delivery, Peer};
 use wk_proto::cluster::v1::List;
 use wk_telemetry::{Damaged, LogRateLimiter};
@@ -57,13 +57,17 @@ impl PullHandler {
     /// Accepts a request. If this process has no backend configured, the request is answered at once. This happens only
     /// for a moment, while worker and api have different configurations.
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
-        let Ok((requester, pull)) = RequestOrigin::decode_pull(peer, item) else {
-            Damaged::Item.count();
+        let Ok((requester, pull)) = RequestOrigin::decode_datasource(peer, item) else {
+            Damaged::LinkItem.increment();
             tracing::error!(sender = peer.name(), "a request for channel data cannot be decoded");
             return peer.settle(item.position);
         };
         let Some(tx) = &self.tx else {
-            return self.responder.verdicts.send_pull_response(&self.responder.links, requester, PullOutcome::Stored);
+            return self.responder.hook_responder.send_datasource_response(
+                &self.responder.links,
+                requester,
+                DatasourceOutcome::Stored,
+            );
         };
         // When the queue is full, the worker times out, and asks again with a later message.
         drop(tx.try_send(PendingPull {
@@ -79,7 +83,7 @@ impl PullHandler {
 #[derive(Debug)]
 pub struct PullWorker {
     client: DatasourceClient,
-    kinds: Vec<PullKind>,
+    pull_kinds: Vec<PullKind>,
     rx: mpsc::Receiver<PendingPull>,
     responder: Responder,
     last_response: LastResponse,
@@ -101,7 +105,7 @@ pub fn open(
     let (tx, rx) = mpsc::channel(PULL_QUEUE_CAPACITY);
     let worker = PullWorker {
         client: DatasourceClient::new(&config.addr)?,
-        kinds: config.pull.clone(),
+        pull_kinds: config.pull.clone(),
         rx,
         responder: responder.clone(),
         last_response,
@@ -111,10 +115,10 @@ pub fn open(
 
 impl PullWorker {
     /// Creates the counterpart for the port for clients.
-    pub fn for_readers(&self, node: Arc<dyn Node>) -> Arc<OnReadPuller> {
+    pub fn on_read_puller(&self, node: Arc<dyn Node>) -> Arc<OnReadPuller> {
         OnReadPuller::new(ChannelPuller {
             client: self.client.clone(),
-            kinds: self.kinds.clone(),
+            pull_kinds: self.pull_kinds.clone(),
             node,
             last_response: self.last_response.clone(),
         })
@@ -123,8 +127,12 @@ impl PullWorker {
     /// Runs until it is dropped. When this process ends, the workers repeat unanswered requests to the next api
     /// process.
     pub async fn run(mut self, node: Arc<dyn Node>) {
-        let puller =
-            Arc::new(ChannelPuller { client: self.client, kinds: self.kinds, node, last_response: self.last_response });
+        let puller = Arc::new(ChannelPuller {
+            client: self.client,
+            pull_kinds: self.pull_kinds,
+            node,
+            last_response: self.last_response,
+        });
         let mut in_flight = JoinSet::new();
         while let Some(pull) = self.rx.recv().await {
             if in_flight.len() >= PULL_CONCURRENCY {
@@ -143,7 +151,7 @@ impl PullWorker {
 
 struct ChannelPuller {
     client: DatasourceClient,
-    kinds: Vec<PullKind>,
+    pull_kinds: Vec<PullKind>,
     node: Arc<dyn Node>,
     last_response: LastResponse,
 }
@@ -155,11 +163,12 @@ impl ChannelPuller {
         responder: &Responder,
     ) {
         let target = ChannelTarget::new_unvalidated(&channel_id, channel_type);
-        let respond =
-            |requester, pull_outcome| responder.verdicts.send_pull_response(&responder.links, requester, pull_outcome);
+        let respond = |requester, pull_outcome| {
+            responder.hook_responder.send_datasource_response(&responder.links, requester, pull_outcome)
+        };
         let pull_outcome = match target.read_info(&*self.node).await {
             Ok(Some(_)) => {
-                respond(requester, PullOutcome::Stored);
+                respond(requester, DatasourceOutcome::Stored);
                 return drop(
                     self.refresh(target).await.inspect_err(|failure| log_failure(failure, &channel_id, channel_type)),
                 );
@@ -171,12 +180,12 @@ impl ChannelPuller {
             requester,
             pull_outcome
                 .inspect_err(|failure| log_failure(failure, &channel_id, channel_type))
-                .unwrap_or(PullOutcome::Failed),
+                .unwrap_or(DatasourceOutcome::Failed),
         );
     }
 
     /// Reads the channel's data from the backend and stores the differences.
-    async fn refresh(&self, target: ChannelTarget<'_>) -> Result<PullOutcome, DatasourceError> {
+    async fn refresh(&self, target: ChannelTarget<'_>) -> Result<DatasourceOutcome, DatasourceError> {
         let result = timeout(PULL_TIMEOUT, self.sync_channel(target)).await.unwrap_or(Err(DatasourceError::Timeout));
         match &result {
             Ok(_) => self.last_response.record_valid(),
@@ -195,12 +204,12 @@ impl ChannelPuller {
         result
     }
 
-    async fn sync_channel(&self, target: ChannelTarget<'_>) -> Result<PullOutcome, DatasourceError> {
+    async fn sync_channel(&self, target: ChannelTarget<'_>) -> Result<DatasourceOutcome, DatasourceError> {
         let node = &*self.node;
         let params = || json!({"channel_id": target.id(), "channel_type": target.kind()});
-        let old = target.read_info(node).await?;
+        let old_row = target.read_info(node).await?;
         let mut flags = ChannelFlags::default();
-        if self.kinds.contains(&PullKind::ChannelInfo) {
+        if self.pull_kinds.contains(&PullKind::ChannelInfo) {
             let response = self.client.call("getChannelInfo", params()).await?;
             flags = channel_flags::parse(&response)?;
         }
@@ -211,11 +220,12 @@ impl ChannelPuller {
         ];
         // An empty blacklist or whitelist removes members only if the backend has just returned subscribers. Backends
         // also send empty lists for channels that they do not know. An empty list of subscribers never removes anybody.
-        let (mut has_members, mut is_known) = (false, old.is_some() || flags.is_any_set());
-        for (_, cmd, list) in lists.into_iter().filter(|(kind, ..)| self.kinds.contains(kind)) {
+        let (mut has_members, mut is_known) = (false, old_row.is_some() || flags.is_any_set());
+        for (_, cmd, list) in lists.into_iter().filter(|(kind, ..)| self.pull_kinds.contains(kind)) {
             // Read the stored list first, so that a change that the backend sends meanwhile is not undone.
-            let stored =
-                read_list(node, list, target.id(), target.kind(), INTERNAL).await.map_err(DatasourceError::Api)?;
+            let stored = read_list(node, list, target.id(), target.kind(), GENERIC_FAILURE)
+                .await
+                .map_err(DatasourceError::Api)?;
             let stored: BTreeSet<String> = stored.into_iter().map(|member| member.uid).collect();
             let remote = self.client.fetch_uids(cmd, params()).await?;
             is_known |= !remote.is_empty();
@@ -228,14 +238,14 @@ impl ChannelPuller {
                 }
             }
         }
-        let mut new = old.clone().unwrap_or_default();
-        flags.apply_to(&mut new, self.kinds.contains(&PullKind::Subscribers).then_some(has_members));
-        if is_known && old.as_ref() != Some(&new) {
-            new.updated_at_ms = unix_ms();
-            new.created_at_ms = old.map_or(new.updated_at_ms, |row| row.created_at_ms);
-            target.submit(node, vec![target.put_command(&new)]).await?;
+        let mut new_row = old_row.clone().unwrap_or_default();
+        flags.apply_to(&mut new_row, self.pull_kinds.contains(&PullKind::Subscribers).then_some(has_members));
+        if is_known && old_row.as_ref() != Some(&new_row) {
+            new_row.updated_at_ms = unix_ms();
+            new_row.created_at_ms = old_row.map_or(new_row.updated_at_ms, |row| row.created_at_ms);
+            target.submit(node, vec![target.put_command(&new_row)]).await?;
         }
-        Ok(if is_known { PullOutcome::Stored } else { PullOutcome::NotFound })
+        Ok(if is_known { DatasourceOutcome::Stored } else { DatasourceOutcome::NotFound })
     }
 }
 
@@ -261,20 +271,18 @@ mod tests {
         let url = format!("http://{}/", listener.local_addr().unwrap());
         let responses: Arc<Mutex<Value>> = Arc::default();
         let shared = Arc::clone(&responses);
-        let response = move |request: String| {
+        let handler = move |request: String| {
             let request: Value = serde_json::from_str(&request).unwrap();
             let response = shared.lock()[request["cmd"].as_str().unwrap()].to_string();
             async move { response }
         };
-        tokio::spawn(
-            axum::serve(listener, axum::Router::new().route("/", axum::routing::post(response))).into_future(),
-        );
-        let kinds = vec![PullKind::ChannelInfo, PullKind::Subscribers, PullKind::Blacklist, PullKind::Whitelist];
+        tokio::spawn(axum::serve(listener, axum::Router::new().route("/", axum::routing::post(handler))).into_future());
+        let pull_kinds = vec![PullKind::ChannelInfo, PullKind::Subscribers, PullKind::Blacklist, PullKind::Whitelist];
         let node = Arc::clone(cluster) as Arc<dyn Node>;
         (
             ChannelPuller {
                 client: DatasourceClient::new(&url).unwrap(),
-                kinds,
+                pull_kinds,
                 node,
                 last_response: LastResponse::default(),
             },
@@ -293,7 +301,7 @@ mod tests {
             puller.refresh(team).await.unwrap();
             let mut lists = Vec::new();
             for list in [List::Subscribers, List::Deny] {
-                let members = read_list(&*cluster, list, "team", 2, INTERNAL).await.unwrap();
+                let members = read_list(&*cluster, list, "team", 2, GENERIC_FAILURE).await.unwrap();
                 lists.push(members.into_iter().map(|member| member.uid).collect::<Vec<_>>().join(" "));
             }
             (lists.join(", "), team.read_info(&*cluster).await.unwrap().unwrap().ban)
@@ -338,33 +346,37 @@ mod tests {
             puller.refresh(team).await.unwrap()
         };
         let unset = json!({"large": 0, "ban": 0, "disband": 0});
-        assert_eq!(pull_with(json!([]), unset.clone()).await, PullOutcome::NotFound);
+        assert_eq!(pull_with(json!([]), unset.clone()).await, DatasourceOutcome::NotFound);
         assert_eq!(team.read_info(&*cluster).await.unwrap(), None, "it is asked again soon");
 
         let restriction =
             Some(wk_proto::cluster::v1::Bar { reason: "spam".into(), by: "ann".into(), ..Default::default() });
-        let closed = wk_proto::cluster::v1::ChannelInfoRow {
+        let closed_row = wk_proto::cluster::v1::ChannelInfoRow {
             ban: true,
             disband: true,
             large: true,
             banned: restriction,
             ..Default::default()
         };
-        team.submit(&*cluster, vec![team.put_command(&closed)]).await.unwrap();
+        team.submit(&*cluster, vec![team.put_command(&closed_row)]).await.unwrap();
         for info in [unset.clone(), json!({"ban": 0}), json!({"name": "team"})] {
-            assert_eq!(pull_with(json!([]), info.clone()).await, PullOutcome::Stored);
-            assert_eq!(team.read_info(&*cluster).await.unwrap(), Some(closed.clone()), "{info}");
+            assert_eq!(pull_with(json!([]), info.clone()).await, DatasourceOutcome::Stored);
+            assert_eq!(team.read_info(&*cluster).await.unwrap(), Some(closed_row.clone()), "{info}");
         }
         pull_with(json!(["ann"]), unset.clone()).await;
-        let open = team.read_info(&*cluster).await.unwrap().unwrap();
-        assert_eq!((open.disband, open.large), (false, false), "it knows the channel");
-        assert_eq!((open.ban, &open.banned), (true, &closed.banned), "the ban of an operator stays");
+        let reopened_row = team.read_info(&*cluster).await.unwrap().unwrap();
+        assert_eq!((reopened_row.disband, reopened_row.large), (false, false), "it knows the channel");
+        assert_eq!(
+            (reopened_row.ban, &reopened_row.banned),
+            (true, &closed_row.banned),
+            "the ban of an operator stays"
+        );
 
         // A backend that is only asked for the flags lifts its own bans, but not those of operators.
-        let puller = ChannelPuller { kinds: vec![PullKind::ChannelInfo], ..puller };
+        let puller = ChannelPuller { pull_kinds: vec![PullKind::ChannelInfo], ..puller };
         *responses.lock() = json!({"getChannelInfo": unset});
         for (row, is_banned) in
-            [(closed.clone(), true), (wk_proto::cluster::v1::ChannelInfoRow { banned: None, ..closed }, false)]
+            [(closed_row.clone(), true), (wk_proto::cluster::v1::ChannelInfoRow { banned: None, ..closed_row }, false)]
         {
             team.submit(&*cluster, vec![team.put_command(&row)]).await.unwrap();
             puller.refresh(team).await.unwrap();

@@ -15,7 +15,7 @@ use wk_rpc::CallError;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelType;
 
-use crate::webhook::notices::refresh::resolve_log;
+use crate::webhook::notices::refresh::resolve_channel;
 
 /// Fields of a `msg.offline` that name its message and its receivers.
 #[derive(Deserialize)]
@@ -42,20 +42,20 @@ impl OfflineNotice {
         serde_json::from_reader(GzDecoder::new(&compressed[..])).unwrap_or_else(|_| self.to_uids.clone())
     }
 
-    /// Finds the log of the message. The body does not tell a command of a backend from a client's message with the
-    /// same flag.
-    async fn find_log(&self, dead_letters: &dyn DeadLetterStore) -> Result<pb::ChannelRef, CallError> {
-        let log_for =
-            |is_command| resolve_log(ChannelType(self.channel_type), &self.channel_id, &self.from_uid, is_command);
+    /// Finds the channel that stores the message. The body does not tell a command of a backend from a client's message
+    /// with the same flag.
+    async fn find_channel(&self, dead_letters: &dyn DeadLetterStore) -> Result<pb::ChannelRef, CallError> {
+        let channel_for =
+            |is_command| resolve_channel(ChannelType(self.channel_type), &self.channel_id, &self.from_uid, is_command);
         if self.header.sync_once == 0 {
-            return Ok(log_for(false));
+            return Ok(channel_for(false));
         }
         let request = pb::FindRequest {
-            channel: Some(log_for(true)),
+            channel: Some(channel_for(true)),
             message_ids: vec![self.message_id],
             ..pb::FindRequest::default()
         };
-        Ok(log_for(!dead_letters.find_messages(request).await?.records.is_empty()))
+        Ok(channel_for(!dead_letters.find_messages(request).await?.records.is_empty()))
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn refresh_body(
     };
     let mut receivers = notice.receivers();
     let query = pb::MessageCopy {
-        channel: Some(notice.find_log(dead_letters).await?),
+        channel: Some(notice.find_channel(dead_letters).await?),
         seq: notice.message_seq,
         version: 0,
         receivers: receivers.clone(),

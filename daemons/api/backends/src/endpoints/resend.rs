@@ -59,7 +59,7 @@ async fn message_body(
     position: &cluster::Position,
     is_update: bool,
 ) -> Result<Option<(Bytes, bool)>, CallError> {
-    let found = dead_letters
+    let reply = dead_letters
         .find_messages(cluster::FindRequest {
             channel: position.channel.clone(),
             seqs: vec![position.seq],
@@ -67,8 +67,8 @@ async fn message_body(
         })
         .await?;
     let channel = position.channel.clone().unwrap_or_default();
-    let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-    let messages = StoredMessage::read_all(&found.records).ok_or_report_row("message row", &channel.id);
+    let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
+    let messages = StoredMessage::read_all(&reply.records).ok_or_report_row("message row", &channel.id);
     let Some(stored_message) = messages.unwrap_or_default().pop() else {
         return Ok(None);
     };
@@ -80,5 +80,5 @@ async fn message_body(
         None => MessageChange::StreamEnd,
     };
     Ok(encode_message(&channel, &stored_message, change)
-        .map(|json| ([b"[", &json[..], b"]"].concat().into(), kind == ChannelType::AGENT)))
+        .map(|json| ([b"[", &json[..], b"]"].concat().into(), channel_type == ChannelType::AGENT)))
 }

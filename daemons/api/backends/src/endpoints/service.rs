@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use wk_base::clock::millis;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::audit_log::AuditLog;
 use wk_business::infra::text::rfc3339;
 use wk_config::events::MSG_NOTIFY;

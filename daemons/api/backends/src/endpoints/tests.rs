@@ -4,7 +4,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::Request;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::audit_log::AuditLog;
 use wk_journal::dead_letters::DeadLetterStore;
 use wk_journal::{Failure, FailureKind};
@@ -236,13 +236,13 @@ async fn retry_pages_through_many_dead_letters() {
 #[tokio::test]
 async fn unknown_endpoint_error_lists_configured_names() {
     let (service, backend, _) = start_service(vec![dead_letter(1, message_at(7))]).await;
-    let test = |name: &str| service.test(Request::new(pb::TestRequest { name: name.into() }));
-    let unknown = test("cmr").await.unwrap_err();
+    let test_endpoint = |name: &str| service.test(Request::new(pb::TestRequest { name: name.into() }));
+    let unknown = test_endpoint("cmr").await.unwrap_err();
     assert_eq!(
         (unknown.code(), unknown.message()),
         (tonic::Code::NotFound, r#"there is no webhook "cmr"; there are crm, default"#)
     );
-    assert!(test("crm").await.unwrap().into_inner().taken);
+    assert!(test_endpoint("crm").await.unwrap().into_inner().taken);
     assert_eq!(backend.received.lock()[0], ("msg.notify".into(), "[]".into(), false));
     let listed = service.list(Request::new(pb::ListRequest {})).await.unwrap().into_inner().endpoints;
     assert_eq!(listed.iter().map(|endpoint| endpoint.dead).collect::<Vec<_>>(), [1, 0]);

@@ -65,16 +65,16 @@ impl HookClient {
     ) -> BoxFuture<'a, Vec<Option<Decision>>> {
         Box::pin(async move {
             match self.post_with_retry(requests, deadline).await {
-                Ok(outcome) => outcome
+                Ok(results) => results
                     .into_iter()
-                    .map(|outcome| outcome.map_err(|fault| self.report_failure(&fault, 1)).ok())
+                    .map(|result| result.map_err(|fault| self.report_failure(&fault, 1)).ok())
                     .collect(),
                 Err(fault) if requests.len() > 1 && fault.may_be_message_specific() => {
                     let (left, right) = requests.split_at(requests.len() / 2);
-                    let (mut outcome, rest) =
+                    let (mut decisions, rest) =
                         join(self.check_until(left, deadline), self.check_until(right, deadline)).await;
-                    outcome.extend(rest);
-                    outcome
+                    decisions.extend(rest);
+                    decisions
                 }
                 Err(fault) => {
                     self.report_failure(&fault, requests.len());

@@ -73,12 +73,15 @@ pub(super) fn encode_request(requests: &[HookRequest<'_>], now_s: i64) -> Bytes 
     serde_json::to_vec(&requests.iter().map(to_dto).collect::<Vec<_>>()).unwrap_or_default().into()
 }
 
-/// Reads the response, with one decision for each of `messages` messages.
-pub(super) fn decode_response(response: &[u8], messages: usize) -> Result<Vec<Result<Decision, HookFault>>, HookFault> {
+/// Reads the response, with one decision for each message.
+pub(super) fn decode_response(
+    response: &[u8],
+    message_count: usize,
+) -> Result<Vec<Result<Decision, HookFault>>, HookFault> {
     let text = response.strip_prefix(b"\xef\xbb\xbf").unwrap_or(response);
     let Ok(Value::Array(responses)) = serde_json::from_slice(text) else { return Err(HookFault::NotAnArray) };
-    if responses.len() != messages {
-        return Err(HookFault::CountMismatch { messages, responses: responses.len() });
+    if responses.len() != message_count {
+        return Err(HookFault::CountMismatch { messages: message_count, responses: responses.len() });
     }
     Ok(responses.iter().map(decode_decision).collect())
 }
@@ -201,10 +204,10 @@ mod tests {
 
     #[test]
     fn response_needs_one_entry_per_message() {
-        for (response, messages) in
+        for (response, message_count) in
             [("", 1), ("ok", 1), (r#"{"allow":true}"#, 1), ("[]", 1), (r#"[{"allow":true}]"#, 2), ("[1,2]", 1)]
         {
-            assert!(decode_response(response.as_bytes(), messages).is_err(), "{response}");
+            assert!(decode_response(response.as_bytes(), message_count).is_err(), "{response}");
         }
         assert_eq!(
             decode_response(r#"[{"allow":true},7]"#.as_bytes(), 2)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 use wk_base::clock::{millis, unix_ms_u64};
-use wk_business::config::{self, Address};
+use wk_business::config::{self, EndpointAddress};
 use wk_business::infra::text::redact_url;
 use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_journal::spool::Spool;
@@ -26,7 +26,7 @@ const SLOW_LAG_MS: u64 = 10_000;
 /// Interval at which the gauges are updated.
 const GAUGE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of rows from which the number of events in a spool is estimated.
-const SAMPLE_ROWS: u32 = 8;
+const SPOOL_SAMPLE_ROWS: u32 = 8;
 
 /// All running endpoints.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl RunningWebhooks {
                 live.start(consumer, ctx.consumer_config(&endpoint), &scope)
             });
             let unfinished = replay.map(|interrupted| start_replay(&ctx, &endpoint, interrupted, 0, &scope));
-            let replay = Replay::new(ctx.followers.clone(), &consumer_name(endpoint.name()), unfinished);
+            let replay = Replay::new(ctx.consumers.clone(), &consumer_name(endpoint.name()), unfinished);
             RunningEndpoint { endpoint, live, replay }
         };
         let running = endpoints.into_iter().map(start_endpoint).collect();
@@ -95,14 +95,16 @@ impl RunningWebhooks {
             health_file.save_if_changed(&endpoints).await;
             for (index, running) in self.endpoints.iter().enumerate() {
                 let oldest_message_ms = running.live.as_ref().map_or(0, |live| secs_to_ms(live.oldest_timestamp_s()));
-                let journal = Backlog { oldest_ms: oldest_message_ms, ..Backlog::default() };
-                let backlog =
-                    self.notice_backlog(&running.endpoint).await.map_or(journal, |notices| notices.merge(journal));
+                let message_backlog = Backlog { oldest_ms: oldest_message_ms, ..Backlog::default() };
+                let backlog = self
+                    .notice_backlog(&running.endpoint)
+                    .await
+                    .map_or(message_backlog, |notices| notices.merge(message_backlog));
                 let lag_ms = if backlog.oldest_ms == 0 { 0 } else { unix_ms_u64().saturating_sub(backlog.oldest_ms) };
                 self.ctx.gauges.lag_seconds.at(index).set(i64::try_from(lag_ms / 1_000).unwrap_or(i64::MAX));
                 // For 10 minutes after an upgrade from a release without dead letters this call is refused. The gauge
                 // then keeps its value.
-                if let Ok(dead_letters) = self.ctx.cluster.dead_letters(running.endpoint.name(), None, 0).await {
+                if let Ok(dead_letters) = self.ctx.cluster.list_dead_letters(running.endpoint.name(), None, 0).await {
                     self.ctx.gauges.dead_letters.at(index).set(i64::try_from(dead_letters.count).unwrap_or(i64::MAX));
                 }
             }
@@ -121,7 +123,7 @@ impl RunningWebhooks {
             }
             let spool =
                 Spool::new(self.ctx.cluster.clone(), endpoint.name(), event, identity.node, identity.incarnation);
-            let page = spool.read_oldest(SAMPLE_ROWS).await?;
+            let page = spool.read_oldest(SPOOL_SAMPLE_ROWS).await?;
             let to_u64 = |items: usize| u64::try_from(items).unwrap_or(0);
             let sampled: u64 =
                 page.rows.iter().map(|row| row.items.as_ref().map_or(1, |items| to_u64(items.len()))).sum();
@@ -184,7 +186,7 @@ impl RunningWebhooks {
         self.endpoints
             .iter()
             .find(|running| running.endpoint.name() == name)
-            .ok_or_else(|| rejection("there is no such endpoint"))
+            .ok_or_else(|| rejected_error("there is no such endpoint"))
     }
 }
 
@@ -205,14 +207,14 @@ fn journal_backlog(lag: Lag) -> Backlog {
     Backlog { events: lag.messages, notices: 0, oldest_ms: secs_to_ms(lag.oldest_timestamp_s) }
 }
 
-pub(super) fn display_address(address: &Address) -> String {
+pub(super) fn display_address(address: &EndpointAddress) -> String {
     match address {
-        Address::Grpc(address) => format!("grpc://{address}"),
-        Address::Http(url) => redact_url(url),
+        EndpointAddress::Grpc(address) => format!("grpc://{address}"),
+        EndpointAddress::Http(url) => redact_url(url),
     }
 }
 
-fn rejection(detail: &str) -> CallError {
+fn rejected_error(detail: &str) -> CallError {
     CallError::Refused {
         code: wk_proto::cluster::v1::Code::Rejected,
         detail: detail.to_owned(),
@@ -277,9 +279,10 @@ impl Endpoints for RunningWebhooks {
     async fn replay(&self, name: &str, from_ms: u64) -> Result<pb::ReplayReply, CallError> {
         let running = self.find(name)?;
         if running.live.is_none() {
-            return Err(rejection(NOT_SUBSCRIBED_ERROR));
+            return Err(rejected_error(NOT_SUBSCRIBED_ERROR));
         }
-        let start = |registered, from_ms| start_replay(&self.ctx, &running.endpoint, registered, from_ms, &self.scope);
+        let start =
+            |registration, from_ms| start_replay(&self.ctx, &running.endpoint, registration, from_ms, &self.scope);
         let from_ms = running.replay.begin(from_ms, start).await?;
         tracing::info!(endpoint = name, from_ms, "replaying messages");
         Ok(pb::ReplayReply { from_ms })
@@ -292,10 +295,10 @@ mod tests {
 
     #[test]
     fn displayed_address_omits_secrets() {
-        let http = |url: &str| display_address(&Address::Http(url.into()));
+        let http = |url: &str| display_address(&EndpointAddress::Http(url.into()));
         assert_eq!(http("https://u:p@b:8443/hook?token=1#x"), "https://b:8443/hook");
         assert_eq!(
-            (http("http://b"), display_address(&Address::Grpc("b:1".into()))),
+            (http("http://b"), display_address(&EndpointAddress::Grpc("b:1".into()))),
             ("http://b/".into(), "grpc://b:1".into())
         );
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use wk_business::config::Endpoint;
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_OFFLINE, USER_ONLINE_STATUS};
-use wk_journal::Consumers;
+use wk_journal::ConsumerRegistry;
 use wk_journal::spool::Spool;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -28,21 +28,21 @@ const SETTINGS_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Saves the current endpoints, and removes the data of endpoints that are gone and of events that are not wanted. The
 /// removal waits while another node has other webhook settings, because that node may serve again. Retries until it
 /// succeeds.
-pub(super) async fn run(WebhookContext { cluster, followers, identity, config, owners: nodes, .. }: WebhookContext) {
+pub(super) async fn run(WebhookContext { cluster, consumers, identity, config, owners, .. }: WebhookContext) {
     let endpoints = config.endpoints;
     let names =
         endpoints.iter().map(|endpoint| endpoint.name.clone()).filter(|name| name != DEFAULT_ENDPOINT).collect();
     let unwanted = unwanted_spools(&endpoints);
     let mut backoff = RECONNECT_BACKOFF;
     loop {
-        let nodes_agree = match &nodes {
-            Some(nodes) => nodes.nodes().await.is_ok_and(|reply| reply.nodes.iter().all(has_our_settings)),
+        let nodes_agree = match &owners {
+            Some(owners) => owners.nodes().await.is_ok_and(|reply| reply.nodes.iter().all(has_same_webhook_settings)),
             None => true,
         };
         let result = if nodes_agree {
-            purge_removed(&cluster, &followers, identity, &names, &unwanted).await
+            purge_removed(&cluster, &consumers, identity, &names, &unwanted).await
         } else {
-            register_names(&cluster, identity, &names).await
+            register_endpoint_names(&cluster, identity, &names).await
         };
         match result {
             Ok(()) if nodes_agree => return,
@@ -57,19 +57,23 @@ pub(super) async fn run(WebhookContext { cluster, followers, identity, config, o
 
 /// Whether a node is known to have the webhook settings of the serving node. A node reports its settings together with
 /// its processes.
-fn has_our_settings(node: &pb::NodeState) -> bool {
+fn has_same_webhook_settings(node: &pb::NodeState) -> bool {
     let is_single_node = node.address.is_empty();
-    is_single_node || !node.processes.is_empty() && !node.unlike.iter().any(|row_key| row_key.starts_with("webhook."))
+    is_single_node || !node.processes.is_empty() && !node.unlike.iter().any(|key| key.starts_with("webhook."))
 }
 
 /// Adds endpoints to the saved ones of this node, so that their data are found when they are removed.
-async fn register_names(
+async fn register_endpoint_names(
     cluster: &ClusterDataClient,
     identity: ProcessIdentity,
     names: &BTreeSet<String>,
 ) -> Result<(), CallError> {
-    let stored = load_names(cluster, &[identity.node]).await?.remove(&identity.node).unwrap_or_default();
-    if names.is_subset(&stored) { Ok(()) } else { save_names(cluster, identity.node, &(&stored | names)).await }
+    let stored = load_endpoint_names(cluster, &[identity.node]).await?.remove(&identity.node).unwrap_or_default();
+    if names.is_subset(&stored) {
+        Ok(())
+    } else {
+        save_endpoint_names(cluster, identity.node, &(&stored | names)).await
+    }
 }
 
 /// Returns the spools that should be empty, by endpoint and event.
@@ -90,12 +94,12 @@ fn unwanted_spools(endpoints: &[Endpoint]) -> Vec<(&str, &'static str)> {
 
 async fn purge_removed(
     cluster: &ClusterDataClient,
-    consumers: &Consumers,
+    consumers: &ConsumerRegistry,
     identity: ProcessIdentity,
     names: &BTreeSet<String>,
     unwanted: &[(&str, &str)],
 ) -> Result<(), CallError> {
-    let mut by_node = load_names(cluster, &NodeId::all().collect::<Vec<_>>()).await?;
+    let mut by_node = load_endpoint_names(cluster, &NodeId::all().collect::<Vec<_>>()).await?;
     let stored: BTreeSet<String> = by_node.values().flatten().cloned().collect();
     for name in stored.difference(names) {
         consumers.remove(&consumer_name(name)).await?;
@@ -109,10 +113,10 @@ async fn purge_removed(
         Spool::new(cluster.clone(), endpoint, event, identity.node, identity.incarnation).clear().await?;
     }
     if by_node.remove(&identity.node).unwrap_or_default() != *names {
-        save_names(cluster, identity.node, names).await?;
+        save_endpoint_names(cluster, identity.node, names).await?;
     }
     for node in by_node.into_keys() {
-        save_names(cluster, node, &BTreeSet::new()).await?;
+        save_endpoint_names(cluster, node, &BTreeSet::new()).await?;
     }
     Ok(())
 }
@@ -122,7 +126,7 @@ fn row_key(node: NodeId) -> pb::RowKey {
 }
 
 /// Reads the saved endpoints of those of these nodes that have a row.
-async fn load_names(
+async fn load_endpoint_names(
     cluster: &ClusterDataClient,
     nodes: &[NodeId],
 ) -> Result<BTreeMap<NodeId, BTreeSet<String>>, CallError> {
@@ -139,7 +143,11 @@ async fn load_names(
     Ok(by_node)
 }
 
-async fn save_names(cluster: &ClusterDataClient, node: NodeId, names: &BTreeSet<String>) -> Result<(), CallError> {
+async fn save_endpoint_names(
+    cluster: &ClusterDataClient,
+    node: NodeId,
+    names: &BTreeSet<String>,
+) -> Result<(), CallError> {
     let value = names.iter().map(String::as_str).collect::<Vec<_>>().join("\n").into_bytes();
     let change = if value.is_empty() {
         Change::Delete(row_key(node))
@@ -173,7 +181,12 @@ mod tests {
             unlike: vec![unlike.to_owned()],
             ..pb::NodeState::default()
         };
-        assert!(has_our_settings(&node(1, "tokenAuthOn")) && has_our_settings(&pb::NodeState::default()));
-        assert!(!has_our_settings(&node(1, "webhook.endpoints")) && !has_our_settings(&node(0, "tokenAuthOn")));
+        assert!(
+            has_same_webhook_settings(&node(1, "tokenAuthOn")) && has_same_webhook_settings(&pb::NodeState::default())
+        );
+        assert!(
+            !has_same_webhook_settings(&node(1, "webhook.endpoints"))
+                && !has_same_webhook_settings(&node(0, "tokenAuthOn"))
+        );
     }
 }

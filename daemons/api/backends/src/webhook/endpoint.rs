@@ -16,7 +16,7 @@ use wk_journal::{Failure, FailureKind};
 use wk_proto::api::v1::Delivery;
 
 use super::sender::{self, Sender, SenderError, WebhookRequest};
-use crate::limits::{DELIVERY_HISTORY_MAX, WEBHOOK_GONE_THRESHOLD};
+use crate::limits::{DELIVERY_HISTORY_MAX, WEBHOOK_410_THRESHOLD};
 
 /// A request counts as recent for this long. Otherwise an endpoint with few events would show refusals from long ago.
 /// Unit: ms.
@@ -32,7 +32,7 @@ pub struct Endpoint {
     /// Latest requests, newest first.
     deliveries: Mutex<VecDeque<Delivery>>,
     /// Counts how often the endpoint's notices were skipped.
-    skip_signal: watch::Sender<u64>,
+    skip_tx: watch::Sender<u64>,
     /// Hashes of the different requests that were answered with 410 since the last accepted one.
     gone_body_hashes: Mutex<HashSet<u64>>,
 }
@@ -80,7 +80,7 @@ impl Endpoint {
             metrics,
             health: Mutex::default(),
             deliveries,
-            skip_signal: watch::Sender::new(0),
+            skip_tx: watch::Sender::new(0),
             gone_body_hashes: Mutex::default(),
         })
     }
@@ -92,7 +92,7 @@ impl Endpoint {
     /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events.
     /// Such an endpoint gets no events until an operator has tested it. A single 410 may be about one event only.
     pub(super) fn is_gone(&self) -> bool {
-        self.gone_body_hashes.lock().len() >= WEBHOOK_GONE_THRESHOLD
+        self.gone_body_hashes.lock().len() >= WEBHOOK_410_THRESHOLD
     }
 
     /// Sends one request, without retries.
@@ -212,12 +212,12 @@ impl Endpoint {
 
     /// Drops the notices in memory. Those in the spool are already removed.
     pub(super) fn skip_notices(&self) {
-        self.skip_signal.send_modify(|skip_signal| *skip_signal += 1);
+        self.skip_tx.send_modify(|count| *count += 1);
     }
 
     /// Notifies of calls to [`Self::skip_notices`].
-    pub(super) fn skip_signal(&self) -> watch::Receiver<u64> {
-        self.skip_signal.subscribe()
+    pub(super) fn subscribe_skips(&self) -> watch::Receiver<u64> {
+        self.skip_tx.subscribe()
     }
 
     /// Returns the result of the latest requests.

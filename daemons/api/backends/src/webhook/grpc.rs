@@ -184,7 +184,7 @@ mod tests {
                 tokio::spawn(async move {
                     tokio::select! {
                         _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
-                        () = async { drop(outage_rx.wait_for(|outage_rx| *outage_rx && is_old_conn).await) } =>
+                        () = async { drop(outage_rx.wait_for(|is_down| *is_down && is_old_conn).await) } =>
                             std::future::pending::<()>().await,
                     }
                 });

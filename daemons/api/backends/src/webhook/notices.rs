@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_business::config::Webhook as Config;
+use wk_business::config::WebhookConfig;
 use wk_business::fault_injection::InjectedBug;
 use wk_business::metrics::ApiMetrics;
 use wk_config::events::{MSG_OFFLINE, USER_ONLINE_STATUS};
@@ -43,7 +43,7 @@ pub(super) struct UnsettledNotice {
     kind: Kind,
     body: Bytes,
     /// Worker that sent it.
-    worker: String,
+    worker_name: String,
     received_at: Instant,
     /// Settles the notice, so that the worker can drop it.
     settle: Box<dyn FnOnce() + Send + Sync>,
@@ -60,7 +60,7 @@ impl std::fmt::Debug for UnsettledNotice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("UnsettledNotice")
             .field("kind", &self.kind)
-            .field("worker", &self.worker)
+            .field("worker_name", &self.worker_name)
             .finish_non_exhaustive()
     }
 }
@@ -71,8 +71,10 @@ impl NoticeRouter {
     pub fn accept(&self, peer: &Peer, item: Delivery) {
         let queues = if item.kind == Kind::Offline { &self.offline } else { &self.online };
         let is_decodable = match item.kind {
-            Kind::Offline => OfflineNotice::decode(&item.body).ok_or_report(Damaged::Item, "offline notice").is_some(),
-            _ => OnlineNotice::decode(&item.body).ok_or_report(Damaged::Item, "online notice").is_some(),
+            Kind::Offline => {
+                OfflineNotice::decode(&item.body).ok_or_report(Damaged::LinkItem, "offline notice").is_some()
+            }
+            _ => OnlineNotice::decode(&item.body).ok_or_report(Damaged::LinkItem, "online notice").is_some(),
         };
         if queues.is_empty() || !is_decodable {
             return peer.settle(item.position);
@@ -91,7 +93,7 @@ impl NoticeRouter {
             let unsettled = UnsettledNotice {
                 kind: item.kind,
                 body: item.body.clone(),
-                worker: peer.name().to_owned(),
+                worker_name: peer.name().to_owned(),
                 received_at: Instant::now(),
                 settle,
             };
@@ -109,11 +111,11 @@ pub struct NoticeQueues {
     offline: Vec<Option<mpsc::Receiver<UnsettledNotice>>>,
     online: Vec<Option<mpsc::Receiver<UnsettledNotice>>>,
     /// A known bug that tests can turn on, to check that they detect it.
-    pub bug: Option<InjectedBug>,
+    pub injected_bug: Option<InjectedBug>,
 }
 
 /// Creates a queue for each event that an endpoint wants. Notices wait there until the tasks start.
-pub fn open(config: &Config) -> (NoticeRouter, NoticeQueues) {
+pub fn open(config: &WebhookConfig) -> (NoticeRouter, NoticeQueues) {
     let make_queues = |wants_event: &dyn Fn(&wk_business::config::Endpoint) -> bool| {
         let queue = |endpoint| wants_event(endpoint).then(|| mpsc::channel(NOTICE_QUEUE_CAPACITY)).unzip();
         let (senders, receivers): (Vec<Option<_>>, Vec<_>) = config.endpoints.iter().map(queue).unzip();
@@ -121,7 +123,10 @@ pub fn open(config: &Config) -> (NoticeRouter, NoticeQueues) {
     };
     let ((offline, offline_queues), (online, online_queues)) =
         (make_queues(&|endpoint| endpoint.wants_offline), make_queues(&|endpoint| endpoint.wants_online_status));
-    (NoticeRouter { offline, online }, NoticeQueues { offline: offline_queues, online: online_queues, bug: None })
+    (
+        NoticeRouter { offline, online },
+        NoticeQueues { offline: offline_queues, online: online_queues, injected_bug: None },
+    )
 }
 
 /// Identity of this process in spool rows and webhooks.
@@ -139,18 +144,18 @@ impl NoticeQueues {
         self,
         endpoints: &[Arc<Endpoint>],
         (cluster, identity): (&ClusterDataClient, ProcessIdentity),
-        config: &Config,
+        config: &WebhookConfig,
         metrics: &ApiMetrics,
         (tasks, stop): (&TaskTracker, &CancellationToken),
     ) {
         for ((endpoint, offline), online) in endpoints.iter().zip(self.offline).zip(self.online) {
             let batch_size = endpoint.settings.batch_offline.then_some(config.batch_size);
-            let types = endpoint.settings.channel_types;
+            let channel_types = endpoint.settings.channel_types;
             let offline_rules = RequestRules::Offline {
                 compress_above: config.compress_above,
                 node: identity.node,
-                types,
-                batch: batch_size,
+                channel_types,
+                batch_size,
             };
             for (event, incoming, rules) in
                 [(MSG_OFFLINE, offline, offline_rules), (USER_ONLINE_STATUS, online, RequestRules::Online)]
@@ -165,7 +170,7 @@ impl NoticeQueues {
                     Arc::clone(endpoint),
                     metrics.clone(),
                 );
-                queue.bug = self.bug;
+                queue.injected_bug = self.injected_bug;
                 queue.unread_window =
                     config.offline_after.map_or(refresh::UNREAD_WINDOW, |after| after.min(refresh::UNREAD_WINDOW));
                 tasks.spawn(queue.run(stop.clone()));

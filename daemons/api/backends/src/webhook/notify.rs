@@ -69,10 +69,10 @@ impl Consumer for NotifyConsumer {
 
     fn decode_entry(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone().unwrap_or_default());
-        let for_agents = self.endpoint.settings.agent_url.is_some() && channel_type(&channel) == ChannelType::AGENT;
-        let lane = (u8::from(for_agents) * AGENT_LANE_BIT)
+        let for_agent = self.endpoint.settings.agent_url.is_some() && channel_type(&channel) == ChannelType::AGENT;
+        let lane = (u8::from(for_agent) * AGENT_LANE_BIT)
             | (u8::from(entry.change() != MessageChange::Unspecified) * UPDATE_LANE_BIT);
-        let message = |stored_message: &StoredMessage<'_>| {
+        let to_message = |stored_message: &StoredMessage<'_>| {
             Some(Message::new(
                 entry,
                 &channel,
@@ -81,7 +81,7 @@ impl Consumer for NotifyConsumer {
                 encode_message(&channel, stored_message, entry.change())?.into(),
             ))
         };
-        Some(StoredMessage::read_all(&entry.records).ok()?.iter().filter_map(message).collect())
+        Some(StoredMessage::read_all(&entry.records).ok()?.iter().filter_map(to_message).collect())
     }
 
     async fn consume(&self, batch: &Batch<'_>) -> Result<(), Failure> {

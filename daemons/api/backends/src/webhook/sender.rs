@@ -11,7 +11,7 @@ use reqwest::{Client, ClientBuilder, Response, StatusCode, Url};
 use tokio::time::timeout;
 use tonic::Code;
 use wk_base::clock::{unix_ms, unix_ms_u64};
-use wk_business::config::{Address, Endpoint};
+use wk_business::config::{Endpoint, EndpointAddress};
 use wk_config::events::DEFAULT_ENDPOINT;
 use wk_journal::{Failure, FailureKind};
 
@@ -158,16 +158,16 @@ pub trait Sender: Send + Sync + 'static {
 /// # Errors
 /// [`SenderError::Client`].
 pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
-    let (agent, signer) = (endpoint.agent_url.as_deref(), Signer::new(&endpoint.signing_keys));
+    let (agent_url, signer) = (endpoint.agent_url.as_deref(), Signer::new(&endpoint.signing_keys));
     Ok(match &endpoint.address {
-        Address::Http(url) => {
+        EndpointAddress::Http(url) => {
             // COMPAT: the original accepts only 200.
             let only_200 = endpoint.name == DEFAULT_ENDPOINT;
-            Arc::new(HttpSender { only_200, ..HttpSender::new(url, agent.unwrap_or(url), signer)? })
+            Arc::new(HttpSender { only_200, ..HttpSender::new(url, agent_url.unwrap_or(url), signer)? })
         }
-        Address::Grpc(address) => {
-            let agent = agent.map(|url| HttpSender::new(url, url, Signer::default())).transpose()?;
-            Arc::new(GrpcSender::new(address, agent, signer))
+        EndpointAddress::Grpc(address) => {
+            let agent_sender = agent_url.map(|url| HttpSender::new(url, url, Signer::default())).transpose()?;
+            Arc::new(GrpcSender::new(address, agent_sender, signer))
         }
     })
 }

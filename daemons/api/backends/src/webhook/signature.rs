@@ -31,21 +31,21 @@ impl Signer {
     /// Returns the headers of a request that is sent at the Unix time `now_s`. Without keys, the only possible header
     /// is `webhook-replay`.
     pub fn headers(&self, request: &WebhookRequest<'_>, now_s: i64) -> Vec<(&'static str, String)> {
-        let replay_id = request.replay_id.map(|_| ("webhook-replay", "1".to_owned()));
+        let replay_header = request.replay_id.map(|_| ("webhook-replay", "1".to_owned()));
         if !self.has_keys() {
-            return replay_id.into_iter().collect();
+            return replay_header.into_iter().collect();
         }
         let id = request_id(request);
-        let signed = |key: &Key| {
+        let sign = |key: &Key| {
             let mut context = hmac::Context::with_key(key);
             context.update(format!("{id}.{now_s}.").as_bytes());
             context.update(&request.body);
             format!("v1,{}", STANDARD.encode(context.sign()))
         };
-        let signatures: Vec<String> = self.keys.iter().map(signed).collect();
+        let signatures: Vec<String> = self.keys.iter().map(sign).collect();
         let signed =
             [("webhook-id", id), ("webhook-timestamp", now_s.to_string()), ("webhook-signature", signatures.join(" "))];
-        signed.into_iter().chain(replay_id).collect()
+        signed.into_iter().chain(replay_header).collect()
     }
 }
 

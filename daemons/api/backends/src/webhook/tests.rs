@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use wk_business::config::{self, Address, ChannelTypeSet};
+use wk_business::config::{self, ChannelTypeSet, EndpointAddress};
 use wk_journal::{Batch, Consumer as _, Failure, FailureKind, Journal};
 use wk_link::record::{Message as MessageRecord, StoredMessage, encode_message, encode_row};
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::{Table, TableWatch};
+use wk_rpc::{NodeTableWatch, Table};
 use wk_types::NodeId;
 
 use super::health_file::HealthFile;
@@ -37,7 +37,7 @@ impl Sender for FakeBackend {
 pub(super) fn endpoint_config(name: &str) -> config::Endpoint {
     config::Endpoint {
         name: name.into(),
-        address: Address::Http("http://127.0.0.1:1".into()),
+        address: EndpointAddress::Http("http://127.0.0.1:1".into()),
         agent_url: Some("http://127.0.0.1:2".into()),
         wants_notify: true,
         wants_offline: true,
@@ -93,9 +93,9 @@ async fn messages_are_sent_as_a_json_array() {
     let targets: Vec<_> = bodies.iter().map(|(for_agent, replayed, _)| (*for_agent, *replayed)).collect();
     assert_eq!(targets, [(false, false), (true, true)], "agent channels have a target of their own");
     assert_eq!(metrics.webhook_messages.get(), 3);
-    let wants = |kind| {
+    let wants = |channel_type| {
         consumer.wants(&pb::JournalEntry {
-            channel: Some(pb::ChannelRef { id: "g".into(), r#type: kind }),
+            channel: Some(pb::ChannelRef { id: "g".into(), r#type: channel_type }),
             ..Default::default()
         })
     };
@@ -247,17 +247,17 @@ async fn cursors_of_a_removed_default_endpoint_are_deleted() {
     let stop = CancellationToken::new();
     let registry = wk_telemetry::Metrics::new();
     let ctx = WebhookContext {
-        cluster: ClusterDataClient::connect(TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
-        followers: Consumers::new(Arc::clone(&journal) as _, &tasks, &stop),
+        cluster: ClusterDataClient::connect(NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
+        consumers: ConsumerRegistry::new(Arc::clone(&journal) as _, &tasks, &stop),
         owners: None,
-        config: Config::default(),
+        config: WebhookConfig::default(),
         metrics: ApiMetrics::new(&registry),
         gauges: Arc::new(EndpointMetrics::new(&registry, &[])),
         identity: ProcessIdentity { node: NodeId(1), incarnation: 1 },
         health_file: PathBuf::new(),
     };
     for name in [consumer_name(DEFAULT_ENDPOINT), replay_consumer_name(DEFAULT_ENDPOINT)] {
-        ctx.followers.register(&name).await.unwrap();
+        ctx.consumers.register(&name).await.unwrap();
     }
     assert_eq!(journal.0.lock().len(), 2);
     prepare(&ctx, &[]).await.unwrap();

@@ -9,11 +9,11 @@ use wk_proto::cluster::v1::command::Change;
 use wk_types::ChannelType;
 
 use super::ChannelTarget;
-use crate::limits::{CHANGE_MEMBERS_MAX, LONG_LIST_MEMBERS, LONG_LIST_RETRY_WINDOW, SCAN_PAGE_MEMBERS};
+use crate::limits::{LONG_LIST_RETRY_WINDOW, LONG_LIST_THRESHOLD, MEMBERS_PER_CHANGE_MAX, SCAN_PAGE_MEMBERS};
 use crate::node::{Node, NodeError};
 
 impl ChannelTarget<'_> {
-    /// Applies the commands in `commands`, then adds or removes the members, at most [`CHANGE_MEMBERS_MAX`] in each
+    /// Applies `commands`, then adds or removes the members, at most [`MEMBERS_PER_CHANGE_MAX`] in each
     /// change.
     pub async fn change_members(
         self,
@@ -25,10 +25,13 @@ impl ChannelTarget<'_> {
     ) -> Result<(), NodeError> {
         // Look for members that an earlier attempt has stored. This does not apply to temporary channels: each command
         // to a list of users replaces their members.
-        let may_be_retry = add && members.len() > LONG_LIST_MEMBERS && self.kind != ChannelType::TEMP;
-        let stored =
-            if may_be_retry { self.already_stored(node, &mut commands, list, members).await? } else { HashSet::new() };
-        for chunk in members.chunks(CHANGE_MEMBERS_MAX) {
+        let may_be_retry = add && members.len() > LONG_LIST_THRESHOLD && self.kind != ChannelType::TEMP;
+        let stored = if may_be_retry {
+            self.find_stored_members(node, &mut commands, list, members).await?
+        } else {
+            HashSet::new()
+        };
+        for chunk in members.chunks(MEMBERS_PER_CHANGE_MAX) {
             let members: Vec<String> = chunk.iter().filter(|uid| !stored.contains(*uid)).cloned().collect();
             if members.is_empty() {
                 // Let other requests run between the parts.
@@ -44,7 +47,7 @@ impl ChannelTarget<'_> {
 
     /// Returns the members of a long list that an earlier attempt stored before it timed out. If the stored list has no
     /// other users, the command that clears it is removed from `commands`.
-    async fn already_stored(
+    async fn find_stored_members(
         self,
         node: &dyn Node,
         commands: &mut Vec<pb::Command>,
@@ -57,7 +60,7 @@ impl ChannelTarget<'_> {
         let mut after = String::new();
         loop {
             let request = pb::ScanRequest { list: Some(self.list_key(list)), after, limit: SCAN_PAGE_MEMBERS };
-            let page = node.scan(request).await?;
+            let page = node.scan_list(request).await?;
             let last = page.members.last().filter(|_| page.more).map(|member| member.uid.clone());
             for member in page.members {
                 if member.updated_at_ms >= since_ms {

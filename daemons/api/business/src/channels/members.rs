@@ -7,7 +7,7 @@ use wk_proto::cluster::v1::command::Change;
 
 use super::ChannelTarget;
 use crate::error::{ApiError, internal_error};
-use crate::limits::{CHANGE_MEMBERS_MAX, SCAN_PAGE_MEMBERS};
+use crate::limits::{MEMBERS_PER_CHANGE_MAX, SCAN_PAGE_MEMBERS};
 use crate::node::Node;
 
 impl ChannelTarget<'_> {
@@ -25,7 +25,7 @@ impl ChannelTarget<'_> {
         let to_remove: Vec<String> =
             members.into_iter().map(|member| member.uid).filter(|uid| !retained.contains(&**uid)).collect();
         let mut commands = Vec::new();
-        if to_remove.len() + retained.len() > CHANGE_MEMBERS_MAX {
+        if to_remove.len() + retained.len() > MEMBERS_PER_CHANGE_MAX {
             let result = self.change_members(node, Vec::new(), pb::List::Subscribers, false, &to_remove).await;
             result.map_err(|err| internal_error(error_text, &err))?;
         } else if !to_remove.is_empty() {
@@ -53,7 +53,7 @@ pub async fn read_list(
     loop {
         let after = members.last().map_or_else(String::new, |member| member.uid.clone());
         let request = pb::ScanRequest { list: Some(target.list_key(list)), after, limit: SCAN_PAGE_MEMBERS };
-        let page = node.scan(request).await.map_err(|err| internal_error(error_text, &err))?;
+        let page = node.scan_list(request).await.map_err(|err| internal_error(error_text, &err))?;
         let more = page.more && !page.members.is_empty();
         members.extend(page.members);
         if !more {

@@ -4,7 +4,7 @@ use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{BUCKETS, Bucket, ChannelKey};
 
@@ -12,10 +12,10 @@ use super::newest_first::{NewestFirstReader, is_sort_unavailable};
 use super::paging::{PageCollector, bucket_channels, sort_key_for};
 use super::{Paging, STATUS_NORMAL, Services, slot_for_key};
 use crate::dto::{
-    ChannelLine, ChannelPart, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, Listed, PlacedChannel,
-    PlacedChannels,
+    ChannelListEntry, ChannelReplica, ChannelReplicaConfig, ChannelReplicaRole, ChannelState, ChannelStateRequest,
+    ListPage, NodeChannelEntry, NodeChannelPage,
 };
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::infra::text::{fnv1a64, format_duration, format_minute, rfc3339};
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::queries::{channel_ref, lookup_all, to_channel_key};
@@ -42,7 +42,7 @@ impl ChannelFilter {
             && self.disband.is_none_or(|disband| disband == row.disband)
     }
 
-    fn matches_counts(&self, entry: &ChannelLine) -> bool {
+    fn matches_counts(&self, entry: &ChannelListEntry) -> bool {
         let counts = [entry.subscriber_count, entry.allowlist_count, entry.denylist_count];
         let in_range = |((min, max), count): (&(Option<u64>, Option<u64>), u64)| {
             min.is_none_or(|min| count >= min) && max.is_none_or(|max| count <= max)
@@ -63,11 +63,11 @@ pub async fn list(
     services: Services<'_>,
     filter: &ChannelFilter,
     paging: Paging,
-) -> Result<Listed<ChannelLine>, ApiError> {
+) -> Result<ListPage<ChannelListEntry>, ApiError> {
     if !filter.channel_id.is_empty() {
-        let mut data = find_by_id(services.node, filter).await.map_err(|err| internal_error(INTERNAL, &err))?;
+        let mut data = find_by_id(services.node, filter).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
         data.retain(|entry| filter.matches_counts(entry));
-        return Ok(Listed { total: 0, more: 0, data });
+        return Ok(ListPage { total: 0, more: 0, data });
     }
     // Only one list is built at a time.
     let _permit = services.permits.acquire_for_scan().await;
@@ -86,7 +86,8 @@ pub async fn list(
             .filter(|(channel, row)| filter.matches_row(channel, row))
             .collect();
         if filter.has_count_ranges() {
-            let entries = describe(services.node, &found).await.map_err(|err| internal_error(INTERNAL, &err))?;
+            let entries =
+                build_entries(services.node, &found).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
             let mut matches = entries.iter().map(|entry| filter.matches_counts(entry));
             found.retain(|_| matches.next().unwrap_or(false));
         }
@@ -96,8 +97,8 @@ pub async fn list(
     }
     let (found, more) = collector.finish();
     let found: Vec<ChannelRow> = found.into_iter().map(|(_, row)| row).collect();
-    let data = describe(services.node, &found).await.map_err(|err| internal_error(INTERNAL, &err))?;
-    Ok(Listed { total: 0, more: more.into(), data })
+    let data = build_entries(services.node, &found).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+    Ok(ListPage { total: 0, more: more.into(), data })
 }
 
 fn decode_row(row: pb::PutRow) -> Option<ChannelRow> {
@@ -107,36 +108,36 @@ fn decode_row(row: pb::PutRow) -> Option<ChannelRow> {
 }
 
 /// Finds channels by id, of one type or of all types.
-async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<ChannelLine>, NodeError> {
+async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<ChannelListEntry>, NodeError> {
     if filter.channel_id.len() > 2 * ID_BYTES_MAX {
         return Ok(Vec::new());
     }
     let types = if filter.channel_type == 0 { 1..=u8::MAX } else { filter.channel_type..=filter.channel_type };
     let channel = |kind: u8| pb::ChannelRef { id: filter.channel_id.clone(), r#type: kind.into() };
-    let row = |kind| {
+    let row_query = |kind| {
         let key =
             pb::RowKey { table: pb::Table::ChannelInfo.into(), id: filter.channel_id.clone(), sub: u32::from(kind) };
         pb::Query { of: Some(pb::query::Of::Row(key)) }
     };
-    let stored = lookup_all(node, types.clone().map(row).collect()).await?;
-    let is_known: Vec<bool> = stored.iter().map(|response| response.value.is_some()).collect();
-    let row = |response: &pb::Answer| {
+    let stored = lookup_all(node, types.clone().map(row_query).collect()).await?;
+    let has_row: Vec<bool> = stored.iter().map(|response| response.value.is_some()).collect();
+    let decode_info = |response: &pb::Answer| {
         let value = response.value.as_deref().unwrap_or_default();
         let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", &filter.channel_id);
         row.unwrap_or_default().without_expired(unix_ms())
     };
-    let found: Vec<ChannelRow> = types.map(channel).zip(stored.iter().map(row)).collect();
-    let entries = describe(node, &found).await?.into_iter().zip(found).zip(is_known);
-    let exists = |entry: &ChannelLine| {
+    let found: Vec<ChannelRow> = types.map(channel).zip(stored.iter().map(decode_info)).collect();
+    let entries = build_entries(node, &found).await?.into_iter().zip(found).zip(has_row);
+    let has_data = |entry: &ChannelListEntry| {
         entry.last_msg_seq > 0 || entry.subscriber_count + entry.allowlist_count + entry.denylist_count > 0
     };
     let matching = entries
-        .filter(|((entry, (channel, row)), is_known)| (*is_known || exists(entry)) && filter.matches_row(channel, row));
+        .filter(|((entry, (channel, row)), has_row)| (*has_row || has_data(entry)) && filter.matches_row(channel, row));
     Ok(matching.map(|((entry, _), _)| entry).collect())
 }
 
 /// Builds the entries for these channels, each with the sizes of its lists and its newest message.
-async fn describe(node: &dyn Node, found: &[ChannelRow]) -> Result<Vec<ChannelLine>, NodeError> {
+async fn build_entries(node: &dyn Node, found: &[ChannelRow]) -> Result<Vec<ChannelListEntry>, NodeError> {
     let mut entries = Vec::with_capacity(found.len());
     for chunk in found.chunks(QUERIES_PER_LOOKUP / 4) {
         let queries_for = |(channel, _): &ChannelRow| {
@@ -153,11 +154,11 @@ async fn describe(node: &dyn Node, found: &[ChannelRow]) -> Result<Vec<ChannelLi
     Ok(entries)
 }
 
-fn to_entry((channel, row): &ChannelRow, responses: &[pb::Answer]) -> ChannelLine {
+fn to_entry((channel, row): &ChannelRow, responses: &[pb::Answer]) -> ChannelListEntry {
     let count = |index: usize| responses.get(index).map_or(0, |response| response.number);
     let head = responses.get(3).and_then(|response| response.head).unwrap_or_default();
     let to_sort_key = |ms| if ms == 0 { 0 } else { sort_key_for(ms, &channel.id, channel.r#type) };
-    ChannelLine {
+    ChannelListEntry {
         id: fnv1a64(format!("{}-{}", channel.id, channel.r#type).as_bytes()),
         slot: slot_for_key(&channel.id),
         channel_id: channel.id.clone(),
@@ -187,17 +188,18 @@ pub async fn list_on_node(
     services: Services<'_>,
     filter: &ChannelFilter,
     paging: Paging,
-) -> Result<PlacedChannels, ApiError> {
+) -> Result<NodeChannelPage, ApiError> {
     let _permit = services.permits.acquire_for_scan().await;
-    let to_api_error = |err| internal_error(INTERNAL, &err);
+    let to_api_error = |err| internal_error(GENERIC_FAILURE, &err);
     let (found, total, more) = if filter.channel_id.is_empty() {
         let (found, total, more) =
             read_page_by_age(services, filter.channel_type.into(), paging).await.map_err(to_api_error)?;
         (found, Some(total), more)
     } else {
-        let mut found = bucket_channels(services.monitor, Bucket::for_key(base_id(&filter.channel_id)).index())
-            .await
-            .map_err(to_api_error)?;
+        let mut found =
+            bucket_channels(services.monitor, Bucket::for_key(strip_cmd_suffix(&filter.channel_id)).index())
+                .await
+                .map_err(to_api_error)?;
         found.retain(|channel| {
             channel.id == filter.channel_id && [0, channel.r#type].contains(&filter.channel_type.into())
         });
@@ -207,11 +209,11 @@ pub async fn list_on_node(
     let with_messages = found.into_iter().zip(heads).filter(|(_, head)| head.last > 0);
     let data: Vec<_> = with_messages
         .map(|(channel, head)| {
-            to_placed_channel(node_id, sort_key_for(head.first_ms, &channel.id, channel.r#type), channel, &head)
+            to_node_channel_entry(node_id, sort_key_for(head.first_ms, &channel.id, channel.r#type), channel, &head)
         })
         .collect();
     let total = total.map_or(data.len(), |total| usize::try_from(total).unwrap_or(usize::MAX));
-    Ok(PlacedChannels { total, more: more.into(), running: total, data })
+    Ok(NodeChannelPage { total, more: more.into(), running: total, data })
 }
 
 /// Reads a page of all channels of a type (0: all types). Also returns their total number, and whether there are more
@@ -221,12 +223,12 @@ async fn read_page_by_age(
     channel_type: u32,
     paging: Paging,
 ) -> Result<(Vec<pb::ChannelRef>, u64, bool), NodeError> {
-    let age_page = Some(pb::AgePage { beside: paging.offset, newer: paging.newer });
+    let age_page = Some(pb::AgePage { beside: paging.cursor, newer: paging.newer });
     let limit = u32::try_from(paging.limit).unwrap_or(u32::MAX);
-    let type_filter = Some(channel_type).filter(|type_filter| *type_filter != 0);
+    let type_filter = Some(channel_type).filter(|kind| *kind != 0);
     match services
         .monitor
-        .newest(pb::NewestRequest { page: age_page, limit, sub: type_filter, ..Default::default() })
+        .newest_rows(pb::NewestRequest { page: age_page, limit, sub: type_filter, ..Default::default() })
         .await
     {
         Ok(reply) => {
@@ -260,8 +262,8 @@ async fn read_heads(node: &dyn Node, channels: &[pb::ChannelRef]) -> Result<Vec<
     Ok(heads)
 }
 
-fn to_placed_channel(node_id: u16, sort_key: i64, channel: pb::ChannelRef, head: &pb::Head) -> PlacedChannel {
-    PlacedChannel {
+fn to_node_channel_entry(node_id: u16, sort_key: i64, channel: pb::ChannelRef, head: &pb::Head) -> NodeChannelEntry {
+    NodeChannelEntry {
         channel_type_format: type_name(channel.r#type),
         replica_count: 1,
         replicas: vec![node_id],
@@ -280,7 +282,7 @@ fn to_placed_channel(node_id: u16, sort_key: i64, channel: pb::ChannelRef, head:
         updated_at_format: format_minute(head.first_ms),
         channel_type: channel.r#type,
         channel_id: channel.id,
-        ..PlacedChannel::default()
+        ..NodeChannelEntry::default()
     }
 }
 
@@ -300,14 +302,14 @@ pub(super) fn type_name(kind: u32) -> String {
 
 /// First and last message of a channel. Fails for a channel without messages.
 async fn read_head(node: &dyn Node, channel: &ChannelKey) -> Result<pb::Head, ApiError> {
-    let heads = read_heads(node, &[channel_ref(channel)]).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let heads = read_heads(node, &[channel_ref(channel)]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     heads.into_iter().next().filter(|head| head.last > 0).ok_or(ApiError::bad_request("not found"))
 }
 
 /// `GET /cluster/channels/{id}/{type}/config`.
-pub async fn config(services: Services<'_>, channel: &ChannelKey) -> Result<ChannelPlace, ApiError> {
+pub async fn config(services: Services<'_>, channel: &ChannelKey) -> Result<ChannelReplicaConfig, ApiError> {
     let (head, node_id) = (read_head(services.node, channel).await?, services.config.node.0);
-    Ok(ChannelPlace {
+    Ok(ChannelReplicaConfig {
         channel_id: channel.id.to_string(),
         channel_type: channel.kind.0,
         replica_max_count: services.config.monitoring.channel_replicas,
@@ -341,19 +343,19 @@ pub async fn replicas(services: Services<'_>, channel: &ChannelKey) -> Result<Ve
     let elapsed_ms = unix_ms().saturating_sub(replica.last_msg_time / 1_000_000);
     let last_msg_time_format = format_duration(u64::try_from(elapsed_ms).unwrap_or(0) / 1000);
     Ok(vec![ChannelReplica {
-        part: Some(ChannelPart { role: 3, role_format: "leader", last_msg_time_format }),
+        part: Some(ChannelReplicaRole { role: 3, role_format: "leader", last_msg_time_format }),
         ..replica
     }])
 }
 
 /// `POST /cluster/channel/status`.
-pub async fn states(services: Services<'_>, request: ChannelStates) -> Result<Vec<ChannelState>, ApiError> {
+pub async fn states(services: Services<'_>, request: ChannelStateRequest) -> Result<Vec<ChannelState>, ApiError> {
     let channels: Vec<_> = request
         .channels
         .into_iter()
         .map(|channel| pb::ChannelRef { id: channel.channel_id, r#type: channel.channel_type.into() })
         .collect();
-    let heads = read_heads(services.node, &channels).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let heads = read_heads(services.node, &channels).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     let state = |(channel, head): (pb::ChannelRef, pb::Head)| ChannelState {
         channel_type: to_channel_key(&channel).kind.0,
         channel_id: channel.id,

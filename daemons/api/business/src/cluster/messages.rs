@@ -9,10 +9,10 @@ use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::Bucket;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 
 use super::{Services, paging};
-use crate::dto::{Counted, MessageLine, RequestedId};
+use crate::dto::{CountedList, MessageListEntry, RequestedId};
 use crate::error::{ApiError, internal_error};
 use crate::infra::text::format_minute;
 use crate::limits::SEARCH_TIME_LIMIT;
@@ -30,7 +30,7 @@ pub async fn search(
     mut filter: pb::SearchRequest,
     id: RequestedId,
     cursor_id: RequestedId,
-) -> Result<Counted<MessageLine>, ApiError> {
+) -> Result<CountedList<MessageListEntry>, ApiError> {
     let _permit = services.permits.acquire_for_scan().await;
     let deadline = Instant::now() + SEARCH_TIME_LIMIT;
     if let Some(position) = &filter.from {
@@ -51,7 +51,7 @@ pub async fn search(
     if data.iter().any(|entry| entry.message_id == literal) {
         data.retain(|entry| entry.message_id == literal);
     }
-    Ok(Counted { total: 0, data })
+    Ok(CountedList { total: 0, data })
 }
 
 /// Range of ids that a rounded id may mean. `None`: the id is exact.
@@ -63,7 +63,7 @@ async fn find_matching(
     services: Services<'_>,
     filter: pb::SearchRequest,
     deadline: Instant,
-) -> Result<Vec<MessageLine>, ApiError> {
+) -> Result<Vec<MessageListEntry>, ApiError> {
     let is_any_type = filter.channel.as_ref().is_some_and(|channel| channel.r#type == 0);
     let found = if is_any_type {
         find_in_any_type(services, filter, deadline).await
@@ -90,16 +90,15 @@ async fn resolve_cursor_id(
         limit: CURSOR_CANDIDATES_MAX,
         ..Default::default()
     };
-    let reply = services.monitor.search(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let reply = services.monitor.search_messages(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     let candidate_id = |found: &pb::Found| {
         let records = StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?;
-        let stored_message =
-            records.first().filter(|stored_message| seq == 0 || stored_message.message_seq == u64::from(seq))?;
-        Some(stored_message.message.message_id)
+        let stored = records.first().filter(|stored| seq == 0 || stored.message_seq == u64::from(seq))?;
+        Some(stored.message.message_id)
     };
     let ids: Vec<i64> = reply.messages.iter().filter_map(candidate_id).collect();
     match ids.as_slice() {
-        [candidate_id] => Ok(*candidate_id),
+        [id] => Ok(*id),
         ids if ids.is_empty() || ids.contains(&cursor_id.literal) => Ok(cursor_id.literal),
         _ => {
             let text = format!(
@@ -116,10 +115,11 @@ async fn find_in_any_type(
     services: Services<'_>,
     filter: pb::SearchRequest,
     deadline: Instant,
-) -> Result<Vec<MessageLine>, NodeError> {
+) -> Result<Vec<MessageListEntry>, NodeError> {
     let id = filter.channel.clone().unwrap_or_default().id;
     let (limit, mut data) = (usize::try_from(filter.limit).unwrap_or(usize::MAX), Vec::new());
-    let mut channels = paging::bucket_channels(services.monitor, Bucket::for_key(base_id(&id)).index()).await?;
+    let mut channels =
+        paging::bucket_channels(services.monitor, Bucket::for_key(strip_cmd_suffix(&id)).index()).await?;
     channels.retain(|channel| channel.id == id);
     let has_several = channels.len() > 1;
     for channel in channels {
@@ -140,11 +140,11 @@ async fn find(
     services: Services<'_>,
     mut filter: pb::SearchRequest,
     deadline: Instant,
-) -> Result<Vec<MessageLine>, NodeError> {
+) -> Result<Vec<MessageListEntry>, NodeError> {
     resolve_start(services, &mut filter).await?;
     let (newer, mut data) = (filter.newer, Vec::new());
     loop {
-        let reply = services.monitor.search(filter.clone()).await?;
+        let reply = services.monitor.search_messages(filter.clone()).await?;
         filter.limit = filter.limit.saturating_sub(u32::try_from(reply.messages.len()).unwrap_or(u32::MAX));
         let found = reply.messages.iter().filter_map(to_entry);
         if newer {
@@ -166,31 +166,28 @@ async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -
     let request =
         pb::FindRequest { channel: filter.channel.clone(), seqs: vec![position.seq], ..pb::FindRequest::default() };
     let found = if filter.channel.is_some() && position.seq > 0 {
-        services.node.find(request).await?.records
+        services.node.find_messages(request).await?.records
     } else {
         Vec::new().into()
     };
-    match StoredMessage::read_all(&found)
-        .ok()
-        .and_then(|found| found.first().map(|stored_message| stored_message.message.message_id))
-    {
+    match StoredMessage::read_all(&found).ok().and_then(|found| found.first().map(|stored| stored.message.message_id)) {
         Some(message_id) => position.message_id = message_id,
         None => filter.from = None,
     }
     Ok(())
 }
 
-fn to_entry(found: &pb::Found) -> Option<MessageLine> {
+fn to_entry(found: &pb::Found) -> Option<MessageListEntry> {
     let (channel, records) =
         (found.channel.as_ref()?, StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?);
-    let stored_message = records.first()?;
-    let message = &stored_message.message;
-    Some(MessageLine {
+    let stored = records.first()?;
+    let message = &stored.message;
+    Some(MessageListEntry {
         message_id: message.message_id.to_string(),
-        message_seq: stored_message.message_seq,
+        message_seq: stored.message_seq,
         client_msg_no: message.client_msg_no.to_owned(),
-        timestamp: stored_message.timestamp_s,
-        timestamp_format: format_minute(stored_message.timestamp_s.saturating_mul(1000)),
+        timestamp: stored.timestamp_s,
+        timestamp_format: format_minute(stored.timestamp_s.saturating_mul(1000)),
         channel_id: channel.id.clone(),
         channel_type: channel.r#type,
         topic: message.topic.to_owned(),

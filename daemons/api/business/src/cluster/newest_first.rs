@@ -4,7 +4,7 @@ use wk_proto::cluster::v1 as pb;
 
 use super::Services;
 use super::paging::{BucketScan, PageCollector, Paging, bucket_rows};
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::limits::LIST_PAGE_SIZE_MAX;
 use crate::node::NodeError;
 
@@ -24,7 +24,7 @@ impl<'a> NewestFirstReader<'a> {
     pub(super) fn new(services: Services<'a>, filter: pb::NewestRequest, paging: Paging) -> Self {
         // One row more than the page holds, which shows that there are more pages.
         let limit = u32::try_from(paging.limit).unwrap_or(u32::MAX).saturating_add(1);
-        let age_page = Some(pb::AgePage { beside: paging.offset, newer: paging.newer });
+        let age_page = Some(pb::AgePage { beside: paging.cursor, newer: paging.newer });
         let next_request = Some(pb::NewestRequest { page: age_page, limit, ..filter });
         Self { services, table: filter.table(), next_request, has_started: false, fallback_scan: None }
     }
@@ -38,7 +38,7 @@ impl<'a> NewestFirstReader<'a> {
             if collector.is_full() {
                 return Ok(None);
             }
-            match self.services.monitor.newest(request).await {
+            match self.services.monitor.newest_rows(request).await {
                 Ok(reply) => {
                     self.has_started = true;
                     let page = request.page.map(|page| pb::AgePage { beside: reply.beside, ..page });
@@ -51,7 +51,7 @@ impl<'a> NewestFirstReader<'a> {
                 Err(err) if !self.has_started && is_sort_unavailable(&err) => {
                     self.fallback_scan = Some(BucketScan::default())
                 }
-                Err(err) => return Err(internal_error(INTERNAL, &err)),
+                Err(err) => return Err(internal_error(GENERIC_FAILURE, &err)),
             }
         }
         match &mut self.fallback_scan {

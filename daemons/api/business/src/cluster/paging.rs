@@ -8,8 +8,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::BUCKETS;
 pub(super) use wk_types::hash::list_sort_key as sort_key_for;
 
-use crate::error::{ApiError, INTERNAL, internal_error};
-use crate::limits::{LIST_BUCKET_CONCURRENCY, LIST_PAGE_SIZE_MAX, LIST_SCANNED_ROWS_MAX, ROWS_PAGE};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
+use crate::limits::{LIST_BUCKET_CONCURRENCY, LIST_PAGE_SIZE_MAX, LIST_SCANNED_ROWS_MAX, ROWS_PAGE_SIZE};
 use crate::node::NodeError;
 use crate::node::monitor::Monitor;
 
@@ -22,16 +22,16 @@ pub struct Paging {
     /// Maximum number of entries.
     pub limit: usize,
     /// Sort key of the entry at which the previous page ended. 0: first page.
-    pub(super) offset: i64,
-    /// True: the page has the entries newer than `offset`. False: the older ones.
+    pub(super) cursor: i64,
+    /// True: the page has the entries newer than `cursor`. False: the older ones.
     pub(super) newer: bool,
 }
 
 impl Paging {
     /// `limit` 0: the default of [`DEFAULT_PAGE_SIZE`] entries.
-    pub fn new(limit: usize, offset: i64, newer: bool) -> Self {
+    pub fn new(limit: usize, cursor: i64, newer: bool) -> Self {
         let limit = if limit == 0 { DEFAULT_PAGE_SIZE } else { limit.min(LIST_PAGE_SIZE_MAX) };
-        Self { limit, offset, newer: newer && offset != 0 }
+        Self { limit, cursor, newer: newer && cursor != 0 }
     }
 }
 
@@ -51,8 +51,8 @@ impl<T> PageCollector<T> {
     /// Keeps an entry while it belongs to the page. One entry more than `limit` is kept, which shows that there are
     /// more pages.
     pub(super) fn insert(&mut self, sort_key: i64, entry: T) {
-        let Paging { offset, newer, limit } = self.paging;
-        if offset == 0 || if newer { sort_key > offset } else { sort_key < offset } {
+        let Paging { cursor, newer, limit } = self.paging;
+        if cursor == 0 || if newer { sort_key > cursor } else { sort_key < cursor } {
             self.insert_count += 1;
             self.entries.insert((sort_key, self.insert_count), entry);
             if self.entries.len() > limit + 1 {
@@ -61,7 +61,7 @@ impl<T> PageCollector<T> {
         }
     }
 
-    /// Whether the page is full. If it is, entries that are farther from `offset` cannot belong to it.
+    /// Whether the page is full. If it is, entries that are farther from `cursor` cannot belong to it.
     pub(super) fn is_full(&self) -> bool {
         self.entries.len() > self.paging.limit
     }
@@ -105,7 +105,7 @@ impl BucketScan {
         self.next_bucket = buckets.end;
         let found: Vec<T> = try_join_all(buckets.map(read_bucket))
             .await
-            .map_err(|err| internal_error(INTERNAL, &err))?
+            .map_err(|err| internal_error(GENERIC_FAILURE, &err))?
             .into_iter()
             .flatten()
             .collect();
@@ -124,7 +124,7 @@ pub async fn bucket_rows(monitor: &dyn Monitor, table: pb::Table, bucket: u16) -
                 table: table.into(),
                 bucket: bucket.into(),
                 after,
-                limit: ROWS_PAGE,
+                limit: ROWS_PAGE_SIZE,
                 ..Default::default()
             })
             .await?;
@@ -141,7 +141,7 @@ pub async fn bucket_channels(monitor: &dyn Monitor, bucket: u16) -> Result<Vec<p
     let (mut channels, mut after) = (Vec::new(), Vec::new());
     loop {
         let page = monitor
-            .channels(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE, ..Default::default() })
+            .channels(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE_SIZE, ..Default::default() })
             .await?;
         channels.extend(page.channels);
         if page.next.is_empty() {

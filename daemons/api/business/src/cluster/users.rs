@@ -14,10 +14,10 @@ use super::newest_first::NewestFirstReader;
 use super::paging::{BucketScan, PageCollector, bucket_rows, sort_key_for};
 use super::{Paging, Services, slot_for_key};
 use crate::conversations::{ConversationEntry, list_newest};
-use crate::dto::{ConversationLine, Counted, DeviceLine, Listed, UserLine};
-use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, INTERNAL, internal_error};
+use crate::dto::{ConversationListEntry, CountedList, DeviceListEntry, ListPage, UserListEntry};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, GENERIC_FAILURE, internal_error};
 use crate::infra::text::{fnv1a64, format_minute};
-use crate::limits::{CONVERSATIONS_OFFSET_MAX, DEVICES_PAGE, USER_DETAILS_CONCURRENCY};
+use crate::limits::{CONVERSATIONS_OFFSET_MAX, DEVICES_PAGE_SIZE, USER_DETAILS_CONCURRENCY};
 use crate::node::NodeError;
 use crate::node::queries::lookup_all;
 
@@ -25,10 +25,14 @@ use crate::node::queries::lookup_all;
 const REDACTED: &str = "******";
 
 /// Class of a device, and its row with the token.
-pub type Device = (u32, pb::DeviceRow);
+pub type StoredDevice = (u32, pb::DeviceRow);
 
 /// `GET /cluster/users`: one user or all users.
-pub async fn list_users(services: Services<'_>, uid: &str, paging: Paging) -> Result<Listed<UserLine>, ApiError> {
+pub async fn list_users(
+    services: Services<'_>,
+    uid: &str,
+    paging: Paging,
+) -> Result<ListPage<UserListEntry>, ApiError> {
     let mut collector = PageCollector::new(paging);
     let insert = |collector: &mut PageCollector<(String, pb::UserRow)>, uid: String, value: &[u8]| {
         if let Some(row) = pb::UserRow::decode(value).ok_or_report_row("user row", &uid) {
@@ -49,7 +53,7 @@ pub async fn list_users(services: Services<'_>, uid: &str, paging: Paging) -> Re
                 .for_each(|(uid, value)| insert(&mut collector, uid, &value));
         }
     } else if let Some(value) =
-        read_row(services, pb::Table::User, uid).await.map_err(|err| internal_error(INTERNAL, &err))?
+        read_row(services, pb::Table::User, uid).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?
     {
         insert(&mut collector, uid.to_owned(), &value);
     }
@@ -58,9 +62,9 @@ pub async fn list_users(services: Services<'_>, uid: &str, paging: Paging) -> Re
     for chunk in found.chunks(USER_DETAILS_CONCURRENCY) {
         let entries =
             try_join_all(chunk.iter().map(|(sort_key, (uid, row))| describe_user(services, *sort_key, uid, row))).await;
-        data.extend(entries.map_err(|err| internal_error(INTERNAL, &err))?);
+        data.extend(entries.map_err(|err| internal_error(GENERIC_FAILURE, &err))?);
     }
-    Ok(Listed { total: 0, more: more.into(), data })
+    Ok(ListPage { total: 0, more: more.into(), data })
 }
 
 async fn read_row(services: Services<'_>, table: pb::Table, uid: &str) -> Result<Option<Vec<u8>>, NodeError> {
@@ -74,10 +78,10 @@ async fn describe_user(
     sort_key: i64,
     uid: &str,
     row: &pb::UserRow,
-) -> Result<UserLine, NodeError> {
+) -> Result<UserListEntry, NodeError> {
     let devices = read_devices(services, uid).await?;
     let conns = services.node.online_conns(vec![uid.to_owned()]).await?;
-    Ok(UserLine {
+    Ok(UserListEntry {
         id: fnv1a64(uid.as_bytes()),
         uid: uid.to_owned(),
         device_count: devices.len(),
@@ -88,15 +92,16 @@ async fn describe_user(
         created_at_format: format_minute(row.created_at_ms),
         updated_at_format: format_minute(row.created_at_ms),
         slot: slot_for_key(uid),
-        ..UserLine::default()
+        ..UserListEntry::default()
     })
 }
 
 /// Reads the devices of a user. Their rows are next to each other, ordered by device class. Class 0 is read by its key,
 /// the others in pages after it.
-pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Device>, NodeError> {
+pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<StoredDevice>, NodeError> {
     let first = read_row(services, pb::Table::Device, uid).await?;
-    let mut devices: Vec<Device> = first.and_then(|value| Some((0, decode_device(uid, &value)?))).into_iter().collect();
+    let mut devices: Vec<StoredDevice> =
+        first.and_then(|value| Some((0, decode_device(uid, &value)?))).into_iter().collect();
     let table = pb::Table::Device.into();
     let mut after = pb::RowKey { table, id: uid.to_owned(), sub: 0 };
     loop {
@@ -107,7 +112,7 @@ pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Devic
                 table,
                 bucket,
                 after: Some(after.clone()),
-                limit: DEVICES_PAGE,
+                limit: DEVICES_PAGE_SIZE,
                 ..Default::default()
             })
             .await?;
@@ -136,13 +141,14 @@ pub async fn list_devices(
     flag: Option<u32>,
     paging: Paging,
     show_tokens: bool,
-) -> Result<Listed<DeviceLine>, ApiError> {
+) -> Result<ListPage<DeviceListEntry>, ApiError> {
     let mut collector = PageCollector::new(paging);
-    let insert = |collector: &mut PageCollector<(String, u32, pb::DeviceRow)>, uid: &str, (class, row): Device| {
-        if flag.is_none_or(|flag| flag == class) {
-            collector.insert(sort_key_for(row.updated_at_ms, uid, class), (uid.to_owned(), class, row));
-        }
-    };
+    let insert =
+        |collector: &mut PageCollector<(String, u32, pb::DeviceRow)>, uid: &str, (class, row): StoredDevice| {
+            if flag.is_none_or(|flag| flag == class) {
+                collector.insert(sort_key_for(row.updated_at_ms, uid, class), (uid.to_owned(), class, row));
+            }
+        };
     if uid.is_empty() {
         let _permit = services.permits.acquire_for_scan().await;
         let mut reader = NewestFirstReader::new(
@@ -158,7 +164,7 @@ pub async fn list_devices(
             }
         }
     } else {
-        let found = read_devices(services, uid).await.map_err(|err| internal_error(INTERNAL, &err))?;
+        let found = read_devices(services, uid).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
         found.into_iter().for_each(|device| insert(&mut collector, uid, device));
     }
     let (found, more) = collector.finish();
@@ -166,13 +172,16 @@ pub async fn list_devices(
         return Err(ApiError::bad_request("not found"));
     }
     let uids: BTreeSet<String> = found.iter().map(|(_, (uid, ..))| uid.clone()).collect();
-    let conns =
-        services.node.online_conns(uids.into_iter().collect()).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let conns = services
+        .node
+        .online_conns(uids.into_iter().collect())
+        .await
+        .map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     let data = found
         .into_iter()
         .map(|(sort_key, (uid, class, row))| describe_device(sort_key, uid, class, row, &conns, show_tokens))
         .collect();
-    Ok(Listed { total: 0, more: more.into(), data })
+    Ok(ListPage { total: 0, more: more.into(), data })
 }
 
 fn describe_device(
@@ -182,14 +191,14 @@ fn describe_device(
     row: pb::DeviceRow,
     conns: &[OnlineConn],
     show_tokens: bool,
-) -> DeviceLine {
+) -> DeviceListEntry {
     let device_flag_format = match class {
         0 => "APP".to_owned(),
         1 => "WEB".to_owned(),
         2 => "PC".to_owned(),
         other => format!("未知({other})"),
     };
-    DeviceLine {
+    DeviceListEntry {
         id: fnv1a64(format!("{uid}-{class}").as_bytes()),
         token: if show_tokens || row.token.is_empty() { row.token } else { REDACTED.to_owned() },
         device_flag: class,
@@ -202,7 +211,7 @@ fn describe_device(
         created_at_format: format_minute(row.updated_at_ms),
         updated_at_format: format_minute(row.updated_at_ms),
         uid,
-        ..DeviceLine::default()
+        ..DeviceListEntry::default()
     }
 }
 
@@ -213,7 +222,7 @@ pub async fn list_conversations(
     uid: &str,
     page: usize,
     limit: usize,
-) -> Result<Counted<ConversationLine>, ApiError> {
+) -> Result<CountedList<ConversationListEntry>, ApiError> {
     let offset = page.saturating_sub(1).saturating_mul(limit);
     let entries = if uid.is_empty() {
         let page_end = offset.saturating_add(limit);
@@ -227,11 +236,11 @@ pub async fn list_conversations(
         let _permit = services.permits.acquire(uid).await;
         user_conversations(services, uid).await?
     };
-    Ok(Counted { total: 0, data: entries.into_iter().skip(offset).take(limit).collect() })
+    Ok(CountedList { total: 0, data: entries.into_iter().skip(offset).take(limit).collect() })
 }
 
 /// Reads conversations of users who have received a token, until there are `min_count`.
-async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<Vec<ConversationLine>, ApiError> {
+async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<Vec<ConversationListEntry>, ApiError> {
     let _permit = services.permits.acquire_for_scan().await;
     let (mut entries, mut scan) = (Vec::new(), BucketScan::default());
     while entries.len() < min_count
@@ -246,16 +255,16 @@ async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<V
     Ok(entries)
 }
 
-async fn user_conversations(services: Services<'_>, uid: &str) -> Result<Vec<ConversationLine>, ApiError> {
+async fn user_conversations(services: Services<'_>, uid: &str) -> Result<Vec<ConversationListEntry>, ApiError> {
     let entries = list_newest(services.node, services.permits, uid)
         .await
         .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     Ok(entries.iter().map(|entry| describe_conversation(uid, entry)).collect())
 }
 
-fn describe_conversation(uid: &str, entry: &ConversationEntry) -> ConversationLine {
+fn describe_conversation(uid: &str, entry: &ConversationEntry) -> ConversationListEntry {
     let (position, channel) = (entry.position(), &entry.channel);
-    ConversationLine {
+    ConversationListEntry {
         id: fnv1a64(format!("{uid}-{}-{}", channel.id, channel.kind.0).as_bytes()),
         uid: uid.to_owned(),
         r#type: 0,

@@ -10,7 +10,7 @@ use crate::limits::{WEBHOOK_REPLAY_WINDOW, WEBHOOK_RETENTION_MAX};
 
 /// Settings of the webhooks.
 #[derive(Debug, Clone, Default)]
-pub struct Webhook {
+pub struct WebhookConfig {
     /// All endpoints. `default` is the first, if it is configured.
     pub endpoints: Vec<Endpoint>,
     /// `channel.subscriberCompressOfCount`: longer lists of receivers are compressed.
@@ -35,7 +35,7 @@ pub struct Endpoint {
     /// `default`, or a name of `webhook.endpoints`.
     pub name: String,
     /// Address of the backend.
-    pub address: Address,
+    pub address: EndpointAddress,
     /// `agent.webhook.httpAddr`: separate target for messages of agent channels.
     pub agent_url: Option<String>,
     /// The endpoint wants `msg.notify`.
@@ -65,7 +65,7 @@ impl std::fmt::Debug for Endpoint {
 
 /// Address of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Address {
+pub enum EndpointAddress {
     /// URL.
     Http(String),
     /// Host and port.
@@ -95,15 +95,15 @@ impl ChannelTypeSet {
     }
 }
 
-impl Webhook {
+impl WebhookConfig {
     pub(super) fn new(config: &wk_config::Config) -> Result<Self, ConfigError> {
         let webhook = &config.webhook;
         let extra = (1..).zip(&webhook.endpoints).map(|(number, endpoint)| extra_endpoint(number, endpoint));
-        let to_usize = |to_usize: u32| usize::try_from(to_usize).unwrap_or(usize::MAX);
+        let to_usize = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
         Ok(Self {
             endpoints: default_endpoint(config)?.into_iter().map(Ok).chain(extra).collect::<Result<_, _>>()?,
             compress_above: Some(to_usize(config.channel.subscriber_compress_of_count))
-                .filter(|to_usize| *to_usize > 0)
+                .filter(|count| *count > 0)
                 .unwrap_or(usize::MAX),
             push_interval: webhook.msg_notify_event_push_interval,
             batch_size: to_usize(webhook.msg_notify_event_count_per_push).max(1),
@@ -123,8 +123,8 @@ fn default_endpoint(config: &wk_config::Config) -> Result<Option<Endpoint>, Conf
     let webhook = &config.webhook;
     let address = match (webhook.http_addr.as_str(), webhook.grpc_addr.as_str()) {
         ("", "") => None,
-        (http, "") => Some(Address::Http(validate_url("webhook.httpAddr", http)?)),
-        (_, grpc) => Some(Address::Grpc(validate_host_port("webhook.grpcAddr", grpc)?)),
+        (http, "") => Some(EndpointAddress::Http(validate_url("webhook.httpAddr", http)?)),
+        (_, grpc) => Some(EndpointAddress::Grpc(validate_host_port("webhook.grpcAddr", grpc)?)),
     };
     let agent_url = match config.agent.webhook_http_addr.as_str() {
         "" => None,
@@ -150,8 +150,8 @@ fn extra_endpoint(number: usize, endpoint: &wk_config::Endpoint) -> Result<Endpo
     Ok(Endpoint {
         name: endpoint.name.clone(),
         address: match endpoint.url.strip_prefix("grpc://") {
-            Some(address) => Address::Grpc(validate_host_port(&key, address)?),
-            None => Address::Http(validate_url(&key, &endpoint.url)?),
+            Some(address) => EndpointAddress::Grpc(validate_host_port(&key, address)?),
+            None => EndpointAddress::Http(validate_url(&key, &endpoint.url)?),
         },
         agent_url: None,
         wants_notify: endpoint.subscribes_to(MSG_NOTIFY),
@@ -182,7 +182,7 @@ fn validate_host_port(key: &str, addr: &str) -> Result<String, ConfigError> {
 mod tests {
     use super::*;
 
-    fn webhook(http: &str, grpc: &str, focus: &[&str], urls: &[&str]) -> Result<Webhook, ConfigError> {
+    fn webhook(http: &str, grpc: &str, focus: &[&str], urls: &[&str]) -> Result<WebhookConfig, ConfigError> {
         let endpoint = |url: &&str| wk_config::Endpoint {
             name: "a".into(),
             url: (*url).into(),
@@ -196,7 +196,7 @@ mod tests {
             endpoints: urls.iter().map(endpoint).collect(),
             ..wk_config::Webhook::default()
         };
-        Webhook::new(&wk_config::Config { webhook, ..wk_config::Config::default() })
+        WebhookConfig::new(&wk_config::Config { webhook, ..wk_config::Config::default() })
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
             let endpoints = webhook(http, grpc, &[], urls).unwrap().endpoints;
             endpoints.into_iter().map(|endpoint| (endpoint.name, endpoint.address)).collect::<Vec<_>>()
         };
-        let (http, grpc) = (Address::Http("http://b/x".into()), Address::Grpc("b:1".into()));
+        let (http, grpc) = (EndpointAddress::Http("http://b/x".into()), EndpointAddress::Grpc("b:1".into()));
         assert_eq!(addresses("", "", &[]), []);
         assert_eq!(addresses("http://b/x", "", &[]), [("default".into(), http.clone())]);
         assert_eq!(

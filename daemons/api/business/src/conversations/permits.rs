@@ -26,7 +26,7 @@ struct Shared {
     user_locks: Box<[tokio::sync::Mutex<()>]>,
     /// Locked for a few instructions only.
     order_cache: Mutex<OrderCache>,
-    truncated: IntCounter,
+    truncated_reads: IntCounter,
 }
 
 /// Permit to read. Other requests wait until it is dropped.
@@ -37,14 +37,14 @@ pub struct ReadPermit<'a> {
 }
 
 impl ReadPermits {
-    /// `truncated` counts reads that leave conversations out.
-    pub fn new(truncated: IntCounter) -> Self {
+    /// `truncated_reads` counts reads that leave conversations out.
+    pub fn new(truncated_reads: IntCounter) -> Self {
         let user_locks = (0..=BUCKETS).map(|_| tokio::sync::Mutex::new(())).collect();
         Self(Arc::new(Shared {
             semaphore: Arc::new(Semaphore::new(CONCURRENT_SYNCS_MAX)),
             user_locks,
             order_cache: Mutex::default(),
-            truncated,
+            truncated_reads,
         }))
     }
 
@@ -84,7 +84,7 @@ impl ReadPermits {
 
     /// Counts a read that leaves conversations out.
     pub fn count_truncated(&self) {
-        self.0.truncated.inc();
+        self.0.truncated_reads.inc();
     }
 }
 

@@ -8,35 +8,35 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::channel::{Recipients, recipients};
 use wk_types::{ChannelKey, ChannelType};
 
-use super::{ReadPosition, head_query, is_chat, read_recent};
+use super::{ReadPosition, head_query, is_chat, read_recent_messages};
 use crate::access::authorize_write;
-use crate::channel_log::resolve_log_strict;
-use crate::dto::{CountReaders, CountedReaders, Reader, Readers, ReadersOfMessage};
-use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, Code, internal_error};
+use crate::channel_log::resolve_channel_strict;
+use crate::dto::{CountReaders, MessageReadCount, Reader, ReaderCounts, ReaderPage};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, ErrorCode, internal_error};
 use crate::history_start;
-use crate::limits::{READER_COUNT_MESSAGES_MAX, READERS_MAX, READERS_PAGE};
+use crate::limits::{READER_COUNT_MESSAGES_MAX, READERS_PAGE_SIZE, READERS_PAGE_SIZE_MAX};
 use crate::node::queries::{channel_ref, conversation_query, lookup_all};
 use crate::node::{Node, NodeError};
 
-/// `GET /channel/readers`: the members that follow `after`. `limit` 0: [`READERS_PAGE`].
+/// `GET /channel/readers`: the members that follow `after`. `limit` 0: [`READERS_PAGE_SIZE`].
 pub async fn list_readers(
     node: &dyn Node,
     (login_uid, channel_id): (&str, &str),
     channel_type: u8,
     (after, limit): (&str, u32),
-) -> Result<Readers, ApiError> {
-    let channel = resolve_log_strict(login_uid, channel_id, channel_type)?;
-    if limit > READERS_MAX {
-        return Err(ApiError::Refused(format!("limit: at most {READERS_MAX}").into()));
+) -> Result<ReaderPage, ApiError> {
+    let channel = resolve_channel_strict(login_uid, channel_id, channel_type)?;
+    if limit > READERS_PAGE_SIZE_MAX {
+        return Err(ApiError::Refused(format!("limit: at most {READERS_PAGE_SIZE_MAX}").into()));
     }
-    read_page(node, &channel, after, if limit == 0 { READERS_PAGE } else { limit })
+    read_page(node, &channel, after, if limit == 0 { READERS_PAGE_SIZE } else { limit })
         .await
         .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))
 }
 
 /// `POST /message/readers`: the number of members who have read each message.
-pub async fn count_readers(node: &dyn Node, request: CountReaders) -> Result<CountedReaders, ApiError> {
-    let channel = resolve_log_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
+pub async fn count_readers(node: &dyn Node, request: CountReaders) -> Result<ReaderCounts, ApiError> {
+    let channel = resolve_channel_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
     count_readers_in(node, &channel, request).await
 }
 
@@ -45,7 +45,7 @@ pub async fn count_readers_for_user(
     node: &dyn Node,
     channel: &ChannelKey,
     request: CountReaders,
-) -> Result<CountedReaders, ApiError> {
+) -> Result<ReaderCounts, ApiError> {
     reject_temp_channel(channel)?;
     let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel)
         .await
@@ -58,14 +58,14 @@ pub async fn count_readers_for_user(
 /// Refuses temporary channels. Their members are the receivers of a command, who may be strangers to each other.
 fn reject_temp_channel(channel: &ChannelKey) -> Result<(), ApiError> {
     if channel.kind == ChannelType::TEMP {
-        return Err(ApiError::Coded(Code::NotAMember, "channels of type 8 do not show their members".into()));
+        return Err(ApiError::Coded(ErrorCode::NotAMember, "channels of type 8 do not show their members".into()));
     }
     Ok(())
 }
 
 /// Hides the messages up to `hidden_seq`, which belong to an erased user with the same uid. Until there is a newer one,
 /// the chat looks unused.
-fn hide_erased_history(page: &mut Readers, hidden_seq: u32) {
+fn hide_erased_history(page: &mut ReaderPage, hidden_seq: u32) {
     if hidden_seq == 0 {
         return;
     }
@@ -85,7 +85,7 @@ async fn count_readers_in(
     node: &dyn Node,
     channel: &ChannelKey,
     request: CountReaders,
-) -> Result<CountedReaders, ApiError> {
+) -> Result<ReaderCounts, ApiError> {
     if request.message_seqs.len() > READER_COUNT_MESSAGES_MAX {
         return Err(ApiError::Refused(format!("message_seqs: at most {READER_COUNT_MESSAGES_MAX}").into()));
     }
@@ -94,20 +94,26 @@ async fn count_readers_in(
         message_seqs: request.message_seqs,
         without: request.login_uid,
     };
-    let reply = node.readers(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
-    let to_count = |message: pb::ReadBy| ReadersOfMessage {
+    let reply =
+        node.count_readers(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
+    let to_count = |message: pb::ReadBy| MessageReadCount {
         message_seq: message.message_seq,
         readed_count: message.read,
         unread_count: message.unread,
     };
-    Ok(CountedReaders { status: 200, messages: reply.messages.into_iter().map(to_count).collect() })
+    Ok(ReaderCounts { status: 200, messages: reply.messages.into_iter().map(to_count).collect() })
 }
 
 /// Reads up to `limit` members that follow `after`, in the order of the list.
-pub async fn read_page(node: &dyn Node, channel: &ChannelKey, after: &str, limit: u32) -> Result<Readers, NodeError> {
+pub async fn read_page(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    after: &str,
+    limit: u32,
+) -> Result<ReaderPage, NodeError> {
     let (uids, more) = scan_members(node, channel, after, limit).await?;
     let (members, last_msg_seq) = read_positions(node, channel, uids).await?;
-    Ok(Readers { status: 200, last_msg_seq, more: more.into(), members })
+    Ok(ReaderPage { status: 200, last_msg_seq, more: more.into(), members })
 }
 
 /// Like [`read_page`], for a user on the port for clients. Any user can name any other one as the partner of a chat. So
@@ -119,8 +125,8 @@ pub async fn read_page_for_user(
     channel: &ChannelKey,
     after: &str,
     limit: u32,
-    person_allow_on: bool,
-) -> Result<Readers, ApiError> {
+    person_allowlist_enabled: bool,
+) -> Result<ReaderPage, ApiError> {
     reject_temp_channel(channel)?;
     let to_api_error = |err| internal_error(CONVERSATIONS_READ_FAILED, &err);
     let (mut page, hidden_seq) =
@@ -128,7 +134,7 @@ pub async fn read_page_for_user(
             .map_err(to_api_error)?;
     hide_erased_history(&mut page, hidden_seq);
     if matches!(recipients(channel.kind, &channel.id), Recipients::Fixed(_)) {
-        let may_write = authorize_write(node, uid, channel, person_allow_on).await.is_ok();
+        let may_write = authorize_write(node, uid, channel, person_allowlist_enabled).await.is_ok();
         for partner in page.members.iter_mut().filter(|member| member.uid != uid) {
             let has_participated = partner.read_to_msg_seq.is_some_and(|seq| seq > 0);
             partner.online = partner.online.filter(|_| may_write && has_participated);
@@ -150,7 +156,7 @@ async fn scan_members(
         Recipients::Members(embedded_uid) => embedded_uid,
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref(channel)) };
-    let reply = node.scan(pb::ScanRequest { list: Some(list), after: after.to_owned(), limit }).await?;
+    let reply = node.scan_list(pb::ScanRequest { list: Some(list), after: after.to_owned(), limit }).await?;
     let uids = reply.members.into_iter().map(|member| member.uid).collect();
     Ok((insert_embedded_uid(uids, embedded_uid.filter(|embedded_uid| *embedded_uid > after), reply.more), reply.more))
 }
@@ -173,8 +179,8 @@ async fn read_positions(
     channel: &ChannelKey,
     uids: Vec<String>,
 ) -> Result<(Vec<Reader>, u32), NodeError> {
-    let last_seq = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
-    let queries = [last_seq].into_iter().chain(uids.iter().map(|uid| conversation_query(uid, channel))).collect();
+    let last_seq_query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
+    let queries = [last_seq_query].into_iter().chain(uids.iter().map(|uid| conversation_query(uid, channel))).collect();
     let (online, responses) = join!(node.online_conns(uids.clone()), lookup_all(node, queries));
     let online = online.inspect_err(|err| tracing::debug!(%err, "cannot read which members are online")).ok();
     let online = online.map(|conns| conns.into_iter().map(|conn| conn.uid).collect::<HashSet<_>>());
@@ -183,7 +189,7 @@ async fn read_positions(
     let rows: Vec<(String, Option<pb::Conversation>)> =
         uids.into_iter().zip(responses.map(|response| response.conversation.filter(is_chat))).collect();
     let floor = |row: &Option<pb::Conversation>| row.as_ref().map_or(last_seq, |row| row.read.max(row.deleted));
-    let heads = read_recent(node, &rows, |(uid, row)| head_query(uid, channel, floor(row)), 0).await?;
+    let heads = read_recent_messages(node, &rows, |(uid, row)| head_query(uid, channel, floor(row)), 0).await?;
     let to_reader = |((uid, row), recent): ((String, Option<pb::Conversation>), pb::Recent)| {
         let head = recent.head.unwrap_or_default();
         Reader {

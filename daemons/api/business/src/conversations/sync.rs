@@ -9,13 +9,13 @@ use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::{
-    CHANNEL_EMPTY, ConversationEntry, ReadPermits, ReadPosition, UID_EMPTY, check_uid, head_query, limit_for_size,
-    next_sync_batch, read_recent, read_remaining_recent, read_rows, resolve_channel, with_channel_key,
+    CHANNEL_EMPTY, ConversationEntry, ReadPermits, ReadPosition, UID_EMPTY, check_uid, head_query, next_message_limit,
+    next_sync_batch, read_recent_messages, read_remaining_messages, read_rows, resolve_channel, with_channel_key,
 };
-use crate::channel_log::{decode_page, set_channel_id};
-use crate::dto::{Conversation, ConversationSync, ConversationsOfChannels, RecentMessages, RecentOfChannels};
+use crate::channel_log::{decode_messages, set_channel_id};
+use crate::dto::{Conversation, ConversationSync, RecentMessages, RecentMessagesRequest, SyncByChannelsRequest};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
-use crate::events::view::{fill_stream_state, stream_messages};
+use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
 use crate::node::queries::{channel_ref, to_channel_key};
 use crate::node::{Node, NodeError};
@@ -26,8 +26,8 @@ const ROWS_READ_FAILED: &str = "获取会话失败！";
 /// Default number of messages for each channel.
 const MESSAGE_COUNT_DEFAULT: u32 = 15;
 /// Default and maximum number of conversations on a page.
-const PAGE_DEFAULT: usize = 100;
-const PAGE_MAX: usize = 500;
+const PAGE_SIZE_DEFAULT: usize = 100;
+const PAGE_SIZE_MAX: usize = 500;
 
 /// Whether only unread messages are wanted.
 fn wants_unread(request: &ConversationSync) -> bool {
@@ -42,7 +42,8 @@ fn messages_query(uid: &str, channel: &ChannelKey, position: ReadPosition, after
 /// Range of conversations on a page. Page 0 has all of them.
 fn page_range(count: usize, page: i64, size: i64) -> Range<usize> {
     let Some(pages_before) = usize::try_from(page).ok().and_then(|page| page.checked_sub(1)) else { return 0..count };
-    let size = usize::try_from(size).ok().filter(|size| *size > 0).map_or(PAGE_DEFAULT, |size| size.min(PAGE_MAX));
+    let size =
+        usize::try_from(size).ok().filter(|size| *size > 0).map_or(PAGE_SIZE_DEFAULT, |size| size.min(PAGE_SIZE_MAX));
     let start = pages_before.saturating_mul(size).min(count);
     start..start.saturating_add(size).min(count)
 }
@@ -75,13 +76,13 @@ async fn sync_pages(
     permits: &ReadPermits,
     conversations_max: usize,
     request: ConversationSync,
-    filter_first: bool,
+    filter_before_paging: bool,
 ) -> Result<Vec<Conversation>, ApiError> {
     let uid = request.uid.as_str();
     check_uid(uid, UID_EMPTY)?;
-    let Some(limit) = message_limit(request.msg_count) else { return Ok(Vec::new()) };
+    let Some(limit) = parse_message_limit(request.msg_count) else { return Ok(Vec::new()) };
     let _permit = permits.acquire(uid).await;
-    let entries = select_page(node, permits, conversations_max, &request, filter_first, limit).await;
+    let entries = select_page(node, permits, conversations_max, &request, filter_before_paging, limit).await;
     let entries = entries.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     let conversations = read_messages(node, uid, entries, limit).await;
     let mut conversations: Vec<_> = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
@@ -95,7 +96,7 @@ async fn sync_pages(
 }
 
 /// Number of messages for each channel. `None`: no messages are wanted.
-fn message_limit(count: i64) -> Option<u32> {
+fn parse_message_limit(count: i64) -> Option<u32> {
     let count = u64::try_from(count).ok().filter(|count| *count > 0)?;
     Some(u32::try_from(count.min(SYNC_LIMIT_MAX)).unwrap_or(u32::MAX))
 }
@@ -107,16 +108,20 @@ async fn select_page(
     permits: &ReadPermits,
     conversations_max: usize,
     request: &ConversationSync,
-    filter_first: bool,
+    filter_before_paging: bool,
     message_limit: u32,
 ) -> Result<Vec<pb::SyncEntry>, NodeError> {
     let (only_unread, excluded_types) = (wants_unread(request), &request.exclude_channel_types.0);
-    let page = |count| page_range(count, request.page, request.page_size);
+    let range_for = |count| page_range(count, request.page, request.page_size);
     let mut query = pb::ConversationSyncRequest {
         uid: request.uid.clone(),
         kinds: pb::Kinds::Chat.into(),
         // A later page always needs the order of all conversations.
-        page_size: if request.page > 1 { 0 } else { u32::try_from(page(conversations_max).end).unwrap_or(u32::MAX) },
+        page_size: if request.page > 1 {
+            0
+        } else {
+            u32::try_from(range_for(conversations_max).end).unwrap_or(u32::MAX)
+        },
         message_limit,
         last_msg_seqs: request.last_msg_seqs.clone(),
         only_unread,
@@ -124,23 +129,23 @@ async fn select_page(
         ..pb::ConversationSyncRequest::default()
     };
     // Devices of one user may read lists with different filters and page sizes at the same time.
-    let filters = filter_first.then(|| (only_unread, excluded_types.iter().collect::<BTreeSet<_>>()));
+    let filters = filter_before_paging.then(|| (only_unread, excluded_types.iter().collect::<BTreeSet<_>>()));
     let cache_key = || format!("{} {filters:?} {}", request.page_size, request.uid);
     if request.page > 1
         && let Some(order) = permits.cached_order(&cache_key())
     {
-        query.channels = order.get(page(order.len())).unwrap_or_default().iter().map(channel_ref).collect();
+        query.channels = order.get(range_for(order.len())).unwrap_or_default().iter().map(channel_ref).collect();
         return if query.channels.is_empty() { Ok(Vec::new()) } else { next_sync_batch(node, &mut query).await };
     }
     let mut entries = newest_entries(node, query, conversations_max).await?;
-    if filter_first {
+    if filter_before_paging {
         // Another device may have fewer messages, so `last_msg_seqs` removes no unread conversation here.
         let read_seq = |entry: &pb::SyncEntry| entry.conversation.as_ref().map_or(0, |row| row.read);
         entries.retain(|entry| {
             entry.after_seq.is_some_and(|after_seq| !only_unread || entry.last_seq > after_seq.min(read_seq(entry)))
         });
     }
-    let range = page(entries.len());
+    let range = range_for(entries.len());
     // If nothing has changed, the order is unknown, and another device may be reading the pages of the cached one.
     if request.page > 0 && !entries.is_empty() {
         let is_only_page = range == (0..entries.len());
@@ -187,7 +192,7 @@ async fn read_messages(
     let to_query = |(entry, after_seq): &(ConversationEntry, u32)| {
         messages_query(uid, &entry.channel, entry.position(), *after_seq)
     };
-    let recents = read_remaining_recent(node, &changed, recents, to_query, limit).await?;
+    let recents = read_remaining_messages(node, &changed, recents, to_query, limit).await?;
     changed.into_iter().zip(&recents).map(|((entry, _), recent)| to_conversation(uid, entry, recent)).collect()
 }
 
@@ -198,7 +203,7 @@ async fn with_stream_state(
 ) -> Result<Vec<Conversation>, ApiError> {
     let messages = conversations
         .iter_mut()
-        .flat_map(|(channel, conversation)| stream_messages(channel, &mut conversation.recents))
+        .flat_map(|(channel, conversation)| select_stream_messages(channel, &mut conversation.recents))
         .collect();
     fill_stream_state(node, messages, "").await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     Ok(conversations.into_iter().map(|(_, conversation)| conversation).collect())
@@ -211,7 +216,7 @@ fn to_conversation(
     entry: ConversationEntry,
     recent: &pb::Recent,
 ) -> Result<(ChannelKey, Conversation), NodeError> {
-    let mut recents = decode_page(&entry.channel, &recent.records)?;
+    let mut recents = decode_messages(&entry.channel, &recent.records)?;
     recents.reverse();
     let (position, head) = (entry.position(), recent.head.unwrap_or(entry.head));
     let newest = recents.first();
@@ -247,7 +252,7 @@ fn check_channel_count(count: usize) -> Result<(), ApiError> {
 pub async fn sync_channels(
     node: &dyn Node,
     permits: &ReadPermits,
-    request: ConversationsOfChannels,
+    request: SyncByChannelsRequest,
 ) -> Result<Vec<Conversation>, ApiError> {
     let uid = request.uid.as_str();
     check_uid(uid, UID_EMPTY)?;
@@ -263,7 +268,7 @@ pub async fn sync_channels(
     let rows = read_rows(node, uid, &channels).await.map_err(to_api_error)?;
     let hidden_seqs =
         history_start::hidden_seqs(node, uid, &channels.iter().collect::<Vec<_>>()).await.map_err(to_api_error)?;
-    let entry = |((channel, row), hidden_seq): ((_, Option<pb::Conversation>), u32)| {
+    let to_entry = |((channel, row), hidden_seq): ((_, Option<pb::Conversation>), u32)| {
         let row = row.unwrap_or_default();
         (
             hidden_seq,
@@ -274,9 +279,9 @@ pub async fn sync_channels(
             },
         )
     };
-    let entries: Vec<(u32, ConversationEntry)> = rows.into_iter().zip(hidden_seqs).map(entry).collect();
-    let limit = message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
-    let recents = read_recent(
+    let entries: Vec<(u32, ConversationEntry)> = rows.into_iter().zip(hidden_seqs).map(to_entry).collect();
+    let limit = parse_message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
+    let recents = read_recent_messages(
         node,
         &entries,
         |(hidden_seq, entry)| messages_query(uid, &entry.channel, entry.position(), *hidden_seq),
@@ -298,10 +303,10 @@ pub async fn sync_channels(
 pub async fn sync_messages(
     node: &dyn Node,
     permits: &ReadPermits,
-    request: RecentOfChannels,
+    request: RecentMessagesRequest,
 ) -> Result<Vec<RecentMessages>, ApiError> {
     check_channel_count(request.channels.len())?;
-    let limit = message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
+    let limit = parse_message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
     let to_floor = |seq: u64| u32::try_from(seq.saturating_sub(1)).unwrap_or(u32::MAX);
     if request.channels.iter().any(|channel| channel.channel_id.is_empty() || channel.channel_type == 0) {
         return Err(ApiError::bad_request(CHANNEL_EMPTY));
@@ -326,7 +331,7 @@ pub async fn sync_messages(
         .zip(hidden_seqs.map_err(to_api_error)?)
         .for_each(|((_, floor), hidden_seq)| *floor = hidden_seq.max(*floor));
     let newest_first = request.order_by_last == 1;
-    let recents = read_recent(
+    let recents = read_recent_messages(
         node,
         &channels,
         |(channel, floor)| head_query(&request.uid, channel, *floor),
@@ -335,15 +340,17 @@ pub async fn sync_messages(
     let (mut response, mut bytes) = (Vec::with_capacity(channels.len()), 0);
     for ((channel, floor), recent) in channels.iter().zip(recents.await.map_err(to_api_error)?) {
         let mut messages = if newest_first {
-            let mut messages = decode_page(channel, &recent.records).map_err(to_api_error)?;
+            let mut messages = decode_messages(channel, &recent.records).map_err(to_api_error)?;
             messages.reverse();
             messages
         } else {
-            let limit = limit_for_size(limit, bytes).try_into().unwrap_or(usize::MAX);
+            let limit = next_message_limit(limit, bytes).try_into().unwrap_or(usize::MAX);
             history::read_oldest(node, channel, u64::from(*floor) + 1, limit).await.map_err(to_api_error)?
         };
         bytes += messages.iter().map(|message| message.payload.len()).sum::<usize>();
-        fill_stream_state(node, stream_messages(channel, &mut messages).collect(), "").await.map_err(to_api_error)?;
+        fill_stream_state(node, select_stream_messages(channel, &mut messages).collect(), "")
+            .await
+            .map_err(to_api_error)?;
         response.push(RecentMessages {
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,

@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use proptest::prelude::*;
-use wk_testkit::model::{ConversationView, Model};
+use wk_testkit::model::{ConversationModel, ConversationView};
 
 use super::*;
-use crate::dto::{Blob, CommandSync, CommandSyncAck, Conversation, ConversationSync, ConversationsOfChannels, decode};
+use crate::dto::{Blob, CommandSync, CommandSyncAck, Conversation, ConversationSync, SyncByChannelsRequest, decode};
 use crate::fake_cluster::{FakeCluster, group};
 use crate::limits::{SYNC_BYTES_MAX, SYNC_CHANNELS_MAX};
 use crate::offline_commands;
@@ -33,8 +33,8 @@ enum Step {
     Leave(usize, usize),
     Read(usize, usize, u32),
     Delete(usize, usize),
-    Remove(usize, u32),
-    Acknowledge(usize, usize),
+    DeleteMessage(usize, u32),
+    AckCommands(usize, usize),
 }
 
 fn step_strategy() -> impl Strategy<Value = Step> {
@@ -47,8 +47,8 @@ fn step_strategy() -> impl Strategy<Value = Step> {
         1 => (user.clone(), group).prop_map(|(u, c)| Step::Leave(u, c)),
         2 => (user.clone(), channel.clone(), 0..4_u32).prop_map(|(u, c, unread)| Step::Read(u, c, unread)),
         1 => (user.clone(), channel.clone()).prop_map(|(u, c)| Step::Delete(u, c)),
-        1 => (channel, 1..6_u32).prop_map(|(c, seq)| Step::Remove(c, seq)),
-        1 => (user, 1..8_usize).prop_map(|(u, limit)| Step::Acknowledge(u, limit)),
+        1 => (channel, 1..6_u32).prop_map(|(c, seq)| Step::DeleteMessage(c, seq)),
+        1 => (user, 1..8_usize).prop_map(|(u, limit)| Step::AckCommands(u, limit)),
     ]
 }
 
@@ -56,22 +56,24 @@ fn step_strategy() -> impl Strategy<Value = Step> {
 struct Harness {
     cluster: FakeCluster,
     permits: ReadPermits,
-    model: Model,
+    model: ConversationModel,
 }
 
 impl Harness {
     fn new(page_size: usize) -> Self {
         let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
-        Self { cluster: FakeCluster::new(page_size), permits, model: Model::default() }
+        Self { cluster: FakeCluster::new(page_size), permits, model: ConversationModel::default() }
     }
 
     /// Stores a message. For the first message of a personal chat, also creates the conversations, as the channel
     /// worker does.
-    fn send(&mut self, from: &str, log: &ChannelKey) {
-        let last_seq = self.cluster.last_seq(log);
-        let base = ChannelKey::new(log.routing_id(), log.kind);
-        if let Some((a, b)) = wk_types::channel::person_parts(&base.id).filter(|_| log.kind == ChannelType::PERSON) {
-            let change = if log.is_cmd() {
+    fn send(&mut self, from: &str, channel: &ChannelKey) {
+        let last_seq = self.cluster.last_seq(channel);
+        let base = ChannelKey::new(channel.routing_id(), channel.kind);
+        if let Some((a, b)) =
+            wk_types::channel::split_person_id(&base.id).filter(|_| channel.kind == ChannelType::PERSON)
+        {
+            let change = if channel.is_cmd() {
                 pb::ConversationChange {
                     kinds: pb::Kinds::Commands.into(),
                     commands: Some(last_seq),
@@ -88,18 +90,20 @@ impl Harness {
                 );
             }
         }
-        self.cluster.store_message(log, from);
-        self.model.send(log, from);
+        self.cluster.store_message(channel, from);
+        self.model.send(channel, from);
     }
 
     async fn apply_step(&mut self, step: Step) {
         let channels = channels();
         match step {
             Step::Send(user, channel, false) => self.send(USERS[user], &channels[channel]),
-            Step::Send(user, channel, true) => self.send(USERS[user], &Model::command_log(&channels[channel])),
+            Step::Send(user, channel, true) => {
+                self.send(USERS[user], &ConversationModel::command_channel(&channels[channel]))
+            }
             Step::Join(user, channel) => {
                 let (uid, channel) = (USERS[user], &channels[channel]);
-                let commands = Some(self.cluster.last_seq(&Model::command_log(channel)));
+                let commands = Some(self.cluster.last_seq(&ConversationModel::command_channel(channel)));
                 let how = if self.model.join(uid, channel) { pb::How::Enter } else { pb::How::Stay };
                 let (read, how) = (Some(self.cluster.last_seq(channel)), how.into());
                 let change =
@@ -142,11 +146,11 @@ impl Harness {
                 assert_eq!(delete(&self.cluster, request).await, Ok(Status::OK));
                 self.model.delete_conversation(USERS[user], &channels[channel]);
             }
-            Step::Remove(channel, seq) => {
+            Step::DeleteMessage(channel, seq) => {
                 self.cluster.remove_message(&channels[channel], seq);
                 self.model.delete_message(&channels[channel], seq);
             }
-            Step::Acknowledge(user, limit) => self.acknowledge(USERS[user], limit).await,
+            Step::AckCommands(user, limit) => self.acknowledge(USERS[user], limit).await,
         }
     }
 
@@ -190,15 +194,15 @@ impl Harness {
             paged.extend(page_entries);
         }
         assert_matches_model(uid, &paged, &expected, |_, _| true);
-        let last_msg_seqs = ConversationSync { last_msg_seqs: "a:2:2|b:2:1|u1:1:1|u2:1:3|x".into(), ..all.clone() };
+        let incremental = ConversationSync { last_msg_seqs: "a:2:2|b:2:1|u1:1:1|u2:1:3|x".into(), ..all.clone() };
         let bound = |channel: &ChannelKey| match external_id(uid, channel) {
             Some((id, _)) if id == "a" => 2,
             Some((id, _)) if id == "b" || id == "u1" => 1,
             Some((id, _)) if id == "u2" => 3,
             _ => 0,
         };
-        assert_matches_model(uid, &request_sync(last_msg_seqs).await.unwrap(), &expected, |visible, seq| {
-            seq > bound(&visible.channel)
+        assert_matches_model(uid, &request_sync(incremental).await.unwrap(), &expected, |view, seq| {
+            seq > bound(&view.channel)
         });
         for last_msg_seqs in ["", "a:2:2|b:2:0|u2:1:1"] {
             let unread = ConversationSync { only_unread: 1, last_msg_seqs: last_msg_seqs.into(), ..all.clone() };
@@ -206,8 +210,8 @@ impl Harness {
             request_sync(ConversationSync { exclude_channel_types: Blob(vec![2]), ..unread }).await.unwrap();
         }
         let groups = ConversationSync { exclude_channel_types: Blob(vec![1]), ..all };
-        assert_matches_model(uid, &request_sync(groups).await.unwrap(), &expected, |visible, _| {
-            visible.channel.kind != ChannelType::PERSON
+        assert_matches_model(uid, &request_sync(groups).await.unwrap(), &expected, |view, _| {
+            view.channel.kind != ChannelType::PERSON
         });
     }
 }
@@ -232,11 +236,11 @@ fn assert_matches_model(
         let seqs: Vec<u64> = c.recents.iter().map(|message| message.message_seq).collect();
         (c.channel_id.clone(), c.channel_type, c.unread, c.readed_to_msg_seq, c.last_msg_seq, seqs)
     };
-    let from_model = |visible: &ConversationView| {
-        let seqs: Vec<u32> = visible.visible_seqs.iter().copied().filter(|seq| filter(visible, *seq)).take(3).collect();
+    let from_model = |view: &ConversationView| {
+        let seqs: Vec<u32> = view.visible_seqs.iter().copied().filter(|seq| filter(view, *seq)).take(3).collect();
         let last = *seqs.first()?;
-        let (id, kind) = external_id(uid, &visible.channel)?;
-        Some((id, kind, visible.unread, visible.read_seq, last, seqs.into_iter().map(u64::from).collect()))
+        let (id, kind) = external_id(uid, &view.channel)?;
+        Some((id, kind, view.unread, view.read_seq, last, seqs.into_iter().map(u64::from).collect()))
     };
     let expected: Vec<_> = expected.iter().filter_map(from_model).collect();
     assert_eq!(response.iter().map(from_response).collect::<Vec<_>>(), expected, "{uid}");
@@ -279,7 +283,7 @@ async fn sync_channels_returns_every_requested_channel() {
         },
     );
     let body = br#"{"uid":"u1","channels":[{"channel_id":"x","channel_type":2},{"channel_id":"a","channel_type":2}],"msg_count":2}"#;
-    let request: ConversationsOfChannels = decode(body).unwrap();
+    let request: SyncByChannelsRequest = decode(body).unwrap();
     let response = sync_channels(&harness.cluster, &harness.permits, request).await.unwrap();
     let summary: Vec<_> =
         response.iter().map(|c| (c.channel_id.as_str(), c.unread, c.last_msg_seq, c.recents.len())).collect();
@@ -302,7 +306,10 @@ async fn sync_channels_limits_the_channel_count() {
         Err(ApiError::Refused("at most 10000 channels at a time".into()))
     );
     // Once the response is full, each further channel has one message, if any are wanted.
-    assert_eq!((limit_for_size(9, 0), limit_for_size(9, SYNC_BYTES_MAX), limit_for_size(0, SYNC_BYTES_MAX)), (9, 1, 0));
+    assert_eq!(
+        (next_message_limit(9, 0), next_message_limit(9, SYNC_BYTES_MAX), next_message_limit(0, SYNC_BYTES_MAX)),
+        (9, 1, 0)
+    );
 }
 
 #[tokio::test]
@@ -323,8 +330,8 @@ async fn listed_channels(harness: &Harness, uid: &str) -> Vec<InternalChannel> {
 
 #[tokio::test]
 async fn set_unread_by_seq_leaves_newer_messages_unread() {
-    let (cluster, log) = (FakeCluster::new(0), group("a"));
-    (0..3).for_each(|_| cluster.store_message(&log, "u1"));
+    let (cluster, channel) = (FakeCluster::new(0), group("a"));
+    (0..3).for_each(|_| cluster.store_message(&channel, "u1"));
     for (seen_seq, read) in
         [(Some(0), None), (Some(2), Some(2)), (Some(1), Some(2)), (Some(99), Some(3)), (None, Some(3))]
     {
@@ -336,7 +343,7 @@ async fn set_unread_by_seq_leaves_newer_messages_unread() {
             read_to_msg_seq: seen_seq,
         };
         assert_eq!(set_unread(&cluster, request).await, Ok(Status::OK));
-        let row = lookup_all(&cluster, vec![conversation_query("u2", &log)]).await.unwrap().remove(0).conversation;
+        let row = lookup_all(&cluster, vec![conversation_query("u2", &channel)]).await.unwrap().remove(0).conversation;
         assert_eq!(row.map(|row| row.read), read, "{seen_seq:?}");
     }
 }

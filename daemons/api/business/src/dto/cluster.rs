@@ -4,13 +4,14 @@
 
 use serde::Serialize;
 
-use super::ChannelName;
+use super::RequestedChannel;
 use super::decode::request;
 
 request! {
     /// `POST /cluster/{slots,channels}/…/migrate`.
     #[schema(example = json!({"migrate_from": 1001, "migrate_to": 1002}))]
-    Migrate as "" of (r#"struct { MigrateFrom uint64 "json:\"migrate_from\""; MigrateTo uint64 "json:\"migrate_to\"" }"#) {
+    #[schema(as = Migrate)]
+    MigrateRequest as "" of (r#"struct { MigrateFrom uint64 "json:\"migrate_from\""; MigrateTo uint64 "json:\"migrate_to\"" }"#) {
         /// Id of the source node.
         #[schema(minimum = 1)]
         migrate_from: u64,
@@ -23,15 +24,17 @@ request! {
 request! {
     /// `POST /cluster/channel/status`.
     #[schema(example = json!({"channels": [{"channel_id": "group1", "channel_type": 2}]}))]
-    ChannelStates as "" {
+    #[schema(as = ChannelStates)]
+    ChannelStateRequest as "" {
         /// Channels by their internal ids.
-        channels: Vec<ChannelName>,
+        channels: Vec<RequestedChannel>,
     }
 }
 
 /// A node.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct NodeLine {
+#[schema(as = NodeLine)]
+pub struct NodeListEntry {
     /// Node id.
     pub id: u16,
     /// 1: this node leads the cluster.
@@ -67,7 +70,8 @@ pub struct NodeLine {
 
 /// A slot: one hash partition of all keys.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct SlotLine {
+#[schema(as = SlotLine)]
+pub struct SlotListEntry {
     /// Slot number.
     pub id: u16,
     /// Id of the leader node.
@@ -128,13 +132,14 @@ pub struct SlotReplica {
     pub conf_version: u64,
     /// Role of this replica.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = SlotPart)]
-    pub part: Option<SlotPart>,
+    #[schema(value_type = SlotReplicaRole)]
+    pub part: Option<SlotReplicaRole>,
 }
 
 /// Fields that appear only in the list of replicas.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct SlotPart {
+#[schema(as = SlotPart)]
+pub struct SlotReplicaRole {
     /// 3: leader.
     #[schema(required = false)]
     pub role: u8,
@@ -161,15 +166,16 @@ pub struct ClusterInfo {
     /// Term of the leader.
     pub term: u64,
     /// Nodes of the cluster.
-    pub nodes: Vec<InfoNode>,
+    pub nodes: Vec<ClusterInfoNode>,
     /// All slots.
-    pub slots: Vec<InfoSlot>,
+    pub slots: Vec<ClusterInfoSlot>,
 }
 
 /// See [`ClusterInfo`].
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct InfoNode {
+#[schema(as = InfoNode)]
+pub struct ClusterInfoNode {
     /// Node id.
     pub id: u16,
     /// Address at which other nodes reach this node.
@@ -186,7 +192,8 @@ pub struct InfoNode {
 
 /// See [`ClusterInfo`].
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct InfoSlot {
+#[schema(as = InfoSlot)]
+pub struct ClusterInfoSlot {
     /// Slot number.
     #[serde(skip_serializing_if = "is_zero")]
     pub id: u16,
@@ -205,7 +212,8 @@ fn is_zero(id: &u16) -> bool {
 
 /// A page of a replicated log.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct LogPage {
+#[schema(as = LogPage)]
+pub struct RaftLogPage {
     /// Cursor for the page with older entries.
     pub next: u64,
     /// Cursor for the page with newer entries.
@@ -217,12 +225,13 @@ pub struct LogPage {
     /// 1: there are older entries.
     pub more: u8,
     /// Newest first.
-    pub logs: Vec<LogLine>,
+    pub logs: Vec<RaftLogEntry>,
 }
 
 /// Entry of a replicated log.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct LogLine {
+#[schema(as = LogLine)]
+pub struct RaftLogEntry {
     /// The index as text.
     pub id: String,
     /// Position in the log.
@@ -239,7 +248,8 @@ pub struct LogLine {
 
 /// Channels with messages.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct PlacedChannels {
+#[schema(as = PlacedChannels)]
+pub struct NodeChannelPage {
     /// Number of channels that match the filter.
     pub total: usize,
     /// 1: there are more in this direction.
@@ -247,12 +257,13 @@ pub struct PlacedChannels {
     /// Equal to `total`, because channels are always running.
     pub running: usize,
     /// Newest first.
-    pub data: Vec<PlacedChannel>,
+    pub data: Vec<NodeChannelEntry>,
 }
 
 /// A channel and the nodes that store it.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct PlacedChannel {
+#[schema(as = PlacedChannel)]
+pub struct NodeChannelEntry {
     /// Internal id.
     pub channel_id: String,
     /// Channel type.
@@ -299,7 +310,8 @@ pub struct PlacedChannel {
 
 /// Replica configuration of one channel.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct ChannelPlace {
+#[schema(as = ChannelPlace)]
+pub struct ChannelReplicaConfig {
     /// Internal id.
     pub channel_id: String,
     /// Channel type.
@@ -339,13 +351,14 @@ pub struct ChannelReplica {
     pub conf_version: u8,
     /// Role of this replica.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = ChannelPart)]
-    pub part: Option<ChannelPart>,
+    #[schema(value_type = ChannelReplicaRole)]
+    pub part: Option<ChannelReplicaRole>,
 }
 
 /// Fields that appear only in the list of replicas.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct ChannelPart {
+#[schema(as = ChannelPart)]
+pub struct ChannelReplicaRole {
     /// 3: leader.
     #[schema(required = false)]
     pub role: u8,

@@ -35,7 +35,8 @@ request! {
 
 request! {
     /// A channel, with the uid of the other user for type 1.
-    ChannelName as "channelReq" {
+    #[schema(as = ChannelName)]
+    RequestedChannel as "channelReq" {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String,
@@ -48,13 +49,14 @@ request! {
 request! {
     /// `POST /conversation/syncByChannels`.
     #[schema(example = json!({"uid": "u1", "channels": [{"channel_id": "group1", "channel_type": 2}], "msg_count": 1}))]
-    ConversationsOfChannels as "" {
+    #[schema(as = ConversationsOfChannels)]
+    SyncByChannelsRequest as "" {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
         /// Channels, in the order of the response.
         #[schema(min_items = 1)]
-        channels: Vec<ChannelName>,
+        channels: Vec<RequestedChannel>,
         /// Number of newest messages to return for each channel. 0 means 15.
         msg_count: i64,
     }
@@ -62,7 +64,8 @@ request! {
 
 request! {
     /// A channel by its internal id, and the sequence from which to read.
-    RecentOfChannel as "channelRecentMessageReq" {
+    #[schema(as = RecentOfChannel)]
+    ChannelSyncCursor as "channelRecentMessageReq" {
         /// Internal id.
         #[schema(min_length = 1)]
         channel_id: String,
@@ -77,11 +80,12 @@ request! {
 request! {
     /// `POST /conversation/syncMessages`.
     #[schema(example = json!({"uid": "u1", "channels": [{"channel_id": "group1", "channel_type": 2}], "msg_count": 1}))]
-    RecentOfChannels as "" {
+    #[schema(as = RecentOfChannels)]
+    RecentMessagesRequest as "" {
         /// User for whom `user_last_msg_seq` is returned.
         uid: String,
         /// Channels.
-        channels: Vec<RecentOfChannel>,
+        channels: Vec<ChannelSyncCursor>,
         /// Number of messages to return for each channel. 0 means 15.
         msg_count: i64,
         /// 1: return the newest messages, newest first. Otherwise return the oldest ones.
@@ -92,7 +96,8 @@ request! {
 request! {
     /// `POST /conversation/channels`.
     #[schema(example = json!({"uid": "u1"}))]
-    ConversationChannels as "" {
+    #[schema(as = ConversationChannels)]
+    ListChannelsRequest as "" {
         /// User.
         #[schema(min_length = 1)]
         uid: String,

@@ -96,7 +96,7 @@ impl FieldPath {
 /// Type that can be decoded from a JSON value.
 pub trait Decode: Default {
     /// Name of a list of this type in the original's error texts.
-    const LIST: &'static str = "array";
+    const LIST_TYPE_NAME: &'static str = "array";
     /// Whether the type is a list.
     const IS_LIST: bool = false;
 
@@ -108,7 +108,7 @@ pub trait Decode: Default {
 }
 
 impl Decode for String {
-    const LIST: &'static str = "[]string";
+    const LIST_TYPE_NAME: &'static str = "[]string";
 
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
@@ -125,7 +125,7 @@ impl Decode for String {
 macro_rules! integers {
     ($($ty:ty => $go:literal;)*) => {$(
         impl Decode for $ty {
-            const LIST: &'static str = concat!("[]", $go);
+            const LIST_TYPE_NAME: &'static str = concat!("[]", $go);
 
             fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
                 match node {
@@ -150,7 +150,7 @@ integers! {
 
 /// For fields in which a missing value differs from 0 or an empty value.
 impl<T: Decode> Decode for Option<T> {
-    const LIST: &'static str = T::LIST;
+    const LIST_TYPE_NAME: &'static str = T::LIST_TYPE_NAME;
 
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
@@ -174,7 +174,7 @@ impl<T: Decode> Decode for Vec<T> {
             Node::Bytes(bytes) => {
                 bytes.iter().map(|byte| item(Node::Number(byte.to_string().into()))).collect::<Result<_, _>>()?
             }
-            other => return Err(field_path.mismatch(&other, T::LIST)),
+            other => return Err(field_path.mismatch(&other, T::LIST_TYPE_NAME)),
         };
         Ok(())
     }
@@ -188,7 +188,7 @@ impl Decode for Blob {
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => self.0.clear(),
-            Node::Text(text) => self.0 = base64(&text)?,
+            Node::Text(text) => self.0 = decode_base64(&text)?,
             Node::Bytes(bytes) => self.0 = bytes,
             Node::List(nodes) => {
                 self.0.clear();
@@ -212,7 +212,7 @@ const BASE64: GeneralPurpose =
 ///
 /// # Errors
 /// [`DecodeError`].
-pub fn base64(text: &str) -> Result<Vec<u8>, DecodeError> {
+pub fn decode_base64(text: &str) -> Result<Vec<u8>, DecodeError> {
     let decoded =
         if text.contains(is_newline) { BASE64.decode(text.replace(is_newline, "")) } else { BASE64.decode(text) };
     decoded.map_err(|_| DecodeError::Base64(base64_error_offset(text.as_bytes())))
@@ -262,7 +262,8 @@ macro_rules! request {
         }
 
         impl $crate::dto::decode::Decode for $name {
-            const LIST: &'static str = concat!("[]*", $crate::dto::decode::last!("api" $(, $package)?), ".", $go);
+            const LIST_TYPE_NAME: &'static str =
+                concat!("[]*", $crate::dto::decode::last_arg!("api" $(, $package)?), ".", $go);
 
             fn merge(
                 &mut self,
@@ -276,7 +277,8 @@ macro_rules! request {
                         for (key, value) in members {
                             $(
                                 if key.eq_ignore_ascii_case(stringify!($field)) {
-                                    field_path.enter($go, $crate::dto::decode::last!(stringify!($field) $(, $path)?));
+                                    field_path.enter($go,
+                                        $crate::dto::decode::last_arg!(stringify!($field) $(, $path)?));
                                     let merged =
                                         $crate::dto::decode::Decode::merge(&mut self.$field, value, field_path);
                                     $( let merged = merged.map_err(|err| err.with_type_name($kind)); )?
@@ -289,9 +291,9 @@ macro_rules! request {
                         Ok(())
                     }
                     other => {
-                        use $crate::dto::decode::last;
+                        use $crate::dto::decode::last_arg;
                         Err(field_path.mismatch(&other,
-                            last!(concat!(last!("api" $(, $package)?), ".", $go) $(, concat!($($fields),+))?)))
+                            last_arg!(concat!(last_arg!("api" $(, $package)?), ".", $go) $(, concat!($($fields),+))?)))
                     }
                 }
             }
@@ -300,7 +302,7 @@ macro_rules! request {
 }
 
 /// Expands to its last argument.
-macro_rules! last {
+macro_rules! last_arg {
     ($only:expr) => {
         $only
     };
@@ -309,7 +311,7 @@ macro_rules! last {
     };
 }
 
-pub(crate) use {last, request};
+pub(crate) use {last_arg, request};
 
 #[cfg(test)]
 mod tests {

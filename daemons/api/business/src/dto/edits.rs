@@ -101,7 +101,8 @@ pub struct UpdatedMessage {
 request! {
     /// `POST /channel/messageupdates`.
     #[schema(example = json!({"channel_id": "group1", "channel_type": 2, "update_cursor": "0"}))]
-    MessageUpdates as "" {
+    #[schema(as = MessageUpdates)]
+    ListUpdatesRequest as "" {
         /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         login_uid: String,
         /// Channel; for type 1 the other user.

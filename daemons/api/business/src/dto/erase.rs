@@ -16,7 +16,8 @@ request! {
 
 /// State of an erasure, and the amount of data that it has deleted.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct Erased {
+#[schema(as = Erased)]
+pub struct ErasureReport {
     /// Always 200.
     pub status: u32,
     /// User.

@@ -89,14 +89,15 @@ request! {
 
 /// Response with data.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct WithData<T> {
+#[schema(as = WithData)]
+pub struct DataResponse<T> {
     /// Always 200.
     pub status: u32,
     /// The result.
     pub data: T,
 }
 
-impl<T> WithData<T> {
+impl<T> DataResponse<T> {
     /// A response with this data.
     pub fn new(data: T) -> Self {
         Self { status: 200, data }
@@ -105,7 +106,8 @@ impl<T> WithData<T> {
 
 /// Result of an accepted event.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct TakenEvent {
+#[schema(as = TakenEvent)]
+pub struct AcceptedEvent {
     /// Client number of the message.
     pub client_msg_no: String,
     /// Key to which the event belongs.
@@ -158,19 +160,19 @@ pub struct SyncedEvent {
     pub occurred_at: i64,
     /// Current value of the key. If it has none: its status and end reason.
     #[schema(value_type = serde_json::Value)]
-    pub payload: Snapshot,
+    pub payload: EventSnapshot,
 }
 
 /// Current value of a key, after all its deltas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Snapshot {
+pub enum EventSnapshot {
     /// A text: `{"kind":"text","text":"..."}`.
     Text(String),
     /// JSON as the backend has sent it.
     Json(Json),
 }
 
-impl Serialize for Snapshot {
+impl Serialize for EventSnapshot {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
         struct Text<'a> {
@@ -197,7 +199,7 @@ pub struct StreamFields {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
     /// Current value of the key `main`, in base64.
-    #[serde(serialize_with = "base64", skip_serializing_if = "Vec::is_empty")]
+    #[serde(serialize_with = "serialize_base64", skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = String, format = Byte)]
     pub stream_data: Vec<u8>,
     /// All keys.
@@ -245,7 +247,7 @@ pub struct EventKeyMeta {
     /// Current value of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
-    pub snapshot: Option<Snapshot>,
+    pub snapshot: Option<EventSnapshot>,
     /// End reason that the backend has sent.
     #[serde(skip_serializing_if = "is_zero")]
     pub end_reason: u8,
@@ -267,6 +269,6 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-fn base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(&STANDARD.encode(bytes))
 }

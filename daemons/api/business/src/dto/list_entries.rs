@@ -6,7 +6,8 @@ use serde::Serialize;
 
 /// A page of a list that begins with the newest entry.
 #[derive(Debug, Clone, Serialize, PartialEq, utoipa::ToSchema)]
-pub struct Listed<T> {
+#[schema(as = Listed)]
+pub struct ListPage<T> {
     /// Not counted: 0.
     pub total: u32,
     /// 1: there are more in this direction.
@@ -17,7 +18,8 @@ pub struct Listed<T> {
 
 /// A list without the field `more`.
 #[derive(Debug, Clone, Serialize, PartialEq, utoipa::ToSchema)]
-pub struct Counted<T> {
+#[schema(as = Counted)]
+pub struct CountedList<T> {
     /// Number of entries. It is 0 for messages and conversations, which are not counted.
     pub total: usize,
     /// The entries.
@@ -26,7 +28,8 @@ pub struct Counted<T> {
 
 /// A message of any channel.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct MessageLine {
+#[schema(as = MessageLine)]
+pub struct MessageListEntry {
     /// Id as text.
     pub message_id: String,
     /// Sequence.
@@ -57,7 +60,8 @@ pub struct MessageLine {
 
 /// A channel with its settings.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct ChannelLine {
+#[schema(as = ChannelLine)]
+pub struct ChannelListEntry {
     /// Hash of id and type.
     pub id: u64,
     /// Slot.
@@ -96,7 +100,8 @@ pub struct ChannelLine {
 
 /// A user who was given a token.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct UserLine {
+#[schema(as = UserLine)]
+pub struct UserListEntry {
     /// Hash of the uid.
     pub id: u64,
     /// User.
@@ -137,7 +142,8 @@ pub struct Traffic {
 
 /// A token of a user.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct DeviceLine {
+#[schema(as = DeviceLine)]
+pub struct DeviceListEntry {
     /// Hash of uid and class.
     pub id: u64,
     /// User.
@@ -169,7 +175,8 @@ pub struct DeviceLine {
 
 /// A conversation of a user. Times in s.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct ConversationLine {
+#[schema(as = ConversationLine)]
+pub struct ConversationListEntry {
     /// Hash of user and channel.
     pub id: u64,
     /// User.

@@ -53,7 +53,7 @@ pub struct MessageResp {
     /// Time at which the message was stored. Unit: s since 1970.
     pub timestamp: i32,
     /// Base64.
-    #[serde(serialize_with = "base64")]
+    #[serde(serialize_with = "serialize_base64")]
     #[schema(value_type = String, format = Byte)]
     pub payload: Vec<u8>,
     /// Number of edits, as text. Missing: the message was never edited.
@@ -73,32 +73,29 @@ pub struct MessageResp {
 /// Response about one message. COMPAT: a missing message is reported with HTTP 200 and the status 404 in the body.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
 #[serde(untagged)]
-pub enum FoundMessage {
+#[schema(as = FoundMessage)]
+pub enum MessageLookupResult {
     /// The message.
     Message(Box<MessageResp>),
     /// `{"status":404}`.
     Missing(Status),
 }
 
-fn base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(&STANDARD.encode(bytes))
 }
 
 impl MessageResp {
     /// A stored message of the channel with this internal id.
-    pub fn new(channel_id: &str, channel_type: ChannelType, stored_message: &StoredMessage<'_>) -> Self {
-        let from_uid = if stored_message.message.from_uid == SYSTEM_UID { "" } else { stored_message.message.from_uid };
+    pub fn new(channel_id: &str, channel_type: ChannelType, stored: &StoredMessage<'_>) -> Self {
+        let from_uid = if stored.message.from_uid == SYSTEM_UID { "" } else { stored.message.from_uid };
         let channel_id = external_channel_id(channel_id, channel_type, from_uid);
-        Self { from_uid: from_uid.to_owned(), ..Self::from_stored_verbatim(channel_id, channel_type, stored_message) }
+        Self { from_uid: from_uid.to_owned(), ..Self::from_stored_verbatim(channel_id, channel_type, stored) }
     }
 
     /// Converts a message, and leaves the channel id and the sender's uid unchanged.
-    pub fn from_stored_verbatim(
-        channel_id: &str,
-        channel_type: ChannelType,
-        stored_message: &StoredMessage<'_>,
-    ) -> Self {
-        let message = &stored_message.message;
+    pub fn from_stored_verbatim(channel_id: &str, channel_type: ChannelType, stored: &StoredMessage<'_>) -> Self {
+        let message = &stored.message;
         let flag = |bit: u8| u8::from(message.flags & bit != 0);
         Self {
             header: Header { no_persist: flag(1), red_dot: flag(2), sync_once: flag(4) },
@@ -107,18 +104,18 @@ impl MessageResp {
             message_idstr: message.message_id.to_string(),
             client_msg_no: message.client_msg_no.to_owned(),
             stream: None,
-            message_seq: stored_message.message_seq,
+            message_seq: stored.message_seq,
             from_uid: message.from_uid.to_owned(),
             channel_id: channel_id.to_owned(),
             channel_type: channel_type.0,
             topic: message.topic.to_owned(),
             expire: message.expire,
-            timestamp: i32::try_from(stored_message.timestamp_s).unwrap_or(i32::MAX),
+            timestamp: i32::try_from(stored.timestamp_s).unwrap_or(i32::MAX),
             payload: message.payload.to_vec(),
-            version: stored_message.last_edit.map(|last_edit| last_edit.version.to_string()),
-            updated_at_ms: stored_message.last_edit.map(|last_edit| last_edit.time_ms),
+            version: stored.last_edit.map(|last_edit| last_edit.version.to_string()),
+            updated_at_ms: stored.last_edit.map(|last_edit| last_edit.time_ms),
             is_from_client: message.client_seq != 0,
-            change: stored_message.last_edit.map(|last_edit| last_edit.change).unwrap_or_default(),
+            change: stored.last_edit.map(|last_edit| last_edit.change).unwrap_or_default(),
         }
     }
 }

@@ -68,7 +68,8 @@ pub struct ConnectionInfo {
 
 /// Response of `/varz`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, utoipa::ToSchema)]
-pub struct Variables {
+#[schema(as = Variables)]
+pub struct VarzResponse {
     /// Number of the node.
     pub server_id: String,
     /// Always `WuKongIM`.
@@ -132,18 +133,20 @@ pub struct Variables {
 
 /// Response of `/varz/setting`: which features are enabled. Each value is 0 or 1.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct Switches {
+#[schema(as = Switches)]
+pub struct VarzSettings {
     /// Logs.
-    pub logger: LogSwitches,
+    pub logger: LoggerSettings,
     /// `trace.prometheusApiUrl` is set.
     pub prometheus_on: u8,
     /// `stress`.
     pub stress_on: u8,
 }
 
-/// See [`Switches`].
+/// Settings of the logger.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct LogSwitches {
+#[schema(as = LogSwitches)]
+pub struct LoggerSettings {
     /// `logger.traceOn`.
     pub trace_on: u8,
     /// Always 0.

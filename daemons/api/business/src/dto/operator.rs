@@ -19,7 +19,8 @@ request! {
 
 /// A session.
 #[derive(Debug, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct LoggedIn {
+#[schema(as = LoggedIn)]
+pub struct LoginResponse {
     /// The operator.
     pub username: String,
     /// For the header `Authorization: Bearer …`.

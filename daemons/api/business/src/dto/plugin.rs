@@ -9,7 +9,8 @@ use super::json::AnyObject;
 request! {
     /// `POST /plugin/{bind,unbind}`, `/user/update_plugin_no`.
     #[schema(example = json!({"plugin_no": "wk.plugin.ai-example", "uid": "bot"}))]
-    UserPlugin as "" {
+    #[schema(as = UserPlugin)]
+    PluginBindingRequest as "" {
         /// Id of the plugin.
         #[schema(min_length = 1)]
         plugin_no: String,
@@ -35,7 +36,8 @@ request! {
 request! {
     /// `POST /plugin/{restart,enable,disable}`.
     #[schema(example = json!({"plugin_no": "wk.plugin.ai-example"}))]
-    NamedPlugin as "" {
+    #[schema(as = NamedPlugin)]
+    PluginActionRequest as "" {
         /// Id of the plugin.
         #[schema(min_length = 1)]
         plugin_no: String,
@@ -47,7 +49,8 @@ request! {
 request! {
     /// `POST /plugin/uninstall`.
     #[schema(example = json!({"plugin_no": "wk.plugin.ai-example"}))]
-    UninstalledPlugin as "" {
+    #[schema(as = UninstalledPlugin)]
+    UninstallPluginRequest as "" {
         /// Id of the plugin.
         #[schema(min_length = 1)]
         plugin_no: String,
@@ -61,7 +64,8 @@ request! {
 request! {
     /// `POST /plugin/install`.
     #[schema(example = json!({"url": "https://example.com/wk.plugin.search-${os}-${arch}.wkp"}))]
-    PluginSource as "" {
+    #[schema(as = PluginSource)]
+    InstallPluginRequest as "" {
         /// URL of the program.
         #[schema(min_length = 1)]
         url: String,
@@ -70,7 +74,8 @@ request! {
 
 /// Response of `/pluginconfig/{no}`.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct Configured {
+#[schema(as = Configured)]
+pub struct ConfigureResult {
     /// Always 200.
     pub status: u16,
     /// False: the plugin is not connected, and gets the configuration when it connects.
@@ -88,7 +93,8 @@ pub struct InstalledPlugin {
 
 /// A user for whom a plugin answers. Times in ns since 1970.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct BoundUser {
+#[schema(as = BoundUser)]
+pub struct PluginBinding {
     /// Id of the plugin.
     pub plugin_no: String,
     /// User.
@@ -153,7 +159,7 @@ pub struct PluginInfo {
     /// False: the operator has disabled it.
     pub enabled: bool,
     /// Statistics of calls since the start of the plugin host.
-    pub stats: Vec<PluginCalls>,
+    pub stats: Vec<PluginCallStats>,
 }
 
 fn is_zero(number: &u8) -> bool {
@@ -182,7 +188,8 @@ pub struct PluginField {
 
 /// Calls of one method of a plugin.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
-pub struct PluginCalls {
+#[schema(as = PluginCalls)]
+pub struct PluginCallStats {
     /// `Send`, `PersistAfter`, `Receive` or `Route`.
     pub method: String,
     /// Number of calls.

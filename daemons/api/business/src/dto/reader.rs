@@ -6,7 +6,8 @@ use super::decode::request;
 
 /// Response of `GET /channel/readers`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct Readers {
+#[schema(as = Readers)]
+pub struct ReaderPage {
     /// Always 200.
     pub status: u32,
     /// Newest sequence of the channel; 0: nothing was written.
@@ -57,17 +58,19 @@ request! {
 
 /// Response of `POST /message/readers`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct CountedReaders {
+#[schema(as = CountedReaders)]
+pub struct ReaderCounts {
     /// Always 200.
     pub status: u32,
     /// In the order of the request. Messages that are not stored are left out.
-    pub messages: Vec<ReadersOfMessage>,
+    pub messages: Vec<MessageReadCount>,
 }
 
 /// Number of members who have read a message. Only current members who had joined before the message was sent are
 /// counted.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct ReadersOfMessage {
+#[schema(as = ReadersOfMessage)]
+pub struct MessageReadCount {
     /// Sequence of the message.
     pub message_seq: u32,
     /// Members who have read it.

@@ -158,7 +158,8 @@ request! {
 request! {
     /// `POST /channel/{subscriber,blacklist,whitelist}_remove_all`.
     #[schema(example = json!({"channel_id": "group9", "channel_type": 2}))]
-    ListClear as "channelReq" {
+    #[schema(as = ListClear)]
+    ClearListRequest as "channelReq" {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String,
@@ -299,7 +300,8 @@ request! {
 request! {
     /// `POST /conn/{kick,remove}`.
     #[schema(example = json!({"uid": "u1", "conn_id": 1}))]
-    ConnectionEnd as "" of (
+    #[schema(as = ConnectionEnd)]
+    CloseConnectionRequest as "" of (
         r#"struct { Uid string "json:\"uid\""; ConnID int64 "json:\"conn_id\""; "#,
         r#"NodeId uint64 "json:\"node_id\""; OpNodeId uint64 "json:\"op_node_id\"" }"#
     ) {

@@ -131,7 +131,7 @@ fn double_to_int(double: f64) -> i128 {
 }
 
 impl Decode for RequestedId {
-    const LIST: &'static str = "a list of message ids";
+    const LIST_TYPE_NAME: &'static str = "a list of message ids";
 
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         let requested = match &node {

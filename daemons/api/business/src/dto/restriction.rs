@@ -7,7 +7,8 @@ use super::decode::request;
 request! {
     /// `POST /user/ban`, `POST /user/mute`.
     #[schema(example = json!({"uid": "u9", "seconds": 86400, "reason": "spam"}))]
-    BarUser as "" {
+    #[schema(as = BarUser)]
+    RestrictUserRequest as "" {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
@@ -21,7 +22,8 @@ request! {
 request! {
     /// `POST /user/unban`, `POST /user/unmute`.
     #[schema(example = json!({"uid": "u9"}))]
-    FreeUser as "" {
+    #[schema(as = FreeUser)]
+    LiftRestrictionRequest as "" {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
@@ -30,11 +32,12 @@ request! {
 
 /// Response of `GET /user/bans`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct BarredUsers {
+#[schema(as = BarredUsers)]
+pub struct UserRestrictionPage {
     /// Always 200.
     pub status: u32,
     /// The newest first.
-    pub bans: Vec<BarredUser>,
+    pub bans: Vec<UserRestriction>,
     /// Value of `from` for the next page. Missing on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<i64>,
@@ -42,7 +45,8 @@ pub struct BarredUsers {
 
 /// A ban or a mute.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct BarredUser {
+#[schema(as = BarredUser)]
+pub struct UserRestriction {
     /// User.
     pub uid: String,
     /// `ban` or `mute`.

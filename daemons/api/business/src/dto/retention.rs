@@ -74,7 +74,8 @@ request! {
 
 /// Limits of one channel. A missing limit was not set. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct Limits {
+#[schema(as = Limits)]
+pub struct RetentionLimits {
     /// Older messages are deleted. Unit: s.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_age: Option<u64>,
@@ -88,13 +89,14 @@ pub struct Limits {
 
 /// Response of `GET /channel/retention`.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct ChannelLimits {
+#[schema(as = ChannelLimits)]
+pub struct ChannelRetentionInfo {
     /// Always 200.
     pub status: u32,
     /// Limits that were set for this channel.
-    pub set: Limits,
+    pub set: RetentionLimits,
     /// Limits in effect. They include the configured limits for this channel type and for all channels.
-    pub holds: Limits,
+    pub holds: RetentionLimits,
 }
 
 /// Result of a deletion.

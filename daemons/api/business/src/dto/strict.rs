@@ -99,8 +99,8 @@ pub fn decode_strict<T: Decode + Fields>(body: &[u8]) -> Result<T, StrictError> 
 /// Returns the known name that is meant by `name`, which may be misspelled.
 pub fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let lower = name.to_ascii_lowercase();
-    let similarity = |known: &str| strsim::jaro_winkler(known, &lower);
-    let best = known.map(|known| (similarity(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
+    let similarity = |candidate: &str| strsim::jaro_winkler(candidate, &lower);
+    let best = known.map(|candidate| (similarity(candidate), candidate)).max_by(|a, b| a.0.total_cmp(&b.0));
     best.filter(|(score, _)| *score >= SIMILARITY_MIN).map(|(_, candidate)| candidate)
 }
 
@@ -158,7 +158,7 @@ fn describe_value(value: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dto::{BarUser, ChannelRetention, ClearMessages, DeleteMessages};
+    use crate::dto::{ChannelRetention, ClearMessages, DeleteMessages, RestrictUserRequest};
 
     fn decode_error<T: Decode + Fields + std::fmt::Debug>(body: &str) -> String {
         decode_strict::<T>(body.as_bytes()).unwrap_err().to_string()
@@ -263,7 +263,7 @@ mod tests {
             assert_eq!(decode_error::<DeleteMessages>(body), text, "{body}");
         }
         assert_eq!(
-            decode_error::<BarUser>(r#"{"uid":"u","seconds":null}"#),
+            decode_error::<RestrictUserRequest>(r#"{"uid":"u","seconds":null}"#),
             "seconds: expected a whole number from 0 on, found null"
         );
     }

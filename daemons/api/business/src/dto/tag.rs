@@ -59,7 +59,8 @@ pub struct TagNode {
 
 /// Entry of `/tags`. Times are in UTC, with a precision of one minute.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
-pub struct TagLine {
+#[schema(as = TagLine)]
+pub struct TagListEntry {
     /// See [`TagInfo`].
     pub key: String,
     /// Internal id.

@@ -6,15 +6,15 @@ use tokio::time::timeout;
 use wk_base::clock::monotonic_ms;
 use wk_link::item::{Event, EventRefusal};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::events::{FINISH_KEY, MAIN_KEY, change_open_streams};
+use wk_proto::events::{FINISH_EVENT_KEY, MAIN_EVENT_KEY, change_open_streams};
 use wk_telemetry::{LogRateLimiter, OkOrReport as _};
 use wk_types::channel::internal_id;
-use wk_types::features::CHANGES;
+use wk_types::features::LEVEL_MESSAGE_CHANGES;
 use wk_types::limits::{ID_BYTES_MAX, STREAM_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
-use crate::dto::{MessageEvent, TakenEvent};
-use crate::error::{ApiError, BUSY, DISK_FULL, ID_ILLEGAL, PAYLOAD_TOO_LARGE, internal_error};
+use crate::dto::{AcceptedEvent, MessageEvent};
+use crate::error::{ApiError, BUSY, DISK_FULL, INVALID_CHANNEL_ID, PAYLOAD_TOO_LARGE, internal_error};
 use crate::infra::text::fnv1a64;
 use crate::limits::DIAGNOSTIC_TIMEOUT;
 use crate::message_ids::resolve_ids;
@@ -26,16 +26,16 @@ const APPEND_FAILED: &str = "追加事件失败！";
 /// Types of `stream.…` events, without this prefix. Only such events extend or end a text.
 const STREAM_EVENTS: [&str; 6] = ["delta", "close", "error", "cancel", "finish", "snapshot"];
 
-static MISSING_PREFIX_WARNING: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
+static PREFIX_WARNING_LIMITER: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 /// Rate limit for the check whether an event's message exists, and for its warning. The check needs a read, which would
 /// slow down every event.
-static UNKNOWN_MESSAGE_CHECK: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
+static MESSAGE_CHECK_LIMITER: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
 /// Accepts an event. Returns after receivers were notified. By then the event is also stored, unless it is a delta.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request, for a refused event, or when the outcome is not known in time.
-pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent, ApiError> {
+pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<AcceptedEvent, ApiError> {
     validate(&request)?;
     if !node.supports_events() {
         return Err(ApiError::bad_request("event cache not available"));
@@ -51,8 +51,8 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
     };
     let event_type = request.event_type.trim();
     let key = match request.event_key.trim() {
-        _ if event_type.eq_ignore_ascii_case("stream.finish") => FINISH_KEY,
-        "" => MAIN_KEY,
+        _ if event_type.eq_ignore_ascii_case("stream.finish") => FINISH_EVENT_KEY,
+        "" => MAIN_EVENT_KEY,
         key => key,
     };
     let id = request.event_id.trim();
@@ -91,7 +91,7 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
         return Err(ApiError::bad_request(refusal_text(refusal)));
     }
     warn_if_prefix_missing(event_type, client_msg_no);
-    if UNKNOWN_MESSAGE_CHECK.check().is_some() && is_message_missing(node, &channel, client_msg_no).await {
+    if MESSAGE_CHECK_LIMITER.check().is_some() && is_message_missing(node, &channel, client_msg_no).await {
         tracing::warn!(
             client_msg_no = client_msg_no,
             channel_id = &*channel.id,
@@ -99,7 +99,7 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
              sent"
         );
     }
-    Ok(TakenEvent {
+    Ok(AcceptedEvent {
         client_msg_no: client_msg_no.to_owned(),
         event_key: key.to_owned(),
         event_id: outcome.id,
@@ -115,7 +115,7 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
 /// events of any type are accepted.
 fn warn_if_prefix_missing(event_type: &str, client_msg_no: &str) {
     if STREAM_EVENTS.contains(&event_type)
-        && let Some(suppressed) = MISSING_PREFIX_WARNING.check()
+        && let Some(suppressed) = PREFIX_WARNING_LIMITER.check()
     {
         tracing::warn!(
             event_type,
@@ -146,7 +146,7 @@ fn validate(request: &MessageEvent) -> Result<(), ApiError> {
     }
     let optional = [&request.from_uid, &request.event_key, &request.visibility];
     if required.iter().map(|(value, _)| *value).chain(optional).any(|value| value.len() > ID_BYTES_MAX) {
-        return Err(ApiError::bad_request(ID_ILLEGAL));
+        return Err(ApiError::bad_request(INVALID_CHANNEL_ID));
     }
     if request.payload.0.len() > STREAM_BYTES_MAX { Err(ApiError::bad_request(PAYLOAD_TOO_LARGE)) } else { Ok(()) }
 }
@@ -198,7 +198,7 @@ pub async fn register_stream(
         message_id,
         deleted: false,
     };
-    let add_to_open = (needs_idle_timeout && node.feature_level() >= CHANGES)
+    let add_to_open = (needs_idle_timeout && node.feature_level() >= LEVEL_MESSAGE_CHANGES)
         .then(|| change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
     node.propose([row.put_command(client_msg_no)].into_iter().chain(add_to_open).collect()).await
 }

@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep};
 use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_link::item::Event;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::events::{MAIN_KEY, TIMEOUT_EVENT_PREFIX, change_open_streams, open_streams_key};
+use wk_proto::events::{MAIN_EVENT_KEY, TIMEOUT_EVENT_PREFIX, change_open_streams, open_streams_key};
 use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
 use wk_types::channel::external_id;
-use wk_types::features::CHANGES;
+use wk_types::features::LEVEL_MESSAGE_CHANGES;
 
 use crate::infra::text::fnv1a64;
-use crate::limits::{IDLE_STREAMS_CONCURRENCY, IDLE_STREAMS_PAGE, IDLE_STREAMS_PERIOD};
+use crate::limits::{IDLE_STREAMS_CONCURRENCY, IDLE_STREAMS_PAGE_SIZE, IDLE_STREAMS_PERIOD};
 use crate::node::queries::lookup_all;
 use crate::node::{Node, NodeError};
 
@@ -29,7 +29,7 @@ use crate::node::{Node, NodeError};
 type Activity = HashMap<String, (u64, Instant)>;
 
 /// Whether the node writes the text of a stream into this payload.
-pub(crate) fn has_content(payload: &[u8]) -> bool {
+pub(crate) fn has_content_field(payload: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Fields {
         #[serde(rename = "content")]
@@ -45,7 +45,7 @@ pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
     let mut activity = Activity::new();
     loop {
         sleep((timeout / 10).clamp(IDLE_STREAMS_PERIOD.0, IDLE_STREAMS_PERIOD.1)).await;
-        if node.feature_level() >= CHANGES {
+        if node.feature_level() >= LEVEL_MESSAGE_CHANGES {
             match sweep(&*node, &activity, timeout).await {
                 Ok(current) => activity = current,
                 Err(err) => tracing::debug!(%err, "open streams were not checked"),
@@ -57,8 +57,9 @@ pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
 async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Result<Activity, NodeError> {
     let (mut activity, mut after) = (Activity::new(), String::new());
     loop {
-        let page =
-            node.scan(pb::ScanRequest { list: Some(open_streams_key()), after, limit: IDLE_STREAMS_PAGE }).await?;
+        let page = node
+            .scan_list(pb::ScanRequest { list: Some(open_streams_key()), after, limit: IDLE_STREAMS_PAGE_SIZE })
+            .await?;
         let mut client_msg_nos: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
         let Some(last) = client_msg_nos.last().cloned() else { return Ok(activity) };
         let mut idle = Vec::new();
@@ -104,14 +105,14 @@ async fn load_open_streams(
         .iter()
         .map(|client_msg_no| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) })
         .collect();
-    let row = |(client_msg_no, response): (&String, pb::Answer)| {
+    let decode_row = |(client_msg_no, response): (&String, pb::Answer)| {
         let row = pb::StreamRow::decode(&*response.value?).ok_or_report_row("stream row", client_msg_no)?;
         Some((client_msg_no.clone(), row))
     };
     let rows: Vec<_> = client_msg_nos
         .iter()
         .zip(lookup_all(node, queries).await?)
-        .filter_map(row)
+        .filter_map(decode_row)
         .filter(|(_, row)| !row.deleted)
         .collect();
     let streams = rows
@@ -144,7 +145,7 @@ async fn end_stream(node: &dyn Node, client_msg_no: String, row: pb::StreamRow, 
         client_msg_no: &client_msg_no,
         id: &id,
         kind: "stream.error",
-        key: MAIN_KEY,
+        key: MAIN_EVENT_KEY,
         visibility: "",
         payload: r#"{"error":"timeout"}"#,
     };

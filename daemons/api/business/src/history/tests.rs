@@ -139,9 +139,9 @@ fn refuses_empty_channel_id_and_login_uid() {
 }
 
 #[test]
-fn resolves_the_log_of_a_query() {
+fn resolves_the_channel_of_a_query() {
     let id = |channel, kind, login, internal| {
-        resolve_query_log(channel, ChannelType(kind), login, internal).map(|key| key.id.to_string())
+        resolve_query_channel(channel, ChannelType(kind), login, internal).map(|key| key.id.to_string())
     };
     assert_eq!(id("u2", 1, "u1", false), Ok("u2@u1".into()));
     assert_eq!(id("u2@u1", 1, "", true), Ok("u2@u1".into()));
@@ -186,10 +186,10 @@ fn corrupt_records_fail_to_decode() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let channel = group("g1");
     let request = pb::ReadRequest { channel: Some(channel_ref(&channel)), first: 1, limit: 2, ..Default::default() };
-    let records = runtime.block_on(cluster_with_log(2, 2).read(request)).unwrap().records;
-    assert_eq!(decode_page(&channel, &records).unwrap().len(), 2);
+    let records = runtime.block_on(cluster_with_log(2, 2).read_messages(request)).unwrap().records;
+    assert_eq!(decode_messages(&channel, &records).unwrap().len(), 2);
     assert!(matches!(
-        decode_page(&channel, &records[..records.len() - 1]),
+        decode_messages(&channel, &records[..records.len() - 1]),
         Err(NodeError::Cluster(CallError::Mismatch))
     ));
 }

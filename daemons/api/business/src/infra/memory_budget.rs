@@ -178,7 +178,7 @@ pub async fn scope<F: Future>(work: F) -> F::Output {
 }
 
 /// Maximum size of the messages in the response that this task builds: [`SYNC_BYTES_MAX`], or less [for a
-/// client](for_client).
+/// client](use_client_budget).
 pub fn response_bytes_max() -> usize {
     RESERVATION.try_with(|reservation| reservation.borrow().response_bytes_max).unwrap_or(SYNC_BYTES_MAX)
 }
@@ -216,7 +216,7 @@ where
 {
     let Ok(budget) = RESERVATION.try_with(|reservation| reservation.borrow().budget) else { return read().await };
     loop {
-        let held_permit = budget.read_permits.acquire().await;
+        let read_permit = budget.read_permits.acquire().await;
         let reply = read().await?;
         if size(&reply) > INLINE_READ_BYTES_MAX {
             move_to_pool().await;
@@ -225,15 +225,15 @@ where
         else {
             return Ok(reply);
         };
-        drop((reply, held_permit));
+        drop((reply, read_permit));
         let wait_lock =
             RESERVATION.with(|reservation| Arc::clone(reservation.borrow_mut().wait_lock.get_or_insert_default()));
         let _guard = wait_lock.lock().await;
         if RESERVATION.with(|reservation| reservation.borrow().overdraft.is_some()) {
             continue;
         }
-        let held_permit = RESERVATION.with(|reservation| reservation.borrow().yieldable_permit.upgrade());
-        let released = held_permit.and_then(|held_permit| Some((held_permit.release()?, held_permit)));
+        let yieldable = RESERVATION.with(|reservation| reservation.borrow().yieldable_permit.upgrade());
+        let released = yieldable.and_then(|yieldable| Some((yieldable.release()?, yieldable)));
         // The semaphores are never closed.
         if let Some(permits) = RESERVATION.with(|reservation| reservation.borrow().needed_user_semaphore()) {
             let permit = permits.acquire_owned().await.ok();
@@ -248,8 +248,8 @@ where
                 RESERVATION.with(|reservation| reservation.borrow_mut().overdraft = Some(overdraft)),
             else => {}
         }
-        if let Some((semaphore, held_permit)) = released {
-            held_permit.reacquire(semaphore).await;
+        if let Some((semaphore, yieldable)) = released {
+            yieldable.reacquire(semaphore).await;
         }
     }
 }

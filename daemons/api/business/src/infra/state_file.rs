@@ -27,7 +27,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     let result = serde_json::from_slice::<T>(bytes);
     if result.as_ref().is_err_and(|err| !err.is_data()) {
-        Damaged::File.count();
+        Damaged::File.increment();
     }
     result.map_err(io::Error::from)
 }

@@ -10,7 +10,7 @@ use wk_telemetry::{IntCounter, Metrics};
 use wk_types::{Daemon, InstanceName, MessageId};
 
 use crate::node::owners::Owners;
-use crate::node::{NodeError, gather};
+use crate::node::{NodeError, diagnostics};
 
 /// Metrics of one process, as a Prometheus page.
 pub type ProcessMetrics = (InstanceName, String);
@@ -31,7 +31,7 @@ pub trait Monitor: Send + Sync + 'static {
         request: gateway::ConnectionsRequest,
     ) -> Result<Vec<gateway::ConnectionsReply>, NodeError>;
     /// Reports of user workers about logins, and the workers that do not respond.
-    async fn logins(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>);
+    async fn login_reports(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>);
     /// Closes one connection, through the owner of its user.
     async fn kick(&self, request: worker::KickRequest) -> Result<(), NodeError>;
     /// Cached receivers of one channel, or of all channels.
@@ -49,11 +49,11 @@ pub trait Monitor: Send + Sync + 'static {
     /// Channels, selected like the rows in [`Monitor::rows`].
     async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError>;
     /// The newest rows of a table, or channels with messages.
-    async fn newest(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError>;
+    async fn newest_rows(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError>;
     /// Size of the messages of a channel, and the limits that apply to it.
-    async fn channel_extent(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError>;
+    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError>;
     /// Messages of all channels.
-    async fn search(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError>;
+    async fn search_messages(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError>;
     /// Metrics of every process that responds.
     async fn metrics(&self) -> Vec<ProcessMetrics>;
     /// Metrics of these daemons only, for callers that ask often.
@@ -72,7 +72,7 @@ pub trait Monitor: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct LiveMonitor {
     /// Client of the cluster daemon.
-    pub data: ClusterDataClient,
+    pub cluster_client: ClusterDataClient,
     /// Control calls to the other daemons.
     pub owners: Owners,
     /// Name of this process.
@@ -80,7 +80,7 @@ pub struct LiveMonitor {
     /// Metrics of this process.
     pub registry: Metrics,
     /// Counts processes whose metrics are missing.
-    pub failures: IntCounter,
+    pub gather_failures: IntCounter,
 }
 
 impl std::fmt::Debug for LiveMonitor {
@@ -91,8 +91,8 @@ impl std::fmt::Debug for LiveMonitor {
 
 impl LiveMonitor {
     async fn gather(&self, filter: impl Fn(Daemon) -> bool + Send + Sync) -> Vec<ProcessMetrics> {
-        let (mut pages, failures) = gather::fetch_metrics(&self.owners.table(), self.local_name, &filter).await;
-        self.failures.inc_by(failures);
+        let (mut pages, failures) = diagnostics::fetch_metrics(&self.owners.table(), self.local_name, &filter).await;
+        self.gather_failures.inc_by(failures);
         if filter(self.local_name.daemon) {
             pages.push((self.local_name, self.registry.gather()));
         }
@@ -110,8 +110,8 @@ impl Monitor for LiveMonitor {
         Ok(self.owners.connections(request).await?)
     }
 
-    async fn logins(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>) {
-        self.owners.logins(request).await
+    async fn login_reports(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>) {
+        self.owners.login_reports(request).await
     }
 
     async fn kick(&self, request: worker::KickRequest) -> Result<(), NodeError> {
@@ -140,38 +140,38 @@ impl Monitor for LiveMonitor {
 
     async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError> {
         let wants_sorted = request.through.is_some();
-        let reply = self.data.rows(request).await?;
+        let reply = self.cluster_client.list_rows(request).await?;
         if wants_sorted && !reply.sorted { Err(NodeError::ClusterOutdated) } else { Ok(reply) }
     }
 
     async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError> {
         let wants_sorted = request.through.is_some();
-        let reply = self.data.channels(request).await?;
+        let reply = self.cluster_client.list_channels(request).await?;
         if wants_sorted && !reply.sorted { Err(NodeError::ClusterOutdated) } else { Ok(reply) }
     }
 
-    async fn newest(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError> {
-        match self.data.newest_rows(request).await {
+    async fn newest_rows(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError> {
+        match self.cluster_client.newest_rows(request).await {
             // A cluster daemon that does not know this request reads it as an empty one.
             Err(err) if err.code() == cluster::Code::Rejected => Err(NodeError::ClusterOutdated),
             reply => Ok(reply?),
         }
     }
 
-    async fn channel_extent(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError> {
-        Ok(self.data.channel_disk_usage(channel).await?)
+    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError> {
+        Ok(self.cluster_client.channel_disk_usage(channel).await?)
     }
 
-    async fn search(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError> {
-        Ok(self.data.search(request).await?)
+    async fn search_messages(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError> {
+        Ok(self.cluster_client.search_messages(request).await?)
     }
 
     async fn traces(&self, message_id: MessageId) -> Vec<ProcessTrace> {
-        gather::fetch_traces(&self.owners.table(), message_id).await
+        diagnostics::fetch_traces(&self.owners.table(), message_id).await
     }
 
     async fn refused_messages(&self) -> Vec<RefusedMessage> {
-        gather::fetch_refusals(&self.owners.table()).await
+        diagnostics::fetch_refusals(&self.owners.table()).await
     }
 
     async fn metrics(&self) -> Vec<ProcessMetrics> {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::transport::Channel;
+use tonic::transport::Channel as GrpcChannel;
 use tonic::{Code as GrpcCode, Response, Status};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
@@ -25,13 +25,13 @@ use wk_proto::worker::v1 as pb;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::user_admin_client::UserAdminClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_rpc::status::{code_of, is_retryable};
-use wk_rpc::{Row, Table, TableWatch, dial_lazy};
+use wk_rpc::status::{code_from_status, is_retryable};
+use wk_rpc::{InstanceRow, NodeTableWatch, Table, dial_lazy};
 use wk_telemetry::IntCounter;
-use wk_types::channel::base_id;
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::{Bucket, Daemon, Incarnation, InstanceName, Pool, ProcessAddr};
 
-use crate::limits::{ONLINE_UIDS_MAX, OWNER_DEADLINE, OWNER_RETRY_DELAY, PAGE_DEADLINE};
+use crate::limits::{MANAGER_PAGE_DEADLINE, ONLINE_UIDS_MAX, OWNER_CALL_DEADLINE, OWNER_RETRY_DELAY};
 
 /// Failed call to an owner.
 #[derive(Debug, thiserror::Error)]
@@ -64,19 +64,19 @@ pub enum OwnerError {
 impl OwnerError {
     /// Whether the change was refused because a disk is nearly full.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if code_of(status) == Some(Code::DiskFull))
+        matches!(self, Self::Refused { status, .. } if code_from_status(status) == Some(Code::DiskFull))
     }
 }
 
 /// One connection for each instance. It is replaced when the instance has a new incarnation.
-type Channels = HashMap<(ProcessAddr, Daemon), (Incarnation, Channel)>;
+type GrpcChannels = HashMap<(ProcessAddr, Daemon), (Incarnation, GrpcChannel)>;
 
 /// Clients of all owners. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Owners {
-    table: TableWatch,
+    table: NodeTableWatch,
     /// Locked for a few instructions only.
-    channels: Arc<Mutex<Channels>>,
+    grpc_channels: Arc<Mutex<GrpcChannels>>,
     retries: IntCounter,
 }
 
@@ -91,13 +91,13 @@ enum AttemptError {
 /// An owner that can be called.
 struct Owner {
     name: InstanceName,
-    channel: Channel,
+    grpc: GrpcChannel,
 }
 
 impl Owners {
     /// Finds owners in `table`; counts repeated calls in `retries`.
-    pub fn new(table: TableWatch, retries: IntCounter) -> Self {
-        Self { table, channels: Arc::default(), retries }
+    pub fn new(table: NodeTableWatch, retries: IntCounter) -> Self {
+        Self { table, grpc_channels: Arc::default(), retries }
     }
 
     /// Returns the current node table.
@@ -107,27 +107,27 @@ impl Owners {
 
     pub async fn set_token(&self, request: pb::SetTokenRequest) -> Result<u32, OwnerError> {
         let bucket = Bucket::for_key(&request.uid);
-        let call = |channel| {
+        let call = |grpc| {
             let request = request.clone();
-            async move { user_client(channel).set_token(request).await }
+            async move { user_client(grpc).set_token(request).await }
         };
         Ok(self.call(Pool::User, bucket, call).await?.status)
     }
 
     pub async fn sign_out(&self, request: pb::QuitRequest) -> Result<(), OwnerError> {
         let bucket = Bucket::for_key(&request.uid);
-        let call = |channel| {
+        let call = |grpc| {
             let request = request.clone();
-            async move { user_client(channel).quit(request).await }
+            async move { user_client(grpc).quit(request).await }
         };
         self.call(Pool::User, bucket, call).await.map(drop)
     }
 
     pub async fn kick(&self, request: pb::KickRequest) -> Result<(), OwnerError> {
         let bucket = Bucket::for_key(&request.uid);
-        let call = |channel| {
+        let call = |grpc| {
             let request = request.clone();
-            async move { user_client(channel).kick(request).await }
+            async move { user_client(grpc).kick(request).await }
         };
         self.call(Pool::User, bucket, call).await.map(drop)
     }
@@ -140,8 +140,8 @@ impl Owners {
         let table = self.table.get();
         let gateways = table.rows_on_all_nodes(Daemon::Gateway).filter(|(_, row)| row.is_dialable());
         let calls = gateways.map(|(address, row)| {
-            let mut gateway =
-                GatewayAdminClient::new(self.channel_at(address, row)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            let mut gateway = GatewayAdminClient::new(self.grpc_channel_at(address, row))
+                .max_decoding_message_size(MESSAGE_BYTES_MAX);
             let request = request.clone();
             async move { await_response(row.name, gateway.connections(request)).await }
         });
@@ -149,12 +149,12 @@ impl Owners {
     }
 
     /// Reads the reports of all user workers about logins. Also returns the workers that do not respond.
-    pub async fn logins(&self, request: pb::LoginsRequest) -> (Vec<pb::LoginsReply>, Vec<InstanceName>) {
+    pub async fn login_reports(&self, request: pb::LoginsRequest) -> (Vec<pb::LoginsReply>, Vec<InstanceName>) {
         let table = self.table.get();
         let workers = table.rows_on_all_nodes(Daemon::Worker(Pool::User)).filter(|(_, row)| row.is_dialable());
         let calls = workers.map(|(address, row)| {
-            let (mut worker, request) = (user_client(self.channel_at(address, row)), request.clone());
-            async move { (row.name, timeout(PAGE_DEADLINE, worker.logins(request)).await) }
+            let (mut worker, request) = (user_client(self.grpc_channel_at(address, row)), request.clone());
+            async move { (row.name, timeout(MANAGER_PAGE_DEADLINE, worker.logins(request)).await) }
         });
         let (mut replies, mut unresponsive) = (Vec::new(), Vec::new());
         for (name, result) in join_all(calls).await {
@@ -169,16 +169,16 @@ impl Owners {
     /// Reads cached receivers from the channel's owner, or from all channel workers.
     pub async fn tags(&self, request: pb::TagsRequest) -> Result<Vec<pb::Tag>, OwnerError> {
         if let Some(channel) = &request.channel {
-            let call = |channel| {
+            let call = |grpc| {
                 let request = request.clone();
-                async move { channel_client(channel).tags(request).await }
+                async move { channel_client(grpc).tags(request).await }
             };
-            return Ok(self.call(Pool::Channel, Bucket::for_key(base_id(&channel.id)), call).await?.tags);
+            return Ok(self.call(Pool::Channel, Bucket::for_key(strip_cmd_suffix(&channel.id)), call).await?.tags);
         }
         let table = self.table.get();
-        let workers = table.instances_of(Daemon::Worker(Pool::Channel)).filter(|row| row.is_dialable());
+        let workers = table.local_instances(Daemon::Worker(Pool::Channel)).filter(|row| row.is_dialable());
         let calls = workers.map(|row| async {
-            let mut client = channel_client(self.local_channel(row));
+            let mut client = channel_client(self.local_grpc_channel(row));
             await_response(row.name, client.tags(request.clone())).await
         });
         Ok(try_join_all(calls).await?.into_iter().flat_map(|reply| reply.tags).collect())
@@ -186,11 +186,11 @@ impl Owners {
 
     /// Drops the cached receivers of a channel.
     pub async fn drop_tag(&self, channel: ChannelRef) -> Result<(), OwnerError> {
-        let bucket = Bucket::for_key(base_id(&channel.id));
+        let bucket = Bucket::for_key(strip_cmd_suffix(&channel.id));
         let request = pb::DropTagRequest { channel: Some(channel) };
-        let call = |channel| {
+        let call = |grpc| {
             let request = request.clone();
-            async move { channel_client(channel).drop_tag(request).await }
+            async move { channel_client(grpc).drop_tag(request).await }
         };
         self.call(Pool::Channel, bucket, call).await.map(drop)
     }
@@ -209,8 +209,8 @@ impl Owners {
     /// # Errors
     /// [`OwnerError::NoResponse`].
     pub async fn nodes(&self) -> Result<NodesReply, OwnerError> {
-        let (instance, channel) = self.cluster_channel()?;
-        await_response(instance, NodesClient::new(channel).list(NodesRequest {})).await
+        let (instance, grpc) = self.cluster_grpc_channel()?;
+        await_response(instance, NodesClient::new(grpc).list(NodesRequest {})).await
     }
 
     /// Reads entries of one of the replicated logs.
@@ -222,17 +222,17 @@ impl Owners {
         await_response(instance, cluster.log(request)).await
     }
 
-    fn cluster_client(&self) -> Result<(InstanceName, AdminClient<Channel>), OwnerError> {
-        let (instance, channel) = self.cluster_channel()?;
-        Ok((instance, AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)))
+    fn cluster_client(&self) -> Result<(InstanceName, AdminClient<GrpcChannel>), OwnerError> {
+        let (instance, grpc) = self.cluster_grpc_channel()?;
+        Ok((instance, AdminClient::new(grpc).max_decoding_message_size(MESSAGE_BYTES_MAX)))
     }
 
-    fn cluster_channel(&self) -> Result<(InstanceName, Channel), OwnerError> {
+    fn cluster_grpc_channel(&self) -> Result<(InstanceName, GrpcChannel), OwnerError> {
         let instance = InstanceName { daemon: Daemon::Cluster, slot: 0 };
         let table = self.table.get();
         let row = table.instance(instance).filter(|row| row.is_dialable());
         let row = row.ok_or_else(|| OwnerError::NoResponse { instance, detail: "not in the node table".to_owned() })?;
-        Ok((instance, self.local_channel(row)))
+        Ok((instance, self.local_grpc_channel(row)))
     }
 
     /// Reads the connections of all these users. Owners are called in parallel, with at most [`ONLINE_UIDS_MAX`] users
@@ -242,7 +242,7 @@ impl Owners {
     /// # Errors
     /// [`OwnerError`] of an owner that refuses, or when the deadline has passed before every owner has responded.
     pub async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<pb::OnlineConn>, OwnerError> {
-        let deadline = Instant::now() + OWNER_DEADLINE;
+        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
         let mut table = self.table.clone();
         let (mut remaining, mut conns) = (uids, Vec::new());
         loop {
@@ -286,7 +286,7 @@ impl Owners {
         deadline: Instant,
     ) -> (Vec<String>, Result<pb::OnlineReply, AttemptError>) {
         let request = pb::OnlineRequest { uids: uids.clone() };
-        let call = |channel| async move { user_client(channel).online(request).await };
+        let call = |grpc| async move { user_client(grpc).online(request).await };
         let result = self.attempt(Pool::User, first_bucket(&uids), deadline, call).await;
         (uids, result)
     }
@@ -294,9 +294,9 @@ impl Owners {
     /// Changes the rows of a user (channel type 1).
     pub async fn change_user(&self, uid: &str, commands: Vec<Command>) -> Result<(), OwnerError> {
         let request = pb::ChangeRequest { commands };
-        let call = |channel| {
+        let call = |grpc| {
             let request = request.clone();
-            async move { user_client(channel).change(request).await }
+            async move { user_client(grpc).change(request).await }
         };
         self.call(Pool::User, Bucket::for_key(uid), call).await.map(drop)
     }
@@ -304,21 +304,21 @@ impl Owners {
     /// Changes rows of a channel; `routing_id` is its base id.
     pub async fn change_channel(&self, routing_id: &str, commands: Vec<Command>) -> Result<(), OwnerError> {
         let request = pb::ChangeRequest { commands };
-        let call = |channel| {
+        let call = |grpc| {
             let request = request.clone();
-            async move { channel_client(channel).change(request).await }
+            async move { channel_client(grpc).change(request).await }
         };
         self.call(Pool::Channel, Bucket::for_key(routing_id), call).await.map(drop)
     }
 
     /// Reads the current state of streams in one channel. If the response reaches its size limit, it has only the first
     /// streams.
-    pub async fn events(&self, channel_id: &str, request: EventsRequest) -> Result<Vec<Events>, OwnerError> {
-        let call = |channel| {
+    pub async fn live_stream_state(&self, channel_id: &str, request: EventsRequest) -> Result<Vec<Events>, OwnerError> {
+        let call = |grpc| {
             let request = request.clone();
-            async move { channel_client(channel).events(request).await }
+            async move { channel_client(grpc).events(request).await }
         };
-        Ok(self.call(Pool::Channel, Bucket::for_key(base_id(channel_id)), call).await?.events)
+        Ok(self.call(Pool::Channel, Bucket::for_key(strip_cmd_suffix(channel_id)), call).await?.events)
     }
 
     /// Makes every channel worker read the system accounts again. Returns when all of them use the new list.
@@ -326,9 +326,8 @@ impl Owners {
     /// # Errors
     /// [`OwnerError`] when one of them has not responded in time.
     pub async fn reload_system_uids(&self) -> Result<(), OwnerError> {
-        let call = |channel| async {
-            channel_client(channel).reload_system_uids(pb::ReloadSystemUidsRequest {}).await.map(drop)
-        };
+        let call =
+            |grpc| async { channel_client(grpc).reload_system_uids(pb::ReloadSystemUidsRequest {}).await.map(drop) };
         self.broadcast(Pool::Channel, call).await
     }
 
@@ -337,23 +336,21 @@ impl Owners {
     /// # Errors
     /// [`OwnerError`] when one of them has not responded in time.
     pub async fn invalidate_caches(&self) -> Result<(), OwnerError> {
-        self.broadcast(Pool::User, |channel| async {
-            user_client(channel).forget(pb::ForgetRequest {}).await.map(drop)
-        })
-        .await?;
-        self.broadcast(Pool::Channel, |channel| async {
-            channel_client(channel).forget(pb::ForgetRequest {}).await.map(drop)
+        self.broadcast(Pool::User, |grpc| async { user_client(grpc).forget(pb::ForgetRequest {}).await.map(drop) })
+            .await?;
+        self.broadcast(Pool::Channel, |grpc| async {
+            channel_client(grpc).forget(pb::ForgetRequest {}).await.map(drop)
         })
         .await
     }
 
     /// Calls every worker of a pool. Workers that start in the meantime need no call, because they have not read old
     /// data.
-    async fn broadcast<F>(&self, pool: Pool, call: impl Fn(Channel) -> F) -> Result<(), OwnerError>
+    async fn broadcast<F>(&self, pool: Pool, call: impl Fn(GrpcChannel) -> F) -> Result<(), OwnerError>
     where
         F: Future<Output = Result<(), Status>>,
     {
-        let deadline = Instant::now() + OWNER_DEADLINE;
+        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
         let mut table = self.table.clone();
         let mut acknowledged = HashSet::new();
         loop {
@@ -362,7 +359,7 @@ impl Owners {
                 .rows_on_all_nodes(Daemon::Worker(pool))
                 .filter(|(_, row)| row.is_dialable() && !acknowledged.contains(&row.incarnation));
             let calls = workers.map(|(address, row)| {
-                let future = call(self.channel_at(address, row));
+                let future = call(self.grpc_channel_at(address, row));
                 async move { (row, timeout_at(deadline, future).await) }
             });
             let calls = join_all(calls).await;
@@ -380,11 +377,11 @@ impl Owners {
     }
 
     /// Calls the owner of `bucket` until it responds, refuses permanently, or the deadline passes.
-    async fn call<T, F>(&self, pool: Pool, bucket: Bucket, call: impl Fn(Channel) -> F) -> Result<T, OwnerError>
+    async fn call<T, F>(&self, pool: Pool, bucket: Bucket, call: impl Fn(GrpcChannel) -> F) -> Result<T, OwnerError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + OWNER_DEADLINE;
+        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
         let mut table = self.table.clone();
         loop {
             match self.attempt(pool, bucket, deadline, &call).await {
@@ -403,7 +400,7 @@ impl Owners {
         pool: Pool,
         bucket: Bucket,
         deadline: Instant,
-        call: impl FnOnce(Channel) -> F,
+        call: impl FnOnce(GrpcChannel) -> F,
     ) -> Result<T, AttemptError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -411,7 +408,7 @@ impl Owners {
         let Some(owner) = self.find_owner(pool, bucket) else {
             return Err(AttemptError::Retryable("no owner in the node table".to_owned()));
         };
-        match timeout_at(deadline, call(owner.channel)).await {
+        match timeout_at(deadline, call(owner.grpc)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if should_retry(&status) => {
                 Err(AttemptError::Retryable(format!("{}: {}", owner.name, status.message())))
@@ -426,7 +423,7 @@ impl Owners {
     /// Waits for the next change of the table, or for a short delay. Fails when there is no time for another attempt.
     async fn wait_before_retry(
         &self,
-        table: &mut TableWatch,
+        table: &mut NodeTableWatch,
         deadline: Instant,
         bucket: Bucket,
         detail: String,
@@ -445,35 +442,35 @@ impl Owners {
         let table = self.table.get();
         let owner = table.owner(Daemon::Worker(pool), bucket)?;
         let row = table.row(Daemon::Worker(pool), owner).filter(|row| row.is_dialable())?;
-        Some(Owner { name: row.name, channel: self.channel_at(owner, row) })
+        Some(Owner { name: row.name, grpc: self.grpc_channel_at(owner, row) })
     }
 
     /// Connection to this incarnation of an instance on this node.
-    fn local_channel(&self, row: &Row) -> Channel {
-        self.channel_at(row.name.process_addr(), row)
+    fn local_grpc_channel(&self, row: &InstanceRow) -> GrpcChannel {
+        self.grpc_channel_at(row.name.process_addr(), row)
     }
 
     /// Connection to this incarnation of the instance at `address`.
-    fn channel_at(&self, address: ProcessAddr, row: &Row) -> Channel {
-        let mut channels = self.channels.lock();
-        match channels.get(&(address, row.name.daemon)) {
-            Some((incarnation, channel)) if *incarnation == row.incarnation => channel.clone(),
+    fn grpc_channel_at(&self, address: ProcessAddr, row: &InstanceRow) -> GrpcChannel {
+        let mut grpc_channels = self.grpc_channels.lock();
+        match grpc_channels.get(&(address, row.name.daemon)) {
+            Some((incarnation, grpc)) if *incarnation == row.incarnation => grpc.clone(),
             _ => {
-                let channel = dial_lazy(&row.link_socket);
-                channels.insert((address, row.name.daemon), (row.incarnation, channel.clone()));
-                channel
+                let grpc = dial_lazy(&row.link_socket);
+                grpc_channels.insert((address, row.name.daemon), (row.incarnation, grpc.clone()));
+                grpc
             }
         }
     }
 }
 
-/// Waits for the response of an instance, at most for [`OWNER_DEADLINE`].
+/// Waits for the response of an instance, at most for [`OWNER_CALL_DEADLINE`].
 async fn await_response<T>(
     instance: InstanceName,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, OwnerError> {
     let no_response = |detail| OwnerError::NoResponse { instance, detail };
-    match timeout(OWNER_DEADLINE, call).await {
+    match timeout(OWNER_CALL_DEADLINE, call).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(no_response(status.message().to_owned())),
         Err(_) => Err(no_response("no answer in time".to_owned())),
@@ -488,18 +485,17 @@ fn first_bucket(uids: &[String]) -> Bucket {
 /// Whether the call can be retried: the owner has changed, could not be reached, or could not finish.
 fn should_retry(status: &Status) -> bool {
     // A connection that breaks during a call appears as Unknown or Internal, without one of our codes.
-    let is_conn_broken = code_of(status).is_none() && matches!(status.code(), GrpcCode::Unknown | GrpcCode::Internal);
-    is_retryable(status) || is_conn_broken || code_of(status) == Some(Code::Fenced)
+    let is_conn_broken =
+        code_from_status(status).is_none() && matches!(status.code(), GrpcCode::Unknown | GrpcCode::Internal);
+    is_retryable(status) || is_conn_broken || code_from_status(status) == Some(Code::Fenced)
 }
 
-fn user_client(channel: Channel) -> UserAdminClient<Channel> {
-    UserAdminClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+fn user_client(grpc: GrpcChannel) -> UserAdminClient<GrpcChannel> {
+    UserAdminClient::new(grpc).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-fn channel_client(channel: Channel) -> ChannelAdminClient<Channel> {
-    ChannelAdminClient::new(channel)
+fn channel_client(grpc: GrpcChannel) -> ChannelAdminClient<GrpcChannel> {
+    ChannelAdminClient::new(grpc)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use wk_link::item::{Body as _, Event, EventDone, EventRefusal};
-use wk_link::{Keep, Kind, LinkSet};
+use wk_link::{Kind, LinkSet, RetainUntil};
 use wk_types::{ChannelKey, Incarnation};
 
 use crate::limits::SEND_DEADLINE;
@@ -33,8 +33,8 @@ pub struct EventOutcome {
 #[derive(Debug)]
 struct Waiters {
     /// Number of the last event.
-    last_number: u64,
-    by_number: HashMap<u64, oneshot::Sender<EventOutcome>>,
+    last_event_number: u64,
+    by_event_number: HashMap<u64, oneshot::Sender<EventOutcome>>,
 }
 
 /// Requests that wait for the outcome of their event. Cheap to clone.
@@ -47,25 +47,28 @@ pub struct PendingEvents {
 /// Waiting request. Dropping it ends the wait.
 struct WaiterGuard<'a> {
     pending: &'a PendingEvents,
-    number: u64,
+    event_number: u64,
 }
 
 impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
-        self.pending.waiters.lock().by_number.remove(&self.number);
+        self.pending.waiters.lock().by_event_number.remove(&self.event_number);
     }
 }
 
 impl PendingEvents {
     /// `incarnation`: incarnation of this process.
     pub fn new(incarnation: Incarnation) -> Self {
-        Self { incarnation, waiters: Arc::new(Mutex::new(Waiters { last_number: 0, by_number: HashMap::new() })) }
+        Self {
+            incarnation,
+            waiters: Arc::new(Mutex::new(Waiters { last_event_number: 0, by_event_number: HashMap::new() })),
+        }
     }
 
     /// Delivers a response. Responses for an earlier incarnation, or for a request that has given up, are dropped.
     pub fn complete(&self, reply: &EventDone<'_>) {
         let waiter = (reply.api_incarnation == self.incarnation)
-            .then(|| self.waiters.lock().by_number.remove(&reply.event_number))
+            .then(|| self.waiters.lock().by_event_number.remove(&reply.event_number))
             .flatten();
         if let Some(waiter) = waiter {
             let outcome = EventOutcome {
@@ -94,13 +97,13 @@ impl PendingEvents {
             // Assign the number and push the event under one lock, so that events are sent in the order of their
             // numbers. The owner treats an event as a duplicate if its number is not above the last stored number.
             let mut waiters = self.waiters.lock();
-            waiters.last_number += 1;
-            event.event_number = waiters.last_number;
-            waiters.by_number.insert(event.event_number, tx);
+            waiters.last_event_number += 1;
+            event.event_number = waiters.last_event_number;
+            waiters.by_event_number.insert(event.event_number, tx);
             let mut body = BytesMut::with_capacity(256 + event.payload.len());
             event.encode(&mut body);
-            let ticket = links.push(bucket, Kind::Event, body.freeze(), Keep::UntilSettled, 0);
-            (WaiterGuard { pending: self, number: event.event_number }, ticket)
+            let ticket = links.push(bucket, Kind::Event, body.freeze(), RetainUntil::Settled, 0);
+            (WaiterGuard { pending: self, event_number: event.event_number }, ticket)
         };
         let outcome = timeout(SEND_DEADLINE, rx).await;
         drop(guard);

@@ -9,7 +9,7 @@ use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::access_server::{self, AccessServer};
 
 use super::{ADMIN, Authenticator};
-use crate::actions::Action;
+use crate::audit_actions::Action;
 
 /// Maximum length of a password. The field on the sign-in page has the same limit. Unit: bytes.
 const PASSWORD_BYTES_MAX: usize = 1000;
@@ -35,7 +35,7 @@ impl access_server::Access for AccessService {
                 "manager.password in the configuration is the password of admin: change it there",
             ));
         }
-        if self.0.users.iter().any(|user| &*user.name == ADMIN) {
+        if self.0.configured.iter().any(|user| &*user.name == ADMIN) {
             return Err(Status::failed_precondition(
                 "auth.users in the configuration has an admin: change the password there",
             ));

@@ -3,7 +3,7 @@
 use super::rights::RESOURCE_OPERATORS;
 use super::stored_operators::{self, OperatorError};
 use super::{ADMIN, Account, Authenticator, Rights};
-use crate::audit_log::BACKEND;
+use crate::audit_log::BACKEND_AUTHOR;
 
 /// Allowed length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_PER_NODE_MAX`]
 /// attempts a minute. Unit: bytes.
@@ -32,7 +32,7 @@ pub struct OperatorInfo {
 }
 
 /// Reserved names: the audit log uses them for authors that are not operators.
-const RESERVED_NAMES: [&str; 2] = [BACKEND, "wkctl"];
+const RESERVED_NAMES: [&str; 2] = [BACKEND_AUTHOR, "wkctl"];
 
 /// Returns whether a name is allowed. Names must be easy to distinguish, and valid in the configuration.
 pub fn is_valid_name(name: &str) -> bool {
@@ -51,7 +51,7 @@ pub fn is_valid_password(password: &str) -> bool {
 impl Authenticator {
     /// Returns all operators that can sign in.
     pub fn list_operators(&self) -> Vec<OperatorInfo> {
-        let configured = self.users.iter().map(|user| OperatorInfo {
+        let configured = self.configured.iter().map(|user| OperatorInfo {
             name: user.name.to_string(),
             rights: user.rights.clone(),
             origin: AccountOrigin::Configured,
@@ -60,7 +60,7 @@ impl Authenticator {
             if self.admin_password.is_empty() { AccountOrigin::InitialAdmin } else { AccountOrigin::Configured };
         let admin = self.has_admin().then(|| OperatorInfo { name: ADMIN.to_owned(), rights: Rights::all(), origin });
         let mut all: Vec<OperatorInfo> = admin.into_iter().chain(configured).collect();
-        for stored in self.stored.all() {
+        for stored in self.store.all() {
             // An operator of the configuration may have taken the name since.
             if !all.iter().any(|info| info.name == stored.name) {
                 all.push(OperatorInfo {
@@ -82,16 +82,16 @@ impl Authenticator {
         rights: &Rights,
         created_by: &str,
     ) -> Result<(), OperatorError> {
-        if self.users.iter().any(|user| &*user.name == name) || name == ADMIN {
+        if self.configured.iter().any(|user| &*user.name == name) || name == ADMIN {
             return Err(OperatorError::NameTaken);
         }
-        self.stored.modify(|operators| stored_operators::add(operators, name, password, rights, created_by))
+        self.store.modify(|operators| stored_operators::add(operators, name, password, rights, created_by))
     }
 
     /// Changes the rights of an operator who was created in the pages. Also changes the password, unless `password` is
     /// empty. Existing sessions end.
     pub fn update_operator(&self, name: &str, password: &str, rights: &Rights) -> Result<(), OperatorError> {
-        self.stored.modify(|operators| {
+        self.store.modify(|operators| {
             if !rights.can_write(RESOURCE_OPERATORS) && !self.has_other_manager(operators, name) {
                 return Err(OperatorError::LastManager);
             }
@@ -106,7 +106,7 @@ impl Authenticator {
 
     /// Removes an operator who was created in the pages, and ends this operator's sessions.
     pub fn remove_operator(&self, name: &str) -> Result<(), OperatorError> {
-        self.stored.modify(|operators| {
+        self.store.modify(|operators| {
             if !self.has_other_manager(operators, name) {
                 return Err(OperatorError::LastManager);
             }
@@ -118,7 +118,7 @@ impl Authenticator {
     pub fn set_password(&self, name: &str, password: &str) -> Result<(), OperatorError> {
         match self.account(name) {
             Some(Account::Stored(_)) => {
-                self.stored.modify(|operators| stored_operators::update(operators, name, Some(password), None))
+                self.store.modify(|operators| stored_operators::update(operators, name, Some(password), None))
             }
             Some(Account::Admin) if self.admin_password.is_empty() => Ok(self.password_file.set(password)?),
             _ => Err(OperatorError::NotFound),
@@ -128,7 +128,7 @@ impl Authenticator {
     /// Returns whether another operator could manage operators.
     fn has_other_manager(&self, operators: &[stored_operators::StoredOperator], name: &str) -> bool {
         self.has_admin()
-            || self.users.iter().any(|user| user.rights.can_write(RESOURCE_OPERATORS))
+            || self.configured.iter().any(|user| user.rights.can_write(RESOURCE_OPERATORS))
             || operators.iter().any(|stored| stored.name != name && stored.rights().can_write(RESOURCE_OPERATORS))
     }
 }

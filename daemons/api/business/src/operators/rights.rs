@@ -37,33 +37,32 @@ impl Rights {
 
     /// Returns whether this resource may be changed. The right [`RESOURCE_USERS`] includes the resource `*`.
     pub fn can_write(&self, resource: &str) -> bool {
-        let has = |name: &str| {
+        let grants_write = |name: &str| {
             self.0.iter().any(|(entry_resource, actions)| entry_resource == name && actions.contains(['*', 'w']))
         };
-        has("*")
-            || has(resource)
+        grants_write("*")
+            || grants_write(resource)
             || match resource {
-                RESOURCE_USERS | "*" => has(RESOURCE_USERS),
+                RESOURCE_USERS | "*" => grants_write(RESOURCE_USERS),
                 // An installed program can read all files of the node, including the key that signs sessions.
-                RESOURCE_INSTALL => has(RESOURCE_OPERATORS),
+                RESOURCE_INSTALL => grants_write(RESOURCE_OPERATORS),
                 RESOURCE_OPERATORS => false,
-                _ => has(RESOURCE_NODE),
+                _ => grants_write(RESOURCE_NODE),
             }
     }
 
     /// Returns whether the operator has only read access.
     pub fn is_read_only(&self) -> bool {
-        !self
-            .0
-            .iter()
-            .any(|(resource, actions)| !resource.eq_ignore_ascii_case(RESOURCE_TEXTS) && actions.contains(['*', 'w']))
+        !self.0.iter().any(|(resource, actions)| {
+            !resource.eq_ignore_ascii_case(RESOURCE_MESSAGES) && actions.contains(['*', 'w'])
+        })
     }
 
     /// Returns write access for these resources, such as [`RESOURCE_NODE`], and read access to everything.
-    pub fn with_write_access(resources: &[&str], can_read_texts: bool) -> Self {
-        let texts = (!can_read_texts).then(|| (RESOURCE_TEXTS.to_owned(), "none".to_owned()));
+    pub fn with_write_access(resources: &[&str], can_read_messages: bool) -> Self {
+        let deny_messages = (!can_read_messages).then(|| (RESOURCE_MESSAGES.to_owned(), "none".to_owned()));
         let read_all = ("*".to_owned(), "r".to_owned());
-        Self([read_all].into_iter().chain(Self::for_resources(resources, "rw").0).chain(texts).collect())
+        Self([read_all].into_iter().chain(Self::for_resources(resources, "rw").0).chain(deny_messages).collect())
     }
 }
 
@@ -78,24 +77,24 @@ pub const RESOURCE_OPERATORS: &str = "operators";
 pub const RESOURCE_INSTALL: &str = "pluginInstall";
 
 /// Resource that controls whether an operator may read messages of users: `texts:none`.
-const RESOURCE_TEXTS: &str = "texts";
+const RESOURCE_MESSAGES: &str = "texts";
 
 impl Rights {
     /// Returns whether the texts of messages may be read. This is allowed unless an entry for `texts` forbids it, which
     /// has priority over `*`.
-    pub fn can_read_texts(&self) -> bool {
+    pub fn can_read_messages(&self) -> bool {
         let allows =
             |actions: &str| actions.contains(['*', 'r']) && actions.chars().all(|action| "*rw".contains(action));
         self.0
             .iter()
-            .filter(|(resource, _)| resource.eq_ignore_ascii_case(RESOURCE_TEXTS))
+            .filter(|(resource, _)| resource.eq_ignore_ascii_case(RESOURCE_MESSAGES))
             .all(|(_, actions)| allows(actions))
     }
 }
 
 /// Returns whether responses of this route of the manager port may contain texts of messages. Pages of plugins may
 /// contain anything.
-pub fn may_expose_texts(path: &str) -> bool {
+pub fn may_expose_messages(path: &str) -> bool {
     matches!(path, "/cluster/messages" | "/cluster/message/eventsync" | "/plugin/log") || path.starts_with("/plugins/")
 }
 
@@ -189,14 +188,14 @@ mod tests {
         let operator_admin = Rights::with_write_access(&[RESOURCE_OPERATORS], false);
         assert!(
             operator_admin.can_write(RESOURCE_OPERATORS)
-                && !operator_admin.can_read_texts()
+                && !operator_admin.can_read_messages()
                 && operator_admin.to_string() == "*:r,operators:rw,texts:none"
         );
         assert_eq!(Rights::parse(&operator_admin.to_string()), operator_admin);
     }
 
     #[test]
-    fn only_an_explicit_entry_denies_reading_texts() {
+    fn only_an_explicit_entry_denies_reading_messages() {
         for (rights, expected) in [
             ("*", true),
             ("[*:r]", true),
@@ -207,7 +206,7 @@ mod tests {
             ("[*:*,Texts:]", false),
             ("[texts:r,texts:no]", false),
         ] {
-            assert_eq!(Rights::parse(rights).can_read_texts(), expected, "{rights}");
+            assert_eq!(Rights::parse(rights).can_read_messages(), expected, "{rights}");
         }
     }
 

@@ -6,13 +6,13 @@ use std::cmp::Reverse;
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
 
-use crate::dto::{BoundUser, Status, UserPlugin};
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::dto::{PluginBinding, PluginBindingRequest, Status};
+use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::limits::SCAN_PAGE_MEMBERS;
 use crate::node::{Node, NodeError};
 
 /// `POST /plugin/bind` and `/plugin/unbind`.
-pub async fn set_binding(node: &dyn Node, request: UserPlugin, add: bool) -> Result<Status, ApiError> {
+pub async fn set_binding(node: &dyn Node, request: PluginBindingRequest, add: bool) -> Result<Status, ApiError> {
     if request.plugin_no.is_empty() || request.uid.is_empty() {
         return Err(ApiError::bad_request("plugin_no and uid is required"));
     }
@@ -20,12 +20,12 @@ pub async fn set_binding(node: &dyn Node, request: UserPlugin, add: bool) -> Res
         return Err(ApiError::bad_request("plugin_no is invalid"));
     }
     let binding = Binding { uid: request.uid, plugin_no: request.plugin_no };
-    node.propose(vec![binding.to_command(add)]).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    node.propose(vec![binding.to_command(add)]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     Ok(Status::OK)
 }
 
 /// `POST /user/update_plugin_no`. COMPAT: a request without a user or plugin succeeds and changes nothing.
-pub async fn update(node: &dyn Node, request: UserPlugin) -> Result<Status, ApiError> {
+pub async fn update(node: &dyn Node, request: PluginBindingRequest) -> Result<Status, ApiError> {
     if request.plugin_no.is_empty() || request.uid.is_empty() {
         Ok(Status::OK)
     } else {
@@ -39,7 +39,7 @@ pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>,
     loop {
         let request =
             pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
-        let page = node.scan(request).await?;
+        let page = node.scan_list(request).await?;
         let bindings = page.members.iter().filter_map(|member| Binding::parse(&member.uid));
         let count_before = found.len();
         found.extend(bindings.filter(|binding| binding.uid == uid));
@@ -51,18 +51,18 @@ pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>,
 }
 
 /// `GET /plugin/bind`: bindings of a user, of a plugin, of both, or all of them, newest first.
-pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<BoundUser>, ApiError> {
+pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<PluginBinding>, ApiError> {
     let (mut found, mut after) = (Vec::new(), if uid.is_empty() { String::new() } else { Binding::member_prefix(uid) });
     loop {
         let request =
             pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
-        let page = node.scan(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
+        let page = node.scan_list(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
         let Some(last) = page.members.last().map(|member| member.uid.clone()) else { break };
         let bindings = page.members.into_iter().filter_map(|member| Some((Binding::parse(&member.uid)?, member)));
         let matching = bindings.filter(|(binding, _)| {
             (uid.is_empty() || binding.uid == uid) && (plugin_no.is_empty() || binding.plugin_no == plugin_no)
         });
-        found.extend(matching.map(|(binding, member)| BoundUser {
+        found.extend(matching.map(|(binding, member)| PluginBinding {
             plugin_no: binding.plugin_no,
             uid: binding.uid,
             created_at: member.created_at_ms * 1_000_000,
@@ -75,6 +75,6 @@ pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<Bou
         }
         after = last;
     }
-    found.sort_by_key(|bindings| Reverse(bindings.created_at));
+    found.sort_by_key(|binding| Reverse(binding.created_at));
     Ok(found)
 }

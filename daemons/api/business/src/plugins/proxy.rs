@@ -4,11 +4,11 @@ use axum::Extension;
 use axum::body::Bytes;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use tonic::{Code, Status as Refusal};
+use tonic::{Code, Status as GrpcStatus};
 use wk_proto::plugin::v1 as pb;
 
 use super::{PluginHost, is_plugin_absent};
-use crate::error::{Executed, Problem, json_response};
+use crate::error::{Problem, RequestExecuted, json_response};
 
 /// Headers that are not forwarded: hop-by-hop headers (RFC 9110 §7.6.1), and the length, which is computed again.
 const HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
@@ -48,7 +48,7 @@ pub async fn forward(host: &PluginHost, incoming: PluginRequest) -> Response {
         query: incoming.query.into_iter().map(|(name, value)| pb::Pair { name, value }).collect(),
         body: incoming.body,
     };
-    match host.call(|mut host| async move { host.route(request).await }).await {
+    match host.call(|mut client| async move { client.route(request).await }).await {
         Ok(reply) => to_response(reply),
         Err(refusal) => error_response(&refusal),
     }
@@ -66,11 +66,11 @@ fn to_response(reply: pb::RouteReply) -> Response {
             headers.insert(name, value);
         }
     }
-    (status, headers, Extension(Executed), reply.body).into_response()
+    (status, headers, Extension(RequestExecuted), reply.body).into_response()
 }
 
 /// COMPAT: for a missing plugin, the HTTP status is 400 and the status in the body is 404 or 503.
-fn error_response(refusal: &Refusal) -> Response {
+fn error_response(refusal: &GrpcStatus) -> Response {
     let text = refusal.message();
     if is_plugin_absent(refusal) {
         let status = if refusal.code() == Code::NotFound { 404 } else { 503 };
@@ -111,9 +111,9 @@ mod tests {
 
     #[test]
     fn refusal_statuses_match_the_original() {
-        let status_for = |refusal: Refusal| error_response(&refusal).status().as_u16();
-        assert_eq!(status_for(Refusal::not_found("plugin not found")), 400);
-        assert_eq!(status_for(Refusal::deadline_exceeded("late")), 504);
-        assert_eq!(status_for(Refusal::aborted("failed")), 500);
+        let status_for = |refusal: GrpcStatus| error_response(&refusal).status().as_u16();
+        assert_eq!(status_for(GrpcStatus::not_found("plugin not found")), 400);
+        assert_eq!(status_for(GrpcStatus::deadline_exceeded("late")), 504);
+        assert_eq!(status_for(GrpcStatus::aborted("failed")), 500);
     }
 }

@@ -13,7 +13,7 @@ const QUOTE_CHARS_MAX: usize = 300;
 
 /// The node that sends the message, and the language.
 #[derive(Debug, Clone)]
-pub(super) struct Sender {
+pub(super) struct AlertContext {
     pub(super) t: Lang,
     node: u16,
     /// Base URL of the pages. Empty: the manager is off.
@@ -29,7 +29,7 @@ pub(super) struct AlertMessage {
     pub(super) json: Value,
 }
 
-impl Sender {
+impl AlertContext {
     pub(super) fn new(t: Lang, config: &Config) -> Self {
         let addr = config.monitoring.manager_addr.trim_end_matches('/');
         let base_url = match addr {
@@ -67,11 +67,11 @@ impl Sender {
 }
 
 /// Writes one message about all pending alerts. The title names the worst problem.
-pub(super) fn build_alert(sender: &Sender, pending: &PendingAlerts) -> AlertMessage {
-    let (t, PendingAlerts { began, ended }) = (sender.t, pending);
+pub(super) fn build_alert(context: &AlertContext, pending: &PendingAlerts) -> AlertMessage {
+    let (t, PendingAlerts { began, ended }) = (context.t, pending);
     let resolved_title = |incident: &Incident| {
-        let lasted_ms = (incident.seen_ms - incident.began_ms()).unsigned_abs();
-        t.alert_resolved(t.alert_lasted(t.resolved_text(&incident.problem, sender.node), t.duration(lasted_ms)))
+        let lasted_ms = (incident.last_seen_ms - incident.began_ms()).unsigned_abs();
+        t.alert_resolved(t.alert_lasted(t.resolved_text(&incident.problem, context.node), t.duration(lasted_ms)))
     };
     let (worst, others) = match (began.as_slice(), ended.as_slice()) {
         ([worst, others @ ..], _) => (worst.problem.title.clone(), others.len()),
@@ -85,36 +85,36 @@ pub(super) fn build_alert(sender: &Sender, pending: &PendingAlerts) -> AlertMess
     let began_paragraphs = began.iter().map(|incident| {
         let reason: String = incident.problem.text.chars().take(QUOTE_CHARS_MAX).collect();
         let details = format!("{} {reason}", t.alert_since(format_minute(incident.began_ms())));
-        let text = format!("{}\n{}", details.trim_end(), sender.url(&incident.problem.href));
+        let text = format!("{}\n{}", details.trim_end(), context.url(&incident.problem.href));
         paragraph(incident.problem.title.clone(), text.trim_end().to_owned())
     });
     let ended_paragraphs = ended.iter().map(|incident| {
         paragraph(
             resolved_title(incident),
-            t.alert_from_to(format_minute(incident.began_ms()), format_minute(incident.seen_ms)),
+            t.alert_from_to(format_minute(incident.began_ms()), format_minute(incident.last_seen_ms)),
         )
     });
     let paragraphs: Vec<String> = began_paragraphs.chain(ended_paragraphs).collect();
     let began_json = |incident: &Incident| {
-        let (problem, url) = (&incident.problem, sender.url(&incident.problem.href));
-        let node = if problem.node == 0 { sender.node } else { problem.node };
+        let (problem, url) = (&incident.problem, context.url(&incident.problem.href));
+        let node = if problem.node == 0 { context.node } else { problem.node };
         json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text,
             "since_ms": incident.began_ms(), "url": url })
     };
     let ended_json = |incident: &Incident| {
         let mut json = began_json(incident);
-        json["until_ms"] = incident.seen_ms.into();
+        json["until_ms"] = incident.last_seen_ms.into();
         json
     };
     let json = json!({ "began": began.iter().map(began_json).collect::<Vec<_>>(),
         "ended": ended.iter().map(ended_json).collect::<Vec<_>>() });
-    sender.compose(&summary, &paragraphs, json)
+    context.compose(&summary, &paragraphs, json)
 }
 
 /// Writes a test message.
-pub(super) fn build_test_alert(sender: &Sender, now_ms: i64) -> AlertMessage {
+pub(super) fn build_test_alert(context: &AlertContext, now_ms: i64) -> AlertMessage {
     let json = json!({ "began": [], "ended": [], "test": true });
-    sender.compose(sender.t.alert_test(), &[sender.t.alert_test_text(format_minute(now_ms))], json)
+    context.compose(context.t.alert_test(), &[context.t.alert_test_text(format_minute(now_ms))], json)
 }
 
 #[cfg(test)]
@@ -124,10 +124,10 @@ mod tests {
 
     const NOON_MS: i64 = 1_797_854_400_000;
 
-    fn sender(t: Lang) -> Sender {
+    fn context(t: Lang) -> AlertContext {
         let mut config = Config { node: wk_types::NodeId(1001), ..Config::default() };
         (config.monitoring.manager_on, config.monitoring.manager_addr) = (true, "https://im.example.com/".into());
-        Sender::new(t, &config)
+        AlertContext::new(t, &config)
     }
 
     fn incident(name: &str, text: &str) -> Incident {
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn single_alert_has_time_effect_and_link() {
         let pending = PendingAlerts { began: vec![incident("api@0", "API requests are delayed.")], ended: Vec::new() };
-        let alert = build_alert(&sender(Lang::English), &pending);
+        let alert = build_alert(&context(Lang::English), &pending);
         assert_eq!(
             alert.text,
             "WuKongIM node 1001: api@0 is not running\nSince 2026-12-21 12:00 UTC. API requests are delayed.\n\
@@ -157,7 +157,7 @@ mod tests {
         );
         let pending = PendingAlerts { began: Vec::new(), ended: pending.began };
         assert_eq!(
-            build_alert(&sender(Lang::Chinese), &pending).text,
+            build_alert(&context(Lang::Chinese), &pending).text,
             "WuKongIM 节点 1001：已解决：api@0 已恢复正常，持续 10 分钟\n2026-12-21 12:00 至 2026-12-21 12:10 UTC。"
         );
     }
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn many_problems_fit_the_chat_size_limit() {
         let began: Vec<Incident> = (0..50).map(|n| incident(&format!("worker@{n}"), &"why ".repeat(200))).collect();
-        let alert = build_alert(&sender(Lang::English), &PendingAlerts { began, ended: vec![incident("api@0", "")] });
+        let alert = build_alert(&context(Lang::English), &PendingAlerts { began, ended: vec![incident("api@0", "")] });
         assert!(
             alert.title.ends_with(": worker@0 is not running, and 49 more") && alert.text.len() < 2_048,
             "{}",
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn resolved_title_does_not_repeat_the_alarm() {
         let ended_title = |incidents: Vec<Incident>| {
-            build_alert(&sender(Lang::English), &PendingAlerts { began: Vec::new(), ended: incidents }).title
+            build_alert(&context(Lang::English), &PendingAlerts { began: Vec::new(), ended: incidents }).title
         };
         let api = incident("api@0", "");
         assert_eq!(ended_title(vec![api.clone()]), "WuKongIM node 1001: Resolved: api@0 has recovered, 10 min");
@@ -197,19 +197,19 @@ mod tests {
     fn backlog_alert_uses_the_problems_own_start() {
         let mut backlog = incident("api@0", "");
         backlog.problem.since_ms = NOON_MS - 3_600_000;
-        let alert = build_alert(&sender(Lang::English), &PendingAlerts { began: vec![backlog], ended: Vec::new() });
+        let alert = build_alert(&context(Lang::English), &PendingAlerts { began: vec![backlog], ended: Vec::new() });
         assert!(alert.text.contains("Since 2026-12-21 11:00 UTC"), "{}", alert.text);
         assert_eq!(alert.json["began"][0]["since_ms"].as_i64(), Some(NOON_MS - 3_600_000));
     }
 
     #[test]
     fn alert_has_no_links_when_manager_is_off() {
-        let sender = Sender::new(Lang::English, &Config::default());
+        let context = AlertContext::new(Lang::English, &Config::default());
         assert!(
-            !build_alert(&sender, &PendingAlerts { began: vec![incident("a", "")], ended: Vec::new() })
+            !build_alert(&context, &PendingAlerts { began: vec![incident("a", "")], ended: Vec::new() })
                 .text
                 .contains("http")
         );
-        assert!(build_test_alert(&sender, NOON_MS).text.contains("2026-12-21 12:00"));
+        assert!(build_test_alert(&context, NOON_MS).text.contains("2026-12-21 12:00"));
     }
 }

@@ -8,7 +8,7 @@ use wk_types::NodeId;
 
 use crate::pages::lang::Lang;
 use crate::pages::overview::issues::{Issue, collect_issues};
-use crate::pages::overview::state_cache::Sample;
+use crate::pages::overview::state_cache::HealthSample;
 use crate::pages::problem_key::ProblemKey;
 use crate::pages::root_cause::{self, ProcessProblem};
 
@@ -39,7 +39,7 @@ pub(super) fn collect_problems(
     local_node: NodeId,
     status: Option<&Snapshot>,
     nodes: Option<&NodesReply>,
-    sample: &Sample,
+    sample: &HealthSample,
 ) -> Vec<Problem> {
     let node = local_node.0;
     let Some(status) = status else {
@@ -58,7 +58,7 @@ pub(super) fn collect_problems(
         let key = ProblemKey::Process(entry.name.clone()).to_string();
         Problem { key, node, title, text, href, ..Problem::default() }
     });
-    let mut found: Vec<Problem> = process_problems.collect();
+    let mut problems: Vec<Problem> = process_problems.collect();
     for issue in collect_issues(t, Some(status), sample, nodes) {
         let node = match issue.node {
             _ if issue.key.is_cluster_wide() => 0,
@@ -67,25 +67,25 @@ pub(super) fn collect_problems(
         };
         let text = if issue.is_safe_to_send() { issue.text.clone() } else { String::new() };
         let key = issue.key.to_string();
-        match found.iter_mut().find(|entry| (entry.node, &entry.key) == (node, &key)) {
+        match problems.iter_mut().find(|entry| (entry.node, &entry.key) == (node, &key)) {
             Some(entry) if entry.text.contains(&text) => {}
             Some(entry) => entry.text = format!("{} {text}", entry.text),
             None => {
-                let since_ms = started_ms(&issue.key, sample);
+                let since_ms = backlog_start_ms(&issue.key, sample);
                 let Issue { title, href, .. } = issue;
-                found.push(Problem { key, node, title, text, href, since_ms, ..Problem::default() });
+                problems.push(Problem { key, node, title, text, href, since_ms, ..Problem::default() });
             }
         }
     }
-    for (rank, entry) in found.iter_mut().enumerate() {
+    for (rank, entry) in problems.iter_mut().enumerate() {
         entry.rank = rank;
     }
-    found
+    problems
 }
 
 /// Returns when the oldest waiting event arrived, for problems with webhooks. The title contains the same time. Other
 /// problems: 0.
-fn started_ms(key: &ProblemKey, sample: &Sample) -> i64 {
+fn backlog_start_ms(key: &ProblemKey, sample: &HealthSample) -> i64 {
     let ProblemKey::WebhookLag(name) = key else { return 0 };
     let webhook = sample.webhooks.iter().find(|webhook| webhook.name == *name);
     webhook.map_or(0, |webhook| sample.now_ms - webhook.lag_s * 1_000)
@@ -132,7 +132,7 @@ mod tests {
         let failed = instance("worker.push@0", State::Backoff, "signal 9; next try in 3.0 s");
         let dependent = instance("plugin-host@0", State::Degraded, "what it needs is away: worker.channel@0 is down");
         let status = Snapshot { admitted: true, instances: vec![dependent, failed, stopped], ..Snapshot::default() };
-        let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &Sample::default());
+        let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &HealthSample::default());
         let summary: Vec<_> =
             found.iter().map(|problem| (problem.key.as_str(), problem.title.as_str(), problem.text.as_str())).collect();
         assert_eq!(
@@ -175,14 +175,14 @@ mod tests {
                 NodeId(u16::try_from(local_node).unwrap()),
                 Some(status),
                 Some(&reply),
-                &Sample::default(),
+                &HealthSample::default(),
             );
             found.into_iter().map(|problem| (problem.node, problem.key)).collect::<Vec<_>>()
         };
         let looping = InstanceStatus { crash_loop: true, ..instance("gateway@0", State::Backoff, "signal 9") };
         let expected = vec![(1, "process gateway@0".to_owned())];
         assert_eq!((keys(1, &status(Some(looping))), keys(2, &status(None))), (expected.clone(), expected));
-        let sample = Sample::default().with_open_logins();
+        let sample = HealthSample::default().with_token_auth_disabled();
         let problems_on =
             |local_node| collect_problems(Lang::English, NodeId(local_node), Some(&status(None)), None, &sample);
         assert_eq!((problems_on(1), problems_on(1)[0].node), (problems_on(2), 0), "all nodes have the same settings");
@@ -196,15 +196,20 @@ mod tests {
     fn configuration_error_text_is_not_sent() {
         let status =
             Snapshot { admitted: true, config_refused: "webhook.httpAddr = \"secret\"".into(), ..Snapshot::default() };
-        let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &Sample::default());
+        let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &HealthSample::default());
         assert_eq!((found[0].title.as_str(), found[0].text.as_str()), ("The configuration file was refused", ""));
     }
 
     #[test]
     fn reports_plugin_error_and_webhook_lag_start() {
         let status = Snapshot { admitted: true, ..Snapshot::default() };
-        let sample =
-            Sample::default().with_failures(100_000_000, "crm", 7_200, "wk.plugin.filter", "it ended with code 3");
+        let sample = HealthSample::default().with_failures(
+            100_000_000,
+            "crm",
+            7_200,
+            "wk.plugin.filter",
+            "it ended with code 3",
+        );
         let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &sample);
         let summary: Vec<_> =
             found.iter().map(|problem| (problem.key.as_str(), problem.since_ms, problem.text.as_str())).collect();
@@ -215,7 +220,7 @@ mod tests {
     #[test]
     fn unresponsive_supervisor_is_the_only_problem() {
         assert_eq!(
-            collect_problems(Lang::Chinese, LOCAL_NODE, None, None, &Sample::default())
+            collect_problems(Lang::Chinese, LOCAL_NODE, None, None, &HealthSample::default())
                 .iter()
                 .map(|problem| problem.key.as_str())
                 .collect::<Vec<_>>(),

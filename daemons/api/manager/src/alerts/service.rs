@@ -40,7 +40,7 @@ impl alerts_server::Alerts for Alerts {
 
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
         let (receiver, started) = (self.find_receiver(&request.into_inner().name)?, Instant::now());
-        let result = self.0.send(receiver, &message::build_test_alert(&self.0.sender, unix_ms())).await;
+        let result = self.0.send(receiver, &message::build_test_alert(&self.0.context, unix_ms())).await;
         let took_ms = millis(started.elapsed());
         Ok(Response::new(pb::TestReply { taken: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))
     }

@@ -8,7 +8,7 @@ use crate::pages::Pages;
 use crate::pages::lang::Lang;
 
 /// The part of the cluster that is checked.
-pub enum Source {
+pub enum ProblemSource {
     /// This is the serving node, and it checks all nodes. Followers report nothing, so that each problem is reported
     /// once.
     Serving(Box<Pages>),
@@ -16,9 +16,9 @@ pub enum Source {
     Isolated(Owners, NodeId),
 }
 
-impl std::fmt::Debug for Source {
+impl std::fmt::Debug for ProblemSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Source").finish_non_exhaustive()
+        f.debug_struct("ProblemSource").finish_non_exhaustive()
     }
 }
 
@@ -29,7 +29,7 @@ pub(super) struct CheckResult {
     pub(super) is_complete: bool,
 }
 
-impl Source {
+impl ProblemSource {
     /// Checks once. `None`: the node is stopping, so processes end on purpose.
     pub(super) async fn check(&self, t: Lang) -> Option<CheckResult> {
         match self {

@@ -1,4 +1,4 @@
-//! Texts of alerts: titles and other fixed phrases, and a "solved" text for each kind of problem.
+//! Texts of alerts: titles and other fixed phrases, and a "resolved" text for each kind of problem.
 
 use super::problems::Problem;
 use crate::pages::lang::{Lang, texts};
@@ -31,7 +31,7 @@ texts! {
     supervisor_recovered = "the supervisor is responding again", "supervisor 已恢复响应";
     config_accepted = "the configuration file is valid again", "配置文件已被接受";
     settings_applied = "all changed settings are applied", "已更改的设置均已生效";
-    logins_need_tokens = "logins now require a token", "登录需要令牌";
+    token_auth_enabled = "logins now require a token", "登录需要令牌";
 }
 
 impl Lang {
@@ -55,7 +55,7 @@ impl Lang {
             Some(ProblemKey::Supervisor) => self.supervisor_recovered().to_owned(),
             Some(ProblemKey::ConfigRefused) => self.config_accepted().to_owned(),
             Some(ProblemKey::PendingSettings) => self.settings_applied().to_owned(),
-            Some(ProblemKey::OpenLogins) => self.logins_need_tokens().to_owned(),
+            Some(ProblemKey::TokenAuthDisabled) => self.token_auth_enabled().to_owned(),
             // A key of another release, or one without alerts.
             None | Some(ProblemKey::PendingRestart) => return problem.title.clone(),
         };

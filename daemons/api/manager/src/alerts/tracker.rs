@@ -1,9 +1,9 @@
 //! Tracks problems, and which alert receivers were notified of them. Does no I/O: the caller passes the time. All times
 //! are in ms.
 //!
-//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for three
-//! times `after`. This wait doubles whenever the problem returns within a day, so that a flapping problem causes few
-//! messages.
+//! Problems shorter than `alerts.after` are not reported. A reported problem counts as ended after it has been gone for
+//! three times as long. This wait doubles whenever the problem returns within a day, so that a flapping problem causes
+//! few messages.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(super) struct ProblemTracker {
     /// Names of the configured receivers.
     receivers: BTreeSet<String>,
     #[serde(skip)]
-    checked_ms: i64,
+    last_check_ms: i64,
 }
 
 /// One problem, from its beginning to its end.
@@ -35,8 +35,10 @@ pub(super) struct Incident {
     /// Latest description.
     #[serde(rename = "found")]
     pub(super) problem: Problem,
-    pub(super) since_ms: i64,
-    pub(super) seen_ms: i64,
+    #[serde(rename = "since_ms")]
+    pub(super) first_seen_ms: i64,
+    #[serde(rename = "seen_ms")]
+    pub(super) last_seen_ms: i64,
     #[serde(rename = "over")]
     resolved: bool,
     /// Number of times that the problem has returned.
@@ -59,20 +61,20 @@ pub(super) struct PendingAlerts {
 
 impl Incident {
     /// Creates a problem that no receiver was notified of.
-    pub(super) fn new(problem: Problem, since_ms: i64, seen_ms: i64) -> Self {
-        Self { problem, since_ms, seen_ms, ..Self::default() }
+    pub(super) fn new(problem: Problem, first_seen_ms: i64, last_seen_ms: i64) -> Self {
+        Self { problem, first_seen_ms, last_seen_ms, ..Self::default() }
     }
 
     /// Returns when the problem began. This can be earlier than the first check that saw it.
     pub(super) fn began_ms(&self) -> i64 {
-        if self.problem.since_ms > 0 { self.problem.since_ms.min(self.since_ms) } else { self.since_ms }
+        if self.problem.since_ms > 0 { self.problem.since_ms.min(self.first_seen_ms) } else { self.first_seen_ms }
     }
 
     /// Updates a problem that was seen again. Keeps the earliest start time. For a webhook backlog, the reported start
     /// moves forward as events are delivered, although the problem is the same.
     fn update(&mut self, problem: Problem, now_ms: i64) {
         let began_ms = self.problem.since_ms;
-        (self.problem, self.seen_ms) = (problem, now_ms);
+        (self.problem, self.last_seen_ms) = (problem, now_ms);
         if began_ms > 0 {
             self.problem.since_ms = began_ms.min(self.problem.since_ms);
         }
@@ -85,7 +87,7 @@ impl Incident {
 
     /// Returns whether the problem has lasted long enough to be reported.
     fn is_reportable(&self, min_duration_ms: i64) -> bool {
-        self.seen_ms - self.since_ms >= min_duration_ms
+        self.last_seen_ms - self.first_seen_ms >= min_duration_ms
     }
 
     /// Returns how long the problem must be gone before it counts as ended.
@@ -103,7 +105,7 @@ impl Incident {
         let notified_of_end = std::mem::take(&mut self.notified_of_end);
         self.notified.retain(|name| !notified_of_end.contains(name));
         self.problem.since_ms = 0;
-        self.since_ms = now_ms;
+        self.first_seen_ms = now_ms;
         self.resolved = false;
         self.recurrences += 1;
     }
@@ -125,7 +127,7 @@ impl ProblemTracker {
             } else if !incident.notified.is_empty() {
                 // A new process learns the node's state gradually. Restart the timer, so that the problem is not
                 // reported as solved in the meantime.
-                incident.seen_ms = now_ms;
+                incident.last_seen_ms = now_ms;
             }
         }
         self.receivers = receivers;
@@ -140,28 +142,28 @@ impl ProblemTracker {
         is_complete: bool,
         min_duration_ms: i64,
     ) -> bool {
-        self.checked_ms = now_ms;
+        self.last_check_ms = now_ms;
         let mut changed = false;
-        for problems in problems {
-            if let Some(existing) = self.incidents.iter_mut().find(|existing| existing.matches(&problems)) {
+        for problem in problems {
+            if let Some(existing) = self.incidents.iter_mut().find(|existing| existing.matches(&problem)) {
                 if existing.resolved {
                     existing.reopen(now_ms);
                     changed = true;
                 }
-                existing.update(problems, now_ms);
+                existing.update(problem, now_ms);
             } else {
-                self.incidents.push(Incident::new(problems, now_ms, now_ms));
+                self.incidents.push(Incident::new(problem, now_ms, now_ms));
                 changed = true;
             }
         }
         for incident in self.incidents.iter_mut().filter(|incident| is_complete && !incident.resolved) {
-            incident.resolved = now_ms - incident.seen_ms >= incident.resolve_delay_ms(min_duration_ms).max(1);
+            incident.resolved = now_ms - incident.last_seen_ms >= incident.resolve_delay_ms(min_duration_ms).max(1);
             changed |= incident.resolved;
         }
         let is_relevant =
             |incident: &Incident| !incident.notified.is_empty() || incident.is_reportable(min_duration_ms);
         self.incidents.retain(|incident| {
-            !incident.resolved || is_relevant(incident) && now_ms - incident.seen_ms < ALERT_RETENTION_MS
+            !incident.resolved || is_relevant(incident) && now_ms - incident.last_seen_ms < ALERT_RETENTION_MS
         });
         changed
     }
@@ -170,7 +172,7 @@ impl ProblemTracker {
     /// due anyway.
     pub(super) fn pending_for(&self, receiver: &str, min_duration_ms: i64) -> Option<PendingAlerts> {
         let has_begun = |incident: &&Incident| {
-            !incident.resolved && incident.seen_ms == self.checked_ms && !incident.notified.contains(receiver)
+            !incident.resolved && incident.last_seen_ms == self.last_check_ms && !incident.notified.contains(receiver)
         };
         let has_ended = |incident: &&Incident| {
             incident.resolved
@@ -209,8 +211,8 @@ impl ProblemTracker {
         }
     }
 
-    fn find(&mut self, wanted: &Incident) -> Option<&mut Incident> {
-        self.incidents.iter_mut().find(|existing| existing.matches(&wanted.problem))
+    fn find(&mut self, incident: &Incident) -> Option<&mut Incident> {
+        self.incidents.iter_mut().find(|existing| existing.matches(&incident.problem))
     }
 }
 
@@ -252,8 +254,8 @@ mod tests {
 
         fn notify(&mut self, receiver: &str) {
             let Some(pending) = self.tracker.pending_for(receiver, MINUTE_MS) else { return };
-            let labels = |ch: char, incidents: &[Incident]| {
-                incidents.iter().map(|incident| format!("{ch}{}", incident.problem.key)).collect::<Vec<_>>()
+            let labels = |sign: char, incidents: &[Incident]| {
+                incidents.iter().map(|incident| format!("{sign}{}", incident.problem.key)).collect::<Vec<_>>()
             };
             self.messages.push([labels('+', &pending.began), labels('-', &pending.ended)].concat().join(" "));
             self.tracker.mark_notified(receiver, &pending);

@@ -13,15 +13,15 @@ use super::ring::Ring;
 
 /// Access to the file of the ring.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct HistoryFile {
     path: PathBuf,
     /// `None` if the file is missing or out of date, and must be rewritten.
     file: Option<File>,
     /// The last write failed, and this was logged.
-    failed: bool,
+    last_write_failed: bool,
 }
 
-impl Store {
+impl HistoryFile {
     /// Opens the file. Returns the ring of the last process, or an empty one.
     pub(super) fn open(folder: &Path) -> (Self, Ring) {
         let path = folder.join("past");
@@ -36,7 +36,7 @@ impl Store {
                 (None, Ring::default())
             }
         };
-        (Self { path, file, failed: false }, ring)
+        (Self { path, file, last_write_failed: false }, ring)
     }
 
     /// Returns the bytes to write with their offsets: the new rows, or after a failure the whole ring.
@@ -58,12 +58,12 @@ impl Store {
         };
         if let Err(err) = &result {
             self.file = None;
-            if !self.failed {
+            if !self.last_write_failed {
                 tracing::warn!(%err, path = %self.path.display(),
                     "history of the node is kept in memory only, and ends with this process");
             }
         }
-        self.failed = result.is_err();
+        self.last_write_failed = result.is_err();
     }
 
     fn replace(&self, chunks: &[(u64, Vec<u8>)]) -> io::Result<File> {
@@ -86,33 +86,33 @@ fn write_chunks(file: &File, chunks: &[(u64, Vec<u8>)]) -> io::Result<()> {
 mod tests {
     use std::io::Read as _;
 
-    use super::super::ring::{FINE, RING_BYTES};
-    use super::super::series::{Series, Values};
+    use super::super::ring::{FINE_TIER, RING_BYTES};
+    use super::super::series::{Series, SeriesValues};
     use super::*;
 
     const NOW_S: u32 = 1_797_796_800;
 
-    fn clients(count: f64) -> Values {
-        let mut values = Values::default();
+    fn clients(count: f64) -> SeriesValues {
+        let mut values = SeriesValues::default();
         values.set(Series::Clients, count);
         values
     }
 
     fn clients_at(ring: &Ring, at_s: u32) -> Option<f32> {
-        ring.get(FINE, at_s).map(|values| values.get(Series::Clients))
+        ring.get(FINE_TIER, at_s).map(|values| values.get(Series::Clients))
     }
 
     #[test]
     fn history_survives_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("api");
-        let (mut store, mut ring) = Store::open(&folder);
+        let (mut store, mut ring) = HistoryFile::open(&folder);
         for (at_s, count) in [(NOW_S, 4.0), (NOW_S + 10, 5.0)] {
             let changed = ring.put(at_s, &clients(count));
             store.write(&store.pending_writes(&ring, &changed));
         }
         assert_eq!(fs::metadata(folder.join("past")).unwrap().len(), RING_BYTES as u64);
-        let (_, ring) = Store::open(&folder);
+        let (_, ring) = HistoryFile::open(&folder);
         assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, at_s)), [Some(4.0), Some(5.0)]);
     }
 
@@ -120,10 +120,10 @@ mod tests {
     fn invalid_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("past"), "something else").unwrap();
-        let (mut store, mut ring) = Store::open(dir.path());
+        let (mut store, mut ring) = HistoryFile::open(dir.path());
         let changed = ring.put(NOW_S, &clients(4.0));
         store.write(&store.pending_writes(&ring, &changed));
-        assert_eq!(clients_at(&Store::open(dir.path()).1, NOW_S), Some(4.0));
+        assert_eq!(clients_at(&HistoryFile::open(dir.path()).1, NOW_S), Some(4.0));
     }
 
     #[test]
@@ -131,23 +131,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("api");
         fs::write(&folder, "in the way").unwrap();
-        let (mut store, mut ring) = Store::open(&folder);
+        let (mut store, mut ring) = HistoryFile::open(&folder);
         let changed = ring.put(NOW_S, &clients(4.0));
         store.write(&store.pending_writes(&ring, &changed));
-        assert!(store.failed && clients_at(&ring, NOW_S) == Some(4.0));
+        assert!(store.last_write_failed && clients_at(&ring, NOW_S) == Some(4.0));
         fs::remove_file(&folder).unwrap();
         let changed = ring.put(NOW_S + 10, &clients(5.0));
         store.write(&store.pending_writes(&ring, &changed));
-        let (_, ring) = Store::open(&folder);
+        let (_, ring) = HistoryFile::open(&folder);
         assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, at_s)), [Some(4.0), Some(5.0)]);
     }
 
     /// The test file was written by the first version. Never change that file.
     #[test]
     fn reads_version_1_file() {
-        let sample = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/past/v1.gz")).unwrap();
+        let compressed = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/past/v1.gz")).unwrap();
         let mut bytes = Vec::new();
-        flate2::read::GzDecoder::new(&*sample).read_to_end(&mut bytes).unwrap();
+        flate2::read::GzDecoder::new(&*compressed).read_to_end(&mut bytes).unwrap();
         let ring = Ring::parse(bytes).unwrap();
         assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, at_s)), [Some(12_480.0), Some(12_481.0)]);
     }

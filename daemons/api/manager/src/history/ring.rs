@@ -7,7 +7,7 @@
 use wk_business::infra::text::fnv1a64;
 use wk_telemetry::Damaged;
 
-use super::series::{COLUMNS, Values};
+use super::series::{COLUMNS, SeriesValues};
 
 /// Start of the file. The last byte is the format version.
 const MAGIC: &[u8; 8] = b"wk-past\x01";
@@ -27,12 +27,12 @@ pub(crate) struct Tier {
 }
 
 /// 6 hours, with a row every 10 s.
-pub(crate) const FINE: Tier = Tier { step_s: 10, rows: 6 * 360, first_row: 0 };
+pub(crate) const FINE_TIER: Tier = Tier { step_s: 10, rows: 6 * 360, first_row: 0 };
 /// 7 days, with a row every 5 min.
-pub(crate) const COARSE: Tier = Tier { step_s: 300, rows: 7 * 288, first_row: FINE.rows };
+pub(crate) const COARSE_TIER: Tier = Tier { step_s: 300, rows: 7 * 288, first_row: FINE_TIER.rows };
 
 /// Size of the ring and its file. Unit: bytes.
-pub(crate) const RING_BYTES: usize = ROWS_OFFSET + (FINE.rows + COARSE.rows) as usize * ROW_BYTES;
+pub(crate) const RING_BYTES: usize = ROWS_OFFSET + (FINE_TIER.rows + COARSE_TIER.rows) as usize * ROW_BYTES;
 
 impl Tier {
     /// Returns the time of the row that contains this second.
@@ -75,7 +75,7 @@ impl Ring {
         }
         let is_other_version = bytes.starts_with(&MAGIC[..MAGIC.len() - 1]) && !bytes.starts_with(MAGIC);
         if !is_other_version {
-            Damaged::File.count();
+            Damaged::File.increment();
         }
         Err(InvalidFormat)
     }
@@ -85,7 +85,7 @@ impl Ring {
     }
 
     /// Returns the row of this time. `None`: there is none, or it is damaged.
-    pub(super) fn get(&self, tier: Tier, at_s: u32) -> Option<Values> {
+    pub(super) fn get(&self, tier: Tier, at_s: u32) -> Option<SeriesValues> {
         let (time, rest) = self.0.get(tier.offset(at_s)..)?.get(..ROW_BYTES)?.split_first_chunk()?;
         let (stored_checksum, values) = rest.split_first_chunk()?;
         if u32::from_le_bytes(*time) != tier.row_time(at_s)
@@ -94,7 +94,7 @@ impl Ring {
         {
             return None;
         }
-        let mut found = Values::default();
+        let mut found = SeriesValues::default();
         for (slot, value) in found.0.iter_mut().zip(values.as_chunks().0) {
             *slot = f32::from_le_bytes(*value);
         }
@@ -102,26 +102,26 @@ impl Ring {
     }
 
     /// Returns the rows of a time range, the oldest first. Both ends are included.
-    pub(super) fn range(&self, tier: Tier, from_s: u32, to_s: u32) -> impl Iterator<Item = Option<Values>> {
+    pub(super) fn range(&self, tier: Tier, from_s: u32, to_s: u32) -> impl Iterator<Item = Option<SeriesValues>> {
         (tier.row_time(from_s)..=to_s).step_by(tier.step_s as usize).map(move |at_s| self.get(tier, at_s))
     }
 
     /// Stores the values of a sample, and updates the row of the coarse tier that contains it. Returns the byte ranges
     /// that have changed.
-    pub(super) fn put(&mut self, at_s: u32, values: &Values) -> [std::ops::Range<usize>; 2] {
-        let fine = self.write(FINE, at_s, values);
-        let begin_s = COARSE.row_time(at_s);
-        let fine_rows: Vec<Values> =
-            self.range(FINE, begin_s, begin_s.saturating_add(COARSE.step_s - 1)).flatten().collect();
-        [fine, self.write(COARSE, at_s, &Values::aggregate(fine_rows.iter()))]
+    pub(super) fn put(&mut self, at_s: u32, values: &SeriesValues) -> [std::ops::Range<usize>; 2] {
+        let fine = self.write(FINE_TIER, at_s, values);
+        let begin_s = COARSE_TIER.row_time(at_s);
+        let fine_rows: Vec<SeriesValues> =
+            self.range(FINE_TIER, begin_s, begin_s.saturating_add(COARSE_TIER.step_s - 1)).flatten().collect();
+        [fine, self.write(COARSE_TIER, at_s, &SeriesValues::aggregate(fine_rows.iter()))]
     }
 
-    fn write(&mut self, tier: Tier, at_s: u32, values: &Values) -> std::ops::Range<usize> {
+    fn write(&mut self, tier: Tier, at_s: u32, values: &SeriesValues) -> std::ops::Range<usize> {
         let values: Vec<u8> = values.0.iter().flat_map(|value| value.to_le_bytes()).collect();
         let time = tier.row_time(at_s).to_le_bytes();
         let row = time.into_iter().chain(checksum(&time, &values)).chain(values);
         let range = tier.offset(at_s)..tier.offset(at_s) + ROW_BYTES;
-        self.0.iter_mut().skip(range.start).zip(row).for_each(|(range, byte)| *range = byte);
+        self.0.iter_mut().skip(range.start).zip(row).for_each(|(slot, byte)| *slot = byte);
         range
     }
 }
@@ -140,8 +140,8 @@ mod tests {
     /// 2026-12-20 20:00:00 UTC.
     const NOW_S: u32 = 1_797_796_800;
 
-    fn clients(count: f64) -> Values {
-        let mut values = Values::default();
+    fn clients(count: f64) -> SeriesValues {
+        let mut values = SeriesValues::default();
         values.set(Series::Clients, count);
         values
     }
@@ -156,13 +156,16 @@ mod tests {
         ring.put(NOW_S, &clients(5.0));
         ring.put(NOW_S + 13, &clients(3.0));
         assert_eq!(
-            [0, 9, 10, 20].map(|offset_s| clients_at(&ring, FINE, NOW_S + offset_s)),
+            [0, 9, 10, 20].map(|offset_s| clients_at(&ring, FINE_TIER, NOW_S + offset_s)),
             [Some(5.0), Some(5.0), Some(3.0), None]
         );
-        assert_eq!((clients_at(&ring, COARSE, NOW_S + 299), clients_at(&ring, COARSE, NOW_S + 300)), (Some(3.0), None));
+        assert_eq!(
+            (clients_at(&ring, COARSE_TIER, NOW_S + 299), clients_at(&ring, COARSE_TIER, NOW_S + 300)),
+            (Some(3.0), None)
+        );
         // Six hours later, another row has the same position.
-        assert_eq!(clients_at(&ring, FINE, NOW_S + 6 * 3600), None);
-        assert_eq!(clients_at(&Ring::default(), FINE, 0), None);
+        assert_eq!(clients_at(&ring, FINE_TIER, NOW_S + 6 * 3600), None);
+        assert_eq!(clients_at(&Ring::default(), FINE_TIER, 0), None);
     }
 
     #[test]
@@ -173,7 +176,7 @@ mod tests {
         }
         ring.put(u32::MAX, &clients(1.0));
         ring.put(NOW_S - 86_400 * 365, &clients(1.0));
-        let valid_rows = ring.range(FINE, NOW_S, NOW_S + 3599).filter(Option::is_some).count();
+        let valid_rows = ring.range(FINE_TIER, NOW_S, NOW_S + 3599).filter(Option::is_some).count();
         assert!(valid_rows >= 358, "{valid_rows}");
     }
 
@@ -185,7 +188,7 @@ mod tests {
         let mut bytes = ring.bytes().to_vec();
         bytes[range.end - 1] ^= 1;
         let ring = Ring::parse(bytes).unwrap();
-        assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, FINE, at_s)), [None, Some(6.0)]);
+        assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, FINE_TIER, at_s)), [None, Some(6.0)]);
         assert_eq!(Ring::parse(b"wk-past\x01 short".to_vec()).unwrap_err(), InvalidFormat);
         assert_eq!(Ring::parse(vec![0; RING_BYTES]).unwrap_err(), InvalidFormat);
     }

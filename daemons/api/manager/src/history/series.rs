@@ -17,7 +17,7 @@ pub(crate) enum Series {
     Deliveries = 2,
     /// Connections that this node closed although their clients wanted to keep them: they were too slow, or their
     /// gateway ended.
-    Dropped = 3,
+    DroppedConns = 3,
     /// Median time from SEND to SENDACK. Unit: s.
     AckMedian = 4,
     /// 99th percentile of the time from SEND to SENDACK. Unit: s.
@@ -25,13 +25,13 @@ pub(crate) enum Series {
     /// SENDs that failed because of a timeout.
     TimedOutSends = 6,
     /// Connections accepted per second.
-    Accepted = 7,
+    AcceptedConns = 7,
     /// Bytes per second from clients.
     BytesIn = 8,
     /// Bytes per second to clients.
     BytesOut = 9,
     /// Messages stored per second.
-    Stored = 10,
+    StoredMessages = 10,
     /// Size of both databases. Unit: bytes.
     DatabaseSize = 11,
     /// Free space on the data disk. Unit: bytes.
@@ -98,7 +98,9 @@ impl Series {
             {
                 Aggregation::Min
             }
-            column if column == Self::Dropped as usize || column == Self::TimedOutSends as usize => Aggregation::Sum,
+            column if column == Self::DroppedConns as usize || column == Self::TimedOutSends as usize => {
+                Aggregation::Sum
+            }
             column if column == Self::AckP99 as usize || column == Self::WebhookBacklog as usize => Aggregation::Max,
             _ => Aggregation::Mean,
         }
@@ -107,15 +109,15 @@ impl Series {
 
 /// One value for each series. `NaN`: unknown.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Values(pub [f32; COLUMNS]);
+pub struct SeriesValues(pub [f32; COLUMNS]);
 
-impl Default for Values {
+impl Default for SeriesValues {
     fn default() -> Self {
         Self([f32::NAN; COLUMNS])
     }
 }
 
-impl Values {
+impl SeriesValues {
     pub(crate) fn get(&self, series: Series) -> f32 {
         self.0.get(series as usize).copied().unwrap_or(f32::NAN)
     }
@@ -133,7 +135,7 @@ impl Values {
     }
 
     /// Returns the sum of a series with a column for each daemon.
-    pub(crate) fn total(&self, series: Series) -> f32 {
+    pub(crate) fn sum_over_daemons(&self, series: Series) -> f32 {
         let columns = self.0.iter().skip(series as usize).take(DAEMONS.len()).filter(|value| !value.is_nan());
         columns.copied().reduce(|a, b| a + b).unwrap_or(f32::NAN)
     }
@@ -174,29 +176,30 @@ mod tests {
     #[test]
     fn aggregation_keeps_problems_visible() {
         let sample = |clients, dropped, sends| {
-            let mut values = Values::default();
+            let mut values = SeriesValues::default();
             values.set(Series::Clients, clients);
-            values.set(Series::Dropped, dropped);
+            values.set(Series::DroppedConns, dropped);
             values.set(Series::Sends, sends);
             values
         };
         let samples = [sample(100.0, 0.0, 4.0), sample(3.0, 97.0, f64::NAN), sample(100.0, 1.0, 2.0)];
-        let aggregated = Values::aggregate(samples.iter());
+        let aggregated = SeriesValues::aggregate(samples.iter());
         assert_eq!(
-            [Series::Clients, Series::Dropped, Series::Sends].map(|series| aggregated.get(series)),
+            [Series::Clients, Series::DroppedConns, Series::Sends].map(|series| aggregated.get(series)),
             [3.0, 98.0, 3.0]
         );
         assert!(
-            aggregated.get(Series::DatabaseSize).is_nan() && Values::aggregate([].iter()).get(Series::Clients).is_nan()
+            aggregated.get(Series::DatabaseSize).is_nan()
+                && SeriesValues::aggregate([].iter()).get(Series::Clients).is_nan()
         );
     }
 
     #[test]
     fn total_sums_the_daemon_columns() {
-        let mut values = Values::default();
-        assert!(values.total(Series::Memory).is_nan());
+        let mut values = SeriesValues::default();
+        assert!(values.sum_over_daemons(Series::Memory).is_nan());
         values.set_at(Series::Memory as usize + 1, 5.0);
         values.set_at(Series::Memory as usize + 6, 2.0);
-        assert_eq!(values.total(Series::Memory), 7.0);
+        assert_eq!(values.sum_over_daemons(Series::Memory), 7.0);
     }
 }

@@ -1,13 +1,13 @@
 //! Sentences about the actions of operators and backends ([`Action`]), in every language.
 
 use askama::filters::{Escaper as _, Html};
-use wk_business::actions::{
+use wk_business::audit_actions::{
     Action, Channel, Details, Device, ListName, MessageRef, OperatorRights, Plugin, Process, RestrictionTerms, Text,
     User, Users, Webhook,
 };
 use wk_business::operators::Rights;
 use wk_types::ChannelType;
-use wk_types::channel::person_parts;
+use wk_types::channel::split_person_id;
 
 use super::context::PostedForm;
 use super::lang::{Lang, texts};
@@ -173,7 +173,7 @@ impl_render! {
     Plugin |no, style| style.link(no, &path(&["extensions", "plugins", no]));
     Webhook |name, style| style.link(name, &path(&["extensions", "webhooks", name]));
     Process |names, style| match names {
-        "" => style.t.everything().to_owned(),
+        "" => style.t.all_processes().to_owned(),
         names => names.split(", ").map(|name| style.link(name, &path(&["processes", name]))).collect::<Vec<_>>()
             .join(style.t.action_comma()),
     };
@@ -198,7 +198,7 @@ impl Render for Users {
 impl Render for Channel {
     fn render(&self, style: Style) -> String {
         let href = path(&["channels", &self.r#type.to_string(), &self.id]);
-        match (ChannelType(self.r#type), person_parts(&self.id)) {
+        match (ChannelType(self.r#type), split_person_id(&self.id)) {
             (ChannelType::PERSON, Some((a, b))) => style.link(&format!("{a} · {b}"), &href),
             (ChannelType::PERSON, None) => User::from(&*self.id).render(style),
             (ChannelType::GROUP, _) => style.link(&self.id, &href),
@@ -216,7 +216,7 @@ impl Render for Device {
 }
 
 /// Reads the duration and reason of a ban or mute from a form (`templates/restriction_fields.html`).
-pub(super) fn term_from_form(form: &PostedForm) -> RestrictionTerms {
+pub(super) fn restriction_terms_from_form(form: &PostedForm) -> RestrictionTerms {
     let hours: u64 = form.field("hours").parse().unwrap_or(0);
     RestrictionTerms { seconds: hours.saturating_mul(3_600), reason: form.field("reason").trim().to_owned() }
 }
@@ -249,7 +249,7 @@ pub fn action_html(action: &Action, t: Lang) -> String {
 
 #[cfg(test)]
 mod tests {
-    use wk_business::actions::NAMES_MAX;
+    use wk_business::audit_actions::NAMES_MAX;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use wk_base::clock::unix_ms;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::audit_log::Entry;
 use wk_business::infra::text::rfc3339;
 use wk_proto::supervisor::v1::Event;
@@ -32,15 +32,15 @@ texts! {
     audit_no_changes = "No changes in the last 24 hours", "过去 24 小时没有更改";
     audit_one = "1 change in the last 24 hours", "过去 24 小时有 1 项更改";
     audit_many(count) = "{count} changes in the last 24 hours", "过去 24 小时有 {count} 项更改";
-    audit_found = "Matching changes", "包含该文本的更改";
+    audit_matches = "Matching changes", "包含该文本的更改";
     audit_lead = "Actions of operators and backends: bans, deletions, viewed message texts, settings, sign-ins.",
         "操作员与业务后端：封禁、删除、查看内容、设置、登录。";
     audit_search = "Operator, user or channel", "操作者、用户、频道或更改";
     audit_find = "Find", "查找";
     audit_empty = "No entries", "没有记录";
-    audit_when = "Time", "时间";
-    audit_who = "Actor", "操作者";
-    audit_what = "Action", "操作";
+    audit_time = "Time", "时间";
+    audit_actor = "Actor", "操作者";
+    audit_action = "Action", "操作";
     audit_result = "Result", "结果";
     audit_save_csv = "Save as CSV", "保存为 CSV";
     audit_older = "Older", "更早";
@@ -110,7 +110,7 @@ impl Cursor {
     }
 
     /// Returns the cursor after these entries.
-    fn after(self, entries: &[Entry]) -> Option<Self> {
+    fn next_after(self, entries: &[Entry]) -> Option<Self> {
         let at_ms = entries.last()?.at_ms;
         let skip = entries.iter().rev().take_while(|entry| entry.at_ms == at_ms).count();
         Some(Self { at_ms, skip: if at_ms == self.at_ms { self.skip.saturating_add(skip) } else { skip } })
@@ -129,9 +129,9 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let mut entries = read_entries(&pages, &ctx, cursor, PAGE_ROWS + 1).await;
     let has_more = entries.len() > PAGE_ROWS;
     entries.truncate(PAGE_ROWS);
-    let next = if has_more { cursor.after(&entries) } else { None };
+    let next = if has_more { cursor.next_after(&entries) } else { None };
     let heading = if !search.is_empty() || cursor != Cursor::NEWEST {
-        t.audit_found().to_owned()
+        t.audit_matches().to_owned()
     } else {
         let since_ms = unix_ms() - DAY_MS;
         match entries.iter().filter(|entry| entry.at_ms > since_ms).count() {
@@ -148,9 +148,9 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
 
 /// Reads the audit log entries and the `wkctl` commands, newest first.
 async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: usize) -> Vec<Entry> {
-    let audit_log = pages.sign_in.audit_log.clone();
+    let audit_log = pages.authenticator.audit_log.clone();
     let t = ctx.t;
-    let text = ctx.query_param("q").to_lowercase();
+    let search = ctx.query_param("q").to_lowercase();
     let state = pages.state_cache.get(pages, ctx).await;
     let (before_ms, read_limit) = (cursor.at_ms.saturating_add(1), limit.saturating_add(cursor.skip));
     let commands = state
@@ -158,11 +158,11 @@ async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: u
         .events
         .iter()
         .filter_map(|event| entry_from_command(t, event))
-        .filter(|entry| entry.at_ms < before_ms && entry_matches(t, entry, &text));
+        .filter(|entry| entry.at_ms < before_ms && entry_matches(t, entry, &search));
     let mut entries: Vec<Entry> = commands.collect();
     entries.extend(
         tokio::task::spawn_blocking(move || {
-            audit_log.read(|entry| entry_matches(t, entry, &text), before_ms, read_limit)
+            audit_log.read(|entry| entry_matches(t, entry, &search), before_ms, read_limit)
         })
         .await
         .unwrap_or_default(),
@@ -175,9 +175,9 @@ fn describe_entry(t: Lang, entry: &Entry) -> String {
     entry.action.as_ref().map_or_else(|| entry.what.clone(), |action| action_text::describe_action(action, t))
 }
 
-/// Returns whether an entry contains `text`, either as stored or as shown. `text` must be in lower case.
-fn entry_matches(t: Lang, entry: &Entry, text: &str) -> bool {
-    entry.contains_text(text) || describe_entry(t, entry).to_lowercase().contains(text)
+/// Returns whether an entry contains `search`, either as stored or as shown. `search` must be in lower case.
+fn entry_matches(t: Lang, entry: &Entry, search: &str) -> bool {
+    entry.contains_text(search) || describe_entry(t, entry).to_lowercase().contains(search)
 }
 
 /// Creates an entry for a `wkctl` command that the supervisor has recorded. Returns `None` for other events, including
@@ -225,7 +225,7 @@ fn csv_cell(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use wk_business::actions::RestrictionTerms;
+    use wk_business::audit_actions::RestrictionTerms;
 
     use super::*;
 
@@ -238,7 +238,7 @@ mod tests {
         loop {
             let remaining = all.iter().filter(|entry| entry.at_ms <= cursor.at_ms).cloned().collect();
             let page = cursor.take_page(remaining, 4);
-            let Some(next) = cursor.after(&page) else { break };
+            let Some(next) = cursor.next_after(&page) else { break };
             listed.extend(page.into_iter().map(|entry| entry.what));
             cursor = Cursor::parse(&next.to_string());
         }
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!((entry.who.as_str(), describe_entry(Lang::Chinese, &entry).as_str()), ("uid 0, wkctl", "重启 api"));
         let is_none = |operator, kind| entry_from_command(Lang::English, &event(operator, kind)).is_none();
         assert!(is_none("", "state"));
-        assert!(is_none("ann", "operation"), "the ledger has it already");
+        assert!(is_none("ann", "operation"), "the audit log has it already");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::context::PageContext;
 use super::names::cursor_before;
 
 /// Maximum number of rows in each list.
-const ROWS: u32 = 20;
+const PAGE_ROWS: u32 = 20;
 
 pub(super) fn routes() -> Router<Pages> {
     Router::new()
@@ -29,7 +29,7 @@ pub(super) fn routes() -> Router<Pages> {
         .route("/web/channels/send", post(forms::send))
         .route("/web/channels/ban", post(forms::ban))
         .route("/web/channels/delete", post(forms::delete))
-        .route("/web/channels/texts", post(forms::reveal_texts))
+        .route("/web/channels/texts", post(forms::reveal_content))
 }
 
 /// URL of the current page. Its links keep all parameters except those that they change.

@@ -97,7 +97,10 @@ impl Axis {
     }
 
     fn tick_interval_ms(&self) -> i64 {
-        TICK_INTERVALS_MS.into_iter().find(|tick| self.duration_ms() <= TICKS_MAX * tick).unwrap_or(DAY_MS)
+        TICK_INTERVALS_MS
+            .into_iter()
+            .find(|interval_ms| self.duration_ms() <= TICKS_MAX * interval_ms)
+            .unwrap_or(DAY_MS)
     }
 
     /// Returns a time as markup for the script: the day if grid lines are days apart, else the time of day. There is no
@@ -114,11 +117,11 @@ impl Axis {
 
     /// Returns the times of the grid lines, such as full hours or days.
     pub(crate) fn ticks(&self) -> impl Iterator<Item = i64> + use<> {
-        let (tick, to) = (self.tick_interval_ms(), self.to_ms);
-        let first = (self.from_ms.div_euclid(tick) + 1) * tick;
+        let (interval_ms, to) = (self.tick_interval_ms(), self.to_ms);
+        let first = (self.from_ms.div_euclid(interval_ms) + 1) * interval_ms;
         // A label at the very end would not fit into the chart.
-        std::iter::successors(Some(first), move |tick_ms| Some(tick_ms + tick))
-            .take_while(move |tick_ms| *tick_ms < to - tick / 2)
+        std::iter::successors(Some(first), move |tick_ms| Some(tick_ms + interval_ms))
+            .take_while(move |tick_ms| *tick_ms < to - interval_ms / 2)
     }
 }
 
@@ -127,7 +130,7 @@ fn percent(part: i64, total: i64) -> String {
     format!("{}.{:02}%", hundredths / 100, hundredths % 100)
 }
 
-/// SVG paths of a line and the area below it, for `<svg viewBox="{{ line.view }}" preserveAspectRatio="none">`.
+/// SVG paths of a line and the area below it, for `<svg viewBox="{{ line.view_box }}" preserveAspectRatio="none">`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChartLine {
     pub view_box: String,

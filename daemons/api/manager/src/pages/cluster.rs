@@ -12,7 +12,7 @@ use axum::response::Response;
 use axum::routing::get;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::gateway::v1::ConnectionsRequest;
 use wk_types::Daemon;
@@ -21,7 +21,7 @@ use super::Pages;
 use super::context::PageContext;
 use super::lang::{Lang, texts};
 use super::node_problems::{self, NodeProblem};
-use replication::{Health, Log, LogKind, Replication};
+use replication::{Health, RaftLog, RaftLogKind, Replication};
 
 texts! {
     cluster_single_node = "Single node: data is not replicated", "单节点：没有第二份副本";
@@ -82,7 +82,7 @@ pub(super) fn routes() -> Router<Pages> {
 
 /// A row of the table: all logs of one kind.
 #[derive(Debug, PartialEq, Eq)]
-struct LogsRow {
+struct RaftLogsRow {
     /// Number of logs.
     count: String,
     content: &'static str,
@@ -93,7 +93,7 @@ struct LogsRow {
 }
 
 #[derive(Template)]
-#[template(path = "cluster.html", blocks = ["state", "copied"])]
+#[template(path = "cluster.html", blocks = ["state", "raft_logs"])]
 struct ClusterPage<'a> {
     ctx: &'a PageContext,
     title: String,
@@ -107,7 +107,7 @@ struct ClusterPage<'a> {
     serving_node: u32,
     /// Age of the last backup, in words.
     backup: String,
-    rows: Vec<LogsRow>,
+    rows: Vec<RaftLogsRow>,
     /// Number of clients at each node.
     clients: BTreeMap<u32, u64>,
 }
@@ -127,8 +127,8 @@ impl ClusterPage<'_> {
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let (t, monitor) = (ctx.t, &pages.monitor);
     let (groups, nodes, clients) = tokio::join!(
-        timeout(PAGE_DEADLINE, monitor.raft_groups()),
-        timeout(PAGE_DEADLINE, monitor.nodes()),
+        timeout(MANAGER_PAGE_DEADLINE, monitor.raft_groups()),
+        timeout(MANAGER_PAGE_DEADLINE, monitor.nodes()),
         count_clients(&pages)
     );
     let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
@@ -147,12 +147,12 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         replication,
         clients,
     };
-    ctx.render(&page, &[("state", &|| page.as_state().render()), ("copied", &|| page.as_copied().render())])
+    ctx.render(&page, &[("state", &|| page.as_state().render()), ("copied", &|| page.as_raft_logs().render())])
 }
 
 /// Counts the clients of each node whose gateways answer.
 async fn count_clients(pages: &Pages) -> BTreeMap<u32, u64> {
-    let replies = timeout(PAGE_DEADLINE, pages.monitor.connections(ConnectionsRequest::default())).await;
+    let replies = timeout(MANAGER_PAGE_DEADLINE, pages.monitor.connections(ConnectionsRequest::default())).await;
     let (node_table, mut clients) = (pages.node_table.get(), BTreeMap::new());
     for reply in replies.ok().and_then(Result::ok).unwrap_or_default() {
         let incarnation = reply.traffic.map(|traffic| traffic.incarnation);
@@ -224,11 +224,11 @@ fn describe_health(t: Lang, health: Health, lag: u64) -> (&'static str, String) 
     (css_class(health), text)
 }
 
-fn content_label(t: Lang, log_kind: LogKind) -> &'static str {
+fn content_label(t: Lang, log_kind: RaftLogKind) -> &'static str {
     match log_kind {
-        LogKind::Cluster => t.log_kind_cluster(),
-        LogKind::Users => t.log_kind_users(),
-        LogKind::Messages => t.log_kind_messages(),
+        RaftLogKind::Cluster => t.log_kind_cluster(),
+        RaftLogKind::Users => t.log_kind_users(),
+        RaftLogKind::Messages => t.log_kind_messages(),
     }
 }
 
@@ -237,15 +237,15 @@ fn leader_label(t: Lang, leader: u64) -> String {
 }
 
 /// Creates a row for each kind of log.
-fn rows_by_kind(t: Lang, logs: &[Log]) -> Vec<LogsRow> {
-    let kinds = [LogKind::Cluster, LogKind::Users, LogKind::Messages];
+fn rows_by_kind(t: Lang, logs: &[RaftLog]) -> Vec<RaftLogsRow> {
+    let kinds = [RaftLogKind::Cluster, RaftLogKind::Users, RaftLogKind::Messages];
     let summarize = |kind| {
         let group: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
         let worst = group.iter().max_by_key(|log| (log.health, log.lag))?;
         let mut leaders: Vec<_> = group.iter().map(|log| log.leader).collect();
         leaders.sort_unstable();
         leaders.dedup();
-        Some(LogsRow {
+        Some(RaftLogsRow {
             count: t.count(group.len() as u64),
             content: content_label(t, kind),
             leader: leaders.into_iter().map(|node| leader_label(t, node)).collect::<Vec<_>>().join(", "),

@@ -3,7 +3,7 @@
 //! The supervisor records the commands that it receives as events (`supervisor/src/engine/command.rs`). An event
 //! without details is shown with its text.
 
-use wk_business::actions::{Action, Details};
+use wk_business::audit_actions::{Action, Details};
 use wk_proto::supervisor::v1::{CommandKind, Event, EventDetails};
 
 use super::lang::{Lang, texts};
@@ -95,19 +95,22 @@ mod tests {
     use super::*;
     use crate::pages::action_text::describe_action;
 
-    fn with_names(names: &[&str]) -> EventDetails {
+    fn details_with_names(names: &[&str]) -> EventDetails {
         EventDetails { names: names.iter().map(ToString::to_string).collect(), ..EventDetails::default() }
     }
 
     fn command(kind: CommandKind, signal: i32) -> EventDetails {
-        EventDetails { command: kind.into(), signal, level: "debug".into(), ..with_names(&["api@0"]) }
+        EventDetails { command: kind.into(), signal, level: "debug".into(), ..details_with_names(&["api@0"]) }
     }
 
     #[test]
     fn author_is_an_operator_or_a_program() {
         let author = |operator: &str| {
             let caller = Some(Caller { uid: 0, program: "wkctl".into(), operator: operator.into() });
-            Author::from_event(&Event { details: Some(EventDetails { caller, ..with_names(&[]) }), ..Event::default() })
+            Author::from_event(&Event {
+                details: Some(EventDetails { caller, ..details_with_names(&[]) }),
+                ..Event::default()
+            })
         };
         assert_eq!(author(""), Some(Author::Program("uid 0, wkctl".into())));
         assert_eq!(author("ann"), Some(Author::Operator("ann".into())));
@@ -131,14 +134,20 @@ mod tests {
     #[test]
     fn every_command_is_described_in_both_languages() {
         for (kind, cause, details, english, chinese) in [
-            ("operation", "restart", with_names(&["api", "gateway"]), "restarted api, gateway", "重启 api、gateway"),
-            ("operation", "stop", with_names(&[]), "stopped everything", "停止 全部进程"),
-            ("operation", "start", with_names(&["api"]), "started api", "启动 api"),
-            ("operation", "roll", with_names(&[]), "rolled everything", "逐个替换 全部进程"),
+            (
+                "operation",
+                "restart",
+                details_with_names(&["api", "gateway"]),
+                "restarted api, gateway",
+                "重启 api、gateway",
+            ),
+            ("operation", "stop", details_with_names(&[]), "stopped everything", "停止 全部进程"),
+            ("operation", "start", details_with_names(&["api"]), "started api", "启动 api"),
+            ("operation", "roll", details_with_names(&[]), "rolled everything", "逐个替换 全部进程"),
             (
                 "operation",
                 "scale",
-                with_names(&["worker.push=2"]),
+                details_with_names(&["worker.push=2"]),
                 "changed the number of workers: worker.push=2",
                 "调整 worker 数量：worker.push=2",
             ),
@@ -160,7 +169,7 @@ mod tests {
                 "set the log level of api@0 to debug",
                 "将 api@0 的日志级别设为 debug",
             ),
-            ("command", "supervisor", with_names(&[]), "re-executed the supervisor", "更换 supervisor"),
+            ("command", "supervisor", details_with_names(&[]), "re-executed the supervisor", "更换 supervisor"),
         ] {
             let event = Event {
                 kind: kind.into(),
@@ -184,10 +193,10 @@ mod tests {
             let details = Some(EventDetails { result: text.into(), ..command(kind, 0) });
             let event =
                 Event { kind: "command".into(), cause: cause.into(), text: text.into(), details, ..Event::default() };
-            let (action, translated) = action_from_event(Lang::Chinese, &event);
-            (describe_action(&action, Lang::Chinese), translated)
+            let (action, result) = action_from_event(Lang::Chinese, &event);
+            (describe_action(&action, Lang::Chinese), result)
         };
-        let row = |action: &str, translated: &str| (action.to_owned(), translated.to_owned());
+        let row = |action: &str, result: &str| (action.to_owned(), result.to_owned());
         assert_eq!(
             translated("reload", CommandKind::Unspecified, "3 keys apply at once; pending restart: gateway"),
             row("重新读取配置", "3 项配置已生效；等待重启：gateway")

@@ -4,14 +4,14 @@
 use std::net::IpAddr;
 
 use askama::Template;
-use askama::filters::{Html as Markup, escape};
+use askama::filters::{Html as HtmlEscaper, escape};
 use axum::extract::{FromRef, FromRequest, FromRequestParts, Request};
 use axum::http::header::{self, HeaderMap};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{Html, IntoResponse, Response};
 use tokio::time::timeout;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::audit_log::AuditLog;
 use wk_business::client_info::{ForwardedBy, PeerAddr, TrustedProxies, mark_authenticated};
 use wk_business::infra::text::{fnv1a64, format_minute, has_invalid_utf8, parse_form_time, rfc3339};
@@ -37,7 +37,7 @@ const NEXT_URL_BYTES_MAX: usize = 100;
 /// Request data that is available without sign-in.
 #[derive(Debug, Clone)]
 pub struct RequestInfo {
-    /// Language of the reader: `{{ v.t.users() }}`.
+    /// Language of the reader: `{{ ctx.t.users() }}`.
     pub t: Lang,
     /// `light`, `dark`, or empty for the setting of the reader's system.
     pub theme: &'static str,
@@ -66,7 +66,7 @@ impl RequestInfo {
         Self {
             t,
             theme,
-            url: url_without_parts(&parts.uri),
+            url: strip_parts_param(&parts.uri),
             is_https,
             client_ip: trusted_proxies.client_ip(peer_addr, &parts.headers),
         }
@@ -92,14 +92,14 @@ impl RequestInfo {
     }
 
     /// Returns the name of the session cookie. Over HTTPS it has a prefix that browsers protect. `cookie_suffix`: see
-    /// `SignIn::cookie_name_suffix`.
+    /// `Authenticator::cookie_name_suffix`.
     pub(super) fn session_cookie_name(&self, cookie_suffix: &str) -> String {
         format!("{}_{cookie_suffix}", if self.is_https { "__Host-wk_session" } else { "wk_session" })
     }
 }
 
 /// Returns path and query without the `parts` parameter.
-fn url_without_parts(uri: &Uri) -> String {
+fn strip_parts_param(uri: &Uri) -> String {
     let should_keep = |pair: &&str| !pair.is_empty() && !pair.starts_with("parts=");
     let rest = uri.query().unwrap_or_default().split('&').filter(should_keep).collect::<Vec<_>>();
     if rest.is_empty() { uri.path().to_owned() } else { format!("{}?{}", uri.path(), rest.join("&")) }
@@ -119,7 +119,7 @@ pub struct PageContext {
     /// Language, as in [`RequestInfo`].
     pub t: Lang,
     pub operator: Operator,
-    /// Token that each form must carry: `<input type="hidden" name="form" value="{{ v.form }}">`.
+    /// Token that each form must carry: `<input type="hidden" name="form" value="{{ ctx.csrf_token }}">`.
     pub csrf_token: String,
     /// Result of the operator's last action. It is shown once.
     pub flash: String,
@@ -131,12 +131,12 @@ pub struct PageContext {
     pub entry_node: u16,
     /// Audit log in which actions are recorded.
     pub(super) audit_log: AuditLog,
-    /// See `SignIn::cookie_name_suffix`.
+    /// See `Authenticator::cookie_name_suffix`.
     pub(super) cookie_suffix: String,
     /// Names of the parts that the script asks for. `None`: the whole page is requested.
     requested_parts: Option<Vec<String>>,
-    /// Tags of the parts that the browser already has.
-    cached_tags: String,
+    /// Entity tags of the parts that the browser already has.
+    cached_etags: String,
 }
 
 /// Returns the names of the parts that the script asks for.
@@ -157,10 +157,11 @@ where
         let pages = Pages::from_ref(state);
         let request = RequestInfo::from_parts(parts, &pages.config.proxies);
         let requested = parse_requested_parts(&parts.uri);
-        let sign_in = &pages.sign_in;
-        let cookie_suffix = sign_in.cookie_name_suffix();
+        let authenticator = &pages.authenticator;
+        let cookie_suffix = authenticator.cookie_name_suffix();
         let session = cookie(&parts.headers, &request.session_cookie_name(&cookie_suffix));
-        let Some((operator, session)) = session.and_then(|session| Some((sign_in.verify_session(&session)?, session)))
+        let Some((operator, session)) =
+            session.and_then(|session| Some((authenticator.verify_session(&session)?, session)))
         else {
             // If a form was submitted, go to the overview after sign-in, because the form's target cannot be opened as
             // a page.
@@ -174,7 +175,7 @@ where
             });
         };
         mark_authenticated(&parts.extensions);
-        let cached_tags =
+        let cached_etags =
             parts.headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok()).unwrap_or_default().to_owned();
         let flash = cookie(&parts.headers, &format!("wk_said_{cookie_suffix}")).unwrap_or_default();
         let mut flash = form_urlencoded::parse(flash.as_bytes()).into_owned();
@@ -183,7 +184,7 @@ where
             flash.next().filter(|(_, href)| href.starts_with("/web/")),
         );
         let t = request.t;
-        let csrf_token = sign_in.csrf_token(&session);
+        let csrf_token = authenticator.csrf_token(&session);
         let serving_node = pages.config.node.0;
         let entry_node = parts.extensions.get().map_or(serving_node, |ForwardedBy(entry_node)| entry_node.0);
         Ok(Self {
@@ -195,10 +196,10 @@ where
             next_step,
             serving_node,
             entry_node,
-            audit_log: sign_in.audit_log.clone(),
+            audit_log: authenticator.audit_log.clone(),
             cookie_suffix,
             requested_parts: requested,
-            cached_tags,
+            cached_etags,
         })
     }
 }
@@ -211,8 +212,8 @@ impl PageContext {
     }
 
     /// Returns whether the operator may read the messages of users.
-    pub(crate) fn can_read_texts(&self) -> bool {
-        self.operator.rights.can_read_texts()
+    pub(crate) fn can_read_messages(&self) -> bool {
+        self.operator.rights.can_read_messages()
     }
 
     /// Returns the name of a cookie that only this node sets.
@@ -278,7 +279,7 @@ impl PageContext {
                 Err(err) => return render_error(&err),
             };
             let tag = format!("{name}.{:x}", fnv1a64(text.as_bytes()));
-            if self.cached_tags.split([',', ' ']).any(|cached| cached.trim_matches('"') == tag) {
+            if self.cached_etags.split([',', ' ']).any(|cached| cached.trim_matches('"') == tag) {
                 continue;
             }
             changed.push_str(&format!("<template data-part=\"{name}\" data-tag=\"{tag}\">{text}</template>"));
@@ -306,8 +307,8 @@ impl PageContext {
         // length.
         let text: String = flash.chars().take(FLASH_CHARS_MAX).collect();
         let mut text: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
-        if let Some((next_step, href)) = next_step.filter(|(_, href)| href.len() <= NEXT_URL_BYTES_MAX) {
-            text = form_urlencoded::Serializer::for_suffix(text, 0).append_pair(next_step, href).finish();
+        if let Some((label, href)) = next_step.filter(|(_, href)| href.len() <= NEXT_URL_BYTES_MAX) {
+            text = form_urlencoded::Serializer::for_suffix(text, 0).append_pair(label, href).finish();
         }
         let mut response = redirect(to);
         let name = self.cookie_name("wk_said");
@@ -316,19 +317,19 @@ impl PageContext {
     }
 
     /// Returns a name for display, with invisible characters marked, so that it cannot be confused with another name.
-    #[expect(clippy::unused_self, reason = "templates reach it through the visit")]
+    #[expect(clippy::unused_self, reason = "templates reach it through the page context")]
     pub(crate) fn display_name(&self, name: &str) -> String {
         names::display_name(name)
     }
 
     /// Returns a sentence as HTML in which the script converts each time to the reader's time zone.
-    #[expect(clippy::unused_self, reason = "templates reach it through the visit")]
+    #[expect(clippy::unused_self, reason = "templates reach it through the page context")]
     pub(crate) fn markup_times(&self, text: &str) -> String {
         markup_times(text)
     }
 
     /// Returns a time as markup: in UTC, until the script converts it to the reader's time zone. Unit: ms since 1970.
-    #[expect(clippy::unused_self, reason = "templates reach it through the visit")]
+    #[expect(clippy::unused_self, reason = "templates reach it through the page context")]
     pub(crate) fn time_html(&self, ms: &i64) -> String {
         let timestamp = rfc3339(ms - ms.rem_euclid(1000));
         let clock = timestamp.get(11..16).unwrap_or_default();
@@ -356,7 +357,7 @@ fn markup_times(text: &str) -> String {
         let found =
             found.and_then(|(before, at)| Some((before, datetime_html(parse_form_time(&at.replace(' ', "T"))?))));
         let (before, end) = found.unwrap_or_else(|| (part, if is_last { "" } else { " UTC" }.to_owned()));
-        let Ok(before) = escape(before, Markup);
+        let Ok(before) = escape(before, HtmlEscaper);
         html.push_str(&format!("{}{end}", before.0));
     }
     html
@@ -452,17 +453,17 @@ impl PostedForm {
     }
 
     /// Records an action with its result, and redirects to the page with the form, which shows the result.
-    pub(crate) fn finish(&self, action: &Action, result: &str) -> Response {
-        self.finish_at(self.field("to"), action, result)
+    pub(crate) fn audit_and_redirect(&self, action: &Action, result: &str) -> Response {
+        self.audit_and_redirect_to(self.field("to"), action, result)
     }
 
-    /// Does the same as [`PostedForm::finish`], but redirects to another page.
-    pub(crate) fn finish_at(&self, to: &str, action: &Action, result: &str) -> Response {
-        self.finish_with_next_step(to, action, result, None)
+    /// Does the same as [`PostedForm::audit_and_redirect`], but redirects to another page.
+    pub(crate) fn audit_and_redirect_to(&self, to: &str, action: &Action, result: &str) -> Response {
+        self.audit_with_next_step(to, action, result, None)
     }
 
-    /// Does the same as [`PostedForm::finish_at`], with a suggested next step: a text and its URL.
-    pub(crate) fn finish_with_next_step(
+    /// Does the same as [`PostedForm::audit_and_redirect_to`], with a suggested next step: a text and its URL.
+    pub(crate) fn audit_with_next_step(
         &self,
         to: &str,
         action: &Action,
@@ -506,7 +507,7 @@ mod tests {
     fn parts_parameter_is_split_from_the_url() {
         let split = |uri: &str| {
             let uri: Uri = uri.parse().unwrap();
-            (url_without_parts(&uri), parse_requested_parts(&uri).map(|parts| parts.join(" ")))
+            (strip_parts_param(&uri), parse_requested_parts(&uri).map(|parts| parts.join(" ")))
         };
         assert_eq!(split("/web/?span=6h&parts=now%2Cpast"), ("/web/?span=6h".into(), Some("now past".into())));
         assert_eq!(split("/web/?q=parts"), ("/web/?q=parts".into(), None));

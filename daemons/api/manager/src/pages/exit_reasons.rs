@@ -18,7 +18,7 @@ texts! {
     was_not_ready = "was not ready in time and was replaced", "未按时就绪，已被替换";
     was_unready_too_long = "was unready for too long and was replaced", "长时间无法工作，已被替换";
     hung = "stopped responding and was replaced", "无响应，已被替换";
-    vanished = "exited for an unknown reason", "已消失，原因不明";
+    exited_for_unknown_reason = "exited for an unknown reason", "已消失，原因不明";
     keeps_crashing = "keeps crashing", "反复崩溃";
     crash_sentence(details) = "It {details}.", "它{details}。";
     exit_code(code) = "exit {code}", "退出码 {code}";
@@ -29,7 +29,7 @@ texts! {
     command_restart(names) = "restart {names}", "重启 {names}";
     command_roll(names) = "roll {names}", "逐个替换 {names}";
     command_scale(names) = "scale {names}", "调整数量 {names}";
-    everything = "everything", "全部进程";
+    all_processes = "everything", "全部进程";
     command_done = "done", "已完成";
     command_with_result(command, result) = "{command}: {result}", "{command}：{result}";
 }
@@ -44,7 +44,7 @@ pub(crate) fn describe_crash(t: Lang, outage: &Outage) -> String {
         "spawn" => t.could_not_start(),
         "start-timeout" => t.was_not_ready(),
         "unready" => t.was_unready_too_long(),
-        "unknown" => t.vanished(),
+        "unknown" => t.exited_for_unknown_reason(),
         _ => t.hung(),
     }
     .to_owned()
@@ -68,7 +68,7 @@ pub(crate) fn describe_exit(t: Lang, exit: &LastExit) -> String {
         _ if t == Lang::English => exit.text.clone(),
         (Some(code), _) => t.exit_code(code),
         (None, Some(signal)) => t.exit_signal(signal),
-        (None, None) => t.vanished().to_owned(),
+        (None, None) => t.exited_for_unknown_reason().to_owned(),
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn describe_event(t: Lang, event: &Event) -> String {
 }
 
 fn describe_command(t: Lang, event: &Event, names: &[String]) -> String {
-    let names = if names.is_empty() { t.everything().to_owned() } else { names.join(", ") };
+    let names = if names.is_empty() { t.all_processes().to_owned() } else { names.join(", ") };
     match event.cause.as_str() {
         "start" => t.command_start(names),
         "stop" => t.command_stop(names),

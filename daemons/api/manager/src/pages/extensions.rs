@@ -16,16 +16,16 @@ use axum::routing::{get, post};
 use tokio::time::timeout;
 use tonic::{Request, Status};
 use wk_base::clock::unix_ms;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::infra::text::redact_url;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::metrics::LastResponse;
 use wk_business::operators::rights::RESOURCE_INSTALL;
 use wk_business::plugins;
 use wk_config::OnTimeout;
 use wk_proto::api::v1 as api;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
-use wk_proto::plugin::v1 as host;
+use wk_proto::plugin::v1 as plugin_pb;
 
 use super::context::{PageContext, PostedForm, shorten};
 use super::{Pages, path};
@@ -42,24 +42,24 @@ pub(super) fn routes() -> Router<Pages> {
 }
 
 /// Answer of a part of the node, or the error text.
-pub(super) type Fetched<T> = Result<T, String>;
+pub(super) type FetchResult<T> = Result<T, String>;
 
-/// Waits for an answer, at most for [`PAGE_DEADLINE`].
-async fn fetch<T>(call: impl Future<Output = Result<T, Status>>) -> Fetched<T> {
-    match timeout(PAGE_DEADLINE, call).await {
+/// Waits for an answer, at most for [`MANAGER_PAGE_DEADLINE`].
+async fn fetch<T>(call: impl Future<Output = Result<T, Status>>) -> FetchResult<T> {
+    match timeout(MANAGER_PAGE_DEADLINE, call).await {
         Ok(result) => result.map_err(|status| status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {} s", PAGE_DEADLINE.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", MANAGER_PAGE_DEADLINE.as_secs())),
     }
 }
 
 /// Lists all webhook endpoints.
-pub(super) async fn list_webhooks(pages: &Pages) -> Fetched<Vec<api::Endpoint>> {
+pub(super) async fn list_webhooks(pages: &Pages) -> FetchResult<Vec<api::Endpoint>> {
     fetch(async { Ok(pages.webhooks.list(Request::new(api::ListRequest {})).await?.into_inner().endpoints) }).await
 }
 
 /// Lists the plugins with the id `plugin_no`, or all plugins if `plugin_no` is empty.
-async fn list_plugins(pages: &Pages, plugin_no: &str) -> Fetched<Vec<host::Plugin>> {
-    let request = host::ListRequest { no: plugin_no.to_owned() };
+async fn list_plugins(pages: &Pages, plugin_no: &str) -> FetchResult<Vec<plugin_pb::Plugin>> {
+    let request = plugin_pb::ListRequest { no: plugin_no.to_owned() };
     fetch(async { Ok(pages.plugins.call(|mut host| async move { host.list(request).await }).await?.plugins) }).await
 }
 
@@ -78,7 +78,7 @@ struct PluginRow {
     calls: u64,
     failed: u64,
     p99: String,
-    plugin: host::Plugin,
+    plugin: plugin_pb::Plugin,
 }
 
 /// A kind of request to the backend: the `beforeSend` hook, or the datasource.
@@ -95,9 +95,9 @@ struct ExtensionsPage<'a> {
     ctx: &'a PageContext,
     heading: Badge,
     advice: &'static str,
-    webhooks: Fetched<Vec<WebhookRow>>,
+    webhooks: FetchResult<Vec<WebhookRow>>,
     hooks: Vec<BackendHook>,
-    plugins: Fetched<Vec<PluginRow>>,
+    plugins: FetchResult<Vec<PluginRow>>,
     /// Folder with the programs of plugins.
     plugins_dir: &'a str,
     show_install_dialog: bool,
@@ -134,7 +134,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         backlog: texts::describe_backlog(t, entry.waiting, entry.notices),
         endpoint: entry,
     };
-    let plugin_row = |entry: host::Plugin| PluginRow {
+    let plugin_row = |entry: plugin_pb::Plugin| PluginRow {
         href: path(&["extensions", "plugins", texts::plugin_name(&entry)]),
         state: texts::plugin_badge(t, &entry),
         calls: entry.calls.iter().map(|calls| calls.calls).sum(),
@@ -221,5 +221,5 @@ async fn install(State(pages): State<Pages>, form: PostedForm) -> Response {
         Ok(installed) => t.plugin_installed(installed.name),
         Err(err) => t.plugin_not_installed(shorten(&err.to_string())),
     };
-    form.finish(&action, &result)
+    form.audit_and_redirect(&action, &result)
 }

@@ -10,16 +10,16 @@ pub enum Lang {
 /// Defines texts in both languages, as methods of [`Lang`]. Placeholders are written in braces, as in `format!`. A
 /// missing translation does not compile.
 ///
-/// A page with many texts can define them on its own type: `texts! { struct Words; … }`. That type dereferences to
-/// [`Lang`].
+/// A page with many texts can define them on its own type: `texts! { struct ChannelTexts; … }`. That type dereferences
+/// to [`Lang`].
 #[macro_export]
 macro_rules! texts {
-    (struct $words:ident; $($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
+    (struct $wrapper:ident; $($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
         /// Texts of this page, and those of all pages.
         #[derive(Debug, Clone, Copy)]
-        pub(super) struct $words(pub(super) $crate::pages::lang::Lang);
+        pub(super) struct $wrapper(pub(super) $crate::pages::lang::Lang);
 
-        impl std::ops::Deref for $words {
+        impl std::ops::Deref for $wrapper {
             type Target = $crate::pages::lang::Lang;
 
             fn deref(&self) -> &Self::Target {
@@ -27,11 +27,11 @@ macro_rules! texts {
             }
         }
 
-        impl $words {
-            $($crate::pages::lang::texts!(@own $name ($($($arg),+)?) $en $zh);)+
+        impl $wrapper {
+            $($crate::pages::lang::texts!(@wrapper_method $name ($($($arg),+)?) $en $zh);)+
         }
     };
-    (@own $name:ident () $en:literal $zh:literal) => {
+    (@wrapper_method $name:ident () $en:literal $zh:literal) => {
         pub(super) fn $name(self) -> &'static str {
             match self.0 {
                 $crate::pages::lang::Lang::English => $en,
@@ -39,7 +39,7 @@ macro_rules! texts {
             }
         }
     };
-    (@own $name:ident ($($arg:ident),+) $en:literal $zh:literal) => {
+    (@wrapper_method $name:ident ($($arg:ident),+) $en:literal $zh:literal) => {
         pub(super) fn $name(self, $($arg: impl std::fmt::Display),+) -> String {
             match self.0 {
                 $crate::pages::lang::Lang::English => format!($en),
@@ -49,10 +49,10 @@ macro_rules! texts {
     };
     ($($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
         impl $crate::pages::lang::Lang {
-            $($crate::pages::lang::texts!(@one $name ($($($arg),+)?) $en $zh);)+
+            $($crate::pages::lang::texts!(@lang_method $name ($($($arg),+)?) $en $zh);)+
         }
     };
-    (@one $name:ident () $en:literal $zh:literal) => {
+    (@lang_method $name:ident () $en:literal $zh:literal) => {
         pub fn $name(self) -> &'static str {
             match self {
                 Self::English => $en,
@@ -60,7 +60,7 @@ macro_rules! texts {
             }
         }
     };
-    (@one $name:ident ($($arg:ident),+) $en:literal $zh:literal) => {
+    (@lang_method $name:ident ($($arg:ident),+) $en:literal $zh:literal) => {
         pub fn $name(self, $($arg: impl std::fmt::Display),+) -> String {
             match self {
                 Self::English => format!($en),

@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use wk_base::clock::millis;
 use wk_business::limits::{KNOWN_BROWSER_TTL, SESSION_TTL};
-use wk_business::operators::{ADMIN, Authenticator, Operator, Origin, SignInError};
+use wk_business::operators::{ADMIN, Authenticator, Operator, SignInError, SignInOrigin};
 
 use super::Pages;
 use super::context::{
@@ -50,7 +50,7 @@ fn login_page_with_error(pages: &Pages, request_info: &RequestInfo, name: &str, 
             t: request_info.t,
             name,
             error,
-            no_password: pages.sign_in.has_no_operators(),
+            no_password: pages.authenticator.has_no_operators(),
         }
         .render(),
     )
@@ -75,18 +75,25 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
         return Err(login_page_with_error(&pages, &request_info, ADMIN, request_info.t.form_expired()));
     }
     let name = field("name").trim();
-    let browser_cookie = format!("wk_known_{}", pages.sign_in.cookie_name_suffix());
-    let browser = cookie(&parts.headers, &browser_cookie).and_then(|cookie| pages.sign_in.browser_id(&cookie, name));
-    match pages.sign_in.sign_in(Origin { address: request_info.client_ip, browser }, name, field("password")).await {
+    let browser_cookie_name = format!("wk_known_{}", pages.authenticator.cookie_name_suffix());
+    let browser =
+        cookie(&parts.headers, &browser_cookie_name).and_then(|cookie| pages.authenticator.browser_id(&cookie, name));
+    match pages
+        .authenticator
+        .sign_in(SignInOrigin { address: request_info.client_ip, browser }, name, field("password"))
+        .await
+    {
         Ok(operator) => {
-            let mut response =
-                redirect_with_cookie(&request_info.url, &new_session_cookie(&request_info, &pages.sign_in, &operator));
+            let mut response = redirect_with_cookie(
+                &request_info.url,
+                &new_session_cookie(&request_info, &pages.authenticator, &operator),
+            );
             add_cookie(
                 &mut response,
-                &session_cookie(
+                &auth_cookie(
                     &request_info,
-                    &browser_cookie,
-                    &pages.sign_in.issue_browser_cookie(&operator),
+                    &browser_cookie_name,
+                    &pages.authenticator.issue_browser_cookie(&operator),
                     KNOWN_BROWSER_TTL.as_secs(),
                 ),
             );
@@ -95,8 +102,8 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
         Err(SignInError::InvalidCredentials) => {
             Err(login_page_with_error(&pages, &request_info, name, request_info.t.wrong_credentials()))
         }
-        Err(SignInError::RateLimited(wait)) => {
-            let ms = millis(wait).max(10_000);
+        Err(SignInError::RateLimited(retry_after)) => {
+            let ms = millis(retry_after).max(10_000);
             let mut response = login_page_with_error(
                 &pages,
                 &request_info,
@@ -113,7 +120,7 @@ pub(super) async fn sign_out(form: PostedForm) -> Response {
     let (mut response, request_info) = (redirect("/web/login"), &form.ctx.request);
     add_cookie(
         &mut response,
-        &session_cookie(request_info, &request_info.session_cookie_name(&form.ctx.cookie_suffix), "", 0),
+        &auth_cookie(request_info, &request_info.session_cookie_name(&form.ctx.cookie_suffix), "", 0),
     );
     response
 }
@@ -124,7 +131,7 @@ pub(super) fn new_session_cookie(
     authenticator: &Authenticator,
     operator: &Operator,
 ) -> String {
-    session_cookie(
+    auth_cookie(
         request_info,
         &request_info.session_cookie_name(&authenticator.cookie_name_suffix()),
         &authenticator.issue_session(operator),
@@ -132,11 +139,11 @@ pub(super) fn new_session_cookie(
     )
 }
 
-/// Creates a session cookie. With `SameSite=Lax` it is sent when somebody follows a link from another site, but not
-/// with a form of another site. This is safe, because GET requests change no data.
-fn session_cookie(request_info: &RequestInfo, name: &str, session: &str, max_age_s: u64) -> String {
-    let is_https = if request_info.is_https { "; Secure" } else { "" };
-    format!("{name}={session}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{is_https}")
+/// Creates the cookie for a session or a known browser. With `SameSite=Lax` it is sent when somebody follows a link
+/// from another site, but not with a form of another site. This is safe, because GET requests change no data.
+fn auth_cookie(request_info: &RequestInfo, name: &str, value: &str, max_age_s: u64) -> String {
+    let secure_attr = if request_info.is_https { "; Secure" } else { "" };
+    format!("{name}={value}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{secure_attr}")
 }
 
 /// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form
@@ -153,7 +160,7 @@ pub(super) async fn set_preference(uri: Uri) -> Response {
     let preferences = [("lang", "wk_lang", ["en", "zh-CN"]), ("theme", "wk_theme", ["light", "dark"])];
     let chosen = preferences
         .into_iter()
-        .find_map(|(key, name, allowed)| Some((name, allowed.into_iter().find(|allowed| *allowed == value(key))?)));
+        .find_map(|(key, name, allowed)| Some((name, allowed.into_iter().find(|option| *option == value(key))?)));
     chosen.map_or_else(
         || redirect(to),
         |(name, value)| redirect_with_cookie(to, &format!("{name}={value}; Path=/; Max-Age=31536000; SameSite=Lax")),

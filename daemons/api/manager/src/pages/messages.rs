@@ -25,12 +25,12 @@ use serde::Deserialize;
 use tokio::time::timeout;
 use wk_business::dto::RequestedId;
 use wk_business::infra::text::format_minute;
-use wk_business::limits::PAGE_DEADLINE;
-use wk_business::node::gather::merge_refusals;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
+use wk_business::node::diagnostics::merge_refusals;
 use wk_business::node::monitor::ProcessTrace;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::lifecycle::v1::RefusedMessage;
-use wk_types::channel::{base_id, person_channel_id, person_parts};
+use wk_types::channel::{person_channel_id, split_person_id, strip_cmd_suffix};
 use wk_types::message_ids::time_ms;
 use wk_types::{BUCKETS, Bucket, ChannelType, Reason};
 
@@ -41,7 +41,7 @@ use super::{Pages, names, path};
 use advice::Advice;
 use delivery::{Delivery, load_delivery};
 use lookup::{MessageInfo, SearchResult, find_message};
-use trace::{Outcome, TraceEntry, TraceRow, format_latency, trace_outcome, trace_rows};
+use trace::{TraceEntry, TraceOutcome, TraceRow, format_latency, trace_outcome, trace_rows};
 
 texts! {
     message_stored(seq, channel) = "Message {seq} of {channel} is stored", "{channel} 的消息 {seq} 已存储";
@@ -109,7 +109,7 @@ texts! {
     trace_accepted_backend(sender) = "accepted from a backend, for {sender}", "接收自业务后端，代 {sender} 发送";
     trace_backend_response = "response to the backend", "向业务后端返回结果";
     trace_checked(sender) = "{sender} may send", "{sender} 可以发送";
-    trace_handed_over = "received", "已收到";
+    trace_reached_worker = "received", "已收到";
     trace_stored = "on disk", "已落盘";
     trace_decided = "result: accepted", "回复：已接受";
     trace_response(sender) = "response to {sender}", "向 {sender} 返回结果";
@@ -166,12 +166,12 @@ impl MessageQuery {
     fn channel(&self) -> Option<pb::ChannelRef> {
         let (kind, id) = (self.kind.trim().parse::<u8>().ok().filter(|kind| *kind != 0)?, self.channel.trim());
         // The two names of a pair may have any order.
-        let pair = person_parts(id).filter(|_| kind == ChannelType::PERSON.0);
+        let pair = split_person_id(id).filter(|_| kind == ChannelType::PERSON.0);
         let id = pair.map_or_else(|| id.to_owned(), |(uid, other)| person_channel_id(uid, other));
         (!id.is_empty()).then_some(pb::ChannelRef { id, r#type: kind.into() })
     }
 
-    fn after(&self) -> Option<pb::Place> {
+    fn cursor(&self) -> Option<pb::Place> {
         let channel =
             (!self.after.is_empty()).then(|| pb::ChannelRef { id: self.after.clone(), r#type: self.after_type.into() });
         // Without a channel, the position is a time.
@@ -197,7 +197,7 @@ struct MessagePage<'a> {
     candidates: &'a [MessageInfo],
     trace_rows: Vec<TraceRow>,
     /// Sender and channel of a refused message: label, name, URL.
-    parties: Vec<(&'static str, String, String)>,
+    refusal_links: Vec<(&'static str, String, String)>,
     refused: Option<&'a RefusedMessage>,
     advice: Option<Advice>,
     /// The search needs a channel or sender, so ask for it.
@@ -209,16 +209,16 @@ struct MessagePage<'a> {
 async fn show(
     State(pages): State<Pages>,
     ctx: PageContext,
-    Path(name): Path<String>,
+    Path(search_text): Path<String>,
     Query(params): Query<MessageQuery>,
 ) -> Response {
-    let (t, name) = (ctx.t, name.trim());
-    let requested_id = RequestedId::parse_number(name).filter(|id| id.literal > 0);
+    let (t, search_text) = (ctx.t, search_text.trim());
+    let requested_id = RequestedId::parse_number(search_text).filter(|id| id.literal > 0);
     let id = requested_id.map(|id| id.literal);
     let monitor = &pages.monitor;
     let traces = async { if let Some(id) = id { monitor.traces(id).await } else { Vec::new() } };
     let (found, mut traces) =
-        tokio::join!(timeout(PAGE_DEADLINE, find_message(&pages, name, requested_id, &params)), traces);
+        tokio::join!(timeout(MANAGER_PAGE_DEADLINE, find_message(&pages, search_text, requested_id, &params)), traces);
     let found = found.unwrap_or(SearchResult::Unavailable);
     if let SearchResult::Message(message) = &found {
         if !params.member.trim().is_empty() {
@@ -233,14 +233,14 @@ async fn show(
             traces = monitor.traces(message.id).await;
         }
     }
-    let (entries, is_tracing) = (trace_entries(&traces), traces.iter().any(|traces| traces.reply.on));
+    let (entries, is_tracing) = (trace_entries(&traces), traces.iter().any(|trace| trace.reply.on));
     let message = if let SearchResult::Message(message) = &found { Some(message) } else { None };
     let delivery = if let Some(message) = message {
         load_delivery(&pages, t, message, &params.receivers_after).await
     } else {
         Delivery::default()
     };
-    let refused = merge_refusals(traces.iter().flat_map(|traces| traces.reply.refused.clone())).pop();
+    let refused = merge_refusals(traces.iter().flat_map(|trace| trace.reply.refused.clone())).pop();
     let refused = refused.as_ref();
     if refused.is_none()
         && entries.is_empty()
@@ -248,7 +248,7 @@ async fn show(
     {
         // The search text may be the `client_msg_no` of a refused message.
         let all_refused = monitor.refused_messages().await;
-        if let Some(other) = all_refused.iter().rfind(|candidate| candidate.client_msg_no == name) {
+        if let Some(other) = all_refused.iter().rfind(|candidate| candidate.client_msg_no == search_text) {
             return redirect(&path(&["messages", &other.message_id.to_string()]));
         }
     }
@@ -257,11 +257,11 @@ async fn show(
         channel: &refusal.channel_id,
         refused_by: &refusal.by,
     });
-    let parties = refused.map_or_else(Vec::new, |refusal| refusal_parties(t, refusal));
+    let refusal_links = refused.map_or_else(Vec::new, |refusal| sender_and_channel_links(t, refusal));
     let advice = refused.and_then(|refusal| advice::advice_for(t, refusal));
     let outcome = trace_outcome(&entries);
-    let outcome = Outcome { refused: outcome.refused.or(refused.map(refusal_reason)), ..outcome };
-    let (title, lead, class) = heading(t, name, &found, outcome, is_tracing, context);
+    let outcome = TraceOutcome { refused: outcome.refused.or(refused.map(refusal_reason)), ..outcome };
+    let (title, lead, class) = heading(t, search_text, &found, outcome, is_tracing, context);
     let sender = match message.map_or(context.sender, |message| &message.from_uid) {
         "" if message.is_some() => t.message_backend().to_owned(),
         "" => t.unknown_sender().to_owned(),
@@ -273,8 +273,11 @@ async fn show(
         && entries.is_empty()
         && refused.is_none()
         && found != SearchResult::Unavailable;
-    let continue_href =
-        if let SearchResult::Unfinished(after) = &found { continue_url(name, &params, after) } else { String::new() };
+    let continue_href = if let SearchResult::Unfinished(cursor) = &found {
+        continue_url(search_text, &params, cursor)
+    } else {
+        String::new()
+    };
     let continue_href = if show_search_form { continue_href } else { String::new() };
     let trace_rows = trace_rows(t, &entries, &sender);
     let page = MessagePage {
@@ -288,7 +291,7 @@ async fn show(
         delivery,
         candidates,
         trace_rows,
-        parties,
+        refusal_links,
         refused,
         advice,
         show_search_form,
@@ -304,7 +307,7 @@ fn refusal_reason(refusal: &RefusedMessage) -> Reason {
 }
 
 /// Returns sender and channel of a refused message.
-fn refusal_parties(t: Lang, refusal: &RefusedMessage) -> Vec<(&'static str, String, String)> {
+fn sender_and_channel_links(t: Lang, refusal: &RefusedMessage) -> Vec<(&'static str, String, String)> {
     let uid = &refusal.from_uid;
     let channel = &refusal.channel_id;
     let kind = refusal.channel_type.to_string();
@@ -315,12 +318,12 @@ fn refusal_parties(t: Lang, refusal: &RefusedMessage) -> Vec<(&'static str, Stri
 }
 
 /// Returns the URL that continues the search after a position.
-fn continue_url(name: &str, params: &MessageQuery, after: &pb::Place) -> String {
+fn continue_url(search_text: &str, params: &MessageQuery, cursor: &pb::Place) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
     if !params.from.is_empty() {
         query.append_pair("from", &params.from);
     }
-    format!("{}?{}", path(&["messages", name]), append_cursor(&mut query, after).finish())
+    format!("{}?{}", path(&["messages", search_text]), append_cursor(&mut query, cursor).finish())
 }
 
 /// Adds a position to a URL, in the format of [`MessageQuery`].
@@ -340,13 +343,13 @@ fn append_cursor<'a, 'b>(
 /// bucket by bucket.
 fn percent_searched(cursor: &pb::Place) -> u32 {
     let id = cursor.channel.as_ref().map_or("", |channel| &channel.id);
-    u32::from(Bucket::for_key(base_id(id)).index()) * 100 / u32::from(BUCKETS)
+    u32::from(Bucket::for_key(strip_cmd_suffix(id)).index()) * 100 / u32::from(BUCKETS)
 }
 
 fn trace_entries(traces: &[ProcessTrace]) -> Vec<TraceEntry> {
-    let entries_from = |traces: &ProcessTrace| {
-        let process = traces.process;
-        traces
+    let entries_from = |trace: &ProcessTrace| {
+        let process = trace.process;
+        trace
             .reply
             .entries
             .iter()
@@ -359,9 +362,9 @@ fn trace_entries(traces: &[ProcessTrace]) -> Vec<TraceEntry> {
 /// Returns the heading, its explanation, and the class of the explanation.
 fn heading(
     t: Lang,
-    name: &str,
+    search_text: &str,
     found: &SearchResult,
-    outcome: Outcome,
+    outcome: TraceOutcome,
     is_tracing: bool,
     context: RefusalContext<'_>,
 ) -> (String, String, &'static str) {
@@ -377,13 +380,13 @@ fn heading(
     }
     if let Some(stored) = outcome.stored_us.map(|us| format_latency(t, us)) {
         let title = match (outcome.received_us, outcome.sent_conns) {
-            (Some(received_conns), Some(sent_conns)) if sent_conns > 0 && outcome.received_conns >= sent_conns => {
-                t.message_delivered(stored, format_latency(t, received_conns))
+            (Some(received_us), Some(sent_conns)) if sent_conns > 0 && outcome.received_conns >= sent_conns => {
+                t.message_delivered(stored, format_latency(t, received_us))
             }
-            (Some(received_conns), Some(sent_conns)) if sent_conns > 0 => t.message_partly_delivered(
+            (Some(received_us), Some(sent_conns)) if sent_conns > 0 => t.message_partly_delivered(
                 stored,
                 t.message_connections(outcome.received_conns, sent_conns),
-                format_latency(t, received_conns),
+                format_latency(t, received_us),
             ),
             _ => t.message_stored_after(stored),
         };
@@ -405,7 +408,9 @@ fn heading(
             String::new(),
             "",
         ),
-        SearchResult::NotFound => (t.message_missing(names::inline_name(name)), t.message_missing_lead().into(), ""),
+        SearchResult::NotFound => {
+            (t.message_missing(names::inline_name(search_text)), t.message_missing_lead().into(), "")
+        }
         SearchResult::NeedsChannel => (t.message_needs_channel().into(), t.message_needs_channel_lead().into(), ""),
         SearchResult::Unfinished(cursor) if cursor.message_id == 0 => {
             (t.message_unfinished().into(), t.message_unfinished_lead(percent_searched(cursor)), "")
@@ -413,7 +418,9 @@ fn heading(
         SearchResult::Unfinished(cursor) => {
             (t.message_unfinished().into(), t.message_unfinished_since(format_minute(time_ms(cursor.message_id))), "")
         }
-        SearchResult::Ambiguous(candidates) if candidates.iter().any(|candidate| candidate.client_msg_no == name) => {
+        SearchResult::Ambiguous(candidates)
+            if candidates.iter().any(|candidate| candidate.client_msg_no == search_text) =>
+        {
             (t.message_ambiguous().into(), t.message_ambiguous_senders().into(), "")
         }
         SearchResult::Ambiguous(_) => (t.message_ambiguous().into(), t.message_ambiguous_lead().into(), ""),
@@ -461,7 +468,9 @@ mod tests {
         assert_eq!(title(&SearchResult::NotFound, &unstored[..1]), "The message is in flight");
         assert_eq!(title(&SearchResult::NotFound, &[]), "There is no message 7");
         assert!(
-            heading(EN, "7", &found, Outcome::default(), false, RefusalContext::default()).1.contains("trace.messages")
+            heading(EN, "7", &found, TraceOutcome::default(), false, RefusalContext::default())
+                .1
+                .contains("trace.messages")
         );
     }
 
@@ -472,19 +481,19 @@ mod tests {
         let url = continue_url("n/1", &params, &cursor);
         assert_eq!(url, "/web/messages/n%2F1?from=ann&after=a%26b&after_type=2&after_id=9&after_seq=4");
         let params = Query::<MessageQuery>::try_from_uri(&url.parse().unwrap()).unwrap().0;
-        assert_eq!((params.after(), params.from.as_str()), (Some(cursor), "ann"));
+        assert_eq!((params.cursor(), params.from.as_str()), (Some(cursor), "ann"));
         let time_cursor = pb::Place { message_id: 9, ..pb::Place::default() };
         let params = Query::<MessageQuery>::try_from_uri(
             &continue_url("n", &MessageQuery::default(), &time_cursor).parse().unwrap(),
         )
         .unwrap()
         .0;
-        assert_eq!((params.after(), MessageQuery::default().after()), (Some(time_cursor), None));
+        assert_eq!((params.cursor(), MessageQuery::default().cursor()), (Some(time_cursor), None));
         let title = heading(
             EN,
             "n",
             &SearchResult::Unfinished(pb::Place { message_id: 1 << 60, ..pb::Place::default() }),
-            Outcome::default(),
+            TraceOutcome::default(),
             true,
             RefusalContext::default(),
         );
@@ -493,12 +502,12 @@ mod tests {
 
     #[test]
     fn channel_parameter_needs_id_and_type() {
-        let params = |channel: &str, kind: &str| {
+        let channel_of = |channel: &str, kind: &str| {
             MessageQuery { channel: channel.into(), kind: kind.into(), ..MessageQuery::default() }.channel()
         };
-        assert_eq!(params(" g1 ", " 2 "), Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }));
+        assert_eq!(channel_of(" g1 ", " 2 "), Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }));
         for (channel, kind) in [("", "2"), ("g1", ""), ("g1", "0"), ("g1", "x"), ("g1", "999")] {
-            assert_eq!(params(channel, kind), None, "{channel} {kind}");
+            assert_eq!(channel_of(channel, kind), None, "{channel} {kind}");
         }
     }
 }

@@ -37,14 +37,14 @@ texts! {
     rights_none = "read-only", "仅可查看";
     rights_some = "custom permissions: see the configuration", "可执行部分操作：见配置文件";
     rights_node = "Manage the node: processes, settings, webhooks, plugins", "管理节点：进程、设置、Webhook、插件";
-    rights_people = "Manage users, channels and messages", "管理用户：用户、频道、消息";
-    rights_texts = "Read message texts", "查看用户消息内容";
+    rights_users = "Manage users, channels and messages", "管理用户：用户、频道、消息";
+    rights_read_messages = "Read message texts", "查看用户消息内容";
     rights_operators = "Manage operators and install plugins (amounts to full access)",
         "管理操作员、安装插件（因而可获得任何权限）";
     rights_short_node = "node", "节点";
     rights_short_users = "users", "用户";
     rights_short_operators = "operators", "操作员";
-    rights_no_texts = "no message texts", "不可查看消息内容";
+    rights_no_messages = "no message texts", "不可查看消息内容";
     new_operator = "New operator", "新建操作员";
     change_operator(name) = "Permissions of {name}", "{name} 可以做什么？";
     change_operator_help = "Open sessions of this operator end at once.", "该操作员的现有会话会立即结束。";
@@ -87,7 +87,7 @@ struct OperatorRow {
 }
 
 impl OperatorRow {
-    fn new(t: Lang, account: OperatorInfo, own_name: &str) -> Self {
+    fn new(t: Lang, account: OperatorInfo, current_operator: &str) -> Self {
         let origin = match &account.origin {
             AccountOrigin::Configured => t.operators_configured().to_owned(),
             AccountOrigin::InitialAdmin => t.operators_initial().to_owned(),
@@ -95,7 +95,7 @@ impl OperatorRow {
         };
         let is_editable = matches!(account.origin, AccountOrigin::CreatedBy(_));
         Self {
-            is_me: account.name == own_name,
+            is_me: account.name == current_operator,
             rights: describe_rights(t, &account.rights),
             origin,
             is_editable,
@@ -106,20 +106,20 @@ impl OperatorRow {
 
 /// Describes rights.
 pub(super) fn describe_rights(t: Lang, rights: &Rights) -> String {
-    let areas = [
+    let resources = [
         (RESOURCE_NODE, t.rights_short_node()),
         (RESOURCE_USERS, t.rights_short_users()),
         (RESOURCE_OPERATORS, t.rights_short_operators()),
     ];
     let granted: Vec<&str> =
-        areas.into_iter().filter(|(area, _)| rights.can_write(area)).map(|(_, label)| label).collect();
+        resources.into_iter().filter(|(resource, _)| rights.can_write(resource)).map(|(_, label)| label).collect();
     let text = match granted.len() {
         3 => t.rights_all().to_owned(),
         0 if rights.is_read_only() => t.rights_none().to_owned(),
         0 => t.rights_some().to_owned(),
         _ => granted.join(", "),
     };
-    if rights.can_read_texts() { text } else { format!("{text}; {}", t.rights_no_texts()) }
+    if rights.can_read_messages() { text } else { format!("{text}; {}", t.rights_no_messages()) }
 }
 
 /// The open dialog.
@@ -140,15 +140,15 @@ impl Dialog {
                 .find(|account| account.name == name && matches!(account.origin, AccountOrigin::CreatedBy(_)))
         };
         match dialog.as_str() {
-            "password" => has_own_password(ctx, accounts).then_some(Self::Password),
+            "password" => can_change_own_password(ctx, accounts).then_some(Self::Password),
             _ if !ctx.can_change(RESOURCE_OPERATORS) => None,
             "new" => {
                 let preselected = ctx.query_param("may");
-                let areas: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS]
+                let resources: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS]
                     .into_iter()
-                    .filter(|area| preselected.contains(area))
+                    .filter(|resource| preselected.contains(resource))
                     .collect();
-                Some(Self::New(name, Rights::with_write_access(&areas, preselected.contains("texts"))))
+                Some(Self::New(name, Rights::with_write_access(&resources, preselected.contains("texts"))))
             }
             "change" => find_editable().cloned().map(Self::Change),
             "remove" => find_editable().map(|account| Self::Remove(account.name.clone())),
@@ -158,7 +158,7 @@ impl Dialog {
 }
 
 /// Returns whether the operator's own password can be changed here.
-fn has_own_password(ctx: &PageContext, accounts: &[OperatorInfo]) -> bool {
+fn can_change_own_password(ctx: &PageContext, accounts: &[OperatorInfo]) -> bool {
     accounts.iter().any(|account| *account.name == *ctx.operator.name && account.origin != AccountOrigin::Configured)
 }
 
@@ -174,9 +174,9 @@ struct OperatorsPage<'a> {
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let (t, accounts) = (ctx.t, pages.sign_in.list_operators());
+    let (t, accounts) = (ctx.t, pages.authenticator.list_operators());
     let heading = if accounts.len() == 1 { t.operators_one().to_owned() } else { t.operators_many(accounts.len()) };
-    let (dialog, can_change_password) = (Dialog::from_query(&ctx, &accounts), has_own_password(&ctx, &accounts));
+    let (dialog, can_change_password) = (Dialog::from_query(&ctx, &accounts), can_change_own_password(&ctx, &accounts));
     let rows = accounts.into_iter().map(|account| OperatorRow::new(t, account, &ctx.operator.name)).collect();
     ctx.render(&OperatorsPage { ctx: &ctx, t, heading, rows, can_change_password, dialog }, &[])
 }

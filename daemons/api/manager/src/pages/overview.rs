@@ -24,17 +24,17 @@ use super::Pages;
 use super::chart::Span;
 use super::context::PageContext;
 use super::lang::Lang;
-use heading::{Heading, LastHour, build_heading};
+use heading::{Heading, LastHourStats, build_heading};
 use issues::{Issue, collect_issues, pending_restart_issue};
-use state_cache::Sample;
-use view::{Chart, EventRow, FirstSteps, Tile};
+use state_cache::HealthSample;
+use view::{Chart, EventRow, GettingStarted, Tile};
 
 pub(super) fn routes() -> Router<Pages> {
     Router::new().route("/web/", get(show))
 }
 
 #[derive(Template)]
-#[template(path = "overview.html", blocks = ["now"])]
+#[template(path = "overview.html", blocks = ["current_state"])]
 struct OverviewPage<'a> {
     ctx: &'a PageContext,
     t: Lang,
@@ -43,12 +43,12 @@ struct OverviewPage<'a> {
     pending_restart: Option<Issue>,
     /// Age of the last backup. `None`: unknown, or already on the page.
     backup: Option<String>,
-    first_steps: Option<FirstSteps>,
+    getting_started: Option<GettingStarted>,
     selected_span: Span,
     history_html: Arc<str>,
 }
 
-/// The part that changes only every ten seconds ([`state_cache::Sample`]). It is the same for all readers of one
+/// The part that changes only every ten seconds ([`state_cache::HealthSample`]). It is the same for all readers of one
 /// language.
 #[derive(Template)]
 #[template(path = "overview/history.html")]
@@ -66,13 +66,13 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
     let state = pages.state_cache.get(&pages, &ctx).await;
     let status = state.status.as_deref();
     let nodes = state.nodes.as_deref();
-    let heading = build_heading(t, status, &LastHour::from_sample(&state.sample), nodes);
+    let heading = build_heading(t, status, &LastHourStats::from_sample(&state.sample), nodes);
     let history_html = if heading.is_first_use {
         "".into()
     } else {
-        pages
-            .state_cache
-            .rendered((t, selected_span), &state.sample, || render_history(&pages, &ctx, selected_span, &state.sample))
+        pages.state_cache.render_cached((t, selected_span), &state.sample, || {
+            render_history(&pages, &ctx, selected_span, &state.sample)
+        })
     };
     let mut issues = collect_issues(t, status, &state.sample, nodes);
     // Leave out the issue that the heading already reports.
@@ -83,15 +83,15 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
         issues,
         pending_restart: pending_restart_issue(t, status),
         backup: backup::backup_note(t, &state.sample).filter(|_| !heading.is_first_use),
-        first_steps: heading.is_first_use.then(|| FirstSteps::new(&pages.config, status, host)),
+        getting_started: heading.is_first_use.then(|| GettingStarted::new(&pages.config, status, host)),
         selected_span,
         history_html,
         heading,
     };
-    ctx.render(&page, &[("now", &|| page.as_now().render()), ("past", &|| Ok(page.history_html.to_string()))])
+    ctx.render(&page, &[("now", &|| page.as_current_state().render()), ("past", &|| Ok(page.history_html.to_string()))])
 }
 
-fn render_history(pages: &Pages, ctx: &PageContext, span: Span, sample: &Sample) -> askama::Result<String> {
+fn render_history(pages: &Pages, ctx: &PageContext, span: Span, sample: &HealthSample) -> askama::Result<String> {
     let (t, history) = (ctx.t, &pages.history);
     let chart = Chart::new(t, span, history, sample);
     HistoryPart {

@@ -23,7 +23,7 @@ pub enum ProblemKey {
     ConfigRefused,
     PendingSettings,
     PendingRestart,
-    OpenLogins,
+    TokenAuthDisabled,
 }
 
 impl ProblemKey {
@@ -44,7 +44,7 @@ impl ProblemKey {
             "configuration" => Self::ConfigRefused,
             "settings" => Self::PendingSettings,
             "news" => Self::PendingRestart,
-            "logins" => Self::OpenLogins,
+            "logins" => Self::TokenAuthDisabled,
             _ => named("process ", Self::Process)
                 .or_else(|| named("webhook ", Self::WebhookLag))
                 .or_else(|| named("dead letters ", Self::DeadLetters))
@@ -57,7 +57,7 @@ impl ProblemKey {
         matches!(
             self,
             Self::Backup
-                | Self::OpenLogins
+                | Self::TokenAuthDisabled
                 | Self::Hook
                 | Self::Datasource
                 | Self::WebhookLag(_)
@@ -87,7 +87,7 @@ impl fmt::Display for ProblemKey {
             Self::ConfigRefused => "configuration",
             Self::PendingSettings => "settings",
             Self::PendingRestart => "news",
-            Self::OpenLogins => "logins",
+            Self::TokenAuthDisabled => "logins",
         })
     }
 }

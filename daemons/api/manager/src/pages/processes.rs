@@ -20,16 +20,16 @@ use axum::response::Response;
 use axum::routing::get;
 use futures_util::future::join;
 use tokio::time::timeout;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_proto::cluster::v1::{NodesReply, TroubleKind};
-use wk_proto::node::v1::{Instance, State as RowState};
+use wk_proto::node::v1::{Instance, State as ProcessState};
 use wk_proto::supervisor::v1::{InstanceStatus, OpsRequest, Snapshot, WhyReply, WhyRequest};
 use wk_types::{Daemon, InstanceName};
 
 use super::chart::{Axis, Span};
 use super::context::{PageContext, cookie};
-use super::control::{Supervisor, call_with_timeout, status_from_table};
 use super::lang::Lang;
+use super::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
 use super::timeline::{Outage, Timeline, build_timelines};
 use super::{Pages, path};
 use dialog::Dialog;
@@ -52,13 +52,13 @@ pub(super) fn routes() -> Router<Pages> {
 /// Returns whether the page shows a button that kills this process. The button appears only with `demo.kill`, and only
 /// for workers, because clients would notice if another daemon were killed.
 fn can_kill(pages: &Pages, name: &str) -> bool {
-    pages.config.monitoring.demo_kill
+    pages.config.monitoring.demo_allows_kill
         && name.parse::<InstanceName>().is_ok_and(|name| matches!(name.daemon, Daemon::Worker(_)))
 }
 
 /// Reads the current counters of the gateways.
 async fn read_client_counters(pages: &Pages, status: &Snapshot) -> ClientCounters {
-    let metrics = timeout(PAGE_DEADLINE, pages.monitor.metrics()).await.unwrap_or_default();
+    let metrics = timeout(MANAGER_PAGE_DEADLINE, pages.monitor.metrics()).await.unwrap_or_default();
     ClientCounters::from_metrics(&metrics, status)
 }
 
@@ -119,14 +119,14 @@ struct ProcessRow {
 
 /// Details of the selected process.
 #[derive(Default)]
-struct Detail {
+struct ProcessDetail {
     name: String,
     explanation: Explanation,
     /// Number of crashes and the time of the first one, with markup.
     crashes: String,
     /// The processes that it waits for. The last one is the cause.
     dependency_chain: Vec<(String, String)>,
-    facts: Vec<(&'static str, String)>,
+    properties: Vec<(&'static str, String)>,
     log: Vec<LogRow>,
     is_held: bool,
     is_running: bool,
@@ -140,7 +140,7 @@ struct RemoteNode {
 }
 
 #[derive(Template)]
-#[template(path = "processes.html", blocks = ["state", "table", "others", "detail"])]
+#[template(path = "processes.html", blocks = ["state", "table", "other_nodes", "detail"])]
 struct ProcessesPage<'a> {
     ctx: &'a PageContext,
     remote_nodes: Vec<RemoteNode>,
@@ -150,7 +150,7 @@ struct ProcessesPage<'a> {
     rows: Vec<ProcessRow>,
     /// Running time of the supervisor.
     uptime: String,
-    detail: Detail,
+    detail: ProcessDetail,
     /// The reader has selected the process. On a phone, its details then fill the whole page.
     has_selection: bool,
     roll: Option<Roll>,
@@ -186,12 +186,12 @@ async fn show_process(
 
 /// Shows the page with one process selected. If `requested` is empty, the process with the worst problem is selected.
 async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: &str) -> Response {
-    let supervisor = pages.control.client_for(&ctx.operator);
+    let supervisor = pages.supervisor.client_for(&ctx.operator);
     let state = pages.state_cache.get(pages, ctx).await;
     // The chart ends at the time of the sample, so the bars change only with the next sample.
     let (t, axis) = (ctx.t, Axis::new(Span::Hour, state.sample.now_ms));
     let manager = match &state.status {
-        _ if !pages.control.has_supervisor() => ProcessManager::Systemd,
+        _ if !pages.supervisor.socket_exists() => ProcessManager::Systemd,
         Some(_) => ProcessManager::Supervisor,
         None => ProcessManager::SupervisorDown,
     };
@@ -216,11 +216,11 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
             true => {
                 let reply = pages
                     .state_cache
-                    .explanations(name, state.fetched_at, fetch_explanation(name, supervisor.clone()))
+                    .get_explanation(name, state.fetched_at, fetch_explanation(name, supervisor.clone()))
                     .await;
                 process_detail(pages, ctx, name, &status, &reply)
             }
-            false => Detail { name: name.to_owned(), ..Detail::default() },
+            false => ProcessDetail { name: name.to_owned(), ..ProcessDetail::default() },
         }
     };
     let (roll, mut detail) = join(load_roll, detail).await;
@@ -261,7 +261,7 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
     let parts: [super::context::LivePart<'_>; 4] = [
         ("state", &|| page.as_state().render()),
         ("table", &|| page.as_table().render()),
-        ("others", &|| page.as_others().render()),
+        ("others", &|| page.as_other_nodes().render()),
         ("detail", &|| page.as_detail().render()),
     ];
     let response = ctx.render(&page, &parts);
@@ -277,7 +277,7 @@ fn remote_nodes(t: Lang, reply: &NodesReply) -> Vec<RemoteNode> {
         let (name, crash_loop) = (process.name.clone(), process.crash_loop);
         let instance =
             InstanceStatus { name, crash_loop, state: process.state, wanted: true, ..InstanceStatus::default() };
-        let is_standby = instance.state() == RowState::Ready
+        let is_standby = instance.state() == ProcessState::Ready
             && !matches!(instance.name.split('@').next(), Some("cluster" | "gateway" | "api"));
         let (severity, label) =
             if is_standby { (Severity::Info, t.standby().to_owned()) } else { summary::state_label(t, &instance) };
@@ -286,27 +286,27 @@ fn remote_nodes(t: Lang, reply: &NodesReply) -> Vec<RemoteNode> {
     remote_nodes.map(|node| RemoteNode { node: node.id, rows: node.processes.iter().map(row).collect() }).collect()
 }
 
-/// Returns the upgrade to show. `own_roll`: the cookie of an upgrade that this browser has started.
+/// Returns the upgrade to show. `roll_cookie`: the cookie of an upgrade that this browser has started.
 async fn current_roll(
     pages: &Pages,
     mut supervisor: Supervisor,
-    own_roll: Option<String>,
+    roll_cookie: Option<String>,
     status: &Snapshot,
 ) -> Option<Roll> {
-    let own_roll = own_roll.and_then(|text| roll::decode_cookie(&text));
+    let roll_cookie = roll_cookie.and_then(|text| roll::decode_cookie(&text));
     // The result of a finished upgrade is only shown in the browser that started it.
-    let ops = if own_roll.is_some() {
+    let ops = if roll_cookie.is_some() {
         call_with_timeout(supervisor.ops(OpsRequest {})).await.ok()?.ops
     } else {
         status.ops.clone()
     };
-    let op = roll::find_roll(&ops, own_roll.map(|(op, _)| op))?;
+    let op = roll::find_roll(&ops, roll_cookie.map(|(op, _)| op))?;
     let events = roll::past_events(supervisor, op.op);
-    match own_roll.filter(|(own_roll, _)| *own_roll == op.op) {
+    match roll_cookie.filter(|(initiated_op, _)| *initiated_op == op.op) {
         None => Some(Roll::new(op, &events.await, status)),
         Some((_, before)) => {
-            let (events, now) = join(events, read_client_counters(pages, status)).await;
-            let clients = ClientImpact { disconnected: before.disconnected_until(&now), online: now.online };
+            let (events, current) = join(events, read_client_counters(pages, status)).await;
+            let clients = ClientImpact { disconnected: before.disconnected_until(&current), online: current.online };
             Some(Roll { clients: Some(clients), ..Roll::new(op, &events, status) })
         }
     }
@@ -321,7 +321,7 @@ fn table_rows(
     axis: &Axis,
 ) -> Vec<ProcessRow> {
     let t = ctx.t;
-    let cpu = pages.control.cpu_usage(&status.instances);
+    let cpu = pages.supervisor.cpu_usage(&status.instances);
     let rows = status.instances.iter().zip(cpu).enumerate().map(|(index, (instance, cpu))| {
         let is_running = instance.pid != 0 && instance.up_ms > 0;
         let or_dash = |text: String| if is_running { text } else { "–".to_owned() };
@@ -352,15 +352,15 @@ fn format_uptime(t: Lang, ms: u64) -> String {
 }
 
 /// Describes the supervisor itself.
-async fn supervisor_detail(ctx: &PageContext, status: &Snapshot, supervisor: Supervisor) -> Detail {
+async fn supervisor_detail(ctx: &PageContext, status: &Snapshot, supervisor: Supervisor) -> ProcessDetail {
     let t = ctx.t;
-    let mut facts = vec![
+    let mut properties = vec![
         ("PID", status.supervisor_pid.to_string()),
         (t.data(), status.data_dir.clone()),
         (t.limits(), status.containment.clone()),
     ];
     if !status.waiting_keys.is_empty() {
-        facts.push((t.outdated(), t.config_pending(status.waiting_keys.join(", "))));
+        properties.push((t.outdated(), t.config_pending(status.waiting_keys.join(", "))));
     }
     let refused = !status.config_refused.is_empty();
     let summary = if refused {
@@ -374,13 +374,13 @@ async fn supervisor_detail(ctx: &PageContext, status: &Snapshot, supervisor: Sup
         details: status.config_refused.clone(),
         ..Explanation::default()
     };
-    Detail {
+    ProcessDetail {
         name: SUPERVISOR.into(),
         explanation,
-        facts,
+        properties,
         log: log::tail(supervisor, SUPERVISOR, 8).await.unwrap_or_default(),
         is_running: true,
-        ..Detail::default()
+        ..ProcessDetail::default()
     }
 }
 
@@ -389,10 +389,10 @@ async fn fetch_explanation(name: &str, mut supervisor: Supervisor) -> WhyReply {
 }
 
 /// Collects the details that explain the state of a process.
-fn process_detail(pages: &Pages, ctx: &PageContext, name: &str, status: &Snapshot, reply: &WhyReply) -> Detail {
+fn process_detail(pages: &Pages, ctx: &PageContext, name: &str, status: &Snapshot, reply: &WhyReply) -> ProcessDetail {
     let instance = reply.instance.clone().unwrap_or_default();
     let daemon = name.split('@').next().unwrap_or_default();
-    Detail {
+    ProcessDetail {
         name: name.to_owned(),
         explanation: explanation::explain(ctx.t, reply, daemon),
         crashes: String::new(),
@@ -402,7 +402,7 @@ fn process_detail(pages: &Pages, ctx: &PageContext, name: &str, status: &Snapsho
             .skip(1)
             .map(|link| (link.name.clone(), explanation::describe_dependency(ctx.t, link, status)))
             .collect(),
-        facts: process_facts(ctx.t, reply, &instance),
+        properties: process_properties(ctx.t, reply, &instance),
         log: reply.log_tail.iter().rev().take(8).rev().map(|line| LogRow::parse(line)).collect(),
         is_held: instance.held,
         is_running: instance.pid != 0,
@@ -410,20 +410,20 @@ fn process_detail(pages: &Pages, ctx: &PageContext, name: &str, status: &Snapsho
     }
 }
 
-fn process_facts(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> Vec<(&'static str, String)> {
-    let mut facts = Vec::new();
+fn process_properties(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> Vec<(&'static str, String)> {
+    let mut properties = Vec::new();
     if let Some(next_ms) = reply.next_attempt_ms {
         let following = reply.backoff_ms.first().map(|ms| t.duration(*ms)).unwrap_or_default();
-        facts.push((t.next_start(), t.next_start_delays(t.duration(next_ms), following)));
+        properties.push((t.next_start(), t.next_start_delays(t.duration(next_ms), following)));
     }
     if instance.pid != 0 {
-        facts.push(("PID", instance.pid.to_string()));
+        properties.push(("PID", instance.pid.to_string()));
     }
     if instance.fds_max > 0 {
-        facts.push((t.open_files(), t.n_of_total(t.count(instance.open_fds.into()), t.count(instance.fds_max))));
+        properties.push((t.open_files(), t.n_of_total(t.count(instance.open_fds.into()), t.count(instance.fds_max))));
     }
     if !instance.means.is_empty() {
-        facts.push((
+        properties.push((
             t.mechanism(),
             if instance.means_why.is_empty() {
                 instance.means.clone()
@@ -433,12 +433,12 @@ fn process_facts(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> Vec<(&
         ));
     }
     for pending in &instance.pending_restart {
-        facts.push((
+        properties.push((
             t.outdated(),
             if pending == "binary" { t.outdated_program() } else { t.outdated_config() }.to_owned(),
         ));
     }
-    facts
+    properties
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ pub(super) fn describe_refusal(t: Lang, reason: Reason, context: RefusalContext<
         Reason::PAYLOAD_DECODE_ERROR => t.refused_undecodable(sender),
         Reason::RATE_LIMIT => t.refused_rate_limit(sender),
         Reason::SYSTEM_ERROR => t.refused_timeout(sender),
-        fallback => t.refused_other(fallback.0),
+        other => t.refused_other(other.0),
     }
 }
 

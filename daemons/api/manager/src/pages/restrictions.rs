@@ -3,7 +3,7 @@
 
 use wk_base::clock::unix_ms;
 use wk_business::infra::text::format_minute;
-use wk_business::restrictions::{self, Kind};
+use wk_business::restrictions::{self, RestrictionKind};
 use wk_proto::cluster::v1::Bar;
 
 use super::context::PostedForm;
@@ -45,8 +45,8 @@ fn new_restriction(hours: &str, reason: &str, author: &str) -> Result<Bar, Strin
 }
 
 /// `muted until 2026-12-22 17:30 UTC, 23 h left`.
-pub(super) fn describe_expiry(t: Lang, kind: Kind, restriction: &Bar, now_ms: i64) -> String {
-    let label = if kind == Kind::Ban { t.restricted_banned() } else { t.restricted_muted() };
+pub(super) fn describe_expiry(t: Lang, kind: RestrictionKind, restriction: &Bar, now_ms: i64) -> String {
+    let label = if kind == RestrictionKind::Ban { t.restricted_banned() } else { t.restricted_muted() };
     match restriction.until_ms {
         0 => t.restricted_indefinitely(label),
         end_ms => t.restricted_until(
@@ -58,7 +58,7 @@ pub(super) fn describe_expiry(t: Lang, kind: Kind, restriction: &Bar, now_ms: i6
 }
 
 /// Adds reason and author to [`describe_expiry`], if they are known.
-pub(super) fn describe_restriction(t: Lang, kind: Kind, restriction: &Bar, now_ms: i64) -> String {
+pub(super) fn describe_restriction(t: Lang, kind: RestrictionKind, restriction: &Bar, now_ms: i64) -> String {
     let text = describe_expiry(t, kind, restriction, now_ms);
     let text =
         if restriction.reason.is_empty() { text } else { t.restricted_because(text, inline_name(&restriction.reason)) };
@@ -74,10 +74,10 @@ mod tests {
         let t = Lang::English;
         let one_day = Bar { until_ms: 86_400_000, reason: "spam".into(), by: "ann".into(), ..Bar::default() };
         assert_eq!(
-            describe_restriction(t, Kind::Ban, &one_day, 0),
+            describe_restriction(t, RestrictionKind::Ban, &one_day, 0),
             "banned until 1970-01-02 00:00 UTC, 24 h left, reason: spam (by ann)"
         );
-        assert_eq!(describe_restriction(t, Kind::Mute, &Bar::default(), 0), "muted indefinitely");
+        assert_eq!(describe_restriction(t, RestrictionKind::Mute, &Bar::default(), 0), "muted indefinitely");
         assert!(
             new_restriction("24", "spam", "ann").unwrap().until_ms > unix_ms()
                 && new_restriction("", "", "").unwrap().until_ms == 0

@@ -53,7 +53,7 @@ pub(crate) fn is_stopped(instance: &InstanceStatus) -> bool {
 }
 
 /// Returns whether the process is degraded only because it has to work without another process.
-pub(crate) fn lacks_requirement(instance: &InstanceStatus) -> bool {
+pub(crate) fn is_missing_dependency(instance: &InstanceStatus) -> bool {
     // UNTIL 0.5: the comparison with the text of a supervisor of 0.3, which does not set the field.
     instance.lacks_requirement.unwrap_or_else(|| instance.why.starts_with("what it needs "))
 }
@@ -73,7 +73,7 @@ fn is_failing(instance: &InstanceStatus) -> bool {
         State::Suspect => instance.held,
         // If it waits for another process, that one is reported.
         State::Waiting => instance.held,
-        State::Degraded => !lacks_requirement(instance),
+        State::Degraded => !is_missing_dependency(instance),
         // If the process is supposed to run, its replacement starts at once.
         State::Draining | State::Stopping => !instance.wanted,
         _ => !is_starting(instance) || instance.up_ms > STARTUP_MS_MAX,
@@ -97,11 +97,11 @@ fn daemon_of(instance: &InstanceStatus) -> Option<Daemon> {
     instance.name.parse::<InstanceName>().ok().map(|name| name.daemon)
 }
 
-/// Describes the problem: `Messages wait: worker.channel@0 does not run`.
+/// Describes the problem: `Messages are delayed: worker.channel@0 is not running`.
 pub fn describe(t: Lang, instance: &InstanceStatus) -> ProcessProblem {
-    let (is_refusing, own_reason) = (instance.state() == State::Degraded, t.translate(&instance.why));
+    let (is_refusing, reported_reason) = (instance.state() == State::Degraded, t.translate(&instance.why));
     let (effect, text) = match daemon_of(instance) {
-        Some(Daemon::Cluster) if is_refusing => (t.effect_refusing(), &*own_reason),
+        Some(Daemon::Cluster) if is_refusing => (t.effect_refusing(), &*reported_reason),
         Some(Daemon::Cluster) | None => (t.effect_cluster(), t.effect_cluster_text()),
         Some(Daemon::Gateway) => (t.effect_gateway(), t.effect_gateway_text()),
         Some(Daemon::Worker(Pool::User)) => (t.effect_user(), t.effect_user_text()),

@@ -13,10 +13,10 @@ use axum::routing::get;
 use tokio::join;
 use tokio::time::timeout;
 use wk_business::dto::RequestedId;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::monitor::Monitor;
 use wk_proto::cluster::v1::{ChannelRef, ChannelsRequest};
-use wk_types::channel::person_parts;
+use wk_types::channel::split_person_id;
 use wk_types::{BUCKETS, ChannelType};
 
 use super::context::{PageContext, redirect};
@@ -167,7 +167,7 @@ async fn find_channels(monitor: &dyn Monitor, prefix: &str) -> Option<(Vec<Chann
     let (limit, last_bucket) = (u32::try_from(HITS_MAX).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
     let request =
         ChannelsRequest { limit, prefix: prefix.to_owned(), through: last_bucket, ..ChannelsRequest::default() };
-    let reply = timeout(PAGE_DEADLINE, monitor.channels(request)).await.ok()?;
+    let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.channels(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "channels cannot be listed")).ok()?;
     let has_more = !reply.next.is_empty();
     Some((reply.channels, has_more))
@@ -176,7 +176,7 @@ async fn find_channels(monitor: &dyn Monitor, prefix: &str) -> Option<(Vec<Chann
 fn channel_hit(t: Lang, channel: ChannelRef) -> Hit {
     let kind = channel.r#type;
     let kind_label = match u8::try_from(kind).map(ChannelType) {
-        Ok(ChannelType::PERSON) if person_parts(&channel.id).is_none() => return user_hit(t, channel.id),
+        Ok(ChannelType::PERSON) if split_person_id(&channel.id).is_none() => return user_hit(t, channel.id),
         Ok(ChannelType::PERSON) => t.find_person_channel().to_owned(),
         Ok(ChannelType::GROUP) => t.find_group().to_owned(),
         _ => t.find_channel(kind),

@@ -13,14 +13,14 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use tonic::Status;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::operators::rights::RESOURCE_NODE;
 use wk_proto::supervisor::v1 as pb;
 
 use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
-use super::control::{call_with_timeout, describe_error};
 use super::lang::{Lang, texts};
+use super::supervisor_client::{call_with_timeout, describe_error};
 use state::{Change, Heading, SupervisorReplies, daemons_to_restart};
 
 texts! {
@@ -123,7 +123,7 @@ struct SettingsPage<'a> {
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let supervisor = || pages.control.client_for(&ctx.operator);
+    let supervisor = || pages.supervisor.client_for(&ctx.operator);
     let mut settings_client = supervisor();
     let mut status_client = supervisor();
     let mut reload_client = supervisor();
@@ -147,7 +147,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         file,
         rows: settings
             .into_iter()
-            .filter(|settings_client| state::is_visible(settings_client, &search, show_all))
+            .filter(|setting| state::is_visible(setting, &search, show_all))
             .map(setting_row)
             .collect(),
         total,
@@ -157,7 +157,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         has_gateway: restarts.contains("gateway"),
         restarts: restarts.into_iter().collect::<Vec<_>>().join(", "),
         instances: status
-            .map(|status| status.instances.into_iter().map(|settings_client| settings_client.name).collect())
+            .map(|status| status.instances.into_iter().map(|instance| instance.name).collect())
             .unwrap_or_default(),
         levels: LOG_LEVELS,
         dialog: Some(ctx.query_param("ask"))
@@ -177,7 +177,7 @@ async fn reload(State(pages): State<Pages>, form: PostedForm) -> Response {
     let (t, apply) = (form.ctx.t, form.field("apply") == "1");
     let reply = call_supervisor(
         t,
-        pages.control.client_for(&form.ctx.operator).reload(pb::ReloadRequest { apply, dry_run: false }),
+        pages.supervisor.client_for(&form.ctx.operator).reload(pb::ReloadRequest { apply, dry_run: false }),
     )
     .await;
     let message = match reply {
@@ -185,7 +185,7 @@ async fn reload(State(pages): State<Pages>, form: PostedForm) -> Response {
         Ok(reply) => t.settings_failed(shorten(&reply.message)),
         Err(reason) => t.settings_failed(reason),
     };
-    form.finish(&Action::ReadConfiguration {}, &message)
+    form.audit_and_redirect(&Action::ReadConfiguration {}, &message)
 }
 
 async fn set_log_level(State(pages): State<Pages>, form: PostedForm) -> Response {
@@ -198,12 +198,12 @@ async fn set_log_level(State(pages): State<Pages>, form: PostedForm) -> Response
     let action = Action::SetLogLevel { level: (&*level).into(), process: (&*name).into() };
     let names = if name.is_empty() { Vec::new() } else { vec![name] };
     let request = pb::LogLevelRequest { names, level, for_ms: LOG_LEVEL_DURATION_MS };
-    let message = match call_supervisor(t, pages.control.client_for(&form.ctx.operator).log_level(request)).await {
+    let message = match call_supervisor(t, pages.supervisor.client_for(&form.ctx.operator).log_level(request)).await {
         Ok(reply) if reply.code == 0 => t.settings_log_done(shorten(&reply.message)),
         Ok(reply) => t.settings_failed(shorten(&reply.message)),
         Err(reason) => t.settings_failed(reason),
     };
-    form.finish(&action, &message)
+    form.audit_and_redirect(&action, &message)
 }
 
 /// Downloads the support bundle.

@@ -57,7 +57,7 @@ pub(super) fn routes() -> Router<Pages> {
         .route("/web/users/{uid}/send", post(forms::send))
         .route("/web/users/{uid}/erase", post(erasure::start))
         .route("/web/users/{uid}/erased", get(erasure::show))
-        .route("/web/users/{uid}/erased.txt", get(erasure::download_proof))
+        .route("/web/users/{uid}/erased.txt", get(erasure::download_report))
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {

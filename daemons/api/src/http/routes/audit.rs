@@ -10,13 +10,13 @@ use axum::middleware::Next;
 use axum::response::Response;
 use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
-use wk_business::actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
-use wk_business::audit_log::{AuditLog, BACKEND};
+use wk_business::audit_actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
+use wk_business::audit_log::{AuditLog, BACKEND_AUTHOR};
 use wk_business::infra::text::redact_url;
 use wk_business::operators::rights::written_resource;
 
 use super::Api;
-use crate::http::auth::{Caller, InternalRequest};
+use crate::http::auth::{InternalRequest, OperatorName};
 
 /// Routes that are recorded, in addition to those that need a right.
 const AUDITED_PATHS: [&str; 20] = [
@@ -86,9 +86,9 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
         return next.run(request).await;
     }
     let is_internal = request.extensions().get::<InternalRequest>().is_some();
-    let caller = request.extensions().get::<Caller>().map_or(BACKEND, |caller| &*caller.0);
+    let caller = request.extensions().get::<OperatorName>().map_or(BACKEND_AUTHOR, |caller| &*caller.0);
     let mut entry = PendingEntry {
-        audit_log: api.sign_in.audit_log.clone(),
+        audit_log: api.authenticator.audit_log.clone(),
         actor: if is_internal { "a plugin".to_owned() } else { caller.to_owned() },
         path: request.uri().path().to_owned(),
         body: AuditBody::default(),
@@ -117,18 +117,18 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
     if fields.is_empty() {
         return Action::Request { path: path.into(), with: Details::default() };
     }
-    let mut fields = Fields(fields);
-    let (user, mut uids) = (fields.take_text("uid"), fields.take_texts("uids"));
+    let mut fields = RequestFields(fields);
+    let (user, mut uids) = (fields.take_string("uid"), fields.take_strings("uids"));
     let channel = Channel {
-        id: fields.take_text("channel_id"),
+        id: fields.take_string("channel_id"),
         r#type: fields.take_i64("channel_type").and_then(|kind| kind.try_into().ok()).unwrap_or(0),
     };
-    let list = || "denied".into();
+    let deny_list = || "denied".into();
     let users = || Users::from_uids(&uids);
     match path {
-        "/user/ban" => Action::Ban { user: user.into(), term: fields.take_term() },
+        "/user/ban" => Action::Ban { user: user.into(), term: fields.take_restriction_terms() },
         "/user/unban" => Action::Unban { user: user.into() },
-        "/user/mute" => Action::Mute { user: user.into(), term: fields.take_term() },
+        "/user/mute" => Action::Mute { user: user.into(), term: fields.take_restriction_terms() },
         "/user/unmute" => Action::Unmute { user: user.into() },
         "/user/device_quit" => {
             Action::LogOut { user: user.into(), device: Device(fields.take_i64("device_flag").unwrap_or(0)) }
@@ -139,10 +139,10 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
         "/user/systemuids_remove" => Action::RemoveSystem { users: users() },
         "/channel/info" => Action::SetChannel { channel, with: fields.format_remaining() },
         "/channel/delete" => Action::DeleteChannel { channel },
-        "/channel/blacklist_add" => Action::AddTo { list: list(), channel, users: users() },
-        "/channel/blacklist_set" => Action::SetList { list: list(), channel, users: users() },
-        "/channel/blacklist_remove" => Action::RemoveFrom { list: list(), channel, users: users() },
-        "/channel/blacklist_remove_all" => Action::EmptyList { list: list(), channel },
+        "/channel/blacklist_add" => Action::AddTo { list: deny_list(), channel, users: users() },
+        "/channel/blacklist_set" => Action::SetList { list: deny_list(), channel, users: users() },
+        "/channel/blacklist_remove" => Action::RemoveFrom { list: deny_list(), channel, users: users() },
+        "/channel/blacklist_remove_all" => Action::EmptyList { list: deny_list(), channel },
         "/channel/messages/clear" | "/messages/delete" => {
             Action::DeleteMessages { channel, with: fields.format_remaining() }
         }
@@ -160,19 +160,19 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
 }
 
 /// Fields of a request. Each field is removed when the action uses it. Names are case-insensitive.
-struct Fields(Map<String, Value>);
+struct RequestFields(Map<String, Value>);
 
-impl Fields {
+impl RequestFields {
     fn take(&mut self, name: &str) -> Value {
         let key = self.0.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
         key.and_then(|key| self.0.remove(&key)).unwrap_or_default()
     }
 
-    fn take_text(&mut self, name: &str) -> String {
+    fn take_string(&mut self, name: &str) -> String {
         display_value(&self.take(name))
     }
 
-    fn take_texts(&mut self, name: &str) -> Vec<String> {
+    fn take_strings(&mut self, name: &str) -> Vec<String> {
         self.take(name).as_array().into_iter().flatten().map(display_value).collect()
     }
 
@@ -180,8 +180,8 @@ impl Fields {
         self.take(name).as_i64()
     }
 
-    fn take_term(&mut self) -> RestrictionTerms {
-        RestrictionTerms { seconds: self.take("seconds").as_u64().unwrap_or(0), reason: self.take_text("reason") }
+    fn take_restriction_terms(&mut self) -> RestrictionTerms {
+        RestrictionTerms { seconds: self.take("seconds").as_u64().unwrap_or(0), reason: self.take_string("reason") }
     }
 
     /// Formats the remaining fields: `ban 1, large 0`.
@@ -258,7 +258,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let audit_log = AuditLog::open(dir.path(), in_english);
         let pending = |result: &str| {
-            let actor = BACKEND.to_owned();
+            let actor = BACKEND_AUTHOR.to_owned();
             let path = "/channel/delete".to_owned();
             let body = AuditBody::default();
             body.set(&Bytes::from_static(br#"{"channel_id":"g1"}"#));

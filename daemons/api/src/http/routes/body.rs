@@ -109,7 +109,7 @@ pub(super) async fn parse_body<T: Decode + Send + 'static>(body: &Bytes) -> Resu
     parse_offloaded(body, decode).await
 }
 
-/// Like [`read`], for routes that have one text for all errors (COMPAT).
+/// Like [`parse_body`], for routes that have one text for all errors (COMPAT).
 pub(super) async fn parse_or_malformed<T: Decode + Send + 'static>(body: &Bytes) -> Result<T, ApiError> {
     parse_body(body).await.map_err(|err| match err {
         DecodeError::Scan(ScanError::TooManyValues) => err.into(),

@@ -6,10 +6,10 @@ use axum::http::request::Parts;
 use wk_business::channels::{self, ListOp};
 use wk_business::conversations;
 use wk_business::dto::{
-    AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Decode, Denylist, ListClear, Readers, Status,
-    SubscriberAdd, SubscriberRemove, TemporaryMembers,
+    Allowlist, AllowlistEntry, ChannelCreate, ChannelDelete, ChannelInfo, ClearListRequest, Decode, Denylist,
+    ReaderPage, Status, SubscriberAdd, SubscriberRemove, TemporaryMembers,
 };
-use wk_business::error::{ApiError, INTERNAL, Problem};
+use wk_business::error::{ApiError, GENERIC_FAILURE, Problem};
 use wk_proto::cluster::v1::List;
 
 use super::query::{self, Query};
@@ -39,12 +39,12 @@ pub(super) async fn create(State(api): State<Api>, Utf8Body(body): Utf8Body) -> 
         ("limit" = Option<u32>, Query, description = "Maximum number of members, at most 1,000; default 100",
             example = 100),
     ),
-    responses((status = 200, body = Readers), (status = 400, body = Problem)))]
+    responses((status = 200, body = ReaderPage), (status = 400, body = Problem)))]
 pub(super) async fn readers(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["channel_id", "channel_type", "login_uid", "after", "limit"])?;
-    let (channel_ids, page) =
+    let (uid_and_channel, page) =
         ((query.first("login_uid"), query.first("channel_id")), (query.first("after"), query.strict_number("limit")?));
-    ok(&conversations::list_readers(&*api.node, channel_ids, query.strict_number("channel_type")?, page).await?)
+    ok(&conversations::list_readers(&*api.node, uid_and_channel, query.strict_number("channel_type")?, page).await?)
 }
 
 /// Creates or overwrites the flags of a channel, or of a user (type 1).
@@ -77,16 +77,17 @@ pub(super) async fn subscriber_remove(State(api): State<Api>, Utf8Body(body): Ut
 }
 
 /// Removes all members.
-#[utoipa::path(post, path = "/channel/subscriber_remove_all", tag = "channel", request_body = ListClear,
+#[utoipa::path(post, path = "/channel/subscriber_remove_all", tag = "channel", request_body = ClearListRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn subscriber_remove_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&channels::clear_subscribers(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
 /// Replaces the members of a temporary channel (type 8).
-#[utoipa::path(post, path = "/tmpchannel/subscriber_set", tag = "channel", request_body = TemporaryMembers,
+#[utoipa::path(post, path = "/tmpchannel/subscriber_set", operation_id = "temporary", tag = "channel",
+    request_body = TemporaryMembers,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn temporary(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn set_temp_members(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&channels::put_temp_members(&*api.node, parse_with_detail(&body).await?).await?)
 }
 
@@ -112,7 +113,7 @@ pub(super) async fn blacklist_remove(State(api): State<Api>, Utf8Body(body): Utf
 }
 
 /// Clears the deny list.
-#[utoipa::path(post, path = "/channel/blacklist_remove_all", tag = "deny list", request_body = ListClear,
+#[utoipa::path(post, path = "/channel/blacklist_remove_all", tag = "deny list", request_body = ClearListRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn blacklist_remove_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&channels::clear_denylist(&*api.node, parse_body(&body).await?).await?)
@@ -140,7 +141,7 @@ pub(super) async fn whitelist_remove(State(api): State<Api>, Utf8Body(body): Utf
 }
 
 /// Clears the allow list.
-#[utoipa::path(post, path = "/channel/whitelist_remove_all", tag = "allow list", request_body = ListClear,
+#[utoipa::path(post, path = "/channel/whitelist_remove_all", tag = "allow list", request_body = ClearListRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn whitelist_remove_all(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&channels::clear_allowlist(&*api.node, parse_body(&body).await?).await?)
@@ -168,7 +169,7 @@ impl<S: Sync> FromRequestParts<S> for ChannelQuery {
         let query = Query::from_request_parts(parts, state).await?;
         Ok(Self {
             channel_id: query.first("channel_id").to_owned(),
-            channel_type: query::channel_type(query.first("channel_type")),
+            channel_type: query::lenient_channel_type(query.first("channel_type")),
             login_uid: query.first("login_uid").to_owned(),
         })
     }
@@ -176,7 +177,7 @@ impl<S: Sync> FromRequestParts<S> for ChannelQuery {
 
 /// The allow list.
 #[utoipa::path(get, path = "/channel/whitelist", tag = "allow list", params(ChannelQuery),
-    responses((status = 200, body = Vec<AllowRow>), (status = 400, body = Problem)))]
+    responses((status = 200, body = Vec<AllowlistEntry>), (status = 400, body = Problem)))]
 pub(super) async fn whitelist(State(api): State<Api>, query: ChannelQuery) -> HandlerResult {
     ok(&channels::read_allowlist(&*api.node, &query.channel_id, query.channel_type).await?)
 }
@@ -199,6 +200,7 @@ pub(super) async fn members(
         "allowlist" => List::Allow,
         _ => return Ok(not_found().await),
     };
-    let members = channels::read_list(&*api.node, list, &id, query::channel_type(&kind), INTERNAL).await?;
+    let members =
+        channels::read_list(&*api.node, list, &id, query::lenient_channel_type(&kind), GENERIC_FAILURE).await?;
     ok(&members.into_iter().map(|member| member.uid).collect::<Vec<_>>())
 }

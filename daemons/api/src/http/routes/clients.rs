@@ -2,8 +2,8 @@
 //! routes of the business API, but only for data that they may see.
 //!
 //! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with
-//! [`view`], and calls the function of the business route. So a client cannot send requests in the name of another
-//! user.
+//! [`authorize_channel_read`], and calls the function of the business route. So a client cannot send requests in the
+//! name of another user.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -22,11 +22,12 @@ use wk_business::channel_log::ChannelView;
 use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
-    Blob, ChannelName, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
-    MessageResp, MessageSend, MessageSync, MessageUpdate, MessageUpdates, SendHeader, SetUnread, Status,
+    Blob, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
+    ListUpdatesRequest, MessageResp, MessageSend, MessageSync, MessageUpdate, RequestedChannel, SendHeader, SetUnread,
+    Status,
 };
 use wk_business::edits::{self, Author};
-use wk_business::error::{ApiError, Code};
+use wk_business::error::{ApiError, ErrorCode};
 use wk_business::infra::memory_budget;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::UnavailableReason;
@@ -39,12 +40,12 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::body::StrictJson;
 use super::query::Query;
-use super::system::{self, Intranet};
-use super::{Api, HandlerResult, Shared, Utf8Body, layers, not_found, ok, parse_body};
-use crate::http::status::readiness;
+use super::system::{self, RouteQuery};
+use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body};
+use crate::http::readiness::readiness;
 use crate::limits::{
-    CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_PULL_TTL, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
-    CLIENT_PULL_TTL, CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX,
+    CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
+    CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX, LIST_MEMBER_CACHE_TTL, MEMBER_CACHE_TTL,
 };
 
 mod failed_logins;
@@ -75,13 +76,13 @@ struct AuthState {
 
 /// The authenticated user.
 #[derive(Debug, Clone)]
-struct User(String);
+struct AuthUser(String);
 
 /// Creates the routes. Requests of clients have their own limits, so they cannot block backends.
-pub fn router(api: &Api, threads: ThreadPool) -> Router {
+pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
     let (request_limits, read_permits) =
         (layers::RequestLimits::for_clients(), ReadPermits::new(api.metrics.conversations_truncated.clone()));
-    let api = Api::from(Shared { request_limits, read_permits, threads, ..Shared::clone(api) });
+    let api = Api::from(ApiState { request_limits, read_permits, thread_pool, ..ApiState::clone(api) });
     let per_second = api.config.messages_per_second;
     let auth = Arc::new(AuthState {
         keys: UserTokenKeys::new(api.config.clients.secret.iter().map(Secret::expose)),
@@ -93,7 +94,7 @@ pub fn router(api: &Api, threads: ThreadPool) -> Router {
         requests_in_flight: InFlightLimiter::new(CLIENT_REQUESTS_MAX),
         lists_in_flight: InFlightLimiter::new(CLIENT_LIST_REQUESTS_MAX),
     });
-    let allowed =
+    let enabled_routes =
         user_routes().into_iter().filter(|(path, _)| !api.config.clients.deny.iter().any(|denied| denied == path));
     // An edit has its own limit, because a payload may be large.
     let edit_route = api
@@ -101,7 +102,7 @@ pub fn router(api: &Api, threads: ThreadPool) -> Router {
         .clients
         .edit_for
         .map(|_| (EDIT_PATH, post(update_message).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX))));
-    let protected = allowed
+    let protected = enabled_routes
         .chain(edit_route)
         .fold(Router::new(), |router, (path, handler)| router.route(path, handler))
         .layer(DefaultBodyLimit::max(CLIENT_BODY_BYTES_MAX))
@@ -114,8 +115,8 @@ pub fn router(api: &Api, threads: ThreadPool) -> Router {
         public.merge(protected).method_not_allowed_fallback(not_found).fallback(not_found).with_state(api.clone());
     let metrics = Arc::new(api.metrics.clone());
     router
-        .layer(from_fn_with_state(api, layers::offload))
-        .layer(from_fn(client_headers))
+        .layer(from_fn_with_state(api, layers::offload_to_pool))
+        .layer(from_fn(add_client_headers))
         .layer(from_fn_with_state(metrics, layers::record_metrics))
 }
 
@@ -136,13 +137,12 @@ fn user_routes() -> [(&'static str, MethodRouter<Api>); 10] {
 }
 
 /// Adds headers for web pages of all origins. Answers are not cached: edits and deletions change old ones.
-pub(super) async fn client_headers(request: Request, next: Next) -> Response {
+pub(super) async fn add_client_headers(request: Request, next: Next) -> Response {
     let requested_headers = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
     let mut response = layers::cors(request, next).await;
     let headers = response.headers_mut();
     // Tracing libraries add headers of their own. Allowing them is safe, because the port uses no cookies.
-    headers
-        .extend(requested_headers.map(|requested_headers| (header::ACCESS_CONTROL_ALLOW_HEADERS, requested_headers)));
+    headers.extend(requested_headers.map(|names| (header::ACCESS_CONTROL_ALLOW_HEADERS, names)));
     headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch, Retry-After"));
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -153,18 +153,19 @@ pub(super) async fn client_headers(request: Request, next: Next) -> Response {
 /// `WWW-Authenticate`, because browsers would open a login window.
 async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut request: Request, next: Next) -> Response {
     let (uid, token) =
-        credentials(request.headers()).filter(|(uid, _)| !api.config.is_manager(uid)).unwrap_or_default();
+        basic_auth_credentials(request.headers()).filter(|(uid, _)| !api.config.is_manager(uid)).unwrap_or_default();
     let peer_addr =
         request.extensions().get::<ConnectInfo<PeerAddr>>().map_or(Ipv4Addr::UNSPECIFIED.into(), |info| info.0.0.ip());
     let address = api.config.proxies.client_ip(peer_addr, request.headers());
     if !auth.failed_logins.allows_attempt(address, (&uid, &token)) && !auth.keys.has_signed(&token) {
         api.metrics.count_unavailable(UnavailableReason::UserRateLimit);
-        return ApiError::Coded(Code::Unavailable, "too many failed logins from this address".into()).into_response();
+        return ApiError::Coded(ErrorCode::Unavailable, "too many failed logins from this address".into())
+            .into_response();
     }
     match authenticate_user(&*api.node, &uid, &token, &auth.keys).await {
         Ok(()) => auth.failed_logins.record(address, (&uid, &token), true),
         Err(err) => {
-            if matches!(err, ApiError::Coded(Code::Unauthorized, _)) {
+            if matches!(err, ApiError::Coded(ErrorCode::Unauthorized, _)) {
                 auth.failed_logins.record(address, (&uid, &token), false);
             }
             return err.into_response();
@@ -179,15 +180,15 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
     let list_guard = LIST_PATHS.contains(&request.uri().path()).then(|| auth.lists_in_flight.try_acquire(&uid));
     if request_guard.is_none() || matches!(list_guard, Some(None)) {
         api.metrics.count_unavailable(UnavailableReason::UserRateLimit);
-        return ApiError::Coded(Code::Unavailable, "too many requests of this user".into()).into_response();
+        return ApiError::Coded(ErrorCode::Unavailable, "too many requests of this user".into()).into_response();
     }
     memory_budget::use_client_budget(&uid);
-    request.extensions_mut().insert(User(uid.clone()));
+    request.extensions_mut().insert(AuthUser(uid.clone()));
     next.run(request).await
 }
 
 /// Reads uid and token from `Authorization: Basic`.
-fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
+fn basic_auth_credentials(headers: &HeaderMap) -> Option<(String, String)> {
     let (scheme, text) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let decoded = String::from_utf8(STANDARD.decode(text.trim()).ok()?).ok()?;
     let (uid, token) = decoded.split_once(':').filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
@@ -196,23 +197,26 @@ fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
 
 /// Returns only the public addresses. Those of the internal network are for backends.
 async fn route(State(api): State<Api>) -> HandlerResult {
-    ok(&api.addresses(&Intranet::default()))
+    ok(&api.addresses(&RouteQuery::default()))
 }
 
 async fn readyz(State(api): State<Api>) -> Response {
-    system::brief_readiness(&readiness(api.gate.phase(), &api.table.get()))
+    system::brief_readiness_response(&readiness(api.request_gate.phase(), &api.node_table.get()))
 }
 
 /// Calls [`access::authorize_read`], after the backend was asked for the members if `datasource.pull` is set.
-async fn channel_view(api: &Api, uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelView, ApiError> {
-    if let Some(reader_pulls) = api
-        .reader_pulls
+async fn authorize_channel_read(
+    api: &Api,
+    uid: &str,
+    channel_id: &str,
+    channel_type: u8,
+) -> Result<ChannelView, ApiError> {
+    if let Some(puller) = api
+        .member_puller
         .as_ref()
         .filter(|_| (1..=ID_BYTES_MAX).contains(&channel_id.len()) && !channel_id.ends_with(CMD_SUFFIX))
     {
-        reader_pulls
-            .refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), CLIENT_PULL_TTL)
-            .await;
+        puller.refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), MEMBER_CACHE_TTL).await;
     }
     access::authorize_read(&*api.node, uid, channel_id, channel_type).await
 }
@@ -224,7 +228,7 @@ fn clamp_page_size(requested: i64) -> i64 {
 
 async fn sync_conversations(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: ConversationSync = parse_body(&body).await?;
@@ -238,44 +242,49 @@ async fn sync_conversations(
     };
     let found =
         conversations::sync_for_user(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
-    if let Some(reader_pulls) = &api.reader_pulls {
+    if let Some(puller) = &api.member_puller {
         let channels: Vec<_> = found
             .iter()
             .map(|conversation| ChannelKey::new(&*conversation.channel_id, ChannelType(conversation.channel_type)))
             .collect();
-        reader_pulls.refresh(channels.into_iter(), CLIENT_LIST_PULL_TTL).await;
+        puller.refresh(channels.into_iter(), LIST_MEMBER_CACHE_TTL).await;
     }
     ok(&retain_readable(&*api.node, &uid, found).await?)
 }
 
 async fn sync_messages(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: MessageSync = parse_body(&body).await?;
-    let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
+    let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
     let request = MessageSync { login_uid: uid.clone(), uid, limit: clamp_page_size(params.limit), ..params };
     ok(&history::sync_for_view(&*api.node, request, &view).await?)
 }
 
 async fn list_updates(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     body: Result<Utf8Body, ApiError>,
 ) -> HandlerResult {
     let result = async {
-        let params: MessageUpdates = parse_body(&body?.0).await?;
-        let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
-        let request = MessageUpdates { login_uid: uid, limit: params.limit.min(CLIENT_PAGE_SIZE_MAX), ..params };
+        let params: ListUpdatesRequest = parse_body(&body?.0).await?;
+        let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
+        let request = ListUpdatesRequest { login_uid: uid, limit: params.limit.min(CLIENT_PAGE_SIZE_MAX), ..params };
         edits::list_for_view(&*api.node, request, &view).await
     };
     ok(&result.await.map_err(ApiError::with_code)?)
 }
 
-async fn list_readers(State(api): State<Api>, Extension(User(uid)): Extension<User>, query: Query) -> HandlerResult {
+async fn list_readers(
+    State(api): State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    query: Query,
+) -> HandlerResult {
     query.check_names(&["channel_id", "channel_type", "login_uid", "uid", "after", "limit"])?;
-    let view = channel_view(&api, &uid, query.first("channel_id"), query.strict_number("channel_type")?).await?;
+    let view =
+        authorize_channel_read(&api, &uid, query.first("channel_id"), query.strict_number("channel_type")?).await?;
     let limit = match query.strict_number("limit")? {
         0 => CLIENT_PAGE_SIZE_MAX,
         limit => CLIENT_PAGE_SIZE_MAX.min(limit),
@@ -286,41 +295,47 @@ async fn list_readers(State(api): State<Api>, Extension(User(uid)): Extension<Us
         &view.channel,
         query.first("after"),
         limit,
-        api.config.person_allow_on,
+        api.config.person_allowlist_enabled,
     )
     .await?)
 }
 
 async fn count_readers(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     StrictJson(params): StrictJson<CountReaders>,
 ) -> HandlerResult {
-    let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
+    let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
     ok(&readers::count_readers_for_user(&*api.node, &view.channel, CountReaders { login_uid: uid, ..params }).await?)
 }
 
 async fn clear_unread(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let ClearUnread { channel_id, channel_type, .. } = parse_body(&body).await?;
-    read_up_to(&api, &uid, ChannelName { channel_id, channel_type }, 0, None).await
+    read_up_to(&api, &uid, RequestedChannel { channel_id, channel_type }, 0, None).await
 }
 
 async fn set_unread(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let SetUnread { channel_id, channel_type, unread, read_to_msg_seq, .. } = parse_body(&body).await?;
-    read_up_to(&api, &uid, ChannelName { channel_id, channel_type }, unread, read_to_msg_seq).await
+    read_up_to(&api, &uid, RequestedChannel { channel_id, channel_type }, unread, read_to_msg_seq).await
 }
 
 /// Moves the read position, and notifies all devices of the user.
-async fn read_up_to(api: &Api, uid: &str, channel: ChannelName, unread: i64, read_seq: Option<u32>) -> HandlerResult {
-    let view = channel_view(api, uid, &channel.channel_id, channel.channel_type).await?;
+async fn read_up_to(
+    api: &Api,
+    uid: &str,
+    channel: RequestedChannel,
+    unread: i64,
+    read_seq: Option<u32>,
+) -> HandlerResult {
+    let view = authorize_channel_read(api, uid, &channel.channel_id, channel.channel_type).await?;
     if let Some(unread) = conversations::mark_read_for_user(&*api.node, uid, &view, unread, read_seq).await? {
         notify_devices(api, uid, &channel, unread).await;
     }
@@ -329,7 +344,12 @@ async fn read_up_to(api: &Api, uid: &str, channel: ChannelName, unread: i64, rea
 
 /// Sends the command `unreadClear`, which the mobile SDKs handle. It is not stored, because an offline device reloads
 /// its conversations when it reconnects.
-async fn notify_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_type }: &ChannelName, unread: u32) {
+async fn notify_devices(
+    api: &Api,
+    uid: &str,
+    RequestedChannel { channel_id, channel_type }: &RequestedChannel,
+    unread: u32,
+) {
     let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
     let command = serde_json::json!({ "type": COMMAND_PAYLOAD_TYPE, "cmd": "unreadClear", "param": param });
     let request = MessageSend {
@@ -348,19 +368,19 @@ async fn notify_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_
 /// the backend may edit, because hooks and plugins do not see edits.
 async fn update_message(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     body: Result<Utf8Body, ApiError>,
 ) -> HandlerResult {
     let result = async {
         let params: MessageUpdate = parse_body(&body?.0).await?;
-        let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
-        authorize_write(&*api.node, &uid, &view.channel, api.config.person_allow_on).await?;
+        let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
+        authorize_write(&*api.node, &uid, &view.channel, api.config.person_allowlist_enabled).await?;
         let hook = &api.config.before_send;
         let has_hook = !hook.url.is_empty()
             && (hook.channel_types.is_empty() || hook.channel_types.contains(&params.channel_type));
         if has_hook || has_send_plugin(&api).await? {
             return Err(ApiError::Coded(
-                Code::AskYourBackend,
+                ErrorCode::BackendEditRequired,
                 "a hook or plugin checks messages: only your backend can edit".into(),
             ));
         }
@@ -377,26 +397,26 @@ async fn update_message(
 /// Whether a plugin is asked about each message.
 async fn has_send_plugin(api: &Api) -> Result<bool, ApiError> {
     let installed = plugins::list(&api.plugins, api.config.node, false).await;
-    let installed = installed.map_err(|err| ApiError::Coded(Code::Unavailable, err.to_string().into()))?;
+    let installed = installed.map_err(|err| ApiError::Coded(ErrorCode::Unavailable, err.to_string().into()))?;
     Ok(installed.iter().any(|plugin| plugin.enabled && plugin.methods.iter().any(|method| method == "Send")))
 }
 
 async fn delete_conversation(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let DeleteConversation { channel_id, channel_type, .. } = parse_body(&body).await?;
-    let view = channel_view(&api, &uid, &channel_id, channel_type).await?;
+    let view = authorize_channel_read(&api, &uid, &channel_id, channel_type).await?;
     ok(&conversations::delete_for_user(&*api.node, &uid, &view.channel).await?)
 }
 
 async fn sync_commands(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
-    if api.config.commands_off {
+    if api.config.offline_commands_disabled {
         return ok::<[MessageResp; 0]>(&[]);
     }
     let params: CommandSync = parse_body(&body).await?;
@@ -410,10 +430,10 @@ async fn sync_commands(
 
 async fn acknowledge_commands(
     State(api): State<Api>,
-    Extension(User(uid)): Extension<User>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
-    if api.config.commands_off {
+    if api.config.offline_commands_disabled {
         return ok(&Status::OK);
     }
     let params: CommandSyncAck = parse_body(&body).await?;

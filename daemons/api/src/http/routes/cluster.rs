@@ -6,9 +6,10 @@ use axum::response::IntoResponse as _;
 use wk_business::cluster::channels::{self, ChannelFilter};
 use wk_business::cluster::{self, Paging, Services, messages, users};
 use wk_business::dto::{
-    ChannelLine, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, ClusterInfo, ConversationLine, Counted,
-    DeviceLine, EventSync, Listed, LogPage, MessageLine, Migrate, NodeLine, PlacedChannels, SlotLine, SlotReplica,
-    SlotState, Status, SyncedEvents, UserLine, WithData, base64,
+    ChannelListEntry, ChannelReplica, ChannelReplicaConfig, ChannelState, ChannelStateRequest, ClusterInfo,
+    ConversationListEntry, CountedList, DataResponse, DeviceListEntry, EventSync, ListPage, MessageListEntry,
+    MigrateRequest, NodeChannelPage, NodeListEntry, RaftLogPage, SlotListEntry, SlotReplica, SlotState, Status,
+    SyncedEvents, UserListEntry, decode_base64,
 };
 use wk_business::error::{ApiError, Problem};
 use wk_business::limits::LIST_PAGE_SIZE_MAX;
@@ -39,7 +40,7 @@ struct ListQuery {
 }
 
 impl Api {
-    pub(crate) fn sources(&self) -> Services<'_> {
+    pub(crate) fn services(&self) -> Services<'_> {
         Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.read_permits }
     }
 
@@ -50,37 +51,37 @@ impl Api {
 
     fn paging(&self, query: &Query) -> Result<Paging, ApiError> {
         self.check_node_id(query.first("node_id"))?;
-        let offset = query.large_id("offset_created_at")?.literal;
+        let offset = query.maybe_rounded_id("offset_created_at")?.literal;
         Ok(Paging::new(lenient_number(query.first("limit")), offset, query.first("pre") == "1"))
     }
 }
 
 /// All nodes.
 #[utoipa::path(get, path = "/cluster/nodes", tag = "cluster",
-    responses((status = 200, body = Counted<NodeLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = CountedList<NodeListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn nodes(State(api): State<Api>) -> HandlerResult {
-    ok(&Counted { total: 1, data: vec![cluster::node(api.sources()).await?] })
+    ok(&CountedList { total: 1, data: vec![cluster::node(api.services()).await?] })
 }
 
 /// This node.
 #[utoipa::path(get, path = "/cluster/node", tag = "cluster",
-    responses((status = 200, body = NodeLine), (status = 400, body = Problem)))]
+    responses((status = 200, body = NodeListEntry), (status = 400, body = Problem)))]
 pub(super) async fn node(State(api): State<Api>) -> HandlerResult {
-    ok(&cluster::node(api.sources()).await?)
+    ok(&cluster::node(api.services()).await?)
 }
 
 /// All nodes, from the configuration alone.
 #[utoipa::path(get, path = "/cluster/simpleNodes", tag = "cluster",
-    responses((status = 200, body = Counted<NodeLine>)))]
+    responses((status = 200, body = CountedList<NodeListEntry>)))]
 pub(super) async fn simple_nodes(State(api): State<Api>) -> HandlerResult {
-    ok(&Counted { total: 1, data: vec![cluster::node_from_config(&api.config)] })
+    ok(&CountedList { total: 1, data: vec![cluster::node_from_config(&api.config)] })
 }
 
 /// Configuration of the cluster.
 #[utoipa::path(get, path = "/cluster/info", operation_id = "cluster_info", tag = "cluster",
     responses((status = 200, body = ClusterInfo), (status = 400, body = Problem)))]
 pub(super) async fn info(State(api): State<Api>) -> HandlerResult {
-    ok(&cluster::info(api.sources()).await?)
+    ok(&cluster::info(api.services()).await?)
 }
 
 /// Changes of the cluster's configuration, or of the rows of a slot, newest first. Values are left out.
@@ -93,7 +94,7 @@ pub(super) async fn info(State(api): State<Api>) -> HandlerResult {
         ("pre" = u64, Query, description = "`pre` of a page, to get newer entries", example = 0),
         ("limit" = u32, Query, description = "Page size, at most 1,000; 0 means 20", example = 20),
     ),
-    responses((status = 200, body = LogPage), (status = 400, body = Problem)))]
+    responses((status = 200, body = RaftLogPage), (status = 400, body = Problem)))]
 pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
     let limit = u32::try_from(api.paging(&query)?.limit).unwrap_or(1);
     let slot = (query.first("log_type") == "2").then(|| query.first("slot"));
@@ -103,7 +104,7 @@ pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
         after: lenient_number(query.first("pre")),
         limit,
     };
-    ok(&cluster::log(api.sources(), slot, page).await?)
+    ok(&cluster::raft_log_page(api.services(), slot, page).await?)
 }
 
 /// Channels with messages on a node, newest first.
@@ -114,28 +115,28 @@ pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
         ("channel_type" = u8, Query, description = "0: all", example = 0),
         ListQuery,
     ),
-    responses((status = 200, body = PlacedChannels), (status = 400, body = Problem)))]
+    responses((status = 200, body = NodeChannelPage), (status = 400, body = Problem)))]
 pub(super) async fn node_channels(State(api): State<Api>, Path(id): Path<String>, query: Query) -> HandlerResult {
     if id.parse() != Ok(api.config.node.0) {
         return Err(ApiError::bad_request("node not found"));
     }
     let page = api.paging(&query)?;
-    ok(&channels::list_on_node(api.sources(), &channel_filter(&query)?, page).await?)
+    ok(&channels::list_on_node(api.services(), &channel_filter(&query)?, page).await?)
 }
 
 /// Slots by number.
 #[utoipa::path(get, path = "/cluster/slots", tag = "cluster",
     params(("ids" = String, Query, description = "Slot numbers, separated by commas", example = "0,1")),
-    responses((status = 200, body = Vec<SlotLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = Vec<SlotListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn slots(State(api): State<Api>, query: Query) -> HandlerResult {
-    ok(&cluster::slots(api.sources(), query.first("ids")).await?)
+    ok(&cluster::slots(api.services(), query.first("ids")).await?)
 }
 
 /// All slots.
 #[utoipa::path(get, path = "/cluster/allslot", tag = "cluster",
-    responses((status = 200, body = Counted<SlotLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = CountedList<SlotListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn all_slots(State(api): State<Api>) -> HandlerResult {
-    ok(&cluster::all_slots(api.sources()).await?)
+    ok(&cluster::all_slots(api.services()).await?)
 }
 
 /// State of the log of a slot.
@@ -143,7 +144,7 @@ pub(super) async fn all_slots(State(api): State<Api>) -> HandlerResult {
     params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = SlotState), (status = 400, body = Problem)))]
 pub(super) async fn slot_state(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
-    ok(&cluster::slot_state(api.sources(), &id).await?)
+    ok(&cluster::slot_state(api.services(), &id).await?)
 }
 
 /// A slot on all its nodes.
@@ -151,7 +152,7 @@ pub(super) async fn slot_state(State(api): State<Api>, Path(id): Path<String>) -
     params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = Vec<SlotReplica>), (status = 400, body = Problem)))]
 pub(super) async fn slot_replicas(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
-    ok(&cluster::slot_replicas(api.sources(), &id).await?)
+    ok(&cluster::slot_replicas(api.services(), &id).await?)
 }
 
 /// A slot on this node.
@@ -159,13 +160,13 @@ pub(super) async fn slot_replicas(State(api): State<Api>, Path(id): Path<String>
     params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = SlotReplica), (status = 400, body = Problem)))]
 pub(super) async fn slot_replica(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
-    ok(&cluster::slot_replica(api.sources(), &id).await?)
+    ok(&cluster::slot_replica(api.services(), &id).await?)
 }
 
 /// Always refused: single slots cannot be moved to another node. Needs the right `slotMigrate`.
 #[utoipa::path(post, path = "/cluster/slots/{id}/migrate", tag = "cluster",
     params(("id" = u16, Path, description = "Slot", example = 1)),
-    request_body = Migrate, responses((status = 200, body = Status), (status = 400, body = Problem)))]
+    request_body = MigrateRequest, responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn migrate_slot(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -198,14 +199,14 @@ pub(super) async fn elect(Path(id): Path<String>) -> HandlerResult {
         ("offset_message_seq" = u32, Query, description = "Sequence of that message", example = 0),
         ("pre" = u8, Query, description = "1: towards newer messages", example = 0),
     ),
-    responses((status = 200, body = Counted<MessageLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = CountedList<MessageListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> HandlerResult {
     api.check_node_id(query.first("node_id"))?;
     let text = |name: &str| query.first(name).to_owned();
-    let channel_type = query::channel_type(query.first("channel_type"));
+    let channel_type = query::lenient_channel_type(query.first("channel_type"));
     let channel = (!text("channel_id").is_empty())
         .then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
-    let (id, offset_id) = (query.large_id("message_id")?, query.large_id("offset_message_id")?);
+    let (id, offset_id) = (query.maybe_rounded_id("message_id")?, query.maybe_rounded_id("offset_message_id")?);
     let position =
         pb::Place { message_id: offset_id.literal, seq: query.strict_number("offset_message_seq")?, channel: None };
     let is_first_page = position.message_id == 0 && position.seq == 0;
@@ -218,18 +219,18 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
         from_uid: text("from_uid"),
         client_msg_no: text("client_msg_no"),
         // An unescaped `+` in a query is decoded as a space.
-        payload: base64(&query.first("payload").replace(' ', "+"))?,
+        payload: decode_base64(&query.first("payload").replace(' ', "+"))?,
         newer: !is_first_page && query.first("pre") == "1",
         from: (!is_first_page).then_some(position),
         limit,
         ..pb::SearchRequest::default()
     };
-    ok(&messages::search(api.sources(), search, id, offset_id).await?)
+    ok(&messages::search(api.services(), search, id, offset_id).await?)
 }
 
 /// Like `/message/eventsync`: returns the latest event of each key of a stream message.
 #[utoipa::path(post, path = "/cluster/message/eventsync", tag = "cluster", request_body = EventSync,
-    responses((status = 200, body = WithData<SyncedEvents>), (status = 400, body = Problem)))]
+    responses((status = 200, body = DataResponse<SyncedEvents>), (status = 400, body = Problem)))]
 pub(super) async fn events(api: State<Api>, body: Utf8Body) -> HandlerResult {
     message::event_sync(api, body).await
 }
@@ -247,10 +248,10 @@ pub(super) async fn events(api: State<Api>, body: Utf8Body) -> HandlerResult {
             description = "Maximum number of members; also `allowlist_…`, `denylist_…`", example = 100),
         ListQuery,
     ),
-    responses((status = 200, body = Listed<ChannelLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = ListPage<ChannelListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn list_channels(State(api): State<Api>, query: Query) -> HandlerResult {
     let page = api.paging(&query)?;
-    ok(&channels::list(api.sources(), &channel_filter(&query)?, page).await?)
+    ok(&channels::list(api.services(), &channel_filter(&query)?, page).await?)
 }
 
 /// Reads the filters of a list of channels.
@@ -258,13 +259,13 @@ fn channel_filter(query: &Query) -> Result<ChannelFilter, ApiError> {
     let flag = |name| Some(query.first(name)).filter(|text| !text.is_empty()).map(|text| text == "1");
     let count_range = |name: &str| {
         Ok::<_, ApiError>((
-            query.strict_option(&format!("{name}_count_gte"))?,
-            query.strict_option(&format!("{name}_count_lte"))?,
+            query.strict_optional_number(&format!("{name}_count_gte"))?,
+            query.strict_optional_number(&format!("{name}_count_lte"))?,
         ))
     };
     Ok(ChannelFilter {
         channel_id: query.first("channel_id").to_owned(),
-        channel_type: query::channel_type(query.first("channel_type")),
+        channel_type: query::lenient_channel_type(query.first("channel_type")),
         ban: flag("ban"),
         disband: flag("disband"),
         count_ranges: [count_range("subscriber")?, count_range("allowlist")?, count_range("denylist")?],
@@ -274,10 +275,10 @@ fn channel_filter(query: &Query) -> Result<ChannelFilter, ApiError> {
 /// Users who were given a token, newest first.
 #[utoipa::path(get, path = "/cluster/users", tag = "cluster",
     params(("uid" = String, Query, description = "Empty: all", example = ""), ListQuery),
-    responses((status = 200, body = Listed<UserLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = ListPage<UserListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn users(State(api): State<Api>, query: Query) -> HandlerResult {
     let page = api.paging(&query)?;
-    ok(&users::list_users(api.sources(), query.first("uid"), page).await?)
+    ok(&users::list_users(api.services(), query.first("uid"), page).await?)
 }
 
 /// Tokens of users, newest first. They are shown to callers with the manager token only.
@@ -287,11 +288,17 @@ pub(super) async fn users(State(api): State<Api>, query: Query) -> HandlerResult
         ("device_flag" = u8, Query, description = "Class of devices; absent: all", example = 0),
         ListQuery,
     ),
-    responses((status = 200, body = Listed<DeviceLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = ListPage<DeviceListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Query) -> HandlerResult {
     let (page, show_tokens) = (api.paging(&query)?, has_manager_token(&headers, &api.config.manager_token));
-    ok(&users::list_devices(api.sources(), query.first("uid"), query.strict_option("device_flag")?, page, show_tokens)
-        .await?)
+    ok(&users::list_devices(
+        api.services(),
+        query.first("uid"),
+        query.strict_optional_number("device_flag")?,
+        page,
+        show_tokens,
+    )
+    .await?)
 }
 
 /// Conversations of a user, or of all users who have a token.
@@ -302,11 +309,11 @@ pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Q
         ("current_page" = u32, Query, description = "Page number, starting at 1", example = 1),
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
     ),
-    responses((status = 200, body = Counted<ConversationLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = CountedList<ConversationListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn conversations(State(api): State<Api>, query: Query) -> HandlerResult {
     let page = api.paging(&query)?;
     ok(&users::list_conversations(
-        api.sources(),
+        api.services(),
         query.first("uid"),
         lenient_number(query.first("current_page")),
         page.limit,
@@ -315,7 +322,7 @@ pub(super) async fn conversations(State(api): State<Api>, query: Query) -> Handl
 }
 
 fn channel_key((id, kind): (String, String)) -> ChannelKey {
-    ChannelKey::new(id, ChannelType(query::channel_type(&kind)))
+    ChannelKey::new(id, ChannelType(query::lenient_channel_type(&kind)))
 }
 
 /// Replica configuration of a channel.
@@ -324,9 +331,9 @@ fn channel_key((id, kind): (String, String)) -> ChannelKey {
         ("channel_id" = String, Path, description = "Internal id", example = "group1"),
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
-    responses((status = 200, body = ChannelPlace), (status = 400, body = Problem)))]
+    responses((status = 200, body = ChannelReplicaConfig), (status = 400, body = Problem)))]
 pub(super) async fn channel_config(State(api): State<Api>, Path(name): Path<(String, String)>) -> HandlerResult {
-    ok(&channels::config(api.sources(), &channel_key(name)).await?)
+    ok(&channels::config(api.services(), &channel_key(name)).await?)
 }
 
 /// A channel on all its nodes.
@@ -337,7 +344,7 @@ pub(super) async fn channel_config(State(api): State<Api>, Path(name): Path<(Str
     ),
     responses((status = 200, body = Vec<ChannelReplica>), (status = 400, body = Problem)))]
 pub(super) async fn channel_replicas(State(api): State<Api>, Path(name): Path<(String, String)>) -> HandlerResult {
-    ok(&channels::replicas(api.sources(), &channel_key(name)).await?)
+    ok(&channels::replicas(api.services(), &channel_key(name)).await?)
 }
 
 /// A channel on this node.
@@ -348,14 +355,14 @@ pub(super) async fn channel_replicas(State(api): State<Api>, Path(name): Path<(S
     ),
     responses((status = 200, body = ChannelReplica), (status = 400, body = Problem)))]
 pub(super) async fn channel_replica(State(api): State<Api>, Path(name): Path<(String, String)>) -> HandlerResult {
-    ok(&channels::replica(api.sources(), &channel_key(name)).await?)
+    ok(&channels::replica(api.services(), &channel_key(name)).await?)
 }
 
 /// States of the logs of channels.
-#[utoipa::path(post, path = "/cluster/channel/status", tag = "cluster", request_body = ChannelStates,
+#[utoipa::path(post, path = "/cluster/channel/status", tag = "cluster", request_body = ChannelStateRequest,
     responses((status = 200, body = Vec<ChannelState>), (status = 400, body = Problem)))]
 pub(super) async fn channel_states(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    ok(&channels::states(api.sources(), parse_body(&body).await?).await?)
+    ok(&channels::states(api.services(), parse_body(&body).await?).await?)
 }
 
 /// Always refused: single channels cannot be moved to another node. Needs the right `clusterchannelMigrate`.
@@ -364,7 +371,7 @@ pub(super) async fn channel_states(State(api): State<Api>, Utf8Body(body): Utf8B
         ("channel_id" = String, Path, description = "Internal id", example = "group1"),
         ("channel_type" = u8, Path, description = "Type", example = 2),
     ),
-    request_body = Migrate, responses((status = 200, body = Status), (status = 400, body = Problem)))]
+    request_body = MigrateRequest, responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn migrate_channel(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&cluster::migrate_channel(&api.config, &parse_body(&body).await?)?)
 }

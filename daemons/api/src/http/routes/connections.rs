@@ -4,7 +4,7 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use wk_base::clock::unix_ms;
 use wk_business::connections::{self, ConnzQuery};
-use wk_business::dto::{ConnectionEnd, ConnectionList, LogSwitches, Status, Switches, Variables};
+use wk_business::dto::{CloseConnectionRequest, ConnectionList, LoggerSettings, Status, VarzResponse, VarzSettings};
 use wk_business::error::{ApiError, Problem};
 use wk_business::varz::build;
 
@@ -14,7 +14,7 @@ use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 /// Query of `/connz`.
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct ConnectionQuery {
+pub(super) struct ConnzParams {
     /// Part of the uid; empty: all users.
     #[param(example = "")]
     uid: String,
@@ -33,7 +33,7 @@ pub(super) struct ConnectionQuery {
     node_id: u64,
 }
 
-impl<S: Sync> FromRequestParts<S> for ConnectionQuery {
+impl<S: Sync> FromRequestParts<S> for ConnzParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
@@ -49,10 +49,10 @@ impl<S: Sync> FromRequestParts<S> for ConnectionQuery {
 }
 
 /// Client connections, sorted and page by page.
-#[utoipa::path(get, path = "/connz", tag = "monitoring", params(ConnectionQuery),
+#[utoipa::path(get, path = "/connz", tag = "monitoring", params(ConnzParams),
     responses((status = 200, body = ConnectionList), (status = 400, body = Problem)))]
-pub(super) async fn connz(State(api): State<Api>, query: ConnectionQuery) -> HandlerResult {
-    let ConnectionQuery { uid, sort, offset, limit, node_id } = query;
+pub(super) async fn connz(State(api): State<Api>, query: ConnzParams) -> HandlerResult {
+    let ConnzParams { uid, sort, offset, limit, node_id } = query;
     if !api.is_local_node(node_id) {
         return Err(ApiError::bad_request("节点不存在！"));
     }
@@ -60,14 +60,14 @@ pub(super) async fn connz(State(api): State<Api>, query: ConnectionQuery) -> Han
 }
 
 /// Tells a client that it is kicked and closes its connection after 2 s.
-#[utoipa::path(post, path = "/conn/kick", tag = "monitoring", request_body = ConnectionEnd,
+#[utoipa::path(post, path = "/conn/kick", tag = "monitoring", request_body = CloseConnectionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn kick(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&connections::close(&*api.monitor, api.config.node, parse_body(&body).await?, false).await?)
 }
 
 /// Closes a connection without notifying the client.
-#[utoipa::path(post, path = "/conn/remove", tag = "monitoring", request_body = ConnectionEnd,
+#[utoipa::path(post, path = "/conn/remove", tag = "monitoring", request_body = CloseConnectionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&connections::close(&*api.monitor, api.config.node, parse_body(&body).await?, true).await?)
@@ -76,7 +76,7 @@ pub(super) async fn remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> 
 /// Query of `/varz`.
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct VariableQuery {
+pub(super) struct VarzParams {
     /// `conn`: include the connections that sent the most messages.
     #[param(example = "conn")]
     show: String,
@@ -88,7 +88,7 @@ pub(super) struct VariableQuery {
     node_id: u64,
 }
 
-impl<S: Sync> FromRequestParts<S> for VariableQuery {
+impl<S: Sync> FromRequestParts<S> for VarzParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
@@ -99,9 +99,9 @@ impl<S: Sync> FromRequestParts<S> for VariableQuery {
 }
 
 /// Statistics of the node.
-#[utoipa::path(get, path = "/varz", tag = "monitoring", params(VariableQuery),
-    responses((status = 200, body = Variables), (status = 400, body = Problem)))]
-pub(super) async fn varz(State(api): State<Api>, query: VariableQuery) -> HandlerResult {
+#[utoipa::path(get, path = "/varz", tag = "monitoring", params(VarzParams),
+    responses((status = 200, body = VarzResponse), (status = 400, body = Problem)))]
+pub(super) async fn varz(State(api): State<Api>, query: VarzParams) -> HandlerResult {
     if !api.is_local_node(query.node_id) {
         return Err(ApiError::bad_request("node not found"));
     }
@@ -114,11 +114,11 @@ pub(super) async fn varz(State(api): State<Api>, query: VariableQuery) -> Handle
 }
 
 /// Shows which features are enabled.
-#[utoipa::path(get, path = "/varz/setting", tag = "monitoring", responses((status = 200, body = Switches)))]
+#[utoipa::path(get, path = "/varz/setting", tag = "monitoring", responses((status = 200, body = VarzSettings)))]
 pub(super) async fn setting(State(api): State<Api>) -> HandlerResult {
     let settings = &api.config.monitoring;
-    ok(&Switches {
-        logger: LogSwitches { trace_on: settings.trace_on.into(), loki_on: 0 },
+    ok(&VarzSettings {
+        logger: LoggerSettings { trace_on: settings.trace_on.into(), loki_on: 0 },
         prometheus_on: (!settings.prometheus_url.is_empty()).into(),
         stress_on: settings.stress_on.into(),
     })

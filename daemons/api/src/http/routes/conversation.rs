@@ -3,8 +3,8 @@
 use axum::extract::State;
 use wk_business::conversations;
 use wk_business::dto::{
-    ClearUnread, Conversation, ConversationChannels, ConversationSync, ConversationsOfChannels, DeleteConversation,
-    InternalChannel, RecentMessages, RecentOfChannels, SetUnread, Status,
+    ClearUnread, Conversation, ConversationSync, DeleteConversation, InternalChannel, ListChannelsRequest,
+    RecentMessages, RecentMessagesRequest, SetUnread, Status, SyncByChannelsRequest,
 };
 use wk_business::error::Problem;
 
@@ -21,14 +21,14 @@ pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> Ha
 
 /// Conversations of a user with the given channels, in the order of the request.
 #[utoipa::path(post, path = "/conversation/syncByChannels", tag = "conversation",
-    request_body = ConversationsOfChannels,
+    request_body = SyncByChannelsRequest,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync_by_channels(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&conversations::sync_channels(&*api.node, &api.read_permits, parse_body(&body).await?).await?)
 }
 
 /// Messages of channels by their internal ids.
-#[utoipa::path(post, path = "/conversation/syncMessages", tag = "conversation", request_body = RecentOfChannels,
+#[utoipa::path(post, path = "/conversation/syncMessages", tag = "conversation", request_body = RecentMessagesRequest,
     responses((status = 200, body = Vec<RecentMessages>), (status = 400, body = Problem)))]
 pub(super) async fn sync_messages(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request = parse_or_malformed(&body).await?;
@@ -36,10 +36,10 @@ pub(super) async fn sync_messages(State(api): State<Api>, Utf8Body(body): Utf8Bo
 }
 
 /// Internal ids of the channels that a user has conversations in.
-#[utoipa::path(post, path = "/conversation/channels", tag = "conversation", request_body = ConversationChannels,
+#[utoipa::path(post, path = "/conversation/channels", tag = "conversation", request_body = ListChannelsRequest,
     responses((status = 200, body = Vec<InternalChannel>), (status = 400, body = Problem)))]
 pub(super) async fn channels(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: ConversationChannels = parse_body(&body).await?;
+    let request: ListChannelsRequest = parse_body(&body).await?;
     ok(&conversations::list_channels(&*api.node, &api.read_permits, api.config.conversations_max, &request.uid).await?)
 }
 

@@ -33,8 +33,10 @@ pub fn base_document() -> OpenApi {
 
 /// `/docs`, `/docs/openapi.json` and `/docs/health`. In release mode the first two answer 403 (COMPAT).
 pub fn router(document: OpenApi, is_release: bool) -> Router {
-    let health = Router::new()
-        .route("/docs/health", get(move || std::future::ready(json_response(StatusCode::OK, &health(is_release)))));
+    let health = Router::new().route(
+        "/docs/health",
+        get(move || std::future::ready(json_response(StatusCode::OK, &health_body(is_release)))),
+    );
     if is_release {
         let forbidden = || async { StatusCode::FORBIDDEN };
         return health
@@ -49,7 +51,7 @@ pub fn router(document: OpenApi, is_release: bool) -> Router {
 }
 
 /// Answers whether the pages are enabled, and where they are.
-fn health(is_release: bool) -> serde_json::Value {
+fn health_body(is_release: bool) -> serde_json::Value {
     if is_release {
         return serde_json::json!({"status": "disabled", "service": "docs", "mode": "release",
             "description": "no API documentation in release mode"});

@@ -3,7 +3,7 @@
 use axum::extract::State;
 
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
-use wk_business::dto::{MessageUpdate, MessageUpdates, UpdatedMessage, UpdatedMessages, WithData};
+use wk_business::dto::{DataResponse, ListUpdatesRequest, MessageUpdate, UpdatedMessage, UpdatedMessages};
 use wk_business::edits;
 use wk_business::error::{ApiError, Problem};
 
@@ -11,7 +11,7 @@ use wk_business::error::{ApiError, Problem};
 /// unread again.
 #[utoipa::path(post, path = "/message/update", operation_id = "update_message", tag = "message",
     request_body = MessageUpdate,
-    responses((status = 200, body = WithData<UpdatedMessage>), (status = 400, body = Problem),
+    responses((status = 200, body = DataResponse<UpdatedMessage>), (status = 400, body = Problem),
         (status = 404, body = Problem),
         (status = 409, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn update(State(api): State<Api>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
@@ -21,7 +21,7 @@ pub(super) async fn update(State(api): State<Api>, body: Result<Utf8Body, ApiErr
 
 /// Messages of a channel that were edited since the last request, each once and with its newest payload.
 #[utoipa::path(post, path = "/channel/messageupdates", operation_id = "list_message_updates", tag = "message",
-    request_body = MessageUpdates,
+    request_body = ListUpdatesRequest,
     responses((status = 200, body = UpdatedMessages), (status = 400, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn list(State(api): State<Api>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
     let result = async { edits::list(&*api.node, parse_body(&body?.0).await?).await };

@@ -15,16 +15,16 @@ use wk_business::dto::{Addresses, BatchAddresses};
 use wk_business::error::ApiError;
 use wk_business::limits::BODY_BYTES_MAX;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::gather;
+use wk_business::node::diagnostics;
 use wk_lifecycle::ServingLease;
-use wk_rpc::TableWatch;
+use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
-use super::system::{self, Intranet};
+use super::system::{self, RouteQuery};
 use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
 use crate::http::auth::{AuthConfig, require_token};
-use crate::http::status::follower_readiness;
+use crate::http::readiness::follower_readiness;
 use crate::limits::{CLIENT_EDIT_BYTES_MAX, PROXY_PROBE_TIMEOUT, PROXY_TIMEOUT};
 use crate::proxy::{NODE_ID_HEADER, Port, Proxy};
 
@@ -38,7 +38,7 @@ pub struct FollowerState {
     /// Folder with the file that contains this node's addresses for clients.
     pub runtime_dir: Arc<PathBuf>,
     /// The node table.
-    pub table: TableWatch,
+    pub table: NodeTableWatch,
     /// Name of this instance.
     pub instance: InstanceName,
     /// Metrics of this daemon.
@@ -86,7 +86,7 @@ pub fn router(port: Port, mut state: FollowerState) -> Router {
     if port == Port::Clients {
         // Web pages must be able to read all answers, including the errors that this node returns while there is no
         // serving node.
-        router = router.layer(middleware::from_fn(clients::client_headers));
+        router = router.layer(middleware::from_fn(clients::add_client_headers));
     }
     router.layer(metrics_layer).with_state(state)
 }
@@ -123,16 +123,20 @@ async fn readyz(State(state): State<FollowerState>) -> Response {
 /// Like [`readyz`], but without details, for unauthenticated callers.
 async fn readyz_brief(State(state): State<FollowerState>) -> Response {
     let lease = ServingLease::read(&state.runtime_dir);
-    system::brief_readiness(&follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &state.table.get()))
+    system::brief_readiness_response(&follower_readiness(
+        lease.is_some_and(|lease| lease.accepts_clients()),
+        &state.table.get(),
+    ))
 }
 
 /// Returns the metrics of this node's own daemons.
 async fn metrics(State(state): State<FollowerState>) -> Response {
-    let (mut pages, failures) = gather::fetch_metrics(&state.table.get(), state.instance, |_| true).await;
+    let (mut process_metrics, failures) =
+        diagnostics::fetch_metrics(&state.table.get(), state.instance, |_| true).await;
     state.metrics.gather_failures.inc_by(failures);
-    pages.push((state.instance, state.registry.gather()));
-    pages.sort_by_key(|(instance, _)| *instance);
-    gather::metrics_response(&pages)
+    process_metrics.push((state.instance, state.registry.gather()));
+    process_metrics.sort_by_key(|(instance, _)| *instance);
+    diagnostics::metrics_response(&process_metrics)
 }
 
 /// Returns the lease with the client settings of this node, while it accepts clients.
@@ -142,9 +146,9 @@ fn serving_lease(runtime_dir: &Path) -> Result<ServingLease, ApiError> {
 }
 
 /// Returns the addresses for clients of this node, while it accepts any.
-fn addresses(runtime_dir: &Path, query: &Intranet) -> Result<Addresses, ApiError> {
+fn addresses(runtime_dir: &Path, query: &RouteQuery) -> Result<Addresses, ApiError> {
     let client_addrs = serving_lease(runtime_dir)?.client_addrs;
-    Ok(match query.is_requested() {
+    Ok(match query.wants_intranet() {
         true => Addresses { tcp_addr: client_addrs.intranet_tcp, ..Addresses::default() },
         false => Addresses {
             tcp_addr: client_addrs.tcp,
@@ -155,15 +159,15 @@ fn addresses(runtime_dir: &Path, query: &Intranet) -> Result<Addresses, ApiError
     })
 }
 
-async fn route(State(state): State<FollowerState>, query: Intranet) -> HandlerResult {
+async fn route(State(state): State<FollowerState>, query: RouteQuery) -> HandlerResult {
     ok(&addresses(&state.runtime_dir, &query)?)
 }
 
 async fn public_route(State(state): State<FollowerState>) -> HandlerResult {
-    ok(&addresses(&state.runtime_dir, &Intranet::default())?)
+    ok(&addresses(&state.runtime_dir, &RouteQuery::default())?)
 }
 
-async fn route_batch(State(state): State<FollowerState>, query: Intranet, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn route_batch(State(state): State<FollowerState>, query: RouteQuery, Utf8Body(body): Utf8Body) -> HandlerResult {
     let uids: Vec<String> = parse_or_malformed(&body).await?;
     let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = addresses(&state.runtime_dir, &query)?;
     ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])
@@ -199,7 +203,8 @@ mod tests {
         .unwrap();
         let (registry, runtime_dir) = (Metrics::new(), Arc::new(folder.path().to_owned()));
         let metrics = ApiMetrics::new(&registry);
-        let (proxy, table) = (Proxy::new(metrics.clone()), TableWatch::from_channel(watch::channel(Arc::default()).1));
+        let (proxy, table) =
+            (Proxy::new(metrics.clone()), NodeTableWatch::from_channel(watch::channel(Arc::default()).1));
         let (auth, instance) = (
             AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() },
             "api@0".parse().unwrap(),

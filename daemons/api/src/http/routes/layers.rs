@@ -21,7 +21,7 @@ use wk_business::metrics::{ApiMetrics, ResponseClass, UnavailableReason};
 
 use super::{Api, DEADLINE_EXCEEDED};
 use crate::http::auth::is_probe;
-use crate::http::status::Phase;
+use crate::http::readiness::Phase;
 use crate::limits::{CLIENT_PERMIT_TIMEOUT, REQUEST_DEADLINE_PER_MIB, SMALL_BODY_BYTES_MAX};
 
 const ALLOW_HEADERS: &str = "Content-Type, Authorization, Content-Length, Accept-Encoding, X-CSRF-Token, token, \
@@ -170,7 +170,7 @@ pub(super) async fn cors(request: Request, next: Next) -> Response {
 }
 
 /// Like [`enforce_limits`], for a caller who is already authenticated. Probes always pass.
-pub(super) async fn admit(api: State<Api>, request: Request, next: Next) -> Response {
+pub(super) async fn enforce_limits_after_auth(api: State<Api>, request: Request, next: Next) -> Response {
     if is_probe(request.uri().path()) {
         return next.run(request).await;
     }
@@ -178,17 +178,17 @@ pub(super) async fn admit(api: State<Api>, request: Request, next: Next) -> Resp
     enforce_limits(api, request, next).await
 }
 
-/// Accepts a request while the node is admitted and the limits allow it, and ends it at its deadline.
+/// Accepts a request while the node accepts clients and the limits allow it, and ends it at its deadline.
 pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) -> Response {
-    let refuse = |unavailable_reason, text| {
-        api.metrics.count_unavailable(unavailable_reason);
+    let refuse = |reason, text| {
+        api.metrics.count_unavailable(reason);
         ApiError::Unavailable(text).into_response()
     };
     let Some(_permit) = api.request_limits.acquire().await else {
         return refuse(UnavailableReason::RequestLimit, "too many requests");
     };
     // Check this after the wait, so that a stopping process refuses the requests that have waited.
-    match api.gate.phase() {
+    match api.request_gate.phase() {
         Phase::Open => {}
         Phase::Starting => return refuse(UnavailableReason::Starting, "server is starting"),
         Phase::Quiescing => return refuse(UnavailableReason::Quiescing, "server is stopping"),
@@ -219,15 +219,18 @@ pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, nex
 
 /// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links.
 /// Their answers have a header with the content epoch, by which clients detect that a backup was restored.
-pub(super) async fn offload(State(api): State<Api>, request: Request, next: Next) -> Response {
+pub(super) async fn offload_to_pool(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     if INLINE_PATHS.contains(&path) || is_probe(path) {
         return next.run(request).await;
     }
     let starts_inline = INLINE_FIRST_PATHS.contains(&path);
     let handler = memory_budget::scope(next.run(request));
-    let result =
-        if starts_inline { api.threads.run_inline_first(handler).await } else { api.threads.run(handler).await };
+    let result = if starts_inline {
+        api.thread_pool.run_inline_first(handler).await
+    } else {
+        api.thread_pool.run(handler).await
+    };
     let mut response = result.unwrap_or_else(|_| ApiError::Unavailable("server is stopping").into_response());
     let headers = response.headers_mut();
     headers.insert(CONTENT_EPOCH, HeaderValue::from(api.node.content_epoch()));

@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use wk_base::clock::unix_s;
 use wk_business::client_info::PeerAddr;
-use wk_business::dto::{LoggedIn, Login};
+use wk_business::dto::{Login, LoginResponse};
 use wk_business::error::{ApiError, Problem, json_response};
-use wk_business::node::gather;
+use wk_business::node::diagnostics;
 use wk_business::operators::SignInError;
-use wk_manager::charts::{self, ChartField};
+use wk_manager::prometheus_charts::{self, ChartField};
 
 use super::query::{Query, lenient_number};
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
@@ -41,7 +41,7 @@ pub(super) async fn redirect_to_web() -> Response {
 
 /// Signs in an operator, and returns a token.
 #[utoipa::path(post, path = "/manager/login", tag = "operators", request_body = Login,
-    responses((status = 200, body = LoggedIn), (status = 400, body = Problem)))]
+    responses((status = 200, body = LoginResponse), (status = 400, body = Problem)))]
 pub(super) async fn login(
     State(api): State<Api>,
     peer_addr: Option<Extension<ConnectInfo<PeerAddr>>>,
@@ -57,41 +57,41 @@ pub(super) async fn login(
     let peer_addr =
         peer_addr.map_or(IpAddr::from([0, 0, 0, 0]), |Extension(ConnectInfo(PeerAddr(address)))| address.ip());
     let client_ip = api.config.proxies.client_ip(peer_addr, &headers);
-    match api.sign_in.sign_in(client_ip, &username, &password).await {
+    match api.authenticator.sign_in(client_ip, &username, &password).await {
         Ok(operator) => {
-            let (token, exp) = api.sign_in.issue_token(&operator);
-            ok(&LoggedIn { username, token, exp, permissions: operator.rights.to_string() })
+            let (token, exp) = api.authenticator.issue_token(&operator);
+            ok(&LoginResponse { username, token, exp, permissions: operator.rights.to_string() })
         }
         Err(SignInError::InvalidCredentials) => Err(ApiError::bad_request("用户名或密码错误")),
-        Err(SignInError::RateLimited(time)) => {
-            Err(ApiError::Refused(format!("尝试次数过多，请在 {} 秒后重试", time.as_secs() + 1).into()))
+        Err(SignInError::RateLimited(retry_after)) => {
+            Err(ApiError::Refused(format!("尝试次数过多，请在 {} 秒后重试", retry_after.as_secs() + 1).into()))
         }
     }
 }
 
 /// Returns the metrics of all daemons of this node, in the Prometheus text format.
 pub(super) async fn metrics(State(api): State<Api>) -> Response {
-    gather::metrics_response(&api.monitor.metrics().await)
+    diagnostics::metrics_response(&api.monitor.metrics().await)
 }
 
 /// Chart of clients and their frames.
 pub(super) async fn app_chart(State(api): State<Api>, query: Query) -> HandlerResult {
-    chart(&api, &query, charts::app_fields(lenient_number(query.first("node_id")))).await
+    chart(&api, &query, prometheus_charts::app_fields(lenient_number(query.first("node_id")))).await
 }
 
 /// Chart of the replicated logs.
 pub(super) async fn cluster_chart(State(api): State<Api>, query: Query) -> HandlerResult {
-    chart(&api, &query, charts::cluster_fields()).await
+    chart(&api, &query, prometheus_charts::cluster_fields()).await
 }
 
 /// Chart of the processes.
 pub(super) async fn system_chart(State(api): State<Api>, query: Query) -> HandlerResult {
-    chart(&api, &query, charts::system_fields()).await
+    chart(&api, &query, prometheus_charts::system_fields()).await
 }
 
 async fn chart(api: &Api, query: &Query, series: Vec<ChartField>) -> HandlerResult {
     let now_s = unix_s();
-    ok(&charts::query_chart(
+    ok(&prometheus_charts::query_chart(
         &api.config.monitoring.prometheus_url,
         series,
         lenient_number(query.first("latest")),

@@ -10,8 +10,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use wk_business::dto::json::raw_member;
 use wk_business::dto::{
-    BoundUser, Configured, InstalledPlugin, NamedPlugin, PluginConfig, PluginInfo, PluginSource, Status,
-    UninstalledPlugin, UserPlugin,
+    ConfigureResult, InstallPluginRequest, InstalledPlugin, PluginActionRequest, PluginBinding, PluginBindingRequest,
+    PluginConfig, PluginInfo, Status, UninstallPluginRequest,
 };
 use wk_business::error::{ApiError, Problem};
 use wk_business::plugins::{self, bindings, proxy};
@@ -24,8 +24,8 @@ use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 pub(super) fn read_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(list))
-        .routes(routes!(bound))
-        .route("/plugins/{no}", any(add_slash))
+        .routes(routes!(list_bindings))
+        .route("/plugins/{no}", any(redirect_add_slash))
         .route("/plugins/{no}/", any(forward_to_plugin))
         .route("/plugins/{no}/{*path}", any(forward_to_plugin))
 }
@@ -33,7 +33,7 @@ pub(super) fn read_routes() -> OpenApiRouter<Api> {
 /// Routes that change plugins, for operators with the necessary rights.
 pub(super) fn admin_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
-        .routes(routes!(update))
+        .routes(routes!(update_binding))
         .routes(routes!(configure))
         .routes(routes!(bind))
         .routes(routes!(unbind))
@@ -64,22 +64,23 @@ async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
 }
 
 /// Users for whom plugins answer, newest first.
-#[utoipa::path(get, path = "/plugin/bind", tag = "plugins",
+#[utoipa::path(get, path = "/plugin/bind", operation_id = "bound", tag = "plugins",
     params(
         ("uid" = String, Query, description = "Empty: all users", example = "bot"),
         ("plugin_no" = String, Query, description = "Empty: all plugins", example = ""),
         ("node_id" = u64, Query, description = "Ignored: all nodes have the same bindings", example = 0),
     ),
-    responses((status = 200, body = Vec<BoundUser>), (status = 400, body = Problem)))]
-async fn bound(State(api): State<Api>, query: Query) -> HandlerResult {
+    responses((status = 200, body = Vec<PluginBinding>), (status = 400, body = Problem)))]
+async fn list_bindings(State(api): State<Api>, query: Query) -> HandlerResult {
     ok(&bindings::list(&*api.node, query.first("uid"), query.first("plugin_no")).await?)
 }
 
 /// Lets a plugin answer for a user.
-#[utoipa::path(post, path = "/user/update_plugin_no", tag = "plugins", request_body = UserPlugin,
+#[utoipa::path(post, path = "/user/update_plugin_no", operation_id = "update", tag = "plugins",
+    request_body = PluginBindingRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn update(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: UserPlugin = parse_body(&body).await?;
+async fn update_binding(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    let request: PluginBindingRequest = parse_body(&body).await?;
     let plugin_no = request.plugin_no.clone();
     let response = bindings::update(&*api.node, request).await?;
     plugins::notify_bindings_changed(&api.plugins, &plugin_no).await;
@@ -87,7 +88,7 @@ async fn update(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResu
 }
 
 /// Redirects to the path with a trailing slash, because the pages of plugins have relative links.
-async fn add_slash(method: Method, uri: Uri) -> Response {
+async fn redirect_add_slash(method: Method, uri: Uri) -> Response {
     let location = uri.query().map_or_else(|| format!("{}/", uri.path()), |query| format!("{}/?{query}", uri.path()));
     let status = if method == Method::GET { StatusCode::MOVED_PERMANENTLY } else { StatusCode::TEMPORARY_REDIRECT };
     (status, [(header::LOCATION, location)]).into_response()
@@ -96,12 +97,12 @@ async fn add_slash(method: Method, uri: Uri) -> Response {
 /// Passes a request to a plugin. The first part of the path is the plugin's id, the rest is for the plugin.
 async fn forward_to_plugin(
     State(api): State<Api>,
-    Path(parts): Path<Vec<(String, String)>>,
+    Path(path_params): Path<Vec<(String, String)>>,
     (method, headers, uri): (Method, HeaderMap, Uri),
     RawBody(body): RawBody,
 ) -> Response {
-    let mut parts = parts.into_iter().map(|(_, part)| part);
-    let (plugin_no, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let mut path_params = path_params.into_iter().map(|(_, part)| part);
+    let (plugin_no, path) = (path_params.next().unwrap_or_default(), path_params.next().unwrap_or_default());
     let query = Query::parse(uri.query().unwrap_or_default()).into_pairs();
     let request = proxy::PluginRequest { plugin_no, method, path: format!("/{path}"), headers, query, body };
     proxy::forward(&api.plugins, request).await
@@ -111,18 +112,19 @@ async fn forward_to_plugin(
 #[utoipa::path(post, path = "/pluginconfig/{no}", operation_id = "configure_plugin", tag = "plugins",
     params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")),
     request_body = PluginConfig,
-    responses((status = 200, body = Configured), (status = 400, body = Problem)))]
-async fn configure(State(api): State<Api>, Path(no): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    responses((status = 200, body = ConfigureResult), (status = 400, body = Problem)))]
+async fn configure(State(api): State<Api>, Path(plugin_no): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginConfig = parse_body(&body).await?;
     if request.node_id == 0 {
         return Err(ApiError::bad_request("node_id is required"));
     }
     api.require_local_node(request.node_id)?;
-    ok(&plugins::configure(&api.plugins, &no, raw_member(&body, "config")).await?)
+    ok(&plugins::configure(&api.plugins, &plugin_no, raw_member(&body, "config")).await?)
 }
 
 /// Lets a plugin answer for a user, like `/user/update_plugin_no`.
-#[utoipa::path(post, path = "/plugin/bind", operation_id = "bind_plugin", tag = "plugins", request_body = UserPlugin,
+#[utoipa::path(post, path = "/plugin/bind", operation_id = "bind_plugin", tag = "plugins",
+    request_body = PluginBindingRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     change_binding(&api, &body, true).await
@@ -130,14 +132,14 @@ async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult
 
 /// Stops a plugin from answering for a user.
 #[utoipa::path(post, path = "/plugin/unbind", operation_id = "unbind_plugin", tag = "plugins",
-    request_body = UserPlugin,
+    request_body = PluginBindingRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn unbind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     change_binding(&api, &body, false).await
 }
 
 async fn change_binding(api: &Api, body: &Bytes, is_bind: bool) -> HandlerResult {
-    let request: UserPlugin = parse_body(body).await?;
+    let request: PluginBindingRequest = parse_body(body).await?;
     let plugin_no = if is_bind { request.plugin_no.clone() } else { String::new() };
     let response = bindings::set_binding(&*api.node, request, is_bind).await?;
     plugins::notify_bindings_changed(&api.plugins, &plugin_no).await;
@@ -146,10 +148,10 @@ async fn change_binding(api: &Api, body: &Bytes, is_bind: bool) -> HandlerResult
 
 /// Deletes a plugin.
 #[utoipa::path(post, path = "/plugin/uninstall", operation_id = "uninstall_plugin", tag = "plugins",
-    request_body = UninstalledPlugin,
+    request_body = UninstallPluginRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: UninstalledPlugin = parse_body(&body).await?;
+    let request: UninstallPluginRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     if request.purge > 1 {
         return Err(ApiError::bad_request("purge: 0 or 1"));
@@ -159,39 +161,39 @@ async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerR
 
 /// Installs a plugin from a URL.
 #[utoipa::path(post, path = "/plugin/install", operation_id = "install_plugin", tag = "plugins",
-    request_body = PluginSource,
+    request_body = InstallPluginRequest,
     responses((status = 200, body = InstalledPlugin), (status = 400, body = Problem)))]
 async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: PluginSource = parse_body(&body).await?;
+    let request: InstallPluginRequest = parse_body(&body).await?;
     ok(&plugins::install(&api.plugins, request.url).await?)
 }
 
 /// Ends the process of a plugin and starts it again.
 #[utoipa::path(post, path = "/plugin/restart", operation_id = "restart_plugin", tag = "plugins",
-    request_body = NamedPlugin,
+    request_body = PluginActionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: NamedPlugin = parse_body(&body).await?;
+    let request: PluginActionRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     ok(&plugins::restart(&api.plugins, request.plugin_no).await?)
 }
 
 /// Starts a plugin that was disabled.
 #[utoipa::path(post, path = "/plugin/enable", operation_id = "enable_plugin", tag = "plugins",
-    request_body = NamedPlugin,
+    request_body = PluginActionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: NamedPlugin = parse_body(&body).await?;
+    let request: PluginActionRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     ok(&plugins::enable(&api.plugins, request.plugin_no, true).await?)
 }
 
 /// Stops a plugin until it is enabled again.
 #[utoipa::path(post, path = "/plugin/disable", operation_id = "disable_plugin", tag = "plugins",
-    request_body = NamedPlugin,
+    request_body = PluginActionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request: NamedPlugin = parse_body(&body).await?;
+    let request: PluginActionRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     ok(&plugins::enable(&api.plugins, request.plugin_no, false).await?)
 }
@@ -207,5 +209,5 @@ async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
     responses((status = 200, body = Vec<String>), (status = 400, body = Problem)))]
 async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
     api.require_local_node(query.strict_number("node_id")?)?;
-    ok(&plugins::log(&api.plugins, query.first("plugin_no"), query.strict_number("lines")?).await?)
+    ok(&plugins::read_log(&api.plugins, query.first("plugin_no"), query.strict_number("lines")?).await?)
 }

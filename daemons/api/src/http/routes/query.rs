@@ -67,17 +67,17 @@ impl Query {
     /// Reads a number, and refuses invalid ones. Use it for routes that the original does not have, and for filters,
     /// because ignoring an invalid filter would return too much. 0: the parameter is missing.
     pub(super) fn strict_number<T: std::str::FromStr + Default>(&self, name: &str) -> Result<T, ApiError> {
-        self.strict_option(name).map(Option::unwrap_or_default)
+        self.strict_optional_number(name).map(Option::unwrap_or_default)
     }
 
     /// Like [`Self::strict_number`], for parameters where 0 and a missing value differ.
-    pub(super) fn strict_option<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, ApiError> {
+    pub(super) fn strict_optional_number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, ApiError> {
         let text = self.first(name).trim();
         if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(|_| invalid_number(name, text)) }
     }
 
     /// Reads a message id, or another number that programs may have rounded. 0: it is missing.
-    pub(super) fn large_id(&self, name: &str) -> Result<RequestedId, ApiError> {
+    pub(super) fn maybe_rounded_id(&self, name: &str) -> Result<RequestedId, ApiError> {
         // An unescaped `+` in a query is decoded as a space.
         let text = self.first(name).trim().replace(' ', "+");
         if text.is_empty() {
@@ -120,7 +120,7 @@ pub(super) fn lenient_count(text: &str) -> u32 {
 }
 
 /// Reads a channel type in a path or query. COMPAT: anything except digits is 0, and a number that is too large is 255.
-pub(super) fn channel_type(text: &str) -> u8 {
+pub(super) fn lenient_channel_type(text: &str) -> u8 {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return 0;
     }
@@ -164,7 +164,7 @@ mod tests {
             (" 2", 0),
             ("2.0", 0),
         ] {
-            assert_eq!(channel_type(text), expected, "{text}");
+            assert_eq!(lenient_channel_type(text), expected, "{text}");
         }
     }
 }

@@ -2,7 +2,9 @@
 //! strictly.
 
 use axum::extract::State;
-use wk_business::dto::{ChannelLimits, ChannelRetention, ClearMessages, DeleteMessages, DeletedMessages, Status};
+use wk_business::dto::{
+    ChannelRetention, ChannelRetentionInfo, ClearMessages, DeleteMessages, DeletedMessages, Status,
+};
 use wk_business::error::Problem;
 use wk_business::retention;
 
@@ -40,9 +42,9 @@ pub(super) async fn set(State(api): State<Api>, StrictJson(request): StrictJson<
         ("channel_type" = u8, Query, description = "Type", minimum = 1, example = 2),
         ("login_uid" = String, Query, description = "One of the two people of a person channel", example = "u1"),
     ),
-    responses((status = 200, body = ChannelLimits), (status = 400, body = Problem)))]
+    responses((status = 200, body = ChannelRetentionInfo), (status = 400, body = Problem)))]
 pub(super) async fn limits(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["channel_id", "channel_type", "login_uid"])?;
-    let channel_ids = (query.first("login_uid"), query.first("channel_id"));
-    ok(&retention::get_limits(&*api.node, &*api.monitor, channel_ids, query.strict_number("channel_type")?).await?)
+    let uid_and_channel = (query.first("login_uid"), query.first("channel_id"));
+    ok(&retention::get_limits(&*api.node, &*api.monitor, uid_and_channel, query.strict_number("channel_type")?).await?)
 }

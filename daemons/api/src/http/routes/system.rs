@@ -8,13 +8,13 @@ use serde::Serialize;
 use tokio::time::timeout;
 use wk_business::dto::{Addresses, BatchAddresses, MigrationState};
 use wk_business::error::{ApiError, Problem, json_response};
-use wk_business::node::{NodeError, gather};
+use wk_business::node::{NodeError, diagnostics};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
 
 use super::query::Query;
 use super::{Api, HandlerResult, Utf8Body, ok, parse_or_malformed};
-use crate::http::status::{Readiness, readiness};
+use crate::http::readiness::{Readiness, readiness};
 use crate::limits::{HEALTH_DEADLINE, READY_DEADLINE};
 
 /// Body of `/health` and `/healthz`.
@@ -62,14 +62,14 @@ pub(super) async fn healthz() -> Response {
 #[utoipa::path(get, path = "/readyz", tag = "system",
     responses((status = 200, body = Readiness), (status = 503, body = Readiness)))]
 pub(super) async fn readyz(State(api): State<Api>) -> Response {
-    let table = api.table.get();
-    readiness_response(readiness(api.gate.phase(), &table), &table).await
+    let table = api.node_table.get();
+    readiness_response(readiness(api.request_gate.phase(), &table), &table).await
 }
 
 /// Builds the answer, with the problems of this node's cluster daemon.
 pub(super) async fn readiness_response(mut readiness: Readiness, table: &Table) -> Response {
     if readiness.status == "ready"
-        && let Ok(Some(problem)) = timeout(READY_DEADLINE, gather::cluster_problem(table)).await
+        && let Ok(Some(problem)) = timeout(READY_DEADLINE, diagnostics::cluster_problem(table)).await
     {
         readiness = Readiness::from_problem(problem);
     }
@@ -87,7 +87,7 @@ pub(super) async fn migrate_result() -> HandlerResult {
 }
 
 /// Builds a short answer for unauthenticated callers. It names no processes, and does not query them.
-pub(super) fn brief_readiness(readiness: &Readiness) -> Response {
+pub(super) fn brief_readiness_response(readiness: &Readiness) -> Response {
     let code = if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json_response(code, &Readiness { status: readiness.status, blocking: Vec::new() })
 }
@@ -95,13 +95,13 @@ pub(super) fn brief_readiness(readiness: &Readiness) -> Response {
 /// Query of `/route` and `/route/batch`.
 #[derive(Debug, Default, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Intranet {
+pub(super) struct RouteQuery {
     /// 1: addresses in the internal network.
     #[param(example = 0)]
     intranet: i64,
 }
 
-impl<S: Sync> FromRequestParts<S> for Intranet {
+impl<S: Sync> FromRequestParts<S> for RouteQuery {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
@@ -110,17 +110,17 @@ impl<S: Sync> FromRequestParts<S> for Intranet {
     }
 }
 
-impl Intranet {
+impl RouteQuery {
     /// Whether addresses for the internal network are requested.
-    pub(super) fn is_requested(&self) -> bool {
+    pub(super) fn wants_intranet(&self) -> bool {
         self.intranet == 1
     }
 }
 
 impl Api {
-    pub(super) fn addresses(&self, query: &Intranet) -> Addresses {
+    pub(super) fn addresses(&self, query: &RouteQuery) -> Addresses {
         let config = &self.config;
-        if query.is_requested() {
+        if query.wants_intranet() {
             return Addresses { tcp_addr: config.intranet_tcp_addr.clone(), ..Addresses::default() };
         }
         let [tcp_addr, ws_addr, wss_addr, tls_addr] = config.client_addrs();
@@ -129,16 +129,16 @@ impl Api {
 }
 
 /// Addresses of this node for clients.
-#[utoipa::path(get, path = "/route", tag = "system", params(Intranet), responses((status = 200, body = Addresses)))]
-pub(super) async fn route(State(api): State<Api>, query: Intranet) -> HandlerResult {
+#[utoipa::path(get, path = "/route", tag = "system", params(RouteQuery), responses((status = 200, body = Addresses)))]
+pub(super) async fn route(State(api): State<Api>, query: RouteQuery) -> HandlerResult {
     ok(&api.addresses(&query))
 }
 
 /// Addresses for a list of users. The answer has a single element, which lists all the users.
-#[utoipa::path(post, path = "/route/batch", tag = "system", params(Intranet),
+#[utoipa::path(post, path = "/route/batch", tag = "system", params(RouteQuery),
     request_body(content = Vec<String>, example = json!(["u1", "u2"])),
     responses((status = 200, body = Vec<BatchAddresses>), (status = 400, body = Problem)))]
-pub(super) async fn route_batch(State(api): State<Api>, query: Intranet, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn route_batch(State(api): State<Api>, query: RouteQuery, Utf8Body(body): Utf8Body) -> HandlerResult {
     let uids: Vec<String> = parse_or_malformed(&body).await?;
     let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = api.addresses(&query);
     ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])

@@ -1,16 +1,20 @@
 //! Routes for tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
 
 use axum::extract::State;
-use wk_business::dto::{Status, TagInfo, TagLine, TagRemove};
+use wk_business::dto::{Status, TagInfo, TagListEntry, TagRemove};
 use wk_business::error::{ApiError, Problem};
 use wk_business::tags;
 
-use super::query::{Query, channel_type, lenient_number};
+use super::query::{Query, lenient_channel_type, lenient_number};
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 
 /// Returns the channel that a query names, by its tag key or by its id.
 fn requested_channel(query: &Query) -> Option<wk_types::ChannelKey> {
-    tags::resolve_channel(query.first("tag_key"), query.first("channel_id"), channel_type(query.first("channel_type")))
+    tags::resolve_channel(
+        query.first("tag_key"),
+        query.first("channel_id"),
+        lenient_channel_type(query.first("channel_type")),
+    )
 }
 
 /// Cached receivers of a channel. Only channels with recent messages have them.
@@ -33,12 +37,12 @@ pub(super) async fn tag(State(api): State<Api>, query: Query) -> HandlerResult {
         ("channel_type" = u8, Query, description = "Type", example = 0),
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
     ),
-    responses((status = 200, body = Vec<TagLine>), (status = 400, body = Problem)))]
+    responses((status = 200, body = Vec<TagListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
     require_local_node(&api, lenient_number(query.first("node_id")))?;
     let channel = requested_channel(&query);
     if channel.is_none() && !query.first("tag_key").is_empty() {
-        return ok(&Vec::<TagLine>::new());
+        return ok(&Vec::<TagListEntry>::new());
     }
     ok(&tags::list(&*api.monitor, &api.config, channel).await?)
 }

@@ -54,11 +54,11 @@ mod web_sessions;
 /// A fake backend, which records its calls.
 #[derive(Default)]
 struct FakeNode {
-    commands: Mutex<Vec<(&'static str, String, Vec<pb::Command>)>>,
+    writes: Mutex<Vec<(&'static str, String, Vec<pb::Command>)>>,
     rows: Mutex<HashMap<(String, u32), Vec<u8>>>,
-    sent: Mutex<Vec<Bytes>>,
+    sent_items: Mutex<Vec<Bytes>>,
     tokens: Mutex<Vec<worker::SetTokenRequest>>,
-    quits: Mutex<Vec<worker::QuitRequest>>,
+    sign_outs: Mutex<Vec<worker::QuitRequest>>,
     /// Channel, sender, key and payload.
     events: Mutex<Vec<(String, String, String, String)>>,
     last_message_id: AtomicI64,
@@ -76,7 +76,7 @@ struct FakeNode {
     /// Content epoch, which changes when a backup is restored.
     content_epoch: AtomicU64,
     /// Number of reloads of the system accounts that the channel workers were asked for.
-    reloads: AtomicI64,
+    system_uid_reloads: AtomicI64,
     /// Time at which the members of all lists were added. Unit: ms since 1970.
     members_added_ms: AtomicI64,
 }
@@ -105,7 +105,7 @@ impl Node for FakeNode {
         Ok(queries.into_iter().map(resolve).collect())
     }
 
-    async fn read(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
+    async fn read_messages(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
         self.fail_if_set()?;
         let on_next_read = self.on_next_read.lock().take();
         if let Some(callback) = on_next_read {
@@ -131,13 +131,13 @@ impl Node for FakeNode {
         Ok(pb::ReadReply { count: 1, records: records.to_vec().into(), last_seq: 2 })
     }
 
-    async fn find(&self, request: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
+    async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
         self.fail_if_set()?;
         messages::fake_find(&request)
     }
 
     fn feature_level(&self) -> u32 {
-        wk_types::features::NEWEST
+        wk_types::features::LEVEL_NEWEST
     }
 
     fn content_epoch(&self) -> u64 {
@@ -162,7 +162,7 @@ impl Node for FakeNode {
 
     async fn edited_messages(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
         self.fail_if_set()?;
-        Ok(edits::fake_edited(&request))
+        Ok(edits::fake_edited_messages(&request))
     }
 
     fn announce_deletion(&self, _: &pb::ChannelRef) {}
@@ -181,10 +181,10 @@ impl Node for FakeNode {
         })
     }
 
-    async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
+    async fn scan_list(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
         self.fail_if_set()?;
         if request.list.as_ref().is_some_and(|list| list.list() == pb::List::Plugins) {
-            return Ok(plugins::fake_scan(&self.commands.lock(), &request));
+            return Ok(plugins::fake_scan(&self.writes.lock(), &request));
         }
         let updated_at_ms = self.members_added_ms.load(Ordering::Relaxed).max(1500);
         let member = |uid: &str| pb::Member { uid: uid.into(), created_at_ms: 0, updated_at_ms };
@@ -201,7 +201,7 @@ impl Node for FakeNode {
         Ok(pb::ConversationSyncReply::default())
     }
 
-    async fn readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
+    async fn count_readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
         self.fail_if_set()?;
         let members = if request.without.is_empty() { 3 } else { 2 };
         let read_by = |message_seq| pb::ReadBy { message_seq, read: 1, unread: members - 1 };
@@ -232,7 +232,7 @@ impl Node for FakeNode {
                 self.rows.lock().insert((key.id.clone(), key.sub), value.clone());
             }
         }
-        self.commands.lock().push(("cluster", String::new(), commands));
+        self.writes.lock().push(("cluster", String::new(), commands));
         Ok(())
     }
 
@@ -245,7 +245,7 @@ impl Node for FakeNode {
 
     async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError> {
         self.fail_if_set()?;
-        self.quits.lock().push(request);
+        self.sign_outs.lock().push(request);
         Ok(())
     }
 
@@ -258,19 +258,19 @@ impl Node for FakeNode {
 
     async fn change_user(&self, uid: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
         self.fail_if_set()?;
-        self.commands.lock().push(("user", uid.to_owned(), commands));
+        self.writes.lock().push(("user", uid.to_owned(), commands));
         Ok(())
     }
 
     async fn change_channel(&self, routing_id: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
         self.fail_if_set()?;
-        self.commands.lock().push(("channel", routing_id.to_owned(), commands));
+        self.writes.lock().push(("channel", routing_id.to_owned(), commands));
         Ok(())
     }
 
     async fn reload_system_uids(&self) -> Result<(), NodeError> {
         self.fail_if_set()?;
-        self.reloads.fetch_add(1, Ordering::Relaxed);
+        self.system_uid_reloads.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -303,7 +303,7 @@ impl Node for FakeNode {
         Ok(vec![pb::Events::default(); streams.len()])
     }
 
-    async fn running_events(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
+    async fn live_stream_state(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
         Vec::new()
     }
 
@@ -326,7 +326,7 @@ impl Node for FakeNode {
         } else {
             Reason::SUCCESS
         };
-        self.sent.lock().push(body);
+        self.sent_items.lock().push(body);
         let send_delay = *self.send_delay.lock();
         if !send_delay.is_zero() {
             tokio::time::sleep(send_delay).await;
@@ -336,54 +336,54 @@ impl Node for FakeNode {
 }
 
 struct TestServer {
-    fake: Arc<FakeNode>,
+    node: Arc<FakeNode>,
     api: Api,
     router: Router,
 }
 
 /// Lets tests replace single parts.
 impl DerefMut for Api {
-    fn deref_mut(&mut self) -> &mut Shared {
+    fn deref_mut(&mut self) -> &mut ApiState {
         Arc::make_mut(&mut self.0)
     }
 }
 
 fn test_server(config: Config) -> TestServer {
-    test_server_on(config, ThreadPool::default())
+    test_server_with_pool(config, ThreadPool::default())
 }
 
-fn test_server_on(config: Config, threads: ThreadPool) -> TestServer {
-    let fake = Arc::new(FakeNode::default());
+fn test_server_with_pool(config: Config, thread_pool: ThreadPool) -> TestServer {
+    let node = Arc::new(FakeNode::default());
     let registry = Metrics::new();
-    let api = Api::from(Shared {
-        node: Arc::clone(&fake) as Arc<dyn Node>,
+    let api = Api::from(ApiState {
+        node: Arc::clone(&node) as Arc<dyn Node>,
         monitor: Arc::new(monitor::FakeMonitor::default()),
         config: Arc::new(config),
-        gate: AdmissionGate::default(),
-        table: TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1),
+        request_gate: RequestGate::default(),
+        node_table: NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1),
         metrics: ApiMetrics::new(&registry),
         registry,
         instance: "api@0".parse().unwrap(),
         request_limits: layers::RequestLimits::default(),
-        threads,
+        thread_pool,
         read_permits: ReadPermits::new(ApiMetrics::new(&Metrics::new()).conversations_truncated),
-        plugins: PluginHost::new(TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
+        plugins: PluginHost::new(NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
         webhooks: EndpointService::default(),
-        sign_in: Arc::new(Authenticator::open(&config_with_operators(), action_text::in_english)),
-        history: History::default(),
+        authenticator: Arc::new(Authenticator::open(&config_with_operators(), action_text::in_english)),
+        metrics_history: History::default(),
         erasures: Erasures::open(Path::new("/nowhere")),
-        reader_pulls: None,
+        member_puller: None,
     });
-    api.gate.open();
-    TestServer { fake, router: checked_business_router(api.clone()), api }
+    api.request_gate.open();
+    TestServer { node, router: validated_business_router(api.clone()), api }
 }
 
 /// The routes, with a check of every answer against the OpenAPI document.
-fn checked_business_router(api: Api) -> Router {
+fn validated_business_router(api: Api) -> Router {
     super::business_router(api).layer(middleware::from_fn(openapi::validate_response))
 }
 
-fn checked_manager_router(api: Api, runtime_dir: &Path) -> Router {
+fn validated_manager_router(api: Api, runtime_dir: &Path) -> Router {
     super::manager_router(api, runtime_dir).layer(middleware::from_fn(openapi::validate_response))
 }
 

@@ -5,16 +5,17 @@ use std::time::Duration;
 use axum::Extension;
 use axum::extract::State;
 use wk_business::dto::{
-    BarUser, BarredUsers, DeviceQuit, EraseUser, Erased, FreeUser, OnlineStatus, Status, SystemUids, UpdateToken,
+    DeviceQuit, EraseUser, ErasureReport, LiftRestrictionRequest, OnlineStatus, RestrictUserRequest, Status,
+    SystemUids, UpdateToken, UserRestrictionPage,
 };
 use wk_business::error::Problem;
-use wk_business::restrictions::{self, Kind};
+use wk_business::restrictions::{self, RestrictionKind};
 use wk_business::{system_accounts, users};
 
 use super::body::StrictJson;
 use super::query::Query;
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
-use crate::http::auth::Caller;
+use crate::http::auth::OperatorName;
 
 /// Registers or refreshes the token of a user's device class. The status is 19 for a banned user, and 24 for a
 /// disbanded one.
@@ -80,45 +81,53 @@ pub(super) async fn systemuids(State(api): State<Api>) -> HandlerResult {
 }
 
 /// Bans a user: all devices are disconnected, and no login is accepted until the ban is over.
-#[utoipa::path(post, path = "/user/ban", tag = "user", request_body = BarUser,
+#[utoipa::path(post, path = "/user/ban", tag = "user", request_body = RestrictUserRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn ban(
     State(api): State<Api>,
-    caller: Option<Extension<Caller>>,
-    StrictJson(request): StrictJson<BarUser>,
+    caller: Option<Extension<OperatorName>>,
+    StrictJson(request): StrictJson<RestrictUserRequest>,
 ) -> HandlerResult {
-    ok(&restrictions::impose(&*api.node, &*api.monitor, Kind::Ban, request, operator_name(caller.as_ref())).await?)
+    ok(&restrictions::impose(&*api.node, &*api.monitor, RestrictionKind::Ban, request, operator_name(caller.as_ref()))
+        .await?)
 }
 
 /// Mutes a user: the user stays online, but every message is refused until the mute is over.
-#[utoipa::path(post, path = "/user/mute", tag = "user", request_body = BarUser,
+#[utoipa::path(post, path = "/user/mute", tag = "user", request_body = RestrictUserRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn mute(
     State(api): State<Api>,
-    caller: Option<Extension<Caller>>,
-    StrictJson(request): StrictJson<BarUser>,
+    caller: Option<Extension<OperatorName>>,
+    StrictJson(request): StrictJson<RestrictUserRequest>,
 ) -> HandlerResult {
-    ok(&restrictions::impose(&*api.node, &*api.monitor, Kind::Mute, request, operator_name(caller.as_ref())).await?)
+    ok(&restrictions::impose(&*api.node, &*api.monitor, RestrictionKind::Mute, request, operator_name(caller.as_ref()))
+        .await?)
 }
 
 /// Lifts a ban before its end.
-#[utoipa::path(post, path = "/user/unban", tag = "user", request_body = FreeUser,
+#[utoipa::path(post, path = "/user/unban", tag = "user", request_body = LiftRestrictionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn unban(State(api): State<Api>, StrictJson(request): StrictJson<FreeUser>) -> HandlerResult {
-    ok(&restrictions::lift(&*api.node, Kind::Ban, &request.uid).await?)
+pub(super) async fn unban(
+    State(api): State<Api>,
+    StrictJson(request): StrictJson<LiftRestrictionRequest>,
+) -> HandlerResult {
+    ok(&restrictions::lift(&*api.node, RestrictionKind::Ban, &request.uid).await?)
 }
 
 /// Lifts a mute before its end.
-#[utoipa::path(post, path = "/user/unmute", tag = "user", request_body = FreeUser,
+#[utoipa::path(post, path = "/user/unmute", tag = "user", request_body = LiftRestrictionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn unmute(State(api): State<Api>, StrictJson(request): StrictJson<FreeUser>) -> HandlerResult {
-    ok(&restrictions::lift(&*api.node, Kind::Mute, &request.uid).await?)
+pub(super) async fn unmute(
+    State(api): State<Api>,
+    StrictJson(request): StrictJson<LiftRestrictionRequest>,
+) -> HandlerResult {
+    ok(&restrictions::lift(&*api.node, RestrictionKind::Mute, &request.uid).await?)
 }
 
 /// Active bans and mutes, newest first.
 #[utoipa::path(get, path = "/user/bans", tag = "user",
     params(("from" = i64, Query, description = "`next` of the previous answer", example = 0)),
-    responses((status = 200, body = BarredUsers), (status = 400, body = Problem)))]
+    responses((status = 200, body = UserRestrictionPage), (status = 400, body = Problem)))]
 pub(super) async fn bans(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["from"])?;
     ok(&restrictions::list_users(&*api.monitor, query.strict_number("from")?).await?)
@@ -127,27 +136,27 @@ pub(super) async fn bans(State(api): State<Api>, query: Query) -> HandlerResult 
 /// Erases a person: messages, tokens, entries in lists, read positions. If `done` is false in the answer, the erasure
 /// continues in the background.
 #[utoipa::path(post, path = "/user/erase", tag = "user", request_body = EraseUser,
-    responses((status = 200, body = Erased), (status = 400, body = Problem)))]
+    responses((status = 200, body = ErasureReport), (status = 400, body = Problem)))]
 pub(super) async fn erase(
     State(api): State<Api>,
-    caller: Option<Extension<Caller>>,
+    caller: Option<Extension<OperatorName>>,
     StrictJson(request): StrictJson<EraseUser>,
 ) -> HandlerResult {
     ok(&api.erasures.start_and_wait(&*api.node, &request.uid, operator_name(caller.as_ref())).await?)
 }
 
 /// Returns the proof of an erasure: what was deleted, and when. `asked` is 0 if no erasure was requested.
-#[utoipa::path(get, path = "/user/erase", tag = "user",
+#[utoipa::path(get, path = "/user/erase", operation_id = "erased", tag = "user",
     params(("uid" = String, Query, description = "User", min_length = 1, example = "u9")),
-    responses((status = 200, body = Erased), (status = 400, body = Problem)))]
-pub(super) async fn erased(State(api): State<Api>, query: Query) -> HandlerResult {
+    responses((status = 200, body = ErasureReport), (status = 400, body = Problem)))]
+pub(super) async fn erasure_report(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["uid"])?;
     let uid = query.first("uid");
     restrictions::check_uid(uid)?;
-    ok(&api.erasures.report(uid, Duration::ZERO).await)
+    ok(&api.erasures.wait_for_report(uid, Duration::ZERO).await)
 }
 
 /// Returns the name of the operator whose session was in a request. Empty: a backend.
-fn operator_name(caller: Option<&Extension<Caller>>) -> &str {
+fn operator_name(caller: Option<&Extension<OperatorName>>) -> &str {
     caller.map_or("", |Extension(caller)| &caller.0)
 }

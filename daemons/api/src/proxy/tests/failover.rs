@@ -1,6 +1,6 @@
 //! Tests the proxy when serving nodes crash, hang, stop, or fail over.
 
-use wk_business::error::Executed;
+use wk_business::error::RequestExecuted;
 use wk_business::limits::REQUESTS_MAX;
 
 use super::*;
@@ -53,11 +53,11 @@ async fn request_across_failover(
 #[tokio::test]
 async fn request_waits_for_the_next_serving_node() {
     let recorder = Recorder::default();
-    let mut dead = ServingNode::start(1002, Router::new());
+    let mut dead_node = ServingNode::start(1002, Router::new());
     let next = ServingNode::start(1003, recorder.routes(Some("next")));
-    let follower = Follower::for_node(&dead);
+    let follower = Follower::for_node(&dead_node);
     assert_eq!(follower.get("/").await.0, 404);
-    dead.kill();
+    dead_node.kill();
     let (response, ()) = tokio::join!(follower.post("/plugin/install", "once"), async {
         // Wait until the follower has tried to connect, without success.
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -93,13 +93,16 @@ async fn waiting_clients_do_not_block_backends() {
         started.elapsed()
     };
     let waiting = join_all((0..REQUESTS_MAX).map(|_| forward(&clients, Port::Clients)));
-    let (_, client, backend) =
+    let (_, client_wait, backend_wait) =
         tokio::join!(waiting, refused_after(&clients, Port::Clients), refused_after(&proxy, Port::Http));
     assert!(
-        (PROXY_TIMEOUT..PROXY_TIMEOUT * 3 / 2).contains(&backend),
-        "the backend waits only for the next node: {backend:?}"
+        (PROXY_TIMEOUT..PROXY_TIMEOUT * 3 / 2).contains(&backend_wait),
+        "the backend waits only for the next node: {backend_wait:?}"
     );
-    assert!(client >= crate::limits::CLIENT_PERMIT_TIMEOUT, "a further client waits for its place, too: {client:?}");
+    assert!(
+        client_wait >= crate::limits::CLIENT_PERMIT_TIMEOUT,
+        "a further client waits for its place, too: {client_wait:?}"
+    );
 }
 
 #[tokio::test]
@@ -144,12 +147,12 @@ async fn unretryable_request_reports_unknown_outcome() {
 #[tokio::test]
 async fn outcome_is_unknown_if_retry_finds_no_node() {
     let recorder = Recorder::default();
-    let mut last = ServingNode::start(1002, recorder.routes(None));
-    let follower = Follower::for_node(&last);
+    let mut last_node = ServingNode::start(1002, recorder.routes(None));
+    let follower = Follower::for_node(&last_node);
     let request = Request::post("/message/send").body(Body::from("body")).unwrap();
     let (response, ()) = tokio::join!(follower.proxy.forward(Port::Http, request, Duration::from_secs(5)), async {
         recorder.received.notified().await;
-        last.kill();
+        last_node.kill();
     });
     assert_eq!(response.status(), StatusCode::BAD_GATEWAY);
 }
@@ -176,16 +179,16 @@ async fn truncated_response_is_an_error() {
 
 #[tokio::test]
 async fn request_refused_by_quiescing_node_goes_to_next_node() {
-    let (unused, next) = (Recorder::default(), Recorder::default());
-    let plugin = post(|| async { (StatusCode::SERVICE_UNAVAILABLE, Extension(Executed)) });
-    let refusing = Router::new().route("/", get(|| async { "first" })).route("/plugins/shop/order", plugin);
-    let refusing = refusing.fallback(|| async { StatusCode::SERVICE_UNAVAILABLE });
-    let first = ServingNode::start(1002, refusing);
-    let other = ServingNode::start(1003, next.routes(Some("next")));
+    let (unused_recorder, next_recorder) = (Recorder::default(), Recorder::default());
+    let plugin = post(|| async { (StatusCode::SERVICE_UNAVAILABLE, Extension(RequestExecuted)) });
+    let refusing_routes = Router::new().route("/", get(|| async { "first" })).route("/plugins/shop/order", plugin);
+    let refusing_routes = refusing_routes.fallback(|| async { StatusCode::SERVICE_UNAVAILABLE });
+    let first = ServingNode::start(1002, refusing_routes);
+    let next_node = ServingNode::start(1003, next_recorder.routes(Some("next")));
     let follower = Follower::for_node(&first);
     assert_eq!(follower.get("/").await, (200, "first".to_owned()));
     assert_eq!(follower.post("/plugin/install", "").await.0, 503, "its own answer while it does not stop");
-    first.gate.quiesce();
+    first.request_gate.quiesce();
     assert_eq!(
         follower.post("/plugins/shop/order", "").await.0,
         503,
@@ -193,10 +196,10 @@ async fn request_refused_by_quiescing_node_goes_to_next_node() {
     );
     let (response, ()) = tokio::join!(follower.post("/plugin/install", "once"), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        follower.follow(Some(&other));
+        follower.follow(Some(&next_node));
     });
     assert_eq!(response, (200, "next".to_owned()));
-    assert!(unused.requests.lock().is_empty() && next.requests.lock().len() == 1);
+    assert!(unused_recorder.requests.lock().is_empty() && next_recorder.requests.lock().len() == 1);
     // No request is in flight there, so this returns at once.
     timeout(TEST_TIMEOUT, first.server.drain()).await.unwrap();
 }
@@ -219,7 +222,7 @@ async fn request_waits_for_local_api_after_promotion() {
     let (response, ()) = tokio::join!(follower.get("/message"), async {
         follower.proxy.switch_to_local(table.instance("api@0".parse().unwrap()).unwrap());
         // The follower connects, and has to wait.
-        while local.server.connections() == 0 {
+        while local.server.connection_count() == 0 {
             tokio::task::yield_now().await;
         }
         local.server.set_router(Port::Http, recorder.routes(Some("own")));

@@ -64,7 +64,7 @@ async fn large_bodies_stream_both_ways_over_few_connections() {
     }
     let head = follower.http.head(follower.url("/number/123")).send().await.unwrap();
     assert_eq!(head.headers()["content-length"], "3");
-    assert_eq!(serving_node.server.connections(), 1, "one request after the other needs one connection");
+    assert_eq!(serving_node.server.connection_count(), 1, "one request after the other needs one connection");
 }
 
 #[tokio::test]
@@ -202,8 +202,8 @@ async fn probes_report_whether_forwarding_works() {
 async fn follower_serves_route_only_while_accepting_clients() {
     let follower = Follower::for_node(&ServingNode::start(1002, routes()));
     assert_eq!(follower.get("/route").await.0, 200);
-    for (delivers, until_ms) in [(false, u64::MAX), (true, 0)] {
-        write_serving_lease(follower.folder.path(), delivers, until_ms);
+    for (can_deliver, expires_at_ms) in [(false, u64::MAX), (true, 0)] {
+        write_serving_lease(follower.folder.path(), can_deliver, expires_at_ms);
         assert_eq!((follower.get("/route").await.0, follower.get("/readyz").await.0), (503, 503));
     }
 }
@@ -221,14 +221,14 @@ async fn metrics_are_served_locally() {
 async fn many_clients_share_limited_connections() {
     let (active, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let shared_peak = Arc::clone(&peak);
-    let list = move |body: Bytes| async move {
+    let handler = move |body: Bytes| async move {
         shared_peak.fetch_max(active.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(100)).await;
         active.fetch_sub(1, Ordering::Relaxed);
         body
     };
     let (serving_node, follower) =
-        (ServingNode::start(1002, Router::new().route("/list", post(list))), Follower::start(Port::Clients));
+        (ServingNode::start(1002, Router::new().route("/list", post(handler))), Follower::start(Port::Clients));
     follower.follow(Some(&serving_node));
     let responses = join_all((0..250).map(|_| follower.post("/list", "{}"))).await;
     assert!(responses.iter().all(|response| *response == (200, "{}".to_owned())), "{responses:?}");
@@ -242,7 +242,7 @@ async fn refused_unfinished_upload_releases_its_connection() {
         Follower::start(Port::Clients),
     );
     follower.follow(Some(&serving_node));
-    let refused = async |_| {
+    let send_unfinished = async |_| {
         let mut client = TcpStream::connect(follower.address).await.unwrap();
         client.write_all(b"POST /list HTTP/1.1\r\nHost: im\r\nContent-Length: 100\r\n\r\n{").await.unwrap();
         let mut status = [0; 12];
@@ -250,9 +250,9 @@ async fn refused_unfinished_upload_releases_its_connection() {
         assert_eq!(&status, b"HTTP/1.1 401");
         client
     };
-    let _clients = join_all((0..2 * PROXY_CLIENT_UPLOADS_MAX).map(refused)).await;
+    let _clients = join_all((0..2 * PROXY_CLIENT_UPLOADS_MAX).map(send_unfinished)).await;
     let closed = async {
-        while serving_node.server.connections() > 0 {
+        while serving_node.server.connection_count() > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -73,7 +73,7 @@ impl Group {
     /// Whether this node may vote for a candidate whose log ends with `last_log_id`. It must not if it has lost
     /// confirmed entries that the candidate lacks too, or if its own entries differ from those of the other nodes.
     pub(crate) fn can_vote_for(&self, last_log_id: Option<&LogId>) -> bool {
-        self.inner.log.is_sufficient_log(last_log_id) && !self.has_diverged()
+        self.inner.log.has_required_entries(last_log_id) && !self.has_diverged()
     }
 
     /// Whether this node has applied entries that the leader does not have.

@@ -17,7 +17,7 @@ pub(crate) struct ReplicaDefects {
     /// them again, it votes only for candidates that have them.
     pub(crate) required_log_id: Option<LogId>,
     /// The state has entries that the other nodes do not have. The next start removes the whole state.
-    pub(crate) is_abandoned: bool,
+    pub(crate) needs_reset: bool,
     /// When such entries were last found. 0: never. Unit: ms since 1970.
     pub(crate) diverged_at_ms: i64,
 }
@@ -31,7 +31,7 @@ pub(crate) fn unknown_log_id() -> LogId {
 pub(super) fn encode(defects: &ReplicaDefects) -> Bytes {
     let mut out = codec::new_record(32);
     codec::put_log_id(&mut out, defects.required_log_id.as_ref());
-    out.put_u8(u8::from(defects.is_abandoned));
+    out.put_u8(u8::from(defects.needs_reset));
     out.put_u64(defects.diverged_at_ms.cast_unsigned());
     out.freeze()
 }
@@ -41,16 +41,16 @@ pub(super) fn decode(value: Bytes) -> Option<ReplicaDefects> {
     reader.check_version()?;
     let defects = ReplicaDefects {
         required_log_id: reader.log_id()?,
-        is_abandoned: reader.flag()?,
+        needs_reset: reader.flag()?,
         diverged_at_ms: reader.u64()?.cast_signed(),
     };
     reader.finish(defects)
 }
 
 /// Whether the next start will remove the state of a group, because it has entries that the other nodes do not have.
-pub fn is_abandoned(log: &dyn LogBackend, group: GroupId) -> Result<bool, StoreError> {
+pub fn needs_reset(log: &dyn LogBackend, group: GroupId) -> Result<bool, StoreError> {
     let defects = log.meta(group, MetaTag::Defects)?;
-    Ok(defects.and_then(decode).is_some_and(|defects| defects.is_abandoned))
+    Ok(defects.and_then(decode).is_some_and(|defects| defects.needs_reset))
 }
 
 impl GroupLog {
@@ -67,7 +67,7 @@ impl GroupLog {
     }
 
     /// Whether a log that ends with `last` has all entries that this node had confirmed.
-    pub(crate) fn is_sufficient_log(&self, last: Option<&LogId>) -> bool {
+    pub(crate) fn has_required_entries(&self, last: Option<&LogId>) -> bool {
         self.defects().required_log_id.is_none_or(|required| last >= Some(&required))
     }
 
@@ -137,7 +137,7 @@ mod tests {
             ReplicaDefects::default(),
             ReplicaDefects {
                 required_log_id: Some(codec::log_id(3, 9)),
-                is_abandoned: true,
+                needs_reset: true,
                 diverged_at_ms: 1_700_000_000_000,
             },
         ] {

@@ -52,11 +52,11 @@ struct Harness {
 impl Harness {
     async fn new() -> Self {
         let heartbeats_only = Arc::new(AtomicBool::new(false));
-        let filter_on = Arc::clone(&heartbeats_only);
-        let network = Loopback::interceptor(move |_, frames| {
-            let filter_on = Arc::clone(&filter_on);
+        let drop_entries = Arc::clone(&heartbeats_only);
+        let network = Loopback::with_interceptor(move |_, frames| {
+            let drop_entries = Arc::clone(&drop_entries);
             Box::pin(frames.take_while(move |frame| {
-                ready(frame.len() < HEARTBEAT_BYTES_MAX || !filter_on.load(Ordering::Relaxed))
+                ready(frame.len() < HEARTBEAT_BYTES_MAX || !drop_entries.load(Ordering::Relaxed))
             }))
         });
         let mut harness = Self { network, heartbeats_only, running: BTreeMap::new(), acknowledged: Vec::new() };
@@ -272,7 +272,7 @@ fn diverged_node_is_reset_from_a_snapshot() {
             .wait_until("the difference is found", |harness| harness.running[&leader].node.groups.any_diverged())
             .await;
         assert!(!harness.is_intact(leader));
-        harness.running[&leader].node.groups.abandon_diverged(77).await.unwrap();
+        harness.running[&leader].node.groups.mark_diverged_for_reset(77).await.unwrap();
         let leader_disk = harness.stop(leader).await;
         harness.start(leader, leader_disk).await;
         harness.write(1).await;

@@ -22,13 +22,13 @@ pub(crate) struct Loopback {
 
 impl Default for Loopback {
     fn default() -> Self {
-        Self::interceptor(|_, frames| frames)
+        Self::with_interceptor(|_, frames| frames)
     }
 }
 
 impl Loopback {
     /// Creates a network that passes each append stream through this function.
-    pub(crate) fn interceptor(interceptor: impl Fn(NodeId, Frames) -> Frames + Send + Sync + 'static) -> Self {
+    pub(crate) fn with_interceptor(interceptor: impl Fn(NodeId, Frames) -> Frames + Send + Sync + 'static) -> Self {
         Self { nodes: Nodes::default(), interceptor: Arc::new(interceptor) }
     }
 

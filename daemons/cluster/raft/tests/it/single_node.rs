@@ -60,10 +60,10 @@ fn proposals_complete_in_order_up_to_in_flight_limit() {
         let batch = (0..150_u32).map(|number| {
             let outcomes = Arc::clone(&outcomes);
             let done: ProposeCallback =
-                Box::new(move |outcome| outcomes.lock().push((number, outcome.map(|done| done.response))));
+                Box::new(move |outcome| outcomes.lock().push((number, outcome.map(|applied| applied.response))));
             (Bytes::copy_from_slice(&number.to_be_bytes()), done)
         });
-        let (syncs, batch) = (node.writer.stats().syncs, batch.collect::<Vec<_>>());
+        let (syncs_before, batch) = (node.writer.stats().syncs, batch.collect::<Vec<_>>());
         let proposer = group.clone();
         // This task runs on the thread of the group, so no proposal can end before the task has counted them.
         let in_flight = group.runtime().spawn(async move {
@@ -82,7 +82,7 @@ fn proposals_complete_in_order_up_to_in_flight_limit() {
             outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(number, _)| *number).collect();
         assert_eq!(refused, (100..150).collect::<Vec<_>>(), "refused above the bound, the ones before are kept");
         assert_eq!(applied, (0..100).collect::<Vec<_>>());
-        let syncs_used = node.writer.stats().syncs - syncs;
+        let syncs_used = node.writer.stats().syncs - syncs_before;
         assert!(syncs_used <= 10, "a batch shares syncs, used {syncs_used}");
         assert_eq!(group.status().in_flight, 0);
         let huge = Bytes::from(vec![0; options.command_bytes_max + 1]);
@@ -168,10 +168,10 @@ fn a_log_of_few_large_entries_is_purged() {
         }
         let group = node.groups.get(id).unwrap();
         group.initialize(&[NODE]).await.unwrap();
-        for is_over_share in [false, true] {
+        for is_over_budget in [false, true] {
             group.propose(vec![7; 3 << 20].into()).await.unwrap();
             node.flush().await;
-            assert_eq!(group.status().purged.is_some(), is_over_share);
+            assert_eq!(group.status().purged.is_some(), is_over_budget);
         }
         node.close().await;
     });

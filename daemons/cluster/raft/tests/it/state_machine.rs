@@ -63,13 +63,13 @@ pub(crate) fn applied_commands(db: &DataDb, group: GroupId) -> Vec<Bytes> {
 
 /// Commands that a node has applied, without repetitions: commands with an unknown outcome are proposed again.
 pub(crate) fn deduped_commands(db: &DataDb, group: GroupId) -> Vec<Bytes> {
-    let mut deduped_commands = applied_commands(db, group);
-    deduped_commands.dedup();
-    deduped_commands
+    let mut commands = applied_commands(db, group);
+    commands.dedup();
+    commands
 }
 
-/// Makes `group[target]` the leader. Repeats the request until it leads, because a request may be lost, or the leader
-/// may change meanwhile.
+/// Makes `replicas[target]` the leader. Repeats the request until it leads, because a request may be lost, or the
+/// leader may change meanwhile.
 pub(crate) async fn transfer_leadership(replicas: &[&Group], target: usize, node: NodeId) {
     let started = Instant::now();
     while !replicas[target].is_leader() {
@@ -124,8 +124,8 @@ impl Node {
     /// position is then read from disk.
     pub(crate) async fn close_group(&self, group: GroupId) {
         self.groups.close(group).await;
-        let (done, synced) = tokio::sync::oneshot::channel();
-        let done = Box::new(move |result| drop(done.send(result)));
+        let (synced_tx, synced) = tokio::sync::oneshot::channel();
+        let done = Box::new(move |result| drop(synced_tx.send(result)));
         self.writer
             .submit(LogItem { write: LogWrite::new(group, Durability::Synced), done: Some(done) })
             .await

@@ -19,7 +19,7 @@ fn unreachable_peer_is_retried_with_backoff() {
     block_on(async {
         let counter = Arc::new(AtomicUsize::new(0));
         let attempts = Arc::clone(&counter);
-        let network = Loopback::interceptor(move |to, frames| {
+        let network = Loopback::with_interceptor(move |to, frames| {
             counter.fetch_add(usize::from(to == UNREACHABLE), Ordering::Relaxed);
             frames
         });

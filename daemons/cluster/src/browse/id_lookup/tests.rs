@@ -110,11 +110,11 @@ fn overlapping_ranges_are_merged_and_counted_once() {
         targets.observe(id, seq);
     }
     assert_eq!(
-        (targets.found.clone(), targets.next_id(), targets.missing()),
+        (targets.found.clone(), targets.next_id(), targets.first_missing_id()),
         (vec![(2, 1), (9, 3), (8, 4)], None, Some(20))
     );
     targets.observe(20, 6);
-    assert_eq!((targets.found.last(), targets.missing), (Some(&(20, 6)), 0));
+    assert_eq!((targets.found.last(), targets.missing_count), (Some(&(20, 6)), 0));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn ids_of_nodes_with_different_clocks_are_found() {
     let expected: Vec<Option<u64>> = (1..=3_000).map(Some).collect();
     with_log(&ids, |log| {
         let all = log.find_by_ids(&ids, LOOKUP_ROWS_MAX).unwrap();
-        assert_eq!(ids.iter().map(|id_for| all.found.get(id_for).copied()).collect::<Vec<_>>(), expected);
+        assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), expected);
         for index in (0..3_000).step_by(41).chain([699, 2_989, 2_999]) {
             assert_found(&log, &ids[index..=index], &expected[index..=index]);
             assert_eq!(

@@ -62,7 +62,7 @@ impl MessageWriter<'_> {
             return Ok(imported_response(is_applied, &row));
         }
         let old_row = row;
-        row.claimed = import.has_more;
+        row.claimed_by_import = import.has_more;
         if row.last_seq == 0 && messages.is_empty() && !import.has_more {
             // The channel was claimed, but got no messages.
             self.batch.delete(Cf::Chan, &key);

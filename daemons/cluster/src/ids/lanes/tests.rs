@@ -12,16 +12,16 @@ const NODE: NodeId = NodeId(7);
 const NOW: i64 = 1_798_000_000_000;
 const HOUR: i64 = 3_600_000;
 
-fn new_lanes() -> Lanes {
-    Lanes::load(NODE, 0, None).expect("nothing to read")
+fn new_lanes() -> LaneTable {
+    LaneTable::load(NODE, 0, None).expect("nothing to read")
 }
 
 fn request(owner: Incarnation, parity: usize) -> LeaseRequest {
     LeaseRequest { owner, parity, last_id: 0 }
 }
 
-fn reload(lanes: &Lanes) -> Lanes {
-    Lanes::load(NODE, lanes.ceiling_ms(), Some(&lanes.encode())).expect("a table")
+fn reload(lanes: &LaneTable) -> LaneTable {
+    LaneTable::load(NODE, lanes.ceiling_ms(), Some(&lanes.encode())).expect("a table")
 }
 
 #[derive(Debug, Clone)]
@@ -85,7 +85,7 @@ proptest! {
                 Event::OlderRelease => {
                     let ceiling_ms = lanes.ceiling_ms();
                     prop_assert!(seen.insert(first_id(ceiling_ms.cast_signed(), NODE, 0)), "it begins at the ceiling");
-                    lanes = Lanes::load(NODE, ceiling_ms + 1, Some(&lanes.encode())).expect("a table");
+                    lanes = LaneTable::load(NODE, ceiling_ms + 1, Some(&lanes.encode())).expect("a table");
                 }
                 Event::AdvanceClock(ms) => now_ms += ms,
                 Event::SetClock(ms) => now_ms = ms,
@@ -137,7 +137,7 @@ fn ids_keep_increasing_after_clock_is_set_back() {
 #[test]
 fn loads_ceiling_without_table_from_earlier_release() {
     let next_year = NOW + 365 * 24 * HOUR;
-    let mut lanes = Lanes::load(NODE, next_year.cast_unsigned(), None).expect("no table");
+    let mut lanes = LaneTable::load(NODE, next_year.cast_unsigned(), None).expect("no table");
     assert_eq!(time_ms(lanes.lease(request(1, 0), NOW).first), next_year);
-    assert!(Lanes::load(NODE, 0, Some(&[0; 9])).is_err());
+    assert!(LaneTable::load(NODE, 0, Some(&[0; 9])).is_err());
 }

@@ -34,14 +34,14 @@ pub(super) fn is_lost(peer: &PeerStatus, lease: Duration, uptime: Duration) -> b
 
 /// Whether the cluster daemon of the serving node has restarted, and needs longer to lead its groups than a failover
 /// would take.
-pub(super) fn is_late(peer: &PeerStatus, lease: Duration) -> bool {
+pub(super) fn is_restart_overdue(peer: &PeerStatus, lease: Duration) -> bool {
     peer.restart.is_some_and(|(since, absence)| since > silence_timeout(lease, absence))
 }
 
 /// Time that a group waits for a leader whose node is alive. `None`: the node is silent, so [`is_lost`] decides.
 pub(super) fn leader_timeout(peer: &PeerStatus, lease: Duration) -> Option<Duration> {
     let is_alive = peer.silence.is_some_and(|silence| silence < silence_timeout(lease, Duration::ZERO));
-    is_alive.then(|| if is_late(peer, lease) { lease } else { 4 * lease })
+    is_alive.then(|| if is_restart_overdue(peer, lease) { lease } else { 4 * lease })
 }
 
 /// The change that declares the clients of a node lost. `None`: this was done before, and the node has no new clients
@@ -119,18 +119,21 @@ mod tests {
     }
 
     #[test]
-    fn restarted_node_is_late_after_the_silence_timeout() {
-        let late = |restart: Option<(u64, u64)>| {
+    fn restart_is_overdue_after_the_silence_timeout() {
+        let is_overdue = |restart: Option<(u64, u64)>| {
             let restart = restart
                 .map(|(since_ms, absence_ms)| (Duration::from_millis(since_ms), Duration::from_millis(absence_ms)));
-            is_late(&PeerStatus { silence: Some(Duration::ZERO), restart, ..PeerStatus::default() }, LEASE)
+            is_restart_overdue(&PeerStatus { silence: Some(Duration::ZERO), restart, ..PeerStatus::default() }, LEASE)
         };
-        assert!(!late(None) && !late(Some((1_900, 0))) && late(Some((2_100, 0))));
-        assert!(!late(Some((14_000, 15_000))) && late(Some((15_001, 15_000))), "a restart that was announced");
+        assert!(!is_overdue(None) && !is_overdue(Some((1_900, 0))) && is_overdue(Some((2_100, 0))));
+        assert!(
+            !is_overdue(Some((14_000, 15_000))) && is_overdue(Some((15_001, 15_000))),
+            "a restart that was announced"
+        );
     }
 
     #[test]
-    fn leader_timeout_shrinks_when_restarted_leader_is_late() {
+    fn leader_timeout_shrinks_when_restart_is_overdue() {
         let limit = |silent_ms, restarted_ms: Option<u64>| {
             let restart = restarted_ms.map(|since_ms| (Duration::from_millis(since_ms), Duration::ZERO));
             leader_timeout(
@@ -146,7 +149,7 @@ mod tests {
 
     #[test]
     fn successors_are_live_voters_sorted_by_defects() {
-        let mut members = Members::sample(3);
+        let mut members = Members::for_test(3);
         let [one, two, three] = [1, 2, 3].map(NodeId);
         let no_defects = |_| Defects::default();
         assert_eq!(successors(&members, |_| true, no_defects), [two, three]);
@@ -178,7 +181,7 @@ mod tests {
         assert!(members.apply(MemberChange::SetServing { node: three, serving_term: 1, graceful: false }));
         assert_eq!(successors(&members, |_| true, no_defects), [one, two]);
         assert_eq!(
-            successors(&Members::sample(2), |_| true, no_defects),
+            successors(&Members::for_test(2), |_| true, no_defects),
             [],
             "in a cluster of two, the second node has no vote"
         );

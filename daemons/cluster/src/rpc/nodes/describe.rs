@@ -40,15 +40,21 @@ pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<String> {
 /// was copied with its `external` section.
 pub(super) fn foreign_address_problem(
     member: &Member,
-    reported: impl Fn(NodeId) -> Option<State>,
+    last_state_of: impl Fn(NodeId) -> Option<State>,
     members: &[Member],
 ) -> Option<String> {
-    let host =
-        |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned()).filter(|host| !host.is_empty());
-    let host_of = |candidate: &Member| {
-        reported(candidate.id).and_then(|reported| host(&reported.address)).or_else(|| host(&candidate.address))
+    let parse_host = |address: &str| {
+        address
+            .rsplit_once(':')
+            .map(|(parse_host, _)| parse_host.to_owned())
+            .filter(|parse_host| !parse_host.is_empty())
     };
-    let client_host = host(&reported(member.id)?.clients)?;
+    let host_of = |candidate: &Member| {
+        last_state_of(candidate.id)
+            .and_then(|reported| parse_host(&reported.address))
+            .or_else(|| parse_host(&candidate.address))
+    };
+    let client_host = parse_host(&last_state_of(member.id)?.clients)?;
     // Several nodes may run on one machine.
     let other = members
         .iter()
@@ -75,9 +81,10 @@ pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, serving_peer: &
     else {
         return false;
     };
-    let rows = peer.last_state.iter().filter_map(|reported| reported.table.as_ref()).flat_map(|table| &table.instances);
-    let mut gateways = rows.filter(|row| is_gateway(row) && row.state() == InstanceState::Ready);
-    gateways.any(|row| served_gateways.get(&id.0.into()) != Some(&row.incarnation))
+    let instances =
+        peer.last_state.iter().filter_map(|reported| reported.table.as_ref()).flat_map(|table| &table.instances);
+    let mut gateways = instances.filter(|instance| is_gateway(instance) && instance.state() == InstanceState::Ready);
+    gateways.any(|instance| served_gateways.get(&id.0.into()) != Some(&instance.incarnation))
 }
 
 /// Description of a member for operators. `groups_without_vote`: number of groups in which the node should vote but
@@ -120,19 +127,19 @@ pub(super) fn node_state(
         lacks: reported.lacks,
         troubles: reported.troubles,
         troubled_processes: reported.troubled_processes,
-        processes: reported.table.into_iter().flat_map(|table| table.instances).map(public_fields).collect(),
+        processes: reported.table.into_iter().flat_map(|table| table.instances).map(keep_public_fields).collect(),
         ..pb::NodeState::default()
     }
 }
 
 /// The fields of a process that operators see. Its sockets are left out, because they cannot be reached from other
 /// nodes.
-fn public_fields(row: Instance) -> Instance {
+fn keep_public_fields(instance: Instance) -> Instance {
     Instance {
-        name: row.name,
-        generation: row.generation,
-        state: row.state,
-        crash_loop: row.crash_loop,
+        name: instance.name,
+        generation: instance.generation,
+        state: instance.state,
+        crash_loop: instance.crash_loop,
         ..Instance::default()
     }
 }
@@ -228,8 +235,9 @@ mod tests {
     #[test]
     fn gateway_unknown_to_serving_node_is_unserved() {
         let gateway = |incarnation, state: InstanceState| {
-            let row = Instance { name: "gateway@0".into(), incarnation, state: state.into(), ..Instance::default() };
-            let table = Table { instances: vec![row], ..Table::default() };
+            let instance =
+                Instance { name: "gateway@0".into(), incarnation, state: state.into(), ..Instance::default() };
+            let table = Table { instances: vec![instance], ..Table::default() };
             PeerStatus { last_state: Some(State { table: Some(table), ..State::default() }), ..PeerStatus::default() }
         };
         let serving_peer = |gateways: &[(u32, u64)]| {

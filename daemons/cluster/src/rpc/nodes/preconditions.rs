@@ -121,7 +121,7 @@ mod tests {
             };
             slow_node_reconnect(members, local_id, members.get(id).unwrap(), &peer, since_last.map(Duration::from_secs))
         };
-        let lose = |session_losses| Some(MemberChange::LoseSessions { node: two, session_losses });
+        let lose_sessions = |session_losses| Some(MemberChange::LoseSessions { node: two, session_losses });
         assert_eq!(
             [
                 decide(&members, one, one, 0, None),
@@ -130,25 +130,36 @@ mod tests {
             ],
             [const { None }; 3]
         );
-        assert_eq!(decide(&members, one, two, 0, None), lose(1));
-        assert!(members.apply(lose(1).unwrap()) && !members.apply(lose(1).unwrap()), "a repeated change is ignored");
+        assert_eq!(decide(&members, one, two, 0, None), lose_sessions(1));
+        assert!(
+            members.apply(lose_sessions(1).unwrap()) && !members.apply(lose_sessions(1).unwrap()),
+            "a repeated change is ignored"
+        );
         assert_eq!(decide(&members, one, two, 0, None), None, "its new clients are not there yet");
-        assert_eq!([59, 61].map(|since_last| decide(&members, one, two, 1, Some(since_last))), [None, lose(2)]);
+        assert_eq!(
+            [59, 61].map(|since_last| decide(&members, one, two, 1, Some(since_last))),
+            [None, lose_sessions(2)]
+        );
     }
 
     #[test]
     fn node_is_removable_only_if_quorum_remains() {
         let [one, two, three, four, five] = [1, 2, 3, 4, 5].map(NodeId);
-        let mut members = Members::sample(5);
-        let (all, few) = (vec![vec![one, two, three, four, five]], vec![vec![], vec![one], vec![one, two, three]]);
-        assert_eq!(removal_blocker(&members, five, &all, |_| true), None);
-        assert_eq!(removal_blocker(&members, five, &all, |id| id != five && id != four), None, "it is away itself");
+        let mut members = Members::for_test(5);
+        let (five_voters, mixed_voters) =
+            (vec![vec![one, two, three, four, five]], vec![vec![], vec![one], vec![one, two, three]]);
+        assert_eq!(removal_blocker(&members, five, &five_voters, |_| true), None);
+        assert_eq!(
+            removal_blocker(&members, five, &five_voters, |id| id != five && id != four),
+            None,
+            "it is away itself"
+        );
         assert!(
-            removal_blocker(&members, three, &all, |id| id != five && id != four)
+            removal_blocker(&members, three, &five_voters, |id| id != five && id != four)
                 .unwrap()
                 .contains("wkctl nodes remove 4")
         );
-        assert_eq!(removal_blocker(&members, four, &few, |id| id != two), None, "it has no vote");
+        assert_eq!(removal_blocker(&members, four, &mixed_voters, |id| id != two), None, "it has no vote");
         assert_eq!(failover_blocker(&members, |id| id == five), None);
         assert!(members.apply(MemberChange::Drain { node: five, drained: true }));
         let reason = failover_blocker(&members, |id| id == five).unwrap();
@@ -161,8 +172,8 @@ mod tests {
             "a failover needs three nodes whose replicas are in sync"
         );
         assert!(members.apply(MemberChange::Leave(five)) && members.apply(MemberChange::Leave(four)));
-        assert!(removal_blocker(&members, three, &all, |_| true).unwrap().contains("try again"));
-        assert_eq!(quorum_blocker(&few, |id| id != two), None);
-        assert!(quorum_blocker(&few, |id| id == one).unwrap().contains("away: 2, 3."));
+        assert!(removal_blocker(&members, three, &five_voters, |_| true).unwrap().contains("try again"));
+        assert_eq!(quorum_blocker(&mixed_voters, |id| id != two), None);
+        assert!(quorum_blocker(&mixed_voters, |id| id == one).unwrap().contains("unreachable: 2, 3."));
     }
 }

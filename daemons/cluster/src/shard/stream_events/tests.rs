@@ -40,7 +40,7 @@ impl Fixture {
 
     /// Saves events as the state machine does. `None`: they were already stored.
     fn save(&mut self, change: &pb::EventsChange) -> Result<Option<()>, Refusal> {
-        check(change)?;
+        check_save(change)?;
         self.overlay.reset();
         if !check_revision(&self.overlay, &self.db, change).unwrap()? {
             return Ok(None);
@@ -97,18 +97,21 @@ fn save_requires_the_next_revision() {
 
 #[test]
 fn rejects_invalid_saves() {
-    let refusal_code = |change: &pb::EventsChange| check(change).unwrap_err().code;
+    let refusal_code = |change: &pb::EventsChange| check_save(change).unwrap_err().code;
     assert_eq!(refusal_code(&change(0, 9, vec![], &[])), pb::Code::Rejected);
     assert_eq!(refusal_code(&change(1, 0, vec![], &[])), pb::Code::Rejected);
     assert_eq!(refusal_code(&change(1, 9, vec![event_key("", "", 0)], &[])), pb::Code::Rejected);
     assert_eq!(refusal_code(&change(1, 9, vec![event_key(&"k".repeat(600), "", 0)], &[])), pb::Code::TooLarge);
     assert_eq!(
-        refusal_code(&change(1, 9, vec![event_key("k", &"x".repeat(EVENTS_BYTES_MAX), 0)], &[])),
+        refusal_code(&change(1, 9, vec![event_key("k", &"x".repeat(STREAM_SAVE_BYTES_MAX), 0)], &[])),
         pb::Code::TooLarge
     );
-    assert_eq!(refusal_code(&change(1, 9, vec![event_key("k", "", 0); EVENT_KEYS_MAX + 1], &[])), pb::Code::TooLarge);
+    assert_eq!(
+        refusal_code(&change(1, 9, vec![event_key("k", "", 0); STREAM_SAVE_KEYS_MAX + 1], &[])),
+        pb::Code::TooLarge
+    );
     assert_eq!(refusal_code(&pb::EventsChange { of: None, ..change(1, 9, vec![], &[]) }), pb::Code::Rejected);
-    assert_eq!(check(&change(1, 9, vec![event_key("k", "x", 1)], &[("l", 3, "y")])), Ok(Bucket::for_key("g1")));
+    assert_eq!(check_save(&change(1, 9, vec![event_key("k", "x", 1)], &[("l", 3, "y")])), Ok(Bucket::for_key("g1")));
 }
 
 #[test]

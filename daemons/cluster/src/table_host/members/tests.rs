@@ -20,23 +20,27 @@ fn new_node() -> LocalMembers {
 
 impl LocalMembers {
     fn report_state(&mut self, id: MemberId, serving: bool, draining: bool) -> bool {
-        self.report(NOW, id, &pb::JoinReport { serving, draining, ..pb::JoinReport::default() })
+        self.record_report(NOW, id, &pb::JoinReport { serving, draining, ..pb::JoinReport::default() })
     }
 
     /// Reports that the process of a member was asked to stop.
     fn report_leaving(&mut self, id: MemberId) {
-        assert!(self.report(NOW, id, &pb::JoinReport { serving: true, leaving: true, ..pb::JoinReport::default() }));
+        assert!(self.record_report(
+            NOW,
+            id,
+            &pb::JoinReport { serving: true, leaving: true, ..pb::JoinReport::default() }
+        ));
     }
 
-    /// Confirms the epoch for every member except `late`.
-    fn ack_epoch_except(&mut self, late: &str) {
+    /// Confirms the epoch for every member except `skipped`.
+    fn ack_epoch_except(&mut self, skipped: &str) {
         let epoch = self.epoch();
-        for row in self.table().instances.iter().filter(|row| row.name != late) {
+        for row in self.table().instances.iter().filter(|row| row.name != skipped) {
             self.acknowledge_epoch(NOW, row.name.parse().unwrap(), row.incarnation, epoch);
         }
     }
 
-    /// Slots, next slots and the "held" flag of the channel pool.
+    /// Slots, next slots and the draining flag of the channel pool.
     fn channel_pool(&self) -> (Vec<u32>, Vec<u32>, bool) {
         let pool = self.table().pools.into_iter().find(|p| p.daemon == "worker.channel").unwrap();
         (pool.slots, pool.next, pool.held)
@@ -70,7 +74,7 @@ fn ready_node() -> (LocalMembers, Vec<MemberId>) {
 }
 
 #[test]
-fn activates_in_dependency_order_and_admits_clients_last() {
+fn activates_in_dependency_order_and_allows_clients_last() {
     let mut members = new_node();
     let ids: Vec<MemberId> =
         OTHER_INSTANCES.iter().map(|name| members.join(NOW, &join_report(name, 9)).unwrap()).collect();
@@ -128,11 +132,14 @@ fn missing_lists_configured_instances_not_running() {
         let id = members.join(NOW, &join_report(name, 9)).unwrap();
         members.report_state(id, true, false);
     }
-    assert_eq!((members.missing(), members.admitted()), (vec!["worker.channel@1".parse().unwrap()], false));
+    assert_eq!(
+        (members.missing_instances(), members.accepts_clients()),
+        (vec!["worker.channel@1".parse().unwrap()], false)
+    );
     let last = members.join(NOW, &join_report("worker.channel@1", 10)).unwrap();
-    assert!(members.missing().is_empty());
+    assert!(members.missing_instances().is_empty());
     members.report_state(last, true, false);
-    assert!(members.admitted());
+    assert!(members.accepts_clients());
 }
 
 #[test]

@@ -75,7 +75,7 @@ struct StagingFolder {
     db: DataDb,
     path: PathBuf,
     bytes: u64,
-    /// Whether a [`InstallMarker`] refers to the folder. If so, the folder must be kept when the process ends.
+    /// Whether an [`InstallMarker`] refers to the folder. If so, the folder must be kept when the process ends.
     has_marker: bool,
 }
 
@@ -202,7 +202,7 @@ impl GroupRows {
         let GroupRanges { db, group, key_ranges, .. } = &*self.inner;
         db.check_fault(IoPoint::Read, StoreError::Read)?;
         let read_error = |error: rocksdb::Error| StoreError::Read(error.into());
-        let _frozen = db.inner.index_gc.freeze();
+        let _gc_pause = db.inner.index_gc.freeze();
         let db_snapshot = db.inner.db.snapshot();
         let record =
             db_snapshot.get_cf(db.cf_handle(Cf::Sys), keys::sys(SysKind::Applied, *group)).map_err(read_error)?;
@@ -479,8 +479,8 @@ impl<'a> SnapshotStager<'a> {
         let table = match &mut self.table {
             Some(table) => table,
             None => {
-                let open = self.begin_table(row.cf)?;
-                self.table.insert(open)
+                let new_table = self.begin_table(row.cf)?;
+                self.table.insert(new_table)
             }
         };
         table.bytes += row.bytes();

@@ -225,12 +225,12 @@ fn image_with_two_wals(dir: &Path) -> (PathBuf, Vec<u64>) {
     let db = open(&live, &Options::default()).unwrap();
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
-    let (log, meta_cf) =
+    let (log_cf, meta_cf) =
         (db.cf_handle(rocksdb_options::LOG_CF).unwrap(), db.cf_handle(rocksdb_options::RAFT_META_CF).unwrap());
     let mut batch_ends = vec![0];
     for index in 0..8 {
         let mut batch = WriteBatch::default();
-        batch.put_cf(log, keys::log(GROUP, index), payload(index, 3_000));
+        batch.put_cf(log_cf, keys::log(GROUP, index), payload(index, 3_000));
         batch.put_cf(meta_cf, keys::raft_meta(GROUP, MetaTag::Vote as u8), b"vote");
         db.write_opt(batch, &synced).unwrap();
         batch_ends.push(fs::metadata(newest_wal(&live)).unwrap().len());

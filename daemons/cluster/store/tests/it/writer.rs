@@ -58,17 +58,17 @@ impl LogBackend for GatedLog {
 }
 
 fn gated_log() -> (Arc<GatedLog>, mpsc::SyncSender<()>) {
-    let (permit, permits) = mpsc::sync_channel(1024);
+    let (permit_tx, permits) = mpsc::sync_channel(1024);
     (
         Arc::new(GatedLog { log: MemoryLog::default(), permits: Mutex::new(permits), batch_sizes: Mutex::default() }),
-        permit,
+        permit_tx,
     )
 }
 
 #[test]
 fn stats_show_a_hanging_write() {
-    let (gate, permit) = gated_log();
-    let writer = LogWriter::start(gate, WriterOptions::default()).unwrap();
+    let (backend, permit_tx) = gated_log();
+    let writer = LogWriter::start(backend, WriterOptions::default()).unwrap();
     assert_eq!(writer.stats().current_write_time, Duration::ZERO);
     let (done, done_rx) = mpsc::sync_channel(1);
     writer.try_submit(item(0, Durability::Synced, Some(done))).unwrap();
@@ -77,32 +77,32 @@ fn stats_show_a_hanging_write() {
         assert!(started.elapsed() < TIMEOUT, "the stats do not show the running write");
         std::thread::yield_now();
     }
-    drop(permit);
+    drop(permit_tx);
     done_rx.recv_timeout(TIMEOUT).unwrap();
     assert_eq!(writer.stats().current_write_time, Duration::ZERO);
 }
 
 #[test]
 fn queued_items_share_one_sync_in_order() {
-    let (gate, permit) = gated_log();
-    let writer = LogWriter::start(gate.clone(), WriterOptions::default()).unwrap();
+    let (backend, permit_tx) = gated_log();
+    let writer = LogWriter::start(backend.clone(), WriterOptions::default()).unwrap();
     let (done, done_rx) = mpsc::sync_channel(1024);
     for index in 0..100 {
         writer.try_submit(item(index, Durability::Synced, Some(done.clone()))).unwrap();
     }
-    drop(permit);
+    drop(permit_tx);
     let order: Vec<u64> = (0..100).map(|_| done_rx.recv_timeout(TIMEOUT).unwrap()).collect();
     assert_eq!(order, (0..100).collect::<Vec<_>>());
-    let batch_sizes = gate.batch_sizes.lock().clone();
+    let batch_sizes = backend.batch_sizes.lock().clone();
     assert!(batch_sizes.len() <= 2, "at most two batches are expected: {batch_sizes:?}");
     assert_eq!(writer.stats().items, 100);
 }
 
 #[test]
 fn full_queue_refuses_try_submit_and_blocks_submit() {
-    let (gate, permit) = gated_log();
+    let (backend, permit_tx) = gated_log();
     let options = WriterOptions { queue_items_max: 2, batch_items_max: 2, ..WriterOptions::default() };
-    let writer = LogWriter::start(gate, options).unwrap();
+    let writer = LogWriter::start(backend, options).unwrap();
     let (done, done_rx) = mpsc::sync_channel(1024);
     // The writer holds at most one batch of two items, and two more fit in the queue. So the fifth item never fits.
     let refused = (0..5).filter(|index| {
@@ -115,7 +115,7 @@ fn full_queue_refuses_try_submit_and_blocks_submit() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(blocked_writer.submit(item(99, Durability::Synced, Some(done)))).unwrap();
     });
-    drop(permit);
+    drop(permit_tx);
     submitter.join().unwrap();
     assert!(done_rx.iter().any(|index| index == 99), "the waiting item was written");
 }

@@ -43,17 +43,17 @@ pub(super) struct Model {
     acknowledged: BTreeMap<User, u32>,
 }
 
-fn log_len(log: Option<&Vec<User>>) -> u32 {
-    u32::try_from(log.map_or(0, Vec::len)).expect("few")
+fn message_count(senders: Option<&Vec<User>>) -> u32 {
+    u32::try_from(senders.map_or(0, Vec::len)).expect("few")
 }
 
 impl Model {
     pub(super) fn last_seq(&self, channel: Channel) -> u32 {
-        log_len(self.messages.get(&channel))
+        message_count(self.messages.get(&channel))
     }
 
     pub(super) fn last_command_seq(&self, channel: Channel) -> u32 {
-        log_len(self.commands.get(&channel))
+        message_count(self.commands.get(&channel))
     }
 
     /// Number of messages after the user's read position, deleted position and newest own message.
@@ -89,13 +89,13 @@ impl Model {
     }
 
     /// Creates the conversation for a first message or command, if it is missing.
-    pub(super) fn on_first_message(&mut self, user: User, channel: Channel, is_command: bool, before: u32) {
+    pub(super) fn on_first_message(&mut self, user: User, channel: Channel, is_command: bool, previous_seq: u32) {
         let row = self.rows.entry((user, channel)).or_default();
         if is_command && !row.has_commands {
-            (row.has_commands, row.commands) = (true, row.commands.max(before));
+            (row.has_commands, row.commands) = (true, row.commands.max(previous_seq));
         }
         if !is_command && !row.has_chat {
-            (row.has_chat, row.read) = (true, row.read.max(before));
+            (row.has_chat, row.read) = (true, row.read.max(previous_seq));
         }
     }
 

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use wk_cluster::browse::list_edited;
 use wk_cluster::channel::command::{
-    Delete, Edit, EditResult, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit, encode_trims,
+    Delete, Edit, EditResult, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit, encode_trims,
 };
 use wk_cluster::channel::read::read_range;
 use wk_link::record::{EditInfo, StoredMessage, encode_row, encode_with_original_hash};
@@ -47,12 +47,13 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     let channel = || 0..CHANNELS;
     prop_oneof![
-        200 => (channel(), any::<bool>()).prop_map(|(c, has_msg_no)| Event::Send(c, has_msg_no)),
+        200 => (channel(), any::<bool>()).prop_map(|(channel, has_msg_no)| Event::Send(channel, has_msg_no)),
         100 => (0..30_usize).prop_map(Event::Resend),
         400 => (channel(), 1..12_u64, prop_oneof![3 => Just(0), 1 => 1..3_u32], 0..2_u8)
-            .prop_map(|(c, seq, versions_behind, r)| Event::Edit(c, seq, versions_behind, r)),
-        30 => (channel(), 0..5_u64).prop_map(|(c, count)| Event::Trim(c, count)),
-        50 => (channel(), 1..12_u64).prop_map(|(c, seq)| Event::Delete(c, seq)),
+            .prop_map(|(channel, seq, versions_behind, request_hash)| Event::Edit(channel, seq, versions_behind,
+                request_hash)),
+        30 => (channel(), 0..5_u64).prop_map(|(channel, count)| Event::Trim(channel, count)),
+        50 => (channel(), 1..12_u64).prop_map(|(channel, seq)| Event::Delete(channel, seq)),
         30 => (-50..50_i64).prop_map(Event::ShiftClock),
         150 => prop::collection::vec(1..7_usize, 0..4).prop_map(Event::Apply),
         // These events are rare, because they are slow.
@@ -62,7 +63,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A message in the model. `sent` is the original message, which its sender would repeat.
+/// A message in the model. `original` is what its sender would repeat.
 #[derive(Debug, Clone)]
 struct ModelMessage {
     original: TestMessage,
@@ -73,8 +74,8 @@ struct ModelMessage {
 #[derive(Debug, Clone, Default)]
 struct ModelChannel {
     messages: BTreeMap<u64, ModelMessage>,
-    last: u64,
-    first: u64,
+    last_seq: u64,
+    first_seq: u64,
     edited_ms: i64,
 }
 
@@ -82,7 +83,7 @@ struct Scenario<'a> {
     harness: &'a mut Harness,
     run_id: u64,
     now_ms: i64,
-    logs: [ModelChannel; CHANNELS],
+    channels: [ModelChannel; CHANNELS],
     /// All sent messages in order: channel, message, and the sequence under which it was last stored.
     sent: Vec<(usize, TestMessage, u64)>,
     /// Expected responses, by log index.
@@ -95,20 +96,20 @@ impl Scenario<'_> {
     }
 
     fn append(&mut self, channel: usize, message: &TestMessage) {
-        let mut command = begin_append(SENDERS_VERSION, self.now_ms, 0);
+        let mut command = begin_append(TRACK_SENDERS_VERSION, self.now_ms, 0);
         command.put_slice(&encode_batches(&[(&self.channel_id(channel), vec![message.clone()])]));
         self.harness.propose_messages(command.freeze());
     }
 
     /// The model stores a message.
     fn store(&mut self, channel: usize, message: &TestMessage) -> u64 {
-        let log = &mut self.logs[channel];
-        log.last += 1;
-        log.messages.insert(
-            log.last,
+        let model = &mut self.channels[channel];
+        model.last_seq += 1;
+        model.messages.insert(
+            model.last_seq,
             ModelMessage { original: message.clone(), payload: message.payload.clone(), edited: None },
         );
-        log.last
+        model.last_seq
     }
 
     fn step(&mut self, event: &Event) -> Result<(), TestCaseError> {
@@ -132,18 +133,18 @@ impl Scenario<'_> {
                 self.append(channel, &message);
                 // A trimmed message is stored again as a new one. All others are recognized as duplicates, even after
                 // an edit.
-                if seq < self.logs[channel].first {
+                if seq < self.channels[channel].first_seq {
                     self.sent[*sent_index].2 = self.store(channel, &message);
                 }
             }
-            Event::Edit(channel, seq, versions_behind, request) => {
-                self.edit(*channel, *seq, *versions_behind, *request)
+            Event::Edit(channel, seq, versions_behind, request_hash) => {
+                self.edit(*channel, *seq, *versions_behind, *request_hash)
             }
             Event::Trim(channel, count) => {
-                let (id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
-                log.first = (log.first + count).min(log.last + 1);
-                log.messages = log.messages.split_off(&log.first);
-                let first = log.first;
+                let (id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                model.first_seq = (model.first_seq + count).min(model.last_seq + 1);
+                model.messages = model.messages.split_off(&model.first_seq);
+                let first = model.first_seq;
                 self.harness.propose_messages(encode_trims(&[Trim {
                     channel_type: 2,
                     channel_id: &id,
@@ -152,8 +153,8 @@ impl Scenario<'_> {
                 }]));
             }
             Event::Delete(channel, seq) => {
-                let (id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
-                let Some(deleted) = log.messages.remove(seq) else { return Ok(()) };
+                let (id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                let Some(deleted) = model.messages.remove(seq) else { return Ok(()) };
                 self.harness.propose_messages(encode_delete(&Delete {
                     channel_type: 2,
                     channel_id: &id,
@@ -186,8 +187,8 @@ impl Scenario<'_> {
     fn edit(&mut self, channel: usize, seq: u64, versions_behind: u32, request_hash: u8) {
         let channel_id = self.channel_id(channel);
         let now_ms = self.now_ms;
-        let log = &mut self.logs[channel];
-        let (original, payload) = match log.messages.get(&seq) {
+        let model = &mut self.channels[channel];
+        let (original, payload) = match model.messages.get(&seq) {
             Some(modeled) => (modeled.original.clone(), vec![request_hash, u8::try_from(seq).expect("small")]),
             None => (TestMessage::new(1, "u", "", b"gone"), vec![request_hash]),
         };
@@ -196,25 +197,25 @@ impl Scenario<'_> {
             now_ms.div_euclid(1000),
             &encode_with_original_hash(&message.as_record(), Some(hash_payload(&original.payload))),
         );
-        let modeled = log.messages.get_mut(&seq);
-        let last = modeled.as_ref().and_then(|modeled| modeled.edited);
-        let version = last.map_or(0, |last| last.version);
-        let (expected, request_hash) = (version.saturating_sub(versions_behind), request_hash.into());
-        let result = match (modeled, last) {
+        let modeled = model.messages.get_mut(&seq);
+        let last_edit = modeled.as_ref().and_then(|modeled| modeled.edited);
+        let version = last_edit.map_or(0, |last_edit| last_edit.version);
+        let (expected_version, request_hash) = (version.saturating_sub(versions_behind), request_hash.into());
+        let result = match (modeled, last_edit) {
             (None, _) => EditResult::Missing,
-            (Some(modeled), _) if expected == version => {
-                log.edited_ms = now_ms.max(log.edited_ms + 1);
+            (Some(modeled), _) if expected_version == version => {
+                model.edited_ms = now_ms.max(model.edited_ms + 1);
                 modeled.payload = payload;
                 modeled.edited = Some(EditInfo {
                     version: version + 1,
-                    time_ms: log.edited_ms,
+                    time_ms: model.edited_ms,
                     request_hash,
                     change: pb::MessageChange::Unspecified,
                 });
-                EditResult::Done { version: version + 1, time_ms: log.edited_ms }
+                EditResult::Done { version: version + 1, time_ms: model.edited_ms }
             }
-            (_, Some(last)) if expected + 1 == version && last.request_hash == request_hash => {
-                EditResult::Done { version, time_ms: last.time_ms }
+            (_, Some(last_edit)) if expected_version + 1 == version && last_edit.request_hash == request_hash => {
+                EditResult::Done { version, time_ms: last_edit.time_ms }
             }
             _ => EditResult::Conflict(version),
         };
@@ -223,7 +224,7 @@ impl Scenario<'_> {
             channel_type: 2,
             channel_id: &channel_id,
             seq,
-            expected_version: expected,
+            expected_version,
             request_hash,
             row: &row,
             change: pb::MessageChange::Unspecified,
@@ -236,20 +237,20 @@ impl Scenario<'_> {
             prop_assert_eq!(EditResult::decode(self.harness.response(index)), Ok(expected));
         }
         for channel in 0..CHANNELS {
-            let (id, log) = (self.channel_id(channel), &self.logs[channel]);
+            let (id, model) = (self.channel_id(channel), &self.channels[channel]);
             let request =
                 pb::ReadRequest { channel: Some(group_channel(&id)), first: 0, last: 0, limit: 1000, newest: false };
             let read = read_range(&self.harness.db, &request).expect("messages");
             let summarize = |row: &StoredMessage<'_>| {
                 (row.message_seq, row.message.message_id, row.message.payload.to_vec(), row.last_edit)
             };
-            let stored_message: Vec<_> =
+            let stored: Vec<_> =
                 StoredMessage::read_all(&read.records).expect("records").iter().map(summarize).collect();
-            let modeled = |(seq, modeled): (&u64, &ModelMessage)| {
+            let summarize_model = |(seq, modeled): (&u64, &ModelMessage)| {
                 (*seq, modeled.original.id, modeled.payload.clone(), modeled.edited)
             };
-            let mut expected: Vec<_> = log.messages.iter().map(modeled).collect();
-            prop_assert_eq!(&stored_message, &expected);
+            let mut expected: Vec<_> = model.messages.iter().map(summarize_model).collect();
+            prop_assert_eq!(&stored, &expected);
 
             // The list of edits, page by page.
             expected.retain(|(.., edited)| edited.is_some());
@@ -271,7 +272,7 @@ impl Scenario<'_> {
                 &pb::EditedRequest { channel: Some(group_channel(&id)), after_ms: 0, limit: 0 },
             )
             .expect("a time");
-            prop_assert_eq!((newest.last_ms, newest.count), (log.edited_ms, 0));
+            prop_assert_eq!((newest.last_ms, newest.count), (model.edited_ms, 0));
         }
         Ok(())
     }
@@ -281,20 +282,20 @@ impl Scenario<'_> {
 fn edits_match_the_model_for_any_batching() {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
     let harness = Mutex::new(Harness::new());
-    let run_id = |events: Vec<Event>| {
-        let (mut harness, log) = (harness.lock(), ModelChannel { first: 1, ..ModelChannel::default() });
+    let run_scenario = |events: Vec<Event>| {
+        let (mut harness, model) = (harness.lock(), ModelChannel { first_seq: 1, ..ModelChannel::default() });
         let mut scenario = Scenario {
             harness: &mut harness,
             run_id: NEXT_RUN.fetch_add(1, Ordering::Relaxed),
             now_ms: 1_000_000,
-            logs: [log.clone(), log],
+            channels: [model.clone(), model],
             sent: Vec::new(),
             expected: Vec::new(),
         };
         events.iter().chain([&Event::Apply(vec![5])]).try_for_each(|event| scenario.step(event))
     };
     let config = ProptestConfig::default().clone_with_source_file(file!());
-    if let Err(error) = TestRunner::new(config).run(&prop::collection::vec(event(), 1..60), run_id) {
+    if let Err(error) = TestRunner::new(config).run(&prop::collection::vec(event(), 1..60), run_scenario) {
         panic!("{error}");
     }
 }

@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::sync::watch;
-use wk_cluster::channel::ChannelMachine;
-use wk_cluster::channel::restore_gap::{Restore, Restores};
-use wk_cluster::ids::NewestId;
+use wk_cluster::channel::ChannelStateMachine;
+use wk_cluster::channel::restore_gap::{Restore, RestoreHistory};
+use wk_cluster::ids::NewestIdTracker;
 use wk_cluster::metrics::ApplyMetrics;
 use wk_cluster::node::GroupPlacement;
 use wk_cluster::shard::SlotStateMachine;
@@ -51,12 +51,12 @@ pub(super) struct Backup {
 fn machines(db: &DataDb) -> [Box<dyn StateMachine>; 2] {
     let placement = |group| GroupPlacement { group: GroupId(group), shard: 0, shard_count: 1 };
     // Few rows are cached, so that most are read again.
-    let channels = ChannelMachine::new(
+    let channels = ChannelStateMachine::new(
         placement(2),
         db.clone(),
         2,
         watch::channel(0).0,
-        NewestId::default(),
+        NewestIdTracker::default(),
         ApplyMetrics::unregistered(),
     );
     [Box::new(SlotStateMachine::new(placement(1), db.clone(), ApplyMetrics::unregistered())), Box::new(channels)]
@@ -179,7 +179,7 @@ impl Harness {
         let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
         self.restores += 1;
         let restored_at_ms = RESTORE_START_MS + i64::from(self.restores);
-        let mut restores = Restores::load(&db, GroupId(2)).expect("a row");
+        let mut restores = RestoreHistory::load(&db, GroupId(2)).expect("a row");
         restores.add(Restore {
             backup_ms: restored_at_ms - BACKUP_AGE_MS,
             restored_at_ms,

@@ -10,12 +10,12 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use wk_cluster::channel::channel_heads::read_recent;
 use wk_cluster::channel::command::{
-    ChannelResult, Delete, Import, SENDERS_VERSION, StoredAt, Trim, begin_append, decode_imported, encode_delete,
+    ChannelResult, Delete, Import, StoredAt, TRACK_SENDERS_VERSION, Trim, begin_append, decode_imported, encode_delete,
     encode_import, encode_trims,
 };
 use wk_cluster::error::Refusal;
-use wk_cluster::retention::plan::Planner;
-use wk_cluster::retention::{Limits, RetentionSettings};
+use wk_cluster::retention::plan::TrimPlanner;
+use wk_cluster::retention::{RetentionLimits, RetentionSettings};
 use wk_link::codec::Reader;
 use wk_link::record::{StoredMessage, encode_row};
 use wk_proto::cluster::v1 as pb;
@@ -32,7 +32,7 @@ const RETAINED_COUNT: usize = 3;
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// Channel and writer.
+    /// Channel and sender.
     Send(usize, usize),
     /// Repeats a message that was sent or imported earlier.
     Resend(usize),
@@ -57,13 +57,13 @@ fn event() -> impl Strategy<Value = Event> {
     let lost = prop::collection::vec((channel.clone(), user.clone()), 0..5);
     let old_messages = prop::collection::vec((prop_oneof![3 => Just(1_u32), 1 => 2..90_u32], user.clone()), 0..5);
     prop_oneof![
-        200 => (channel.clone(), user).prop_map(|(c, u)| Event::Send(c, u)),
+        200 => (channel.clone(), user).prop_map(|(channel, user)| Event::Send(channel, user)),
         100 => (0..30_usize).prop_map(Event::Resend),
         200 => (channel.clone(), old_messages, any::<bool>())
-            .prop_map(|(c, old_messages, more)| Event::Import(c, old_messages, more)),
+            .prop_map(|(channel, old_messages, more)| Event::Import(channel, old_messages, more)),
         100 => (0..15_usize).prop_map(Event::RepeatImport),
-        60 => (channel.clone(), 0..60_u32).prop_map(|(c, count)| Event::Trim(c, count)),
-        60 => (channel.clone(), 0..9_usize).prop_map(|(c, position)| Event::Delete(c, position)),
+        60 => (channel.clone(), 0..60_u32).prop_map(|(channel, count)| Event::Trim(channel, count)),
+        60 => (channel.clone(), 0..9_usize).prop_map(|(channel, position)| Event::Delete(channel, position)),
         150 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
         // These events are rare, because they are slow.
         1 => Just(Event::MoveToNewNode),
@@ -78,7 +78,7 @@ struct ModelChannel {
     /// Id, sender and time (in seconds) of each message, by sequence.
     messages: BTreeMap<u32, (i64, usize, i64)>,
     /// First sequence that is kept.
-    first: u32,
+    first_seq: u32,
     /// Sequence and id of the newest message.
     last: (u32, i64),
     /// Newest message of each user.
@@ -90,8 +90,8 @@ struct ModelChannel {
 
 impl ModelChannel {
     fn put(&mut self, seq: u32, sent: &SentMessage) {
-        if self.first > self.last.0 {
-            self.first = seq;
+        if self.first_seq > self.last.0 {
+            self.first_seq = seq;
         }
         self.messages.insert(seq, (sent.message.id, sent.user, sent.timestamp_s));
         (self.last, self.last_sent_seqs[sent.user]) = ((seq, sent.message.id), seq);
@@ -126,7 +126,7 @@ enum ExpectedResponse {
 struct Scenario<'a> {
     harness: &'a mut Harness,
     run_id: u64,
-    logs: [ModelChannel; CHANNELS],
+    channels: [ModelChannel; CHANNELS],
     sent: Vec<SentMessage>,
     requests: Vec<ModelImport>,
     /// Expected responses, by log index.
@@ -160,21 +160,21 @@ impl Scenario<'_> {
 
     /// Sends a message. If it was stored before, `previous_index` is its index in [`Scenario::sent`].
     fn append(&mut self, sent: SentMessage, previous_index: Option<usize>) {
-        let mut command = begin_append(SENDERS_VERSION, sent.timestamp_s * 1000, 0);
+        let mut command = begin_append(TRACK_SENDERS_VERSION, sent.timestamp_s * 1000, 0);
         command.put_slice(&encode_batches(&[(&self.channel_id(sent.channel), vec![sent.message.clone()])]));
-        let (index, log) = (self.harness.propose_messages(command.freeze()), &mut self.logs[sent.channel]);
-        let duplicate = previous_index.is_some() && sent.seq >= log.first;
-        if log.claimed && !duplicate {
+        let (index, model) = (self.harness.propose_messages(command.freeze()), &mut self.channels[sent.channel]);
+        let duplicate = previous_index.is_some() && sent.seq >= model.first_seq;
+        if model.claimed && !duplicate {
             self.expected.push((index, ExpectedResponse::Append(ChannelResult::Refused(Refusal::importing()))));
             return;
         }
-        let seq = if duplicate { sent.seq } else { log.last.0 + log.restores * RESTORE_SEQ_GAP + 1 };
+        let seq = if duplicate { sent.seq } else { model.last.0 + model.restores * RESTORE_SEQ_GAP + 1 };
         let stored = StoredAt { message_id: sent.message.id, seq: seq.into(), duplicate };
         let result = ChannelResult::Stored { timestamp_s: sent.timestamp_s, messages: vec![stored] };
         self.expected.push((index, ExpectedResponse::Append(result)));
         if !duplicate {
-            log.put(seq, &sent);
-            log.restores = 0;
+            model.put(seq, &sent);
+            model.restores = 0;
             let sent = SentMessage { seq, ..sent };
             match previous_index {
                 Some(sent_index) => self.sent[sent_index] = sent,
@@ -199,21 +199,21 @@ impl Scenario<'_> {
             records: &records,
         };
         let index = self.harness.propose_messages(encode_import(&import));
-        let (restores, log) = (self.harness.restores, &mut self.logs[request.channel]);
-        let mut done = log.last == request.after;
+        let (restores, model) = (self.harness.restores, &mut self.channels[request.channel]);
+        let mut done = model.last == request.after;
         if done {
-            log.claimed = request.more;
+            model.claimed = request.more;
             for (seq, sent_index) in &request.old_messages {
                 self.sent[*sent_index].seq = *seq;
-                log.put(*seq, &self.sent[*sent_index]);
+                model.put(*seq, &self.sent[*sent_index]);
                 // Clients of the old server may also know newer messages, so the gap after a restore applies to
                 // imported channels too.
-                log.restores = restores;
+                model.restores = restores;
             }
         } else if let Some((seq, sent_index)) = request.old_messages.last() {
-            done = self.sent[*sent_index].seq == *seq && *seq >= log.first;
+            done = self.sent[*sent_index].seq == *seq && *seq >= model.first_seq;
         }
-        let (last_seq, last_id) = log.last;
+        let (last_seq, last_id) = model.last;
         self.expected.push((index, ExpectedResponse::Import(pb::ImportReply { done, last_seq, last_id })));
     }
 
@@ -226,7 +226,7 @@ impl Scenario<'_> {
                 }
             }
             Event::Import(channel, steps, more) => {
-                let after = self.logs[*channel].last;
+                let after = self.channels[*channel].last;
                 let (mut seq, mut old_messages) = (after.0, Vec::new());
                 for (step, user) in steps {
                     seq += step;
@@ -237,16 +237,16 @@ impl Scenario<'_> {
                 self.import(&request);
                 self.requests.push(request);
             }
-            Event::RepeatImport(sent_index) => {
-                if let Some(request) = self.requests.get(*sent_index).cloned() {
+            Event::RepeatImport(request_index) => {
+                if let Some(request) = self.requests.get(*request_index).cloned() {
                     self.import(&request);
                 }
             }
             Event::Trim(channel, count) => {
-                let (channel_id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
-                log.first = (log.first + count).min(log.last.0 + 1);
-                log.messages = log.messages.split_off(&log.first);
-                let first = log.first.into();
+                let (channel_id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                model.first_seq = (model.first_seq + count).min(model.last.0 + 1);
+                model.messages = model.messages.split_off(&model.first_seq);
+                let first = model.first_seq.into();
                 self.harness.propose_messages(encode_trims(&[Trim {
                     channel_type: 2,
                     channel_id: &channel_id,
@@ -255,9 +255,9 @@ impl Scenario<'_> {
                 }]));
             }
             Event::Delete(channel, position) => {
-                let (channel_id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
-                let Some(seq) = log.messages.keys().nth(*position).copied() else { return Ok(()) };
-                let (message_id, ..) = log.messages.remove(&seq).expect("it is there");
+                let (channel_id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                let Some(seq) = model.messages.keys().nth(*position).copied() else { return Ok(()) };
+                let (message_id, ..) = model.messages.remove(&seq).expect("it is there");
                 self.harness.propose_messages(encode_delete(&Delete {
                     channel_type: 2,
                     channel_id: &channel_id,
@@ -281,17 +281,17 @@ impl Scenario<'_> {
             Event::LoseByRestore(messages) => {
                 self.step(&Event::Apply(Vec::new()))?;
                 let backup = self.harness.backup();
-                let logs = self.logs.clone();
+                let channels = self.channels.clone();
                 let sent = self.sent.clone();
                 messages.iter().for_each(|(channel, user)| self.append(self.new_message(*channel, *user), None));
                 self.step(&Event::Apply(Vec::new()))?;
-                let client_seqs = std::mem::replace(&mut self.logs, logs).map(|log| log.last.0);
+                let client_seqs = std::mem::replace(&mut self.channels, channels).map(|model| model.last.0);
                 self.sent = sent;
                 self.harness.restore(&backup);
-                for (log, client_seqs) in self.logs.iter_mut().zip(client_seqs) {
-                    log.restores += 1;
+                for (model, client_seq) in self.channels.iter_mut().zip(client_seqs) {
+                    model.restores += 1;
                     prop_assert!(
-                        log.last.0 + log.restores * RESTORE_SEQ_GAP >= client_seqs,
+                        model.last.0 + model.restores * RESTORE_SEQ_GAP >= client_seq,
                         "a client would miss the next message"
                     );
                 }
@@ -314,15 +314,15 @@ impl Scenario<'_> {
                     false
                 }
             };
-            let journal = self.harness.db.get(Cf::Jrnl, keys::jrnl(GroupId(2), index)).expect("a read");
-            prop_assert_eq!(journal.is_some(), is_new, "only what was sent here is delivered");
+            let journal_row = self.harness.db.get(Cf::Jrnl, keys::jrnl(GroupId(2), index)).expect("a read");
+            prop_assert_eq!(journal_row.is_some(), is_new, "only what was sent here is delivered");
         }
         (0..CHANNELS).try_for_each(|channel| self.check_channel(channel))
     }
 
     fn check_channel(&self, channel: usize) -> Result<(), TestCaseError> {
-        let (id, log) = (self.channel_id(channel), &self.logs[channel]);
-        for (user, floor) in (0..USERS).zip([0, log.last.0 / 2, log.last.0.saturating_sub(5)]) {
+        let (id, model) = (self.channel_id(channel), &self.channels[channel]);
+        for (user, floor) in (0..USERS).zip([0, model.last.0 / 2, model.last.0.saturating_sub(5)]) {
             let query =
                 pb::HeadOf { channel: Some(group_channel(&id)), uid: self.uid(user), floor, ..Default::default() };
             let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
@@ -333,14 +333,14 @@ impl Scenario<'_> {
             );
             let rows: Vec<_> =
                 records.iter().map(|row| (row.message_seq, row.message.message_id, row.timestamp_s)).collect();
-            let messages_after = |seq: u32| log.messages.range(seq + 1..);
+            let messages_after = |seq: u32| model.messages.range(seq + 1..);
             prop_assert_eq!(
                 rows,
                 messages_after(floor)
                     .map(|(seq, (id, _, timestamp_s))| (u64::from(*seq), *id, *timestamp_s))
                     .collect::<Vec<_>>()
             );
-            prop_assert_eq!((head.last, head.own), (log.last.0, log.last_sent_seqs[user]));
+            prop_assert_eq!((head.last, head.own), (model.last.0, model.last_sent_seqs[user]));
             let floor = floor.max(head.own).max(head.first.saturating_sub(1));
             let unread = head.last.saturating_sub(floor).saturating_sub(head.gone);
             prop_assert_eq!(
@@ -351,13 +351,13 @@ impl Scenario<'_> {
                 id
             );
         }
-        let limits = Limits { count: Some(RETAINED_COUNT as u64), ..Limits::default() };
+        let limits = RetentionLimits { count: Some(RETAINED_COUNT as u64), ..RetentionLimits::default() };
         let settings = RetentionSettings { by_type: [(2, limits)].into(), ..RetentionSettings::default() };
-        let planner = Planner { settings, forced_age_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
+        let planner = TrimPlanner { settings, forced_age_limit_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
         let due = planner.plan_bucket(&self.harness.db, Bucket::for_key(&id)).expect("a bucket");
         let first = due.iter().find(|due| due.channel.id == id).map(|due| due.first_seq);
         let first_retained =
-            log.messages.keys().rev().nth(RETAINED_COUNT - 1).filter(|seq| **seq > log.first && !log.claimed);
+            model.messages.keys().rev().nth(RETAINED_COUNT - 1).filter(|seq| **seq > model.first_seq && !model.claimed);
         prop_assert_eq!(first, first_retained.map(|seq| u64::from(*seq)), "a limit keeps messages, not sequences");
         Ok(())
     }
@@ -367,13 +367,13 @@ impl Scenario<'_> {
 fn imports_match_the_model() {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
     let harness = Mutex::new(Harness::new());
-    let run_id = |events: Vec<Event>| {
+    let run_scenario = |events: Vec<Event>| {
         let mut harness = harness.lock();
-        let log = ModelChannel { first: 1, restores: harness.restores, ..ModelChannel::default() };
+        let model = ModelChannel { first_seq: 1, restores: harness.restores, ..ModelChannel::default() };
         let mut scenario = Scenario {
             harness: &mut harness,
             run_id: NEXT_RUN.fetch_add(1, Ordering::Relaxed),
-            logs: [log.clone(), log],
+            channels: [model.clone(), model],
             sent: Vec::new(),
             requests: Vec::new(),
             expected: Vec::new(),
@@ -382,7 +382,7 @@ fn imports_match_the_model() {
     };
     // Run fewer cases, because these scenarios open new databases, which makes them about ten times slower.
     let config = ProptestConfig::with_cases(ProptestConfig::default().cases / 8).clone_with_source_file(file!());
-    if let Err(error) = TestRunner::new(config).run(&prop::collection::vec(event(), 1..60), run_id) {
+    if let Err(error) = TestRunner::new(config).run(&prop::collection::vec(event(), 1..60), run_scenario) {
         panic!("{error}");
     }
 }

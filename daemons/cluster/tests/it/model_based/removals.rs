@@ -9,12 +9,12 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use wk_cluster::channel::channel_heads::read_recent;
-use wk_cluster::channel::command::{Delete, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
-use wk_cluster::shard::command::Command;
+use wk_cluster::channel::command::{Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
+use wk_cluster::shard::command::SlotCommand;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Batch, Cf};
-use wk_testkit::model::Model;
+use wk_testkit::model::ConversationModel;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::harness::Harness;
@@ -25,7 +25,7 @@ const CHANNELS: usize = 2;
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// Channel and writer.
+    /// Channel and sender.
     Send(usize, usize),
     /// Repeats an earlier message.
     Resend(usize),
@@ -45,12 +45,14 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     let (channel, user) = (0..CHANNELS, 0..USERS);
     prop_oneof![
-        300 => (channel.clone(), user.clone()).prop_map(|(c, u)| Event::Send(c, u)),
+        300 => (channel.clone(), user.clone()).prop_map(|(channel, user)| Event::Send(channel, user)),
         150 => (0..30_usize).prop_map(Event::Resend),
-        80 => (channel.clone(), user.clone(), 0..4_u32).prop_map(|(c, u, remaining)| Event::Read(c, u, remaining)),
-        30 => (channel.clone(), user).prop_map(|(c, u)| Event::Hide(c, u)),
-        60 => (channel.clone(), 0..12_u32).prop_map(|(c, seqs)| Event::Trim(c, seqs)),
-        80 => (channel, prop::collection::vec(1..15_u32, 1..4)).prop_map(|(c, seqs)| Event::Delete(c, seqs)),
+        80 => (channel.clone(), user.clone(), 0..4_u32)
+            .prop_map(|(channel, user, remaining)| Event::Read(channel, user, remaining)),
+        30 => (channel.clone(), user).prop_map(|(channel, user)| Event::Hide(channel, user)),
+        60 => (channel.clone(), 0..12_u32).prop_map(|(channel, count)| Event::Trim(channel, count)),
+        80 => (channel, prop::collection::vec(1..15_u32, 1..4))
+            .prop_map(|(channel, seqs)| Event::Delete(channel, seqs)),
         150 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
         // These events are rare, because they are slow.
         2 => Just(Event::Compact),
@@ -60,7 +62,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 struct Scenario<'a> {
     harness: &'a mut Harness,
-    model: Model,
+    model: ConversationModel,
     run_id: u64,
     /// Injects a bug: a trim removes messages, but does not update the first sequence in the row of the channel.
     skip_first_seq_update: bool,
@@ -84,7 +86,7 @@ impl Scenario<'_> {
     }
 
     fn append(&mut self, channel: usize, message: &TestMessage) {
-        let mut command = begin_append(SENDERS_VERSION, 1000 * i64::try_from(self.sent.len()).expect("few"), 0);
+        let mut command = begin_append(TRACK_SENDERS_VERSION, 1000 * i64::try_from(self.sent.len()).expect("few"), 0);
         command.put_slice(&encode_batches(&[(&self.channel(channel).id, vec![message.clone()])]));
         self.harness.propose_messages(command.freeze());
     }
@@ -94,7 +96,7 @@ impl Scenario<'_> {
         let change =
             pb::ConversationChange { uid: uid.clone(), channel: Some(self.channel_ref(channel)), kinds, ..change };
         let commands = vec![pb::Command { routing_id: uid, change: Some(pb::command::Change::Conversation(change)) }];
-        self.harness.propose_metadata(Command { now_ms: 1, request: pb::ProposeRequest { commands } }.encode());
+        self.harness.propose_metadata(SlotCommand { now_ms: 1, request: pb::ProposeRequest { commands } }.encode());
     }
 
     fn step(&mut self, event: &Event) -> Result<(), TestCaseError> {
@@ -139,7 +141,7 @@ impl Scenario<'_> {
                 );
                 self.model.delete_conversation(&self.uid(*user), &self.channel(*channel));
             }
-            Event::Trim(channel, seqs) => self.trim(*channel, *seqs),
+            Event::Trim(channel, count) => self.trim(*channel, *count),
             Event::Delete(channel, seqs) => self.delete(*channel, seqs),
             Event::Apply(batch_sizes) => {
                 self.harness.apply(batch_sizes);
@@ -198,13 +200,13 @@ impl Scenario<'_> {
         let key = self.channel(channel);
         // Only delete sequences between the first and the last message, as a backend would.
         let exists = |seq: &&u32| **seq >= self.first_seqs[channel] && **seq <= self.model.last_seq(&key);
-        let id = |seq: &u32| {
+        let seq_and_id = |seq: &u32| {
             self.sent
                 .iter()
                 .rfind(|(sent_channel, _, sent_seq)| (sent_channel, sent_seq) == (&channel, seq))
                 .map(|(_, message, _)| (u64::from(*seq), message.id))
         };
-        let messages: Vec<(u64, i64)> = seqs.iter().filter(exists).filter_map(id).collect();
+        let messages: Vec<(u64, i64)> = seqs.iter().filter(exists).filter_map(seq_and_id).collect();
         self.harness.propose_messages(encode_delete(&Delete {
             channel_type: 2,
             channel_id: &key.id,
@@ -253,7 +255,7 @@ fn run_scenario(harness: &Mutex<Harness>, events: &[Event], skip_first_seq_updat
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
     let mut scenario = Scenario {
         harness: &mut harness.lock(),
-        model: Model::default(),
+        model: ConversationModel::default(),
         run_id: NEXT_RUN.fetch_add(1, Ordering::Relaxed),
         skip_first_seq_update,
         sent: Vec::new(),

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use wk_cluster::shard::command::Command;
+use wk_cluster::shard::command::SlotCommand;
 use wk_cluster::shard::stream_events::read;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::EventStatus;
@@ -80,7 +80,7 @@ fn apply_event(texts: &mut Texts, (key, word): &Event) {
     }
 }
 
-fn texts(events: &[Event]) -> Texts {
+fn replay_events(events: &[Event]) -> Texts {
     let mut texts = Texts::new();
     events.iter().for_each(|event| apply_event(&mut texts, event));
     texts
@@ -114,7 +114,7 @@ struct Stream {
 
 impl Stream {
     /// Creates a save with the changes since the stored state.
-    fn save(&self, stream_ref: pb::EventsOf) -> pb::EventsChange {
+    fn build_save(&self, stream_ref: pb::EventsOf) -> pb::EventsChange {
         let (mut keys, mut pieces) = (Vec::new(), Vec::new());
         for (key, (text, is_closed)) in &self.texts {
             let name = KEYS[*key].to_owned();
@@ -168,7 +168,7 @@ impl Scenario<'_> {
         let routing_id = format!("g-{}", self.run_id);
         let command = pb::Command { routing_id, change: Some(pb::command::Change::Events(save)) };
         let request = pb::ProposeRequest { commands: vec![command] };
-        self.harness.propose_metadata(Command { now_ms: 1, request }.encode());
+        self.harness.propose_metadata(SlotCommand { now_ms: 1, request }.encode());
     }
 
     fn stored(&self, stream: usize) -> pb::Events {
@@ -197,9 +197,9 @@ impl Scenario<'_> {
     }
 
     fn save(&mut self, stream: usize, arrives: bool) {
-        let stream_ref = &self.streams[stream];
-        if stream_ref.pending_save.is_none() && stream_ref.settled < stream_ref.events.len() {
-            let save = stream_ref.save(self.stream_ref(stream));
+        let state = &self.streams[stream];
+        if state.pending_save.is_none() && state.settled < state.events.len() {
+            let save = state.build_save(self.stream_ref(stream));
             self.streams[stream].pending_save = Some(save.clone());
             if arrives {
                 self.propose(save);
@@ -258,11 +258,21 @@ impl Scenario<'_> {
 
     /// Checks that the stored texts match the events that they include, and that they include all settled events.
     fn check(&self) -> Result<(), TestCaseError> {
-        for (number, stream) in self.streams.iter().enumerate() {
-            let stored = self.stored(number);
+        for (stream_index, stream) in self.streams.iter().enumerate() {
+            let stored = self.stored(stream_index);
             let applied_count = last_stored_event(&stored);
-            prop_assert!(applied_count >= stream.settled, "event {} of stream {} is lost", stream.settled, number);
-            prop_assert_eq!(stored_texts(&stored), texts(&stream.events[..applied_count]), "stream {}", number);
+            prop_assert!(
+                applied_count >= stream.settled,
+                "event {} of stream {} is lost",
+                stream.settled,
+                stream_index
+            );
+            prop_assert_eq!(
+                stored_texts(&stored),
+                replay_events(&stream.events[..applied_count]),
+                "stream {}",
+                stream_index
+            );
         }
         Ok(())
     }

@@ -7,24 +7,24 @@ use wk_wire::Version;
 use wk_wire::jsonrpc::{Dialect, Splitter};
 use wk_wire::limits::JSON_BYTES_MAX;
 
-use super::{Conn, ParkedFrames, Registration, Stage};
+use super::{Conn, HubRegistration, ParkedFrames, Stage};
 use crate::messages::{ConnLocation, Transport};
 use crate::reactor::ws;
 use crate::traffic::{FlowCounters, Traffic};
 
 /// A stage is serialized as its index in this array. Other releases use the same indexes, so add new stages at the end.
 const STAGES: [Stage; 8] = [
-    Stage::Start,
-    Stage::Upgrade,
-    Stage::Detect,
+    Stage::ProxyHeader,
+    Stage::WsUpgrade,
+    Stage::DetectProtocol,
     Stage::AwaitingConnect,
     Stage::AwaitingConnack,
     Stage::Open,
     Stage::Kicked,
     Stage::Ended,
 ];
-const REGISTRATIONS: [Registration; 3] =
-    [Registration::Unregistered, Registration::OverFdLimit, Registration::Registered];
+const REGISTRATIONS: [HubRegistration; 3] =
+    [HubRegistration::Unregistered, HubRegistration::OverFdLimit, HubRegistration::Registered];
 const TRANSPORTS: [Transport; 4] = [Transport::Tcp, Transport::Ws, Transport::Tls, Transport::Wss];
 
 /// Index of a value in the list of all values.
@@ -55,8 +55,8 @@ impl Conn {
             tls,
             handshake_deferred: _,
             is_ws,
-            ws,
-            splitter,
+            ws_decoder,
+            json_splitter,
             input,
             parked,
             pending_sends,
@@ -87,8 +87,8 @@ impl Conn {
             uid: uid.to_string(),
             peer: peer.to_string(),
             is_ws: *is_ws,
-            ws: ws.as_ref().map(|decoder| decoder.pack()),
-            splits: splitter.is_some(),
+            ws: ws_decoder.as_ref().map(|decoder| decoder.pack()),
+            splits: json_splitter.is_some(),
             input: input.clone().into(),
             parked: parked.to_vec().into(),
             sends_open: *pending_sends,
@@ -112,7 +112,7 @@ impl Conn {
         }
     }
 
-    /// Restores a connection at its new location `location`. `None`: the state is invalid.
+    /// Restores a connection at its new `location`. `None`: the state is invalid.
     pub(in crate::reactor) fn unpack(state: pb::ClientState, location: ConnLocation) -> Option<Self> {
         let pb::ClientState {
             conn: _,
@@ -166,9 +166,9 @@ impl Conn {
             tls: None,
             handshake_deferred: false,
             is_ws,
-            ws,
+            ws_decoder: ws,
             // The new splitter examines the input from the start again.
-            splitter: has_splitter.then(|| Box::new(Splitter::new(JSON_BYTES_MAX))),
+            json_splitter: has_splitter.then(|| Box::new(Splitter::new(JSON_BYTES_MAX))),
             input: input.into(),
             parked: (!parked.is_empty()).then(|| Box::new(ParkedFrames { bytes: parked.into(), offset: 0 })),
             pending_sends,
@@ -185,8 +185,8 @@ impl Conn {
     }
 }
 
-fn pack_flow(flow_counters: FlowCounters) -> pb::FlowState {
-    let FlowCounters { msgs, packets, msg_bytes, packet_bytes } = flow_counters;
+fn pack_flow(counters: FlowCounters) -> pb::FlowState {
+    let FlowCounters { msgs, packets, msg_bytes, packet_bytes } = counters;
     pb::FlowState { msgs, packets, msg_bytes, packet_bytes }
 }
 
@@ -202,10 +202,10 @@ mod tests {
     /// If an enum gets a new variant, this test does not compile until the variant has a number.
     #[test]
     fn serialized_indexes_cover_all_variants() {
-        let stage = |stage: Stage| match stage {
-            Stage::Start => 0,
-            Stage::Upgrade => 1,
-            Stage::Detect => 2,
+        let stage_index = |stage: Stage| match stage {
+            Stage::ProxyHeader => 0,
+            Stage::WsUpgrade => 1,
+            Stage::DetectProtocol => 2,
             Stage::AwaitingConnect => 3,
             Stage::AwaitingConnack => 4,
             Stage::Open => 5,
@@ -216,21 +216,21 @@ mod tests {
             STAGES
                 .into_iter()
                 .enumerate()
-                .all(|(index, s)| stage(s) == index && index_of(&STAGES, &s) as usize == index)
+                .all(|(index, s)| stage_index(s) == index && index_of(&STAGES, &s) as usize == index)
         );
-        let registration = |registration: Registration| match registration {
-            Registration::Unregistered => 0,
-            Registration::OverFdLimit => 1,
-            Registration::Registered => 2,
+        let registration_index = |registration: HubRegistration| match registration {
+            HubRegistration::Unregistered => 0,
+            HubRegistration::OverFdLimit => 1,
+            HubRegistration::Registered => 2,
         };
-        assert!(REGISTRATIONS.into_iter().enumerate().all(|(index, s)| registration(s) == index));
-        let transport = |transport: Transport| match transport {
+        assert!(REGISTRATIONS.into_iter().enumerate().all(|(index, s)| registration_index(s) == index));
+        let transport_index = |transport: Transport| match transport {
             Transport::Tcp => 0,
             Transport::Ws => 1,
             Transport::Tls => 2,
             Transport::Wss => 3,
         };
-        assert!(TRANSPORTS.into_iter().enumerate().all(|(index, l)| transport(l) == index));
+        assert!(TRANSPORTS.into_iter().enumerate().all(|(index, t)| transport_index(t) == index));
         assert_eq!(from_index(&STAGES, 8), None);
     }
 }

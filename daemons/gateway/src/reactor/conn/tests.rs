@@ -50,15 +50,15 @@ impl Fixture {
             out: &mut self.out,
             events: &mut self.events,
             encoder: &mut Encoder::default(),
-            ids: &mut self.ids,
+            message_ids: &mut self.ids,
             settings: &self.settings,
             shared: &self.shared,
             metrics: &self.metrics,
             scratch: &mut Vec::new(),
-            unmasked: &mut Vec::new(),
+            ws_payload_buf: &mut Vec::new(),
             tls_buf: &mut Vec::new(),
             tls_configs: None,
-            handshake_budget: &mut 0,
+            tls_handshake_budget: &mut 0,
             now_ms: self.now_ms,
             now_us: self.now_ms * 1000,
             quiesced: false,
@@ -82,7 +82,7 @@ impl Fixture {
         assert_eq!(self.conn.pack(), state);
     }
 
-    /// Returns the SENDs that were passed on: for each, the number at the start of its payload, and its cost.
+    /// Returns the SENDs that were passed on: for each, the number at the start of its payload, and its size in bytes.
     fn sends(&self) -> Vec<(u32, u32)> {
         let payload_seq = |send: &SendEvent| {
             let payload = item::Send::decode(&send.pending.body).unwrap().payload;
@@ -156,7 +156,7 @@ enum Action {
     Recvack,
     Sub,
     ServerOnlyFrame,
-    /// The oldest open SEND is answered.
+    /// The oldest pending SEND is answered.
     Sendack,
     /// The CONNACK is written, unless that has already happened.
     Connack,
@@ -203,7 +203,7 @@ fn encode_action(action: &Action, seq: u32) -> Vec<u8> {
     out
 }
 
-fn tight_settings() -> Settings {
+fn low_limit_settings() -> Settings {
     Settings { pending_sends_max: 3, pending_send_bytes_max: 600, ..Settings::default() }
 }
 
@@ -213,7 +213,7 @@ proptest! {
     #[test]
     fn sends_stay_in_order_and_within_limits(actions in prop::collection::vec(action(), 0..120),
         chunk_len in 1usize..200) {
-        let mut fixture = Fixture::new(Transport::Tcp, tight_settings());
+        let mut fixture = Fixture::new(Transport::Tcp, low_limit_settings());
         fixture.feed(&connect());
         fixture.with_conn(|conn, cx| {
             (0..120).for_each(|_| conn.write_recv(b"", cx));
@@ -266,7 +266,7 @@ proptest! {
 
     #[test]
     fn json_sends_stay_in_order(count in 0u32..20, chunk_len in 1usize..50) {
-        let mut fixture = Fixture::new(Transport::Tcp, tight_settings());
+        let mut fixture = Fixture::new(Transport::Tcp, low_limit_settings());
         fixture.feed(br#"{"method":"connect","id":1,"params":{"uid":"ann"}}"#);
         let stream: Vec<u8> = (0..count).flat_map(json_send).collect();
         let (early, late) = stream.split_at(stream.len() / 2);
@@ -619,16 +619,16 @@ fn excess_recvacks_are_ignored() {
     fixture.feed(&connect());
     fixture.complete_login();
     let ack = encode_action(&Action::Recvack, 0);
-    let acks = |fixture: &Fixture| fixture.events.iter().filter(|e| matches!(e, Event::Recvack(..))).count();
+    let recvack_count = |fixture: &Fixture| fixture.events.iter().filter(|e| matches!(e, Event::Recvack(..))).count();
     fixture.feed(&ack.repeat(1_000));
-    assert_eq!(acks(&fixture), 0, "nothing was received");
+    assert_eq!(recvack_count(&fixture), 0, "nothing was received");
     fixture.with_conn(|conn, cx| {
         conn.write_recv(b"frame", cx);
         conn.write_recv(b"frame", cx);
         Ok(())
     });
     fixture.feed(&ack.repeat(1_000));
-    assert_eq!((acks(&fixture), fixture.close_request), (2, None));
+    assert_eq!((recvack_count(&fixture), fixture.close_request), (2, None));
     assert_eq!(fixture.metrics.recvacks_ignored.get(), 1_998);
     for _ in 0..=UNACKED_RECVS_MAX {
         fixture.with_conn(|conn, cx| {

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use wk_proto::gateway::v1 as pb;
 
-use super::{Session, Tls};
+use super::{Tls, TlsSession};
 use crate::messages::{CloseReason, Transport};
 use crate::reactor::conn::{CloseRequest, Conn};
 use crate::reactor::event_loop::Reactor;
@@ -85,20 +85,20 @@ impl Tls {
     /// not done, or its keys are being changed.
     pub(super) fn detach_from_rustls(self) -> Option<Self> {
         let record_layer = match self.session {
-            Session::Rustls(session) => {
+            TlsSession::Rustls(session) => {
                 let (secrets, state) = session.dangerous_into_kernel_connection().ok()?;
                 Box::new(RecordLayer::from_secrets(state.protocol_version(), secrets)?)
             }
-            Session::Detached(record_layer) => record_layer,
+            TlsSession::Detached(record_layer) => record_layer,
         };
-        Some(Self { session: Session::Detached(record_layer), ..self })
+        Some(Self { session: TlsSession::Detached(record_layer), ..self })
     }
 
     /// Serializes the session, without its pending output. Also appends `close_frame` and a `close_notify` alert to
     /// `output`, encrypted. If the new program can restore the session, it discards these closing records. Otherwise it
     /// sends them. In both cases no record number is sent twice.
     pub(super) fn pack(&self, close_frame: &[u8], output: &mut Vec<u8>) -> Option<pb::TlsState> {
-        let Session::Detached(record_layer) = &self.session else { return None };
+        let TlsSession::Detached(record_layer) = &self.session else { return None };
         let (len_before, mut fallback) = (output.len(), record_layer.clone());
         if fallback.encrypt(close_frame, output) {
             fallback.write_close_notify(output);
@@ -110,7 +110,7 @@ impl Tls {
     /// Restores a session from the previous program, and moves `output` into it without the closing records. Returns
     /// `None` if this program does not support the session. Then `output` is unchanged.
     pub(super) fn unpack(state: &pb::TlsState, output: &mut Vec<u8>) -> Option<Self> {
-        let session = Session::Detached(Box::new(RecordLayer::unpack(state)?));
+        let session = TlsSession::Detached(Box::new(RecordLayer::unpack(state)?));
         output.truncate(output.len().checked_sub(usize::try_from(state.closing_bytes).ok()?)?);
         output.shrink_to_fit();
         Some(Self {
@@ -118,7 +118,7 @@ impl Tls {
             input: state.input.to_vec(),
             output: std::mem::take(output),
             established: true,
-            handshake: None,
+            handshake_guard: None,
             close_pending: false,
         })
     }

@@ -29,7 +29,7 @@ enum Decoded {
     Close(Vec<u8>),
 }
 
-/// Decodes the chunks, and collects the pieces.
+/// Decodes the chunks, and collects the events.
 fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Decoded>, WsError> {
     let mut decoder = Decoder::default();
     let mut decoded = Vec::new();
@@ -39,12 +39,12 @@ fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Deco
         let mut input = chunk;
         loop {
             match decoder.next(&mut input, &mut out)? {
-                Piece::NeedMore => break,
-                Piece::Data => message.extend_from_slice(&out),
-                Piece::MessageEnd => decoded.push(Decoded::Message(std::mem::take(&mut message))),
-                Piece::Ping => decoded.push(Decoded::Ping(out.clone())),
-                Piece::Pong => decoded.push(Decoded::Pong),
-                Piece::Close => {
+                WsEvent::NeedMore => break,
+                WsEvent::Data => message.extend_from_slice(&out),
+                WsEvent::MessageEnd => decoded.push(Decoded::Message(std::mem::take(&mut message))),
+                WsEvent::Ping => decoded.push(Decoded::Ping(out.clone())),
+                WsEvent::Pong => decoded.push(Decoded::Pong),
+                WsEvent::Close => {
                     decoded.push(Decoded::Close(out.clone()));
                     return Ok(decoded);
                 }

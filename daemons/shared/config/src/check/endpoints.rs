@@ -11,18 +11,18 @@ use crate::value::Secret;
 const ITEMS_MAX: usize = 16;
 /// Maximum length of a name, which is part of keys in the store. Unit: bytes.
 const NAME_BYTES_MAX: usize = 32;
-const LIST_KEY: &str = "webhook.endpoints";
+const ENDPOINTS_KEY: &str = "webhook.endpoints";
 
 /// Key, value and the allowed values.
 pub(super) type FieldError<'a> = (&'static str, &'a str, String);
 
 pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>) {
-    check_items(LIST_KEY, &config.webhook.endpoints, endpoint_errors, sources, problems);
+    check_items(ENDPOINTS_KEY, &config.webhook.endpoints, endpoint_errors, sources, problems);
 }
 
 /// Adds the problems of the items of a list. `item_errors` gets an item and the items before it.
 pub(super) fn check_items<T>(
-    list: &str,
+    list_key: &str,
     items: &[T],
     item_errors: for<'a> fn(&'a T, &[T]) -> Vec<FieldError<'a>>,
     sources: &KeySources,
@@ -30,13 +30,13 @@ pub(super) fn check_items<T>(
 ) {
     let mut refuse = |key: String, value: &str, allowed: String, source: Option<&Source>| {
         let (value, source) = (value.to_owned(), source.cloned().unwrap_or_default());
-        problems.push(Problem { component: component_for_key(list), key, value, allowed, source });
+        problems.push(Problem { component: component_for_key(list_key), key, value, allowed, source });
     };
     if items.len() > ITEMS_MAX {
-        refuse(list.to_owned(), &items.len().to_string(), format!("at most {ITEMS_MAX} of them"), None);
+        refuse(list_key.to_owned(), &items.len().to_string(), format!("at most {ITEMS_MAX} of them"), None);
     }
     for (index, item) in items.iter().enumerate() {
-        let section = format!("{list}.{}", index + 1);
+        let section = format!("{list_key}.{}", index + 1);
         // A missing key has no line, so the line of another key of the same item is reported.
         let prefix = format!("{section}.").to_ascii_lowercase();
         let item_source = sources.iter().filter(|(key, _)| key.starts_with(&prefix)).map(|(_, source)| source).min();

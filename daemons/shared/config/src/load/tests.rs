@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::{ByteSize, Exact, ListenAddr};
+use crate::{ByteSize, KeepZero, ListenAddr};
 
 fn load_yaml(text: &str) -> Result<LoadedConfig, ConfigError> {
     load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() })
@@ -519,13 +519,13 @@ fn slot_count_has_no_effect() {
 
 #[test]
 fn offline_after_needs_token_auth_and_retries() {
-    let warnings = |text: &str| {
+    let warning_count = |text: &str| {
         let warnings = load_yaml(text).unwrap().warnings;
         warnings.into_iter().filter(|warning| warning.contains("webhook.offlineAfter")).count()
     };
-    assert_eq!(warnings("tokenAuthOn: true\nwebhook: {offlineAfter: 3m}"), 0);
-    assert_eq!(warnings("webhook: {offlineAfter: 10s}"), 1);
-    assert_eq!(warnings("tokenAuthOn: true\nwebhook: {offlineAfter: 10s}\nmessageRetry: {interval: 1s}"), 1);
+    assert_eq!(warning_count("tokenAuthOn: true\nwebhook: {offlineAfter: 3m}"), 0);
+    assert_eq!(warning_count("webhook: {offlineAfter: 10s}"), 1);
+    assert_eq!(warning_count("tokenAuthOn: true\nwebhook: {offlineAfter: 10s}\nmessageRetry: {interval: 1s}"), 1);
 }
 
 #[test]
@@ -543,11 +543,14 @@ fn clients_secret_must_be_long_and_unique() {
         let problems = load_yaml(&format!("clients: {{secret: {bad}}}")).unwrap_err().to_string();
         assert!(problems.contains("clients.secret") && !problems.contains("short"), "{problems}");
     }
-    let shared =
+    let reuse_error =
         load_yaml(&format!("clients: {{secret: [{long_secret}x, {long_secret}]}}\njwt: {{secret: {long_secret}}}"))
             .unwrap_err()
             .to_string();
-    assert!(shared.contains("a secret other than jwt.secret") && !shared.contains(&long_secret), "{shared}");
+    assert!(
+        reuse_error.contains("a secret other than jwt.secret") && !reuse_error.contains(&long_secret),
+        "{reuse_error}"
+    );
 }
 
 /// All settings of the original about several nodes.
@@ -597,11 +600,10 @@ fn warns_about_external_address_of_another_node() {
     for (external, key) in
         [("ip: 10.0.0.1", "ip"), ("tcpAddr: '10.0.0.1:5100'", "tcpAddr"), ("wsAddr: 'ws://10.0.0.1:5200'", "wsAddr")]
     {
-        let external_warnings = external_warnings(external, seed);
+        let warnings = external_warnings(external, seed);
         assert!(
-            external_warnings.len() == 1
-                && external_warnings[0].starts_with(&format!("external.{key} is the address of node 1001")),
-            "{external_warnings:?}"
+            warnings.len() == 1 && warnings[0].starts_with(&format!("external.{key} is the address of node 1001")),
+            "{warnings:?}"
         );
     }
     for (external, peers) in
@@ -624,7 +626,7 @@ fn warns_about_retention_below_one_hour() {
     let retention = loaded.config.retention;
     assert_eq!(
         (retention.types.group.max_count, retention.types.live.max_age),
-        (Some(Exact(1000)), Some(Exact(Duration::ZERO)))
+        (Some(KeepZero(1000)), Some(KeepZero(Duration::ZERO)))
     );
 }
 
@@ -702,16 +704,19 @@ fn plausible_values_are_accepted() {
     );
     assert_eq!(
         (loaded.config.retention.total_bytes, loaded.config.storage.flush_every),
-        (Some(Exact(ByteSize::gib(50))), Duration::from_secs(20))
+        (Some(KeepZero(ByteSize::gib(50))), Duration::from_secs(20))
     );
     // The first releases also accepted nanoseconds for retention limits.
     let nanoseconds = load_yaml("retention: {maxAge: 7776000000000000, types: {2: {maxAge: 3600000000000}}}").unwrap();
     let (all, groups) = (nanoseconds.config.retention.max_age, nanoseconds.config.retention.types.group.max_age);
-    assert_eq!((all, groups), (Some(Exact(Duration::from_secs(90 * 86_400))), Some(Exact(Duration::from_secs(3600)))));
+    assert_eq!(
+        (all, groups),
+        (Some(KeepZero(Duration::from_secs(90 * 86_400))), Some(KeepZero(Duration::from_secs(3600))))
+    );
     assert!(nanoseconds.ignored_values.is_empty(), "{:?}", nanoseconds.ignored_values);
     // The first releases also accepted small sizes.
     let small = load_yaml("retention: {maxBytes: 20KB, totalBytes: 500000, types: {2: {maxBytes: 100KB}}}").unwrap();
-    let (all, size) = (&small.config.retention, |size| Some(Exact(size)));
+    let (all, size) = (&small.config.retention, |size| Some(KeepZero(size)));
     assert_eq!((all.max_bytes, all.total_bytes), (size(ByteSize::kib(20)), size(ByteSize(500_000))));
     assert_eq!(all.types.group.max_bytes, size(ByteSize::kib(100)));
     assert!(small.ignored_values.is_empty(), "{:?}", small.ignored_values);
@@ -719,7 +724,7 @@ fn plausible_values_are_accepted() {
     let overridden = load_with_env("retention: {maxAge: 90}", &[("WK_RETENTION_MAXAGE", "90d")]).unwrap();
     assert!(
         overridden.ignored_values.is_empty()
-            && overridden.config.retention.max_age == Some(Exact(Duration::from_secs(90 * 86_400)))
+            && overridden.config.retention.max_age == Some(KeepZero(Duration::from_secs(90 * 86_400)))
     );
     // The configuration from a supervisor was checked before, and has no units.
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{h, s};
+use super::{hours, secs};
 use crate::value::{Secret, named_enum};
 
 named_enum! {
@@ -50,7 +50,7 @@ section! {
     /// Alerts for operators.
     Alerts {
         /// Minimum duration of a problem before an alert is sent. Default 1m.
-        after: Duration = s(60), "after", s(1)..=h(1);
+        after: Duration = secs(60), "after", secs(1)..=hours(1);
         /// Default en.
         language: Language = Language::English, "language";
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{TIME_MAX, s};
+use super::{TIME_MAX, secs};
 use crate::value::{ListenAddr, Secret};
 
 section! {
@@ -17,10 +17,10 @@ section! {
         /// Paths of [`CLIENT_PATHS`] that clients cannot use. Default: none.
         deny: Vec<String> = Vec::new(), "deny";
         /// Time for which users can edit their own messages. Default: they cannot.
-        edit_for: Option<Duration> = None, "editFor", s(1)..=TIME_MAX;
+        edit_for: Option<Duration> = None, "editFor", secs(1)..=TIME_MAX;
         /// Time after which an idle connection is closed. Make it longer than that of a proxy which keeps connections.
         /// Default 10s.
-        idle_timeout: Duration = s(10), "idleTimeout", s(1)..=s(3600);
+        idle_timeout: Duration = secs(10), "idleTimeout", secs(1)..=secs(3600);
         /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while
         /// the secret is being changed.
         secret: Vec<Secret> = Vec::new(), "secret";

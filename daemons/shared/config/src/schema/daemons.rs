@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{SIZE_MAX, TIME_MAX, h, ms, s};
-use crate::value::{ByteSize, Exact, HostPort, ListenAddr, Orphans, PeerNode, Restart, Role, Secret, named_enum};
+use super::{SIZE_MAX, TIME_MAX, hours, millis, secs};
+use crate::value::{ByteSize, HostPort, KeepZero, ListenAddr, Orphans, PeerNode, Restart, Role, Secret, named_enum};
 
 section! {
     /// Cluster.
@@ -35,7 +35,7 @@ section! {
         /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
         channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7;
         /// No effect: requests between nodes have their own limits. Default 10s.
-        req_timeout: Duration = s(10), "reqTimeout", ms(100)..=s(60);
+        req_timeout: Duration = secs(10), "reqTimeout", millis(100)..=secs(60);
         /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without
         /// a pong. Default 30.
         pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000;
@@ -51,11 +51,11 @@ section! {
     /// Consensus.
     Raft {
         /// Default 250ms.
-        heartbeat: Duration = ms(250), "heartbeat", ms(10)..=s(10);
+        heartbeat: Duration = millis(250), "heartbeat", millis(10)..=secs(10);
         /// Default 750ms.
-        election_min: Duration = ms(750), "electionMin", ms(20)..=s(60);
+        election_min: Duration = millis(750), "electionMin", millis(20)..=secs(60);
         /// Default 1250ms.
-        election_max: Duration = ms(1250), "electionMax", ms(30)..=s(120);
+        election_max: Duration = millis(1250), "electionMax", millis(30)..=secs(120);
         /// Size of the log that is kept for followers that are behind. Default 256MB.
         log_budget: ByteSize = ByteSize::mib(256), "logBudget", ByteSize::mib(1)..=ByteSize::gib(1024);
     }
@@ -72,7 +72,7 @@ section! {
         /// Size of the block cache; not set: depends on the memory of the machine.
         cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX;
         /// Default 30s.
-        flush_every: Duration = s(30), "flushEvery", s(1)..=h(1);
+        flush_every: Duration = secs(30), "flushEvery", secs(1)..=hours(1);
         /// Messages are refused when less disk space than this is free. Default 1GB.
         disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024);
     }
@@ -94,7 +94,7 @@ section! {
         /// Number of channels that are kept in memory. Default 100000.
         cache: u32 = 100_000, "cache", 16..=100_000_000;
         /// A channel that is unused for this time is removed from memory. Default 10m.
-        idle: Duration = s(600), "idle", s(1)..=h(24);
+        idle: Duration = secs(600), "idle", secs(1)..=hours(24);
         /// Maximum number of messages in one append. Default 256.
         batch_messages: u32 = 256, "batchMessages", 1..=1024;
         /// Maximum size of one append. Default 512KB.
@@ -121,7 +121,7 @@ section! {
         reactor: Reactor = Reactor::Auto, "reactor";
         /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s.
         /// Default 30s.
-        ping_after: Duration = s(30), "pingAfter", s(1)..=h(24);
+        ping_after: Duration = secs(30), "pingAfter", secs(1)..=hours(24);
     }
 }
 
@@ -166,7 +166,7 @@ section! {
     /// Limits of client connections.
     Limits {
         /// Time between the accept and the CONNECT. Default 10s.
-        handshake_timeout: Duration = s(10), "handshakeTimeout", ms(100)..=s(120);
+        handshake_timeout: Duration = secs(10), "handshakeTimeout", millis(100)..=secs(120);
         /// Maximum size of a frame. Default 1MB.
         frame_bytes: ByteSize = ByteSize::mib(1), "frameBytes", ByteSize::kib(1)..=ByteSize::mib(1);
         /// Maximum number of SENDs of a connection that wait for a response. Default 64.
@@ -219,10 +219,10 @@ section! {
         /// Base of the runtime folder; empty: see [`crate::runtime_dir`].
         runtime_dir: String = String::new(), "runtimeDir";
         /// Maximum time from the start of a daemon until it is ready. Default 60s.
-        start_timeout: Duration = s(60), "startTimeout", ms(100)..=h(1);
+        start_timeout: Duration = secs(60), "startTimeout", millis(100)..=hours(1);
         /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its
         /// data keeps its own deadline. Default 75s.
-        stop_timeout: Duration = s(75), "stopTimeout", ms(100)..=h(1);
+        stop_timeout: Duration = secs(75), "stopTimeout", millis(100)..=hours(1);
         /// Number of retries after a failed start. Default 0.
         start_retries: u16 = 0, "startRetries", 0..=100;
         /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it
@@ -281,27 +281,27 @@ section! {
         /// Default always.
         restart: Restart = Restart::Always, "restart";
         /// Maximum time from the start until the daemon is ready; not set: `supervisor.startTimeout`.
-        start_timeout: Option<Duration> = None, "startTimeout", ms(100)..=h(24);
+        start_timeout: Option<Duration> = None, "startTimeout", millis(100)..=hours(24);
         /// Maximum time from SIGTERM to the end; not set: 10s (30s cluster, 45s gateway).
-        stop_timeout: Option<Duration> = None, "stopTimeout", ms(100)..=h(24);
+        stop_timeout: Option<Duration> = None, "stopTimeout", millis(100)..=hours(24);
         /// Extended start timeout for a daemon that still uses CPU or does I/O; not set: 10m.
-        start_timeout_max: Option<Duration> = None, "startTimeoutMax", ms(100)..=TIME_MAX;
+        start_timeout_max: Option<Duration> = None, "startTimeoutMax", millis(100)..=TIME_MAX;
         /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default
         /// false.
         abort_on_timeout: bool = false, "abortOnTimeout";
         /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for
         /// cluster, none for others.
-        hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", ms(100)..=TIME_MAX;
+        hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", millis(100)..=TIME_MAX;
         /// Maximum number of restarts in a row before the supervisor gives up. The count is reset when the daemon was
         /// ready for `backoff.resetAfter`, and by `wkctl start` or `restart`. 0: no limit.
         max_restarts: u32 = 0, "maxRestarts";
         /// A daemon is restarted when it has reported "not ready" for this time, while all its required daemons are
         /// ready; not set: never.
-        unready_restart: Option<Duration> = None, "unreadyRestart", ms(100)..=TIME_MAX;
+        unready_restart: Option<Duration> = None, "unreadyRestart", millis(100)..=TIME_MAX;
         /// If a crash loop lasts for this time, the supervisor stops the node and exits with code 101. A crash loop
         /// begins with five crashes in a minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not
         /// set: restarts continue forever.
-        escalate_after: Option<Duration> = None, "escalateAfter", ms(100)..=TIME_MAX;
+        escalate_after: Option<Duration> = None, "escalateAfter", millis(100)..=TIME_MAX;
         /// Handling of the daemon when the supervisor dies. Default adopt.
         orphans: Orphans = Orphans::Adopt, "orphans";
         /// Memory limit of the daemon's control group; not set: none. Below the allowed range no daemon can start.
@@ -329,16 +329,16 @@ section! {
     /// supervisor uses these settings, not the native systemd units.
     BackoffPolicy {
         /// First pause. Also used after a crash before the daemon was ready. Default 200ms.
-        base: Exact<Duration> = Exact(ms(200)), "base", Exact(ms(1))..=Exact(h(1));
+        base: KeepZero<Duration> = KeepZero(millis(200)), "base", KeepZero(millis(1))..=KeepZero(hours(1));
         /// Factor by which the pause grows. Default 2.
-        factor: Exact<f64> = Exact(2.0), "factor", Exact(1.0)..=Exact(100.0);
+        factor: KeepZero<f64> = KeepZero(2.0), "factor", KeepZero(1.0)..=KeepZero(100.0);
         /// Longest pause, at least `base`. Default 30s.
-        cap: Exact<Duration> = Exact(s(30)), "cap", Exact(ms(1))..=Exact(h(24));
+        cap: KeepZero<Duration> = KeepZero(secs(30)), "cap", KeepZero(millis(1))..=KeepZero(hours(24));
         /// Maximum fraction by which a pause is randomly made longer or shorter. Default 0.2.
-        jitter: Exact<f64> = Exact(0.2), "jitter", Exact(0.0)..=Exact(1.0);
+        jitter: KeepZero<f64> = KeepZero(0.2), "jitter", KeepZero(0.0)..=KeepZero(1.0);
         /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that
         /// is longer. Default 60s.
-        reset_after: Exact<Duration> = Exact(s(60)), "resetAfter", Exact(s(1))..=Exact(h(24 * 7));
+        reset_after: KeepZero<Duration> = KeepZero(secs(60)), "resetAfter", KeepZero(secs(1))..=KeepZero(hours(24 * 7));
     }
 }
 
@@ -347,11 +347,11 @@ section! {
     /// different period causes additional wake-ups.
     LivenessPolicy {
         /// Interval between two checks. Default 10s.
-        period: Exact<Duration> = Exact(s(10)), "period", Exact(ms(100))..=Exact(h(1));
+        period: KeepZero<Duration> = KeepZero(secs(10)), "period", KeepZero(millis(100))..=KeepZero(hours(1));
         /// Timeout of one check, less than `period`. Default 2s.
-        timeout: Exact<Duration> = Exact(s(2)), "timeout", Exact(ms(10))..=Exact(s(600));
+        timeout: KeepZero<Duration> = KeepZero(secs(2)), "timeout", KeepZero(millis(10))..=KeepZero(secs(600));
         /// Number of missed checks in a row after which the daemon counts as hung and is restarted. Default 3.
-        failures: Exact<u16> = Exact(3), "failures", Exact(1)..=Exact(100);
+        failures: KeepZero<u16> = KeepZero(3), "failures", KeepZero(1)..=KeepZero(100);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ms, s};
+use super::{millis, secs};
 use crate::value::{ListItem, Secret, named_enum};
 
 named_enum! {
@@ -65,7 +65,7 @@ section! {
         /// Channel types whose messages are sent to the backend. Default: all.
         channel_types: Vec<u8> = Vec::new(), "channelTypes";
         /// Timeout of the response. Default 1s.
-        timeout: Duration = s(1), "timeout", ms(10)..=s(3);
+        timeout: Duration = secs(1), "timeout", millis(10)..=secs(3);
         /// Decides whether a message without a response is sent or refused. Default allow.
         on_timeout: OnTimeout = OnTimeout::Allow, "onTimeout";
         /// Secrets to sign each request, as for webhook endpoints. Two are possible while the secret is being changed.

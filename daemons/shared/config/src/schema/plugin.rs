@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ms, s};
+use super::{millis, secs};
 use crate::value::{ByteSize, ListItem, Secret, named_enum};
 
 named_enum! {
@@ -24,7 +24,7 @@ section! {
         /// True: programs that are added, replaced or removed later are started, restarted or stopped. Default true.
         hot_reload: bool = true, "hotReload";
         /// Maximum time for a plugin to stop. Default 5s.
-        stop_timeout: Duration = s(5), "stopTimeout", ms(100)..=s(60);
+        stop_timeout: Duration = secs(5), "stopTimeout", millis(100)..=secs(60);
         /// Memory limit of each plugin. A plugin that exceeds it is restarted. Default 1GB.
         memory: ByteSize = ByteSize::gib(1), "memory", ByteSize::mib(16)..=ByteSize::gib(1024);
         /// Memory limits of single plugins, as `<number>=<size>`.
@@ -32,9 +32,9 @@ section! {
         /// Environment variables for plugins, as `<name>=<value>`.
         env: Vec<EnvVar> = Vec::new(), "env";
         /// Timeout for one plugin to check a message before it is sent. Default 1s.
-        timeout: Duration = s(1), "timeout", ms(10)..=s(60);
+        timeout: Duration = secs(1), "timeout", millis(10)..=secs(60);
         /// Timeout for all plugins together to check a message before it is sent. Default 2s.
-        send_budget: Duration = s(2), "sendBudget", ms(10)..=s(4);
+        send_budget: Duration = secs(2), "sendBudget", millis(10)..=secs(4);
         /// Order in which plugins are asked. Default desc.
         order: PluginOrder = PluginOrder::Desc, "order";
         /// True: a message is sent even if a plugin fails to answer. False: it is refused with reason 15. Default
@@ -48,9 +48,9 @@ section! {
         bot_to_bot: bool = false, "botToBot";
         /// Maximum time that a plugin needs to handle a message to one of its bots.
         /// A plugin gets at most 1,800 messages within this time, and further ones wait. Default 10s.
-        receive_time: Duration = s(10), "receiveTime", ms(1)..=s(3600);
+        receive_time: Duration = secs(10), "receiveTime", millis(1)..=secs(3600);
         /// Maximum time for a new plugin process to warm up before it is called. Default 3s.
-        warmup: Duration = s(3), "warmup", ms(0)..=s(600);
+        warmup: Duration = secs(3), "warmup", millis(0)..=secs(600);
         /// Maximum size of a frame to or from a plugin. Default 16MB.
         max_frame: ByteSize = ByteSize::mib(16), "maxFrame", ByteSize::mib(1)..=ByteSize::mib(24);
         /// Folder with the programs of the plugins; empty: `<rootDir>/plugins`.

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use super::{SIZE_MAX, TIME_MAX, s};
-use crate::value::{ByteSize, Exact};
+use super::{SIZE_MAX, TIME_MAX, secs};
+use crate::value::{ByteSize, KeepZero};
 
 section! {
     /// Limits for stored messages; not set, or 0: no limit. The oldest messages are deleted first.
     Retention {
         /// Messages of a channel are deleted at this age.
-        max_age: Option<Exact<Duration>> = None, "maxAge", Exact(s(1))..=Exact(TIME_MAX);
+        max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX);
         /// Maximum number of messages in a channel.
-        max_count: Option<Exact<u64>> = None, "maxCount";
+        max_count: Option<KeepZero<u64>> = None, "maxCount";
         /// Maximum disk space for the messages of a channel.
-        max_bytes: Option<Exact<ByteSize>> = None, "maxBytes", Exact(ByteSize::kib(1))..=Exact(SIZE_MAX);
+        max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX);
         /// Maximum disk space for the messages of all channels.
-        total_bytes: Option<Exact<ByteSize>> = None, "totalBytes", Exact(ByteSize::kib(1))..=Exact(SIZE_MAX);
+        total_bytes: Option<KeepZero<ByteSize>> = None, "totalBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX);
     }
     sections {
         /// Limits by channel type: `retention.types.2.maxAge`.
@@ -58,11 +58,11 @@ section! {
     /// Limits for the channels of one type; not set: the limits for all channels; 0: no limit.
     RetentionOfType {
         /// See [`Retention::max_age`].
-        max_age: Option<Exact<Duration>> = None, "maxAge", Exact(s(1))..=Exact(TIME_MAX);
+        max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX);
         /// See [`Retention::max_count`].
-        max_count: Option<Exact<u64>> = None, "maxCount";
+        max_count: Option<KeepZero<u64>> = None, "maxCount";
         /// See [`Retention::max_bytes`].
-        max_bytes: Option<Exact<ByteSize>> = None, "maxBytes", Exact(ByteSize::kib(1))..=Exact(SIZE_MAX);
+        max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX);
     }
 }
 

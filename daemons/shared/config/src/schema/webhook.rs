@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{TIME_MAX, h, ms, s};
-use crate::value::{Exact, Secret};
+use super::{TIME_MAX, hours, millis, secs};
+use crate::value::{KeepZero, Secret};
 
 section! {
     /// Business backends.
@@ -13,20 +13,21 @@ section! {
         /// Address of the endpoint `default` for gRPC. If set, it is used instead of `httpAddr`.
         grpc_addr: String = String::new(), "grpcAddr";
         /// Default 500ms.
-        msg_notify_event_push_interval: Duration = ms(500), "msgNotifyEventPushInterval", ms(1)..=h(1);
+        msg_notify_event_push_interval: Duration = millis(500), "msgNotifyEventPushInterval", millis(1)..=hours(1);
         /// Default 100.
         msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush", 1..=10_000;
         /// An event becomes a dead letter after this many refusals, if the backend accepts other events in between; 0:
         /// never. Default 5.
-        msg_notify_event_retry_max_count: Exact<u32> = Exact(5), "msgNotifyEventRetryMaxCount", Exact(0)..=Exact(1000);
+        msg_notify_event_retry_max_count: KeepZero<u32> = KeepZero(5), "msgNotifyEventRetryMaxCount",
+            KeepZero(0)..=KeepZero(1000);
         /// Events for the endpoint `default`; empty: all.
         focus_events: Vec<String> = Vec::new(), "focusEvents";
         /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only
         /// when its connection has ended.
-        offline_after: Option<Duration> = None, "offlineAfter", s(1)..=s(180);
+        offline_after: Option<Duration> = None, "offlineAfter", secs(1)..=secs(180);
         /// Time for which messages are kept for a replay. Not set: 1h if `endpoints` is not empty, otherwise no time is
         /// guaranteed.
-        replay_for: Option<Duration> = None, "replayFor", s(1)..=TIME_MAX;
+        replay_for: Option<Duration> = None, "replayFor", secs(1)..=TIME_MAX;
     }
     sections {
         /// Further endpoints.
@@ -50,6 +51,6 @@ section! {
         /// True: `msg.offline` is sent as an array. Default false.
         batch: bool = false, "batch";
         /// Time for which messages wait for this backend. Default 7d.
-        keep_for: Duration = h(168), "keepFor", s(60)..=h(168);
+        keep_for: Duration = hours(168), "keepFor", secs(60)..=hours(168);
     }
 }

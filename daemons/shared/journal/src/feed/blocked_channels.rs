@@ -1,6 +1,6 @@
 //! Handles messages that *fail alone*, that is, in a batch of their own. Such a message blocks its channel. It is
-//! retried until the consumer accepts it, or until it counts as faulty ([`crate::suspect`]). Each retry has its own
-//! task, so that a slow one does not delay other channels.
+//! retried until the consumer accepts it, or until it counts as faulty ([`crate::poison_detector`]). Each retry has its
+//! own task, so that a slow one does not delay other channels.
 
 use std::sync::Arc;
 
@@ -10,20 +10,20 @@ use wk_proto::cluster::v1 as pb;
 
 use super::Feed;
 use crate::consumer::{Failure, FailureKind};
+use crate::dead_letter_builder;
 use crate::limits::{
     BLOCKED_CHANNELS_MAX, PROBE_MESSAGES_MAX, RETRIES_IN_FLIGHT_MAX, RETRY_BACKOFF_MIN, RETRY_RESULT_TIMEOUT,
 };
-use crate::new_dead_letter;
+use crate::poison_detector::{PoisonDetector, RequestSeqs, Verdict};
 use crate::queue::Batch;
 use crate::subscription::SendResult;
-use crate::suspect::{RequestSeqs, Suspect, Verdict};
 
 /// A blocked channel, whose oldest message failed alone.
 pub(super) struct BlockedChannel {
     pub(super) channel: Arc<pb::ChannelRef>,
     /// Lane of the message.
     lane: u8,
-    suspect: Suspect,
+    poison_detector: PoisonDetector,
     /// Time of the next retry.
     resume_at: Instant,
     is_in_flight: bool,
@@ -32,23 +32,23 @@ pub(super) struct BlockedChannel {
 /// A retry that has ended.
 pub(super) struct RetryResult {
     channel: Arc<pb::ChannelRef>,
-    /// See [`crate::queue::Queue::identity`].
-    identity: Option<(u64, u64)>,
+    /// See [`crate::queue::Queue::message_key`].
+    message_key: Option<(u64, u64)>,
     last_timestamp_s: i64,
     outcome: SendResult,
 }
 
 impl Feed {
-    /// Returns a blocked channel whose oldest message must be retried now.
+    /// Returns the index of a blocked channel whose oldest message must be retried now.
     pub(super) fn next_due_retry(&self) -> Option<usize> {
         let now = Instant::now();
-        self.retry_times().find(|(_, retry_at)| *retry_at <= now).map(|(blocked, _)| blocked)
+        self.retry_times().find(|(_, retry_at)| *retry_at <= now).map(|(index, _)| index)
     }
 
     /// Blocked channels for which a retry can start, each with the time of this retry.
     pub(super) fn retry_times(&self) -> impl Iterator<Item = (usize, Instant)> {
         let can_start = |blocked: &BlockedChannel| !blocked.is_in_flight && self.retries.len() < RETRIES_IN_FLIGHT_MAX;
-        self.blocked
+        self.blocked_channels
             .iter()
             .enumerate()
             .filter(move |(_, blocked)| can_start(blocked))
@@ -65,12 +65,12 @@ impl Feed {
             return;
         };
         let last_failure_seq = self
-            .blocked
+            .blocked_channels
             .iter()
             .filter(|blocked| blocked.lane == lane)
-            .map(|blocked| blocked.suspect.last_failure_seq())
+            .map(|blocked| blocked.poison_detector.last_failure_seq())
             .max();
-        if self.blocked.len() >= BLOCKED_CHANNELS_MAX
+        if self.blocked_channels.len() >= BLOCKED_CHANNELS_MAX
             || last_failure_seq.is_some_and(|seq| request_seqs.last_accepted <= seq)
         {
             return self.back_off_group(failure);
@@ -78,27 +78,27 @@ impl Feed {
         self.queue.set_blocked(&channel, true);
         self.sizer.record_removed(1);
         let now = Instant::now();
-        self.blocked.push(BlockedChannel {
+        self.blocked_channels.push(BlockedChannel {
             channel,
             lane,
-            suspect: Suspect::new(self.shared.config.dead_letter_policy.refusals_max, now),
+            poison_detector: PoisonDetector::new(self.shared.config.dead_letter_policy.refusals_max, now),
             resume_at: now,
             is_in_flight: false,
         });
-        self.apply_verdict(self.blocked.len() - 1, failure, request_seqs).await;
+        self.apply_verdict(self.blocked_channels.len() - 1, failure, request_seqs).await;
     }
 
     /// Sends the oldest message of a blocked channel again, alone.
     pub(super) async fn start_retry(&mut self, index: usize) {
-        let Some(blocked) = self.blocked.get(index) else { return };
+        let Some(blocked) = self.blocked_channels.get(index) else { return };
         let position = self.queue.first_in_channel(&blocked.channel);
         if !self.refresh(position.as_slice()).await {
             return;
         }
         let first = position.and_then(|position| {
-            Some((self.queue.identity(position), self.queue.single_batch(position, true)?.messages.pop()?.clone()))
+            Some((self.queue.message_key(position), self.queue.single_batch(position, true)?.messages.pop()?.clone()))
         });
-        let (Some((identity, message)), Some(blocked)) = (first, self.blocked.get_mut(index)) else {
+        let (Some((message_key, message)), Some(blocked)) = (first, self.blocked_channels.get_mut(index)) else {
             return self.unblock(index);
         };
         blocked.is_in_flight = true;
@@ -107,29 +107,29 @@ impl Feed {
             let outcome = shared
                 .send_unless_stopped(&Batch { isolated: true, ..Batch::new(std::slice::from_ref(&message)) }, &stop)
                 .await?;
-            Some(RetryResult { channel, identity, last_timestamp_s: message.timestamp_s, outcome })
+            Some(RetryResult { channel, message_key, last_timestamp_s: message.timestamp_s, outcome })
         });
-        self.unless_interrupted(sleep(RETRY_RESULT_TIMEOUT)).await;
+        self.run_unless_interrupted(sleep(RETRY_RESULT_TIMEOUT)).await;
     }
 
     /// Handles the end of a retry. It has no result if the process stopped first.
     pub(super) async fn on_retry_finished(&mut self, retry_result: Result<Option<RetryResult>, JoinError>) {
-        let Ok(Some(RetryResult { channel, identity, last_timestamp_s, outcome })) = retry_result else { return };
+        let Ok(Some(RetryResult { channel, message_key, last_timestamp_s, outcome })) = retry_result else { return };
         let Some((index, blocked)) =
-            self.blocked.iter_mut().enumerate().find(|(_, blocked)| blocked.channel == channel)
+            self.blocked_channels.iter_mut().enumerate().find(|(_, blocked)| blocked.channel == channel)
         else {
             return;
         };
         blocked.is_in_flight = false;
         // The message may have been deleted meanwhile, or accepted in a test of the consumer.
         let Some(position) =
-            self.queue.first_in_channel(&channel).filter(|position| self.queue.identity(*position) == identity)
+            self.queue.first_in_channel(&channel).filter(|position| self.queue.message_key(*position) == message_key)
         else {
             return self.unblock(index);
         };
         let Err((failure, request_seqs)) = outcome else {
-            let upto = self.queue.complete(&[position]);
-            self.on_accepted(1, last_timestamp_s, upto);
+            let new_cursor = self.queue.complete(&[position]);
+            self.on_accepted(1, last_timestamp_s, new_cursor);
             return self.unblock(index);
         };
         self.record_failure(1, &failure);
@@ -146,9 +146,9 @@ impl Feed {
     /// Decides what the failure of a single message means for that message and for the others.
     async fn apply_verdict(&mut self, index: usize, failure: &Failure, request_seqs: RequestSeqs) {
         let now = Instant::now();
-        let Some(blocked) = self.blocked.get_mut(index) else { return };
-        let last_failure_seq = blocked.suspect.last_failure_seq();
-        match blocked.suspect.record_failure(failure, request_seqs, now) {
+        let Some(blocked) = self.blocked_channels.get_mut(index) else { return };
+        let last_failure_seq = blocked.poison_detector.last_failure_seq();
+        match blocked.poison_detector.record_failure(failure, request_seqs, now) {
             Verdict::DeadLetter => return self.dead_letter_message(index, failure).await,
             Verdict::RetryAfter(delay) => blocked.resume_at = now + delay,
         }
@@ -162,7 +162,7 @@ impl Feed {
     /// Tests the consumer with other messages. Returns true if unblocked channels had messages and the consumer
     /// accepted none of them.
     async fn probe_finds_outage(&mut self, index: usize) -> bool {
-        let Some(blocked) = self.blocked.get(index) else { return false };
+        let Some(blocked) = self.blocked_channels.get(index) else { return false };
         let (lane, round) = (blocked.lane, self.probe_rounds);
         let probes = self.queue.probe_candidates(lane, PROBE_MESSAGES_MAX, round);
         let has_probes = !probes.is_empty();
@@ -171,7 +171,8 @@ impl Feed {
         }
         // As a last resort, try newer messages of blocked channels. This is the only case in which a channel's messages
         // can arrive out of order.
-        let newer = self.blocked.get(index).filter(|blocked| blocked.suspect.should_probe(Instant::now()));
+        let newer =
+            self.blocked_channels.get(index).filter(|blocked| blocked.poison_detector.should_probe(Instant::now()));
         let newer = newer.map_or_else(Vec::new, |blocked| {
             self.queue.fallback_probes(lane, self.queue.first_in_channel(&blocked.channel), round)
         });
@@ -194,8 +195,8 @@ impl Feed {
             match self.shared.send_unless_stopped(&batch, &self.stop).await {
                 None => return false,
                 Some(Ok(())) => {
-                    let upto = self.queue.complete(&[position]);
-                    self.on_accepted(1, last_timestamp_s, upto);
+                    let new_cursor = self.queue.complete(&[position]);
+                    self.on_accepted(1, last_timestamp_s, new_cursor);
                     return true;
                 }
                 Some(Err((failure, _))) if failure.kind == FailureKind::Unavailable => return false,
@@ -210,16 +211,16 @@ impl Feed {
     fn back_off_group(&mut self, failure: &Failure) {
         let resume_at = Instant::now() + self.sizer.next_backoff(failure);
         self.resume_at = Some(resume_at);
-        for blocked in &mut self.blocked {
+        for blocked in &mut self.blocked_channels {
             blocked.resume_at = resume_at;
-            blocked.suspect.record_outage(resume_at);
+            blocked.poison_detector.record_outage(resume_at);
         }
     }
 
     /// Turns the message into a dead letter and unblocks its channel.
     async fn dead_letter_message(&mut self, index: usize, failure: &Failure) {
-        let Some(blocked) = self.blocked.get_mut(index) else { return };
-        let (attempts, now_ms) = (blocked.suspect.tries(), self.shared.journal().now_ms());
+        let Some(blocked) = self.blocked_channels.get_mut(index) else { return };
+        let (attempts, now_ms) = (blocked.poison_detector.tries(), self.shared.journal().now_ms());
         let position = self.queue.first_in_channel(&blocked.channel);
         let Some((position, batch)) =
             position.and_then(|position| Some((position, self.queue.single_batch(position, true)?)))
@@ -227,8 +228,13 @@ impl Feed {
             return self.unblock(index);
         };
         let Some(message) = batch.messages.first() else { return };
-        let mut dead_letter =
-            new_dead_letter::for_refused(&self.shared.config.dead_letter_policy, message, failure, attempts, now_ms);
+        let mut dead_letter = dead_letter_builder::for_refused(
+            &self.shared.config.dead_letter_policy,
+            message,
+            failure,
+            attempts,
+            now_ms,
+        );
         self.shared.consumer.adapt_dead_letter(message, &mut dead_letter);
         let (channel, seq) = (message.channel.id.clone(), message.seq);
         if let Err(err) = self.shared.journal().put_dead_letter(dead_letter).await {
@@ -247,13 +253,13 @@ impl Feed {
         );
         self.shared.consumer.on_dead_lettered(1);
         self.adjust_pending(-1);
-        let upto = self.queue.complete(&[position]);
-        self.advance_cursor(upto);
+        let new_cursor = self.queue.complete(&[position]);
+        self.advance_cursor(new_cursor);
         self.unblock(index);
     }
 
     fn unblock(&mut self, index: usize) {
-        let blocked = self.blocked.remove(index);
+        let blocked = self.blocked_channels.remove(index);
         self.queue.set_blocked(&blocked.channel, false);
     }
 }

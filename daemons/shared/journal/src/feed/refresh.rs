@@ -37,14 +37,14 @@ impl ChangeEpoch {
 impl Feed {
     /// Refreshes the messages of the next batch. False: the cluster did not answer, so nothing may be sent.
     pub(super) async fn refresh_batch(&mut self) -> bool {
-        let epoch = self.epoch.current(self.shared.journal());
+        let epoch = self.change_epoch.current(self.shared.journal());
         // A refreshed batch may have room for further messages.
         while let Some(positions) = self
             .queue
             .next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max)
             .map(|batch| batch.positions)
         {
-            if positions.iter().all(|position| self.queue.outdated(*position, epoch).is_none()) {
+            if positions.iter().all(|position| self.queue.get_if_outdated(*position, epoch).is_none()) {
                 break;
             }
             if !self.refresh(&positions).await {
@@ -57,13 +57,13 @@ impl Feed {
     /// Refreshes the messages at these positions, which stay valid. False: the cluster did not answer, so they may not
     /// be sent.
     pub(super) async fn refresh(&mut self, positions: &[usize]) -> bool {
-        let epoch = self.epoch.current(self.shared.journal());
-        let outdated = |position: &usize| Some((*position, self.queue.outdated(*position, epoch)?.clone()));
+        let epoch = self.change_epoch.current(self.shared.journal());
+        let outdated = |position: &usize| Some((*position, self.queue.get_if_outdated(*position, epoch)?.clone()));
         let (deletions, messages): (Vec<_>, Vec<_>) =
             positions.iter().filter_map(outdated).partition(|(_, message)| message.change == pb::MessageChange::Delete);
         let copies: Vec<_> = messages.iter().map(|(_, message)| to_message_copy(message)).collect();
-        let current = match self.stop.run_until_cancelled(self.shared.journal().current_versions(&copies)).await {
-            Some(Ok(current)) if current.len() == copies.len() => current,
+        let versions = match self.stop.run_until_cancelled(self.shared.journal().current_versions(&copies)).await {
+            Some(Ok(versions)) if versions.len() == copies.len() => versions,
             result => {
                 tracing::debug!(
                     consumer = &*self.shared.name,
@@ -74,12 +74,12 @@ impl Feed {
                 return false;
             }
         };
-        for ((position, message), current) in messages.iter().zip(current) {
+        for ((position, message), current) in messages.iter().zip(versions) {
             if current.deleted || !current.record.is_empty() {
-                let updated = (!current.deleted).then(|| self.rebuild(message, current.record)).flatten();
+                let updated = (!current.deleted).then(|| self.rebuild_message(message, current.record)).flatten();
                 if updated.is_none() {
                     self.adjust_pending(-1);
-                    self.epoch.has_deleted = true;
+                    self.change_epoch.has_deleted = true;
                 }
                 self.queue.replace(*position, updated);
             }
@@ -89,7 +89,7 @@ impl Feed {
     }
 
     /// Creates a message again from its current record.
-    fn rebuild(&self, old: &Message, records: bytes::Bytes) -> Option<Message> {
+    fn rebuild_message(&self, old: &Message, records: bytes::Bytes) -> Option<Message> {
         let (channel, change) = (Some(pb::ChannelRef::clone(&old.channel)), old.change.into());
         let entry = pb::JournalEntry {
             channel,
@@ -104,9 +104,9 @@ impl Feed {
 
     /// Moves the cursor past the messages that [`Self::refresh`] has dropped.
     pub(super) fn skip_deleted(&mut self) {
-        if std::mem::take(&mut self.epoch.has_deleted) {
-            let upto = self.queue.skip_placeholders();
-            self.advance_cursor(upto);
+        if std::mem::take(&mut self.change_epoch.has_deleted) {
+            let new_cursor = self.queue.skip_placeholders();
+            self.advance_cursor(new_cursor);
         }
     }
 }

@@ -95,7 +95,7 @@ async fn expired_messages_are_skipped_as_one_dead_letter() {
     fixture.shutdown().await;
 }
 
-/// The node was down for longer than `keep_for`. The consumer is available soon after the node starts, so nothing is
+/// The node was down for longer than `retention`. The consumer is available soon after the node starts, so nothing is
 /// skipped.
 #[tokio::test(start_paused = true)]
 async fn expired_messages_still_reach_an_available_consumer() {
@@ -154,7 +154,7 @@ async fn replay_resends_messages_since_a_time() {
             replay.is_done() && !fixture.journal.cursors.lock().keys().any(|(name, _)| name == "again")
         })
         .await;
-    assert_eq!((consumer.accepted_ids(), replay.accepted().0), (vec![7, 8, 9], 3));
+    assert_eq!((consumer.accepted_ids(), replay.accepted_stats().0), (vec![7, 8, 9], 3));
     assert!(fixture.consumers.unfinished_replay("again").await.unwrap().is_none());
     // A time before all messages: the replay begins with the first one.
     assert_eq!(fixture.consumers.register_since("again", 5).await.unwrap().1, START_TIME_S * 1_000);

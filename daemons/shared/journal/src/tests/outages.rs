@@ -106,7 +106,7 @@ impl Fixture {
     async fn start(refusals_max: u32, poison_id: Option<u8>) -> Self {
         let (journal, backend) = (MemoryJournal::new(2), FlakyBackend::new(poison_id));
         let scope = TaskScope::default();
-        let consumers = Consumers::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
+        let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
         let registration = consumers.register(CONSUMER_NAME).await.unwrap();
         let mut config = consumer_config(10);
         config.dead_letter_policy.refusals_max = refusals_max;
@@ -214,7 +214,7 @@ async fn zero_refusals_max_disables_dead_letters() {
     let journal = MemoryJournal::new(2);
     let consumer = Arc::new(FakeConsumer { refused_ids: Mutex::new([1].into()), ..FakeConsumer::default() });
     let scope = TaskScope::default();
-    let consumers = Consumers::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
+    let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
     let registration = consumers.register(CONSUMER_NAME).await.unwrap();
     let mut config = consumer_config(10);
     config.dead_letter_policy.refusals_max = 0;

@@ -9,11 +9,11 @@ use wk_types::Daemon;
 use wk_types::unit_status::PROBLEM_PREFIX;
 
 use super::Context;
-use crate::health::{DRAIN, READY};
+use crate::health::{DRAIN_SERVICE, READY_SERVICE};
 use crate::launch::{hard_stop_timeout, stop_timeout};
 
 /// Time by which each status message extends the start timeout of systemd.
-const START_EXTENSION: Duration = Duration::from_secs(60);
+const START_TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
 
 /// Phase of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,8 +37,8 @@ impl Context {
             is_first
         });
         if is_first {
-            self.inner.health.set(READY, true);
-            self.inner.notifier.ready();
+            self.inner.health.set(READY_SERVICE, true);
+            self.inner.notifier.send_ready();
             tracing::info!("ready");
         }
     }
@@ -46,7 +46,7 @@ impl Context {
     /// Reports why the start takes longer. systemd then waits for another minute. The supervisor notices progress by
     /// itself.
     pub fn extend_start_timeout(&self, reason: &str) {
-        self.inner.notifier.extend_start_timeout(reason, START_EXTENSION);
+        self.inner.notifier.extend_start_timeout(reason, START_TIMEOUT_EXTENSION);
     }
 
     /// Reports that the start is waiting for something outside this machine. `reason` is shown to operators; an empty
@@ -75,7 +75,7 @@ impl Context {
     pub(super) fn publish_status(&self) {
         if self.phase() == Phase::Ready {
             let problem = self.inner.health.first_message().map(|reason| format!("{PROBLEM_PREFIX} {reason}"));
-            self.inner.notifier.status(&problem.unwrap_or_else(|| self.inner.status.lock().clone()));
+            self.inner.notifier.send_status(&problem.unwrap_or_else(|| self.inner.status.lock().clone()));
         }
     }
 
@@ -116,9 +116,9 @@ impl Context {
         self.inner.drain_started_at.get_or_init(Instant::now);
         // A draining process does no reexec, so close the copies of the listeners that were kept for one.
         drop(self.inner.reexec_state.named_fds.lock().take());
-        self.inner.health.set(READY, false);
-        self.inner.health.set(DRAIN, true);
-        self.inner.notifier.stopping();
+        self.inner.health.set(READY_SERVICE, false);
+        self.inner.health.set(DRAIN_SERVICE, true);
+        self.inner.notifier.send_stopping();
         self.inner.shutdown.cancel();
     }
 

@@ -164,11 +164,11 @@ impl Context {
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn standby_lease(&self) -> Option<ServingLease> {
+    pub async fn check_standby(&self) -> Option<ServingLease> {
         if !self.config().cluster.is_multi_node() {
             return None;
         }
-        self.shutdown_token().run_until_cancelled(self.activated()).await?;
+        self.shutdown_token().run_until_cancelled(self.wait_activated()).await?;
         self.try_begin_work().err().map(|lease| *lease)
     }
 
@@ -201,7 +201,7 @@ impl Context {
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn stand_by(&self) -> bool {
+    pub async fn wait_in_standby(&self) -> bool {
         let mut reported_node = None;
         self.set_ready();
         while let Err(lease) = self.try_begin_work() {
@@ -263,7 +263,7 @@ where
     F: FnOnce(Context) -> Fut,
     Fut: Future<Output = Result<(), Failure>>,
 {
-    if context.standby_lease().await.is_some() && !context.stand_by().await {
+    if context.check_standby().await.is_some() && !context.wait_in_standby().await {
         return Ok(());
     }
     Box::pin(main(context)).await
@@ -312,9 +312,9 @@ mod tests {
     fn gateway_term_depends_only_on_session_losses() {
         let valid_until = monotonic_ms() + 60_000;
         let term_for = |daemon, lease: &ServingLease| lease.term_for(daemon, 7);
-        for other in [new_lease(8, 3, valid_until), new_lease(7, 3, valid_until)] {
-            assert_eq!(term_for(Daemon::Gateway, &other), Some(0), "whichever node serves");
-            assert_eq!(term_for(Daemon::Gateway, &ServingLease { session_losses: 2, ..other }), Some(2));
+        for current in [new_lease(8, 3, valid_until), new_lease(7, 3, valid_until)] {
+            assert_eq!(term_for(Daemon::Gateway, &current), Some(0), "whichever node serves");
+            assert_eq!(term_for(Daemon::Gateway, &ServingLease { session_losses: 2, ..current }), Some(2));
         }
         assert_eq!(
             (
@@ -333,15 +333,15 @@ mod tests {
         (config.cluster.node_id, config.cluster.token) = (7, Secret::new("sixteen letters."));
         let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(config), folder.path()).unwrap();
         let context = Context::new(launch, &[], None);
-        context.activate_and_admit().await;
+        context.activate_and_allow_clients().await;
         let write_lease = |lease: &ServingLease| ServingLease::write(Some(lease), folder.path()).unwrap();
         let valid_until = monotonic_ms() + 60_000;
 
         write_lease(&new_lease(8, 1, 0));
-        assert_eq!(context.standby_lease().await, Some(new_lease(8, 1, 0)));
+        assert_eq!(context.check_standby().await, Some(new_lease(8, 1, 0)));
         let standby = tokio::spawn({
             let context = context.clone();
-            async move { context.stand_by().await }
+            async move { context.wait_in_standby().await }
         });
         write_lease(&new_lease(7, 2, 1));
         sleep(3 * POLL_INTERVAL).await;

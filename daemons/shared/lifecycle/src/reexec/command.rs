@@ -24,14 +24,14 @@ pub struct ReexecCommand {
     program: PathBuf,
     config: String,
     reexec_number: u64,
-    format: u32,
+    state_format: u32,
     reply_tx: oneshot::Sender<pb::ReexecReply>,
 }
 
 impl ReexecCommand {
     /// Newest state format that both programs support.
-    pub fn format(&self) -> u32 {
-        self.format
+    pub fn state_format(&self) -> u32 {
+        self.state_format
     }
 
     /// Replaces this program by the new one, which gets `state`. The caller must keep the descriptors in `state` open
@@ -47,7 +47,7 @@ impl ReexecCommand {
     }
 
     /// Refuses the reexec. Nothing has changed, and a new process should be started instead.
-    pub fn refuse(self, reason: &str) {
+    pub fn fall_back_to_restart(self, reason: &str) {
         // The caller may be gone.
         drop(self.reply_tx.send(restart_reply(reason)));
     }
@@ -75,21 +75,22 @@ impl Context {
     /// Asks the daemon for a reexec. Returns only when it does not take place.
     pub(crate) async fn reexec(&self, request: pb::ReexecRequest) -> pb::ReexecReply {
         let pb::ReexecRequest { program, config, number: reexec_number } = request;
-        let commands = self.inner.reexec_commands.lock().clone();
-        let Some((formats, commands)) = commands.filter(|_| self.inner.reexec_state.named_fds.lock().is_some()) else {
+        let command_tx = self.inner.reexec_commands.lock().clone();
+        let Some((formats, command_tx)) = command_tx.filter(|_| self.inner.reexec_state.named_fds.lock().is_some())
+        else {
             return restart_reply("it does not support reexec");
         };
         if let Some(changed_settings) = changed_fixed_settings(self.config(), &config, self.instance().daemon) {
             return restart_reply(format!("only a new process gets {changed_settings}"));
         }
         let program = PathBuf::from(program);
-        let format = match trial::run(&program, &config, &formats).await {
-            Ok(format) => format,
+        let state_format = match trial::run(&program, &config, &formats).await {
+            Ok(state_format) => state_format,
             Err(reply) => return reply,
         };
         let (reply_tx, reply_rx) = oneshot::channel();
-        let command = ReexecCommand { program, config, reexec_number, format, reply_tx };
-        if commands.try_send(command).is_err() {
+        let command = ReexecCommand { program, config, reexec_number, state_format, reply_tx };
+        if command_tx.try_send(command).is_err() {
             return restart_reply("it is already in a reexec, or stopping");
         }
         reply_rx.await.unwrap_or_else(|_| restart_reply("it is stopping"))

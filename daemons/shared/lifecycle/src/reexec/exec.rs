@@ -99,7 +99,7 @@ pub(super) fn exec_program(
     config: &OwnedFd,
 ) -> io::Error {
     let mut execute = || -> io::Result<Infallible> {
-        let to_cstring = |to_cstring: &OsStr| CString::new(to_cstring.as_bytes());
+        let to_cstring = |text: &OsStr| CString::new(text.as_bytes());
         let args = std::iter::once(name.to_owned()).chain(std::env::args_os().skip(1));
         let args = args.map(|arg| to_cstring(&arg)).collect::<Result<Vec<_>, _>>()?;
         let vars = vars.iter().map(|(name, value)| (name.into(), value.into())).chain(inherited_env());

@@ -12,9 +12,9 @@ use wk_config::{Env, Mode};
 use super::ReexecState;
 use crate::exit::{Exit, Failure};
 
-/// Environment variable with the fault setting `<step>:<way>`, such as `pack:kill`. Ways: `error`, `panic`, `hang`,
-/// `kill`. With `format:2`, the program pretends that its state format is two versions newer. The value may also be the
-/// path of a file with the setting, so that it can change between reexecs.
+/// Environment variable with the fault setting `<step>:<action>`, such as `pack:kill`. Actions: `error`, `panic`,
+/// `hang`, `kill`. With `format:2`, the program pretends that its state format is two versions newer. The value may
+/// also be the path of a file with the setting, so that it can change between reexecs.
 const FAULT_VAR: &str = "WK_FAULT_REEXEC";
 
 /// Steps of a reexec, in their order.
@@ -78,10 +78,10 @@ fn read_fault_setting(mode: Mode) -> Option<String> {
 }
 
 /// Fails according to the fault setting. An `error` occurs only once in each program, as a temporary fault would.
-pub(crate) fn inject_fault(reexec_step: ReexecStep, mode: Mode, reexec_state: &ReexecState) -> Result<(), Failure> {
+pub(crate) fn inject_fault(step: ReexecStep, mode: Mode, reexec_state: &ReexecState) -> Result<(), Failure> {
     let Some(text) = read_fault_setting(mode) else { return Ok(()) };
     match text.trim().split_once(':') {
-        Some((name, action)) if name == reexec_step.name() && reexec_step.can_fail(reexec_state) => fail(name, action),
+        Some((name, action)) if name == step.name() && step.can_fail(reexec_state) => fail(name, action),
         _ => Ok(()),
     }
 }

@@ -17,7 +17,7 @@ use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_client::FilesClient;
 use wk_rpc::dial::{DialOptions, dial_with};
 use wk_rpc::limits::RECONNECT_BACKOFF;
-use wk_rpc::{Table, TableWatch};
+use wk_rpc::{NodeTableWatch, Table};
 use wk_telemetry::LogRateLimiter;
 
 use super::{ReplicatedFiles, spawn_on_thread};
@@ -35,14 +35,14 @@ pub struct FileFollower {
 }
 
 impl FileFollower {
-    pub(super) fn start(files: ReplicatedFiles, table: TableWatch) -> io::Result<Self> {
+    pub(super) fn start(files: ReplicatedFiles, table: NodeTableWatch) -> io::Result<Self> {
         let (cancel, (done_tx, done_rx), receiver) =
             (CancellationToken::new(), oneshot::channel(), FileReceiver::new(files));
-        let cancelled = cancel.clone();
+        let thread_cancel = cancel.clone();
         spawn_on_thread(async move {
             // Dropped when the thread is done, which [`FileFollower::stop`] waits for.
             let _done_tx = done_tx;
-            cancelled.run_until_cancelled(receiver.follow(table)).await;
+            thread_cancel.run_until_cancelled(receiver.follow(table)).await;
         })?;
         Ok(Self { cancel, done_rx })
     }
@@ -76,7 +76,7 @@ impl FileReceiver {
     }
 
     /// Cancel-safe: a part is written completely or not at all.
-    async fn follow(mut self, mut table: TableWatch) -> Infallible {
+    async fn follow(mut self, mut table: NodeTableWatch) -> Infallible {
         let mut backoff = RECONNECT_BACKOFF;
         let warn_limit = LogRateLimiter::every(WARN_INTERVAL);
         let daemon = self.files.daemon;
@@ -145,8 +145,8 @@ impl FileReceiver {
                 }
             }
             None => {
-                // Append to a file that has grown. Remove it from `have` until the write succeeds, so that the whole
-                // file is requested again after an error.
+                // Append to a file that has grown. Remove it from `received` until the write succeeds, so that the
+                // whole file is requested again after an error.
                 let previous = self.received.remove(&part.name);
                 let file = OpenOptions::new().write(true).open(&path)?;
                 if file.metadata()?.len() < part.at {

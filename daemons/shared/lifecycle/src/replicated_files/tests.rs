@@ -14,7 +14,7 @@ use tokio::time::{Duration, Instant, sleep};
 use tonic::service::Routes;
 use wk_proto::cluster::v1::ClusterTable;
 use wk_proto::node::v1 as pb;
-use wk_rpc::{ServeOptions, Table, TableWatch};
+use wk_rpc::{NodeTableWatch, ServeOptions, Table};
 use wk_types::Daemon;
 
 use super::ReplicatedFiles;
@@ -104,20 +104,20 @@ fn read_file(data: &Path, name: &str) -> Option<String> {
 
 #[tokio::test]
 async fn follower_replicates_files_across_failover() {
-    let long = "a line\n".repeat(100_000);
+    let log_text = "a line\n".repeat(100_000);
     let first = FakeServingNode::start(
         1001,
-        &[("operators", "ann"), ("erased/1f.json", "{}"), ("ledger", &long), ("erased/lock", ""), ("gone", "x")],
+        &[("operators", "ann"), ("erased/1f.json", "{}"), ("ledger", &log_text), ("erased/lock", ""), ("gone", "x")],
     );
     let follower_dir = tempfile::tempdir().unwrap();
     for name in ["operators", "erased/2a.json"] {
         write_file(follower_dir.path(), name, "mine");
     }
     let (table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
-    let follower = replicated_files(1002, follower_dir.path()).follow(TableWatch::from_channel(table_rx)).unwrap();
+    let follower = replicated_files(1002, follower_dir.path()).follow(NodeTableWatch::from_channel(table_rx)).unwrap();
     let has = |name: &'static str, expected: &str| read_file(follower_dir.path(), name).as_deref() == Some(expected);
     wait_until("all files", || {
-        has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &long) && has("gone", "x")
+        has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &log_text) && has("gone", "x")
     })
     .await;
     assert!(has("erased/2a.json", "mine"), "what this node alone has stays");
@@ -137,11 +137,13 @@ async fn follower_replicates_files_across_failover() {
     write_file(first.data.path(), "operators", "ann and ben");
     write_file(first.data.path(), "erased/3b.json", "{}");
     fs::remove_file(first.data.path().join("api/gone")).unwrap();
-    let longer = format!("{long}another\n");
-    wait_until("changes", || has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &longer))
-        .await;
+    let appended_text = format!("{log_text}another\n");
+    wait_until("changes", || {
+        has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &appended_text)
+    })
+    .await;
     wait_until("an end", || read_file(follower_dir.path(), "gone").is_none()).await;
-    assert_eq!(old_handle.metadata().unwrap().len(), longer.len() as u64, "only the end was sent");
+    assert_eq!(old_handle.metadata().unwrap().len(), appended_text.len() as u64, "only the end was sent");
 
     // Another node, with different files, becomes the serving node.
     first.server.abort();
@@ -164,7 +166,7 @@ async fn delete_extraneous_removes_local_only_files() {
     }
     let (_table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
     let replica = ReplicatedFiles { delete_extraneous: true, ..replicated_files(1002, follower_dir.path()) };
-    let follower = replica.follow(TableWatch::from_channel(table_rx)).unwrap();
+    let follower = replica.follow(NodeTableWatch::from_channel(table_rx)).unwrap();
     wait_until("the same files", || {
         read_file(follower_dir.path(), "a.json").as_deref() == Some("set")
             && read_file(follower_dir.path(), "removed.json").is_none()

@@ -54,7 +54,7 @@ pub enum HookDecision<'a> {
     ReplacePayload(&'a [u8]),
 }
 
-/// Response to an [`HookRequest`].
+/// Response to a [`HookRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict<'a> {
     /// Incarnation of the worker that asked. After a restart, the worker ignores the response.

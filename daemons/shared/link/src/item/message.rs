@@ -172,14 +172,14 @@ impl<'a> ChannelSend<'a> {
 
 /// A [`ChannelSend`] with the sender's device, for plugins that ask for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DeviceSend<'a> {
+pub struct ChannelSendWithDevice<'a> {
     /// The message.
     pub send: ChannelSend<'a>,
     /// Device of the connection.
     pub device: Device<'a>,
 }
 
-impl_body!(DeviceSend<'a>: send, device);
+impl_body!(ChannelSendWithDevice<'a>: send, device);
 
 /// The permissions or lists of a user's person channel (type 1) have changed, so the cached permissions of this user
 /// are invalid.
@@ -376,8 +376,8 @@ mod tests {
             body.extend_from_slice(b"more");
             let decoded = ChannelSend::decode_with_message(&body).expect("own bytes");
             assert_eq!(decoded, (send, &*crate::record::encode_message(&message), &b"more"[..]));
-            let with_device = DeviceSend { send, device: Device { id: "phone", ..Device::default() } };
-            assert_eq!(DeviceSend::decode(&Encoder::default().encode(&with_device)), Ok(with_device));
+            let with_device = ChannelSendWithDevice { send, device: Device { id: "phone", ..Device::default() } };
+            assert_eq!(ChannelSendWithDevice::decode(&Encoder::default().encode(&with_device)), Ok(with_device));
         }
     }
 }

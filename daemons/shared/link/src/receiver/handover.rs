@@ -35,8 +35,8 @@ impl Peer {
     /// Restores the state of one sender from the output of [`LinkServer::pack`]. `None`: the state is invalid.
     #[must_use]
     pub fn unpack(state: &pb::InboxState) -> Option<Self> {
-        let name = (NodeId(u16::try_from(state.node).ok()?), state.sender.parse().ok()?);
-        let peer = Self::new(name, state.incarnation);
+        let key = (NodeId(u16::try_from(state.node).ok()?), state.sender.parse().ok()?);
+        let peer = Self::new(key, state.incarnation);
         *peer.inner.inbox.lock() = Inbox::unpack(state)?;
         Some(peer)
     }

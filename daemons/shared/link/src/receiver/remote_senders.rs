@@ -4,7 +4,7 @@
 //! A sender that connects before it is in the table is refused and retries, because responses to its items could not be
 //! routed yet.
 
-use wk_rpc::{Table, TableWatch};
+use wk_rpc::{NodeTableWatch, Table};
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 use super::LinkServer;
@@ -15,7 +15,7 @@ pub(crate) fn is_current_sender(table: &Table, addr: ProcessAddr, daemon: Daemon
 
 impl LinkServer {
     /// Follows the node table until the server closes.
-    pub fn follow_table(&self, mut table: TableWatch) {
+    pub fn follow_table(&self, mut table: NodeTableWatch) {
         self.inner.table.get_or_init(|| table.clone());
         let server = self.clone();
         // The task ends with `closing`.

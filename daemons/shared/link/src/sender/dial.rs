@@ -11,7 +11,7 @@ use wk_rpc::Socket;
 
 use crate::framing::{self, PREFACE};
 
-/// Maximum number of messages that wait for the socket. The window of the ring limits their items.
+/// Maximum number of messages that wait for the socket. The window of the outbox limits their items.
 const STREAM_QUEUE_LEN: usize = 4;
 /// A receiver that does not answer a Hello within this time is dialled again.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,23 +8,23 @@ use wk_types::ProcessAddr;
 
 use super::stream::LastReceiver;
 use super::{Link, LinkSet, Shared};
-use crate::ring::{Ring, Window};
+use crate::outbox::{Outbox, Window};
 
 /// State of the links to one kind of daemon, from the previous program of this process.
 #[derive(Debug, Default)]
 pub struct SenderHandover {
-    links: Vec<(ProcessAddr, LastReceiver, Ring)>,
+    links: Vec<(ProcessAddr, LastReceiver, Outbox)>,
 }
 
 impl SenderHandover {
     /// Restores the state from the output of [`LinkSet::pack`]. `None`: it is invalid.
     pub fn unpack(state: pb::Senders, window: Window) -> Option<Self> {
         let link = |state: pb::SenderState| {
-            let pb::SenderState { slot, met: incarnation, greeted: has_preamble, ring } = state;
+            let pb::SenderState { slot, met: incarnation, greeted: has_preamble, ring: outbox } = state;
             Some((
                 ProcessAddr::from_raw(u16::try_from(slot).ok()?),
                 LastReceiver { incarnation, has_preamble },
-                Ring::unpack(ring?, window)?,
+                Outbox::unpack(outbox?, window)?,
             ))
         };
         Some(Self { links: state.slots.into_iter().map(link).collect::<Option<_>>()? })
@@ -32,7 +32,7 @@ impl SenderHandover {
 
     /// Number of items that are not done.
     pub fn pending_count(&self) -> usize {
-        self.links.iter().map(|(_, _, ring)| ring.len()).sum()
+        self.links.iter().map(|(_, _, outbox)| outbox.len()).sum()
     }
 }
 
@@ -41,24 +41,29 @@ impl LinkSet {
     /// Returns `None` during the short times when buckets move or items wait for an owner.
     pub fn pack(&self) -> Option<pb::Senders> {
         let routing = self.shared.routing.read();
-        let is_stable = routing.routes.waiting() == 0 && !self.shared.moving.load(Ordering::Relaxed);
+        let is_stable = routing.routes.waiting_count() == 0 && !self.shared.buckets_moving.load(Ordering::Relaxed);
         is_stable.then(|| pb::Senders { slots: routing.links.values().map(|link| link.pack()).collect() })
     }
 }
 
 impl Link {
     fn pack(&self) -> pb::SenderState {
-        let Self { addr, gone: _, supported_kinds: _, ring, last_receiver, wake: _ } = self;
-        let LastReceiver { incarnation, has_preamble: greeted } = *last_receiver.lock();
-        pb::SenderState { slot: addr.to_raw().into(), met: incarnation, greeted, ring: Some(ring.lock().pack()) }
+        let Self { addr, is_receiver_gone: _, supported_kinds: _, outbox, last_receiver, wake: _ } = self;
+        let LastReceiver { incarnation, has_preamble } = *last_receiver.lock();
+        pb::SenderState {
+            slot: addr.to_raw().into(),
+            met: incarnation,
+            greeted: has_preamble,
+            ring: Some(outbox.lock().pack()),
+        }
     }
 }
 
 impl Shared {
     pub(super) fn restore_links(self: &Arc<Self>, handover: SenderHandover) {
         let mut routing = self.routing.write();
-        for (addr, last_receiver, ring) in handover.links {
-            routing.links.insert(addr, self.open_link(addr, last_receiver, ring));
+        for (addr, last_receiver, outbox) in handover.links {
+            routing.links.insert(addr, self.open_link(addr, last_receiver, outbox));
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::stream::STALL_CHECK_INTERVAL;
-use crate::ring::{Position, Ring};
+use crate::outbox::{Outbox, Position};
 
 /// A process is reported after it was behind for this time, and again after each further period of this length.
 const LAG_MAX: Duration = Duration::from_secs(20);
@@ -14,7 +14,7 @@ const LAG_MAX: Duration = Duration::from_secs(20);
 /// Measures how far a process is behind.
 #[derive(Debug, Default)]
 pub(super) struct LagDetector {
-    /// End position of the ring when the measurement began. All items that were waiting at that time have lower
+    /// End position of the outbox when the measurement began. All items that were waiting at that time have lower
     /// positions.
     end: Position,
     /// Maximum number of waiting items since then.
@@ -24,12 +24,12 @@ pub(super) struct LagDetector {
 
 impl LagDetector {
     /// Counts one tick. Returns the time for which items have waited, if it must be reported now.
-    pub(super) fn tick(&mut self, ring: &Ring) -> Option<Duration> {
-        let backlog = ring.len();
+    pub(super) fn tick(&mut self, outbox: &Outbox) -> Option<Duration> {
+        let backlog = outbox.len();
         self.backlog_max = self.backlog_max.max(backlog);
         let is_catching_up = 2 * backlog <= self.backlog_max;
-        if is_catching_up || ring.first() >= self.end {
-            *self = Self { end: ring.end(), backlog_max: backlog, lag: Duration::ZERO };
+        if is_catching_up || outbox.first_position() >= self.end {
+            *self = Self { end: outbox.end_position(), backlog_max: backlog, lag: Duration::ZERO };
             return None;
         }
         self.lag += STALL_CHECK_INTERVAL;
@@ -43,35 +43,40 @@ mod tests {
     use wk_types::Bucket;
 
     use super::*;
-    use crate::inbox::Report;
+    use crate::inbox::Acks;
     use crate::item::Kind;
-    use crate::ring::{Completion, Keep, Outgoing};
+    use crate::outbox::{Completion, Outgoing, RetainUntil};
 
     /// Simulates a link with a backlog of `backlog` items. In each tick, `pushed_per_tick` items are added and the
     /// gateway receives `received_per_tick` items. Returns the delay of each report, in seconds.
     fn reported_lags_s(backlog: usize, pushed_per_tick: usize, received_per_tick: u64) -> Vec<u64> {
-        let mut ring = Ring::default();
+        let mut outbox = Outbox::default();
         let mut detector = LagDetector::default();
         let mut lags_s = Vec::new();
-        let push = |ring: &mut Ring, count| {
+        let push = |outbox: &mut Outbox, count| {
             for _ in 0..count {
                 let body = Bytes::from_static(b"text");
-                ring.push(
-                    Outgoing { bucket: Bucket::default(), kind: Kind::RecvOut, body, keep: Keep::UntilReceived },
+                outbox.push(
+                    Outgoing {
+                        bucket: Bucket::default(),
+                        kind: Kind::RecvOut,
+                        body,
+                        retain_until: RetainUntil::Received,
+                    },
                     Completion::Ignore,
                 );
             }
         };
-        push(&mut ring, backlog);
+        push(&mut outbox, backlog);
         for _ in 0..60 {
-            push(&mut ring, pushed_per_tick);
-            let end = (ring.first() + received_per_tick).min(ring.end());
-            while ring.first() < end {
+            push(&mut outbox, pushed_per_tick);
+            let end = (outbox.first_position() + received_per_tick).min(outbox.end_position());
+            while outbox.first_position() < end {
                 // Two batches are in flight.
-                while ring.next_batch().is_some() {}
-                ring.on_report(&Report { received: end - 1, settled: Vec::new(), failed: Vec::new() }, &mut Vec::new());
+                while outbox.next_batch().is_some() {}
+                outbox.on_acks(&Acks { received: end - 1, settled: Vec::new(), failed: Vec::new() }, &mut Vec::new());
             }
-            lags_s.extend(detector.tick(&ring).map(|time| time.as_secs()));
+            lags_s.extend(detector.tick(&outbox).map(|time| time.as_secs()));
         }
         lags_s
     }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use wk_rpc::Table;
 
 use super::{Routing, Shared};
-use crate::ring::{Completion, Keep, Outgoing};
+use crate::outbox::{Completion, Outgoing, RetainUntil};
 
 impl Shared {
     /// Applies the owners of the current table. Also connects to processes that do not own buckets yet, because they
@@ -22,15 +22,15 @@ impl Shared {
             self.get_or_open_link(addr);
         }
         let mut routing = self.routing.write();
-        self.moving.store(table.is_moving(target), Ordering::Relaxed);
+        self.buckets_moving.store(table.is_moving(target), Ordering::Relaxed);
         self.cluster_node_id.store(table.cluster_node_id().0, Ordering::Relaxed);
         let Routing { routes, links } = &mut *routing;
         let mut lost = Vec::new();
         for link in links.values() {
-            let (gone, mut ring) = (self.is_gone(&table, link.addr), link.ring.lock());
-            link.gone.store(gone, Ordering::Relaxed);
+            let (gone, mut outbox) = (self.is_gone(&table, link.addr), link.outbox.lock());
+            link.is_receiver_gone.store(gone, Ordering::Relaxed);
             if gone {
-                lost.extend(link.with_addr(routes.reclaim_from(&mut ring)));
+                lost.extend(link.with_addr(routes.reclaim_from(&mut outbox)));
             }
         }
         for (owner, (item, completion, is_replay)) in routes.apply_table(&table, target) {
@@ -47,8 +47,8 @@ impl Shared {
     /// True when no items of the moving buckets are in flight.
     fn can_ack_epoch(&self) -> bool {
         let routing = self.routing.read();
-        let held = routing.routes.held();
-        held.is_empty() || !routing.links.values().any(|link| link.ring.lock().has_pending_in(held))
+        let migrating = routing.routes.migrating();
+        migrating.is_empty() || !routing.links.values().any(|link| link.outbox.lock().has_pending_in(migrating))
     }
 
     /// Sends the next owners the items that they need before they own a bucket.
@@ -58,14 +58,14 @@ impl Shared {
             let items = preamble.items_for_move(next);
             if let Some(link) = self.routing.read().links.get(&next) {
                 for (kind, bucket, body) in items {
-                    link.push(Outgoing { bucket, kind, body, keep: Keep::UntilReceived }, Completion::Ignore);
+                    link.push(Outgoing { bucket, kind, body, retain_until: RetainUntil::Received }, Completion::Ignore);
                 }
             }
         }
     }
 
     pub(super) fn notify_item_done(&self) {
-        if self.moving.load(Ordering::Relaxed) {
+        if self.buckets_moving.load(Ordering::Relaxed) {
             self.item_done.notify_one();
         }
     }
@@ -80,7 +80,7 @@ pub(super) async fn follow_table(shared: Arc<Shared>) {
     loop {
         // A later table starts the next round of this loop.
         let table = shared.apply_table();
-        if table.is_pool_held(shared.config.target) && preamble_epoch < table.epoch {
+        if table.is_pool_draining(shared.config.target) && preamble_epoch < table.epoch {
             preamble_epoch = table.epoch;
             shared.send_move_preambles(&table);
         }

@@ -1,4 +1,4 @@
-//! Task for the stream to one receiver. It connects, sends the preamble and batches, reads reports, and detects stalls.
+//! Task for the stream to one receiver. It connects, sends the preamble and batches, reads acks, and detects stalls.
 //! It outlives receiver restarts.
 
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use wk_base::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
-use wk_rpc::Row;
+use wk_rpc::InstanceRow;
 use wk_types::Incarnation;
 use wk_types::limits::LINK_STALL_TIMEOUT;
 
 use super::dial::{self, OpenStream};
 use super::lag::LagDetector;
 use super::{Link, PoisonedItem, Shared};
-use crate::inbox::Report;
+use crate::inbox::Acks;
 use crate::item::Kinds;
 use crate::item_header::put_item;
-use crate::ring::{Batch, Completion, PoisonedEntry, Position, Restart};
+use crate::outbox::{Batch, Completion, PoisonedEntry, Position, Restart};
 
 /// Interval of the checks for stalled links.
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,7 +61,7 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
 #[derive(Debug, thiserror::Error)]
 enum StreamError {
     #[error(transparent)]
-    Socket(#[from] std::io::Error),
+    Io(#[from] std::io::Error),
     #[error("receiver closed the stream")]
     Closed,
     #[error("the table names another incarnation")]
@@ -80,7 +80,7 @@ pub(super) struct LastReceiver {
 async fn run_stream(
     shared: &Arc<Shared>,
     link: &Link,
-    row: &Row,
+    row: &InstanceRow,
     lag_detector: &mut LagDetector,
 ) -> Result<(), StreamError> {
     let name = shared.receiver_name(link);
@@ -89,7 +89,7 @@ async fn run_stream(
         sender_incarnation: shared.config.incarnation,
         receiver: name.to_string(),
         receiver_incarnation: row.incarnation,
-        first_position: link.ring.lock().first(),
+        first_position: link.outbox.lock().first_position(),
         // UNTIL 0.4: remove both fields. Only a receiver of an earlier release reads them.
         asks: true,
         kinds: Kinds::SUPPORTED.bits(),
@@ -99,12 +99,12 @@ async fn run_stream(
     let previous = *link.last_receiver.lock();
     let restart = match previous.incarnation != row.incarnation {
         false => Restart::NotRestarted,
-        true if welcome.blameless => Restart::Blameless,
+        true if welcome.blameless => Restart::AfterUnrelatedExit,
         true => Restart::AfterCrash(Some(welcome.died_handling).filter(|position| *position > 0)),
     };
     let supported = Kinds::from_bits(welcome.kinds);
     shared.set_supported_kinds(link, supported);
-    let poisoned = link.ring.lock().on_stream(welcome.received, restart);
+    let poisoned = link.outbox.lock().on_stream_open(welcome.received, restart);
     let has_preamble = previous.has_preamble && restart == Restart::NotRestarted && !welcome.unheard;
     *link.last_receiver.lock() = LastReceiver { incarnation: row.incarnation, has_preamble };
     if let Some(item) = poisoned {
@@ -125,8 +125,8 @@ async fn run_stream(
         if !supported.contains_all(Kinds::SUPPORTED) {
             drop_unsupported(shared, link, supported);
         }
-        let is_delayed = link.ring.lock().can_delay() && tokio::time::Instant::now() < delay_until;
-        let next_batch = || if is_delayed { None } else { link.ring.lock().next_batch() };
+        let is_delayed = link.outbox.lock().can_delay() && tokio::time::Instant::now() < delay_until;
+        let next_batch = || if is_delayed { None } else { link.outbox.lock().next_batch() };
         while let Some(batch) = next_batch() {
             send(&tx, pb::up::Message::Batch(to_proto(batch, link))).await?;
             delay_until = tokio::time::Instant::now() + RECVACK_DELAY;
@@ -140,7 +140,7 @@ async fn run_stream(
                 return Err(StreamError::Replaced);
             },
             message = reader.message() => match message?.ok_or(StreamError::Closed)?.message {
-                Some(pb::down::Message::Report(report)) => on_report(shared, link, report),
+                Some(pb::down::Message::Report(acks)) => on_acks(shared, link, acks),
                 Some(pb::down::Message::Pong(_)) => link.last_receiver.lock().has_preamble = true,
                 Some(pb::down::Message::Welcome(_)) | None => {}
             },
@@ -148,7 +148,7 @@ async fn run_stream(
                 let stall = if link.addr.is_local() {
                     stall_detector.stalled_for(link)
                 } else {
-                    lag_detector.tick(&link.ring.lock())
+                    lag_detector.tick(&link.outbox.lock())
                 };
                 if let Some(stalled_for) = stall.filter(|_| stall_report.as_ref().is_none_or(JoinHandle::is_finished)) {
                     stall_report = Some(spawn_stall_report(shared, link, row.incarnation, stalled_for));
@@ -173,8 +173,8 @@ fn spawn_stall_report(shared: &Shared, link: &Link, incarnation: Incarnation, st
     })
 }
 
-fn on_report(shared: &Shared, link: &Link, report: pb::Report) {
-    let settled = report
+fn on_acks(shared: &Shared, link: &Link, acks: pb::Report) {
+    let settled = acks
         .settled
         .chunks_exact(2)
         .filter_map(|pair| match pair {
@@ -183,14 +183,14 @@ fn on_report(shared: &Shared, link: &Link, report: pb::Report) {
         })
         .collect();
     let mut done = Vec::new();
-    let report = Report { received: report.received, settled, failed: report.failed };
-    link.ring.lock().on_report(&report, &mut done);
+    let acks = Acks { received: acks.received, settled, failed: acks.failed };
+    link.outbox.lock().on_acks(&acks, &mut done);
     shared.notify_done(done);
 }
 
 /// COMPAT: removes items that a receiver of an earlier release does not support. The channel of a waiter is dropped.
 fn drop_unsupported(shared: &Shared, link: &Link, supported: Kinds) {
-    let removed = link.ring.lock().remove_unsupported(supported);
+    let removed = link.outbox.lock().remove_unsupported(supported);
     shared.notify_lost(
         link.with_addr(removed).filter(|(.., completion)| !matches!(completion, Completion::Waiter(_))).collect(),
     );
@@ -242,33 +242,37 @@ async fn send(tx: &mpsc::Sender<pb::Up>, message: pb::up::Message) -> Result<(),
     tx.send(pb::Up { message: Some(message) }).await.map_err(|_| StreamError::Closed)
 }
 
-fn to_proto(Batch { first, count, items, wants_report }: Batch, link: &Link) -> pb::Batch {
+fn to_proto(Batch { first, count, items, wants_ack }: Batch, link: &Link) -> pb::Batch {
     let clock_ms = if link.addr.is_local() { 0 } else { monotonic_ms() };
-    pb::Batch { first, count, items, ask: wants_report, clock_ms }
+    pb::Batch { first, count, items, ask: wants_ack, clock_ms }
 }
 
 /// Detects a link that makes no progress.
 struct StallDetector {
-    first: Position,
-    unsettled: u64,
+    first_position: Position,
+    unsettled_count: u64,
     since: Instant,
 }
 
 impl StallDetector {
     fn new(link: &Link) -> Self {
-        let ring = link.ring.lock();
-        Self { first: ring.first(), unsettled: ring.unsettled(), since: Instant::now() }
+        let outbox = link.outbox.lock();
+        Self {
+            first_position: outbox.first_position(),
+            unsettled_count: outbox.unsettled_count(),
+            since: Instant::now(),
+        }
     }
 
     /// Returns the time without progress while items wait, if it is too long.
     fn stalled_for(&mut self, link: &Link) -> Option<Duration> {
-        let ring = link.ring.lock();
-        let current = (ring.first(), ring.unsettled());
-        if ring.is_empty() || current.0 != self.first || current.1 < self.unsettled {
-            *self = Self { first: current.0, unsettled: current.1, since: Instant::now() };
+        let outbox = link.outbox.lock();
+        let current = (outbox.first_position(), outbox.unsettled_count());
+        if outbox.is_empty() || current.0 != self.first_position || current.1 < self.unsettled_count {
+            *self = Self { first_position: current.0, unsettled_count: current.1, since: Instant::now() };
             return None;
         }
-        self.unsettled = current.1;
+        self.unsettled_count = current.1;
         Some(self.since.elapsed()).filter(|t| *t >= LINK_STALL_TIMEOUT)
     }
 }

@@ -101,7 +101,7 @@ impl Simulator {
         let incarnation = self.nodes.get(&id).map_or(1, |node| node.incarnation + 1);
         self.nodes.insert(id, Node { incarnation, running: true, ..Node::default() });
         if incarnation == 1 {
-            self.apply_cluster_state(id, self.control.cluster_state.clone());
+            self.apply_cluster_state(id, self.control_group.cluster_state.clone());
         }
         self.run_status_loop(id);
         self.schedule(id, 1, move |sim| sim.run_clients(id));
@@ -143,21 +143,21 @@ impl Simulator {
 
     /// One step of the raft group: drops the sessions of lost nodes, and replaces the serving node if it is lost.
     pub(super) fn tick(&mut self) {
-        let serving_node = self.control.serving_node();
+        let serving_node = self.control_group.serving_node();
         let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
         let is_reachable = |id: &u16| {
             is_up(id)
                 && if *id == serving_node {
                     self.has_majority(serving_node)
                 } else {
-                    !is_up(&serving_node) || !self.is_cut(*id, serving_node)
+                    !is_up(&serving_node) || !self.is_partitioned(*id, serving_node)
                 }
         };
         let (reachable, silent): (Vec<u16>, Vec<u16>) = self.nodes.keys().copied().partition(is_reachable);
-        self.control.silent.retain(|id, _| !reachable.contains(id));
+        self.control_group.silent.retain(|id, _| !reachable.contains(id));
         let next = reachable.iter().copied().find(|id| self.has_majority(*id));
         for id in silent {
-            let since = self.control.silent.entry(id).or_insert(Some(self.now));
+            let since = self.control_group.silent.entry(id).or_insert(Some(self.now));
             if since.is_none_or(|since| since + SILENCE_TIMEOUT > self.now) || (id == serving_node && next.is_none()) {
                 continue;
             }
@@ -171,22 +171,23 @@ impl Simulator {
     }
 
     fn drop_sessions(&mut self, id: u16) {
-        *self.control.cluster_state.session_losses.entry(id).or_default() += 1;
+        *self.control_group.cluster_state.session_losses.entry(id).or_default() += 1;
         self.commit_change(format!("the others continue without the clients of node {id}"));
     }
 
     /// Makes `next` the serving node.
     pub(super) fn fail_over_to(&mut self, next: u16) {
-        (self.control.cluster_state.serving_node, self.control.cluster_state.serving_term) =
-            (next, self.control.cluster_state.serving_term + 1);
+        (self.control_group.cluster_state.serving_node, self.control_group.cluster_state.serving_term) =
+            (next, self.control_group.cluster_state.serving_term + 1);
         self.commit_change(format!("node {next} serves"));
         self.client_burst();
     }
 
     fn commit_change(&mut self, description: String) {
         self.log_event(description);
-        self.control.cluster_state.version += 1;
-        let (serving_node, cluster_state) = (self.control.serving_node(), self.control.cluster_state.clone());
+        self.control_group.cluster_state.version += 1;
+        let (serving_node, cluster_state) =
+            (self.control_group.serving_node(), self.control_group.cluster_state.clone());
         for id in self.other_nodes(serving_node) {
             let cluster_state = cluster_state.clone();
             self.send(serving_node, id, Box::new(move |sim| sim.apply_cluster_state(id, cluster_state)));
@@ -262,7 +263,7 @@ impl Simulator {
     pub(super) fn has_majority(&self, id: u16) -> bool {
         let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
         is_up(&id)
-            && self.other_nodes(id).iter().filter(|other| is_up(other) && !self.is_cut(id, **other)).count() + 1
+            && self.other_nodes(id).iter().filter(|other| is_up(other) && !self.is_partitioned(id, **other)).count() + 1
                 > self.nodes.len() / 2
     }
 
@@ -272,7 +273,7 @@ impl Simulator {
 
     /// Checks that all nodes agree, and that no client waits.
     pub(super) fn check_converged(&self) -> Result<(), Violation> {
-        let version = self.control.cluster_state.version;
+        let version = self.control_group.cluster_state.version;
         let lagging: Vec<u16> =
             self.nodes.iter().filter(|(_, node)| node.cluster_state.version < version).map(|(id, _)| *id).collect();
         let waiting: usize =

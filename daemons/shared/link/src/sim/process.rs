@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::node::v1 as pb;
-use wk_rpc::{Row, Table};
+use wk_rpc::{InstanceRow, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, NodeId, Pool, ProcessAddr};
 
-use super::log::LogWrite;
+use super::message_log::LogWrite;
 use super::roles::Role;
 use super::simulator::{MS, Simulator};
-use crate::inbox::{Inbox, Report, ReportUrgency};
+use crate::inbox::{AckUrgency, Acks, Inbox};
 use crate::item::Kind;
 use crate::item_header::put_item;
+use crate::outbox::{Batch, Completion, Outbox, Outgoing, Position, Restart, RetainUntil};
 use crate::receiver::is_current_sender;
-use crate::ring::{Batch, Completion, Keep, Outgoing, Position, Restart, Ring};
 use crate::routes::{Routes, WaitingItem};
 
 /// Identifies one run of a process.
@@ -67,7 +67,7 @@ pub(super) fn channel_bucket_for(index: u64) -> Bucket {
 }
 
 /// A sender, as its receivers see it.
-pub(super) type Peer = (ProcessAddr, Daemon, Incarnation);
+pub(super) type PeerId = (ProcessAddr, Daemon, Incarnation);
 
 /// Effect that a process requests from the simulated world, outside the links.
 pub(super) enum Effect {
@@ -90,7 +90,7 @@ struct Links {
 
 #[derive(Default)]
 struct SenderEnd {
-    ring: Ring,
+    outbox: Outbox,
     /// Run of the receiver that was last connected.
     receiver_incarnation: Incarnation,
     /// Current stream; 0: none.
@@ -106,12 +106,12 @@ struct ReceiverEnd {
 }
 
 /// Links and table of a process, for its role.
-pub(super) struct Io {
+pub(super) struct ProcessIo {
     pub(super) table: Table,
     links: BTreeMap<Daemon, Links>,
-    receivers: BTreeMap<Peer, ReceiverEnd>,
+    receivers: BTreeMap<PeerId, ReceiverEnd>,
     /// Unsettled items by token.
-    unsettled: BTreeMap<u64, (Peer, Position)>,
+    unsettled: BTreeMap<u64, (PeerId, Position)>,
     last_token: u64,
     pub(super) effects: Vec<Effect>,
 }
@@ -120,12 +120,12 @@ pub(super) struct Process {
     pub(super) pid: Pid,
     /// Newest table, which the process may not have read yet.
     latest_table: Table,
-    pub(super) io: Io,
+    pub(super) io: ProcessIo,
     pub(super) role: Role,
     redial_scheduled: bool,
 }
 
-impl Io {
+impl ProcessIo {
     /// Sends an item to the owner of a bucket. Returns its location, unless it waits for an owner.
     pub(super) fn send_to_owner(
         &mut self,
@@ -135,11 +135,11 @@ impl Io {
         body: ItemBody,
         token: u64,
     ) -> Option<(ProcessAddr, Position)> {
-        let item = Outgoing { bucket, kind, body: body.encode(), keep: Keep::UntilSettled };
+        let item = Outgoing { bucket, kind, body: body.encode(), retain_until: RetainUntil::Settled };
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
         let links = self.links.get_mut(&target)?;
         match links.routes.active_owner(bucket) {
-            Some(owner) => Some((owner, links.senders.get_mut(&owner)?.ring.push_routed(item, completion, false))),
+            Some(owner) => Some((owner, links.senders.get_mut(&owner)?.outbox.push_routed(item, completion, false))),
             None => {
                 links.routes.push_waiting(bucket, (item, completion, false));
                 None
@@ -151,7 +151,8 @@ impl Io {
     /// caller settles it at once.
     pub(super) fn send_to_gateway(&mut self, kind: Kind, body: ItemBody, token: u64) -> Option<u64> {
         let addr = body.conn.gateway_addr(self.table.cluster_node_id());
-        let item = Outgoing { bucket: Bucket::default(), kind, body: body.encode(), keep: Keep::UntilReceived };
+        let item =
+            Outgoing { bucket: Bucket::default(), kind, body: body.encode(), retain_until: RetainUntil::Received };
         if !self.table.is_expected(Daemon::Gateway, addr) {
             return Some(token);
         }
@@ -160,7 +161,7 @@ impl Io {
             .senders
             .entry(addr)
             .or_default()
-            .ring
+            .outbox
             .push(item, Completion::Token(token));
         None
     }
@@ -172,7 +173,7 @@ impl Io {
     /// Settles an item at its sender, because its response has arrived over another link.
     pub(super) fn settle_at_sender(&mut self, target: Daemon, (addr, position): (ProcessAddr, Position)) {
         if let Some(sender) = self.links.get_mut(&target).and_then(|links| links.senders.get_mut(&addr)) {
-            sender.ring.settle(position);
+            sender.outbox.settle(position);
         }
     }
 
@@ -194,14 +195,14 @@ impl Io {
                 lost.extend(
                     links
                         .routes
-                        .reclaim_from(&mut sender.ring)
+                        .reclaim_from(&mut sender.outbox)
                         .into_iter()
-                        .filter_map(|(_, completion)| token(&completion)),
+                        .filter_map(|(_, completion)| completion_token(&completion)),
                 );
             }
             for (owner, (item, completion, is_replay)) in links.routes.apply_table(table, *target) {
                 if let Some(sender) = links.senders.get_mut(&owner) {
-                    sender.ring.push_routed(item, completion, is_replay);
+                    sender.outbox.push_routed(item, completion, is_replay);
                 }
             }
         }
@@ -209,7 +210,7 @@ impl Io {
     }
 }
 
-fn token(completion: &Completion) -> Option<u64> {
+fn completion_token(completion: &Completion) -> Option<u64> {
     if let Completion::Token(token) = completion { Some(*token) } else { None }
 }
 
@@ -221,7 +222,7 @@ impl Process {
             _ => &[Daemon::Gateway],
         };
         let links = |target: &Daemon| (*target, Links { routes: Routes::default(), senders: BTreeMap::new() });
-        let io = Io {
+        let io = ProcessIo {
             table: Table::default(),
             links: targets.iter().map(links).collect(),
             receivers: BTreeMap::new(),
@@ -248,7 +249,7 @@ impl Process {
 
     /// Number of items that wait for an owner, and of clients that wait for a response.
     pub(super) fn waiting_count(&self) -> usize {
-        self.io.links.values().map(|links| links.routes.waiting()).sum::<usize>() + self.role.pending_requests()
+        self.io.links.values().map(|links| links.routes.waiting_count()).sum::<usize>() + self.role.pending_requests()
     }
 
     /// Preamble for a user worker: all connections.
@@ -278,7 +279,7 @@ impl Simulator {
         let mut gone = Vec::new();
         if pid.daemon != Daemon::Gateway {
             // Remove senders that are not in the table, as the `LinkServer` of a worker does.
-            let Io { table, receivers, .. } = &mut process.io;
+            let ProcessIo { table, receivers, .. } = &mut process.io;
             let removed = receivers.extract_if(.., |(addr, daemon, incarnation), _| {
                 !is_current_sender(table, *addr, *daemon, *incarnation)
             });
@@ -298,7 +299,7 @@ impl Simulator {
         let mut missing = Vec::new();
         for (target, links) in &process.io.links {
             for (addr, sender) in &links.senders {
-                let row = process.io.table.row(*target, *addr).filter(|row: &&Row| row.is_dialable());
+                let row = process.io.table.row(*target, *addr).filter(|row: &&InstanceRow| row.is_dialable());
                 if let Some(row) =
                     row.filter(|row| sender.stream == 0 || sender.receiver_incarnation != row.incarnation)
                 {
@@ -322,10 +323,10 @@ impl Simulator {
 
     /// Connects both ends.
     fn connect(&mut self, pid: Pid, addr: ProcessAddr, to: Pid) -> bool {
-        if self.is_cut(pid.node, to.node) || self.process(to).is_none() {
+        if self.is_partitioned(pid.node, to.node) || self.process(to).is_none() {
             return false;
         }
-        let self_peer: Peer = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
+        let self_peer: PeerId = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
         // Refuse senders that are not in the table, as the `LinkServer` of a worker does.
         if to.daemon != Daemon::Gateway
             && self.process(to).is_none_or(|to| !is_current_sender(&to.io.table, self_peer.0, self_peer.1, self_peer.2))
@@ -338,8 +339,12 @@ impl Simulator {
             return false;
         };
         let (restart, first) = (
-            if sender.receiver_incarnation == to.incarnation { Restart::NotRestarted } else { Restart::Blameless },
-            sender.ring.first(),
+            if sender.receiver_incarnation == to.incarnation {
+                Restart::NotRestarted
+            } else {
+                Restart::AfterUnrelatedExit
+            },
+            sender.outbox.first_position(),
         );
         (sender.receiver_incarnation, sender.stream) = (to.incarnation, stream);
         let Some(receiver) = self.process(to) else { return false };
@@ -359,14 +364,14 @@ impl Simulator {
         }
         let Some(process) = self.process(pid) else { return false };
         if let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) {
-            sender.ring.on_stream(received, restart);
+            sender.outbox.on_stream_open(received, restart);
         }
         if !has_preamble && let Some(items) = process.preamble() {
             self.send_to_process(
                 pid,
                 to,
                 Box::new(move |sim| {
-                    sim.on_batch(to, self_peer, stream, Batch { first: 0, count: 0, items, wants_report: false })
+                    sim.on_batch(to, self_peer, stream, Batch { first: 0, count: 0, items, wants_ack: false })
                 }),
             );
         }
@@ -403,11 +408,11 @@ impl Simulator {
     /// Sends items as far as possible, and applies the results.
     pub(super) fn flush(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else { return };
-        let (mut batches, mut reports) = (Vec::new(), Vec::new());
+        let (mut batches, mut pending_acks) = (Vec::new(), Vec::new());
         for (target, links) in &mut process.io.links {
             for (addr, sender) in links.senders.iter_mut().filter(|(_, sender)| sender.stream > 0) {
                 let node = if addr.is_local() { pid.node } else { addr.node().0 };
-                while let Some(batch) = sender.ring.next_batch() {
+                while let Some(batch) = sender.outbox.next_batch() {
                     batches.push((
                         Pid { node, daemon: *target, incarnation: sender.receiver_incarnation },
                         sender.stream,
@@ -417,29 +422,29 @@ impl Simulator {
             }
         }
         for receiver in
-            process.io.receivers.values_mut().filter(|receiver| receiver.inbox.report_urgency() != ReportUrgency::Idle)
+            process.io.receivers.values_mut().filter(|receiver| receiver.inbox.ack_urgency() != AckUrgency::Idle)
         {
-            reports.extend(receiver.inbox.take_report().map(|report| (receiver.from, receiver.stream, report)));
+            pending_acks.extend(receiver.inbox.take_acks().map(|acks| (receiver.from, receiver.stream, acks)));
         }
         let effects = std::mem::take(&mut process.io.effects);
         for (to, stream, batch) in batches {
-            let from: Peer = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
+            let from: PeerId = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
             self.send_to_process(pid, to, Box::new(move |sim| sim.on_batch(to, from, stream, batch)));
         }
-        for (to, stream, report) in reports {
+        for (to, stream, acks) in pending_acks {
             let from = addr_seen_by(pid.node, to.node);
-            self.send_to_process(pid, to, Box::new(move |sim| sim.on_report(to, pid.daemon, from, stream, &report)));
+            self.send_to_process(pid, to, Box::new(move |sim| sim.on_acks(to, pid.daemon, from, stream, &acks)));
         }
         effects.into_iter().for_each(|effect| self.apply_effect(pid, effect));
     }
 
-    fn on_batch(&mut self, pid: Pid, from: Peer, stream: u64, batch: Batch) {
+    fn on_batch(&mut self, pid: Pid, from: PeerId, stream: u64, batch: Batch) {
         let Some(process) = self.process(pid) else { return };
         let Some(receiver) = process.io.receivers.get_mut(&from).filter(|receiver| receiver.stream == stream) else {
             return;
         };
         receiver.has_preamble |= batch.first == 0;
-        let items = receiver.inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes");
+        let items = receiver.inbox.on_batch(batch.first, &batch.items, batch.wants_ack).expect("own bytes");
         let mut received = Vec::new();
         for item in items {
             let io = &mut process.io;
@@ -470,7 +475,7 @@ impl Simulator {
         self.flush(pid);
     }
 
-    fn on_report(&mut self, pid: Pid, target: Daemon, addr: ProcessAddr, stream: u64, report: &Report) {
+    fn on_acks(&mut self, pid: Pid, target: Daemon, addr: ProcessAddr, stream: u64, acks: &Acks) {
         let Some(process) = self.process(pid) else { return };
         let sender = process
             .io
@@ -480,8 +485,8 @@ impl Simulator {
             .filter(|sender| sender.stream == stream);
         let Some(sender) = sender else { return };
         let mut done = Vec::new();
-        sender.ring.on_report(report, &mut done);
-        process.settle_all(done.iter().filter_map(token));
+        sender.outbox.on_acks(acks, &mut done);
+        process.settle_all(done.iter().filter_map(completion_token));
         self.flush(pid);
     }
 }

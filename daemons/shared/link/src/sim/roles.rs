@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wk_types::{Bucket, ConnId, Daemon, NodeId, Pool, ProcessAddr};
 
 use super::Protection;
-use super::log::LogWrite;
-use super::process::{CHANNELS, Effect, Io, ItemBody, Peer, Pid, channel_bucket_for};
+use super::message_log::LogWrite;
+use super::process::{CHANNELS, Effect, ItemBody, PeerId, Pid, ProcessIo, channel_bucket_for};
 use super::simulator::{LOAD_DURATION, MS, Simulator, Violation};
-use crate::gateways::{GatewayIncarnation, Gateways, SessionFilter};
+use crate::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
 use crate::item::Kind;
-use crate::ring::Position;
+use crate::outbox::Position;
 use crate::routes::ResponseValidity;
 
 const USER: Daemon = Daemon::Worker(Pool::User);
@@ -35,7 +35,7 @@ impl Role {
         }
     }
 
-    pub(super) fn apply_table(&mut self, io: &mut Io) {
+    pub(super) fn apply_table(&mut self, io: &mut ProcessIo) {
         match self {
             Self::Gateway(_) => {}
             Self::UserWorker(user) => user.apply_table(io),
@@ -44,7 +44,7 @@ impl Role {
     }
 
     /// Handles the first connection of a sender.
-    pub(super) fn on_new_sender(&mut self, (addr, daemon, incarnation): Peer) {
+    pub(super) fn on_new_sender(&mut self, (addr, daemon, incarnation): PeerId) {
         if let (Self::UserWorker(user), Daemon::Gateway) = (self, daemon) {
             let filter = user.gateways.on_new_incarnation(GatewayIncarnation { addr, incarnation });
             user.remove_stale(filter);
@@ -60,8 +60,8 @@ impl Role {
     /// Handles an item at a worker.
     pub(super) fn on_item(
         &mut self,
-        io: &mut Io,
-        (addr, _, incarnation): Peer,
+        io: &mut ProcessIo,
+        (addr, _, incarnation): PeerId,
         token: u64,
         kind: Kind,
         body: ItemBody,
@@ -78,7 +78,7 @@ impl Role {
     /// Handles an item at a gateway.
     pub(super) fn on_gateway_item(
         &mut self,
-        io: &mut Io,
+        io: &mut ProcessIo,
         from: ProcessAddr,
         kind: Kind,
         body: ItemBody,
@@ -113,7 +113,7 @@ impl Gateway {
 
     fn on_gateway_item(
         &mut self,
-        io: &mut Io,
+        io: &mut ProcessIo,
         from: ProcessAddr,
         kind: Kind,
         body: ItemBody,
@@ -142,7 +142,7 @@ impl Gateway {
 /// Connections of users.
 #[derive(Default)]
 pub(super) struct UserWorker {
-    gateways: Gateways,
+    gateways: GatewayTracker,
     sessions: BTreeMap<ConnId, (GatewayIncarnation, ItemBody)>,
     parked: VecDeque<UserItem>,
 }
@@ -159,18 +159,18 @@ impl UserWorker {
         self.sessions.retain(|_, (gateway, _)| !filter.matches(*gateway));
     }
 
-    fn apply_table(&mut self, io: &mut Io) {
+    fn apply_table(&mut self, io: &mut ProcessIo) {
         for filter in self.gateways.apply_table(&io.table) {
             self.remove_stale(filter);
         }
         self.unpark(io);
     }
 
-    fn unpark(&mut self, io: &mut Io) {
+    fn unpark(&mut self, io: &mut ProcessIo) {
         std::mem::take(&mut self.parked).into_iter().for_each(|item| self.on_item(io, &item));
     }
 
-    fn on_item(&mut self, io: &mut Io, item: &UserItem) {
+    fn on_item(&mut self, io: &mut ProcessIo, item: &UserItem) {
         let UserItem { from, token, kind, body } = *item;
         match kind {
             Kind::SnapshotBegin => {
@@ -196,7 +196,7 @@ impl UserWorker {
                 io.settle(token);
             }
             Kind::Connect if self.sessions.contains_key(&body.conn) => io.settle(token),
-            Kind::Connect if !self.gateways.is_complete() => {
+            Kind::Connect if !self.gateways.has_all_snapshots() => {
                 self.parked.push_back(UserItem { from, token, kind, body })
             }
             Kind::Connect => {
@@ -249,7 +249,7 @@ struct BucketState {
 }
 
 impl ChannelWorker {
-    fn apply_table(&mut self, io: &mut Io) {
+    fn apply_table(&mut self, io: &mut ProcessIo) {
         if self.last_write_id == 0 {
             for bucket in (0..CHANNELS).map(channel_bucket_for).collect::<BTreeSet<_>>() {
                 self.buckets.entry(bucket).or_default();
@@ -258,18 +258,18 @@ impl ChannelWorker {
         }
     }
 
-    fn write(&mut self, io: &mut Io, bucket: Bucket, log_write: LogWrite) {
+    fn write(&mut self, io: &mut ProcessIo, bucket: Bucket, log_write: LogWrite) {
         self.last_write_id += 1;
         self.writes.insert(self.last_write_id, (bucket, log_write));
         io.effects.push(Effect::Write(self.last_write_id, bucket, log_write));
     }
 
-    fn on_item(&mut self, io: &mut Io, token: u64, body: ItemBody) {
+    fn on_item(&mut self, io: &mut ProcessIo, token: u64, body: ItemBody) {
         self.buckets.entry(body.channel_bucket()).or_default().waiting.push_back((token, body));
         self.advance(io, body.channel_bucket());
     }
 
-    fn advance(&mut self, io: &mut Io, bucket: Bucket) {
+    fn advance(&mut self, io: &mut ProcessIo, bucket: Bucket) {
         let Some(state) = self.buckets.get_mut(&bucket).filter(|state| state.is_open) else { return };
         if !state.undelivered.is_empty() && !std::mem::replace(&mut state.fan_out_scheduled, true) {
             io.effects.push(Effect::FanOut(bucket));
@@ -288,7 +288,7 @@ impl ChannelWorker {
     }
 
     /// Sends the waiting messages to their receivers.
-    fn fan_out(&mut self, io: &mut Io, bucket: Bucket) {
+    fn fan_out(&mut self, io: &mut ProcessIo, bucket: Bucket) {
         let Some(state) = self.buckets.get_mut(&bucket) else { return };
         state.fan_out_scheduled = false;
         if state.is_open {
@@ -302,7 +302,7 @@ impl ChannelWorker {
 
     /// Handles the response to a write. `journal` has the messages of the bucket after its cursor, in the replica of
     /// this node.
-    fn on_written(&mut self, io: &mut Io, write_id: u64, index: usize, journal: Vec<(usize, u64)>) {
+    fn on_written(&mut self, io: &mut ProcessIo, write_id: u64, index: usize, journal: Vec<(usize, u64)>) {
         let Some((bucket, log_write)) = self.writes.remove(&write_id) else { return };
         let Some(state) = self.buckets.get_mut(&bucket) else { return };
         match log_write {
@@ -341,7 +341,9 @@ impl Simulator {
                 // A refusal is an error only if it comes from the current serving node and the client is still
                 // connected.
                 let is_connected = |gateway: &mut Gateway| gateway.clients.contains_key(&conn);
-                if self.control.serving_node() == pid.node && self.gateway(conn.node().0).is_some_and(is_connected) {
+                if self.control_group.serving_node() == pid.node
+                    && self.gateway(conn.node().0).is_some_and(is_connected)
+                {
                     self.record_violation(Violation::CannotSend(format!("{conn}: {reason}")));
                 }
             }
@@ -357,7 +359,7 @@ impl Simulator {
         }
     }
 
-    fn with_channel_worker(&mut self, pid: Pid, action: impl FnOnce(&mut ChannelWorker, &mut Io)) {
+    fn with_channel_worker(&mut self, pid: Pid, action: impl FnOnce(&mut ChannelWorker, &mut ProcessIo)) {
         if let Some(process) = self.process(pid)
             && let Role::ChannelWorker(channel_worker) = &mut process.role
         {
@@ -370,7 +372,7 @@ impl Simulator {
     /// sessions are dropped.
     fn fan_out(&mut self, pid: Pid, bucket: Bucket) {
         let Some(gateways) = self.process(pid).map(|process| process.gateways()) else { return };
-        if gateways.keys().any(|node| self.is_cut(pid.node, *node)) {
+        if gateways.keys().any(|node| self.is_partitioned(pid.node, *node)) {
             return self.schedule(pid.node, 20 * MS, move |sim| sim.fan_out(pid, bucket));
         }
         for pid in self.pids(Daemon::Gateway) {

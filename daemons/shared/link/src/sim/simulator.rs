@@ -6,7 +6,7 @@ use wk_types::Daemon;
 
 use super::Protection;
 use super::cluster::{ControlGroup, Node};
-use super::log::Log;
+use super::message_log::MessageLog;
 use super::process::{Pid, Process};
 
 /// Unit: µs.
@@ -70,13 +70,13 @@ pub(super) enum Violation {
 struct NetworkPath {
     /// Increases when the connection is closed. Messages in flight are then lost.
     generation: u64,
-    is_cut: bool,
+    is_partitioned: bool,
     /// True when the connection was closed during a network cut. It stays closed until the cut ends.
     is_closed: bool,
     /// Arrival time of the last message, because messages cannot overtake each other.
     last_arrival: Time,
     /// Actions that wait for the end of the cut.
-    held: Vec<Action>,
+    blocked: Vec<Action>,
 }
 
 struct ScheduledAction {
@@ -90,8 +90,8 @@ pub(super) struct Simulator {
     pub(super) rng: Rng,
     pub(super) disabled: Option<Protection>,
     pub(super) nodes: BTreeMap<u16, Node>,
-    pub(super) control: ControlGroup,
-    pub(super) log: Log,
+    pub(super) control_group: ControlGroup,
+    pub(super) log: MessageLog,
     /// Messages whose senders have received a SENDACK.
     pub(super) acked: BTreeSet<u64>,
     /// Messages that have reached their receivers.
@@ -113,8 +113,8 @@ impl Simulator {
             now: 0,
             disabled,
             nodes: BTreeMap::new(),
-            control: ControlGroup::default(),
-            log: Log::default(),
+            control_group: ControlGroup::default(),
+            log: MessageLog::default(),
             acked: BTreeSet::new(),
             delivered: BTreeSet::new(),
             violation: None,
@@ -225,7 +225,7 @@ impl Simulator {
         self.schedule(to, delay, move |sim| {
             let path = sim.paths.entry((from, to)).or_default();
             match path.generation == generation {
-                true if path.is_cut => path.held.push(action),
+                true if path.is_partitioned => path.blocked.push(action),
                 true => action(sim),
                 false => {}
             }
@@ -249,18 +249,20 @@ impl Simulator {
         self.schedule(to.node, delay, action);
     }
 
-    pub(super) fn is_cut(&self, one: u16, other: u16) -> bool {
-        [(one, other), (other, one)].iter().any(|direction| self.paths.get(direction).is_some_and(|path| path.is_cut))
+    pub(super) fn is_partitioned(&self, one: u16, other: u16) -> bool {
+        [(one, other), (other, one)]
+            .iter()
+            .any(|direction| self.paths.get(direction).is_some_and(|path| path.is_partitioned))
     }
 
     /// Closes the connection between two nodes. Everything in flight is lost.
     pub(super) fn disconnect(&mut self, one: u16, other: u16) {
-        let is_cut = self.is_cut(one, other);
+        let is_partitioned = self.is_partitioned(one, other);
         for direction in [(one, other), (other, one)] {
             let path = self.paths.entry(direction).or_default();
             path.generation += 1;
-            path.is_closed = is_cut;
-            path.held.clear();
+            path.is_closed = is_partitioned;
+            path.blocked.clear();
         }
         for (node, peer_node) in [(one, other), (other, one)] {
             self.close_streams(node, peer_node);
@@ -275,7 +277,7 @@ impl Simulator {
             .flatten()
             .collect();
         for direction in &directions {
-            self.paths.entry(*direction).or_default().is_cut = true;
+            self.paths.entry(*direction).or_default().is_partitioned = true;
         }
         let (peers, others) = (others.to_vec(), others.to_vec());
         self.schedule(0, CONNECTION_TIMEOUT.min(duration), move |sim| {
@@ -291,8 +293,8 @@ impl Simulator {
             });
             for direction in directions {
                 let path = sim.paths.entry(direction).or_default();
-                (path.is_cut, path.is_closed) = (false, false);
-                for action in std::mem::take(&mut path.held) {
+                (path.is_partitioned, path.is_closed) = (false, false);
+                for action in std::mem::take(&mut path.blocked) {
                     sim.schedule(direction.1, 100, action);
                 }
             }
@@ -301,9 +303,9 @@ impl Simulator {
 
     /// Injects a fault at one node, or changes the serving node. The other nodes keep a majority.
     fn inject_fault(&mut self) {
-        let (serving_node, other) = (self.control.serving_node(), self.rng.choose(&[2, 3]).unwrap_or(2));
+        let (serving_node, other) = (self.control_group.serving_node(), self.rng.choose(&[2, 3]).unwrap_or(2));
         let node = if self.rng.chance(60) { serving_node } else { other };
-        let (long, short) = (self.rng.in_range(2_500..4_000) * MS, self.rng.in_range(50..1_900) * MS);
+        let (long_duration, short_duration) = (self.rng.in_range(2_500..4_000) * MS, self.rng.in_range(50..1_900) * MS);
         let (others, both_directions) = (self.other_nodes(node), self.rng.chance(50));
         let kind = match self.disabled {
             Some(Protection::GatewayRestart) => 6,
@@ -311,13 +313,13 @@ impl Simulator {
             None => self.rng.next_u64() % 10,
         };
         self.delay_replicas();
-        self.log_event(format!("node {node} is in trouble of kind {kind}, for {long} µs if it is long"));
+        self.log_event(format!("node {node} is in trouble of kind {kind}, for {long_duration} µs if it is long"));
         match kind {
-            0..3 => self.kill(node, long),
-            3 => self.hang(node, long),
-            4 => self.hang(node, short),
-            5 => self.partition(node, &others, both_directions, short),
-            6 | 7 => self.partition(node, &others, both_directions, long),
+            0..3 => self.kill(node, long_duration),
+            3 => self.hang(node, long_duration),
+            4 => self.hang(node, short_duration),
+            5 => self.partition(node, &others, both_directions, short_duration),
+            6 | 7 => self.partition(node, &others, both_directions, long_duration),
             _ => {
                 self.client_burst();
                 let delay = self.rng.in_range(2..40) * MS;

@@ -16,14 +16,15 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_link::blackbox::BlackBox;
-use wk_link::ring::Window;
+use wk_link::crash_record::CrashRecord;
+use wk_link::outbox::Window;
 use wk_link::sender::SenderHandover;
 use wk_link::{
-    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Peer, PeerEvent, Preamble, Quarantine,
+    Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Peer, PeerEvent, Preamble, Quarantine,
+    RetainUntil,
 };
 use wk_proto::node::v1 as pb;
-use wk_rpc::{ServeOptions, Table, TableWatch};
+use wk_rpc::{NodeTableWatch, ServeOptions, Table};
 use wk_types::{Bucket, Daemon, InstanceName, Pool, ProcessAddr};
 
 const RECEIVER: Daemon = Daemon::Worker(Pool::User);
@@ -82,7 +83,7 @@ impl RecordingHandler {
 /// A small receiver process: one incarnation on one socket. It has its own runtime, so that its end closes everything.
 struct FakeReceiver {
     handler: Arc<RecordingHandler>,
-    black_box: BlackBox,
+    crash_record: CrashRecord,
     server: LinkServer,
     stop: CancellationToken,
     thread: Option<JoinHandle<()>>,
@@ -95,7 +96,7 @@ impl FakeReceiver {
         let socket = dir.join(format!("s{incarnation}"));
         let listener = std::os::unix::net::UnixListener::bind(&socket).expect("bind");
         let handler = Arc::new(RecordingHandler::default());
-        let (black_box, previous_exit) = BlackBox::open(&dir.join("box")).expect("a file");
+        let (crash_record, previous_exit) = CrashRecord::open(&dir.join("box")).expect("a file");
         let server = LinkServer::with_previous_exit(name, incarnation, handler.clone(), previous_exit);
         let options = ServeOptions { identity: None, raw_handlers: vec![server.raw_handler()] };
         let stop = CancellationToken::new();
@@ -119,7 +120,7 @@ impl FakeReceiver {
             pid: 1,
             ..pb::Instance::default()
         };
-        Self { handler, black_box, server, stop, thread: Some(thread), row }
+        Self { handler, crash_record, server, stop, thread: Some(thread), row }
     }
 }
 
@@ -175,7 +176,7 @@ impl TestSender {
         let links = LinkSet::resume(
             handover,
             config,
-            TableWatch::from_channel(rx),
+            NodeTableWatch::from_channel(rx),
             LinkHooks {
                 preamble: Some(Arc::new(FakePreamble)),
                 on_done: Arc::new(move |tokens| {
@@ -208,8 +209,8 @@ impl TestSender {
         self.table.send_replace(Arc::new(table.into()));
     }
 
-    fn push(&self, n: u8, keep: Keep) {
-        self.links.push(bucket(), Kind::Send, Bytes::copy_from_slice(&[n]), keep, u64::from(n));
+    fn push(&self, n: u8, retain_until: RetainUntil) {
+        self.links.push(bucket(), Kind::Send, Bytes::copy_from_slice(&[n]), retain_until, u64::from(n));
     }
 
     async fn wait_until(&self, mut condition: impl FnMut(&Self) -> bool) {
@@ -231,22 +232,22 @@ impl Drop for TestSender {
 #[tokio::test]
 async fn restarted_receiver_gets_preamble_then_replays_then_new_items() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window::default());
+    let sender = TestSender::start(Window::default());
     for n in 1..=3 {
-        test_sender.push(n, Keep::UntilSettled);
+        sender.push(n, RetainUntil::Settled);
     }
     let first = FakeReceiver::start(dir.path(), 1);
-    test_sender.publish(&first.row);
+    sender.publish(&first.row);
     first.handler.wait_for_items(5).await;
     assert_eq!(first.handler.bodies(), [b'<', b'>', 1, 2, 3]);
     let (peer, item) = first.handler.items.lock()[3].clone();
     peer.settle(item.position);
-    test_sender.wait_until(|s| *s.done.lock() == [2]).await;
+    sender.wait_until(|s| *s.done.lock() == [2]).await;
     drop(first);
 
-    test_sender.push(4, Keep::UntilSettled);
+    sender.push(4, RetainUntil::Settled);
     let second = FakeReceiver::start(dir.path(), 2);
-    test_sender.publish(&second.row);
+    sender.publish(&second.row);
     for count in 3..=5 {
         second.handler.wait_for_items(count).await;
         let (peer, item) = second.handler.items.lock()[count - 1].clone();
@@ -254,40 +255,40 @@ async fn restarted_receiver_gets_preamble_then_replays_then_new_items() {
         peer.settle(item.position);
     }
     assert_eq!(second.handler.bodies(), [b'<', b'>', 1, 3, 4]);
-    test_sender.wait_until(|s| s.done.lock().len() == 4 && s.links.pending_count() == 0).await;
-    assert_eq!(test_sender.links.unsettled(), 0);
+    sender.wait_until(|s| s.done.lock().len() == 4 && s.links.pending_count() == 0).await;
+    assert_eq!(sender.links.unsettled_count(), 0);
 }
 
 #[tokio::test]
 async fn two_crashes_quarantine_only_the_faulty_item() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window::default());
-    test_sender.push(1, Keep::UntilSettled);
-    test_sender.push(2, Keep::UntilSettled);
-    test_sender.push(9, Keep::UntilReceived);
+    let sender = TestSender::start(Window::default());
+    sender.push(1, RetainUntil::Settled);
+    sender.push(2, RetainUntil::Settled);
+    sender.push(9, RetainUntil::Received);
     let first = FakeReceiver::start(dir.path(), 1);
-    test_sender.publish(&first.row);
+    sender.publish(&first.row);
     // Wait for the receipt of item 9, which shows that items 1 and 2 were received before the receiver dies.
-    test_sender.wait_until(|s| *s.done.lock() == [9]).await;
+    sender.wait_until(|s| *s.done.lock() == [9]).await;
     drop(first);
-    test_sender.push(8, Keep::UntilReceived);
+    sender.push(8, RetainUntil::Received);
     let second = FakeReceiver::start(dir.path(), 2);
-    test_sender.publish(&second.row);
+    sender.publish(&second.row);
     second.handler.wait_for_items(4).await;
     assert_eq!(second.handler.bodies()[..4], [b'<', b'>', 1, 2], "what was held goes at once");
     let (peer, item) = second.handler.items.lock()[2].clone();
-    second.black_box.begin_item(peer.instance(), peer.incarnation(), item.position);
+    second.crash_record.begin_item(peer.instance(), peer.incarnation(), item.position);
     drop(second);
     let third = FakeReceiver::start(dir.path(), 3);
-    test_sender.publish(&third.row);
-    test_sender.wait_until(|s| !s.poisoned.lock().is_empty()).await;
-    assert_eq!(*test_sender.poisoned.lock(), [1]);
+    sender.publish(&third.row);
+    sender.wait_until(|s| !s.poisoned.lock().is_empty()).await;
+    assert_eq!(*sender.poisoned.lock(), [1]);
     third.handler.wait_for_items(3).await;
     assert_eq!(third.handler.bodies()[2], 2);
-    third.black_box.mark_drained();
+    third.crash_record.mark_drained();
     drop(third);
     let fourth = FakeReceiver::start(dir.path(), 4);
-    test_sender.publish(&fourth.row);
+    sender.publish(&fourth.row);
     fourth.handler.wait_for_items(3).await;
     assert_eq!(fourth.handler.bodies()[2], 2, "held at two deaths and a drain");
 }
@@ -295,11 +296,11 @@ async fn two_crashes_quarantine_only_the_faulty_item() {
 #[tokio::test]
 async fn window_of_one_preserves_order_without_loss() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window { batches: 1, items: 1 });
+    let sender = TestSender::start(Window { batches: 1, items: 1 });
     let receiver = FakeReceiver::start(dir.path(), 1);
-    test_sender.publish(&receiver.row);
+    sender.publish(&receiver.row);
     for n in 1..=200 {
-        test_sender.push(n, if n % 2 == 0 { Keep::UntilSettled } else { Keep::UntilReceived });
+        sender.push(n, if n % 2 == 0 { RetainUntil::Settled } else { RetainUntil::Received });
     }
     receiver.handler.wait_for_items(202).await;
     let all = receiver.handler.items.lock().clone();
@@ -307,19 +308,19 @@ async fn window_of_one_preserves_order_without_loss() {
     for (peer, item) in all {
         peer.settle(item.position);
     }
-    test_sender.wait_until(|s| s.done.lock().len() == 200 && s.links.pending_count() == 0).await;
+    sender.wait_until(|s| s.done.lock().len() == 200 && s.links.pending_count() == 0).await;
 }
 
 #[tokio::test]
 async fn recvacks_are_batched() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window::default());
+    let sender = TestSender::start(Window::default());
     let receiver = FakeReceiver::start(dir.path(), 1);
-    test_sender.publish(&receiver.row);
+    sender.publish(&receiver.row);
     receiver.handler.wait_for_items(2).await;
     let (started, before) = (Instant::now(), receiver.handler.batch_count.load(Ordering::Relaxed));
     for n in 0..50 {
-        test_sender.links.push(bucket(), Kind::Recvack, Bytes::copy_from_slice(&[n]), Keep::UntilReceived, 0);
+        sender.links.push(bucket(), Kind::Recvack, Bytes::copy_from_slice(&[n]), RetainUntil::Received, 0);
         // Let the link run after each item.
         for _ in 0..5 {
             tokio::task::yield_now().await;
@@ -336,16 +337,16 @@ async fn recvacks_are_batched() {
 #[tokio::test]
 async fn buffered_pushes_from_another_thread_flush_in_order() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window::default());
+    let sender = TestSender::start(Window::default());
     let receiver = FakeReceiver::start(dir.path(), 1);
-    test_sender.publish(&receiver.row);
+    sender.publish(&receiver.row);
     receiver.handler.wait_for_items(2).await;
     for round in 0..20 {
-        let links = test_sender.links.clone();
+        let links = sender.links.clone();
         let push = move || {
             for n in 0..10 {
                 let body = Bytes::copy_from_slice(&[round * 10 + n]);
-                links.push_buffered(bucket(), Kind::Send, body, Keep::UntilReceived, 0).expect("its owner is known");
+                links.push_buffered(bucket(), Kind::Send, body, RetainUntil::Received, 0).expect("its owner is known");
             }
             links.flush();
         };
@@ -358,27 +359,27 @@ async fn buffered_pushes_from_another_thread_flush_in_order() {
 #[tokio::test]
 async fn crashes_from_another_senders_item_poison_nothing() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window::default());
-    test_sender.push(1, Keep::UntilSettled);
+    let sender = TestSender::start(Window::default());
+    sender.push(1, RetainUntil::Settled);
     for incarnation in 1..=5 {
         let receiver = FakeReceiver::start(dir.path(), incarnation);
-        test_sender.publish(&receiver.row);
+        sender.publish(&receiver.row);
         receiver.handler.wait_for_items(3).await;
         assert_eq!(receiver.handler.bodies()[2], 1);
-        receiver.black_box.begin_item(InstanceName { daemon: Daemon::Api, slot: 0 }, 7, 12);
+        receiver.crash_record.begin_item(InstanceName { daemon: Daemon::Api, slot: 0 }, 7, 12);
     }
-    assert!(test_sender.poisoned.lock().is_empty());
+    assert!(sender.poisoned.lock().is_empty());
 }
 
 #[tokio::test]
-async fn close_delivers_final_reports_to_the_sender() {
+async fn close_delivers_final_acks_to_the_sender() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let test_sender = TestSender::start(Window::default());
+    let sender = TestSender::start(Window::default());
     for incarnation in 1..=20 {
         let receiver = FakeReceiver::start(dir.path(), incarnation);
-        test_sender.publish(&receiver.row);
+        sender.publish(&receiver.row);
         for n in 1..=100 {
-            test_sender.push(n, Keep::UntilSettled);
+            sender.push(n, RetainUntil::Settled);
         }
         receiver.handler.wait_for_items(102).await;
         let all = receiver.handler.items.lock().clone();
@@ -387,7 +388,7 @@ async fn close_delivers_final_reports_to_the_sender() {
             peer.settle(item.position);
         }
         receiver.server.close(Duration::from_secs(60)).await;
-        // `close` has waited until the sender has read the last report.
-        assert_eq!(test_sender.links.unsettled(), 0);
+        // `close` has waited until the sender has read the last ack.
+        assert_eq!(sender.links.unsettled_count(), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Tests links to processes on other nodes.
 
 use wk_base::clock::monotonic_ms;
-use wk_link::ring::{Batch, Completion, Ring};
+use wk_link::outbox::{Batch, Completion, Outbox};
 use wk_proto::cluster::v1::{ClusterTable, Homes};
 use wk_proto::link::v1 as link;
 use wk_types::NodeId;
@@ -51,22 +51,22 @@ async fn send_hello(receiver: &FakeReceiver) -> RawLink {
 async fn remote_times_are_converted_to_the_local_clock() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let receiver = FakeReceiver::start(dir.path(), 1);
-    let mut ring = Ring::default();
+    let mut outbox = Outbox::default();
     // Each item was accepted 10 ms before it was sent. The sender's clock jumps back between the two, which must not
     // matter.
     let batches = [7_000_u64, 900].map(|accepted_ms| {
         let body = Bytes::from([0, 0, accepted_ms].map(u64::to_le_bytes).concat());
-        ring.push(
-            wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived },
+        outbox.push(
+            wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, retain_until: RetainUntil::Received },
             Completion::Ignore,
         );
-        let Batch { first, count, items, wants_report } = ring.next_batch().expect("an item");
+        let Batch { first, count, items, wants_ack } = outbox.next_batch().expect("an item");
         link::Up {
             message: Some(link::up::Message::Batch(link::Batch {
                 first,
                 count,
                 items,
-                ask: wants_report,
+                ask: wants_ack,
                 clock_ms: accepted_ms + 10,
             })),
         }
@@ -87,28 +87,28 @@ async fn remote_times_are_converted_to_the_local_clock() {
 async fn items_of_a_down_node_reach_the_next_owner_first() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
     let (local, remote) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
-    let test_sender = TestSender::start(Window::default());
-    test_sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &local), (2, &remote)])));
-    test_sender.push(1, Keep::UntilSettled);
-    test_sender.push(2, Keep::UntilSettled);
+    let sender = TestSender::start(Window::default());
+    sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &local), (2, &remote)])));
+    sender.push(1, RetainUntil::Settled);
+    sender.push(2, RetainUntil::Settled);
     remote.handler.wait_for_items(4).await;
     let unrouted = wk_link::Outgoing {
         bucket: bucket(),
         kind: Kind::Send,
         body: Bytes::from_static(&[9]),
-        keep: Keep::UntilSettled,
+        retain_until: RetainUntil::Settled,
     };
-    test_sender.links.push_to(ProcessAddr::new(NodeId(2), 0), unrouted, 9);
+    sender.links.push_to(ProcessAddr::new(NodeId(2), 0), unrouted, 9);
     remote.handler.wait_for_items(5).await;
     assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2, 9]);
     assert_eq!(remote.handler.items.lock()[2].0.addr(), ProcessAddr::new(NodeId(1), 0));
 
     // Node 2 is unreachable, and no other node has become the serving node yet.
-    test_sender.table.send_replace(Arc::new(table(1, 2, 2, &[(1, &local)])));
-    test_sender.wait_until(|s| *s.done.lock() == [9]).await;
-    test_sender.push(3, Keep::UntilSettled);
-    assert_eq!(test_sender.links.unsettled(), 3);
-    test_sender.table.send_replace(Arc::new(table(1, 3, 1, &[(1, &local)])));
+    sender.table.send_replace(Arc::new(table(1, 2, 2, &[(1, &local)])));
+    sender.wait_until(|s| *s.done.lock() == [9]).await;
+    sender.push(3, RetainUntil::Settled);
+    assert_eq!(sender.links.unsettled_count(), 3);
+    sender.table.send_replace(Arc::new(table(1, 3, 1, &[(1, &local)])));
     local.handler.wait_for_items(5).await;
     assert_eq!(local.handler.bodies(), [b'<', b'>', 1, 2, 3]);
     let replays: Vec<bool> = local.handler.items.lock().iter().skip(2).map(|(_, item)| item.replay).collect();
@@ -122,7 +122,7 @@ async fn reexec_resumes_remote_links_without_duplicates() {
     let cluster_table = || Arc::new(table(1, 1, 2, &[(2, &remote)]));
     let old_sender = TestSender::start(Window::default());
     old_sender.table.send_replace(cluster_table());
-    old_sender.push(1, Keep::UntilSettled);
+    old_sender.push(1, RetainUntil::Settled);
     remote.handler.wait_for_items(3).await;
     let handover = loop {
         let state = old_sender.links.pack().expect("nothing moves");
@@ -134,9 +134,9 @@ async fn reexec_resumes_remote_links_without_duplicates() {
     drop(old_sender);
     // The table with other nodes arrives a moment later.
     let new_sender = TestSender::resume(handover, Window::default());
-    assert_eq!((new_sender.links.unsettled(), new_sender.done.lock().len()), (1, 0));
+    assert_eq!((new_sender.links.unsettled_count(), new_sender.done.lock().len()), (1, 0));
     new_sender.table.send_replace(cluster_table());
-    new_sender.push(2, Keep::UntilSettled);
+    new_sender.push(2, RetainUntil::Settled);
     remote.handler.wait_for_items(4).await;
     assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2]);
 }
@@ -150,16 +150,16 @@ async fn remote_sender_coexists_with_local_one_of_same_name() {
     receiver.handler.wait_for_items(2).await;
     remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
     receiver.handler.wait_for_items(4).await;
-    local.push(1, Keep::UntilReceived);
-    remote.push(2, Keep::UntilReceived);
+    local.push(1, RetainUntil::Received);
+    remote.push(2, RetainUntil::Received);
     receiver.handler.wait_for_items(6).await;
     assert!(!receiver.handler.events.lock().contains(&PeerEvent::Removed));
 
     let (tables, watch) = watch::channel(Arc::new(Table::default()));
-    receiver.server.follow_table(TableWatch::from_channel(watch));
+    receiver.server.follow_table(NodeTableWatch::from_channel(watch));
     tables.send_replace(Arc::new(table(1, 2, 1, &[(1, &receiver)])));
     receiver.handler.wait_for_removal().await;
-    local.push(3, Keep::UntilReceived);
+    local.push(3, RetainUntil::Received);
     receiver.handler.wait_for_items(7).await;
     assert_eq!(receiver.handler.events.lock().iter().filter(|event| **event == PeerEvent::Removed).count(), 1);
 }
@@ -169,10 +169,10 @@ async fn remote_sender_needs_table_entry_and_resends_preamble() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let (receiver, remote) = (FakeReceiver::start(dir.path(), 1), TestSender::start(Window::default()));
     let (tables, watch) = watch::channel(Arc::new(table(1, 1, 1, &[(1, &receiver)])));
-    receiver.server.follow_table(TableWatch::from_channel(watch));
+    receiver.server.follow_table(NodeTableWatch::from_channel(watch));
     assert!(!send_hello(&receiver).await.read_preface().await, "an answer would not find the sender");
     remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
-    remote.push(1, Keep::UntilSettled);
+    remote.push(1, RetainUntil::Settled);
     tables.send_replace(table_with_remote_gateway(2, 99));
     receiver.handler.wait_for_items(3).await;
     assert_eq!(receiver.handler.bodies(), [b'<', b'>', 1]);
@@ -189,7 +189,7 @@ async fn preamble_is_resent_after_another_incarnation_had_the_name() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let (receiver, remote) = (FakeReceiver::start(dir.path(), 1), TestSender::start(Window::default()));
     let (tables, watch) = watch::channel(table_with_remote_gateway(1, 99));
-    receiver.server.follow_table(TableWatch::from_channel(watch));
+    receiver.server.follow_table(NodeTableWatch::from_channel(watch));
     remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
     receiver.handler.wait_for_items(2).await;
     tables.send_replace(table_with_remote_gateway(2, 55));
@@ -205,28 +205,29 @@ async fn hung_node_congests_only_its_own_link() {
     let (local, mut hung) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
     hung.stop.cancel();
     hung.thread.take().map(JoinHandle::join).expect("a thread").expect("the life ends well");
-    let test_sender = TestSender::start(Window::default());
-    test_sender.table.send_replace(Arc::new(table(1, 1, 0, &[(1, &local), (2, &hung)])));
+    let sender = TestSender::start(Window::default());
+    sender.table.send_replace(Arc::new(table(1, 1, 0, &[(1, &local), (2, &hung)])));
     let remote_addr = ProcessAddr::new(NodeId(2), 0);
     let push = |to, n: usize, token| {
         let body = Bytes::copy_from_slice(&n.to_le_bytes());
-        let item = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived };
-        test_sender.links.push_to(to, item, token);
+        let item = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, retain_until: RetainUntil::Received };
+        sender.links.push_to(to, item, token);
     };
-    let last = LinkSetConfig::new(RECEIVER, InstanceName { daemon: Daemon::Gateway, slot: 0 }, 1).ring_items_max - 1;
-    for n in 0..last {
+    let last_index =
+        LinkSetConfig::new(RECEIVER, InstanceName { daemon: Daemon::Gateway, slot: 0 }, 1).outbox_items_max - 1;
+    for n in 0..last_index {
         push(remote_addr, n, 0);
     }
-    assert_eq!(test_sender.links.congested_addrs(), []);
-    push(remote_addr, last, 7);
-    assert_eq!((test_sender.links.congested_addrs(), test_sender.links.is_congested()), (vec![remote_addr], true));
+    assert_eq!(sender.links.congested_addrs(), []);
+    push(remote_addr, last_index, 7);
+    assert_eq!((sender.links.congested_addrs(), sender.links.is_congested()), (vec![remote_addr], true));
     push(ProcessAddr::local(0), 1, 0);
     local.handler.wait_for_items(3).await;
 
     let next = FakeReceiver::start(dir2.path(), 3);
-    test_sender.table.send_replace(Arc::new(table(1, 2, 0, &[(1, &local), (2, &next)])));
-    test_sender.wait_until(|s| *s.done.lock() == [7]).await;
-    assert_eq!(test_sender.links.congested_addrs(), []);
+    sender.table.send_replace(Arc::new(table(1, 2, 0, &[(1, &local), (2, &next)])));
+    sender.wait_until(|s| *s.done.lock() == [7]).await;
+    assert_eq!(sender.links.congested_addrs(), []);
     assert!(
         next.handler
             .items
@@ -234,7 +235,7 @@ async fn hung_node_congests_only_its_own_link() {
             .iter()
             .skip(2)
             .map(|(_, item)| item.body.to_vec())
-            .eq((0..=last).map(|n| n.to_le_bytes().to_vec()))
+            .eq((0..=last_index).map(|n| n.to_le_bytes().to_vec()))
     );
 }
 
@@ -245,9 +246,9 @@ async fn lagging_node_is_reported_to_the_cluster_daemon() {
     let socket = dir.path().join("cluster");
     let listener = tokio::net::UnixListener::bind(&socket).expect("bind");
     (cluster.row.name, cluster.row.link_socket) = ("cluster@0".into(), socket.display().to_string());
-    let test_sender = TestSender::start(Window::default());
-    test_sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &cluster), (2, &slow)])));
-    test_sender.push(1, Keep::UntilSettled);
+    let sender = TestSender::start(Window::default());
+    sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &cluster), (2, &slow)])));
+    sender.push(1, RetainUntil::Settled);
     slow.handler.wait_for_items(3).await;
     // From now on time advances as soon as there is nothing else to do.
     tokio::time::pause();

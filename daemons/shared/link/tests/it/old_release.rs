@@ -6,8 +6,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use wk_link::inbox::Inbox;
-use wk_link::ring::Window;
-use wk_link::{Keep, Kind, Outgoing};
+use wk_link::outbox::Window;
+use wk_link::{Kind, Outgoing, RetainUntil};
 use wk_proto::link::v1 as pb;
 use wk_proto::node::v1 as node;
 
@@ -36,9 +36,9 @@ async fn serve(listener: UnixListener, kinds: Arc<Mutex<Vec<Kind>>>) {
                     kinds.lock().push(item.kind);
                     inbox.settle(item.position);
                 }
-                let Some(report) = inbox.take_report() else { continue };
-                let settled = report.settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
-                pb::down::Message::Report(pb::Report { received: report.received, settled, failed: report.failed })
+                let Some(acks) = inbox.take_acks() else { continue };
+                let settled = acks.settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
+                pb::down::Message::Report(pb::Report { received: acks.received, settled, failed: acks.failed })
             }
         };
         raw_link.write(&pb::Down { message: Some(response) }).await;
@@ -50,14 +50,14 @@ async fn old_receiver_gets_only_supported_kinds() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let (socket, kinds) = (dir.path().join("s"), Arc::<Mutex<Vec<Kind>>>::default());
     tokio::spawn(serve(UnixListener::bind(&socket).expect("bind"), Arc::clone(&kinds)));
-    let test_sender = TestSender::start(Window::default());
+    let sender = TestSender::start(Window::default());
     let push = |n: u8, kind| {
-        test_sender.links.push(bucket(), kind, Bytes::copy_from_slice(&[n]), Keep::UntilSettled, u64::from(n))
+        sender.links.push(bucket(), kind, Bytes::copy_from_slice(&[n]), RetainUntil::Settled, u64::from(n))
     };
     push(1, Kind::Online);
     push(2, Kind::Send);
-    assert!(!test_sender.links.supports(Kind::Send), "it has said nothing yet");
-    test_sender.publish(&node::Instance {
+    assert!(!sender.links.supports(Kind::Send), "it has said nothing yet");
+    sender.publish(&node::Instance {
         name: format!("{RECEIVER}@0"),
         generation: 1,
         incarnation: 1,
@@ -65,17 +65,17 @@ async fn old_receiver_gets_only_supported_kinds() {
         link_socket: socket.display().to_string(),
         ..node::Instance::default()
     });
-    test_sender.wait_until(|s| s.done.lock().len() == 2).await;
+    sender.wait_until(|s| s.done.lock().len() == 2).await;
     push(3, Kind::Offline);
     push(4, Kind::Send);
-    let done_rx = test_sender.links.push_to_owner_acked(Outgoing {
+    let done_rx = sender.links.push_to_owner_acked(Outgoing {
         bucket: bucket(),
         kind: Kind::Event,
         body: Bytes::new(),
-        keep: Keep::UntilSettled,
+        retain_until: RetainUntil::Settled,
     });
     assert!(done_rx.await.is_err(), "what is never done is no success");
-    test_sender.wait_until(|s| s.done.lock().len() == 4 && s.links.pending_count() == 0).await;
+    sender.wait_until(|s| s.done.lock().len() == 4 && s.links.pending_count() == 0).await;
     assert_eq!(*kinds.lock(), [Kind::SnapshotBegin, Kind::SnapshotEnd, Kind::Send, Kind::Send]);
-    assert!(test_sender.links.supports(Kind::Send) && !test_sender.links.supports(Kind::Event));
+    assert!(sender.links.supports(Kind::Send) && !sender.links.supports(Kind::Event));
 }

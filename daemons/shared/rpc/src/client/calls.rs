@@ -6,10 +6,10 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
-use wk_types::features::RETENTION;
+use wk_types::features::LEVEL_RETENTION;
 
 use super::{CallError, ClusterDataClient, Op, ReplyResult};
-use crate::limits::{CONTROL_DEADLINE, LEASE_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
+use crate::limits::{CONTROL_DEADLINE, ID_LEASE_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
 
 /// Additional time for the response to a long poll.
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(2);
@@ -73,7 +73,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn read(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, CallError> {
+    pub async fn read_messages(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, CallError> {
         call_with_retry!(self, Read(request), LOOKUP_DEADLINE)
     }
 
@@ -94,23 +94,23 @@ impl ClusterDataClient {
     /// # Errors
     /// [`CallError`].
     pub async fn alloc_ids(&self, request: pb::AllocIdsRequest) -> Result<pb::AllocIdsReply, CallError> {
-        call!(self, AllocIds(request), LEASE_DEADLINE)
+        call!(self, AllocIds(request), ID_LEASE_DEADLINE)
     }
 
     /// Returns journal entries of a group. If there are none, waits for up to `request.wait_ms`.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn journal(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
+    pub async fn read_journal(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
         let timeout = Duration::from_millis(request.wait_ms) + LONG_POLL_MARGIN;
         call!(self, Journal(request), timeout)
     }
 
-    /// Returns members of a list in key order. Retried like [`Self::read`].
+    /// Returns members of a list in key order. Retried like [`Self::read_messages`].
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, CallError> {
+    pub async fn scan_list(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, CallError> {
         call_with_retry!(self, Scan(request), LOOKUP_DEADLINE)
     }
 
@@ -152,7 +152,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn conversations(
+    pub async fn list_conversations(
         &self,
         uid: &str,
         after: Option<pb::ChannelRef>,
@@ -189,7 +189,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, CallError> {
+    pub async fn list_channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, CallError> {
         call_with_retry!(self, Channels(request), CONTROL_DEADLINE)
     }
 
@@ -197,7 +197,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn rows(&self, request: pb::RowsRequest) -> Result<pb::RowsReply, CallError> {
+    pub async fn list_rows(&self, request: pb::RowsRequest) -> Result<pb::RowsReply, CallError> {
         call_with_retry!(self, Rows(request), CONTROL_DEADLINE)
     }
 
@@ -214,12 +214,12 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn find(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
+    pub async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
         call_with_retry!(self, Find(request), CONTROL_DEADLINE)
     }
 
     /// Removes messages of one channel by sequence number, id or client number. Returns their number. Features:
-    /// [`wk_types::features::RETENTION`].
+    /// [`wk_types::features::LEVEL_RETENTION`].
     ///
     /// # Errors
     /// [`CallError`]. Some messages may have been removed. The request can be repeated.
@@ -228,7 +228,8 @@ impl ClusterDataClient {
         Ok(reply?.messages)
     }
 
-    /// Removes the oldest messages of a channel. Returns their number. Features: [`wk_types::features::RETENTION`].
+    /// Removes the oldest messages of a channel. Returns their number. Features:
+    /// [`wk_types::features::LEVEL_RETENTION`].
     ///
     /// # Errors
     /// [`CallError`]. The request can be repeated.
@@ -238,27 +239,27 @@ impl ClusterDataClient {
     }
 
     /// Imports messages of another server into the log of a channel, or prepares the channel for the import. See the
-    /// request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::IMPORT`].
+    /// request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::LEVEL_IMPORT`].
     ///
     /// # Errors
     /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a message
     /// that the log cannot store.
-    pub async fn import(&self, request: pb::ImportRequest) -> Result<pb::ImportReply, CallError> {
+    pub async fn import_messages(&self, request: pb::ImportRequest) -> Result<pb::ImportReply, CallError> {
         call!(self, Import(request), CONTROL_DEADLINE)
     }
 
     /// Replaces the payload of a message. See the request in `proto/wk/cluster/v1/cluster.proto`. Features:
-    /// [`wk_types::features::EDITS`].
+    /// [`wk_types::features::LEVEL_EDITS`].
     ///
     /// # Errors
     /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a payload
     /// that the log cannot store.
-    pub async fn edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, CallError> {
+    pub async fn edit_message(&self, request: pb::EditRequest) -> Result<pb::EditReply, CallError> {
         call!(self, Edit(request), CONTROL_DEADLINE)
     }
 
     /// Returns messages of a channel that were edited after a time, in the order of their last edits. Features:
-    /// [`wk_types::features::EDITS`].
+    /// [`wk_types::features::LEVEL_EDITS`].
     ///
     /// # Errors
     /// [`CallError`].
@@ -278,7 +279,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn search(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, CallError> {
+    pub async fn search_messages(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, CallError> {
         call_with_retry!(self, Search(request), SEARCH_DEADLINE)
     }
 
@@ -286,7 +287,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn spool(&self, request: pb::SpoolRequest) -> Result<pb::SpoolReply, CallError> {
+    pub async fn read_spool(&self, request: pb::SpoolRequest) -> Result<pb::SpoolReply, CallError> {
         call_with_retry!(self, Spool(request), CONTROL_DEADLINE)
     }
 
@@ -318,7 +319,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`]. `NotReady` for 10 minutes after an upgrade.
-    pub async fn dead_letters(
+    pub async fn list_dead_letters(
         &self,
         endpoint: &str,
         after: Option<pb::DeadKey>,
@@ -345,7 +346,7 @@ impl ClusterDataClient {
     }
 
     fn check_dead_letter_support(&self) -> Result<(), CallError> {
-        if self.feature_level() >= RETENTION {
+        if self.feature_level() >= LEVEL_RETENTION {
             return Ok(());
         }
         let detail = "dead letters come 10 minutes after the upgrade".to_owned();
@@ -356,15 +357,18 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, CallError> {
-        self.events_with_limits(pb::EventsRequest { of: streams, ..pb::EventsRequest::default() }).await
+    pub async fn stream_events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, CallError> {
+        self.stream_events_with_limits(pb::EventsRequest { of: streams, ..pb::EventsRequest::default() }).await
     }
 
-    /// Like [`Self::events`], with only the values that the request wants.
+    /// Like [`Self::stream_events`], with only the values that the request wants.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn events_with_limits(&self, mut request: pb::EventsRequest) -> Result<Vec<pb::Events>, CallError> {
+    pub async fn stream_events_with_limits(
+        &self,
+        mut request: pb::EventsRequest,
+    ) -> Result<Vec<pb::Events>, CallError> {
         let mut all = Vec::with_capacity(request.of.len());
         while !request.of.is_empty() {
             let reply: Result<pb::EventsReply, CallError> =
@@ -384,7 +388,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`]. The copies must not be sent then; try again later.
-    pub async fn current_messages(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    pub async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
         let mut all = Vec::with_capacity(copies.len());
         while let Some(rest) = copies.get(all.len()..).filter(|rest| !rest.is_empty()) {
             let mut entry_count = 0;

@@ -10,15 +10,15 @@ use wk_base::backoff::Backoff;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::data_client::DataClient;
 use wk_types::Incarnation;
-use wk_types::features::from_reply;
+use wk_types::features::from_wire_level;
 
 use super::{CLUSTER_INSTANCE, FEATURES_HEADER, Shared};
 use crate::dial::dial;
 use crate::limits::{CALLS_IN_FLIGHT_MAX, MESSAGE_BYTES_MAX, RECONNECT_BACKOFF};
-use crate::table::TableWatch;
+use crate::table::NodeTableWatch;
 
 /// Runs until its task is aborted.
-pub(super) async fn run(mut table: TableWatch, shared: Arc<Shared>) {
+pub(super) async fn run(mut table: NodeTableWatch, shared: Arc<Shared>) {
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let row = table.wait_for(|t| t.instance(CLUSTER_INSTANCE).filter(|r| r.is_dialable()).cloned()).await;
@@ -34,7 +34,7 @@ pub(super) async fn run(mut table: TableWatch, shared: Arc<Shared>) {
 
 /// Runs one stream, from the connection to its end. It also ends when another process replaces the cluster process.
 async fn run_stream(
-    table: &mut TableWatch,
+    table: &mut NodeTableWatch,
     incarnation: Incarnation,
     socket: std::path::PathBuf,
     shared: &Shared,
@@ -50,7 +50,7 @@ async fn run_stream(
     // may be a downgrade.
     let feature_level =
         response.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
-    shared.feature_level.store(from_reply(feature_level), Ordering::Relaxed);
+    shared.feature_level.store(from_wire_level(feature_level), Ordering::Relaxed);
     // The clock of a new cluster process may be behind that of the old one.
     shared.last_change_ms.store(0, Ordering::Relaxed);
     let replies = response.into_inner();
@@ -67,7 +67,7 @@ async fn run_stream(
 async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(), String> {
     while let Some(reply) = replies.message().await.map_err(|e| e.to_string())? {
         // Replies can overtake each other, but the feature level never decreases.
-        shared.feature_level.fetch_max(from_reply(reply.features), Ordering::Relaxed);
+        shared.feature_level.fetch_max(from_wire_level(reply.features), Ordering::Relaxed);
         shared.disk_low.store(reply.disk_short, Ordering::Relaxed);
         shared.content_epoch.fetch_max(reply.content_epoch, Ordering::Relaxed);
         shared.last_change_ms.fetch_max(reply.changed_ms, Ordering::Relaxed);
@@ -85,6 +85,6 @@ async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(
 }
 
 /// Completes when the table shows that the cluster process has been replaced.
-async fn wait_replaced(table: &mut TableWatch, incarnation: Incarnation) {
+async fn wait_replaced(table: &mut NodeTableWatch, incarnation: Incarnation) {
     table.wait_for(|t| t.instance(CLUSTER_INSTANCE).is_some_and(|r| r.incarnation != incarnation).then_some(())).await;
 }

@@ -6,13 +6,13 @@ use wk_proto::cluster::v1 as cluster;
 use wk_proto::node::v1 as pb;
 use wk_types::{Bucket, Daemon, InstanceName, NodeId, ProcessAddr, owner_slot};
 
-use super::{Row, parse_row};
+use super::{InstanceRow, parse_row};
 
 /// Processes and pools of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) epoch: u64,
-    pub(super) instances: BTreeMap<InstanceName, Row>,
+    pub(super) instances: BTreeMap<InstanceName, InstanceRow>,
     pools: HashMap<Daemon, PoolSlots>,
 }
 
@@ -20,8 +20,8 @@ pub(super) struct Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct PoolSlots {
     slots: Box<[u16]>,
-    next: Box<[u16]>,
-    held: bool,
+    next_slots: Box<[u16]>,
+    draining: bool,
 }
 
 impl PoolSlots {
@@ -31,20 +31,20 @@ impl PoolSlots {
 
     /// Returns the slots after the current move.
     fn target_slots(&self) -> &[u16] {
-        if self.next.is_empty() { &self.slots } else { &self.next }
+        if self.next_slots.is_empty() { &self.slots } else { &self.next_slots }
     }
 
     /// Returns the owner after the current move inside the node.
-    pub(super) fn next(&self, bucket: Bucket) -> Option<u16> {
+    pub(super) fn next_owner(&self, bucket: Bucket) -> Option<u16> {
         owner_slot(bucket, self.target_slots())
     }
 
     pub(super) fn is_moving(&self) -> bool {
-        !self.next.is_empty()
+        !self.next_slots.is_empty()
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.held && self.is_moving()
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining && self.is_moving()
     }
 }
 
@@ -55,7 +55,7 @@ impl From<pb::Table> for Node {
             let slots = |list: Vec<u32>| list.into_iter().filter_map(|s| u16::try_from(s).ok()).collect();
             Some((
                 pool.daemon.parse().ok()?,
-                PoolSlots { slots: slots(pool.slots), next: slots(pool.next), held: pool.held },
+                PoolSlots { slots: slots(pool.slots), next_slots: slots(pool.next), draining: pool.held },
             ))
         };
         Self {
@@ -74,7 +74,8 @@ impl Node {
     /// Returns the slots that have a process, or own buckets now or after the move.
     pub(super) fn slots(&self, daemon: Daemon) -> BTreeSet<u16> {
         let rows = self.instances.keys().filter(|name| name.daemon == daemon).map(|name| name.slot);
-        let pool = self.pools.get(&daemon).into_iter().flat_map(|pool| pool.slots.iter().chain(&pool.next).copied());
+        let pool =
+            self.pools.get(&daemon).into_iter().flat_map(|pool| pool.slots.iter().chain(&pool.next_slots).copied());
         rows.chain(pool).collect()
     }
 
@@ -92,7 +93,7 @@ pub(super) struct Cluster {
     /// Node on which each daemon works. Daemons that are missing here, such as gateways, work on every node.
     serving_nodes: HashMap<Daemon, NodeId>,
     /// Other nodes that are up.
-    pub(super) others: BTreeMap<NodeId, Node>,
+    pub(super) other_nodes: BTreeMap<NodeId, Node>,
     /// Newest epoch of this node's table that the processes on the other nodes have acknowledged.
     pub(super) remote_acked_epoch: u64,
 }
@@ -106,7 +107,7 @@ impl Cluster {
         Self {
             epoch: table.epoch,
             serving_nodes: table.pools.into_iter().filter_map(serving_entry).collect(),
-            others: others.filter(|(id, _)| id.0 != 0).collect(),
+            other_nodes: others.filter(|(id, _)| id.0 != 0).collect(),
             remote_acked_epoch: table.met,
         }
     }
@@ -116,7 +117,7 @@ impl Cluster {
     }
 
     pub(super) fn epochs(&self) -> BTreeMap<NodeId, u64> {
-        self.others.iter().map(|(id, node)| (*id, node.epoch)).collect()
+        self.other_nodes.iter().map(|(id, node)| (*id, node.epoch)).collect()
     }
 }
 

@@ -45,7 +45,7 @@ fn buckets_belong_to_workers_of_the_serving_node() {
     }
     assert_eq!(table.row(USER, two).unwrap().incarnation, 2);
     assert!(table.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1), two, three]));
-    assert_eq!((table.rows_on_all_nodes(USER).count(), table.instances_of(USER).count()), (4, 2));
+    assert_eq!((table.rows_on_all_nodes(USER).count(), table.local_instances(USER).count()), (4, 2));
     assert_eq!(
         (table.epoch, table.owner_epoch(), table.cluster_node_id(), single_node.cluster_node_id()),
         (7, 7, NodeId(1), NodeId(0))

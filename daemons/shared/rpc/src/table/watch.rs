@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::watch as channel;
+use tokio::sync::watch as tokio_watch;
 use tokio::task::JoinHandle;
 use wk_base::clock::millis;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
@@ -14,17 +14,17 @@ use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_types::{Incarnation, InstanceName, NodeId};
 
-use super::{Row, Table};
+use super::{InstanceRow, Table};
 use crate::client::CLUSTER_INSTANCE;
 use crate::dial::dial;
-use crate::epochs::{EpochAcker, Epochs, Reporter};
+use crate::epochs::{EpochAcker, EpochReporter, EpochTracker};
 use crate::limits::{CONTROL_DEADLINE, RECONNECT_BACKOFF};
 
 /// Watch on the current node table. Cheap to clone. Each clone tracks which table it has seen. The watch ends with its
 /// last clone.
 #[derive(Debug, Clone)]
-pub struct TableWatch {
-    table: channel::Receiver<Arc<Table>>,
+pub struct NodeTableWatch {
+    table: tokio_watch::Receiver<Arc<Table>>,
     shared: Arc<WatchShared>,
 }
 
@@ -32,7 +32,7 @@ pub struct TableWatch {
 struct WatchShared {
     node_sock: PathBuf,
     instance: String,
-    epochs: Arc<Epochs>,
+    epochs: Arc<EpochTracker>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -48,10 +48,10 @@ impl Drop for WatchShared {
 #[derive(Debug)]
 struct TableMerger {
     sources: Mutex<SourceTables>,
-    table: channel::Sender<Arc<Table>>,
+    table: tokio_watch::Sender<Arc<Table>>,
     /// Row of the cluster daemon, with its socket.
-    cluster: channel::Sender<Option<Row>>,
-    epochs: Arc<Epochs>,
+    cluster_row: tokio_watch::Sender<Option<InstanceRow>>,
+    epochs: Arc<EpochTracker>,
 }
 
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ impl TableMerger {
 
     fn set_local(&self, table: pb::Table) {
         let row = Table::from(table.clone()).instance(CLUSTER_INSTANCE).filter(|row| row.is_dialable()).cloned();
-        self.cluster.send_if_modified(|current| std::mem::replace(current, row.clone()) != row);
+        self.cluster_row.send_if_modified(|current| std::mem::replace(current, row.clone()) != row);
         self.update(|sources| sources.local = Some(table));
     }
 
@@ -103,7 +103,7 @@ impl TableMerger {
 /// nodes.
 ///
 /// The watch reconnects by itself, and keeps the last table until then. Must be called inside a tokio runtime.
-pub fn watch(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation) -> TableWatch {
+pub fn watch(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation) -> NodeTableWatch {
     start(node_sock.into(), instance, incarnation, 0, RemoteTables::SingleNode)
 }
 
@@ -114,7 +114,7 @@ pub fn watch_in_cluster(
     instance: &str,
     incarnation: Incarnation,
     session_losses: u64,
-) -> TableWatch {
+) -> NodeTableWatch {
     start(node_sock.into(), instance, incarnation, session_losses, RemoteTables::NotReceived)
 }
 
@@ -124,18 +124,18 @@ fn start(
     incarnation: Incarnation,
     session_losses: u64,
     remote: RemoteTables,
-) -> TableWatch {
+) -> NodeTableWatch {
     let is_single_node = matches!(remote, RemoteTables::SingleNode);
-    let (sender, table) = channel::channel(Arc::new(Table::default()));
-    let epochs = Arc::new(Epochs::default());
+    let (sender, table) = tokio_watch::channel(Arc::new(Table::default()));
+    let epochs = Arc::new(EpochTracker::default());
     let sources = Mutex::new(SourceTables { local: None, remote });
     let merger = Arc::new(TableMerger {
         sources,
         table: sender,
-        cluster: channel::channel(None).0,
+        cluster_row: tokio_watch::channel(None).0,
         epochs: Arc::clone(&epochs),
     });
-    let reporter = Reporter {
+    let reporter = EpochReporter {
         node_sock: node_sock.clone(),
         instance: instance.to_owned(),
         incarnation,
@@ -154,23 +154,23 @@ fn start(
                 None => epochs.on_reconnect(),
                 Some(table) => merger.set_local(table),
             };
-            follow_node(&path, &name, on_table).await;
+            follow_local_table(&path, &name, on_table).await;
         }
     };
     let mut tasks = vec![tokio::spawn(follow_local)];
     if !is_single_node {
-        tasks.push(tokio::spawn(follow_cluster(merger, instance.to_owned())));
+        tasks.push(tokio::spawn(follow_cluster_table(merger, instance.to_owned())));
     }
     if incarnation != 0 {
         tasks.push(tokio::spawn(reporter.run()));
     }
     let shared = WatchShared { node_sock, instance: instance.to_owned(), epochs, tasks };
-    TableWatch { table, shared: Arc::new(shared) }
+    NodeTableWatch { table, shared: Arc::new(shared) }
 }
 
-impl TableWatch {
+impl NodeTableWatch {
     /// Creates a watch on tables that the caller publishes, for tests and for processes without a supervisor.
-    pub fn from_channel(table: channel::Receiver<Arc<Table>>) -> Self {
+    pub fn from_channel(table: tokio_watch::Receiver<Arc<Table>>) -> Self {
         let shared = WatchShared {
             node_sock: PathBuf::new(),
             instance: String::new(),
@@ -219,7 +219,7 @@ impl TableWatch {
 
     /// Returns the lowest epoch that all ackers have acknowledged; `None` without ackers.
     pub fn acked_epoch(&self) -> Option<u64> {
-        self.shared.epochs.acked()
+        self.shared.epochs.acked_epoch()
     }
 
     /// Reports to the supervisor that a link to `stalled` makes no progress. Errors are only logged.
@@ -271,7 +271,7 @@ impl TableWatch {
 
 /// Follows the table that is served on `node_sock`, forever. Calls `on_table` with `None` for each new connection, and
 /// then with each table.
-pub async fn follow_node(node_sock: &Path, instance: &str, mut on_table: impl FnMut(Option<pb::Table>)) {
+pub async fn follow_local_table(node_sock: &Path, instance: &str, mut on_table: impl FnMut(Option<pb::Table>)) {
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let follow = async {
@@ -296,15 +296,15 @@ pub async fn follow_node(node_sock: &Path, instance: &str, mut on_table: impl Fn
 
 /// Follows the tables of other nodes from the cluster daemon, forever. While that daemon is unavailable, the last
 /// tables stay valid.
-async fn follow_cluster(merger: Arc<TableMerger>, instance: String) {
-    let (mut backoff, mut rows) = (RECONNECT_BACKOFF, merger.cluster.subscribe());
+async fn follow_cluster_table(merger: Arc<TableMerger>, instance: String) {
+    let (mut backoff, mut rows) = (RECONNECT_BACKOFF, merger.cluster_row.subscribe());
     loop {
         let row = match rows.wait_for(Option::is_some).await {
             Ok(row) => row.clone(),
             // The sender lives in `merger`.
             Err(_) => return,
         };
-        let Some(Row { link_socket, .. }) = row else { continue };
+        let Some(InstanceRow { link_socket, .. }) = row else { continue };
         let follow = async {
             let channel = dial(link_socket).await.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
             let mut tables =

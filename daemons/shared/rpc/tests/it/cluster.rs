@@ -5,7 +5,7 @@ use std::time::Duration;
 use wk_proto::cluster::v1::{AllocIdsRequest, Code, ReadRequest};
 use wk_rpc::{CallError, ClusterDataClient, Op, table};
 
-use crate::fake::{ClusterServer, DEADLINE, TableServer, table as sample};
+use crate::fake_servers::{ClusterServer, DEADLINE, TableServer, sample_table};
 
 fn alloc(owner: u64) -> Op {
     Op::AllocIds(AllocIdsRequest { owner, ..AllocIdsRequest::default() })
@@ -24,7 +24,7 @@ async fn calls_return_responses_refusals_and_timeouts() {
     let dir = tempfile::tempdir().unwrap();
     let (node, link) = (dir.path().join("node.sock"), dir.path().join("c.sock"));
     let _server = ClusterServer::start(&link);
-    let _table = TableServer::start(&node, sample(1, &link));
+    let _table = TableServer::start(&node, sample_table(1, &link));
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     assert_eq!(alloc_ids(&cluster, 10).await.unwrap(), 10);
     match alloc_ids(&cluster, 13).await {
@@ -57,16 +57,16 @@ async fn restart_fails_pending_calls_and_serves_new_ones() {
     let old = dir.path().join("c1.sock");
     let new = dir.path().join("c2.sock");
     let mut first = ClusterServer::start(&old);
-    let table_server = TableServer::start(&node, sample(1, &old));
+    let table_server = TableServer::start(&node, sample_table(1, &old));
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     let pending_call = tokio::spawn({
         let cluster = cluster.clone();
         async move { cluster.call(alloc(7), DEADLINE).await }
     });
-    first.ignored_count(1).await;
+    first.wait_for_ignored(1).await;
     first.shutdown().await;
     let _second = ClusterServer::start(&new);
-    table_server.tables.send_replace(sample(2, &new));
+    table_server.tables.send_replace(sample_table(2, &new));
     let outcome = tokio::time::timeout(DEADLINE, pending_call).await.unwrap().unwrap();
     assert!(matches!(outcome, Err(CallError::UnknownOutcome)), "{outcome:?}");
     // The next call waits for the new process.
@@ -80,21 +80,21 @@ async fn read_is_retried_after_restart() {
     let old = dir.path().join("c1.sock");
     let new = dir.path().join("c2.sock");
     let first = ClusterServer::start(&old);
-    let table_server = TableServer::start(&node, sample(1, &old));
+    let table_server = TableServer::start(&node, sample_table(1, &old));
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     let pending_call = tokio::spawn({
         let cluster = cluster.clone();
-        async move { cluster.read(ReadRequest::default()).await }
+        async move { cluster.read_messages(ReadRequest::default()).await }
     });
-    first.ignored_count(1).await;
+    first.wait_for_ignored(1).await;
     let second = ClusterServer::start(&new);
     second.ignored_count.send_replace(1);
-    table_server.tables.send_replace(sample(2, &new));
+    table_server.tables.send_replace(sample_table(2, &new));
     let response = tokio::time::timeout(DEADLINE, pending_call).await.unwrap().unwrap();
     assert!(response.is_ok(), "{response:?}");
     // No response comes, so the deadline passes.
     second.ignored_count.send_replace(0);
-    assert!(matches!(cluster.read(ReadRequest::default()).await, Err(CallError::UnknownOutcome)));
+    assert!(matches!(cluster.read_messages(ReadRequest::default()).await, Err(CallError::UnknownOutcome)));
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn calls_continue_while_table_server_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (node, link) = (dir.path().join("node.sock"), dir.path().join("c.sock"));
     let _server = ClusterServer::start(&link);
-    let mut table_server = TableServer::start(&node, sample(1, &link));
+    let mut table_server = TableServer::start(&node, sample_table(1, &link));
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     tokio::time::timeout(DEADLINE, cluster.ready()).await.unwrap();
     table_server.shutdown().await;

@@ -2,5 +2,5 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail the test")]
 
 mod cluster;
-mod fake;
+mod fake_servers;
 mod table;

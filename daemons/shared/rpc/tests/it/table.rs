@@ -4,7 +4,7 @@ use wk_proto::node::v1::State;
 use wk_rpc::table;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
-use crate::fake::{DEADLINE, TableServer, table as sample};
+use crate::fake_servers::{DEADLINE, TableServer, sample_table};
 
 const USER: Daemon = Daemon::Worker(Pool::User);
 
@@ -16,7 +16,7 @@ async fn follows_changes_and_reports_stalls() {
     let mut watch = table::watch(&sock, "api@0", 9);
     assert_eq!(watch.get().epoch, 0);
     // The server starts after the watch.
-    let server = TableServer::start(&sock, sample(3, &dir.path().join("c.sock")));
+    let server = TableServer::start(&sock, sample_table(3, &dir.path().join("c.sock")));
     let first = tokio::time::timeout(DEADLINE, watch.changed()).await.unwrap();
     assert_eq!((first.epoch, first.node_id.0), (3, 7));
     assert!(first.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1)]));
@@ -47,13 +47,13 @@ async fn follows_changes_and_reports_stalls() {
 
 #[test]
 fn third_slot_moves_about_a_third_of_the_buckets() {
-    let mut pb = sample(3, std::path::Path::new("c.sock"));
+    let mut pb = sample_table(3, std::path::Path::new("c.sock"));
     let stable = table::Table::from(pb.clone());
     assert!(Bucket::all().all(|b| !stable.is_bucket_moving(USER, b)) && !stable.is_moving(USER));
     pb.pools[0].next = vec![0, 1, 2];
     pb.pools[0].held = true;
     let moving = table::Table::from(pb);
-    assert!(moving.is_pool_held(USER));
+    assert!(moving.is_pool_draining(USER));
     let moving_count = Bucket::all().filter(|b| moving.is_bucket_moving(USER, *b)).count();
     assert!((250..450).contains(&moving_count), "about a third: {moving_count}");
 }

@@ -98,14 +98,14 @@ impl MobileSdk {
     }
 
     /// Whether the phone stops asking for this page after this answer.
-    pub(super) fn should_stop(self, page: &[u64], before_seq: u64, request: SyncRange, response: &[u64]) -> bool {
+    pub(super) fn should_stop(self, page: &[u64], before_seq: u64, request: SyncRange, fetched_seqs: &[u64]) -> bool {
         match self {
-            Self::Android => before_seq == 0 || response.len() < self.page_size(),
+            Self::Android => before_seq == 0 || fetched_seqs.len() < self.page_size(),
             // iOS never gives up on a gap between the page and `before_seq`, so only [`PAGE_REQUESTS_MAX`] ends those
             // requests.
             Self::Ios => {
-                response.is_empty()
-                    || request.pull_newer && !page.is_empty() && response.iter().all(|seq| page.contains(seq))
+                fetched_seqs.is_empty()
+                    || request.pull_newer && !page.is_empty() && fetched_seqs.iter().all(|seq| page.contains(seq))
             }
         }
     }

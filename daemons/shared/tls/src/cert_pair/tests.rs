@@ -42,7 +42,7 @@ fn sorts_the_chain() {
     let leaf = intermediate.sign(EC[0], DAY_S, 91 * DAY_S).unwrap();
     let ordered =
         read_pair([&leaf, &intermediate.pem(), &root.pem(), &other.pem()].map(String::as_str).concat(), EC[0]).unwrap();
-    assert_eq!(ordered.certified.cert.len(), 4);
+    assert_eq!(ordered.certified_key.cert.len(), 4);
     for shuffled in [
         [&root.pem(), &intermediate.pem(), &leaf, &other.pem()],
         [&other.pem(), &root.pem(), &leaf, &intermediate.pem()],
@@ -87,7 +87,9 @@ fn validity_depends_on_the_time() {
         let pair = read_pair(cert_authority.sign(EC[0], DAY_S, (1 + days) * DAY_S).unwrap(), EC[0]).unwrap();
         let results: Vec<_> = check_days
             .iter()
-            .map(|day| (pair.validity(day * DAY_S + 1), pair.problem(day * DAY_S + 1).map(|n| n.is_serving)))
+            .map(|day| {
+                (pair.validity(day * DAY_S + 1), pair.problem(day * DAY_S + 1).map(|problem| problem.is_serving))
+            })
             .collect();
         (results, pair)
     };

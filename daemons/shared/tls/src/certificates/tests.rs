@@ -53,8 +53,11 @@ fn prefers_the_valid_certificate() {
         (Some(&expired), Err(()), Some(&expired), Some(false), "damaged"),
         (None, Err(()), None, Some(false), "damaged"),
     ] {
-        let (actual, problem) =
-            choose(current.cloned(), loaded.map_or_else(|()| damaged(), |pair| Ok(Arc::clone(pair))), now_s);
+        let (actual, problem) = select_certificate(
+            current.cloned(),
+            loaded.map_or_else(|()| damaged(), |pair| Ok(Arc::clone(pair))),
+            now_s,
+        );
         assert_eq!(actual.as_ref().map(Arc::as_ptr), expected.map(Arc::as_ptr), "{needle}");
         assert_eq!(problem.as_ref().map(|problem| problem.is_serving), is_serving, "{needle}");
         assert!(problem.map(|problem| problem.to_string()).unwrap_or_default().contains(needle), "{needle}");

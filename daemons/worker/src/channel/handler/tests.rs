@@ -1,4 +1,4 @@
-use std::collections::{BTreeMap, HashSet as StdSet};
+use std::collections::{BTreeMap, HashSet as StdHashSet};
 
 use prost::Message as _;
 use wk_link::codec::Reader;
@@ -9,21 +9,21 @@ use wk_types::{ChannelType, ConnId, NodeId, ProcessAddr, Reason};
 
 use super::*;
 use crate::channel::member_change::MemberChange;
-use crate::origin::PeerId;
+use crate::types::PeerId;
 
 mod append;
 mod conversation_setup;
 mod crashes;
+mod datasource;
 mod hooks;
 mod invariants;
 mod message_flow;
 mod ownership;
-mod pull;
+mod receiver_tags;
 mod replay;
-mod tags;
 
-/// A channel.
-type Target<'a> = (&'a str, ChannelType);
+/// Id and type.
+type TestChannel<'a> = (&'a str, ChannelType);
 
 /// A SENDACK: message, stored id, sequence, reason.
 type Ack = (i64, i64, u64, Reason);
@@ -35,8 +35,8 @@ struct FakeOutput {
     acks: Vec<Ack>,
     /// Errors of the cluster in responses to apis.
     error_codes: Vec<Code>,
-    /// Message, sequence, receivers, keep, token.
-    delivers: Vec<(i64, u64, Vec<String>, Keep, u64)>,
+    /// Message, sequence, receivers, retention, token.
+    delivers: Vec<(i64, u64, Vec<String>, RetainUntil, u64)>,
     /// Each Deliver with its push worker.
     deliver_bodies: Vec<(ProcessAddr, Bytes)>,
     /// Sender's connection in each Deliver. It gets no copy.
@@ -57,43 +57,50 @@ struct FakeOutput {
     /// Requests to hooks: hook, id, channel, payload, device.
     hook_requests: Vec<(Hook, u64, String, Vec<u8>, String)>,
     /// Requested rows: request id and channel.
-    pulls: Vec<(u64, String)>,
+    datasource_requests: Vec<(u64, String)>,
     /// Number of requests that were settled.
     settled_requests: usize,
 }
 
 impl Output for FakeOutput {
-    fn begin_item(&mut self, origin: Origin) {
-        self.current_item = Some(origin.position());
+    fn begin_item(&mut self, settle_token: SettleToken) {
+        self.current_item = Some(settle_token.position());
     }
     fn end_item(&mut self) {
         self.current_item = None;
     }
-    fn settle(&mut self, origin: Origin) {
-        self.settled.push(origin.position());
+    fn settle(&mut self, settle_token: SettleToken) {
+        self.settled.push(settle_token.position());
     }
-    fn fail(&mut self, origin: Origin) {
-        self.failed.push(origin.position());
+    fn fail(&mut self, settle_token: SettleToken) {
+        self.failed.push(settle_token.position());
     }
-    fn send_sendack(&mut self, conn: ConnId, ack: &Sendack, code: Code, origin: Origin) {
+    fn send_sendack(&mut self, conn: ConnId, ack: &Sendack, code: Code, settle_token: SettleToken) {
         self.error_codes.extend((conn.is_none() && code != Code::Unspecified).then_some(code));
         match ack.reason {
             _ if !conn.is_none() => self.acks.push((ack.message_id, ack.stored_id, ack.message_seq, ack.reason)),
-            Reason::SYSTEM_ERROR => self.failed.push(origin.position()),
-            _ => self.settled.push(origin.position()),
+            Reason::SYSTEM_ERROR => self.failed.push(settle_token.position()),
+            _ => self.settled.push(settle_token.position()),
         }
     }
-    fn send_deliver(&mut self, target: ProcessAddr, _bucket: Bucket, deliver: &Deliver<'_>, keep: Keep, token: u64) {
+    fn send_deliver(
+        &mut self,
+        push_worker: ProcessAddr,
+        _bucket: Bucket,
+        deliver: &Deliver<'_>,
+        retain_until: RetainUntil,
+        token: u64,
+    ) {
         let uids = deliver.receivers.iter().map(str::to_owned).collect();
-        self.deliver_bodies.push((target, Encoder::default().encode(deliver)));
+        self.deliver_bodies.push((push_worker, Encoder::default().encode(deliver)));
         self.sender_conns.push(deliver.sender_conn);
         self.channel_ids.push((deliver.channel_id.to_owned(), deliver.sender_channel_id.to_owned()));
-        self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, keep, token));
+        self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, retain_until, token));
     }
-    fn send_event(&mut self, _to: ProcessAddr, _bucket: Bucket, event: &EventOut<'_>) {
+    fn send_event(&mut self, _push_worker: ProcessAddr, _bucket: Bucket, event: &EventOut<'_>) {
         self.events.push((event.id.to_owned(), event.receivers.iter().map(str::to_owned).collect()));
     }
-    fn send_edit_notice(&mut self, _to: ProcessAddr, _bucket: Bucket, notice: &item::EditNotice<'_>) {
+    fn send_edit_notice(&mut self, _push_worker: ProcessAddr, _bucket: Bucket, notice: &item::EditNotice<'_>) {
         self.events.push((notice.message_id.to_string(), notice.receivers.iter().map(str::to_owned).collect()));
     }
     fn send_hook_request(&mut self, hook: Hook, request: &item::HookRequest<'_>) -> Ticket {
@@ -106,8 +113,8 @@ impl Output for FakeOutput {
         ));
         Ticket { raw_addr: 0, position: request.request_id }
     }
-    fn send_pull(&mut self, request: &item::PullRequest<'_>) -> Ticket {
-        self.pulls.push((request.request_id, request.channel_id.to_owned()));
+    fn send_datasource_request(&mut self, request: &item::DatasourceRequest<'_>) -> Ticket {
+        self.datasource_requests.push((request.request_id, request.channel_id.to_owned()));
         Ticket { raw_addr: 0, position: request.request_id }
     }
     fn settle_request(&mut self, _hook: Hook, _ticket: Ticket) {
@@ -119,8 +126,8 @@ impl Output for FakeOutput {
     fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey) {
         self.member_loads.push((channel_index, epoch, list));
     }
-    fn create_conversations(&mut self, request_id: usize, changes: Vec<pb::Command>) {
-        self.conversations.push((request_id, changes));
+    fn create_conversations(&mut self, request_id: usize, commands: Vec<pb::Command>) {
+        self.conversations.push((request_id, commands));
     }
     fn send_append(&mut self, request_id: usize, channels: u32, batches: Bytes) {
         self.appends.push((request_id, channels, batches));
@@ -140,9 +147,9 @@ const NOW: Now = Now { mono_ms: 1_000, unix_ms: 50_000 };
 #[derive(Default)]
 struct FakeCluster {
     /// "deny g1 u1", "member g1 u1", "allow g1 u1", "ban g1", "ban g1 for 1 s".
-    rows: StdSet<String>,
-    log: Vec<(String, i64, Vec<u8>)>,
-    index: u64,
+    rows: StdHashSet<String>,
+    messages: Vec<(String, i64, Vec<u8>)>,
+    journal_index: u64,
     /// Kinds of each conversation, by user and channel.
     conversations: BTreeMap<(String, String), i32>,
 }
@@ -196,7 +203,7 @@ impl FakeCluster {
 
     /// Sequence of a stored message.
     fn seq_of(&self, channel: &str, id: i64) -> Option<u64> {
-        let mut entries = self.log.iter().filter(|(channel_id, ..)| channel_id == channel);
+        let mut entries = self.messages.iter().filter(|(channel_id, ..)| channel_id == channel);
         entries.position(|(_, message_id, _)| *message_id == id).map(|index| u64::try_from(index).expect("small") + 1)
     }
 
@@ -206,13 +213,14 @@ impl FakeCluster {
         let mut channels = Vec::new();
         while !reader.is_empty() {
             let batch = ChannelBatch::read(&mut reader).expect("own bytes");
-            self.index += 1;
-            let mut appended = pb::ChannelAppended { group: 0, index: self.index, timestamp: 50, ..Default::default() };
+            self.journal_index += 1;
+            let mut appended =
+                pb::ChannelAppended { group: 0, index: self.journal_index, timestamp: 50, ..Default::default() };
             for bytes in batch.messages() {
                 let message = Message::decode(bytes.expect("own bytes")).expect("own bytes");
                 let existing_seq = self.seq_of(batch.channel_id, message.message_id);
                 if existing_seq.is_none() {
-                    self.log.push((batch.channel_id.to_owned(), message.message_id, message.payload.to_vec()));
+                    self.messages.push((batch.channel_id.to_owned(), message.message_id, message.payload.to_vec()));
                 }
                 appended.message_ids.push(message.message_id);
                 appended.message_seqs.push(self.seq_of(batch.channel_id, message.message_id).expect("just stored"));
@@ -228,12 +236,12 @@ struct Fixture {
     worker: ChannelWorker,
     out: FakeOutput,
     cluster: FakeCluster,
-    position: u64,
+    link_position: u64,
     now: Now,
 }
 
-fn user_worker() -> Sender {
-    Sender { id: PeerId(1), daemon: Daemon::Worker(Pool::User), place: ProcessAddr::local(0), incarnation: 1 }
+fn user_worker_sender() -> SenderInfo {
+    SenderInfo { id: PeerId(1), daemon: Daemon::Worker(Pool::User), addr: ProcessAddr::local(0), incarnation: 1 }
 }
 
 impl Fixture {
@@ -250,57 +258,57 @@ impl Fixture {
             worker: ChannelWorker::new(rules),
             out: FakeOutput::default(),
             cluster: FakeCluster::default(),
-            position: 0,
+            link_position: 0,
             now: NOW,
         };
-        fixture.worker.distribution.on_table(&ownership::table("worker.push", &[0], &[], false));
+        fixture.worker.distribution.on_table(&ownership::node_table("worker.push", &[0], &[], false));
         fixture.worker.set_system_uids(vec!["robot".into()]);
         assert!(fixture.worker.set_owned(|_| true, &mut fixture.out));
         assert_eq!(fixture.out.activated.len(), 1024);
         fixture
     }
 
-    fn send(&mut self, id: i64, channel: &str, kind: ChannelType, from: &str) -> &mut Self {
-        self.send_with(id, (channel, kind), from, 0, false)
+    fn send(&mut self, id: i64, channel: &str, channel_type: ChannelType, from: &str) -> &mut Self {
+        self.send_with(id, (channel, channel_type), from, 0, false)
     }
 
-    fn send_with(&mut self, id: i64, target: Target<'_>, from: &str, flags: u8, replay: bool) -> &mut Self {
-        self.position += 1;
+    fn send_with(&mut self, id: i64, target: TestChannel<'_>, from: &str, flags: u8, replay: bool) -> &mut Self {
+        self.link_position += 1;
         let body = self.encode_send(id, target, from, |send| send.message.flags = flags);
         let delivery =
-            Delivery { position: self.position, kind: Kind::ChannelSend, replay, bucket: Bucket::default(), body };
-        self.worker.on_item(user_worker(), delivery, self.now, &mut self.out);
+            Delivery { position: self.link_position, kind: Kind::ChannelSend, replay, bucket: Bucket::default(), body };
+        self.worker.on_item(user_worker_sender(), delivery, self.now, &mut self.out);
         self
     }
 
-    /// Sends a message after `modify` has modified it.
+    /// Sends a message after applying `modify` to it.
     fn send_modified<'a>(
         &mut self,
         id: i64,
-        target: Target<'a>,
+        target: TestChannel<'a>,
         from: &'a str,
         modify: impl FnOnce(&mut ChannelSend<'a>),
     ) {
-        self.position += 1;
+        self.link_position += 1;
         let body = self.encode_send(id, target, from, modify);
         let delivery = Delivery {
-            position: self.position,
+            position: self.link_position,
             kind: Kind::ChannelSend,
             replay: false,
             bucket: Bucket::default(),
             body,
         };
-        self.worker.on_item(user_worker(), delivery, self.now, &mut self.out);
+        self.worker.on_item(user_worker_sender(), delivery, self.now, &mut self.out);
     }
 
     fn encode_send<'a>(
         &self,
         id: i64,
-        target: Target<'a>,
+        target: TestChannel<'a>,
         from: &'a str,
         modify: impl FnOnce(&mut ChannelSend<'a>),
     ) -> Bytes {
-        let (channel, kind) = target;
+        let (channel, channel_type) = target;
         let conn = if from == "api" { ConnId::NONE } else { ConnId::new(NodeId(1), 0, 1) };
         let message = Message {
             message_id: id,
@@ -318,7 +326,7 @@ impl Fixture {
             conn,
             accepted_ms: self.now.mono_ms,
             system_device: from == "api",
-            channel_type: kind,
+            channel_type,
             channel_id: channel,
             sender_channel_id: "",
             receivers: Receivers::NONE,

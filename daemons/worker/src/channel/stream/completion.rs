@@ -16,7 +16,7 @@ use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::{Code, EditResult};
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_telemetry::OkOrReport as _;
-use wk_types::features::{CHANGES, EDITS};
+use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, MessageId, MessageSeq};
 use wk_wire::{Flags, Setting};
@@ -24,7 +24,7 @@ use wk_wire::{Flags, Setting};
 /// Maximum number of attempts to edit a message that others are editing at the same time.
 const EDIT_ATTEMPTS_MAX: usize = 4;
 /// Request id of these edits. It distinguishes them from edits of backends.
-const REQUEST_ID: &str = "stream.end";
+const EDIT_REQUEST_ID: &str = "stream.end";
 
 /// Stream that ends with its next save.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub async fn complete_message(
     cluster: &ClusterDataClient,
     stream_end: &StreamEnd,
 ) -> Result<Option<CompletedMessage>, CallError> {
-    if cluster.feature_level() < EDITS {
+    if cluster.feature_level() < LEVEL_EDITS {
         return Ok(None);
     }
     match write_text(cluster, stream_end).await {
@@ -84,27 +84,32 @@ async fn write_text(
     StreamEnd { stream, text, failed }: &StreamEnd,
 ) -> Result<Option<CompletedMessage>, CallError> {
     let Some((message_id, seq)) = find_message(cluster, stream).await? else { return Ok(None) };
-    let edit = |expected_version, payload: &[u8]| pb::EditRequest {
+    let edit_request = |expected_version, payload: &[u8]| pb::EditRequest {
         channel: stream.channel.clone(),
         message_seq: u32::try_from(seq).unwrap_or(u32::MAX),
         expected_version,
-        request_id: REQUEST_ID.to_owned(),
+        request_id: EDIT_REQUEST_ID.to_owned(),
         payload: Bytes::copy_from_slice(payload),
         change: pb::MessageChange::StreamEnd.into(),
     };
     // Webhooks report the end of a stream also if its message does not change.
-    let record_end =
-        async || if cluster.feature_level() < CHANGES { Ok(()) } else { cluster.edit(edit(0, &[])).await.map(drop) };
+    let record_end = async || {
+        if cluster.feature_level() < LEVEL_MESSAGE_CHANGES {
+            Ok(())
+        } else {
+            cluster.edit_message(edit_request(0, &[])).await.map(drop)
+        }
+    };
     for _ in 0..EDIT_ATTEMPTS_MAX {
         let request =
             pb::ReadRequest { channel: stream.channel.clone(), first: seq, last: seq, limit: 1, newest: true };
-        let page = cluster.read(request).await?;
+        let page = cluster.read_messages(request).await?;
         let stored = StoredMessage::read_all(&page.records).map_err(|_| CallError::Mismatch)?;
         let Some(&StoredMessage { timestamp_s, message, last_edit, .. }) = stored.first() else { return Ok(None) };
         if !is_streaming_message(&message) {
             return record_end().await.map(|()| None);
         }
-        let completed = |payload: &[u8], reply: Option<&pb::EditReply>| CompletedMessage {
+        let to_completed = |payload: &[u8], reply: Option<&pb::EditReply>| CompletedMessage {
             notice: reply.map(|reply| encode_notice(stream, message_id, seq, reply)),
             message_seq: seq,
             timestamp_s,
@@ -116,19 +121,19 @@ async fn write_text(
         if version > 0 {
             // Repeat the last edit, which changes nothing. The response shows whether the node itself made it, and not
             // a backend.
-            let last_edit = cluster.edit(edit(version - 1, message.payload)).await?;
-            let own_edit = Some(&last_edit).filter(|last_edit| last_edit.result() == EditResult::Done);
+            let repeated = cluster.edit_message(edit_request(version - 1, message.payload)).await?;
+            let own_edit = Some(&repeated).filter(|reply| reply.result() == EditResult::Done);
             if own_edit.is_none() || new_payload.is_none() {
-                return Ok(Some(completed(message.payload, own_edit)));
+                return Ok(Some(to_completed(message.payload, own_edit)));
             }
         }
         let Some(new_payload) = new_payload else {
             record_end().await?;
-            return Ok((!failed || has_content(message.payload)).then(|| completed(message.payload, None)));
+            return Ok((!failed || has_content(message.payload)).then(|| to_completed(message.payload, None)));
         };
-        let reply = cluster.edit(edit(version, new_payload)).await?;
+        let reply = cluster.edit_message(edit_request(version, new_payload)).await?;
         match reply.result() {
-            EditResult::Done => return Ok(Some(completed(new_payload, Some(&reply)))),
+            EditResult::Done => return Ok(Some(to_completed(new_payload, Some(&reply)))),
             EditResult::Conflict => {}
             EditResult::Missing | EditResult::Unspecified => return Ok(None),
         }
@@ -168,7 +173,7 @@ async fn find_by_client_msg_no(
         client_msg_nos: vec![stream.client_msg_no.clone()],
         ..Default::default()
     };
-    let found = cluster.find(request).await?;
+    let found = cluster.find_messages(request).await?;
     let stored = StoredMessage::read_all(&found.records).map_err(|_| CallError::Mismatch)?;
     let backend_message = stored.iter().find(|stored| stored.message.client_seq == 0);
     Ok(backend_message.map(|stored| (stored.message.message_id, stored.message_seq)))

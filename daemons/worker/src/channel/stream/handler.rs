@@ -9,31 +9,31 @@ use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};
 
+use super::active_stream::{ActiveStream, EventItem, LoadState, StoredStream};
 use super::completion::{CompletedMessage, StreamEnd};
 use super::save_queue::SaveQueue;
-use super::session::{EventItem, LoadState, Session, StoredStream};
-use crate::fault::Bug;
+use crate::fault::InjectedBug;
 use crate::limits::{STREAM_ENDED_TTL, STREAM_IDLE_TTL, STREAM_TEXTS_BYTES_MAX, STREAMS_MAX};
-use crate::origin::{Now, Origin, Sender};
+use crate::types::{Now, SenderInfo, SettleToken};
 
 /// Carries out decisions.
 pub trait Output {
     /// Records the item that is being handled, so that a crash can be traced to it. Ends with [`Output::end_item`].
-    fn begin_item(&mut self, origin: Origin);
+    fn begin_item(&mut self, settle_token: SettleToken);
     /// Records that no item is being handled.
     fn end_item(&mut self);
     /// Settles an item whose outcome would survive a crash of this process.
-    fn settle(&mut self, origin: Origin);
+    fn settle(&mut self, settle_token: SettleToken);
     /// Settles an item that failed through a fault of this process.
-    fn fail(&mut self, origin: Origin);
+    fn fail(&mut self, settle_token: SettleToken);
     /// Sends the response to an event to the api that waits for it.
-    fn respond(&mut self, api: Sender, response: &EventDone<'_>);
+    fn respond(&mut self, api: SenderInfo, response: &EventDone<'_>);
     /// Sends an event to all receivers of the channel, behind the messages that are being distributed.
     fn push_event(&mut self, channel: &ChannelKey, event: &EventOut<'_>);
     /// Reads the stored state of these streams. The result is passed to [`Streams::on_loaded`].
     fn load_streams(&mut self, streams: Vec<(usize, pb::EventsOf)>);
     /// Writes the text of an ending stream into its message. [`Streams::on_completed`] gets the result.
-    fn complete_message(&mut self, stream: usize, stream_end: StreamEnd);
+    fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd);
     /// Sends one save request to the cluster. [`Streams::on_save_reply`] gets the result.
     fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>);
     /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others
@@ -44,7 +44,7 @@ pub trait Output {
         channel: &ChannelKey,
         sender_channel_id: &str,
         completed: CompletedMessage,
-        origin: Origin,
+        settle_token: SettleToken,
     );
 }
 
@@ -86,24 +86,24 @@ impl Equivalent<StreamKey> for StreamKeyRef<'_> {
 /// Streams of a channel worker.
 #[derive(Debug, Default)]
 pub struct Streams {
-    pub(super) writer: Incarnation,
-    pub(super) sessions: Slab<Session>,
+    pub(super) incarnation: Incarnation,
+    pub(super) active_streams: Slab<ActiveStream>,
     indexes: HashMap<StreamKey, usize>,
-    /// Sessions that the next flush processes.
+    /// Streams that the next flush processes.
     pub(super) dirty: Vec<usize>,
     pub(super) saves: SaveQueue,
     last_sweep_ms: u64,
     pub(super) counts: Counts,
-    bug: Option<Bug>,
+    bug: Option<InjectedBug>,
 }
 
 /// Period of the sweep that drops unused streams. Unit: ms.
 const SWEEP_INTERVAL_MS: u64 = 5_000;
 
 impl Streams {
-    /// `writer`: incarnation of this worker. `bug`: fixed bug that a test has enabled again.
-    pub fn new(writer: Incarnation, bug: Option<Bug>) -> Self {
-        Self { writer, bug, ..Self::default() }
+    /// `incarnation`: that of this worker. `bug`: fixed bug that a test has enabled again.
+    pub fn new(incarnation: Incarnation, bug: Option<InjectedBug>) -> Self {
+        Self { incarnation, bug, ..Self::default() }
     }
 
     /// Totals since the start.
@@ -113,16 +113,16 @@ impl Streams {
 
     /// Number of streams in memory.
     pub fn len(&self) -> usize {
-        self.sessions.len()
+        self.active_streams.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.sessions.is_empty()
+        self.active_streams.is_empty()
     }
 
     /// True when no event of the matching buckets waits or is unsaved.
     pub fn is_idle(&self, is_match: impl Fn(Bucket) -> bool) -> bool {
-        !self.sessions.iter().any(|(_, session)| !session.is_idle() && is_match(session.bucket()))
+        !self.active_streams.iter().any(|(_, stream)| !stream.is_idle() && is_match(stream.bucket()))
     }
 
     /// Current state of a stream; `None`: the stored state is current.
@@ -133,34 +133,34 @@ impl Streams {
         client_msg_no: &str,
     ) -> Option<pb::Events> {
         let index = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no })?;
-        self.sessions.get(*index)?.current_state()
+        self.active_streams.get(*index)?.current_state()
     }
 
     /// Handles one [`Event`].
-    pub fn on_item(&mut self, api: Sender, delivery: &Delivery, now: Now, output: &mut impl Output) {
-        let origin = Origin::new(api.id, delivery.position);
-        let Some(event) = Event::decode(&delivery.body).ok_or_report(Damaged::Item, "event") else {
+    pub fn on_item(&mut self, api: SenderInfo, delivery: &Delivery, now: Now, output: &mut impl Output) {
+        let settle_token = SettleToken::new(api.id, delivery.position);
+        let Some(event) = Event::decode(&delivery.body).ok_or_report(Damaged::LinkItem, "event") else {
             self.counts.malformed += 1;
-            return output.fail(origin);
+            return output.fail(settle_token);
         };
         self.counts.events += 1;
         let Some(index) = self.get_or_insert(&event, now) else {
-            let refused = Some(EventRefusal::Busy);
+            let refusal = Some(EventRefusal::Busy);
             let response = EventDone {
                 api_incarnation: api.incarnation,
                 event_number: event.event_number,
-                refusal: refused,
+                refusal,
                 seq: 0,
                 status: "",
                 id: event.id,
                 from_uid: "",
             };
             output.respond(api, &response);
-            return output.settle(origin);
+            return output.settle(settle_token);
         };
-        if let Some(session) = self.sessions.get_mut(index) {
-            session.push(
-                EventItem { origin, api, replay: delivery.replay, responded: false, body: delivery.body.clone() },
+        if let Some(stream) = self.active_streams.get_mut(index) {
+            stream.push(
+                EventItem { settle_token, api, replay: delivery.replay, responded: false, body: delivery.body.clone() },
                 now.mono_ms,
             );
         }
@@ -175,27 +175,27 @@ impl Streams {
         if let Some(index) = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no }) {
             return Some(*index);
         }
-        if self.sessions.len() >= STREAMS_MAX {
+        if self.active_streams.len() >= STREAMS_MAX {
             self.evict_oldest(STREAMS_MAX / 16);
         }
-        if self.sessions.len() >= STREAMS_MAX {
+        if self.active_streams.len() >= STREAMS_MAX {
             return None;
         }
         let channel = ChannelKey::new(channel_id, channel_type);
-        let index = self.sessions.insert(Session::new(channel.clone(), client_msg_no, now.mono_ms));
+        let index = self.active_streams.insert(ActiveStream::new(channel.clone(), client_msg_no, now.mono_ms));
         self.indexes.insert(StreamKey { channel, client_msg_no: client_msg_no.into() }, index);
         Some(index)
     }
 
     /// Makes the open streams of a channel read their stored state again, because their messages may have been deleted.
     pub fn on_messages_deleted(&mut self, deleted: &MessagesDeleted<'_>) {
-        for (index, session) in &mut self.sessions {
-            if *session.channel.id == *deleted.channel_id
-                && session.channel.kind == deleted.channel_type
-                && !session.is_final()
+        for (index, stream) in &mut self.active_streams {
+            if *stream.channel.id == *deleted.channel_id
+                && stream.channel.kind == deleted.channel_type
+                && !stream.is_ended_by_backend()
             {
-                session.stale = true;
-                if !std::mem::replace(&mut session.dirty, true) {
+                stream.stale = true;
+                if !std::mem::replace(&mut stream.dirty, true) {
                     self.dirty.push(index);
                 }
             }
@@ -204,8 +204,8 @@ impl Streams {
 
     /// Marks a stream, so that the next flush processes it.
     pub(super) fn mark_dirty(&mut self, index: usize) {
-        if let Some(session) = self.sessions.get_mut(index)
-            && !std::mem::replace(&mut session.dirty, true)
+        if let Some(stream) = self.active_streams.get_mut(index)
+            && !std::mem::replace(&mut stream.dirty, true)
         {
             self.dirty.push(index);
         }
@@ -215,13 +215,13 @@ impl Streams {
     pub fn flush(&mut self, now: Now, output: &mut impl Output) {
         let mut loads = Vec::new();
         while let Some(index) = self.dirty.pop() {
-            let Some(session) = self.sessions.get_mut(index) else { continue };
-            session.dirty = false;
-            if session.begin_load() {
-                loads.push((index, session.storage_key()));
+            let Some(stream) = self.active_streams.get_mut(index) else { continue };
+            stream.dirty = false;
+            if stream.begin_load() {
+                loads.push((index, stream.storage_key()));
                 continue;
             }
-            self.saves.events_since_batch += session.apply_queued(now, output);
+            self.saves.events_since_batch += stream.apply_queued(now, output);
             self.schedule_save(index);
         }
         if !loads.is_empty() {
@@ -235,19 +235,19 @@ impl Streams {
     pub fn on_loaded(&mut self, indexes: Vec<usize>, stored: Option<Vec<StoredStream>>, now: Now) {
         let Some(stored) = stored.filter(|stored| stored.len() == indexes.len()) else {
             for index in indexes {
-                if let Some(session) = self.sessions.get_mut(index) {
-                    session.load_state = LoadState::NotLoaded;
+                if let Some(stream) = self.active_streams.get_mut(index) {
+                    stream.load_state = LoadState::NotLoaded;
                 }
                 self.saves.delay(now.mono_ms, index);
             }
             return;
         };
         for (index, mut stored) in indexes.into_iter().zip(stored) {
-            if self.bug == Some(Bug::EventsAppliedTwice) {
+            if self.bug == Some(InjectedBug::EventsAppliedTwice) {
                 stored.events.absorbed.clear();
             }
-            if let Some(session) = self.sessions.get_mut(index) {
-                session.on_loaded(stored);
+            if let Some(stream) = self.active_streams.get_mut(index) {
+                stream.on_loaded(stored);
             }
             self.mark_dirty(index);
         }
@@ -260,27 +260,27 @@ impl Streams {
             return;
         }
         self.last_sweep_ms = now.mono_ms;
-        let is_unused = |session: &Session, ttl| now.mono_ms >= session.last_used_ms.saturating_add(millis(ttl));
-        self.evict(|session| is_unused(session, if session.has_ended() { STREAM_ENDED_TTL } else { STREAM_IDLE_TTL }));
-        let bytes: usize = self.sessions.iter().map(|(_, session)| session.size_bytes()).sum();
+        let is_unused = |stream: &ActiveStream, ttl| now.mono_ms >= stream.last_used_ms.saturating_add(millis(ttl));
+        self.evict(|stream| is_unused(stream, if stream.has_ended() { STREAM_ENDED_TTL } else { STREAM_IDLE_TTL }));
+        let bytes: usize = self.active_streams.iter().map(|(_, stream)| stream.size_bytes()).sum();
         if bytes > STREAM_TEXTS_BYTES_MAX {
-            self.evict_oldest(self.sessions.len() / 2);
+            self.evict_oldest(self.active_streams.len() / 2);
         }
     }
 
     /// Drops streams of buckets that another worker owns now.
     pub fn retain_owned(&mut self, is_owned: impl Fn(Bucket) -> bool) {
-        self.evict(|session| !is_owned(session.bucket()));
+        self.evict(|stream| !is_owned(stream.bucket()));
     }
 
     /// Drops matching streams that are saved and idle.
-    fn evict(&mut self, predicate: impl Fn(&Session) -> bool) {
+    fn evict(&mut self, predicate: impl Fn(&ActiveStream) -> bool) {
         let indexes = &mut self.indexes;
-        self.sessions.retain(|_, session| {
-            let keep = session.dirty || session.in_next_batch || !session.is_idle() || !predicate(session);
+        self.active_streams.retain(|_, stream| {
+            let keep = stream.dirty || stream.in_next_batch || !stream.is_idle() || !predicate(stream);
             if !keep {
-                let (channel_id, channel_type) = (&*session.channel.id, session.channel.kind);
-                indexes.remove(&StreamKeyRef { channel_id, channel_type, client_msg_no: &session.client_msg_no });
+                let (channel_id, channel_type) = (&*stream.channel.id, stream.channel.kind);
+                indexes.remove(&StreamKeyRef { channel_id, channel_type, client_msg_no: &stream.client_msg_no });
             }
             keep
         });
@@ -288,12 +288,12 @@ impl Streams {
 
     /// Drops the least recently used streams, up to about `count`.
     fn evict_oldest(&mut self, count: usize) {
-        let mut use_times: Vec<u64> = self.sessions.iter().map(|(_, session)| session.last_used_ms).collect();
+        let mut use_times: Vec<u64> = self.active_streams.iter().map(|(_, stream)| stream.last_used_ms).collect();
         if use_times.is_empty() {
             return;
         }
-        let (_, cutoff_ms, _) = use_times.select_nth_unstable(count.min(self.sessions.len() - 1));
+        let (_, cutoff_ms, _) = use_times.select_nth_unstable(count.min(self.active_streams.len() - 1));
         let cutoff_ms = *cutoff_ms;
-        self.evict(|session| session.last_used_ms <= cutoff_ms);
+        self.evict(|stream| stream.last_used_ms <= cutoff_ms);
     }
 }

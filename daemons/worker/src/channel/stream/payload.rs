@@ -22,13 +22,12 @@ pub(super) fn snapshot_text(snapshot: &str) -> Option<String> {
     #[derive(Deserialize)]
     struct Text {
         kind: String,
-        #[serde(rename = "text")]
-        delta_text: String,
+        text: String,
     }
     serde_json::from_str::<Text>(snapshot)
         .ok()
-        .filter(|parsed| parsed.kind == "text" && !parsed.delta_text.is_empty())
-        .map(|parsed| parsed.delta_text)
+        .filter(|parsed| parsed.kind == "text" && !parsed.text.is_empty())
+        .map(|parsed| parsed.text)
 }
 
 /// Fields in the payload of an event that ends one part (*key*) of a stream.

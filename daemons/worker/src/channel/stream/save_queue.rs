@@ -9,14 +9,14 @@ use wk_base::clock::millis;
 use wk_link::item::EventRefusal;
 use wk_proto::cluster::v1::Code;
 
+use super::active_stream::ActiveStream;
 use super::completion::CompletedMessage;
 use super::handler::{Output, Streams};
-use super::session::Session;
 use crate::limits::{
-    APPEND_BACKOFF, STREAM_ENDINGS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX, STREAM_SAVE_INTERVAL,
+    APPEND_BACKOFF, STREAM_COMPLETIONS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX, STREAM_SAVE_INTERVAL,
     STREAM_SAVES_IN_FLIGHT, STREAMS_PER_SAVE_MAX,
 };
-use crate::origin::Now;
+use crate::types::Now;
 
 /// Saves that wait or are in flight.
 #[derive(Debug, Default)]
@@ -65,22 +65,22 @@ impl Streams {
 
     /// Queues a stream for the save that it needs.
     pub(super) fn schedule_save(&mut self, index: usize) {
-        let Some(session) = self.sessions.get_mut(index) else { return };
-        match session.save_can_wait() {
+        let Some(stream) = self.active_streams.get_mut(index) else { return };
+        match stream.save_can_wait() {
             None => {}
-            Some(false) if session.ends_message(self.writer) => self.saves.to_complete.push_back(index),
+            Some(false) if stream.needs_completion(self.incarnation) => self.saves.to_complete.push_back(index),
             Some(false) => self.saves.due.push_back(index),
-            Some(true) if std::mem::replace(&mut session.in_next_batch, true) => {}
+            Some(true) if std::mem::replace(&mut stream.in_next_batch, true) => {}
             Some(true) => self.saves.next_batch.push(index),
         }
     }
 
-    /// Writes the texts of ended streams into their messages, at most [`STREAM_ENDINGS_IN_FLIGHT`] at a time.
+    /// Writes the texts of ended streams into their messages, at most [`STREAM_COMPLETIONS_IN_FLIGHT`] at a time.
     pub(super) fn start_completions(&mut self, output: &mut impl Output) {
-        while self.saves.completions_in_flight < STREAM_ENDINGS_IN_FLIGHT
+        while self.saves.completions_in_flight < STREAM_COMPLETIONS_IN_FLIGHT
             && let Some(index) = self.saves.to_complete.pop_front()
         {
-            if let Some(stream_end) = self.sessions.get_mut(index).and_then(Session::begin_completion) {
+            if let Some(stream_end) = self.active_streams.get_mut(index).and_then(ActiveStream::begin_completion) {
                 self.saves.completions_in_flight += 1;
                 output.complete_message(index, stream_end);
             }
@@ -97,10 +97,10 @@ impl Streams {
         output: &mut impl Output,
     ) {
         self.saves.completions_in_flight -= 1;
-        let Some(session) = self.sessions.get_mut(index) else { return };
+        let Some(stream) = self.active_streams.get_mut(index) else { return };
         match reply {
             Ok(completed) => {
-                session.on_completed(completed);
+                stream.on_completed(completed);
                 self.mark_dirty(index);
             }
             Err(code) if code.is_retryable() => self.schedule_retry(index, false, now),
@@ -121,37 +121,37 @@ impl Streams {
                 (saves.last_batch_ms, saves.events_since_batch) = (now.mono_ms, 0);
             }
             for index in saves.next_batch.drain(..) {
-                if let Some(session) = self.sessions.get_mut(index) {
-                    session.in_next_batch = false;
+                if let Some(stream) = self.active_streams.get_mut(index) {
+                    stream.in_next_batch = false;
                 }
                 saves.due.push_back(index);
             }
         }
         while !self.saves.due.is_empty() && self.saves.in_flight.len() < STREAM_SAVES_IN_FLIGHT {
-            let mut streams = Vec::new();
+            let mut indexes = Vec::new();
             let mut commands = Vec::new();
             let mut bytes = 0;
-            while streams.len() < STREAMS_PER_SAVE_MAX
+            while indexes.len() < STREAMS_PER_SAVE_MAX
                 && bytes < STREAM_SAVE_BYTES_MAX
                 && let Some(index) = self.saves.due.pop_front()
             {
-                let Some(session) = self.sessions.get_mut(index) else { continue };
-                if session.save_alone && !streams.is_empty() {
+                let Some(stream) = self.active_streams.get_mut(index) else { continue };
+                if stream.save_alone && !indexes.is_empty() {
                     self.saves.due.push_front(index);
                     break;
                 }
-                let Some(save) = session.begin_save(self.writer) else { continue };
-                let is_isolated = session.save_alone;
-                streams.push(index);
+                let Some(save) = stream.begin_save(self.incarnation) else { continue };
+                let is_isolated = stream.save_alone;
+                indexes.push(index);
                 bytes += save.iter().map(Message::encoded_len).sum::<usize>();
                 commands.extend(save);
                 if is_isolated {
                     break;
                 }
             }
-            if !streams.is_empty() {
+            if !indexes.is_empty() {
                 self.counts.saves += 1;
-                let request_id = self.saves.in_flight.insert(streams);
+                let request_id = self.saves.in_flight.insert(indexes);
                 output.save_streams(request_id, commands);
             }
         }
@@ -159,14 +159,14 @@ impl Streams {
 
     /// Handles the reply to a save request; `Err`: some of its saves may not be stored.
     pub fn on_save_reply(&mut self, request_id: usize, reply: Result<(), Code>, now: Now, output: &mut impl Output) {
-        let Some(streams) = self.saves.in_flight.try_remove(request_id) else { return };
-        let is_batch = streams.len() > 1;
-        for index in streams {
-            let Some(session) = self.sessions.get_mut(index) else { continue };
+        let Some(indexes) = self.saves.in_flight.try_remove(request_id) else { return };
+        let is_batch = indexes.len() > 1;
+        for index in indexes {
+            let Some(stream) = self.active_streams.get_mut(index) else { continue };
             match reply {
                 Ok(()) => {
-                    session.save_alone = false;
-                    session.on_saved(output);
+                    stream.save_alone = false;
+                    stream.on_saved(output);
                 }
                 Err(code) if code.is_retryable() => {
                     self.schedule_retry(index, code == Code::UnknownOutcome, now);
@@ -175,8 +175,8 @@ impl Streams {
                 // One bad save makes the cluster refuse all, so each is sent alone. A full disk is different: it
                 // refuses all before anything is stored.
                 Err(code) if is_batch && code != Code::DiskFull => {
-                    session.save_alone = true;
-                    session.on_save_failed(true);
+                    stream.save_alone = true;
+                    stream.on_save_failed(true);
                 }
                 Err(code) => {
                     self.on_save_refused(index, code, now, output);
@@ -189,33 +189,33 @@ impl Streams {
 
     /// Plans another attempt of a save. `outcome_unknown`: the failed attempt may have been stored.
     fn schedule_retry(&mut self, index: usize, outcome_unknown: bool, now: Now) {
-        let Some(session) = self.sessions.get_mut(index) else { return };
-        let attempts = session.on_save_failed(outcome_unknown);
+        let Some(stream) = self.active_streams.get_mut(index) else { return };
+        let attempts = stream.on_save_failed(outcome_unknown);
         let backoff_ms = millis(APPEND_BACKOFF.delay_after(attempts));
         self.saves.delay(now.mono_ms.saturating_add(backoff_ms), index);
     }
 
     /// Handles a save that was refused permanently.
     fn on_save_refused(&mut self, index: usize, code: Code, now: Now, output: &mut impl Output) {
-        let Some(session) = self.sessions.get_mut(index) else { return };
-        session.save_alone = false;
+        let Some(stream) = self.active_streams.get_mut(index) else { return };
+        stream.save_alone = false;
         match code {
             Code::Fenced => {
                 self.counts.conflicts += 1;
-                session.reload();
+                stream.reload();
                 self.mark_dirty(index);
             }
             Code::DiskFull => {
-                if !session.may_be_saved() {
-                    session.abandon_save(EventRefusal::DiskFull, output);
+                if !stream.may_be_saved() {
+                    stream.abandon_save(EventRefusal::DiskFull, output);
                 }
-                session.on_save_failed(false);
+                stream.on_save_failed(false);
                 self.saves.delay(now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL)), index);
             }
             code => {
-                tracing::error!(?code, channel = ?session.channel,
+                tracing::error!(?code, channel = ?stream.channel,
                     "the cluster refuses to store the state of a stream");
-                session.refuse_all(EventRefusal::Failed, output);
+                stream.refuse_all(EventRefusal::Failed, output);
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use wk_link::item::{Event, EventRefusal};
 use wk_proto::cluster::v1::{Absorbed, EventKey, EventPiece, EventStatus, Events, EventsChange, EventsOf};
-use wk_proto::events::{FINISH_KEY, MAIN_KEY, is_private};
+use wk_proto::events::{FINISH_EVENT_KEY, MAIN_EVENT_KEY, is_private};
 use wk_types::Incarnation;
 use wk_types::limits::{STREAM_BYTES_MAX, STREAM_KEYS_MAX};
 
@@ -13,7 +13,7 @@ use super::payload;
 use crate::limits::STREAM_SENDERS_MAX;
 
 /// Type of an event that appends text.
-pub(super) const DELTA: &str = "stream.delta";
+pub(super) const DELTA_EVENT_TYPE: &str = "stream.delta";
 /// Length of an error text that is kept even if the stream is full. Unit: characters.
 const ERROR_CHARS_MIN: usize = 256;
 
@@ -99,8 +99,8 @@ impl StreamState {
     }
 
     /// Row of a key, without its text.
-    pub(super) fn row(&self, name: &str) -> Option<&EventKey> {
-        self.find(name).map(|key| &key.row)
+    pub(super) fn key_row(&self, key_name: &str) -> Option<&EventKey> {
+        self.find(key_name).map(|key| &key.row)
     }
 
     /// True when there are keys and all of them have ended.
@@ -109,7 +109,7 @@ impl StreamState {
     }
 
     /// See [`Events::is_ended_by_backend`].
-    pub(super) fn is_final(&self) -> bool {
+    pub(super) fn is_ended_by_backend(&self) -> bool {
         self.keys.iter().any(|key| key.row.is_ended_by_backend())
     }
 
@@ -118,14 +118,14 @@ impl StreamState {
         self.keys.iter().map(KeyState::size_bytes).sum()
     }
 
-    fn find(&self, name: &str) -> Option<&KeyState> {
-        self.keys.iter().find(|key| key.row.key == name)
+    fn find(&self, key_name: &str) -> Option<&KeyState> {
+        self.keys.iter().find(|key| key.row.key == key_name)
     }
 
     /// True when the state includes an event already. An earlier owner of the channel has saved it, or the backend
     /// repeats its last event because the api that took it has crashed.
-    pub(super) fn is_applied(&self, api: Incarnation, event: &Event<'_>) -> bool {
-        match self.last_applied.iter().find(|last| last.api == api) {
+    pub(super) fn is_applied(&self, api_incarnation: Incarnation, event: &Event<'_>) -> bool {
+        match self.last_applied.iter().find(|last| last.api == api_incarnation) {
             Some(last) => event.event_number <= last.number,
             None => self.last_applied.last().is_some_and(|last| last.digest == event.request_hash),
         }
@@ -133,9 +133,9 @@ impl StreamState {
 
     /// Opens the message again if the node has ended it after a timeout.
     pub(super) fn resume(&mut self) {
-        if self.row(MAIN_KEY).is_some_and(EventKey::has_timed_out) {
+        if self.key_row(MAIN_EVENT_KEY).is_some_and(EventKey::has_timed_out) {
             self.resumed = true;
-            let key = self.key_mut(MAIN_KEY);
+            let key = self.key_mut(MAIN_EVENT_KEY);
             key.row.set_status(EventStatus::Open);
             key.row.error.clear();
             // The next save replaces the row that holds the text, so it must store the text as a piece again.
@@ -144,8 +144,8 @@ impl StreamState {
     }
 
     /// Applies a delta.
-    pub(super) fn apply_delta(&mut self, api: Incarnation, event: &Event<'_>) -> Result<(), EventRefusal> {
-        if self.row(event.key).is_some_and(|row| row.status().is_terminal()) {
+    pub(super) fn apply_delta(&mut self, api_incarnation: Incarnation, event: &Event<'_>) -> Result<(), EventRefusal> {
+        if self.key_row(event.key).is_some_and(|row| row.status().is_terminal()) {
             return Err(EventRefusal::KeyClosed);
         }
         let text = payload::delta_text(event.payload);
@@ -165,25 +165,25 @@ impl StreamState {
             key.row.private = private;
             key.version += 1;
         }
-        record_applied(&mut self.last_applied, event_ref(api, event));
+        record_applied(&mut self.last_applied, event_ref(api_incarnation, event));
         Ok(())
     }
 
-    fn check_capacity(&self, name: &str, extra_bytes: usize) -> Result<(), EventRefusal> {
+    fn check_capacity(&self, key_name: &str, extra_bytes: usize) -> Result<(), EventRefusal> {
         if self.size_bytes().saturating_add(extra_bytes) > STREAM_BYTES_MAX {
             return Err(EventRefusal::TooLarge);
         }
-        if self.keys.len() >= STREAM_KEYS_MAX && self.find(name).is_none() {
+        if self.keys.len() >= STREAM_KEYS_MAX && self.find(key_name).is_none() {
             return Err(EventRefusal::TooManyKeys);
         }
         Ok(())
     }
 
     /// Returns the key with this name. Creates it if it is new.
-    fn key_mut(&mut self, name: &str) -> &mut KeyState {
-        let index = self.keys.iter().position(|key| key.row.key == name).unwrap_or_else(|| {
+    fn key_mut(&mut self, key_name: &str) -> &mut KeyState {
+        let index = self.keys.iter().position(|key| key.row.key == key_name).unwrap_or_else(|| {
             self.keys.push(KeyState {
-                row: EventKey { key: name.to_owned(), ..EventKey::default() },
+                row: EventKey { key: key_name.to_owned(), ..EventKey::default() },
                 version: 1,
                 ..KeyState::default()
             });
@@ -195,16 +195,16 @@ impl StreamState {
     /// Effect of an event other than a delta; `None` if it repeats the last one, or if its key has ended.
     pub(super) fn prepare_change(
         &self,
-        api: Incarnation,
+        api_incarnation: Incarnation,
         event: &Event<'_>,
-        kind: &str,
+        event_type: &str,
         now_ms: i64,
     ) -> Result<Option<KeyChange>, EventRefusal> {
         let existing = self.find(event.key);
         if existing.is_some_and(|key| key.row.status().is_terminal() || key.row.event_id == event.id) {
             return Ok(None);
         }
-        let end_status = match kind {
+        let end_status = match event_type {
             "stream.close" | "stream.finish" => Some(EventStatus::Closed),
             "stream.error" => Some(EventStatus::Error),
             "stream.cancel" => Some(EventStatus::Cancelled),
@@ -212,18 +212,18 @@ impl StreamState {
         };
         let capacity = self.check_capacity(event.key, event.payload.len());
         // An existing key and the message itself can always be ended.
-        if end_status.is_none() || existing.is_none() && !matches!(event.key, MAIN_KEY | FINISH_KEY) {
+        if end_status.is_none() || existing.is_none() && !matches!(event.key, MAIN_EVENT_KEY | FINISH_EVENT_KEY) {
             capacity?;
         }
         let mut row = existing
             .map_or_else(|| EventKey { key: event.key.to_owned(), ..EventKey::default() }, |key| key.row.clone());
         row.seq = self.last_seq + 1;
         event.id.clone_into(&mut row.event_id);
-        kind.clone_into(&mut row.event_type);
+        event_type.clone_into(&mut row.event_type);
         row.private = row.is_private() || is_private(event.visibility);
         event.visibility.clone_into(&mut row.visibility);
         row.occurred_at_ms = if event.occurred_at_ms == 0 { now_ms } else { event.occurred_at_ms };
-        match (kind, end_status) {
+        match (event_type, end_status) {
             ("stream.snapshot", _) => event.payload.clone_into(&mut row.snapshot),
             ("stream.finish", _) => row.set_status(EventStatus::Closed),
             (_, Some(status)) => {
@@ -236,22 +236,22 @@ impl StreamState {
             }
             _ => {}
         }
-        Ok(Some(KeyChange { row, event_ref: event_ref(api, event) }))
+        Ok(Some(KeyChange { row, event_ref: event_ref(api_incarnation, event) }))
     }
 
     /// Effect of a repeated event that is already saved; `None` if it is not the last event of its key.
-    pub(super) fn replayed_change(&self, api: Incarnation, event: &Event<'_>) -> Option<KeyChange> {
-        let row = self.row(event.key).filter(|row| row.event_id == event.id)?.clone();
-        Some(KeyChange { row, event_ref: event_ref(api, event) })
+    pub(super) fn replayed_change(&self, api_incarnation: Incarnation, event: &Event<'_>) -> Option<KeyChange> {
+        let row = self.key_row(event.key).filter(|row| row.event_id == event.id)?.clone();
+        Some(KeyChange { row, event_ref: event_ref(api_incarnation, event) })
     }
 
     /// Final text of the message if `key_change` ends the message, otherwise `None`. The text can be empty.
     pub(super) fn final_text(&self, key_change: &KeyChange) -> Option<String> {
-        let main = self.find(MAIN_KEY);
+        let main = self.find(MAIN_EVENT_KEY);
         let row = match &*key_change.row.key {
-            MAIN_KEY if key_change.row.status().is_terminal() => &key_change.row,
+            MAIN_EVENT_KEY if key_change.row.status().is_terminal() => &key_change.row,
             // Some backends finish the message without ending its keys.
-            FINISH_KEY => {
+            FINISH_EVENT_KEY => {
                 main.map_or(Some(&key_change.row), |main| Some(&main.row).filter(|row| !row.status().is_terminal()))?
             }
             _ => return None,
@@ -344,8 +344,8 @@ fn end_key(row: &mut EventKey, status: EventStatus, fields: payload::EndFields, 
     }
 }
 
-fn event_ref(api: Incarnation, event: &Event<'_>) -> Absorbed {
-    Absorbed { api, number: event.event_number, digest: event.request_hash }
+fn event_ref(api_incarnation: Incarnation, event: &Event<'_>) -> Absorbed {
+    Absorbed { api: api_incarnation, number: event.event_number, digest: event.request_hash }
 }
 
 /// Records the last event of an api. With more than [`STREAM_SENDERS_MAX`] api processes, the oldest is dropped. It

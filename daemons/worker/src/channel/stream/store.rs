@@ -7,10 +7,10 @@ use wk_proto::cluster::v1 as pb;
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_telemetry::{Damaged, OkOrReport as _};
 
-pub use super::session::StoredStream;
+pub use super::active_stream::StoredStream;
 
 /// Reads the stored state of these streams, in their order.
-pub async fn request_id(
+pub async fn load_streams(
     cluster: &ClusterDataClient,
     streams: Vec<pb::EventsOf>,
 ) -> Result<Vec<StoredStream>, CallError> {
@@ -18,7 +18,7 @@ pub async fn request_id(
         .iter()
         .map(|key| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(&key.client_msg_no))) })
         .collect();
-    let (events, responses) = tokio::try_join!(cluster.events(streams.clone()), cluster.lookup(row_queries))?;
+    let (events, responses) = tokio::try_join!(cluster.stream_events(streams.clone()), cluster.lookup(row_queries))?;
     let mut stored = Vec::with_capacity(streams.len());
     for (events, response) in events.into_iter().zip(responses) {
         if let Some(error) = response.error {
@@ -53,7 +53,7 @@ async fn mark_in_other_channel(
     let (indexes, others): (Vec<usize>, Vec<pb::EventsOf>) = others.into_iter().unzip();
     let is_running: HashMap<usize, bool> = indexes
         .into_iter()
-        .zip(cluster.events(others).await?.iter().map(|events| !events.all_keys_terminal()))
+        .zip(cluster.stream_events(others).await?.iter().map(|events| !events.all_keys_terminal()))
         .collect();
     for (index, stored) in stored.iter_mut().enumerate() {
         stored.in_other_channel = is_running.get(&index) == Some(&true);

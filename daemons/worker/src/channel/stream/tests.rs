@@ -16,8 +16,8 @@ use wk_types::{Bucket, ChannelKey, ChannelType, Daemon, ProcessAddr};
 use super::completion::{CompletedMessage, StreamEnd};
 use super::handler::{Output, Streams};
 use super::store::StoredStream;
-use crate::fault::Bug;
-use crate::origin::{Now, Origin, PeerId, Sender};
+use crate::fault::InjectedBug;
+use crate::types::{Now, PeerId, SenderInfo, SettleToken};
 
 /// An event of the message `no` in the group `g`.
 pub(super) fn event<'a>(event_number: u64, kind: &'a str, payload: &'a str) -> Event<'a> {
@@ -127,15 +127,15 @@ struct FakeOutput {
 }
 
 impl Output for FakeOutput {
-    fn begin_item(&mut self, _: Origin) {}
+    fn begin_item(&mut self, _: SettleToken) {}
     fn end_item(&mut self) {}
-    fn settle(&mut self, origin: Origin) {
-        self.settled.push(origin.position());
+    fn settle(&mut self, settle_token: SettleToken) {
+        self.settled.push(settle_token.position());
     }
-    fn fail(&mut self, origin: Origin) {
-        self.failed.push(origin.position());
+    fn fail(&mut self, settle_token: SettleToken) {
+        self.failed.push(settle_token.position());
     }
-    fn respond(&mut self, _: Sender, response: &EventDone<'_>) {
+    fn respond(&mut self, _: SenderInfo, response: &EventDone<'_>) {
         self.responses.push((
             response.event_number,
             response.refusal,
@@ -151,22 +151,22 @@ impl Output for FakeOutput {
     fn load_streams(&mut self, streams: Vec<(usize, pb::EventsOf)>) {
         self.loads.push(streams);
     }
-    fn complete_message(&mut self, stream: usize, stream_end: StreamEnd) {
-        self.completing.push(stream);
+    fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd) {
+        self.completing.push(stream_index);
         self.final_texts.push(stream_end.text);
     }
     fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>) {
         self.saves.push((request_id, commands));
     }
-    fn send_completed(&mut self, _: &ChannelKey, _: &str, completed: CompletedMessage, origin: Origin) {
+    fn send_completed(&mut self, _: &ChannelKey, _: &str, completed: CompletedMessage, settle_token: SettleToken) {
         self.completed.push(completed);
-        self.settled.extend((!self.drops_completed).then(|| origin.position()));
+        self.settled.extend((!self.drops_completed).then(|| settle_token.position()));
     }
 }
 
 struct Fixture {
     streams: Streams,
-    bug: Option<Bug>,
+    bug: Option<InjectedBug>,
     out: FakeOutput,
     cluster: FakeCluster,
     now: Now,
@@ -185,7 +185,7 @@ impl Fixture {
         Self::with_bug(None)
     }
 
-    fn with_bug(bug: Option<Bug>) -> Self {
+    fn with_bug(bug: Option<InjectedBug>) -> Self {
         Self {
             streams: Streams::new(1, bug),
             bug,
@@ -201,10 +201,10 @@ impl Fixture {
     }
 
     fn deliver(&mut self, position: u64, body: Bytes, replay: bool) {
-        let api = Sender {
+        let api = SenderInfo {
             id: PeerId(1),
             daemon: Daemon::Api,
-            place: ProcessAddr::local(0),
+            addr: ProcessAddr::local(0),
             incarnation: self.api_incarnation,
         };
         let item = Delivery { position, kind: Kind::Event, replay, bucket: Bucket::default(), body };
@@ -258,8 +258,8 @@ impl Fixture {
     }
 
     fn respond_completions(&mut self, reply: &Result<Option<CompletedMessage>, Code>) {
-        for stream in std::mem::take(&mut self.out.completing) {
-            self.streams.on_completed(stream, reply.clone(), self.now, &mut self.out);
+        for stream_index in std::mem::take(&mut self.out.completing) {
+            self.streams.on_completed(stream_index, reply.clone(), self.now, &mut self.out);
         }
         self.flush();
     }
@@ -537,7 +537,7 @@ fn save_now_includes_deltas_queued_behind_a_save() {
 
 /// A backend sends one word after the other, and repeats each until it is answered. Workers and apis crash in between.
 /// In the end the text is complete, no word has reached the clients twice, and events were counted once.
-fn run(steps: &[u8], bug: Option<Bug>) -> Result<(), TestCaseError> {
+fn run_history(steps: &[u8], bug: Option<InjectedBug>) -> Result<(), TestCaseError> {
     let mut fixture = Fixture::with_bug(bug);
     let mut expected = String::new();
     let mut word = 0_u64;
@@ -606,14 +606,19 @@ fn histories() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #[test]
     fn text_is_complete_despite_crashes(steps in histories()) {
-        run(&steps, None)?;
+        run_history(&steps, None)?;
     }
 }
 
 #[test]
 fn detects_delta_applied_twice() {
     let (mut runner, histories) = (TestRunner::deterministic(), histories());
-    let fails =
-        |_| run(&histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::EventsAppliedTwice)).is_err();
+    let fails = |_| {
+        run_history(
+            &histories.new_tree(&mut runner).expect("a history").current(),
+            Some(InjectedBug::EventsAppliedTwice),
+        )
+        .is_err()
+    };
     assert!((0..500).any(fails));
 }

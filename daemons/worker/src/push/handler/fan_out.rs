@@ -8,17 +8,17 @@ use wk_link::item::{self, Body as _};
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{ChannelType, DeviceLevel, MessageId};
 
-use super::{Job, Output, PushWorker, job_token};
-use crate::origin::{Now, Origin};
+use super::{DeliveryJob, Output, PushWorker, job_token};
 use crate::push::backlog::{DeferredConn, DeferredItem};
-use crate::push::command_acks::Command;
+use crate::push::command_acks::CommandMessage;
 use crate::push::recv::RecvTemplate;
 use crate::push::sessions::Presence;
+use crate::types::{Now, SettleToken};
 
 /// Deliver that is being handled.
 struct FanOut<'a> {
     template: RecvTemplate<'a>,
-    command: Option<Command>,
+    command: Option<CommandMessage>,
     message_id: MessageId,
     from_uid: &'a str,
     /// The backend is told which users miss the message.
@@ -32,7 +32,7 @@ impl<'a> FanOut<'a> {
         let template = RecvTemplate::new(deliver);
         Self {
             template,
-            command: Command::from_deliver(deliver),
+            command: CommandMessage::from_deliver(deliver),
             message_id: deliver.message.message_id,
             from_uid: deliver.message.from_uid,
             notify_offline: deliver.channel_type != ChannelType::AGENT
@@ -50,15 +50,15 @@ impl<'a> FanOut<'a> {
 }
 
 impl PushWorker {
-    pub(super) fn fan_out(&mut self, origin: Origin, body: &Bytes, now: Now, output: &mut impl Output) {
-        let Some(deliver) = item::Deliver::decode(body).ok_or_report(Damaged::Item, "message to deliver") else {
+    pub(super) fn fan_out(&mut self, settle_token: SettleToken, body: &Bytes, now: Now, output: &mut impl Output) {
+        let Some(deliver) = item::Deliver::decode(body).ok_or_report(Damaged::LinkItem, "message to deliver") else {
             self.counts.malformed += 1;
-            output.settle(origin);
+            output.settle(settle_token);
             return;
         };
         self.counts.delivers += 1;
         let recvs_before = self.counts.recvs;
-        let job = self.jobs.insert(Job { origin, pending: 1 });
+        let job = self.jobs.insert(DeliveryJob { settle_token, pending: 1 });
         let ctx = FanOut::new(&deliver, body, now, output);
         let (mut offline_uids, mut plugin_uids) = (Vec::new(), Vec::new());
         let is_streaming = ctx.template.is_stream_start();
@@ -106,7 +106,7 @@ impl PushWorker {
             self.add_pending(job, 1);
         }
         self.defer_item(job, Kind::Deliver, body);
-        self.complete_one(job, output);
+        self.decrement_pending(job, output);
     }
 
     /// Sends the message to connections that have subscribed to this data channel. Connections that already got it, as
@@ -134,7 +134,7 @@ impl PushWorker {
             }
             return;
         }
-        if let Some(conn) = self.sessions.conn_mut(index).filter(|conn| conn.level == DeviceLevel::MASTER) {
+        if let Some(conn) = self.sessions.conn_mut(index).filter(|conn| conn.device_level == DeviceLevel::MASTER) {
             ctx.command.iter().for_each(|command| conn.sent_commands.push(command));
             // Users of suspended apps were already reported together with the other offline receivers.
             if !conn.suspended && ctx.may_be_missed(uid) {
@@ -153,8 +153,8 @@ impl PushWorker {
             self.counts.duplicates += 1;
             return false;
         }
-        let (view, keyless) = (ctx.template.view(uid), conn.encrypted && conn.keys.is_none() && !conn.json);
-        let added = if keyless {
+        let (view, is_missing_keys) = (ctx.template.view(uid), conn.encrypted && conn.keys.is_none() && !conn.json);
+        let added = if is_missing_keys {
             None
         } else {
             self.frames.add(conn, view, |frame| ctx.template.encode(view, conn, frame)).ok()
@@ -168,9 +168,9 @@ impl PushWorker {
         if ctx.template.wants_ack() {
             self.counts.abandoned +=
                 conn.unacked.push((ctx.message_id, ctx.template.seq()), ctx.body, frame_bytes, ctx.now.mono_ms);
-            if !conn.in_scan_list {
-                conn.in_scan_list = true;
-                self.scan_list.push(conn.id);
+            if !conn.in_unacked_conns {
+                conn.in_unacked_conns = true;
+                self.unacked_conns.push(conn.id);
             }
         }
         true

@@ -6,13 +6,13 @@ use wk_types::DeviceLevel;
 
 use super::{Output, PushWorker};
 use crate::limits::SUSPEND_SCAN_INTERVAL_MS;
-use crate::origin::Now;
 use crate::push::recv::RecvTemplate;
 use crate::push::sessions::{Conn, Presence};
+use crate::types::Now;
 
 impl PushWorker {
     pub(super) fn on_conn_closed(&mut self, mut conn: Conn) {
-        if conn.level == DeviceLevel::MASTER && !self.has_active_master(&conn.uid) {
+        if conn.device_level == DeviceLevel::MASTER && !self.has_active_master(&conn.uid) {
             self.missed.add(&conn.uid, conn.unacked.take_missed());
         }
     }
@@ -45,9 +45,9 @@ impl PushWorker {
         if was_paused {
             return;
         }
-        let Self { scan_list, sessions, .. } = self;
+        let Self { unacked_conns, sessions, .. } = self;
         let mut suspended = Vec::new();
-        for id in scan_list {
+        for id in unacked_conns {
             let Some(conn) = sessions.index_of(*id).and_then(|i| sessions.conn_mut(i)) else { continue };
             if conn
                 .unacked
@@ -71,7 +71,7 @@ impl PushWorker {
     /// Reports the missed messages of users who did not come back in time. Returns true if there were any.
     pub fn report_missed(&mut self, now: Now, output: &mut impl Output) -> bool {
         // Wait until the sessions of all gateways are known, because a user may be back on one of them.
-        let due = if self.missed.is_empty() || !self.gateways.is_complete() {
+        let due = if self.missed.is_empty() || !self.gateways.has_all_snapshots() {
             Vec::new()
         } else {
             self.missed.take_due(now.mono_ms)

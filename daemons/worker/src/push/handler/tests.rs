@@ -11,14 +11,14 @@ use wk_wire::Flags;
 use super::super::recv::tests::deliver;
 use super::*;
 use crate::limits::{PLUGIN_HOST_TIMEOUT_MS, RECONNECT_GRACE_MS, SUSPEND_SCAN_INTERVAL_MS};
-use crate::origin::PeerId;
+use crate::types::PeerId;
 
 mod backlog;
 mod suspended;
 
 #[derive(Default)]
 struct FakeOutput {
-    settled: Vec<Origin>,
+    settled: Vec<SettleToken>,
     /// Number of items for gateways.
     items: usize,
     /// Connection, frame, token of the item. Only the last connection of an item has the token; the others have 0.
@@ -30,31 +30,31 @@ struct FakeOutput {
     plugin_uids: Vec<String>,
     /// Channel, uids, token.
     offline: Vec<(String, Vec<String>, u64)>,
-    /// `handling`: the item that would be blamed for a crash now. `item_per_frame`: the value of `handling` each time a
-    /// frame was sent.
+    /// Item that would be blamed for a crash now.
     current_item: Option<u64>,
+    /// Value of `current_item` each time a frame was sent.
     item_per_frame: Vec<Option<u64>>,
 }
 
 impl Output for FakeOutput {
-    fn begin_item(&mut self, origin: Origin) {
-        self.current_item = Some(origin.position());
+    fn begin_item(&mut self, settle_token: SettleToken) {
+        self.current_item = Some(settle_token.position());
     }
     fn end_item(&mut self) {
         self.current_item = None;
     }
-    fn settle(&mut self, origin: Origin) {
-        if origin.position() > 0 {
-            self.settled.push(origin);
+    fn settle(&mut self, settle_token: SettleToken) {
+        if settle_token.position() > 0 {
+            self.settled.push(settle_token);
         }
     }
-    fn send_frame(&mut self, targets: &[Target], frame: &[u8], token: u64) {
+    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64) {
         self.items += 1;
         self.item_per_frame.push(self.current_item);
-        self.sent.extend(targets.iter().map(|targets| (targets.conn, Bytes::copy_from_slice(frame), 0)));
+        self.sent.extend(targets.iter().map(|target| (target.conn, Bytes::copy_from_slice(frame), 0)));
         self.sent.last_mut().expect("a connection").2 = token;
     }
-    fn resend(&mut self, target: Target, frame: &[u8]) {
+    fn resend(&mut self, target: FrameTarget, frame: &[u8]) {
         self.resent.push((target.conn, Bytes::copy_from_slice(frame)));
     }
     fn wants_offline_notices(&self) -> bool {
@@ -86,15 +86,15 @@ fn at(ms: u64) -> Now {
     Now { mono_ms: ms, unix_ms: 0 }
 }
 
-fn gateway(slot: u16, incarnation: u64) -> Sender {
-    Sender { id: PeerId(slot + 1), daemon: Daemon::Gateway, place: ProcessAddr::local(slot), incarnation }
+fn gateway(slot: u16, incarnation: u64) -> SenderInfo {
+    SenderInfo { id: PeerId(slot + 1), daemon: Daemon::Gateway, addr: ProcessAddr::local(slot), incarnation }
 }
 
-fn channel_worker() -> Sender {
-    Sender {
+fn channel_worker() -> SenderInfo {
+    SenderInfo {
         id: PeerId(100),
         daemon: Daemon::Worker(wk_types::Pool::Channel),
-        place: ProcessAddr::local(0),
+        addr: ProcessAddr::local(0),
         incarnation: 9,
     }
 }
@@ -136,7 +136,7 @@ fn session_with_protocol(conn: ConnId, uid: &str, version: u8, json: bool) -> By
 }
 
 /// A worker that knows gateway 0 with these sessions.
-fn push_with(sessions: &[(ConnId, &str)], out: &mut FakeOutput) -> PushWorker {
+fn worker_with_sessions(sessions: &[(ConnId, &str)], out: &mut FakeOutput) -> PushWorker {
     let mut push_worker = PushWorker::new(POLICY, 0);
     push_worker.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1)]));
     push_worker.on_item(gateway(0, 1), item(Kind::SnapshotBegin, 0, Bytes::new()), out);
@@ -163,9 +163,9 @@ fn sends_recv_to_every_conn_except_the_sender() {
     let phone = conn(0, 1);
     let pc = conn(0, 2);
     let peer = conn(0, 3);
-    let mut push = push_with(&[(phone, "u1"), (pc, "u1"), (peer, "u2")], &mut out);
+    let mut push = worker_with_sessions(&[(phone, "u1"), (pc, "u1"), (peer, "u2")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 7, message(1, 0, phone, &["u1", "u2", "u3"])), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(out.sent.iter().map(|s| s.0).collect::<Vec<_>>(), [pc, peer]);
     assert_eq!((push.counts.offline, push.counts.online_slave), (1, 2));
     // The Deliver is settled only when the gateway has received both.
@@ -174,13 +174,13 @@ fn sends_recv_to_every_conn_except_the_sender() {
     push.on_settled(&tokens[..1], &mut out);
     assert_eq!(out.settled, []);
     push.on_settled(&tokens[1..], &mut out);
-    assert_eq!(out.settled, [Origin::new(PeerId(100), 7)]);
+    assert_eq!(out.settled, [SettleToken::new(PeerId(100), 7)]);
 }
 
 #[test]
 fn identical_frames_are_encoded_once() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[], &mut out);
+    let mut push = worker_with_sessions(&[], &mut out);
     push.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1), (ProcessAddr::local(1), 5)]));
     push.on_item(gateway(1, 5), item(Kind::SnapshotBegin, 0, Bytes::new()), &mut out);
     // `u1` is the sender on another device, `c` has an old client, `d` uses JSON, and `e` is connected to another
@@ -207,7 +207,7 @@ fn identical_frames_are_encoded_once() {
         item(Kind::Deliver, 1, message(5, Flags::RED_DOT.get(), ConnId::NONE, &["u1", "a", "c", "d", "e", "b"])),
         &mut out,
     );
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!((out.items, out.sent.len()), (5, 6));
     let frame = |n: u64| &out.sent.iter().find(|sent| sent.0.counter() == n).expect("sent").1;
     assert!(frame(2) == frame(3) && frame(2) == frame(6) && frame(2) != frame(1) && frame(2) != frame(5));
@@ -224,7 +224,7 @@ fn identical_frames_are_encoded_once() {
     let mut large = wk_link::item::Deliver::decode(&body).expect("a message");
     large.message.payload = &text;
     push.on_item(channel_worker(), item(Kind::Deliver, 2, Encoder::default().encode(&large)), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!((out.items, out.sent.len()), (5 + 4, 6 + 8));
 }
 
@@ -232,7 +232,7 @@ fn identical_frames_are_encoded_once() {
 #[test]
 fn yields_after_byte_budget() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[(conn(0, 1), "u2")], &mut out);
+    let mut push = worker_with_sessions(&[(conn(0, 1), "u2")], &mut out);
     let text = vec![b'x'; 130 << 10];
     for id in 1..=6 {
         let body = message(id, 0, conn(0, 9), &["u2"]);
@@ -242,26 +242,26 @@ fn yields_after_byte_budget() {
     }
     let mut rounds = Vec::new();
     for _ in 0..3 {
-        push.run(at(0), &mut out);
-        rounds.push((std::mem::take(&mut out.sent).len(), push.yielded()));
+        push.process_queue(at(0), &mut out);
+        rounds.push((std::mem::take(&mut out.sent).len(), push.has_yielded()));
     }
     assert_eq!(rounds, [(2, true), (2, true), (2, true)]);
-    push.run(at(0), &mut out);
-    assert_eq!((out.sent.len(), push.yielded()), (0, false));
+    push.process_queue(at(0), &mut out);
+    assert_eq!((out.sent.len(), push.has_yielded()), (0, false));
 }
 
 #[test]
 fn offline_receivers_are_reported_to_backend() {
     let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
-    let mut push = push_with(&[(conn(0, 1), "u1"), (conn(0, 2), "slave")], &mut out);
+    let mut push = worker_with_sessions(&[(conn(0, 1), "u1"), (conn(0, 2), "slave")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 7, message(1, 0, conn(0, 1), &["u1", "u3", "slave"])), &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 8, message(2, 0, conn(0, 1), &["u1"])), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     let (channel, uids, token) = out.offline.remove(0);
     assert_eq!((channel.as_str(), uids, out.offline.len()), ("g1", vec!["u3".to_owned(), "slave".to_owned()], 0));
     let recvs: Vec<u64> = out.sent.iter().map(|sent| sent.2).collect();
     push.on_settled(&recvs, &mut out);
-    assert_eq!(out.settled, [Origin::new(PeerId(100), 8)], "the offline notice is not settled yet");
+    assert_eq!(out.settled, [SettleToken::new(PeerId(100), 8)], "the offline notice is not settled yet");
     push.on_settled(&[token], &mut out);
     assert_eq!(out.settled.len(), 2);
 }
@@ -269,7 +269,7 @@ fn offline_receivers_are_reported_to_backend() {
 #[test]
 fn plugins_get_messages_of_offline_bound_users() {
     let mut out = FakeOutput::default();
-    let mut push_worker = push_with(&[(conn(0, 1), "ann"), (conn(0, 2), "bot")], &mut out);
+    let mut push_worker = worker_with_sessions(&[(conn(0, 1), "ann"), (conn(0, 2), "bot")], &mut out);
     let bind = |reset, uids: &[&str], push_worker: &mut PushWorker, out: &mut FakeOutput| {
         let (count, list) = Receivers::encode_list(uids.iter().copied());
         let body = Encoder::default().encode(&UserBindings { reset, uids: Receivers::new(count, &list) });
@@ -277,18 +277,18 @@ fn plugins_get_messages_of_offline_bound_users() {
     };
     let all = &["ann", "bot", "robot", "ben"];
     push_worker.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, conn(0, 1), all)), &mut out);
-    push_worker.run(at(0), &mut out);
+    push_worker.process_queue(at(0), &mut out);
     assert!(out.plugin_uids.is_empty(), "nobody has a plugin");
     bind(true, &["bot", "gone"], &mut push_worker, &mut out);
     bind(false, &["robot"], &mut push_worker, &mut out);
     push_worker.on_item(channel_worker(), item(Kind::Deliver, 2, message(2, 0, conn(0, 1), all)), &mut out);
     // Plugins do not answer commands, which are for devices.
     push_worker.on_item(channel_worker(), item(Kind::Deliver, 3, message(3, 4, conn(0, 1), all)), &mut out);
-    push_worker.run(at(0), &mut out);
+    push_worker.process_queue(at(0), &mut out);
     assert_eq!(out.plugin_uids, ["bot", "robot"], "a device of level slave does not count");
     bind(true, &[], &mut push_worker, &mut out);
     push_worker.on_item(channel_worker(), item(Kind::Deliver, 4, message(4, 0, conn(0, 1), all)), &mut out);
-    push_worker.run(at(0), &mut out);
+    push_worker.process_queue(at(0), &mut out);
     assert_eq!(out.plugin_uids.len(), 2);
 }
 
@@ -296,17 +296,17 @@ fn plugins_get_messages_of_offline_bound_users() {
 fn delivers_wait_for_plugin_host_report_at_start() {
     for host_reports in [true, false] {
         let mut out = FakeOutput::default();
-        let mut push = push_with(&[], &mut out);
-        push.plugin_host(true, at(0));
+        let mut push = worker_with_sessions(&[], &mut out);
+        push.set_plugin_host_running(true, at(0));
         push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, ConnId::NONE, &["bot"])), &mut out);
-        push.run(at(PLUGIN_HOST_TIMEOUT_MS - 1), &mut out);
+        push.process_queue(at(PLUGIN_HOST_TIMEOUT_MS - 1), &mut out);
         assert_eq!((push.waiting_count(), out.plugin_uids.len()), (1, 0));
         if host_reports {
             let (count, list) = Receivers::encode_list(["bot"]);
             let body = Encoder::default().encode(&UserBindings { reset: true, uids: Receivers::new(count, &list) });
             push.on_item(channel_worker(), item(Kind::Bound, 0, body), &mut out);
         }
-        push.run(at(PLUGIN_HOST_TIMEOUT_MS - u64::from(host_reports)), &mut out);
+        push.process_queue(at(PLUGIN_HOST_TIMEOUT_MS - u64::from(host_reports)), &mut out);
         assert_eq!((push.waiting_count(), out.plugin_uids.len()), (0, usize::from(host_reports)));
     }
 }
@@ -314,35 +314,35 @@ fn delivers_wait_for_plugin_host_report_at_start() {
 #[test]
 fn deliver_without_online_receivers_settles_at_once() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[], &mut out);
+    let mut push = worker_with_sessions(&[], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, ConnId::NONE, &["u9"])), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!((out.sent.len(), out.settled.len(), push.is_idle()), (0, 1, true));
 }
 
 #[test]
 fn waits_for_all_sessions_and_link_capacity() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[], &mut out);
+    let mut push = worker_with_sessions(&[], &mut out);
     push.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1), (ProcessAddr::local(1), 5)]));
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, ConnId::NONE, &["u2"])), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(push.waiting_count(), 1);
     push.on_item(gateway(1, 5), item(Kind::SnapshotBegin, 0, Bytes::new()), &mut out);
     push.on_item(gateway(1, 5), item(Kind::SessionUp, 0, session(conn(1, 1), "u2")), &mut out);
     push.on_item(gateway(1, 5), item(Kind::SnapshotEnd, 0, Bytes::new()), &mut out);
     out.full_gateways = vec![ProcessAddr::local(0)];
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(out.sent.len(), 0);
     out.full_gateways.clear();
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(out.sent[0].0, conn(1, 1));
 }
 
 #[test]
-fn queued_items_are_attributed_to_their_own_origin() {
+fn queued_items_are_attributed_to_their_own_token() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[(conn(0, 1), "u2")], &mut out);
+    let mut push = worker_with_sessions(&[(conn(0, 1), "u2")], &mut out);
     out.full_gateways = vec![ProcessAddr::local(0)];
     for position in [4, 5] {
         push.on_item(
@@ -350,34 +350,34 @@ fn queued_items_are_attributed_to_their_own_origin() {
             item(Kind::Deliver, position, message(i64::try_from(position).expect("small"), 0, ConnId::NONE, &["u2"])),
             &mut out,
         );
-        push.run(at(0), &mut out);
+        push.process_queue(at(0), &mut out);
     }
     out.full_gateways.clear();
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!((out.item_per_frame, out.current_item), (vec![Some(4), Some(5)], None));
 }
 
 #[test]
 fn replayed_deliver_is_deduplicated() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[(conn(0, 1), "u2")], &mut out);
+    let mut push = worker_with_sessions(&[(conn(0, 1), "u2")], &mut out);
     for position in 1..=2 {
         push.on_item(channel_worker(), item(Kind::Deliver, position, message(5, 0, ConnId::NONE, &["u2"])), &mut out);
     }
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!((out.sent.len(), push.counts.duplicates), (1, 1));
     // The second Deliver had nothing to send.
-    assert_eq!(out.settled, [Origin::new(PeerId(100), 2)]);
+    assert_eq!(out.settled, [SettleToken::new(PeerId(100), 2)]);
 }
 
 #[test]
 fn resends_until_recvack() {
     let mut out = FakeOutput::default();
     let receiver = conn(0, 1);
-    let mut push = push_with(&[(receiver, "u2")], &mut out);
+    let mut push = worker_with_sessions(&[(receiver, "u2")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u2"])), &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 2, message(6, 1, ConnId::NONE, &["u2"])), &mut out);
-    push.run(at(1000), &mut out);
+    push.process_queue(at(1000), &mut out);
     push.tick(at(1030), 0, &mut out);
     assert_eq!(out.resent, []);
     push.tick(at(1060), 0, &mut out);
@@ -391,16 +391,16 @@ fn resends_until_recvack() {
     }
     push.tick(at(2000), 0, &mut out);
     assert_eq!(push.resends_to_check(), None);
-    assert_eq!((out.resent.len(), push.unacked_count(), push.scan_list.len()), (1, 0, 0));
+    assert_eq!((out.resent.len(), push.unacked_count(), push.unacked_conns.len()), (1, 0, 0));
 }
 
 #[test]
 fn conn_close_and_gateway_restart_drop_unacked_frames() {
     let mut out = FakeOutput::default();
     let (a, b) = (conn(0, 1), conn(0, 2));
-    let mut push = push_with(&[(a, "u2"), (b, "u2")], &mut out);
+    let mut push = worker_with_sessions(&[(a, "u2"), (b, "u2")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u2"])), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(push.unacked_count(), 2);
     let conn_closed = Encoder::default().encode(&ConnClosed { conn: a, uid: "u2", device_flag: DeviceFlag(0) });
     push.on_item(gateway(0, 1), item(Kind::SessionDown, 4, conn_closed), &mut out);
@@ -410,10 +410,10 @@ fn conn_close_and_gateway_restart_drop_unacked_frames() {
 }
 
 /// A worker in which `master` is a device of level master, and `slave` is not.
-fn push_with_master(master: (ConnId, &str), slave: (ConnId, &str), out: &mut FakeOutput) -> PushWorker {
-    let mut push_worker = push_with(&[master, slave], out);
+fn worker_with_master(master: (ConnId, &str), slave: (ConnId, &str), out: &mut FakeOutput) -> PushWorker {
+    let mut push_worker = worker_with_sessions(&[master, slave], out);
     let index = push_worker.sessions.index_of(master.0).expect("a session");
-    push_worker.sessions.conn_mut(index).expect("a session").level = DeviceLevel::MASTER;
+    push_worker.sessions.conn_mut(index).expect("a session").device_level = DeviceLevel::MASTER;
     push_worker
 }
 
@@ -434,7 +434,7 @@ fn only_master_devices_confirm_commands() {
         let mut out = FakeOutput::default();
         let master = conn(0, 1);
         let slave = conn(0, 2);
-        let mut push = push_with_master((master, "u1"), (slave, "u2"), &mut out);
+        let mut push = worker_with_master((master, "u1"), (slave, "u2"), &mut out);
         for (id, flags) in [(first, command), (3, 0)] {
             push.on_item(
                 channel_worker(),
@@ -442,14 +442,14 @@ fn only_master_devices_confirm_commands() {
                 &mut out,
             );
         }
-        push.run(at(0), &mut out);
+        push.process_queue(at(0), &mut out);
         // A negative number stands for a RECVACK of the slave.
         let from = if message_id < 0 { slave } else { master };
         push.on_item(gateway(0, 1), item(Kind::Receipts, 0, ack(from, message_id.abs())), &mut out);
         push.command_acks
             .take()
             .into_iter()
-            .map(|((uid, log), seq)| format!("{uid} {} {seq}", log.id))
+            .map(|((uid, channel), seq)| format!("{uid} {} {seq}", channel.id))
             .collect::<Vec<_>>()
     };
     assert_eq!(confirmed_by(first), ["u1 g1 9"]);
@@ -461,9 +461,9 @@ fn only_master_devices_confirm_commands() {
 #[test]
 fn accepts_batched_and_legacy_recvacks() {
     let (mut out, phones) = (FakeOutput::default(), [1, 2, 3].map(|n| conn(0, n)));
-    let mut push = push_with(&[(phones[0], "u1"), (phones[1], "u2"), (phones[2], "u3")], &mut out);
+    let mut push = worker_with_sessions(&[(phones[0], "u1"), (phones[1], "u2"), (phones[2], "u3")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u1", "u2", "u3"])), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(push.unacked_count(), 3);
     let both = [ack(phones[0], 5), ack(phones[2], 5)].concat();
     push.on_item(gateway(0, 1), item(Kind::Receipts, 7, both.into()), &mut out);
@@ -477,7 +477,7 @@ fn accepts_batched_and_legacy_recvacks() {
 fn missed_messages_are_reported_after_grace_period() {
     let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
     let (phone, web) = (conn(0, 1), conn(0, 2));
-    let mut push = push_with_master((phone, "u2"), (web, "u2"), &mut out);
+    let mut push = worker_with_master((phone, "u2"), (web, "u2"), &mut out);
     for (id, flags) in [(1, 0), (2, 0), (3, Flags::NO_PERSIST.get()), (4, 0)] {
         push.on_item(
             channel_worker(),
@@ -485,7 +485,7 @@ fn missed_messages_are_reported_after_grace_period() {
             &mut out,
         );
     }
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     push.on_item(gateway(0, 1), item(Kind::Receipts, 0, ack(phone, 2)), &mut out);
     out.offline.clear();
     push.on_item(gateway(0, 1), item(Kind::SessionDown, 0, closed(phone)), &mut out);
@@ -502,13 +502,13 @@ fn missed_messages_are_reported_after_grace_period() {
 fn ack_on_other_device_or_reconnect_cancels_notice() {
     let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
     let (phone, tablet) = (conn(0, 1), conn(0, 2));
-    let mut push_worker = push_with_master((phone, "u2"), (tablet, "u2"), &mut out);
+    let mut push_worker = worker_with_master((phone, "u2"), (tablet, "u2"), &mut out);
     let index = push_worker.sessions.index_of(tablet).expect("a session");
-    push_worker.sessions.conn_mut(index).expect("a session").level = DeviceLevel::MASTER;
+    push_worker.sessions.conn_mut(index).expect("a session").device_level = DeviceLevel::MASTER;
     for id in [1, 2] {
         push_worker.on_item(channel_worker(), item(Kind::Deliver, 1, message(id, 0, ConnId::NONE, &["u2"])), &mut out);
     }
-    push_worker.run(at(0), &mut out);
+    push_worker.process_queue(at(0), &mut out);
     // The phone has acknowledged the first message. The tablet has acknowledged none, and disconnects last.
     push_worker.on_item(gateway(0, 1), item(Kind::Receipts, 0, ack(phone, 1)), &mut out);
     for conn in [phone, tablet] {
@@ -525,9 +525,9 @@ fn ack_on_other_device_or_reconnect_cancels_notice() {
     };
     assert_eq!(missed_ids(&mut push_worker), [2]);
     // The user's gateway dies, and the user reconnects.
-    let mut push_worker = push_with_master((phone, "u2"), (conn(0, 3), "u3"), &mut out);
+    let mut push_worker = worker_with_master((phone, "u2"), (conn(0, 3), "u3"), &mut out);
     push_worker.on_item(channel_worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u2"])), &mut out);
-    push_worker.run(at(0), &mut out);
+    push_worker.process_queue(at(0), &mut out);
     push_worker.on_new_sender(gateway(0, 2));
     assert!(!push_worker.missed.is_empty());
     push_worker.on_item(gateway(0, 2), item(Kind::SnapshotBegin, 0, Bytes::new()), &mut out);
@@ -540,7 +540,7 @@ fn ack_on_other_device_or_reconnect_cancels_notice() {
 #[test]
 fn events_go_to_supporting_clients_in_their_protocol() {
     let mut out = FakeOutput::default();
-    let mut push = push_with(&[], &mut out);
+    let mut push = worker_with_sessions(&[], &mut out);
     let old = conn(0, 1);
     let binary = conn(0, 2);
     let json = conn(0, 3);
@@ -560,7 +560,7 @@ fn events_go_to_supporting_clients_in_their_protocol() {
         receivers: Receivers::new(count, &list),
     };
     push.on_item(channel_worker(), item(Kind::EventOut, 4, Encoder::default().encode(&event)), &mut out);
-    push.run(at(0), &mut out);
+    push.process_queue(at(0), &mut out);
     assert_eq!(out.sent.iter().map(|(conn, _, token)| (*conn, *token)).collect::<Vec<_>>(), [(binary, 0), (json, 0)]);
     let text =
         r#"{"jsonrpc":"2.0","method":"event","params":{"id":"e1","type":"stream.delta","timestamp":7,"data":"{}"}}"#;
@@ -568,14 +568,14 @@ fn events_go_to_supporting_clients_in_their_protocol() {
     assert!(out.sent[0].1.ends_with(b"{}"));
     assert_eq!(
         (out.settled.last(), push.counts.events, push.counts.unsendable),
-        (Some(&Origin::new(PeerId(100), 4)), 2, 1)
+        (Some(&SettleToken::new(PeerId(100), 4)), 2, 1)
     );
 }
 
 #[test]
 fn streamed_message_reaches_old_clients_when_complete() {
     let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
-    let mut push = push_with(&[], &mut out);
+    let mut push = worker_with_sessions(&[], &mut out);
     let phone = conn(0, 1);
     let binary = conn(0, 2);
     let json = conn(0, 3);
@@ -588,7 +588,7 @@ fn streamed_message_reaches_old_clients_when_complete() {
     }
     let mut run = |sender_conn| {
         push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, sender_conn, &["u2", "u3"])), &mut out);
-        push.run(at(0), &mut out);
+        push.process_queue(at(0), &mut out);
         let sent: Vec<ConnId> = out.sent.drain(..).map(|(conn, ..)| conn).collect();
         (sent, out.offline.drain(..).map(|(_, uids, _)| uids).collect::<Vec<_>>())
     };
@@ -607,7 +607,7 @@ fn data_subscribers_get_messages_once_until_closed() {
     let member = conn(0, 1);
     let other = conn(0, 2);
     let third = conn(0, 3);
-    let mut push_worker = push_with(&[(member, "u2"), (other, "u3"), (third, "u4")], &mut out);
+    let mut push_worker = worker_with_sessions(&[(member, "u2"), (other, "u3"), (third, "u4")], &mut out);
     let subscription = |conn, channel_id| Encoder::default().encode(&wk_link::item::Subscription { conn, channel_id });
     for conn in [member, other, third] {
         push_worker.on_item(gateway(0, 1), item(Kind::Subscribe, 0, subscription(conn, "d1")), &mut out);
@@ -623,9 +623,9 @@ fn data_subscribers_get_messages_once_until_closed() {
     let run = |push_worker: &mut PushWorker, position, body| {
         let mut out = FakeOutput::default();
         push_worker.on_item(channel_worker(), item(Kind::Deliver, position, body), &mut out);
-        push_worker.run(at(1), &mut out);
-        let done: Vec<u64> = out.sent.iter().map(|(.., token)| *token).collect();
-        push_worker.on_settled(&done, &mut out);
+        push_worker.process_queue(at(1), &mut out);
+        let tokens: Vec<u64> = out.sent.iter().map(|(.., token)| *token).collect();
+        push_worker.on_settled(&tokens, &mut out);
         assert_eq!(out.settled.len(), 1);
         out.sent.into_iter().map(|(conn, ..)| conn).collect::<Vec<_>>()
     };
@@ -644,10 +644,10 @@ fn data_subscribers_get_messages_once_until_closed() {
 fn edit_events_go_to_subscribers_with_peer_as_channel() {
     let mut out = FakeOutput::default();
     let ann = conn(0, 1);
-    let silent = conn(0, 2);
+    let unsubscribed = conn(0, 2);
     let ben = conn(0, 3);
-    let mut push = push_with(&[], &mut out);
-    for (conn, uid) in [(ann, "ann"), (silent, "ann"), (ben, "ben")] {
+    let mut push = worker_with_sessions(&[], &mut out);
+    for (conn, uid) in [(ann, "ann"), (unsubscribed, "ann"), (ben, "ben")] {
         push.on_item(gateway(0, 1), item(Kind::SessionUp, 0, session_with_protocol(conn, uid, 5, true)), &mut out);
     }
     for conn in [ann, ben] {
@@ -669,8 +669,8 @@ fn edit_events_go_to_subscribers_with_peer_as_channel() {
             receivers: Receivers::new(count, &list),
         };
         push.on_item(channel_worker(), item(Kind::EditNotice, 4, Encoder::default().encode(&edited)), &mut out);
-        push.run(at(0), &mut out);
-        assert_eq!(out.settled.pop(), Some(Origin::new(PeerId(100), 4)));
+        push.process_queue(at(0), &mut out);
+        assert_eq!(out.settled.pop(), Some(SettleToken::new(PeerId(100), 4)));
         let text = |(conn, frame, _): (ConnId, Bytes, u64)| {
             let notice: serde_json::Value = serde_json::from_slice(&frame).expect("JSON");
             assert_eq!((&notice["method"], &notice["params"]["type"]), (&"event".into(), &"message_updated".into()));

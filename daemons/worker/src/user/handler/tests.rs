@@ -7,7 +7,7 @@ use wk_types::{ChannelType, ConnId, DeviceLevel, NodeId, ProcessAddr};
 
 use super::super::send::tests::sample_send;
 use super::*;
-use crate::origin::PeerId;
+use crate::types::PeerId;
 use crate::user::online_file::OnlineEntry;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -33,22 +33,17 @@ struct FakeOutput {
 }
 
 impl Output for FakeOutput {
-    fn settle(&mut self, origin: Origin) {
-        self.actions.push(Action::Settle(origin.position()));
+    fn settle(&mut self, settle_token: SettleToken) {
+        self.actions.push(Action::Settle(settle_token.position()));
     }
-    fn send_connack(&mut self, connack: &Connack<'_>, done: Origin) {
-        self.actions.push(Action::Connack(connack.conn, connack.reason, done.position()));
+    fn send_connack(&mut self, connack: &Connack<'_>, settle_token: SettleToken) {
+        self.actions.push(Action::Connack(connack.conn, connack.reason, settle_token.position()));
     }
-    fn report_presence(&mut self, presence_change: PresenceChange<'_>, done: Option<Origin>, _: Now) {
-        let (same_flag, total) = presence_change.conn_counts;
+    fn report_presence(&mut self, change: PresenceChange<'_>, settle_token: Option<SettleToken>, _: Now) {
+        let (same_flag, total) = change.conn_counts;
         self.presence.push((
-            format!(
-                "{}-{}-{}-{same_flag}-{total}",
-                presence_change.uid,
-                presence_change.flag.0,
-                u8::from(presence_change.online)
-            ),
-            done.is_some(),
+            format!("{}-{}-{}-{same_flag}-{total}", change.uid, change.device_flag.0, u8::from(change.online)),
+            settle_token.is_some(),
         ));
     }
     fn track_conn(&mut self, _: &Session) {}
@@ -58,8 +53,8 @@ impl Output for FakeOutput {
     fn send_kick(&mut self, kick: &Kick<'_>) {
         self.actions.push(Action::Kick(kick.conn, kick.disconnect_reason.is_some(), kick.close_after_ms));
     }
-    fn send_sendack(&mut self, conn: ConnId, ack: &Sendack, done: Origin) {
-        assert_eq!(done.peer(), PeerId(1));
+    fn send_sendack(&mut self, conn: ConnId, ack: &Sendack, settle_token: SettleToken) {
+        assert_eq!(settle_token.peer(), PeerId(1));
         self.actions.push(Action::Sendack(conn, ack.reason, ack.stored_id, ack.message_seq));
     }
     fn forward_to_channel(
@@ -67,12 +62,16 @@ impl Output for FakeOutput {
         bucket: Bucket,
         send: &ChannelSend<'_>,
         device: Option<item::Device<'_>>,
-        done: Origin,
+        settle_token: SettleToken,
     ) {
         self.devices.extend(device.map(|device| device.id.to_owned()));
         self.client_seqs.push(send.message.client_seq);
-        assert_eq!(bucket, Bucket::for_key(wk_types::channel::base_id(send.channel_id)));
-        self.actions.push(Action::Forward(send.channel_id.to_owned(), send.message.payload.to_vec(), done.position()));
+        assert_eq!(bucket, Bucket::for_key(wk_types::channel::strip_cmd_suffix(send.channel_id)));
+        self.actions.push(Action::Forward(
+            send.channel_id.to_owned(),
+            send.message.payload.to_vec(),
+            settle_token.position(),
+        ));
     }
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {
         self.lookups.push((request_id, queries));
@@ -85,27 +84,22 @@ impl FakeOutput {
     }
 
     /// Answers the oldest lookup; `row` gives the value of each row, `stored` the result of a stored query.
-    fn respond(
-        &mut self,
-        user_worker: &mut UserWorker,
-        row: impl Fn(&pb::RowKey) -> Option<Vec<u8>>,
-        stored: (i64, u64),
-    ) {
+    fn respond(&mut self, worker: &mut UserWorker, row: impl Fn(&pb::RowKey) -> Option<Vec<u8>>, stored: (i64, u64)) {
         let (request_id, queries) = self.lookups.remove(0);
         let responses = queries.iter().map(|query| match query.of.as_ref().expect("a query") {
             pb::query::Of::Row(key) => pb::Answer { value: row(key), ..pb::Answer::default() },
             pb::query::Of::Stored(_) => pb::Answer { message_id: stored.0, number: stored.1, ..pb::Answer::default() },
             other => unreachable!("{other:?}"),
         });
-        user_worker.on_lookup_done(request_id, Some(responses.collect()), NOW, self);
-        user_worker.flush(self);
+        worker.on_lookup_done(request_id, Some(responses.collect()), NOW, self);
+        worker.flush(self);
     }
 }
 
 const NOW: Now = Now { mono_ms: 100, unix_ms: 5_000 };
 
-fn gateway(incarnation: u64) -> Sender {
-    Sender { id: PeerId(1), daemon: Daemon::Gateway, place: ProcessAddr::local(0), incarnation }
+fn gateway(incarnation: u64) -> SenderInfo {
+    SenderInfo { id: PeerId(1), daemon: Daemon::Gateway, addr: ProcessAddr::local(0), incarnation }
 }
 
 fn conn_id(counter: u64) -> ConnId {
@@ -151,15 +145,15 @@ fn send_body(conn: ConnId, message_id: i64, payload: &[u8]) -> Bytes {
 }
 
 struct Fixture {
-    users: UserWorker,
+    worker: UserWorker,
     out: FakeOutput,
     position: u64,
 }
 
 impl Fixture {
     fn new(rules: Rules) -> Self {
-        let mut fixture = Self { users: UserWorker::new(rules), out: FakeOutput::default(), position: 0 };
-        fixture.users.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1)]));
+        let mut fixture = Self { worker: UserWorker::new(rules), out: FakeOutput::default(), position: 0 };
+        fixture.worker.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1)]));
         fixture
     }
 
@@ -174,20 +168,20 @@ impl Fixture {
     fn deliver(&mut self, kind: Kind, body: Bytes, replay: bool) {
         self.position += 1;
         let delivery = Delivery { position: self.position, kind, replay, bucket: Bucket::default(), body };
-        self.users.on_item(gateway(1), delivery, NOW, &mut self.out);
-        self.users.flush(&mut self.out);
+        self.worker.on_item(gateway(1), delivery, NOW, &mut self.out);
+        self.worker.flush(&mut self.out);
     }
 
     /// Delivers a new item at another time of the wall clock. Unit: ms since 1970.
     fn deliver_at(&mut self, kind: Kind, body: Bytes, unix_ms: i64) {
         self.position += 1;
         let delivery = Delivery { position: self.position, kind, replay: false, bucket: Bucket::default(), body };
-        self.users.on_item(gateway(1), delivery, Now { unix_ms, ..NOW }, &mut self.out);
-        self.users.flush(&mut self.out);
+        self.worker.on_item(gateway(1), delivery, Now { unix_ms, ..NOW }, &mut self.out);
+        self.worker.flush(&mut self.out);
     }
 
     fn respond_not_found(&mut self) {
-        self.out.respond(&mut self.users, |_| None, (0, 0));
+        self.out.respond(&mut self.worker, |_| None, (0, 0));
     }
 }
 
@@ -205,8 +199,8 @@ fn sends_over_rate_limit_are_refused() {
     }
     let actions = fixture.out.take_actions();
     let refused =
-        actions.iter().filter(|actions| matches!(actions, Action::Sendack(_, Reason::RATE_LIMIT, _, 0))).count();
-    assert_eq!((actions.len(), refused, fixture.users.counts().rate_limited), (30, 10, 10));
+        actions.iter().filter(|action| matches!(action, Action::Sendack(_, Reason::RATE_LIMIT, _, 0))).count();
+    assert_eq!((actions.len(), refused, fixture.worker.counts().rate_limited), (30, 10, 10));
 }
 
 fn device_row(level: u32) -> impl Fn(&pb::RowKey) -> Option<Vec<u8>> {
@@ -223,7 +217,7 @@ fn connect_loads_rows_registers_and_responds() {
     assert_eq!(fixture.out.take_actions(), []);
     fixture.respond_not_found();
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(1), Reason::SUCCESS, 1)]);
-    assert_eq!(fixture.users.presence().user_sessions("u1").count(), 1);
+    assert_eq!(fixture.worker.presence().user_sessions("u1").count(), 1);
     // Rows are cached: the next one needs no lookup.
     fixture.deliver(Kind::Connect, connect(conn_id(2), "u1", "d2", ""), false);
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(2), Reason::SUCCESS, 2)]);
@@ -233,8 +227,8 @@ fn connect_loads_rows_registers_and_responds() {
         false,
     );
     assert_eq!(fixture.out.take_actions(), [Action::Settle(3)]);
-    fixture.users.presence.check();
-    assert_eq!(fixture.users.presence().user_sessions("u1").map(|s| s.conn).collect::<Vec<_>>(), [conn_id(2)]);
+    fixture.worker.presence.assert_consistent();
+    assert_eq!(fixture.worker.presence().user_sessions("u1").map(|s| s.conn).collect::<Vec<_>>(), [conn_id(2)]);
 }
 
 #[test]
@@ -243,7 +237,7 @@ fn wrong_token_is_refused_and_master_login_kicks() {
     let mut fixture = Fixture::new(rules).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "old", "x"), false);
     // Device first, then the user's info.
-    fixture.out.respond(&mut fixture.users, device_row(1), (0, 0));
+    fixture.out.respond(&mut fixture.worker, device_row(1), (0, 0));
     fixture.respond_not_found();
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(1), Reason::AUTH_FAIL, 1)]);
     fixture.deliver(Kind::Connect, connect(conn_id(2), "u1", "old", "t"), false);
@@ -267,7 +261,7 @@ fn logins_wait_for_all_sessions() {
     let mut fixture = Fixture::new(Rules::default());
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
     fixture.deliver(Kind::Connect, connect(conn_id(2), "u2", "d", ""), false);
-    assert_eq!((fixture.out.lookups.len(), fixture.users.knows_all_sessions()), (0, false));
+    assert_eq!((fixture.out.lookups.len(), fixture.worker.knows_all_sessions()), (0, false));
     // One client disconnects meanwhile. Its Connect and its Closed are both settled.
     fixture.deliver(
         Kind::Closed,
@@ -286,7 +280,7 @@ fn sends_stay_ordered_during_lookup() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
     fixture.respond_not_found();
-    fixture.users.invalidate("u1", &[]);
+    fixture.worker.invalidate("u1", &[]);
     fixture.out.take_actions();
     fixture.deliver(Kind::Send, send_body(conn_id(1), 1, b"one"), false);
     fixture.deliver(Kind::Send, send_body(conn_id(1), 2, b"two"), false);
@@ -302,14 +296,14 @@ fn sends_stay_ordered_during_lookup() {
 fn row_changed_during_lookup_is_reloaded() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
-    fixture.users.invalidate("u1", &[]);
+    fixture.worker.invalidate("u1", &[]);
     fixture.respond_not_found();
     assert_eq!((fixture.out.take_actions(), fixture.out.lookups.len()), (vec![], 1));
     let banned = |key: &pb::RowKey| {
         assert_eq!(key.table(), pb::Table::ChannelInfo);
         Some(pb::ChannelInfoRow { ban: true, ..pb::ChannelInfoRow::default() }.encode_to_vec())
     };
-    fixture.out.respond(&mut fixture.users, banned, (0, 0));
+    fixture.out.respond(&mut fixture.worker, banned, (0, 0));
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(1), Reason::BAN, 1)]);
 }
 
@@ -319,7 +313,7 @@ fn refuses_muted_unknown_and_expired_sends() {
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
     let muted =
         |_: &pb::RowKey| Some(pb::ChannelInfoRow { send_ban: true, ..pb::ChannelInfoRow::default() }.encode_to_vec());
-    fixture.out.respond(&mut fixture.users, muted, (0, 0));
+    fixture.out.respond(&mut fixture.worker, muted, (0, 0));
     fixture.out.take_actions();
     fixture.deliver(Kind::Send, send_body(conn_id(1), 1, b"x"), false);
     assert_eq!(fixture.out.take_actions(), [Action::Sendack(conn_id(1), Reason::SEND_BAN, 1, 0)]);
@@ -327,7 +321,7 @@ fn refuses_muted_unknown_and_expired_sends() {
     assert_eq!(fixture.out.take_actions(), [Action::Sendack(conn_id(9), Reason::SYSTEM_ERROR, 2, 0)]);
     let late = Now { mono_ms: 5_000, unix_ms: 0 };
     let body = send_body(conn_id(1), 3, b"x");
-    fixture.users.on_item(
+    fixture.worker.on_item(
         gateway(1),
         Delivery { position: 9, kind: Kind::Send, replay: false, bucket: Bucket::default(), body },
         late,
@@ -351,7 +345,7 @@ fn ban_and_mute_expiry_follows_wall_clock() {
         Some(row.encode_to_vec())
     };
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
-    fixture.out.respond(&mut fixture.users, restricted, (0, 0));
+    fixture.out.respond(&mut fixture.worker, restricted, (0, 0));
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(1), Reason::BAN, 1)]);
     // The row is not read again, because the end of the ban is known.
     fixture.deliver_at(Kind::Connect, connect(conn_id(2), "u1", "d", ""), 6_000);
@@ -372,18 +366,18 @@ fn replayed_send_is_checked_for_duplicate() {
     fixture.deliver(Kind::Send, send_body(conn_id(1), 1, b"one"), true);
     fixture.deliver(Kind::Send, send_body(conn_id(1), 2, b"two"), false);
     assert_eq!(fixture.out.take_actions(), []);
-    fixture.out.respond(&mut fixture.users, |_| None, (1, 5));
+    fixture.out.respond(&mut fixture.worker, |_| None, (1, 5));
     assert_eq!(
         fixture.out.take_actions(),
         [Action::Sendack(conn_id(1), Reason::SUCCESS, 1, 5), Action::Forward("u2@u1".into(), b"two".to_vec(), 3)]
     );
     fixture.deliver(Kind::Send, send_body(conn_id(1), 3, b"three"), true);
-    fixture.out.respond(&mut fixture.users, |_| None, (0, 0));
+    fixture.out.respond(&mut fixture.worker, |_| None, (0, 0));
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"three".to_vec(), 4)]);
     // Another message has the same client message number. Only the append can tell whether it is a duplicate, because
     // it sees the payload.
     fixture.deliver(Kind::Send, send_body(conn_id(1), 4, b"four"), true);
-    fixture.out.respond(&mut fixture.users, |_| None, (1, 5));
+    fixture.out.respond(&mut fixture.worker, |_| None, (1, 5));
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"four".to_vec(), 5)]);
 }
 
@@ -409,20 +403,20 @@ fn lookup_failure_is_retried_and_rejection_refuses() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
     let (request_id, _) = fixture.out.lookups.remove(0);
-    fixture.users.on_lookup_done(request_id, None, NOW, &mut fixture.out);
-    fixture.users.tick(NOW, &mut fixture.out);
-    fixture.users.flush(&mut fixture.out);
+    fixture.worker.on_lookup_done(request_id, None, NOW, &mut fixture.out);
+    fixture.worker.tick(NOW, &mut fixture.out);
+    fixture.worker.flush(&mut fixture.out);
     let (request_id, queries) = fixture.out.lookups.remove(0);
     assert_eq!(queries.len(), 1);
     let error = pb::Error { code: pb::Code::Rejected.into(), ..pb::Error::default() };
-    fixture.users.on_lookup_done(
+    fixture.worker.on_lookup_done(
         request_id,
         Some(vec![pb::Answer { error: Some(error), ..pb::Answer::default() }]),
         NOW,
         &mut fixture.out,
     );
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(1), Reason::SYSTEM_ERROR, 1)]);
-    assert_eq!(fixture.users.waiting_count(), 0);
+    assert_eq!(fixture.worker.waiting_count(), 0);
 }
 
 #[test]
@@ -430,10 +424,10 @@ fn gateway_restart_removes_its_sessions() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
     fixture.respond_not_found();
-    fixture.users.on_new_sender(gateway(2), Now { mono_ms: 0, unix_ms: 0 }, &mut fixture.out);
-    assert!(fixture.users.presence().is_empty());
+    fixture.worker.on_new_sender(gateway(2), Now { mono_ms: 0, unix_ms: 0 }, &mut fixture.out);
+    assert!(fixture.worker.presence().is_empty());
     assert_eq!(
-        fixture.users.logouts().latest("u1", 9).first().map(|logout| logout.cause()),
+        fixture.worker.logouts().latest("u1", 9).first().map(|logout| logout.cause()),
         Some(LogoutCause::Gateway),
         "operators see why"
     );
@@ -441,16 +435,16 @@ fn gateway_restart_removes_its_sessions() {
 
 #[test]
 fn conns_closed_during_restart_are_reported_before_logins() {
-    let reported = |conn, uid: &str| OnlineEntry { conn, flag: DeviceFlag(1), uid: uid.into() };
+    let reported = |conn, uid: &str| OnlineEntry { conn, device_flag: DeviceFlag(1), uid: uid.into() };
     let mut fixture = Fixture::new(Rules::default());
-    fixture.users.restore_reported(vec![
+    fixture.worker.restore_online_conns(vec![
         reported(conn_id(1), "u1"),
         reported(conn_id(2), "u2"),
         reported(conn_id(3), "u3"),
         reported(conn_id(4), "other"),
         reported(conn_id(5), "u5"),
     ]);
-    fixture.users.retain_owned_restored(|uid| uid != "other", &mut fixture.out);
+    fixture.worker.drop_unowned_restored_conns(|uid| uid != "other", &mut fixture.out);
     assert_eq!(fixture.out.forgotten, [conn_id(4)]);
     // `u1` reconnects before the sessions of all gateways are known, and `u5` has just disconnected.
     fixture.deliver(Kind::Connect, connect(conn_id(9), "u1", "d", ""), false);
@@ -477,16 +471,16 @@ fn kick_conn_requires_matching_uid() {
     fixture.respond_not_found();
     fixture.out.take_actions();
     for (uid, conn) in [("u2", 1), ("", 1), ("u1", 2)] {
-        fixture.users.kick_conn(uid, conn_id(conn), crate::user::kick::BY_OPERATOR, NOW, &mut fixture.out);
+        fixture.worker.kick_conn(uid, conn_id(conn), crate::user::kick::BY_OPERATOR, NOW, &mut fixture.out);
     }
     assert_eq!(fixture.out.take_actions(), []);
-    fixture.users.kick_conn("u1", conn_id(1), crate::user::kick::BY_OPERATOR, NOW, &mut fixture.out);
-    fixture.users.kick_conn("u1", conn_id(1), crate::user::kick::SILENT, NOW, &mut fixture.out);
+    fixture.worker.kick_conn("u1", conn_id(1), crate::user::kick::BY_OPERATOR, NOW, &mut fixture.out);
+    fixture.worker.kick_conn("u1", conn_id(1), crate::user::kick::SILENT, NOW, &mut fixture.out);
     assert_eq!(fixture.out.take_actions(), [Action::Kick(conn_id(1), true, 2000), Action::Kick(conn_id(1), false, 0)]);
     // Only one logout is recorded.
     let logouts: Vec<_> =
-        fixture.users.logouts().latest("u1", 9).iter().map(|logout| (logout.cause(), logout.at_ms)).collect();
-    assert_eq!((logouts, fixture.users.logouts().latest("u2", 9)), (vec![(LogoutCause::Kicked, 5_000)], vec![]));
+        fixture.worker.logouts().latest("u1", 9).iter().map(|logout| (logout.cause(), logout.at_ms)).collect();
+    assert_eq!((logouts, fixture.worker.logouts().latest("u2", 9)), (vec![(LogoutCause::Kicked, 5_000)], vec![]));
 }
 
 #[test]
@@ -537,14 +531,14 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
         assert_eq!(fixture.out.take_actions(), [refused(conn_id(1))], "{channel}");
     }
     // A backend sets a token. From now on, the name alone is not enough on any device.
-    fixture.users.invalidate(VISITOR, &[DeviceFlag(0)]);
+    fixture.worker.invalidate(VISITOR, &[DeviceFlag(0)]);
     let rows = |key: &pb::RowKey| match key.table() {
         pb::Table::User => Some(Vec::new()),
         _ => device_row(0)(key),
     };
     fixture.deliver(Kind::Connect, connect(conn_id(2), VISITOR, "d2", ""), false);
     for _ in 0..3 {
-        fixture.out.respond(&mut fixture.users, rows, (0, 0));
+        fixture.out.respond(&mut fixture.worker, rows, (0, 0));
     }
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(2), Reason::AUTH_FAIL, 5)]);
     fixture.deliver(Kind::Connect, connect(conn_id(3), VISITOR, "d3", "t"), false);

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wk_journal::batch_sizer::{BatchSizer, NextStep};
-use wk_journal::suspect::{RequestSeqs, Suspect, Verdict};
+use wk_journal::poison_detector::{PoisonDetector, RequestSeqs, Verdict};
 use wk_journal::{Failure, FailureKind};
 
-use super::requests::{DeliveryUnit, Notice, Owner, RequestRules, can_split};
+use super::requests::{DeliveryUnit, Notice, NoticeLocation, RequestRules, can_split_receivers};
 
 /// A list of [`DeliveryUnit`]s (messages or events) that are sent in order, as many per request as the endpoint
 /// accepts. A unit *fails alone* if a request with only this unit fails. Such a unit gets a batch of its own.
@@ -20,7 +20,7 @@ pub(super) struct Batch {
     /// Time of the next request. `None` while a request is in flight.
     resume_at: Option<Instant>,
     /// Set if the only unit of the batch has failed alone.
-    suspect: Option<Suspect>,
+    poison_detector: Option<PoisonDetector>,
     /// Number of requests into which the receivers of the first message are divided.
     pub(super) chunk_count: usize,
     /// Number of units at the front that were just compared with the stored messages.
@@ -34,7 +34,7 @@ impl Batch {
             sizer: BatchSizer::new(rules.units_per_request()),
             request_len: 0,
             resume_at: None,
-            suspect: None,
+            poison_detector: None,
             chunk_count: 1,
             refreshed_len: 0,
         };
@@ -56,14 +56,14 @@ impl Batch {
         self.units.is_empty()
     }
 
-    /// Whether the only unit of the batch has failed alone.
-    pub(super) fn is_suspect(&self) -> bool {
-        self.suspect.is_some()
+    /// Whether the batch is *isolated*: its only unit has failed alone.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.poison_detector.is_some()
     }
 
     /// Whether probes are needed to see if the endpoint accepts anything. Later notices may then be sent first.
     pub(super) fn should_probe(&self, now: Instant) -> bool {
-        self.suspect.as_ref().is_some_and(|suspect| suspect.should_probe(now))
+        self.poison_detector.as_ref().is_some_and(|detector| detector.should_probe(now))
     }
 
     pub(super) fn resume_at(&self) -> Option<Instant> {
@@ -86,11 +86,11 @@ impl Batch {
     }
 
     /// Marks the request as in flight.
-    pub(super) fn mark_sent(&mut self) {
+    pub(super) fn mark_in_flight(&mut self) {
         (self.resume_at, self.refreshed_len) = (None, 0);
     }
 
-    /// Sets the time of the next request, after [`Self::mark_sent`].
+    /// Sets the time of the next request, after [`Self::mark_in_flight`].
     pub(super) fn schedule_at(&mut self, at: Instant) {
         self.resume_at = Some(at);
     }
@@ -126,7 +126,7 @@ impl Batch {
         let is_oversized = matches!(failure.kind, FailureKind::Overloaded | FailureKind::TooLarge);
         if is_oversized
             && self.request_len == 1
-            && self.units.front().is_some_and(|unit| can_split(unit, self.chunk_count))
+            && self.units.front().is_some_and(|unit| can_split_receivers(unit, self.chunk_count))
         {
             (self.chunk_count, self.resume_at) = (self.chunk_count * 2, Some(now));
             return false;
@@ -135,9 +135,9 @@ impl Batch {
         self.request_len = self.next_request_len();
         if let NextStep::RetryAfter(delay) = step {
             self.resume_at = Some(now + delay);
-            self.suspect.iter_mut().for_each(|suspect| suspect.record_outage(now + delay));
+            self.poison_detector.iter_mut().for_each(|detector| detector.record_outage(now + delay));
         }
-        step == NextStep::FailedAlone
+        step == NextStep::SingleMessageFailed
     }
 
     /// Keeps only the first unit, which failed alone, and returns the others.
@@ -148,21 +148,21 @@ impl Batch {
     }
 
     /// Handles a failure of the only unit. Returns the unit and its number of attempts if the unit is at fault.
-    pub(super) fn on_suspect_failed(
+    pub(super) fn on_isolated_failure(
         &mut self,
         failure: &Failure,
         request_seqs: RequestSeqs,
         refusals_max: u32,
         now: Instant,
     ) -> Option<(DeliveryUnit, u32)> {
-        let suspect = self.suspect.get_or_insert_with(|| Suspect::new(refusals_max, now));
-        match suspect.record_failure(failure, request_seqs, now) {
+        let detector = self.poison_detector.get_or_insert_with(|| PoisonDetector::new(refusals_max, now));
+        match detector.record_failure(failure, request_seqs, now) {
             Verdict::RetryAfter(delay) => {
                 self.resume_at = Some(now + delay);
                 None
             }
             Verdict::DeadLetter => {
-                let attempts = suspect.tries();
+                let attempts = detector.tries();
                 self.units.pop_front().map(|unit| (unit, attempts))
             }
         }
@@ -170,7 +170,8 @@ impl Batch {
 
     /// Removes units whose notices were written to the spool before `expiry_cutoff_ms`.
     pub(super) fn remove_expired(&mut self, expiry_cutoff_ms: u64, now: Instant) -> Vec<DeliveryUnit> {
-        let is_expired = |notice: &Notice| matches!(notice.owner, Owner::Spool((at, _)) if at < expiry_cutoff_ms);
+        let is_expired =
+            |notice: &Notice| matches!(notice.location, NoticeLocation::Spool((at, _)) if at < expiry_cutoff_ms);
         let expired_len = self.units.iter().take_while(|unit| unit.iter().any(is_expired)).count();
         let expired: Vec<DeliveryUnit> = self.units.drain(..expired_len).collect();
         if expired_len > 0 {
@@ -208,7 +209,7 @@ mod tests {
         vec![Notice::new(
             Kind::Online,
             Encoder::default().encode(&event),
-            Owner::Spool((conn_id, 1)),
+            NoticeLocation::Spool((conn_id, 1)),
             RequestRules::Online,
         )]
     }
@@ -233,8 +234,8 @@ mod tests {
             }
             assert_eq!((accepted, conn_ids(&batch.split_off_rest())), ((1..bad).collect(), (bad + 1..=9).collect()));
             assert!(
-                batch.on_suspect_failed(&refused, RequestSeqs::default(), 3, now).is_none()
-                    && batch.is_suspect()
+                batch.on_isolated_failure(&refused, RequestSeqs::default(), 3, now).is_none()
+                    && batch.is_isolated()
                     && batch.resume_at() == Some(now)
             );
         }

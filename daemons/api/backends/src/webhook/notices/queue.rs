@@ -16,17 +16,17 @@ use wk_business::fault_injection::InjectedBug;
 use wk_business::metrics::ApiMetrics;
 use wk_journal::Failure;
 use wk_journal::batch_sizer::BatchSizer;
+use wk_journal::poison_detector::RequestSeqs;
 use wk_journal::spool::RowPosition;
-use wk_journal::suspect::RequestSeqs;
 use wk_link::Kind;
 use wk_link::item::{Body as _, OnlineNotice};
 use wk_telemetry::LogRateLimiter;
 
 use super::batch::Batch;
-use super::requests::{DeliveryUnit, EncodeResult, NextStep, Notice, Owner, RequestRules};
+use super::requests::{DeliveryUnit, EncodeResult, NextStep, Notice, NoticeLocation, RequestRules};
 use super::store::NoticeStore;
 use super::{SPILL_DELAY, UnsettledNotice, refresh};
-use crate::limits::{SPOOL_READ_AHEAD_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_SUSPECTS_MAX};
+use crate::limits::{SPOOL_READ_AHEAD_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_ISOLATED_NOTICES_MAX};
 use crate::webhook::endpoint::Endpoint;
 use crate::webhook::sender::WebhookRequest;
 
@@ -111,7 +111,7 @@ pub(super) struct NoticeQueue {
     /// Number of unfinished notices for each row that was read. At 0 the row can be removed.
     row_refcounts: HashMap<RowPosition, usize>,
     /// Rows to remove.
-    to_delete: Vec<RowPosition>,
+    rows_to_delete: Vec<RowPosition>,
     /// Arrival time of the oldest notice that a worker still keeps. The value may be too early; `spill` corrects it.
     oldest_unsettled_at: Option<Instant>,
     /// After a failure, the spool is not used until this time.
@@ -123,7 +123,7 @@ pub(super) struct NoticeQueue {
     /// Rows from before this time have expired, as of the last read of the spool. Unit: ms since 1970.
     expiry_cutoff_ms: u64,
     /// A known bug that tests can turn on, to check that they detect it.
-    pub(super) bug: Option<InjectedBug>,
+    pub(super) injected_bug: Option<InjectedBug>,
 }
 
 impl NoticeQueue {
@@ -141,7 +141,7 @@ impl NoticeQueue {
             refusals_max,
             incoming,
             store,
-            skip_rx: endpoint.skip_signal(),
+            skip_rx: endpoint.subscribe_skips(),
             endpoint,
             metrics,
             in_flight: JoinSet::new(),
@@ -163,14 +163,14 @@ impl NoticeQueue {
             has_spool_backlog: true,
             read_cursor: None,
             row_refcounts: HashMap::new(),
-            to_delete: Vec::new(),
+            rows_to_delete: Vec::new(),
             oldest_unsettled_at: None,
             store_retry_at: now,
             spill_retry_at: now,
             dead_letter_retry_at: now,
             next_check_at: now + SPOOL_CHECK_INTERVAL,
             expiry_cutoff_ms: 0,
-            bug: None,
+            injected_bug: None,
         }
     }
 
@@ -218,7 +218,7 @@ impl NoticeQueue {
     }
 
     fn enqueue(&mut self, mut unsettled: UnsettledNotice) {
-        if self.bug == Some(InjectedBug::EarlyNotice) {
+        if self.injected_bug == Some(InjectedBug::AckNoticeEarly) {
             std::mem::replace(&mut unsettled.settle, Box::new(|| {}))();
         }
         let spooled_until_ms = if unsettled.kind == Kind::Online {
@@ -228,8 +228,10 @@ impl NoticeQueue {
         };
         if spooled_until_ms > 0 {
             // The worker itself has written its earlier notices to the spool.
-            let should_keep =
-                |notice: &Notice| !matches!(&notice.owner, Owner::Worker(other) if other.worker == unsettled.worker);
+            let should_keep = |notice: &Notice| {
+                !matches!(&notice.location,
+                NoticeLocation::Worker(other) if other.worker_name == unsettled.worker_name)
+            };
             self.queue.retain(should_keep);
             self.deferred.retain(should_keep);
             self.store.advance_past(spooled_until_ms);
@@ -239,14 +241,14 @@ impl NoticeQueue {
             return (unsettled.settle)();
         }
         self.oldest_unsettled_at.get_or_insert(unsettled.received_at);
-        let notice = Notice::new(unsettled.kind, unsettled.body.clone(), Owner::Worker(unsettled), self.rules);
+        let notice = Notice::new(unsettled.kind, unsettled.body.clone(), NoticeLocation::Worker(unsettled), self.rules);
         if self.has_spool_backlog { self.deferred.push_back(notice) } else { self.queue.push_back(notice) }
     }
 
     /// Whether another batch can be sent. Units that failed alone have a separate limit.
     fn can_start_batch(&self) -> bool {
-        let suspects = self.suspect_count();
-        self.batches.len() - suspects < self.rules.concurrency() && suspects < WEBHOOK_SUSPECTS_MAX
+        let isolated_count = self.isolated_batch_count();
+        self.batches.len() - isolated_count < self.rules.concurrency() && isolated_count < WEBHOOK_ISOLATED_NOTICES_MAX
     }
 
     /// Whether rows of the spool may be read. If nothing was accepted for a minute, only a few are read, because
@@ -260,13 +262,13 @@ impl NoticeQueue {
         self.queue.is_empty() || self.queue.len() < limit.min(SPOOL_READ_AHEAD_MAX)
     }
 
-    fn suspect_count(&self) -> usize {
-        self.batches.values().filter(|batch| batch.is_suspect()).count()
+    fn isolated_batch_count(&self) -> usize {
+        self.batches.values().filter(|batch| batch.is_isolated()).count()
     }
 
     /// Whether the endpoint may be refusing everything.
     fn is_probing(&self) -> bool {
-        self.is_failing && self.suspect_count() > 0
+        self.is_failing && self.isolated_batch_count() > 0
     }
 
     /// Starts as many requests as allowed. Returns when the next one can start.
@@ -316,13 +318,13 @@ impl NoticeQueue {
         if now < self.next_probe_at {
             return NextStep::Wait(self.next_probe_at);
         }
-        let any_unit = self.batches.values().any(|batch| batch.should_probe(now));
-        let Some((unit, earlier_count)) =
-            RequestRules::take_probe(&mut self.queue, &busy_keys, any_unit, self.probe_count)
+        let include_blocked = self.batches.values().any(|batch| batch.should_probe(now));
+        let Some((unit, same_key_ahead)) =
+            RequestRules::take_probe(&mut self.queue, &busy_keys, include_blocked, self.probe_count)
         else {
             return NextStep::Empty;
         };
-        self.probe = Some((self.last_batch_id, earlier_count));
+        self.probe = Some((self.last_batch_id, same_key_ahead));
         NextStep::Send(vec![unit])
     }
 
@@ -344,12 +346,12 @@ impl NoticeQueue {
                     continue;
                 }
                 EncodeResult::Empty => {
-                    self.finish(batch.take_unsent());
+                    self.complete_units(batch.take_unsent());
                     continue;
                 }
             };
-            batch.mark_sent();
-            let isolated = batch.is_suspect();
+            batch.mark_in_flight();
+            let isolated = batch.is_isolated();
             self.batches.insert(batch_id, batch);
             self.request_seqs.last_started += 1;
             let RequestSeqs { last_started: request_seq, last_accepted: accepted_seq } = self.request_seqs;
@@ -373,7 +375,7 @@ impl NoticeQueue {
     }
 
     fn on_response(&mut self, result: Result<RequestResult, JoinError>) {
-        let Ok(RequestResult { batch_id, request_seq, accepted_seq: accepted, outcome, elapsed }) = result else {
+        let Ok(RequestResult { batch_id, request_seq, accepted_seq, outcome, elapsed }) = result else {
             return;
         };
         let now = Instant::now();
@@ -386,7 +388,7 @@ impl NoticeQueue {
             Ok(()) => {
                 let accepted = batch.on_accepted(elapsed, now);
                 self.metrics.webhook_notices.inc_by(notice_count(&accepted));
-                self.finish(accepted);
+                self.complete_units(accepted);
             }
             Err(failure) => {
                 if let Some(suppressed) = FAILURE_LOG_LIMIT.check() {
@@ -395,18 +397,18 @@ impl NoticeQueue {
                     let reason = &failure.reason;
                     tracing::warn!(endpoint, event, reason, suppressed, "webhook failed");
                 }
-                let is_isolated = batch.on_failed(&failure, now);
+                let failed_alone = batch.on_failed(&failure, now);
                 let expired = batch.remove_expired(self.expiry_cutoff_ms, now);
-                self.metrics.webhook_lost.inc_by(notice_count(&expired));
-                if is_isolated && expired.is_empty() {
+                self.metrics.webhook_notices_dropped.inc_by(notice_count(&expired));
+                if failed_alone && expired.is_empty() {
                     return self.on_isolated_failure(
                         batch_id,
                         batch,
                         &failure,
-                        RequestSeqs { last_accepted: accepted, ..self.request_seqs },
+                        RequestSeqs { last_accepted: accepted_seq, ..self.request_seqs },
                     );
                 }
-                self.finish(expired);
+                self.complete_units(expired);
             }
         }
         if !batch.is_empty() {
@@ -430,14 +432,14 @@ impl NoticeQueue {
     /// If another unit had already failed alone and nothing was accepted since, this one goes back to the queue.
     fn on_isolated_failure(&mut self, batch_id: u64, mut batch: Batch, failure: &Failure, request_seqs: RequestSeqs) {
         let now = Instant::now();
-        let earlier_count = self
+        let same_key_ahead = self
             .probe
             .take_if(|(probe_batch_id, _)| *probe_batch_id == batch_id)
-            .map_or(0, |(_, earlier_count)| earlier_count);
+            .map_or(0, |(_, same_key_ahead)| same_key_ahead);
         let was_probing = self.is_probing();
         self.is_failing = true;
-        if !batch.is_suspect() && was_probing {
-            self.requeue(batch.into_units().collect(), earlier_count);
+        if !batch.is_isolated() && was_probing {
+            self.requeue(batch.into_units().collect(), same_key_ahead);
             self.probe_count += 1;
             if self.probe_count.is_multiple_of(PROBES_PER_BACKOFF) {
                 self.next_probe_at = now + self.probe_backoff.next_backoff(failure);
@@ -445,7 +447,7 @@ impl NoticeQueue {
             return;
         }
         self.requeue(batch.split_off_rest(), 0);
-        match batch.on_suspect_failed(failure, request_seqs, self.refusals_max, now) {
+        match batch.on_isolated_failure(failure, request_seqs, self.refusals_max, now) {
             None => {
                 if batch.should_probe(now) {
                     self.next_probe_at = now;
@@ -459,8 +461,8 @@ impl NoticeQueue {
         }
     }
 
-    /// Puts units back to the front of the queue, behind `earlier_count` notices with the same key.
-    fn requeue(&mut self, units: Vec<DeliveryUnit>, earlier_count: usize) {
+    /// Puts units back to the front of the queue, behind `same_key_ahead` notices with the same key.
+    fn requeue(&mut self, units: Vec<DeliveryUnit>, same_key_ahead: usize) {
         for notice in units.into_iter().flatten().rev() {
             let same_key = self
                 .queue
@@ -468,21 +470,21 @@ impl NoticeQueue {
                 .enumerate()
                 .filter(|(_, other)| other.ordering_key == notice.ordering_key)
                 .map(|(index, _)| index + 1);
-            let index = if earlier_count == 0 { 0 } else { same_key.take(earlier_count).last().unwrap_or(0) };
+            let index = if same_key_ahead == 0 { 0 } else { same_key.take(same_key_ahead).last().unwrap_or(0) };
             self.queue.insert(index, notice);
         }
     }
 
     /// Finishes units that the endpoint has received, or should not receive any more.
-    fn finish(&mut self, units: Vec<DeliveryUnit>) {
+    fn complete_units(&mut self, units: Vec<DeliveryUnit>) {
         for notice in units.into_iter().flatten() {
-            match notice.owner {
-                Owner::Worker(unsettled) => (unsettled.settle)(),
-                Owner::Spool(position) => {
+            match notice.location {
+                NoticeLocation::Worker(unsettled) => (unsettled.settle)(),
+                NoticeLocation::Spool(position) => {
                     if let Some(refcount) = self.row_refcounts.get_mut(&position) {
                         *refcount = refcount.saturating_sub(1);
                         if *refcount == 0 {
-                            self.to_delete.push(position);
+                            self.rows_to_delete.push(position);
                         }
                     }
                 }
@@ -496,7 +498,7 @@ impl NoticeQueue {
         let waiting = std::mem::take(&mut self.batches).into_values().flat_map(Batch::into_units);
         let queued = self.queue.drain(..).chain(self.deferred.drain(..)).map(|notice| vec![notice]);
         let all: Vec<DeliveryUnit> = waiting.chain(queued).collect();
-        self.finish(all);
+        self.complete_units(all);
     }
 
     fn next_wakeup(&self, wake_at: Option<Instant>) -> Instant {

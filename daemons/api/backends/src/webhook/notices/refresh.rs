@@ -40,18 +40,26 @@ pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::Mes
     let is_command = message.flags & SYNC_ONCE != 0 && message.client_seq == 0;
     let receivers = receivers.iter().filter(|_| has_waited).map(str::to_owned).collect();
     Some(pb::MessageCopy {
-        channel: Some(resolve_log(channel_type, channel_id, message.from_uid, is_command)),
+        channel: Some(resolve_channel(channel_type, channel_id, message.from_uid, is_command)),
         seq: message_seq,
         version: 0,
         receivers,
     })
 }
 
-/// Returns the log of a message from the channel id in its `msg.offline`. `is_command`: a backend has sent it with
-/// `sync_once`.
-pub(crate) fn resolve_log(kind: ChannelType, channel_id: &str, from_uid: &str, is_command: bool) -> pb::ChannelRef {
-    let suffix = if is_command && kind != ChannelType::TEMP { CMD_SUFFIX } else { "" };
-    pb::ChannelRef { id: format!("{}{suffix}", internal_id(kind, channel_id, from_uid)), r#type: kind.0.into() }
+/// Returns the channel that stores a message, from the channel id in its `msg.offline`. `is_command`: a backend has
+/// sent it with `sync_once`.
+pub(crate) fn resolve_channel(
+    channel_type: ChannelType,
+    channel_id: &str,
+    from_uid: &str,
+    is_command: bool,
+) -> pb::ChannelRef {
+    let suffix = if is_command && channel_type != ChannelType::TEMP { CMD_SUFFIX } else { "" };
+    pb::ChannelRef {
+        id: format!("{}{suffix}", internal_id(channel_type, channel_id, from_uid)),
+        r#type: channel_type.0.into(),
+    }
 }
 
 /// Returns the notice as it must be sent now. Without receivers, nothing is sent for it. `None`: it stays as it is.

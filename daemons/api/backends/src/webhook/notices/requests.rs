@@ -29,10 +29,10 @@ const MERGE_DELAY: Duration = Duration::from_millis(100);
 /// Largest number of events in one request.
 const ONLINE_EVENTS_MAX: usize = 1_000;
 /// Smallest number of receivers in one request, when the receivers of a message are split over several requests.
-const RECEIVERS_MIN: usize = 100;
+const RECEIVERS_PER_CHUNK_MIN: usize = 100;
 
 /// Where a notice is stored until the backend has accepted it.
-pub(super) enum Owner {
+pub(super) enum NoticeLocation {
     /// The worker that sent it.
     Worker(UnsettledNotice),
     /// The spool.
@@ -43,7 +43,7 @@ pub(super) enum Owner {
 pub(super) struct Notice {
     pub(super) kind: Kind,
     pub(super) body: Bytes,
-    pub(super) owner: Owner,
+    pub(super) location: NoticeLocation,
     /// Notices of one channel, or of one user, have the same key and are sent in order.
     pub(super) ordering_key: u64,
     /// Id of the message. 0: the notice is not about a message.
@@ -56,22 +56,22 @@ pub(super) struct Notice {
 pub(super) type DeliveryUnit = Vec<Notice>;
 
 impl Notice {
-    pub(super) fn new(kind: Kind, body: Bytes, owner: Owner, rules: RequestRules) -> Self {
-        let message = if kind == Kind::Offline { OfflineNotice::decode(&body).ok() } else { None };
-        let should_merge =
-            message.is_some_and(|offline| offline.channel_type != ChannelType::PERSON || rules.units_per_request() > 1);
-        let ready_at = match &owner {
-            Owner::Worker(unsettled) if should_merge => Some(unsettled.received_at + MERGE_DELAY),
+    pub(super) fn new(kind: Kind, body: Bytes, location: NoticeLocation, rules: RequestRules) -> Self {
+        let offline_notice = if kind == Kind::Offline { OfflineNotice::decode(&body).ok() } else { None };
+        let should_merge = offline_notice
+            .is_some_and(|offline| offline.channel_type != ChannelType::PERSON || rules.units_per_request() > 1);
+        let ready_at = match &location {
+            NoticeLocation::Worker(unsettled) if should_merge => Some(unsettled.received_at + MERGE_DELAY),
             _ => None,
         };
-        let message_id = message.map_or(0, |offline| offline.message.message_id);
+        let message_id = offline_notice.map_or(0, |offline| offline.message.message_id);
         let mut hasher = DefaultHasher::new();
-        match (message, OnlineNotice::decode(&body)) {
+        match (offline_notice, OnlineNotice::decode(&body)) {
             (Some(offline), _) => (offline.channel_type.0, offline.channel_id).hash(&mut hasher),
             (None, Ok(online)) => online.uid.hash(&mut hasher),
             (None, Err(err)) => Damaged::Row.report("notice in the spool", err),
         }
-        Self { ordering_key: hasher.finish(), kind, body, owner, message_id, ready_at }
+        Self { ordering_key: hasher.finish(), kind, body, location, message_id, ready_at }
     }
 
     /// Number of users in the notice.
@@ -107,8 +107,8 @@ pub(super) enum EncodeResult {
 /// Rules for building requests from the notices of an event. Notices with the same key are sent one after the other.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RequestRules {
-    /// `msg.offline`: up to `batch` messages as an array, or one as an object.
-    Offline { compress_above: usize, node: NodeId, types: ChannelTypeSet, batch: Option<usize> },
+    /// `msg.offline`: up to `batch_size` messages as an array, or one as an object.
+    Offline { compress_above: usize, node: NodeId, channel_types: ChannelTypeSet, batch_size: Option<usize> },
     /// `user.onlinestatus`: all waiting events.
     Online,
 }
@@ -122,7 +122,7 @@ impl RequestRules {
     /// Largest number of units in one request.
     pub(super) fn units_per_request(self) -> usize {
         match self {
-            Self::Offline { batch, .. } => batch.unwrap_or(1),
+            Self::Offline { batch_size, .. } => batch_size.unwrap_or(1),
             Self::Online => ONLINE_EVENTS_MAX,
         }
     }
@@ -151,29 +151,30 @@ impl RequestRules {
     /// Takes one unit from the queue as a *probe*, to test whether the endpoint refuses everything or only certain
     /// units. Also returns the number of earlier notices with the same key.
     ///
-    /// Normally the candidates are the first unit of each key that is not in `busy_keys`. If `any_unit` is set, all
-    /// units are candidates in two of every three rounds. Each `round` picks a different candidate.
+    /// Normally the candidates are the first unit of each key that is not in `busy_keys`. If `include_blocked` is set,
+    /// all units are candidates in two of every three rounds. Each `round` picks a different candidate.
     pub(super) fn take_probe(
         queue: &mut VecDeque<Notice>,
         busy_keys: &HashSet<u64>,
-        any_unit: bool,
+        include_blocked: bool,
         round: usize,
     ) -> Option<(DeliveryUnit, usize)> {
         let mut seen_keys = busy_keys.clone();
         let first_per_key: Vec<_> =
             queue.iter().enumerate().filter(|(_, notice)| seen_keys.insert(notice.ordering_key)).collect();
         // A channel with many refused units must not take all probes from the others.
-        let candidates = if any_unit && (first_per_key.is_empty() || !round.is_multiple_of(3)) {
+        let candidates = if include_blocked && (first_per_key.is_empty() || !round.is_multiple_of(3)) {
             queue.iter().enumerate().collect()
         } else {
             first_per_key
         };
-        let rotation = if any_unit { round / 3 + round % 3 } else { round - round / 3 };
+        let rotation = if include_blocked { round / 3 + round % 3 } else { round - round / 3 };
         // Every third probe is the newest unit: it may be of a new kind, which the endpoint accepts.
-        let index = if round % 3 == 2 { candidates.last() } else { candidates.get(rotation % candidates.len().max(1)) };
-        let (index, ordering_key) = index.map(|(index, notice)| (*index, notice.ordering_key))?;
-        let earlier_count = queue.iter().take(index).filter(|notice| notice.ordering_key == ordering_key).count();
-        Some((take_unit(queue, index), earlier_count))
+        let candidate =
+            if round % 3 == 2 { candidates.last() } else { candidates.get(rotation % candidates.len().max(1)) };
+        let (index, ordering_key) = candidate.map(|(index, notice)| (*index, notice.ordering_key))?;
+        let same_key_ahead = queue.iter().take(index).filter(|notice| notice.ordering_key == ordering_key).count();
+        Some((take_unit(queue, index), same_key_ahead))
     }
 
     /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at
@@ -190,7 +191,7 @@ impl RequestRules {
             match units {
                 _ if bodies.is_empty() => return (EncodeResult::Empty, chunk_count),
                 [_, _, ..] if is_oversized => return (EncodeResult::TooLarge, chunk_count),
-                [unit] if is_oversized && can_split(unit, chunk_count) => chunk_count *= 2,
+                [unit] if is_oversized && can_split_receivers(unit, chunk_count) => chunk_count *= 2,
                 _ => return (EncodeResult::Bodies(bodies), chunk_count),
             }
         }
@@ -198,22 +199,22 @@ impl RequestRules {
 
     /// Whether the endpoint wants events like this one.
     pub(super) fn is_wanted(self, body: &[u8]) -> bool {
-        let Self::Offline { types, .. } = self else { return true };
-        types == ChannelTypeSet::ALL
-            || OfflineNotice::decode(body).is_ok_and(|offline| types.contains(offline.channel_type.0))
+        let Self::Offline { channel_types, .. } = self else { return true };
+        channel_types == ChannelTypeSet::ALL
+            || OfflineNotice::decode(body).is_ok_and(|offline| channel_types.contains(offline.channel_type.0))
     }
 
     fn build_bodies(self, units: &[&DeliveryUnit], chunk_count: usize) -> Vec<Bytes> {
         let encoded = match self {
-            Self::Offline { compress_above, node, types, batch } => {
+            Self::Offline { compress_above, node, channel_types, batch_size } => {
                 let parts = units.iter().map(|unit| {
                     unit.iter().filter_map(|notice| OfflineNotice::decode(&notice.body).ok()).collect::<Vec<_>>()
                 });
-                let subscribed =
-                    parts.filter(|parts| parts.first().is_some_and(|first| types.contains(first.channel_type.0)));
+                let subscribed = parts
+                    .filter(|parts| parts.first().is_some_and(|first| channel_types.contains(first.channel_type.0)));
                 let payloads: Vec<_> =
                     subscribed.flat_map(|parts| offline_payloads(&parts, compress_above, node, chunk_count)).collect();
-                match batch {
+                match batch_size {
                     Some(_) if chunk_count == 1 && !payloads.is_empty() => vec![serde_json::to_vec(&payloads)],
                     Some(_) => payloads.iter().map(|payload| serde_json::to_vec(&[payload])).collect(),
                     None => payloads.iter().map(serde_json::to_vec).collect(),
@@ -234,8 +235,8 @@ impl RequestRules {
 }
 
 /// Whether the receivers of this message can be divided into more chunks.
-pub(super) fn can_split(unit: &DeliveryUnit, chunk_count: usize) -> bool {
-    unit.iter().map(Notice::receiver_count).sum::<usize>() > chunk_count * RECEIVERS_MIN
+pub(super) fn can_split_receivers(unit: &DeliveryUnit, chunk_count: usize) -> bool {
+    unit.iter().map(Notice::receiver_count).sum::<usize>() > chunk_count * RECEIVERS_PER_CHUNK_MIN
 }
 
 /// Removes a notice from the queue, together with the other notices about its message.
@@ -354,17 +355,17 @@ mod tests {
             message,
             receivers,
         });
-        let owner = received_at.map_or(Owner::Spool((1, 1)), |received_at| {
+        let location = received_at.map_or(NoticeLocation::Spool((1, 1)), |received_at| {
             let settle = Box::new(|| {});
-            Owner::Worker(UnsettledNotice {
+            NoticeLocation::Worker(UnsettledNotice {
                 kind: Kind::Offline,
                 body: body.clone(),
-                worker: String::new(),
+                worker_name: String::new(),
                 received_at,
                 settle,
             })
         });
-        Notice::new(Kind::Offline, body, owner, RULES)
+        Notice::new(Kind::Offline, body, location, RULES)
     }
 
     fn body_json(rules: RequestRules, units: &[DeliveryUnit]) -> serde_json::Value {
@@ -379,8 +380,12 @@ mod tests {
         rules.take_next(queue, now, HashSet::new())
     }
 
-    const RULES: RequestRules =
-        RequestRules::Offline { compress_above: 2, node: NodeId(1001), types: ChannelTypeSet::ALL, batch: None };
+    const RULES: RequestRules = RequestRules::Offline {
+        compress_above: 2,
+        node: NodeId(1001),
+        channel_types: ChannelTypeSet::ALL,
+        batch_size: None,
+    };
 
     #[test]
     fn parts_of_one_message_are_merged_after_the_delay() {
@@ -406,8 +411,8 @@ mod tests {
         let rules = RequestRules::Offline {
             compress_above: 9,
             node: NodeId(1),
-            types: ChannelTypeSet::new(&[2]),
-            batch: Some(2),
+            channel_types: ChannelTypeSet::new(&[2]),
+            batch_size: Some(2),
         };
         let notice = |id, kind, uid| notice(id, kind, &[uid], Some(now));
         let (group, person) = (ChannelType::GROUP, ChannelType::PERSON);
@@ -457,30 +462,31 @@ mod tests {
         let rules = RequestRules::Offline {
             compress_above: usize::MAX,
             node: NodeId(1),
-            types: ChannelTypeSet::ALL,
-            batch: None,
+            channel_types: ChannelTypeSet::ALL,
+            batch_size: None,
         };
         let (EncodeResult::Bodies(bodies), chunk_count) = rules.encode(&[&unit], 1, 7 << 19) else {
             unreachable!("there is something to say")
         };
         assert!(bodies.len() == chunk_count && bodies.iter().all(|body| body.len() < 7 << 19), "{chunk_count}");
-        let value = bodies.iter().flat_map(|body| {
+        let receivers = bodies.iter().flat_map(|body| {
             let value: serde_json::Value = serde_json::from_slice(body).expect("JSON");
             value["to_uids"].as_array().cloned().expect("receivers")
         });
-        assert!(value.eq(uids.iter().map(|uid| serde_json::Value::from(uid.as_str()))));
+        assert!(receivers.eq(uids.iter().map(|uid| serde_json::Value::from(uid.as_str()))));
         assert!(
-            matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, EncodeResult::TooLarge) && !can_split(&unit, 1_000)
+            matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, EncodeResult::TooLarge)
+                && !can_split_receivers(&unit, 1_000)
         );
     }
 
     #[test]
     fn busy_key_blocks_only_its_own_channel() {
         let now = Instant::now();
-        let group = |message_ids: i64, channel| Notice {
+        let group = |message_id: i64, channel| Notice {
             ordering_key: channel,
             ready_at: None,
-            ..notice(message_ids, ChannelType::GROUP, &["a"], None)
+            ..notice(message_id, ChannelType::GROUP, &["a"], None)
         };
         let mut queue: VecDeque<Notice> = [group(1, 7), group(2, 7), group(3, 8), group(4, 8), group(5, 9)].into();
         let message_ids = |units: &[DeliveryUnit]| units.iter().map(|unit| unit[0].message_id).collect::<Vec<_>>();
@@ -488,10 +494,10 @@ mod tests {
             unreachable!("others are free")
         };
         assert_eq!(message_ids(&units), [3]);
-        let mut probe = |any_unit, round| {
-            let (unit, earlier_count) =
-                RequestRules::take_probe(&mut queue, &HashSet::from([7]), any_unit, round).expect("a unit");
-            (message_ids(&[unit]), earlier_count)
+        let mut probe = |include_blocked, round| {
+            let (unit, same_key_ahead) =
+                RequestRules::take_probe(&mut queue, &HashSet::from([7]), include_blocked, round).expect("a unit");
+            (message_ids(&[unit]), same_key_ahead)
         };
         assert_eq!([probe(false, 1), probe(true, 1), probe(true, 2)], [(vec![5], 0), (vec![2], 1), (vec![4], 0)]);
         assert!(matches!(RULES.take_next(&mut queue, now, HashSet::from([7])), NextStep::Empty));
@@ -509,7 +515,12 @@ mod tests {
                 last_spooled_ms: 0,
                 uid,
             };
-            Notice::new(Kind::Online, Encoder::default().encode(&event), Owner::Spool((1, 1)), RequestRules::Online)
+            Notice::new(
+                Kind::Online,
+                Encoder::default().encode(&event),
+                NoticeLocation::Spool((1, 1)),
+                RequestRules::Online,
+            )
         };
         let mut queue: VecDeque<Notice> = [event("a-b", true), event("c", false)].into();
         let NextStep::Send(units) = take_next(RequestRules::Online, &mut queue, Instant::now()) else {

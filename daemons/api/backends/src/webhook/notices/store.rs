@@ -1,6 +1,6 @@
 //! Storage for notices that an endpoint does not accept.
 
-use wk_journal::spool::{Item, RowPage, RowPosition, Spool, WriteError};
+use wk_journal::spool::{RowPage, RowPosition, Spool, SpoolItem, WriteError};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{CallError, ClusterDataClient};
 
@@ -8,7 +8,7 @@ use wk_rpc::{CallError, ClusterDataClient};
 #[tonic::async_trait]
 pub(super) trait NoticeStore: Send + Sync + 'static {
     /// Appends rows to the spool.
-    async fn put(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError>;
+    async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError>;
     /// Reads up to `limit` rows that follow `after`, oldest first. `None`: starts at the oldest row.
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError>;
     async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError>;
@@ -20,8 +20,8 @@ pub(super) trait NoticeStore: Send + Sync + 'static {
     /// Time of the last edit or removal of any message, see [`ClusterDataClient::last_change_ms`].
     fn last_change_ms(&self) -> i64;
 
-    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_messages`].
-    async fn current_state(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError>;
+    /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
+    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError>;
 
     /// Whether the disk is nearly full, so that the oldest rows have to be removed.
     fn is_disk_low(&self) -> bool {
@@ -44,7 +44,7 @@ impl ClusterStore {
 
 #[tonic::async_trait]
 impl NoticeStore for ClusterStore {
-    async fn put(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError> {
+    async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
         self.spool.append(rows).await
     }
 
@@ -68,8 +68,8 @@ impl NoticeStore for ClusterStore {
         self.cluster.last_change_ms()
     }
 
-    async fn current_state(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        self.cluster.current_messages(queries).await
+    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        self.cluster.current_versions(queries).await
     }
 
     fn is_disk_low(&self) -> bool {

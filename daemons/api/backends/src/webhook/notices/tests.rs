@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use wk_business::config::{self, ChannelTypeSet};
-use wk_journal::spool::{Item, Row, RowPage, RowPosition, WriteError};
+use wk_journal::spool::{Row, RowPage, RowPosition, SpoolItem, WriteError};
 use wk_link::item::{Encoder, Receivers};
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
@@ -23,7 +23,7 @@ use crate::webhook::tests::endpoint_config;
 /// A spool in memory.
 #[derive(Default)]
 struct MemoryStore {
-    rows: Mutex<BTreeMap<RowPosition, Vec<Item>>>,
+    rows: Mutex<BTreeMap<RowPosition, Vec<SpoolItem>>>,
     next_row_id: AtomicU64,
     is_failing: AtomicBool,
     /// Refuses writes, as a full disk does.
@@ -53,11 +53,11 @@ impl NoticeStore for MemoryStore {
         0
     }
 
-    async fn current_state(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
         Ok(vec![pb::Current::default(); queries.len()])
     }
 
-    async fn put(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError> {
+    async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
         let disk_full = || pb::Error { code: pb::Code::DiskFull.into(), ..Default::default() }.into();
         let checked = self
             .check_available()
@@ -80,7 +80,7 @@ impl NoticeStore for MemoryStore {
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
         self.check_available()?;
         let (rows, limit) = (self.rows.lock(), usize::try_from(limit).unwrap());
-        let row = |(position, items): (&RowPosition, &Vec<Item>)| Row {
+        let row = |(position, items): (&RowPosition, &Vec<SpoolItem>)| Row {
             position: *position,
             bytes: 1,
             items: Ok(items.clone()),
@@ -163,7 +163,7 @@ impl Harness {
     }
 
     fn with_bug(
-        bug: Option<InjectedBug>,
+        injected_bug: Option<InjectedBug>,
         rules: RequestRules,
         store: &Arc<MemoryStore>,
         backend: &Arc<FakeBackend>,
@@ -173,7 +173,7 @@ impl Harness {
         let (store, backend) = (Arc::clone(store), Arc::clone(backend));
         let endpoint = Endpoint::with_sender(Arc::clone(&backend) as _, endpoint_config("a"), metrics.clone());
         let mut queue = NoticeQueue::new(("event", rules, 3), incoming, Arc::clone(&store) as _, endpoint, metrics);
-        queue.bug = bug;
+        queue.injected_bug = injected_bug;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let task = tasks.spawn(queue.run(stop.clone())).abort_handle();
         tasks.close();
@@ -187,7 +187,7 @@ impl Harness {
             .try_send(UnsettledNotice {
                 kind,
                 body,
-                worker: "worker.user@0".into(),
+                worker_name: "worker.user@0".into(),
                 received_at: Instant::now(),
                 settle,
             })
@@ -401,8 +401,8 @@ async fn unsubscribed_events_are_not_spooled() {
     let rules = RequestRules::Offline {
         compress_above: usize::MAX,
         node: NodeId(1),
-        types: ChannelTypeSet::new(&[2]),
-        batch: None,
+        channel_types: ChannelTypeSet::new(&[2]),
+        batch_size: None,
     };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     backend.is_down.store(true, Ordering::Relaxed);
@@ -418,8 +418,12 @@ async fn unsubscribed_events_are_not_spooled() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_with_many_receivers_is_split() {
-    let rules =
-        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules = RequestRules::Offline {
+        compress_above: usize::MAX,
+        node: NodeId(1),
+        channel_types: ChannelTypeSet::ALL,
+        batch_size: None,
+    };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     let harness = Harness::start(rules, &store, &backend);
@@ -446,28 +450,28 @@ async fn refused_event_does_not_block_newer_events() {
     }
     harness.wait_until(|harness| harness.received_ids().len() == 10).await;
     // Refusals count only if others are accepted between them.
-    let mut last = 12;
+    let mut last_id = 12;
     while harness.store.dead_letters.lock().len() < 2 {
-        last += 1;
-        harness.submit_online(last, 0);
+        last_id += 1;
+        harness.submit_online(last_id, 0);
         sleep(Duration::from_secs(5)).await;
     }
-    assert!(last < 40, "{last}");
-    harness.wait_until(|harness| harness.received_ids().len() as u64 == last - 2 && harness.store.len() == 0).await;
+    assert!(last_id < 40, "{last_id}");
+    harness.wait_until(|harness| harness.received_ids().len() as u64 == last_id - 2 && harness.store.len() == 0).await;
     let dead_letters: Vec<String> =
         store.dead_letters.lock().iter().map(|body| body[0].as_str().unwrap().to_owned()).collect();
     assert_eq!(dead_letters, ["u-0-1-3-1-1", "u-0-1-4-1-1"]);
-    assert_eq!(harness.settled.lock().len() as u64, last);
+    assert_eq!(harness.settled.lock().len() as u64, last_id);
     // While the backend refuses everything, no event is given up.
     backend.refused_patterns.lock().push("u-".into());
-    (last + 1..=last + 3).for_each(|id| harness.submit_online(id, 0));
+    (last_id + 1..=last_id + 3).for_each(|id| harness.submit_online(id, 0));
     sleep(Duration::from_secs(3_600)).await;
-    assert_eq!((store.dead_letters.lock().len(), harness.settled.lock().len() as u64), (2, last + 3));
+    assert_eq!((store.dead_letters.lock().len(), harness.settled.lock().len() as u64), (2, last_id + 3));
     backend.refused_patterns.lock().clear();
-    harness.wait_until(|harness| harness.received_ids().len() as u64 == last + 1 && harness.store.len() == 0).await;
+    harness.wait_until(|harness| harness.received_ids().len() as u64 == last_id + 1 && harness.store.len() == 0).await;
     let mut received = harness.received_ids();
     received.sort_unstable();
-    assert_eq!(received, (1..=last + 3).filter(|id| ![3, 4].contains(id)).collect::<Vec<u64>>());
+    assert_eq!(received, (1..=last_id + 3).filter(|id| ![3, 4].contains(id)).collect::<Vec<u64>>());
     harness.shutdown().await;
 }
 
@@ -475,16 +479,20 @@ async fn refused_event_does_not_block_newer_events() {
 async fn refused_offline_notices_do_not_block_others() {
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
-    for batch in [None, Some(50)] {
-        let rules =
-            RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch };
+    for batch_size in [None, Some(50)] {
+        let rules = RequestRules::Offline {
+            compress_above: usize::MAX,
+            node: NodeId(1),
+            channel_types: ChannelTypeSet::ALL,
+            batch_size,
+        };
         let harness = Harness::start(rules, &store, &backend);
         (1..=30).for_each(|id| harness.submit_offline(id, "bad"));
         (151..=160).for_each(|id| harness.submit_offline(id, "good"));
         sleep(Duration::from_secs(60)).await;
         let bodies = std::mem::take(&mut *backend.bodies.lock());
         let delivered: usize = bodies.iter().map(|body| body.as_array().map_or(1, Vec::len)).sum();
-        assert_eq!((delivered, bodies[0].is_array()), (10, batch.is_some()));
+        assert_eq!((delivered, bodies[0].is_array()), (10, batch_size.is_some()));
         // Each event is given up when others were accepted between its refusals.
         for id in 161..1_000 {
             harness.submit_offline(id, "good");
@@ -499,8 +507,12 @@ async fn refused_offline_notices_do_not_block_others() {
 
 #[tokio::test(start_paused = true)]
 async fn a_channel_with_many_refused_events_does_not_delay_others() {
-    let rules =
-        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules = RequestRules::Offline {
+        compress_above: usize::MAX,
+        node: NodeId(1),
+        channel_types: ChannelTypeSet::ALL,
+        batch_size: None,
+    };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     let harness = Harness::start(rules, &store, &backend);
@@ -513,20 +525,27 @@ async fn a_channel_with_many_refused_events_does_not_delay_others() {
         }
         sleep(Duration::from_secs(1)).await;
     }
-    assert!(backlogs.iter().all(|backlogs| *backlogs <= 5), "{backlogs:?}");
+    assert!(backlogs.iter().all(|backlog| *backlog <= 5), "{backlogs:?}");
     harness.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
-    let rules =
-        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules = RequestRules::Offline {
+        compress_above: usize::MAX,
+        node: NodeId(1),
+        channel_types: ChannelTypeSet::ALL,
+        batch_size: None,
+    };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for id in 0..=1_100 {
-        let (channel_type, text) =
+        let (channel_type, client_msg_no) =
             if id % 1_100 == 0 { (ChannelType::PERSON, "good") } else { (ChannelType::GROUP, "bad") };
-        store.put(&[&[(Kind::Offline, Harness::offline_body((channel_type, &["u2"]), id + 1, text))]]).await.unwrap();
+        store
+            .put(&[&[(Kind::Offline, Harness::offline_body((channel_type, &["u2"]), id + 1, client_msg_no))]])
+            .await
+            .unwrap();
     }
     let harness = Harness::start(rules, &store, &backend);
     sleep(Duration::from_secs(60)).await;
@@ -541,7 +560,7 @@ async fn opens_one_queue_per_subscribed_event() {
         config::Endpoint { wants_online_status: false, ..endpoint_config("b") },
         endpoint_config("c"),
     ];
-    let (router, queues) = open(&Config { endpoints, ..Config::default() });
+    let (router, queues) = open(&WebhookConfig { endpoints, ..WebhookConfig::default() });
     assert_eq!((router.offline.len(), router.online.len()), (3, 2));
     let has_queue: Vec<bool> = queues.online.iter().map(Option::is_some).collect();
     assert_eq!(has_queue, [true, false, true]);
@@ -549,8 +568,12 @@ async fn opens_one_queue_per_subscribed_event() {
 
 #[tokio::test(start_paused = true)]
 async fn spooled_offline_notices_arrive_in_order() {
-    let rules =
-        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules = RequestRules::Offline {
+        compress_above: usize::MAX,
+        node: NodeId(1),
+        channel_types: ChannelTypeSet::ALL,
+        batch_size: None,
+    };
     let (store, backend) = (Arc::default(), Arc::new(FakeBackend::default()));
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(rules, &store, &backend);
@@ -593,7 +616,7 @@ async fn no_notice_is_lost_at_any_crash_point() {
     let (mut detected, crash_times) = (0, (0..60).map(|n| Duration::from_millis(n * 10)));
     for crash_after in crash_times {
         assert_eq!(lost_after_crash(None, crash_after).await, [0_u64; 0], "{crash_after:?}");
-        detected += usize::from(!lost_after_crash(Some(InjectedBug::EarlyNotice), crash_after).await.is_empty());
+        detected += usize::from(!lost_after_crash(Some(InjectedBug::AckNoticeEarly), crash_after).await.is_empty());
     }
     assert!(detected > 10, "the injected bug was detected only {detected} times");
 }

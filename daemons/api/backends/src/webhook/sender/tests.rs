@@ -13,7 +13,7 @@ use wk_business::metrics::ApiMetrics;
 use wk_testkit::reserved_port::ReservedPort;
 
 use super::*;
-use crate::limits::WEBHOOK_GONE_THRESHOLD;
+use crate::limits::WEBHOOK_410_THRESHOLD;
 use crate::webhook::endpoint::{Endpoint, Health};
 use crate::webhook::tests::endpoint_config;
 
@@ -77,46 +77,45 @@ async fn only_200_is_success() {
 /// of one event is gone.
 #[tokio::test]
 async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
-    let statuses =
-        [&[204, 202, 410, 410, 200][..], &[410; WEBHOOK_GONE_THRESHOLD], &[410, 200, 200, 410, 200]].concat();
+    let statuses = [&[204, 202, 410, 410, 200][..], &[410; WEBHOOK_410_THRESHOLD], &[410, 200, 200, 410, 200]].concat();
     let (url, received) = start_backend(statuses.leak()).await;
     let endpoint = |name: &str| {
-        let address = Address::Http(format!("{url}/hook"));
+        let address = EndpointAddress::Http(format!("{url}/hook"));
         Endpoint::open(
             &config::Endpoint { address, ..endpoint_config(name) },
             &ApiMetrics::new(&wk_telemetry::Metrics::new()),
         )
         .unwrap()
     };
-    let (crm, body) = (endpoint("crm"), webhook_request(Bytes::from_static(b"[1]")));
-    assert_eq!((crm.send(&body).await, crm.send(&body).await), (Ok(()), Ok(())));
+    let (crm, request) = (endpoint("crm"), webhook_request(Bytes::from_static(b"[1]")));
+    assert_eq!((crm.send(&request).await, crm.send(&request).await), (Ok(()), Ok(())));
     for _ in 0..2 {
         assert_eq!(
-            crm.send(&body).await.unwrap_err().kind,
+            crm.send(&request).await.unwrap_err().kind,
             FailureKind::Refused,
             "repeated 410s for one event count only once"
         );
     }
-    assert_eq!(crm.send(&body).await, Ok(()));
+    assert_eq!(crm.send(&request).await, Ok(()));
     let mut failure = None;
-    for index in 0..WEBHOOK_GONE_THRESHOLD {
+    for index in 0..WEBHOOK_410_THRESHOLD {
         assert!(failure.is_none_or(|kind| kind == FailureKind::Refused));
         failure = Some(crm.send(&webhook_request(Bytes::from(format!("[{index}]")))).await.unwrap_err().kind);
     }
     assert_eq!(failure, Some(FailureKind::Unavailable));
     // The endpoint gets nothing until it accepts a request of an operator.
-    let failure = crm.send(&body).await.unwrap_err();
+    let failure = crm.send(&request).await.unwrap_err();
     assert!(
         failure.kind == FailureKind::Unavailable && failure.reason.contains("wkctl webhook test crm"),
         "{failure:?}"
     );
-    assert_eq!((received.lock().len(), crm.health().error), (5 + WEBHOOK_GONE_THRESHOLD, failure.reason));
-    assert!(crm.force_send(&body).await.is_err() && crm.force_send(&body).await.is_ok());
-    assert_eq!((crm.send(&body).await, crm.health()), (Ok(()), Health::default()));
+    assert_eq!((received.lock().len(), crm.health().error), (5 + WEBHOOK_410_THRESHOLD, failure.reason));
+    assert!(crm.force_send(&request).await.is_err() && crm.force_send(&request).await.is_ok());
+    assert_eq!((crm.send(&request).await, crm.health()), (Ok(()), Health::default()));
     // The original treats 410 like any other refusal.
     let default = endpoint("default");
     assert_eq!(
-        (default.send(&body).await.unwrap_err().kind, default.send(&body).await),
+        (default.send(&request).await.unwrap_err().kind, default.send(&request).await),
         (FailureKind::Refused, Ok(()))
     );
 }
@@ -125,10 +124,10 @@ async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
 #[tokio::test]
 async fn isolated_request_uses_its_own_connection() {
     let conns = Arc::new(Mutex::new(Vec::new()));
-    let (listener, received) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&conns));
+    let (listener, recorded_ports) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&conns));
     let sender = sender(format!("http://{}", listener.local_addr().unwrap()));
     let hook = any(move |ConnectInfo(peer): ConnectInfo<std::net::SocketAddr>| async move {
-        received.lock().push(peer.port())
+        recorded_ports.lock().push(peer.port())
     });
     let router = axum::Router::new().route("/", hook).into_make_service_with_connect_info::<std::net::SocketAddr>();
     tokio::spawn(axum::serve(listener, router).into_future());

@@ -90,7 +90,7 @@ async fn large_online_query_is_split_into_chunks() {
         std::future::pending(),
     ));
     let retries = IntCounter::new("retries", "of the test").expect("a counter");
-    let owners = Owners::new(TableWatch::from_channel(table_tx.subscribe()), retries);
+    let owners = Owners::new(NodeTableWatch::from_channel(table_tx.subscribe()), retries);
     let uids: Vec<String> = (0..100_000).map(|n| format!("{n:0>64}")).collect();
     let conns = owners.online_conns(uids.clone()).await.expect("the owner answers");
     assert!(conns.into_iter().map(|conn| conn.uid).eq(uids), "each user once, in order");
@@ -109,7 +109,7 @@ async fn online_query_retries_moved_users_at_new_owners() {
         tokio::spawn(serve(listener, routes, ServeOptions::default(), std::future::pending()));
     }
     let retries = IntCounter::new("retries", "of the test").expect("a counter");
-    let owners = Owners::new(TableWatch::from_channel(table_tx.subscribe()), retries.clone());
+    let owners = Owners::new(NodeTableWatch::from_channel(table_tx.subscribe()), retries.clone());
     let uids: Vec<String> = (0..100).map(|n| format!("u{n}")).collect();
     let conns = owners.online_conns(uids.clone()).await.expect("every owner answers");
     let mut found: Vec<_> = conns.iter().map(|conn| (conn.uid.clone(), conn.conn)).collect();
@@ -121,7 +121,7 @@ async fn online_query_retries_moved_users_at_new_owners() {
     expected.sort_unstable();
     assert_eq!(found, expected, "each user once, from its owner");
     assert_eq!(retries.get(), 1, "one more round, not one for each pause until the deadline");
-    let logins = owners.logins(pb::LoginsRequest::default()).await;
+    let logins = owners.login_reports(pb::LoginsRequest::default()).await;
     let unresponsive = [0, 1].map(|slot| InstanceName { daemon: Daemon::Worker(Pool::User), slot });
     assert_eq!(logins, (vec![], unresponsive.to_vec()), "workers without an answer are named");
 }

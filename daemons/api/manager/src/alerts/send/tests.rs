@@ -149,7 +149,7 @@ async fn serve_smtp(mut stream: BufReader<TcpStream>, transcript: &Transcript) -
 
 fn mail_receiver(url: String, addresses: &[&str]) -> AlertReceiver {
     AlertReceiver {
-        to: addresses.iter().map(|&addresses| addresses.to_owned()).collect(),
+        to: addresses.iter().map(|&address| address.to_owned()).collect(),
         ..receiver(AlertKind::Auto, url, "")
     }
 }

@@ -9,25 +9,25 @@ use tokio::time::timeout;
 use wk_base::clock::unix_ms;
 use wk_business::conversations::readers;
 use wk_business::dto::Reader;
-use wk_business::events::view::{fill_stream_state, stream_messages};
+use wk_business::events::stream_state::{fill_stream_state, select_stream_messages};
 use wk_business::history;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::{Node, NodeError};
-use wk_business::restrictions::Kind;
+use wk_business::restrictions::RestrictionKind;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
 
 use super::message_rows::{HistoryRow, Preview, history_rows};
 use super::name::{ChannelName, type_name, user_label};
 use super::texts::ChannelTexts;
-use super::{PageUrl, ROWS};
+use super::{PAGE_ROWS, PageUrl};
 use crate::pages::context::{PageContext, redirect};
 use crate::pages::names::PathSegment;
 use crate::pages::restrictions::describe_restriction;
 use crate::pages::{Pages, path};
 
 /// Lists of users, with their names in URLs.
-pub(super) const LISTS: [(&str, pb::List); 3] =
+pub(super) const USER_LISTS: [(&str, pb::List); 3] =
     [("members", pb::List::Subscribers), ("allowed", pb::List::Allow), ("denied", pb::List::Deny)];
 
 #[derive(Template)]
@@ -41,7 +41,7 @@ struct ChannelPage<'a> {
     /// Name of the selected list.
     list: &'static str,
     /// Texts of messages are shown.
-    show_texts: bool,
+    show_content: bool,
     /// `None`: the cluster daemon does not answer.
     data: Option<ChannelData>,
 }
@@ -50,7 +50,7 @@ struct ChannelData {
     info: Option<pb::ChannelInfoRow>,
     /// Duration and reason of a ban. `None`: the channel is not banned.
     ban: Option<String>,
-    /// Lengths of [`LISTS`].
+    /// Lengths of [`USER_LISTS`].
     list_lengths: [u64; 3],
     /// Users of the selected list. Members also have their read position.
     users: Vec<Reader>,
@@ -60,7 +60,7 @@ struct ChannelData {
     /// Sequence of the newest message.
     last_seq: u32,
     /// `None`: the cluster daemon is of an older release, which does not report it.
-    extent: Option<pb::ExtentReply>,
+    storage_info: Option<pb::ExtentReply>,
     rows: Vec<HistoryRow>,
     /// Sequence of the oldest message on the page. Empty: there are no older messages.
     older_cursor: String,
@@ -81,9 +81,12 @@ impl ChannelData {
     /// Returns the lists of this channel: name in URLs, label, length.
     fn tabs(&self, name: &ChannelName, t: ChannelTexts) -> Vec<(&'static str, &'static str, u64)> {
         let labels = [t.members(), t.allowed(), t.denied()];
-        let all =
-            LISTS.iter().zip(labels).zip(self.list_lengths).map(|(((list, _), label), count)| (*list, label, count));
-        all.skip(usize::from(name.is_user_lists())).collect()
+        let all = USER_LISTS
+            .iter()
+            .zip(labels)
+            .zip(self.list_lengths)
+            .map(|(((list, _), label), count)| (*list, label, count));
+        all.skip(usize::from(name.holds_only_access_lists())).collect()
     }
 
     /// Returns the number of members in words: `48 members`.
@@ -111,7 +114,7 @@ impl ChannelData {
 
     /// Describes the retention limits of the channel.
     fn retention_text(&self, t: ChannelTexts) -> Option<String> {
-        let limits = self.extent.as_ref()?.limits.unwrap_or_default();
+        let limits = self.storage_info.as_ref()?.limits.unwrap_or_default();
         let nonzero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
         let labels: Vec<String> = [
             nonzero(limits.max_age_s).map(|age| t.duration(age.saturating_mul(1000))),
@@ -136,19 +139,23 @@ pub(super) async fn show(
         return redirect(&target);
     }
     // A user has no members, only the lists of who may write to the user.
-    let lists = LISTS.iter().skip(usize::from(name.is_user_lists()));
-    let (list, list_kind) =
-        lists.clone().find(|(list, _)| *list == url.get("list")).or(lists.clone().next()).copied().unwrap_or(LISTS[0]);
-    let show_texts = ctx.can_read_texts() && url.get("texts") == reveal_token(&pages, &ctx, &name);
+    let lists = USER_LISTS.iter().skip(usize::from(name.holds_only_access_lists()));
+    let (list, list_kind) = lists
+        .clone()
+        .find(|(list, _)| *list == url.get("list"))
+        .or(lists.clone().next())
+        .copied()
+        .unwrap_or(USER_LISTS[0]);
+    let show_content = ctx.can_read_messages() && url.get("texts") == reveal_token(&pages, &ctx, &name);
     let request = ReadRequest {
         name: &name,
         list: list_kind,
         after: url.get("after"),
         before_seq: url.get("before").parse().unwrap_or(0),
-        show_texts,
+        show_content,
         t,
     };
-    let data = match timeout(PAGE_DEADLINE, read_channel(&pages, &request)).await {
+    let data = match timeout(MANAGER_PAGE_DEADLINE, read_channel(&pages, &request)).await {
         Ok(Ok(data)) => Some(data),
         Ok(Err(err)) => {
             tracing::debug!(%err, "page of a channel");
@@ -156,8 +163,8 @@ pub(super) async fn show(
         }
         Err(_) => None,
     };
-    let exists = data.as_ref().is_none_or(ChannelData::exists) || name.is_user_lists();
-    let page = ChannelPage { ctx: &ctx, t, url: &url, title: name.title(t), name: &name, list, show_texts, data };
+    let exists = data.as_ref().is_none_or(ChannelData::exists) || name.holds_only_access_lists();
+    let page = ChannelPage { ctx: &ctx, t, url: &url, title: name.title(t), name: &name, list, show_content, data };
     let response = ctx.render(&page, &[("channel", &|| page.as_channel().render())]);
     if exists { response } else { ctx.with_not_found(response) }
 }
@@ -165,7 +172,7 @@ pub(super) async fn show(
 /// Returns the token that a URL must carry to show the message texts of a channel. It is valid only in this session,
 /// and operators get it only by sending a form.
 pub(super) fn reveal_token(pages: &Pages, ctx: &PageContext, name: &ChannelName) -> String {
-    pages.sign_in.csrf_token(&format!("texts\n{}\n{}\n{}", ctx.csrf_token, name.kind.0, name.id))
+    pages.authenticator.csrf_token(&format!("texts\n{}\n{}\n{}", ctx.csrf_token, name.kind.0, name.id))
 }
 
 /// Returns the choices for deleting messages: minimum age in days, and its label.
@@ -179,16 +186,16 @@ struct ReadRequest<'a> {
     list: pb::List,
     after: &'a str,
     before_seq: u64,
-    show_texts: bool,
+    show_content: bool,
     t: ChannelTexts,
 }
 
 async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<ChannelData, NodeError> {
     let (node, name) = (&*pages.node, request.name);
     let users = read_users(node, request);
-    let extent = async { Ok(pages.monitor.channel_extent(name.to_ref()).await.ok()) };
-    let (responses, (users, more_users), extent, messages) =
-        tokio::try_join!(node.lookup(lookup_queries(name)), users, extent, read_messages(pages, request))?;
+    let storage_info = async { Ok(pages.monitor.channel_disk_usage(name.to_ref()).await.ok()) };
+    let (responses, (users, more_users), storage_info, messages) =
+        tokio::try_join!(node.lookup(lookup_queries(name)), users, storage_info, read_messages(pages, request))?;
     let mut responses = responses.into_iter();
     let head = responses.next().unwrap_or_default().head.unwrap_or_default();
     let info_row = responses.next().unwrap_or_default().value;
@@ -198,8 +205,8 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
     let ban = info
         .as_ref()
         .filter(|info| info.ban)
-        .map(|info| describe_restriction(t, Kind::Ban, &info.banned.clone().unwrap_or_default(), now_ms));
-    let list_lengths = LISTS.map(|_| responses.next().unwrap_or_default().number);
+        .map(|info| describe_restriction(t, RestrictionKind::Ban, &info.banned.clone().unwrap_or_default(), now_ms));
+    let list_lengths = USER_LISTS.map(|_| responses.next().unwrap_or_default().number);
     let oldest_seq = messages.first().map_or(0, |message| message.message_seq);
     let end_seq = if request.before_seq > 0 { request.before_seq } else { u64::from(head.last) + 1 };
     Ok(ChannelData {
@@ -210,8 +217,8 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
         more_users,
         message_count: message_count(&head),
         last_seq: head.last,
-        extent,
-        rows: history_rows(messages, end_seq, request.show_texts, request.t),
+        storage_info,
+        rows: history_rows(messages, end_seq, request.show_content, request.t),
         older_cursor: if oldest_seq > u64::from(head.first) { oldest_seq.to_string() } else { String::new() },
     })
 }
@@ -219,15 +226,15 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
 /// Reads a page of the list. Also returns whether there are more users.
 async fn read_users(node: &dyn Node, request: &ReadRequest<'_>) -> Result<(Vec<Reader>, bool), NodeError> {
     if request.list == pb::List::Subscribers {
-        let page = readers::read_page(node, &request.name.key(), request.after, ROWS).await?;
+        let page = readers::read_page(node, &request.name.key(), request.after, PAGE_ROWS).await?;
         return Ok((page.members, page.more == 1));
     }
     let scan = pb::ScanRequest {
         list: Some(list_key(request.name, request.list)),
         after: request.after.to_owned(),
-        limit: ROWS,
+        limit: PAGE_ROWS,
     };
-    let reply = node.scan(scan).await?;
+    let reply = node.scan_list(scan).await?;
     let user = |member: pb::Member| Reader { uid: member.uid, ..Reader::default() };
     Ok((reply.members.into_iter().map(user).collect(), reply.more))
 }
@@ -237,7 +244,7 @@ fn lookup_queries(name: &ChannelName) -> Vec<pb::Query> {
     use pb::query::Of;
     let head = pb::HeadOf { channel: Some(name.to_ref()), ..Default::default() };
     let row = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: name.id.clone(), sub: name.kind.0.into() };
-    let lists = LISTS.iter().map(|(_, list)| Of::Count(list_key(name, *list)));
+    let lists = USER_LISTS.iter().map(|(_, list)| Of::Count(list_key(name, *list)));
     [Of::Head(head), Of::Row(row)].into_iter().chain(lists).map(|query| pb::Query { of: Some(query) }).collect()
 }
 
@@ -251,8 +258,9 @@ async fn read_messages(
     request: &ReadRequest<'_>,
 ) -> Result<Vec<wk_business::dto::MessageResp>, NodeError> {
     let (node, channel) = (&*pages.node, request.name.key());
-    let mut messages = history::read_newest(node, &channel, request.before_seq, ROWS.into()).await?;
-    if let Err(err) = fill_stream_state(node, stream_messages(&channel, &mut messages).collect(), "basic").await {
+    let mut messages = history::read_newest(node, &channel, request.before_seq, PAGE_ROWS.into()).await?;
+    if let Err(err) = fill_stream_state(node, select_stream_messages(&channel, &mut messages).collect(), "basic").await
+    {
         tracing::debug!(%err, "streams of a channel");
     }
     Ok(messages)
@@ -293,7 +301,7 @@ mod tests {
             more_users: false,
             message_count: 0,
             last_seq: 89,
-            extent: Some(pb::ExtentReply { bytes: 0, limits: Some(limits) }),
+            storage_info: Some(pb::ExtentReply { bytes: 0, limits: Some(limits) }),
             rows: Vec::new(),
             older_cursor: String::new(),
         };

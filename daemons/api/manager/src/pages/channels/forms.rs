@@ -3,20 +3,20 @@
 use axum::extract::{FromRef, FromRequest, Request, State};
 use axum::response::Response;
 use wk_base::clock::unix_ms;
-use wk_business::actions::{Action, Details, Users};
+use wk_business::audit_actions::{Action, Details, Users};
 use wk_business::channels::{self, ChannelTarget, ListOp};
 use wk_business::dto::{
     Allowlist, Blob, ChannelCreate, ClearMessages, Denylist, MessageSend, SendHeader, SubscriberAdd, SubscriberRemove,
 };
 use wk_business::error::{ApiError, internal_error};
-use wk_business::restrictions::{Kind, store};
+use wk_business::restrictions::{RestrictionKind, store};
 use wk_business::retention;
 use wk_business::sending::{self, SendResponse};
 use wk_proto::cluster::v1 as pb;
 use wk_types::channel::has_special_chars;
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
 
-use super::detail::{LISTS, reveal_token};
+use super::detail::{USER_LISTS, reveal_token};
 use super::name::ChannelName;
 use super::texts::ChannelTexts;
 use crate::pages::context::PostedForm;
@@ -60,8 +60,8 @@ fn channel_from_form(form: &PostedForm) -> Option<ChannelName> {
 }
 
 /// Redirects back with the result.
-fn finish(form: &PostedForm, action: &Action, outcome: Result<String, ApiError>) -> Response {
-    form.finish(action, &outcome.unwrap_or_else(|err| ChannelTexts(form.ctx.t).failed(err)))
+fn audit_outcome(form: &PostedForm, action: &Action, outcome: Result<String, ApiError>) -> Response {
+    form.audit_and_redirect(action, &outcome.unwrap_or_else(|err| ChannelTexts(form.ctx.t).failed(err)))
 }
 
 /// Reads a list of users, one for each line.
@@ -77,7 +77,7 @@ pub(super) async fn create(State(pages): State<Pages>, ChannelForm { form, name,
     let node = &*pages.node;
     let existing = ChannelTarget::new_unvalidated(&name.id, name.kind.0).read_info(node).await;
     if matches!(existing, Ok(Some(_))) {
-        return form.finish_at(&name.href(), &action, &t.already_exists(name.title(t)));
+        return form.audit_and_redirect_to(&name.href(), &action, &t.already_exists(name.title(t)));
     }
     let request = ChannelCreate {
         channel_id: name.id.clone(),
@@ -86,8 +86,8 @@ pub(super) async fn create(State(pages): State<Pages>, ChannelForm { form, name,
         ..ChannelCreate::default()
     };
     match channels::create(node, request).await {
-        Ok(_) => form.finish_at(&name.href(), &action, &t.created(name.title(t))),
-        Err(err) => form.finish(&action, &t.failed(err)),
+        Ok(_) => form.audit_and_redirect_to(&name.href(), &action, &t.created(name.title(t))),
+        Err(err) => form.audit_and_redirect(&action, &t.failed(err)),
     }
 }
 
@@ -110,14 +110,12 @@ pub(super) async fn change_members(State(pages): State<Pages>, ChannelForm { for
     let node = &*pages.node;
     let channel_id = name.id.clone();
     let channel_type = name.kind.0;
-    let verb = if add { ListOp::Add } else { ListOp::Remove };
-    let changed = match LISTS.iter().find(|(name, _)| *name == list).map(|(_, list)| *list) {
+    let op = if add { ListOp::Add } else { ListOp::Remove };
+    let changed = match USER_LISTS.iter().find(|(name, _)| *name == list).map(|(_, list)| *list) {
         Some(pb::List::Allow) => {
-            channels::update_allowlist(node, verb, Allowlist { channel_id, channel_type, uids }).await
+            channels::update_allowlist(node, op, Allowlist { channel_id, channel_type, uids }).await
         }
-        Some(pb::List::Deny) => {
-            channels::update_denylist(node, verb, Denylist { channel_id, channel_type, uids }).await
-        }
+        Some(pb::List::Deny) => channels::update_denylist(node, op, Denylist { channel_id, channel_type, uids }).await,
         _ if add => {
             let request = SubscriberAdd { channel_id, channel_type, subscribers: uids, ..SubscriberAdd::default() };
             channels::add_subscribers(node, request).await
@@ -129,7 +127,7 @@ pub(super) async fn change_members(State(pages): State<Pages>, ChannelForm { for
         }
     };
     let title = name.title(t);
-    finish(&form, &action, changed.map(|_| if add { t.added(count, title) } else { t.removed(count, title) }))
+    audit_outcome(&form, &action, changed.map(|_| if add { t.added(count, title) } else { t.removed(count, title) }))
 }
 
 pub(super) async fn send(State(pages): State<Pages>, ChannelForm { form, name, t }: ChannelForm) -> Response {
@@ -162,7 +160,7 @@ pub(super) async fn send(State(pages): State<Pages>, ChannelForm { form, name, t
         None => t.sent(name.title(t)),
     };
     let sent = sending::send(&*pages.node, request).await;
-    finish(&form, &action, sent.map(describe))
+    audit_outcome(&form, &action, sent.map(describe))
 }
 
 /// Bans a channel, or lifts the ban.
@@ -170,18 +168,23 @@ pub(super) async fn ban(State(pages): State<Pages>, ChannelForm { form, name, t 
     let should_ban = form.field("do") != "allow";
     let (channel, title) = (name.to_audit_channel(), name.title(t));
     let action = if should_ban {
-        Action::BanChannel { channel, term: action_text::term_from_form(&form) }
+        Action::BanChannel { channel, term: action_text::restriction_terms_from_form(&form) }
     } else {
         Action::UnbanChannel { channel }
     };
     let restriction = match should_ban.then(|| restrictions::parse_restriction(&form)).transpose() {
         Ok(restriction) => restriction,
-        Err(reason) => return form.finish(&action, &t.restriction_invalid(reason)),
+        Err(reason) => return form.audit_and_redirect(&action, &t.restriction_invalid(reason)),
     };
     let result =
-        store(&*pages.node, Kind::Ban, ChannelTarget::new_unvalidated(&name.id, name.kind.0), restriction).await;
+        store(&*pages.node, RestrictionKind::Ban, ChannelTarget::new_unvalidated(&name.id, name.kind.0), restriction)
+            .await;
     let result = result.map_err(|err| internal_error("更新频道信息失败！", &err));
-    finish(&form, &action, result.map(|()| if should_ban { t.ban_done(title) } else { t.unban_channel_done(title) }))
+    audit_outcome(
+        &form,
+        &action,
+        result.map(|()| if should_ban { t.ban_done(title) } else { t.unban_channel_done(title) }),
+    )
 }
 
 pub(super) async fn delete(State(pages): State<Pages>, ChannelForm { form, name, t }: ChannelForm) -> Response {
@@ -209,20 +212,20 @@ pub(super) async fn delete(State(pages): State<Pages>, ChannelForm { form, name,
         before_time: age.map(|days| (unix_ms() / 1000).saturating_sub(days.saturating_mul(86_400)).max(0)),
     };
     let deleted = retention::clear(&*pages.node, request).await;
-    finish(&form, &action, deleted.map(|result| t.deleted(t.count(result.deleted), name.title(t))))
+    audit_outcome(&form, &action, deleted.map(|result| t.deleted(t.count(result.deleted), name.title(t))))
 }
 
 /// Shows the texts of one channel to an operator who may read them. This is recorded in the audit log.
-pub(super) async fn reveal_texts(State(pages): State<Pages>, form: PostedForm) -> Response {
+pub(super) async fn reveal_content(State(pages): State<Pages>, form: PostedForm) -> Response {
     let t = ChannelTexts(form.ctx.t);
     let Some(name) = channel_from_form(&form) else { return form.redirect_back(t.invalid_id()) };
     let action = Action::ReadTexts { channel: name.to_audit_channel() };
-    if !form.ctx.can_read_texts() {
-        return form.finish(&action, t.texts_forbidden());
+    if !form.ctx.can_read_messages() {
+        return form.audit_and_redirect(&action, t.content_forbidden());
     }
     let (to, token) = (form.field("to"), reveal_token(&pages, &form.ctx, &name));
     let to = format!("{to}{}texts={token}", if to.contains('?') { '&' } else { '?' });
-    form.finish_at(&to, &action, &t.texts_revealed(name.title(t)))
+    form.audit_and_redirect_to(&to, &action, &t.content_revealed(name.title(t)))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
 use wk_business::infra::text::hex;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::NodeError;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
@@ -17,15 +17,15 @@ use wk_types::channel::person_channel_id;
 
 use super::name::{ChannelName, type_name};
 use super::texts::ChannelTexts;
-use super::{PageUrl, ROWS};
+use super::{PAGE_ROWS, PageUrl};
 use crate::pages::Pages;
 use crate::pages::context::PageContext;
 
 /// Channel types in the filter.
-const TYPES: std::ops::RangeInclusive<u8> = 1..=12;
+const CHANNEL_TYPES: std::ops::RangeInclusive<u8> = 1..=12;
 
 #[derive(Template)]
-#[template(path = "channels.html", blocks = ["away"])]
+#[template(path = "channels.html", blocks = ["unavailable"])]
 struct ChannelListPage<'a> {
     ctx: &'a PageContext,
     t: ChannelTexts,
@@ -75,7 +75,7 @@ pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext) -> Respon
     let (url, t) = (PageUrl::from_context(&ctx), ChannelTexts(ctx.t));
     let (search, type_filter) = (url.get("q").trim(), url.get("type").parse().unwrap_or(0));
     let listing = match timeout(
-        PAGE_DEADLINE,
+        MANAGER_PAGE_DEADLINE,
         read_page(&pages, search, type_filter, url.get("after"), !url.get("demo").is_empty()),
     )
     .await
@@ -91,9 +91,9 @@ pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext) -> Respon
     if ctx.is_part_requested("away") && matches!(listing, Listing::Rows(_)) {
         return StatusCode::RESET_CONTENT.into_response();
     }
-    let types = TYPES.map(|type_filter| (type_filter, type_name(type_filter, t))).collect();
+    let types = CHANNEL_TYPES.map(|kind| (kind, type_name(kind, t))).collect();
     let page = ChannelListPage { ctx: &ctx, t, url: &url, search, type_filter, types, listing };
-    ctx.render(&page, &[("away", &|| page.as_away().render())])
+    ctx.render(&page, &[("away", &|| page.as_unavailable().render())])
 }
 
 /// Reads a page of the list. `include_demo`: includes the channels of the chat demo, which would fill the first pages.
@@ -106,7 +106,7 @@ async fn read_page(
 ) -> Result<RowPage, NodeError> {
     let request = pb::ChannelsRequest {
         after: decode_cursor(after),
-        limit: ROWS,
+        limit: PAGE_ROWS,
         prefix: search.to_owned(),
         through: Some(u32::from(BUCKETS) - 1),
         r#type: kind.into(),
@@ -115,7 +115,8 @@ async fn read_page(
         ..Default::default()
     };
     // If the previous page was sorted by id, this page must be too: a page position is valid only for one sort order.
-    let newest = if after.starts_with(BY_ID_PREFIX) { None } else { read_newest_first(pages, request.clone()).await? };
+    let newest =
+        if after.starts_with(BY_ID_CURSOR_PREFIX) { None } else { read_newest_first(pages, request.clone()).await? };
     let sorted_by_id = newest.is_none();
     let reply = match newest {
         Some(reply) => reply,
@@ -130,13 +131,13 @@ async fn read_page(
     let next = if reply.next.is_empty() {
         String::new()
     } else {
-        format!("{}{}", if sorted_by_id { BY_ID_PREFIX } else { "" }, hex(&reply.next))
+        format!("{}{}", if sorted_by_id { BY_ID_CURSOR_PREFIX } else { "" }, hex(&reply.next))
     };
     Ok(RowPage { rows, next, sorted_by_id, partial, hidden_demo_count })
 }
 
 /// Prefix of the position of a page that is sorted by id.
-const BY_ID_PREFIX: &str = "id-";
+const BY_ID_CURSOR_PREFIX: &str = "id-";
 
 /// Reads a page sorted by the newest message. `None`: there are too many channels to sort, or the cluster is
 /// overloaded.
@@ -160,7 +161,7 @@ fn parse_user_pair(search: &str) -> Option<ChannelName> {
 }
 
 fn decode_cursor(text: &str) -> Vec<u8> {
-    let text = text.strip_prefix(BY_ID_PREFIX).unwrap_or(text).as_bytes();
+    let text = text.strip_prefix(BY_ID_CURSOR_PREFIX).unwrap_or(text).as_bytes();
     text.chunks(2).map_while(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
@@ -171,7 +172,7 @@ async fn load_rows(pages: &Pages, names: Vec<ChannelName>) -> Result<Vec<Channel
         let head = pb::HeadOf { channel: Some(name.to_ref()), ..Default::default() };
         let members = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(name.to_ref()) };
         let row = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: name.id.clone(), sub: name.kind.0.into() };
-        [Of::Head(head), Of::Count(members), Of::Row(row)].map(|queries_for| pb::Query { of: Some(queries_for) })
+        [Of::Head(head), Of::Count(members), Of::Row(row)].map(|query| pb::Query { of: Some(query) })
     };
     if names.is_empty() {
         return Ok(Vec::new());
@@ -215,7 +216,7 @@ mod tests {
     fn cursor_round_trips_through_the_url() {
         let cursor = [0, 2, b'g', 0xff];
         assert_eq!(decode_cursor(&hex(&cursor)), cursor);
-        assert_eq!(decode_cursor(&format!("{BY_ID_PREFIX}{}", hex(&cursor))), cursor);
+        assert_eq!(decode_cursor(&format!("{BY_ID_CURSOR_PREFIX}{}", hex(&cursor))), cursor);
         assert_eq!([decode_cursor(""), decode_cursor("é"), decode_cursor("zz")], [[0_u8; 0]; 3]);
     }
 }

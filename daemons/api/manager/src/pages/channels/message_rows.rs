@@ -55,7 +55,7 @@ pub(super) enum Preview {
 pub(super) fn history_rows(
     messages: Vec<MessageResp>,
     end_seq: u64,
-    show_texts: bool,
+    show_content: bool,
     t: ChannelTexts,
 ) -> Vec<HistoryRow> {
     let (mut rows, mut next_seq) = (Vec::new(), end_seq);
@@ -65,22 +65,22 @@ pub(super) fn history_rows(
             rows.push(HistoryRow::Gap(missing));
         }
         next_seq = message.message_seq;
-        rows.push(HistoryRow::Message(message_row(&message, show_texts, t)));
+        rows.push(HistoryRow::Message(message_row(&message, show_content, t)));
     }
     rows
 }
 
-fn message_row(message: &MessageResp, show_texts: bool, t: ChannelTexts) -> MessageRow {
+fn message_row(message: &MessageResp, show_content: bool, t: ChannelTexts) -> MessageRow {
     let mut tags = Vec::new();
-    let streamed = message.stream.as_deref();
-    if let Some(stream) = streamed {
+    let stream_state = message.stream.as_deref();
+    if let Some(stream) = stream_state {
         tags.push(if stream.event_meta.completed || stream.end == 1 { t.stream_ended() } else { t.stream_open() });
     }
     if message.header.sync_once == 1 {
         tags.push(t.command());
     }
     let payload =
-        streamed.map(|stream| &stream.stream_data).filter(|text| !text.is_empty()).unwrap_or(&message.payload);
+        stream_state.map(|stream| &stream.stream_data).filter(|text| !text.is_empty()).unwrap_or(&message.payload);
     let edit = EditMark::from_message(message);
     MessageRow {
         seq: message.message_seq,
@@ -89,7 +89,7 @@ fn message_row(message: &MessageResp, show_texts: bool, t: ChannelTexts) -> Mess
         href: path(&["messages", &message.message_idstr]),
         at_ms: i64::from(message.timestamp) * 1000,
         bytes: u64::try_from(payload.len()).unwrap_or(0),
-        preview: show_texts.then(|| {
+        preview: show_content.then(|| {
             edit.as_ref()
                 .filter(|edit| edit.is_recall())
                 .and_then(|_| preview_recall(payload))

@@ -1,9 +1,9 @@
 //! Converts between channel ids and the names that pages show. For example, the one-to-one chat `ben@ann` is shown as
 //! `ann · ben`.
 
-use wk_business::actions::Channel;
+use wk_business::audit_actions::Channel;
 use wk_proto::cluster::v1 as pb;
-use wk_types::channel::{SYSTEM_UID, person_channel_id, person_parts};
+use wk_types::channel::{SYSTEM_UID, person_channel_id, split_person_id};
 use wk_types::{ChannelKey, ChannelType};
 
 use super::texts::ChannelTexts;
@@ -22,7 +22,7 @@ impl ChannelName {
     /// Reads a channel from a URL or a form. The names of a pair may have any order.
     pub(super) fn parse(kind: &str, id: &str) -> Option<Self> {
         let kind = ChannelType(kind.parse().ok().filter(|kind| *kind > 0)?);
-        let pair = person_parts(id).filter(|_| kind == ChannelType::PERSON);
+        let pair = split_person_id(id).filter(|_| kind == ChannelType::PERSON);
         let id = pair.map_or_else(|| id.to_owned(), |(a, b)| person_channel_id(a, b));
         (!id.is_empty()).then_some(Self { id, kind })
     }
@@ -33,12 +33,12 @@ impl ChannelName {
 
     /// Returns the two users of a person channel, sorted by name.
     pub(super) fn user_pair(&self) -> Option<(&str, &str)> {
-        let (a, b) = person_parts(&self.id).filter(|_| self.kind == ChannelType::PERSON)?;
+        let (a, b) = split_person_id(&self.id).filter(|_| self.kind == ChannelType::PERSON)?;
         Some(if a < b { (a, b) } else { (b, a) })
     }
 
     /// Returns whether this channel only holds one user's allow and deny lists.
-    pub(super) fn is_user_lists(&self) -> bool {
+    pub(super) fn holds_only_access_lists(&self) -> bool {
         self.kind == ChannelType::PERSON && self.user_pair().is_none()
     }
 
@@ -94,7 +94,7 @@ impl ChannelName {
 
 /// Returns the name of a user to show in a sentence. The system account is shown as "the server".
 pub(super) fn user_label(uid: &str, t: ChannelTexts) -> String {
-    if uid.is_empty() || uid == SYSTEM_UID { t.the_server().to_owned() } else { display_name(uid) }
+    if uid.is_empty() || uid == SYSTEM_UID { t.system_sender().to_owned() } else { display_name(uid) }
 }
 
 /// Returns the name of a channel type.
@@ -130,9 +130,9 @@ mod tests {
             (ChannelName::parse("1", "ann@ben").unwrap(), ChannelName::parse("1", "ben@ann").unwrap());
         assert_eq!(first, second);
         assert_eq!((first.title(EN).as_str(), first.confirmation_text()), ("ann · ben", "ann"));
-        assert!(!first.supports_ban() && !first.is_user_lists());
+        assert!(!first.supports_ban() && !first.holds_only_access_lists());
         let lists = ChannelName::parse("1", "ann").unwrap();
-        assert!(lists.is_user_lists() && lists.title(EN) == "ann");
+        assert!(lists.holds_only_access_lists() && lists.title(EN) == "ann");
         let topic = ChannelName::parse("5", "a@b").unwrap();
         assert_eq!((topic.title(EN).as_str(), topic.user_pair()), ("a@b", None));
         let hidden = ChannelName::parse("2", "te\u{200B}am").unwrap();

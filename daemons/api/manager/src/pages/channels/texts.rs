@@ -5,7 +5,7 @@ use crate::pages::lang::texts;
 texts! {
     struct ChannelTexts;
 
-    the_server = "the server", "服务器";
+    system_sender = "the server", "服务器";
     type_person = "person", "个人";
     type_group = "group", "群组";
     type_service = "customer service", "客服";
@@ -116,13 +116,13 @@ texts! {
     newest = "Newest messages", "最新消息";
     gap_one = "1 message was deleted or never sent", "1 条消息已删除或从未发送";
     gap_many(count) = "{count} messages were deleted or never sent", "{count} 条消息已删除或从未发送";
-    show_texts = "Show texts", "显示内容";
-    hide_texts = "Hide texts", "隐藏内容";
-    texts_forbidden = "Your account may not read message texts.", "您的账号无权查看用户的消息内容。";
+    show_content = "Show texts", "显示内容";
+    hide_content = "Hide texts", "隐藏内容";
+    content_forbidden = "Your account may not read message texts.", "您的账号无权查看用户的消息内容。";
     reveal_is_audited = "Showing texts is recorded in the audit log.", "显示内容会记录您的用户名。";
-    texts_revealed(name) = "Texts of {name} are shown. This was recorded in the audit log.",
+    content_revealed(name) = "Texts of {name} are shown. This was recorded in the audit log.",
         "已显示 {name} 的内容，并已记录。";
-    hidden_text = "Hidden text", "已隐藏的内容";
+    hidden_content = "Hidden text", "已隐藏的内容";
     stream_open = "streaming", "生成中";
     stream_ended = "streamed", "流式消息";
     command = "command", "命令";

@@ -25,8 +25,8 @@ pub(super) enum Health {
 
 /// A replicated log in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Log {
-    pub(super) kind: LogKind,
+pub(super) struct RaftLog {
+    pub(super) kind: RaftLogKind,
     /// Node that leads. 0: none.
     pub(super) leader: u64,
     pub(super) health: Health,
@@ -39,7 +39,7 @@ pub(super) struct Log {
 
 /// Content of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LogKind {
+pub(super) enum RaftLogKind {
     Cluster,
     Users,
     Messages,
@@ -64,7 +64,7 @@ impl Node {
 pub(super) struct Replication {
     pub(super) health: Health,
     pub(super) nodes: Vec<Node>,
-    pub(super) logs: Vec<Log>,
+    pub(super) logs: Vec<RaftLog>,
     /// Number of nodes that may still fail before a log cannot be written.
     pub(super) tolerated_failures: usize,
 }
@@ -95,12 +95,12 @@ impl Replication {
                 health = Health::Leaderless;
             }
             let kind = match &*group.kind {
-                "slot" => LogKind::Users,
-                "channel" => LogKind::Messages,
-                _ => LogKind::Cluster,
+                "slot" => RaftLogKind::Users,
+                "channel" => RaftLogKind::Messages,
+                _ => RaftLogKind::Cluster,
             };
             let nodes = replicas.iter().map(|replica| replica.node).collect();
-            logs.push(Log { kind, leader: group.leader, health, nodes, entries: group.last_log, lag });
+            logs.push(RaftLog { kind, leader: group.leader, health, nodes, entries: group.last_log, lag });
         }
         let health = logs.iter().map(|log| log.health).max().unwrap_or(Health::Leaderless);
         Self {

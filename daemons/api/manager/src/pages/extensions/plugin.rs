@@ -4,17 +4,17 @@ use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use wk_base::clock::unix_ms;
-use wk_business::actions::Action;
-use wk_business::dto::{Json, UserPlugin};
-use wk_business::limits::{PAGE_DEADLINE, SCAN_PAGE_MEMBERS};
-use wk_business::plugins::{self as domain, bindings};
+use wk_business::audit_actions::Action;
+use wk_business::dto::{Json, PluginBindingRequest};
+use wk_business::limits::{MANAGER_PAGE_DEADLINE, SCAN_PAGE_MEMBERS};
+use wk_business::plugins::{self, bindings};
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::plugin::v1 as pb;
 
 use super::settings_form::{self, Field};
 use super::texts::{self, Badge};
-use super::{Fetched, fetch, list_plugins};
+use super::{FetchResult, fetch, list_plugins};
 use crate::limits::PAGE_ROWS;
 use crate::pages::context::{PageContext, PostedForm, shorten};
 use crate::pages::lang::{Lang, texts};
@@ -28,19 +28,19 @@ texts! {
         "立即生效。留空则使用插件的默认值。";
     plugin_configure_submit = "Save", "保存";
     plugin_default = "the plugin's default", "使用插件默认值";
-    plugin_yes = "yes", "是";
-    plugin_no = "no", "否";
+    plugin_option_yes = "yes", "是";
+    plugin_option_no = "no", "否";
     plugin_restart = "Restart…", "重启…";
     plugin_restart_title(name) = "Restart {name}?", "重启 {name}？";
     plugin_restart_help = "Its routes are briefly unavailable. Messages wait for the plugin until its calls time out.",
         "它的接口稍后恢复。消息会在调用时限内等待它。";
     plugin_restart_submit = "Restart", "重启";
-    plugin_start = "Enable", "启用";
-    plugin_stop = "Disable…", "停用…";
-    plugin_stop_title(name) = "Disable {name}?", "停用 {name}？";
-    plugin_stop_help = "Its process stops, messages bypass it, and its routes return 400 until you enable it.",
+    plugin_enable = "Enable", "启用";
+    plugin_disable = "Disable…", "停用…";
+    plugin_disable_title(name) = "Disable {name}?", "停用 {name}？";
+    plugin_disable_help = "Its process stops, messages bypass it, and its routes return 400 until you enable it.",
         "进程将结束，消息不再经过它，其接口返回 400，直到重新启用。";
-    plugin_stop_submit = "Disable", "停用";
+    plugin_disable_submit = "Disable", "停用";
     plugin_remove = "Remove…", "移除…";
     plugin_remove_title(name) = "Remove {name}?", "移除 {name}？";
     plugin_remove_help =
@@ -104,8 +104,8 @@ struct PluginPage<'a> {
     heading: Badge,
     uptime: String,
     calls: Vec<MethodRow>,
-    log: Fetched<Vec<String>>,
-    users: Fetched<BoundUsers>,
+    log: FetchResult<Vec<String>>,
+    users: FetchResult<BoundUsers>,
     fields: Vec<Field>,
     /// Name of the action to confirm. Empty: there is none.
     dialog: String,
@@ -113,8 +113,9 @@ struct PluginPage<'a> {
 }
 
 pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, ctx: PageContext) -> Response {
-    let log = pb::LogRequest { no: name.clone(), lines: LOG_LINES };
-    let log = fetch(async { Ok(pages.plugins.call(|mut host| async move { host.log(log).await }).await?.lines) });
+    let log_request = pb::LogRequest { no: name.clone(), lines: LOG_LINES };
+    let log =
+        fetch(async { Ok(pages.plugins.call(|mut host| async move { host.log(log_request).await }).await?.lines) });
     let after = ctx.query_param("after");
     // The part that the page's script reloads does not include the users, so skip them for such a request.
     let users = async {
@@ -161,10 +162,10 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
 }
 
 /// Finds the users of a plugin in one page of all bindings, which are sorted by user.
-async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> Fetched<BoundUsers> {
+async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> FetchResult<BoundUsers> {
     let request =
         cluster::ScanRequest { list: Some(Binding::list_key()), after: after.to_owned(), limit: SCAN_PAGE_MEMBERS };
-    let scan = tokio::time::timeout(PAGE_DEADLINE, pages.node.scan(request));
+    let scan = tokio::time::timeout(MANAGER_PAGE_DEADLINE, pages.node.scan_list(request));
     let page = scan.await.map_err(|_| "cluster".to_owned())?.map_err(|err| err.to_string())?;
     let mut bound = page
         .members
@@ -185,8 +186,8 @@ async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> Fetched<Bou
 }
 
 /// Returns the right that an action needs (`operators/rights.rs`).
-fn required_right(verb: &str) -> &'static str {
-    match verb {
+fn required_right(action_name: &str) -> &'static str {
+    match action_name {
         "configure" => "pluginConfigUpdate",
         "bind" => "pluginUserAdd",
         "unbind" => "pluginUserDelete",
@@ -197,32 +198,32 @@ fn required_right(verb: &str) -> &'static str {
 /// Carries out the actions of the page.
 pub(super) async fn handle_action(
     State(pages): State<Pages>,
-    Path((plugin_no, verb)): Path<(String, String)>,
+    Path((plugin_no, action_name)): Path<(String, String)>,
     form: PostedForm,
 ) -> Response {
-    if let Some(refusal) = form.check_right(required_right(&verb)) {
+    if let Some(refusal) = form.check_right(required_right(&action_name)) {
         return refusal;
     }
     let t = form.ctx.t;
     let host = &pages.plugins;
     let plugin = (&*plugin_no).into();
     let uid = form.field("uid").trim();
-    let (action, result) = match verb.as_str() {
+    let (action, result) = match action_name.as_str() {
         "configure" => (Action::ConfigurePlugin { plugin }, configure(&pages, t, &plugin_no, &form).await),
         "restart" => {
-            let outcome = domain::restart(host, plugin_no.clone()).await.map(|_| t.plugin_restarted(&plugin_no));
+            let outcome = plugins::restart(host, plugin_no.clone()).await.map(|_| t.plugin_restarted(&plugin_no));
             (Action::RestartPlugin { plugin }, outcome.map_err(|err| err.to_string()))
         }
         "enable" => {
-            let outcome = domain::enable(host, plugin_no.clone(), true).await.map(|_| t.plugin_restarted(&plugin_no));
+            let outcome = plugins::enable(host, plugin_no.clone(), true).await.map(|_| t.plugin_restarted(&plugin_no));
             (Action::EnablePlugin { plugin }, outcome.map_err(|err| err.to_string()))
         }
         "disable" => {
-            let outcome = domain::enable(host, plugin_no.clone(), false).await.map(|_| t.plugin_disabled(&plugin_no));
+            let outcome = plugins::enable(host, plugin_no.clone(), false).await.map(|_| t.plugin_disabled(&plugin_no));
             (Action::DisablePlugin { plugin }, outcome.map_err(|err| err.to_string()))
         }
         "remove" => {
-            let outcome = domain::uninstall(host, plugin_no.clone(), form.field("purge") == "1")
+            let outcome = plugins::uninstall(host, plugin_no.clone(), form.field("purge") == "1")
                 .await
                 .map(|_| t.plugin_removed(&plugin_no));
             (Action::RemovePlugin { plugin }, outcome.map_err(|err| err.to_string()))
@@ -232,20 +233,20 @@ pub(super) async fn handle_action(
         _ => return not_found(form.ctx).await,
     };
     let message = result.unwrap_or_else(|reason| t.nothing_changed(shorten(&t.translate(&reason))));
-    form.finish(&action, &message)
+    form.audit_and_redirect(&action, &message)
 }
 
 async fn configure(pages: &Pages, t: Lang, plugin_no: &str, form: &PostedForm) -> Result<String, String> {
     let plugin = list_plugins(pages, plugin_no).await?.pop().ok_or_else(|| "plugin not found".to_owned())?;
     let config = Json(settings_form::config_from_form(&plugin, |name| form.field(name)));
-    let configured = domain::configure(&pages.plugins, plugin_no, config).await.map_err(|err| err.to_string())?;
+    let configured = plugins::configure(&pages.plugins, plugin_no, config).await.map_err(|err| err.to_string())?;
     Ok(if configured.pushed { t.plugin_configured(plugin_no) } else { t.plugin_configured_offline(plugin_no) })
 }
 
 async fn bind(pages: &Pages, t: Lang, plugin_no: &str, uid: &str, should_bind: bool) -> Result<String, String> {
-    let request = UserPlugin { plugin_no: plugin_no.to_owned(), uid: uid.to_owned() };
+    let request = PluginBindingRequest { plugin_no: plugin_no.to_owned(), uid: uid.to_owned() };
     bindings::set_binding(&*pages.node, request, should_bind).await.map_err(|err| err.to_string())?;
-    domain::notify_bindings_changed(&pages.plugins, "").await;
+    plugins::notify_bindings_changed(&pages.plugins, "").await;
     let uid = shorten(&names::display_name(uid));
     Ok(if should_bind { t.plugin_bound(plugin_no, uid) } else { t.plugin_unbound(plugin_no, uid) })
 }

@@ -25,7 +25,7 @@ pub(super) fn fields(plugin: &Plugin) -> Vec<Field> {
     let config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
     let current_value = |key: &str| match config.get(key) {
         None | Some(Value::Null) => String::new(),
-        Some(Value::String(current_value)) => current_value.clone(),
+        Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
     };
     let field = |field: &wk_proto::plugin::v1::Field| Field {
@@ -54,14 +54,14 @@ pub(super) fn config_from_form<'a>(plugin: &Plugin, form_value: impl Fn(&str) ->
 
 #[cfg(test)]
 mod tests {
-    use wk_proto::plugin::v1::Field as Asked;
+    use wk_proto::plugin::v1::Field as FieldProto;
 
     use super::*;
 
     #[test]
     fn form_round_trips_the_plugin_config() {
         let definition =
-            |name: &str, kind: &str| Asked { name: name.into(), r#type: kind.into(), label: String::new() };
+            |name: &str, kind: &str| FieldProto { name: name.into(), r#type: kind.into(), label: String::new() };
         let template = vec![
             definition("key", "secret"),
             definition("size", "number"),

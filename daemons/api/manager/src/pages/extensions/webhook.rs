@@ -7,16 +7,16 @@ use axum::response::Response;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 use wk_base::clock::{unix_ms, unix_ms_u64};
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::operators::rights::RESOURCE_NODE;
 use wk_config::events::{MSG_NOTIFY, MSG_UPDATED};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::What as DeadLetterContent;
 
 use super::texts::{self, Badge};
-use super::{Fetched, fetch, list_webhooks};
+use super::{FetchResult, fetch, list_webhooks};
 use crate::limits::DEAD_LETTER_RETRY_TIMEOUT;
 use crate::pages::context::{PageContext, PostedForm, shorten};
 use crate::pages::lang::{Lang, texts};
@@ -140,7 +140,7 @@ struct WebhookPage<'a> {
     deliveries: Vec<DeliveryRow>,
     /// There are more requests than the page shows.
     has_more: bool,
-    dead_letters: Fetched<DeadLetterPage>,
+    dead_letters: FetchResult<DeadLetterPage>,
     cursor: String,
     /// Name of the action to confirm. Empty: there is none.
     dialog: String,
@@ -204,7 +204,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
 }
 
 /// Reads the dead letters after `cursor`, oldest first.
-async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> Fetched<DeadLetterPage> {
+async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> FetchResult<DeadLetterPage> {
     let request =
         cluster::DeadRequest { endpoint: name.to_owned(), after: parse_cursor(name, cursor), limit: DEAD_LETTER_ROWS };
     let reply = fetch(async { Ok(pages.webhooks.dead(Request::new(request)).await?.into_inner()) }).await?;
@@ -224,16 +224,16 @@ fn parse_cursor(endpoint: &str, text: &str) -> Option<cluster::DeadKey> {
 
 fn dead_letter_row(t: Lang, dead_letter: cluster::DeadLetter) -> DeadLetterRow {
     let (description, href) = match dead_letter.what {
-        Some(What::Message(position)) => {
+        Some(DeadLetterContent::Message(position)) => {
             let channel = position.channel.unwrap_or_default();
             (
                 t.webhook_dead_message(position.seq, &channel.id),
                 path(&["channels", &channel.r#type.to_string(), &channel.id]),
             )
         }
-        Some(What::Passed(expired)) => (t.webhook_dead_expired(t.count(expired.messages)), String::new()),
+        Some(DeadLetterContent::Passed(expired)) => (t.webhook_dead_expired(t.count(expired.messages)), String::new()),
         // Do not show the body: it may contain texts of users.
-        Some(What::Body(_)) | None => (t.webhook_dead_notice().to_owned(), String::new()),
+        Some(DeadLetterContent::Body(_)) | None => (t.webhook_dead_notice().to_owned(), String::new()),
     };
     let at_ms = dead_letter.key.map_or(0, |key| i64::try_from(key.time_ms).unwrap_or(0));
     DeadLetterRow {
@@ -249,14 +249,14 @@ fn dead_letter_row(t: Lang, dead_letter: cluster::DeadLetter) -> DeadLetterRow {
 /// Carries out the actions of the page.
 pub(super) async fn handle_action(
     State(pages): State<Pages>,
-    Path((name, verb)): Path<(String, String)>,
+    Path((name, action_name)): Path<(String, String)>,
     form: PostedForm,
 ) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_NODE) {
         return refusal;
     }
     let (t, webhook) = (form.ctx.t, (&*name).into());
-    let (action, result) = match verb.as_str() {
+    let (action, result) = match action_name.as_str() {
         "test" => (Action::TestWebhook { webhook }, send_test_event(&pages, t, &name).await),
         "replay" => (Action::ReplayWebhook { webhook }, replay(&pages, t, &name, form.field("minutes")).await),
         "skip" => (Action::SkipWebhook { webhook }, skip(&pages, t, &name).await),
@@ -268,7 +268,7 @@ pub(super) async fn handle_action(
         _ => return not_found(form.ctx).await,
     };
     let message = result.unwrap_or_else(|status| t.nothing_changed(shorten(&t.translate(status.message()))));
-    form.finish(&action, &message)
+    form.audit_and_redirect(&action, &message)
 }
 
 async fn send_test_event(pages: &Pages, t: Lang, name: &str) -> Result<String, Status> {
@@ -336,12 +336,15 @@ mod tests {
     fn dead_letter_row_links_channel_and_hides_body() {
         let channel = Some(cluster::ChannelRef { id: "a/b".into(), r#type: 2 });
         let dead_letter = |what| cluster::DeadLetter { what: Some(what), ..cluster::DeadLetter::default() };
-        let message = dead_letter_row(Lang::English, dead_letter(What::Message(cluster::Position { channel, seq: 7 })));
+        let message = dead_letter_row(
+            Lang::English,
+            dead_letter(DeadLetterContent::Message(cluster::Position { channel, seq: 7 })),
+        );
         assert_eq!(
             (message.description.as_str(), message.href.as_str()),
             ("message 7 of a/b", "/web/channels/2/a%2Fb")
         );
-        let notice = dead_letter_row(Lang::English, dead_letter(What::Body(b"secret".to_vec())));
+        let notice = dead_letter_row(Lang::English, dead_letter(DeadLetterContent::Body(b"secret".to_vec())));
         assert_eq!((notice.description.as_str(), notice.href.as_str()), ("a notice about users", ""));
     }
 

@@ -5,7 +5,7 @@ use wk_business::node::queries::lookup_all;
 use wk_business::node::{Node, NodeError};
 use wk_proto::cluster::v1 as pb;
 use wk_types::ChannelType;
-use wk_types::channel::{internal_id, person_channel_id, person_parts};
+use wk_types::channel::{internal_id, person_channel_id, split_person_id};
 
 use super::MessageQuery;
 
@@ -32,7 +32,8 @@ pub(super) async fn resolve_channels(node: &dyn Node, params: &MessageQuery) -> 
 
 /// Returns every channel that this name may mean. `sender`: sender of the wanted messages. Empty: unknown.
 pub(super) fn candidate_channels(name: &str, sender: &str) -> Vec<pb::ChannelRef> {
-    let uids = person_parts(name).or_else(|| name.split_once(' ')).or((!sender.is_empty()).then_some((name, sender)));
+    let uids =
+        split_person_id(name).or_else(|| name.split_once(' ')).or((!sender.is_empty()).then_some((name, sender)));
     let chat = uids.map(|(uid, other)| (ChannelType::PERSON, person_channel_id(uid.trim(), other.trim())));
     let id = |kind| if sender.is_empty() { name.to_owned() } else { internal_id(kind, name, sender).into_owned() };
     let others = (ChannelType::GROUP.0..=CHANNEL_TYPE_MAX).map(ChannelType).map(|kind| (kind, id(kind)));

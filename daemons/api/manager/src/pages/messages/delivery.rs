@@ -4,7 +4,7 @@ use tokio::join;
 use tokio::time::timeout;
 use wk_business::conversations::readers;
 use wk_business::dto::Reader;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE};
 use wk_proto::api::v1::Endpoint;
 use wk_types::{ChannelKey, ChannelType};
@@ -15,7 +15,7 @@ use crate::pages::lang::{Lang, texts};
 use crate::pages::{Pages, path};
 
 /// Number of receivers on a page.
-const ROWS: u32 = 20;
+const PAGE_ROWS: u32 = 20;
 
 texts! {
     receivers_title = "Receivers", "谁收到了";
@@ -120,7 +120,7 @@ pub(super) struct Delivery {
 
 pub(super) async fn load_delivery(pages: &Pages, t: Lang, message: &MessageInfo, after: &str) -> Delivery {
     let channel = ChannelKey::new(&*message.channel.id, ChannelType(u8::try_from(message.channel.r#type).unwrap_or(0)));
-    let page = timeout(PAGE_DEADLINE, readers::read_page(&*pages.node, &channel, after, ROWS));
+    let page = timeout(MANAGER_PAGE_DEADLINE, readers::read_page(&*pages.node, &channel, after, PAGE_ROWS));
     let (page, endpoints) = join!(page, list_webhooks(pages));
     let page = page.ok().and_then(|page| page.inspect_err(|err| tracing::debug!(%err, "receivers of a message")).ok());
     let last = page.as_ref().filter(|page| page.more == 1).and_then(|page| page.members.last());
@@ -174,7 +174,7 @@ mod tests {
         let status_text = |events: &[&str], oldest_ms| {
             let events = events.iter().map(|event| (*event).to_owned()).collect();
             let endpoint = Endpoint { name: "crm".into(), events, oldest_ms, dead: 2, ..Endpoint::default() };
-            WebhookDelivery::for_endpoint(Lang::English, &endpoint, 5_000).map(|status_text| status_text.text)
+            WebhookDelivery::for_endpoint(Lang::English, &endpoint, 5_000).map(|delivery| delivery.text)
         };
         let (notified, pending) = ("crm was notified".to_owned(), "crm has not been notified yet".to_owned());
         assert_eq!(

@@ -3,13 +3,13 @@
 use axum::extract::State;
 use axum::response::Response;
 use tokio::time::timeout;
-use wk_business::actions::{Action, Channel};
+use wk_business::audit_actions::{Action, Channel};
 use wk_business::dto::{Blob, DeleteMessages, MessageUpdate, NumericString, RequestedId};
 use wk_business::edits::{self, Recall};
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::operators::rights::RESOURCE_USERS;
 use wk_business::retention;
-use wk_types::channel::person_parts;
+use wk_types::channel::split_person_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::MessageQuery;
@@ -55,12 +55,12 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
     let Ok(message_id) = id.parse() else { return form.redirect_back(&t.message_not_recalled(id)) };
     let params = MessageQuery { channel: channel.to_owned(), kind: kind.to_string(), ..MessageQuery::default() };
     let Ok(SearchResult::Message(message)) =
-        timeout(PAGE_DEADLINE, find_message(&pages, id, Some(RequestedId::exact(message_id)), &params)).await
+        timeout(MANAGER_PAGE_DEADLINE, find_message(&pages, id, Some(RequestedId::exact(message_id)), &params)).await
     else {
         return form.redirect_back(&t.message_not_recalled(t.message_unavailable()));
     };
     let (login_uid, channel_id) =
-        person_parts(channel).filter(|_| kind == ChannelType::PERSON.0).unwrap_or(("", channel));
+        split_person_id(channel).filter(|_| kind == ChannelType::PERSON.0).unwrap_or(("", channel));
     let request = MessageUpdate {
         login_uid: login_uid.to_owned(),
         channel_id: channel_id.to_owned(),
@@ -81,9 +81,9 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
     match edits::update(&*pages.node, request, None).await {
         Ok(_) => {
             edits::notify_mobile_sdks(&*pages.node, &ChannelKey::new(channel, ChannelType(kind)), "").await;
-            form.finish(&action, t.message_recalled())
+            form.audit_and_redirect(&action, t.message_recalled())
         }
-        Err(err) => form.finish(&action, &t.message_not_recalled(err)),
+        Err(err) => form.audit_and_redirect(&action, &t.message_not_recalled(err)),
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
     let kind: u8 = form.field("kind").parse().unwrap_or(0);
     let Ok(message_id) = id.parse() else { return form.redirect_back(&t.message_not_deleted(id)) };
     let action = delete_action(&pages, message_id, kind, channel).await;
-    let pair = person_parts(channel).filter(|_| kind == ChannelType::PERSON.0);
+    let pair = split_person_id(channel).filter(|_| kind == ChannelType::PERSON.0);
     let (login_uid, channel_id) = pair.unwrap_or(("", channel));
     let request = DeleteMessages {
         login_uid: login_uid.to_owned(),
@@ -116,9 +116,9 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
             let to = format!("{}?before={}", path(&["channels", &kind.to_string(), channel]), form.field("before"));
             let next_step =
                 (!from.is_empty() && form.ctx.can_change(RESOURCE_USERS)).then_some((t.mute_button(), &*mute_url));
-            form.finish_with_next_step(&to, &action, &message, next_step)
+            form.audit_with_next_step(&to, &action, &message, next_step)
         }
-        Err(err) => form.finish(&action, &t.message_not_deleted(err)),
+        Err(err) => form.audit_and_redirect(&action, &t.message_not_deleted(err)),
     }
 }
 
@@ -126,7 +126,8 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
 async fn delete_action(pages: &Pages, message_id: i64, kind: u8, channel: &str) -> Action {
     let (id, audit_channel) = (message_id.to_string(), Channel { id: channel.to_owned(), r#type: kind });
     let params = MessageQuery { channel: channel.to_owned(), kind: kind.to_string(), ..MessageQuery::default() };
-    match timeout(PAGE_DEADLINE, find_message(pages, &id, Some(RequestedId::exact(message_id)), &params)).await {
+    match timeout(MANAGER_PAGE_DEADLINE, find_message(pages, &id, Some(RequestedId::exact(message_id)), &params)).await
+    {
         Ok(SearchResult::Message(message)) => Action::DeleteMessage {
             seq: message.seq.to_string().into(),
             sender: message.from_uid.into(),

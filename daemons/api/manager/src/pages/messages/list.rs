@@ -171,7 +171,7 @@ pub(super) async fn show(State(pages): State<Pages>, Query(params): Query<Messag
         }
         Err(_) => return empty_page(t.message_unavailable().to_owned()),
     };
-    let newest_ms = params.after().map_or(before_ms, |cursor| time_ms(cursor.message_id));
+    let newest_ms = params.cursor().map_or(before_ms, |cursor| time_ms(cursor.message_id));
     let oldest_ms = next.as_ref().map_or(i64::MIN, |cursor| time_ms(cursor.message_id));
     let mut rows: Vec<MessageRow> = stored.iter().map(|message| MessageRow::from_stored(t, message)).collect();
     let matching = refused
@@ -226,7 +226,7 @@ fn search_request(filter: &Filter<'_>, params: &MessageQuery) -> pb::SearchReque
     pb::SearchRequest {
         from_uid: filter.from.to_owned(),
         client_msg_no: filter.client_msg_no.to_owned(),
-        from: params.after().or_else(|| (filter.before_ms != i64::MAX).then(|| cursor_at(filter.before_ms))),
+        from: params.cursor().or_else(|| (filter.before_ms != i64::MAX).then(|| cursor_at(filter.before_ms))),
         limit: PAGE_ROWS,
         ..pb::SearchRequest::default()
     }

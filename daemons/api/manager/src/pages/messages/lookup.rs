@@ -81,8 +81,8 @@ impl MessageInfo {
         format!("{}?{}", path(&["messages", &self.id.to_string()]), query.finish())
     }
 
-    pub(super) fn from_found(found: &pb::Found) -> Option<Self> {
-        parse_message(found.channel.as_ref()?, &found.record)
+    pub(super) fn from_search_hit(hit: &pb::Found) -> Option<Self> {
+        parse_message(hit.channel.as_ref()?, &hit.record)
     }
 }
 
@@ -103,7 +103,7 @@ pub(super) enum SearchResult {
 /// Finds the message with this id or `client_msg_no`. The search stops after [`ID_SEARCH_TIMEOUT`].
 pub(super) async fn find_message(
     pages: &Pages,
-    name: &str,
+    search_text: &str,
     requested_id: Option<RequestedId>,
     params: &MessageQuery,
 ) -> SearchResult {
@@ -114,7 +114,7 @@ pub(super) async fn find_message(
             Err(err) => return result_from_error(&err),
         };
         for channel in channels {
-            let found = find_in_channel(pages, &channel, name, requested_id.map(|id| id.literal)).await;
+            let found = find_in_channel(pages, &channel, search_text, requested_id.map(|id| id.literal)).await;
             let found = match requested_id {
                 Some(requested_id) if found == SearchResult::NotFound && !requested_id.is_exact() => {
                     find_by_id(pages, requested_id, Some(channel), None).await
@@ -127,30 +127,32 @@ pub(super) async fn find_message(
         }
         return SearchResult::NotFound;
     }
-    let Some(requested_id) = requested_id else { return find_by_client_msg_no(pages, name, params, deadline).await };
+    let Some(requested_id) = requested_id else {
+        return find_by_client_msg_no(pages, search_text, params, deadline).await;
+    };
     let found = match (
-        find_by_id(pages, requested_id.primary_range(), None, params.after()).await,
+        find_by_id(pages, requested_id.primary_range(), None, params.cursor()).await,
         requested_id.fallback_range(),
     ) {
         (SearchResult::NotFound, Some(other)) => find_by_id(pages, other, None, None).await,
         (found, _) => found,
     };
     if found == SearchResult::NotFound && requested_id.literal < ID_MIN {
-        find_by_client_msg_no(pages, name, params, deadline).await
+        find_by_client_msg_no(pages, search_text, params, deadline).await
     } else {
         found
     }
 }
 
 /// Searches in one channel, by id or by `client_msg_no`.
-async fn find_in_channel(pages: &Pages, channel: &pb::ChannelRef, name: &str, id: Option<i64>) -> SearchResult {
+async fn find_in_channel(pages: &Pages, channel: &pb::ChannelRef, search_text: &str, id: Option<i64>) -> SearchResult {
     let request = pb::FindRequest {
         channel: Some(channel.clone()),
         message_ids: id.into_iter().collect(),
-        client_msg_nos: vec![name.to_owned()],
+        client_msg_nos: vec![search_text.to_owned()],
         ..pb::FindRequest::default()
     };
-    match pages.node.find(request).await {
+    match pages.node.find_messages(request).await {
         Ok(reply) => parse_message(channel, &reply.records).map_or(SearchResult::NotFound, SearchResult::Message),
         Err(err) => {
             tracing::debug!(%err, "a message could not be looked up");
@@ -175,11 +177,11 @@ async fn find_by_id(
         within_ms: u32::try_from(ID_SEARCH_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
         ..pb::SearchRequest::default()
     };
-    let reply = match pages.monitor.search(request).await {
+    let reply = match pages.monitor.search_messages(request).await {
         Ok(reply) => reply,
         Err(err) => return result_from_error(&err),
     };
-    let mut found: Vec<MessageInfo> = reply.messages.iter().filter_map(MessageInfo::from_found).collect();
+    let mut found: Vec<MessageInfo> = reply.messages.iter().filter_map(MessageInfo::from_search_hit).collect();
     // Prefer the message with exactly the written id: URLs contain text, so the id was probably not rounded.
     if let Some(exact) = found.iter().position(|message| message.id == requested_id.literal) {
         return SearchResult::Message(found.swap_remove(exact));
@@ -198,7 +200,7 @@ async fn find_by_client_msg_no(
     let request = pb::SearchRequest {
         client_msg_no: client_msg_no.to_owned(),
         from_uid: params.from.trim().to_owned(),
-        from: params.after(),
+        from: params.cursor(),
         limit: CANDIDATES_MAX,
         ..pb::SearchRequest::default()
     };
@@ -226,14 +228,14 @@ pub(super) async fn search(
         // conversations.
         let remaining_ms = if can_use_conversations { remaining_ms / 2 } else { remaining_ms }.max(SEARCH_MS_MIN);
         request.within_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
-        let reply = match pages.monitor.search(request.clone()).await {
+        let reply = match pages.monitor.search_messages(request.clone()).await {
             Err(err) if can_use_conversations && result_from_error(&err) == SearchResult::NeedsChannel => {
                 return multi_channel::search_conversations(pages, &request, deadline).await;
             }
             reply => reply?,
         };
         request.limit = request.limit.saturating_sub(u32::try_from(reply.messages.len()).unwrap_or(u32::MAX));
-        found.extend(reply.messages.iter().filter_map(MessageInfo::from_found));
+        found.extend(reply.messages.iter().filter_map(MessageInfo::from_search_hit));
         if found.len() >= min_count || request.limit == 0 || reply.next.is_none() || Instant::now() >= deadline {
             return Ok((found, reply.next));
         }
@@ -244,7 +246,7 @@ pub(super) async fn search(
 /// Returns whether there are too many channels to check each. The cluster daemon knows their number without counting.
 async fn has_many_channels(pages: &Pages) -> bool {
     let request = pb::NewestRequest { page: Some(pb::AgePage::default()), limit: 1, ..pb::NewestRequest::default() };
-    let result = timeout(CHANNEL_COUNT_TIMEOUT, pages.monitor.newest(request)).await;
+    let result = timeout(CHANNEL_COUNT_TIMEOUT, pages.monitor.newest_rows(request)).await;
     result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.total > CHANNELS_MAX))
 }
 

@@ -25,8 +25,8 @@ pub(super) async fn search_conversations(
     deadline: Instant,
 ) -> Result<(Vec<MessageInfo>, Option<pb::Place>), NodeError> {
     let entries = {
-        let _permit = pages.permits.acquire(&request.from_uid).await;
-        conversations::list_newest(&*pages.node, &pages.permits, &request.from_uid).await?
+        let _permit = pages.read_permits.acquire(&request.from_uid).await;
+        conversations::list_newest(&*pages.node, &pages.read_permits, &request.from_uid).await?
     };
     search_channels(
         pages,
@@ -52,8 +52,8 @@ pub(super) async fn search_channels(
             within_ms: u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1),
             ..request.clone()
         };
-        let reply = pages.monitor.search(request).await?;
-        found.extend(reply.messages.iter().filter_map(MessageInfo::from_found));
+        let reply = pages.monitor.search_messages(request).await?;
+        found.extend(reply.messages.iter().filter_map(MessageInfo::from_search_hit));
         cutoff_s = cutoff_s.max(reply.next.map(|cursor| time_ms(cursor.message_id).div_euclid(1000)));
     }
     Ok(paginate(found, cutoff_s, usize::try_from(request.limit).unwrap_or(usize::MAX)))

@@ -29,7 +29,7 @@ pub(super) struct TraceRow {
 
 /// Result for a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Outcome {
+pub(super) struct TraceOutcome {
     /// A process has recorded the message.
     pub(super) is_traced: bool,
     /// True if the trace includes the step `Accepted`. The times below are measured from that step.
@@ -71,11 +71,11 @@ fn refusal(entry: &TraceEntry) -> Option<Reason> {
     (is_decision && !reason.is_success()).then_some(reason)
 }
 
-pub(super) fn trace_outcome(entries: &[TraceEntry]) -> Outcome {
+pub(super) fn trace_outcome(entries: &[TraceEntry]) -> TraceOutcome {
     let start_us = entries.iter().map(|entry| entry.at_us).min().unwrap_or(0);
     let entries_of = |step| entries.iter().filter(move |entry| entry.step == step);
     let elapsed_us = |step| entries_of(step).map(|entry| entry.at_us - start_us).max();
-    Outcome {
+    TraceOutcome {
         is_traced: !entries.is_empty(),
         has_start: entries_of(Step::Accepted).next().is_some(),
         refused: entries.iter().find_map(refusal),
@@ -135,7 +135,7 @@ fn describe_step(t: Lang, entry: &TraceEntry, sender: &str) -> String {
         Step::Answered if entry.process.daemon == Daemon::Api => t.trace_backend_response().into(),
         Step::Accepted => t.trace_accepted(sender),
         Step::Checked => t.trace_checked(sender),
-        Step::Taken => t.trace_handed_over().into(),
+        Step::Taken => t.trace_reached_worker().into(),
         Step::Stored => t.trace_stored().into(),
         Step::Decided => t.trace_decided().into(),
         Step::Answered => t.trace_response(sender),
@@ -203,7 +203,7 @@ pub(super) mod tests {
             (Some(3_100), Some(10_000), Some(3), 2)
         );
         assert_eq!(outcome.refused, None);
-        assert_eq!(trace_outcome(&[]), Outcome::default());
+        assert_eq!(trace_outcome(&[]), TraceOutcome::default());
     }
 
     #[test]

@@ -3,12 +3,12 @@
 use axum::extract::State;
 use axum::response::Response;
 use wk_base::clock::millis;
-use wk_business::actions::Action;
+use wk_business::audit_actions::Action;
 use wk_business::infra::text::fnv1a64;
 use wk_business::operators::manage::{is_valid_name, is_valid_password};
 use wk_business::operators::rights::{RESOURCE_NODE, RESOURCE_OPERATORS, RESOURCE_USERS};
 use wk_business::operators::stored_operators::OperatorError;
-use wk_business::operators::{Authenticator, Origin, Rights, SignInError};
+use wk_business::operators::{Authenticator, Rights, SignInError, SignInOrigin};
 
 use super::{Lang, PAGE_PATH, Pages, texts};
 use crate::pages::context::PostedForm;
@@ -40,18 +40,18 @@ texts! {
 
 /// Reads the selected rights from a form.
 fn rights_from_form(form: &PostedForm) -> Rights {
-    let areas: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS]
+    let resources: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS]
         .into_iter()
-        .filter(|area| form.field(area) == "on")
+        .filter(|resource| form.field(resource) == "on")
         .collect();
-    Rights::with_write_access(&areas, form.field("texts") == "on")
+    Rights::with_write_access(&resources, form.field("texts") == "on")
 }
 
 /// Says why a change failed.
-fn describe_error(t: Lang, login: &str, err: &OperatorError) -> String {
+fn describe_error(t: Lang, name: &str, err: &OperatorError) -> String {
     match err {
-        OperatorError::NameTaken => t.name_taken(inline_name(login)),
-        OperatorError::NotFound => t.operator_missing(inline_name(login)),
+        OperatorError::NameTaken => t.name_taken(inline_name(name)),
+        OperatorError::NotFound => t.operator_missing(inline_name(name)),
         OperatorError::LastManager => t.operator_last_admin().to_owned(),
         OperatorError::TooMany => t.operators_limit().to_owned(),
         OperatorError::Io(cause) => {
@@ -66,8 +66,8 @@ async fn run_blocking(
     pages: &Pages,
     change: impl FnOnce(&Authenticator) -> Result<(), OperatorError> + Send + 'static,
 ) -> Result<(), OperatorError> {
-    let sign_in = std::sync::Arc::clone(&pages.sign_in);
-    tokio::task::spawn_blocking(move || change(&sign_in))
+    let authenticator = std::sync::Arc::clone(&pages.authenticator);
+    tokio::task::spawn_blocking(move || change(&authenticator))
         .await
         .unwrap_or_else(|err| Err(std::io::Error::other(err).into()))
 }
@@ -76,7 +76,7 @@ async fn run_blocking(
 fn reopen_dialog(form: &PostedForm, dialog: &str, message: &str) -> Response {
     let checked: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS, "texts"]
         .into_iter()
-        .filter(|area| form.field(area) == "on")
+        .filter(|resource| form.field(resource) == "on")
         .collect();
     let start = format!("{PAGE_PATH}?");
     let mut query = form_urlencoded::Serializer::for_suffix(start.clone(), start.len());
@@ -92,20 +92,24 @@ pub(super) async fn create(State(pages): State<Pages>, form: PostedForm) -> Resp
         return refusal;
     }
     let t = form.ctx.t;
-    let login = form.field("name").trim().to_owned();
+    let name = form.field("name").trim().to_owned();
     let password = form.field("password").to_owned();
     let rights = rights_from_form(&form);
-    if !is_valid_name(&login) {
+    if !is_valid_name(&name) {
         return reopen_dialog(&form, "new", t.name_invalid());
     }
     if !is_valid_password(&password) {
         return reopen_dialog(&form, "new", t.password_weak());
     }
-    let action = Action::MakeOperator { name: (&*login).into(), rights: rights.to_string().into() };
-    let (new_login, author) = (login.clone(), form.ctx.operator.name.to_string());
-    match run_blocking(&pages, move |sign_in| sign_in.create_operator(&new_login, &password, &rights, &author)).await {
-        Ok(()) => form.finish_at(PAGE_PATH, &action, &t.operator_created(inline_name(&login))),
-        Err(err) => reopen_dialog(&form, "new", &describe_error(t, &login, &err)),
+    let action = Action::MakeOperator { name: (&*name).into(), rights: rights.to_string().into() };
+    let (new_name, author) = (name.clone(), form.ctx.operator.name.to_string());
+    match run_blocking(&pages, move |authenticator| {
+        authenticator.create_operator(&new_name, &password, &rights, &author)
+    })
+    .await
+    {
+        Ok(()) => form.audit_and_redirect_to(PAGE_PATH, &action, &t.operator_created(inline_name(&name))),
+        Err(err) => reopen_dialog(&form, "new", &describe_error(t, &name, &err)),
     }
 }
 
@@ -114,25 +118,27 @@ pub(super) async fn change(State(pages): State<Pages>, form: PostedForm) -> Resp
         return refusal;
     }
     let t = form.ctx.t;
-    let login = form.field("name").to_owned();
+    let name = form.field("name").to_owned();
     let password = form.field("password").to_owned();
     let rights = rights_from_form(&form);
     if !password.is_empty() && !is_valid_password(&password) {
         return reopen_dialog(&form, "change", t.password_weak());
     }
-    let changed_login = login.clone();
-    let audit_name = (&*login).into();
+    let changed_name = name.clone();
+    let audit_name = (&*name).into();
     let audit_rights = rights.to_string().into();
     let action = if password.is_empty() {
         Action::ChangeOperator { name: audit_name, rights: audit_rights }
     } else {
         Action::ResetOperator { name: audit_name, rights: audit_rights }
     };
-    let result = run_blocking(&pages, move |sign_in| sign_in.update_operator(&changed_login, &password, &rights)).await;
-    form.finish_at(
+    let result =
+        run_blocking(&pages, move |authenticator| authenticator.update_operator(&changed_name, &password, &rights))
+            .await;
+    form.audit_and_redirect_to(
         PAGE_PATH,
         &action,
-        &result.map_or_else(|err| describe_error(t, &login, &err), |()| t.operator_changed(inline_name(&login))),
+        &result.map_or_else(|err| describe_error(t, &name, &err), |()| t.operator_changed(inline_name(&name))),
     )
 }
 
@@ -140,13 +146,13 @@ pub(super) async fn remove(State(pages): State<Pages>, form: PostedForm) -> Resp
     if let Some(refusal) = form.check_right(RESOURCE_OPERATORS) {
         return refusal;
     }
-    let (t, login) = (form.ctx.t, form.field("name").to_owned());
-    let (action, removed_login) = (Action::RemoveOperator { name: (&*login).into() }, login.clone());
-    let result = run_blocking(&pages, move |sign_in| sign_in.remove_operator(&removed_login)).await;
-    form.finish_at(
+    let (t, name) = (form.ctx.t, form.field("name").to_owned());
+    let (action, removed_name) = (Action::RemoveOperator { name: (&*name).into() }, name.clone());
+    let result = run_blocking(&pages, move |authenticator| authenticator.remove_operator(&removed_name)).await;
+    form.audit_and_redirect_to(
         PAGE_PATH,
         &action,
-        &result.map_or_else(|err| describe_error(t, &login, &err), |()| t.operator_removed(inline_name(&login))),
+        &result.map_or_else(|err| describe_error(t, &name, &err), |()| t.operator_removed(inline_name(&name))),
     )
 }
 
@@ -158,23 +164,24 @@ pub(super) async fn change_password(State(pages): State<Pages>, form: PostedForm
     if !is_valid_password(&new_password) {
         return reopen_dialog(&form, "password", t.password_weak());
     }
-    let origin = Origin { address: form.ctx.request.client_ip, browser: Some(fnv1a64(form.ctx.csrf_token.as_bytes())) };
-    match pages.sign_in.verify_credentials(origin, &operator.name, form.field("old")).await {
+    let origin =
+        SignInOrigin { address: form.ctx.request.client_ip, browser: Some(fnv1a64(form.ctx.csrf_token.as_bytes())) };
+    match pages.authenticator.verify_credentials(origin, &operator.name, form.field("old")).await {
         Ok(()) => {}
         Err(SignInError::InvalidCredentials) => return reopen_dialog(&form, "password", t.password_wrong()),
-        Err(SignInError::RateLimited(wait)) => {
-            let ms = millis(wait).max(10_000);
+        Err(SignInError::RateLimited(retry_after)) => {
+            let ms = millis(retry_after).max(10_000);
             return reopen_dialog(&form, "password", &t.password_throttled(t.duration(ms)));
         }
     }
-    let login = operator.name.to_string();
-    let result = run_blocking(&pages, move |sign_in| sign_in.set_password(&login, &new_password)).await;
+    let name = operator.name.to_string();
+    let result = run_blocking(&pages, move |authenticator| authenticator.set_password(&name, &new_password)).await;
     let is_changed = result.is_ok();
     let message =
         result.map_or_else(|err| describe_error(t, &operator.name, &err), |()| t.password_changed().to_owned());
-    let mut response = form.finish_at(PAGE_PATH, &Action::SetOwnPassword {}, &message);
+    let mut response = form.audit_and_redirect_to(PAGE_PATH, &Action::SetOwnPassword {}, &message);
     if is_changed {
-        add_cookie(&mut response, &new_session_cookie(&form.ctx.request, &pages.sign_in, &operator));
+        add_cookie(&mut response, &new_session_cookie(&form.ctx.request, &pages.authenticator, &operator));
     }
     response
 }

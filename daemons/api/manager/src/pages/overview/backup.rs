@@ -1,7 +1,7 @@
 //! Age of the last backup, and whether that needs an operator. Does no I/O.
 
 use super::issues::Issue;
-use super::state_cache::Sample;
+use super::state_cache::HealthSample;
 use crate::pages::cluster::describe_last_backup;
 use crate::pages::lang::{Lang, texts};
 use crate::pages::path;
@@ -17,8 +17,8 @@ texts! {
 
 /// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do
 /// not need one.
-pub(super) fn backup_issue(t: Lang, sample: &Sample) -> Option<Issue> {
-    let backup_ms = sample.backup_ms.filter(|_| sample.is_used)?;
+pub(super) fn backup_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
+    let backup_ms = sample.backup_ms.filter(|_| sample.has_had_clients)?;
     let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(backup_ms);
     let is_overdue = if backup_ms == 0 { sample.is_production } else { age_ms > BACKUP_AGE_MS_MAX };
     is_overdue.then(|| Issue {
@@ -34,7 +34,7 @@ pub(super) fn backup_issue(t: Lang, sample: &Sample) -> Option<Issue> {
 
 /// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if
 /// [`backup_issue`] already reports it.
-pub(super) fn backup_note(t: Lang, sample: &Sample) -> Option<String> {
+pub(super) fn backup_note(t: Lang, sample: &HealthSample) -> Option<String> {
     let backup_ms = sample.backup_ms.filter(|_| backup_issue(t, sample).is_none())?;
     Some(describe_last_backup(t, backup_ms, sample.now_ms))
 }
@@ -49,7 +49,13 @@ mod tests {
     fn missing_or_old_backup_is_an_issue() {
         let describe = |backup_day: Option<i64>, is_production| {
             let backup_ms = backup_day.map(|day| (day * DAY_MS).unsigned_abs());
-            let sample = Sample { now_ms: 10 * DAY_MS, is_used: true, backup_ms, is_production, ..Sample::default() };
+            let sample = HealthSample {
+                now_ms: 10 * DAY_MS,
+                has_had_clients: true,
+                backup_ms,
+                is_production,
+                ..HealthSample::default()
+            };
             (backup_issue(Lang::English, &sample).map(|issue| issue.title), backup_note(Lang::English, &sample))
         };
         let (none, old) = ("There is no backup yet".to_owned(), "The last backup was made 3 d ago".to_owned());

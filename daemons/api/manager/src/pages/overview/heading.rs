@@ -19,7 +19,7 @@ pub(super) struct Heading {
 
 /// Events of the last hour, and whether the node was ever used.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LastHour<'a> {
+pub(super) struct LastHourStats<'a> {
     /// Names of the processes that were replaced or came back, one entry for each time.
     pub(super) restarts: Vec<&'a str>,
     /// Connections that this node closed although their clients wanted to keep them.
@@ -27,7 +27,7 @@ pub(super) struct LastHour<'a> {
     /// Messages whose senders got a timeout.
     pub(super) timed_out_sends: u64,
     /// No client has ever connected or sent anything.
-    pub(super) is_unused: bool,
+    pub(super) never_had_clients: bool,
     /// The effect of these restarts on clients is unknown, because another node was serving at that time.
     pub(super) impact_unknown: bool,
     /// A process that came back so recently that the counters above do not yet include the effect on clients.
@@ -38,7 +38,7 @@ pub(super) struct LastHour<'a> {
 pub(super) fn build_heading(
     t: Lang,
     status: Option<&Snapshot>,
-    last_hour: &LastHour<'_>,
+    last_hour: &LastHourStats<'_>,
     nodes: Option<&NodesReply>,
 ) -> Heading {
     let plain = |title: &str, text: &str| Heading { title: title.into(), text: text.into(), ..Heading::default() };
@@ -63,7 +63,7 @@ pub(super) fn build_heading(
             is_first_use: false,
         };
     }
-    if last_hour.is_unused {
+    if last_hour.never_had_clients {
         return Heading { is_first_use: true, ..plain(t.no_clients_yet(), t.no_clients_yet_text()) };
     }
     if let Some(name) = last_hour.just_restarted {
@@ -119,30 +119,34 @@ mod tests {
     }
 
     fn title(status: &Snapshot) -> String {
-        build_heading(EN, Some(status), &LastHour::default(), None).title
+        build_heading(EN, Some(status), &LastHourStats::default(), None).title
     }
 
     #[test]
     fn healthy_heading_summarizes_the_last_hour() {
-        let heading_for = |last_hour: &LastHour<'_>| build_heading(EN, Some(&snapshot(&[])), last_hour, None);
-        let healthy = heading_for(&LastHour::default());
+        let heading_for = |last_hour: &LastHourStats<'_>| build_heading(EN, Some(&snapshot(&[])), last_hour, None);
+        let healthy = heading_for(&LastHourStats::default());
         assert_eq!(
             (healthy.title.as_str(), healthy.cause_href),
             ("All clients are served: all 4 processes are ready", None)
         );
-        let once = heading_for(&LastHour { restarts: vec!["api@0"], ..LastHour::default() });
+        let once = heading_for(&LastHourStats { restarts: vec!["api@0"], ..LastHourStats::default() });
         assert_eq!(once.text, "api@0 was restarted in the last hour, and no client noticed.");
-        let dropped =
-            heading_for(&LastHour { restarts: vec!["gateway@0"], dropped_conns: 1200, ..LastHour::default() });
+        let dropped = heading_for(&LastHourStats {
+            restarts: vec!["gateway@0"],
+            dropped_conns: 1200,
+            ..LastHourStats::default()
+        });
         assert!(dropped.title.ends_with("running again") && dropped.text.contains("1,200 connections"), "{dropped:?}");
-        let late = heading_for(&LastHour { restarts: vec!["cluster@0"], timed_out_sends: 3, ..LastHour::default() });
-        assert!(late.text.starts_with("3 messages"), "{late:?}");
-        assert!(heading_for(&LastHour { is_unused: true, ..LastHour::default() }).is_first_use);
-        let recent = heading_for(&LastHour {
+        let timed_out =
+            heading_for(&LastHourStats { restarts: vec!["cluster@0"], timed_out_sends: 3, ..LastHourStats::default() });
+        assert!(timed_out.text.starts_with("3 messages"), "{timed_out:?}");
+        assert!(heading_for(&LastHourStats { never_had_clients: true, ..LastHourStats::default() }).is_first_use);
+        let recent = heading_for(&LastHourStats {
             restarts: vec!["gateway@0"; 2],
             dropped_conns: 64,
             just_restarted: Some("gateway@0"),
-            ..LastHour::default()
+            ..LastHourStats::default()
         });
         assert!(recent.text.contains("measuring") && !recent.text.contains("64"), "{recent:?}");
     }
@@ -160,7 +164,7 @@ mod tests {
         let full = build_heading(
             EN,
             Some(&snapshot(&[("cluster@0", State::Degraded, "the disk is full")])),
-            &LastHour::default(),
+            &LastHourStats::default(),
             None,
         );
         assert_eq!(
@@ -168,7 +172,9 @@ mod tests {
             ("Messages are refused: cluster@0 is degraded", "the disk is full")
         );
         assert_eq!(full.cause_href.as_deref(), Some("/web/processes/cluster%400"));
-        assert!(build_heading(EN, None, &LastHour::default(), None).title.contains("supervisor is not responding"));
+        assert!(
+            build_heading(EN, None, &LastHourStats::default(), None).title.contains("supervisor is not responding")
+        );
     }
 
     #[test]
@@ -179,7 +185,8 @@ mod tests {
         let three_nodes =
             NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
         let with_node_down = NodesReply { troubles: vec![node_down], ..three_nodes.clone() };
-        let heading_for = |status: &Snapshot, nodes| build_heading(EN, Some(status), &LastHour::default(), Some(nodes));
+        let heading_for =
+            |status: &Snapshot, nodes| build_heading(EN, Some(status), &LastHourStats::default(), Some(nodes));
         assert_eq!(heading_for(&snapshot(&[]), &three_nodes).title, "All clients are served by 3 nodes");
         let degraded = heading_for(&snapshot(&[]), &with_node_down);
         assert_eq!(
@@ -191,7 +198,8 @@ mod tests {
                 .title
                 .contains("gateway@0")
         );
-        let last_hour = LastHour { restarts: vec!["gateway@0"; 7], impact_unknown: true, ..LastHour::default() };
+        let last_hour =
+            LastHourStats { restarts: vec!["gateway@0"; 7], impact_unknown: true, ..LastHourStats::default() };
         let text = build_heading(EN, Some(&snapshot(&[])), &last_hour, Some(&three_nodes)).text;
         assert!(text.contains("7 restarts") && text.contains("is unknown"), "{text}");
     }

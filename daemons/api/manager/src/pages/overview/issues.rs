@@ -5,7 +5,7 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::backup;
-use super::state_cache::{FailingPlugin, HookFailure, Sample};
+use super::state_cache::{FailingPlugin, HealthSample, HookFailure};
 use crate::pages::lang::Lang;
 use crate::pages::node_problems::{self, NodeProblem};
 use crate::pages::problem_key::ProblemKey;
@@ -44,7 +44,12 @@ impl Issue {
 }
 
 /// Returns all issues, the urgent ones first.
-pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes: Option<&NodesReply>) -> Vec<Issue> {
+pub fn collect_issues(
+    t: Lang,
+    status: Option<&Snapshot>,
+    sample: &HealthSample,
+    nodes: Option<&NodesReply>,
+) -> Vec<Issue> {
     let node_problems = nodes.map(|nodes| node_problems::list_problems(t, nodes)).unwrap_or_default();
     let node_issue = |NodeProblem { node, key, is_urgent, title, text }| Issue {
         key,
@@ -60,13 +65,13 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
         issues.extend(process_issue(t, entry, sample.timelines.get(&entry.name), sample.now_ms));
     }
     issues.extend(status.into_iter().flat_map(|status| config_issues(t, status)));
-    if sample.open_logins {
+    if sample.token_auth_disabled {
         issues.push(settings_issue(
             t,
-            ProblemKey::OpenLogins,
+            ProblemKey::TokenAuthDisabled,
             false,
-            t.open_logins().into(),
-            t.open_logins_text().into(),
+            t.token_auth_disabled().into(),
+            t.token_auth_disabled_text().into(),
         ));
     }
     issues.extend(disk_issue(t, sample));
@@ -126,7 +131,7 @@ fn process_issue(t: Lang, instance: &InstanceStatus, timeline: Option<&Timeline>
         issue(true, t.is_not_running(&instance.name), t.is_stuck().into())
     } else if matches!(instance.state(), State::Failed | State::Backoff) {
         issue(true, t.is_not_running(&instance.name), exit_reasons::describe_failure(t, instance, timeline))
-    } else if instance.state() == State::Degraded && !root_cause::lacks_requirement(instance) {
+    } else if instance.state() == State::Degraded && !root_cause::is_missing_dependency(instance) {
         issue(true, t.is_degraded(&instance.name), t.translate(&instance.why))
     } else if ready && !instance.why.is_empty() {
         // A certificate expires soon. The text of the process says what to do.
@@ -155,7 +160,7 @@ fn config_issues(t: Lang, status: &Snapshot) -> Vec<Issue> {
     refused.into_iter().chain(waiting).collect()
 }
 
-fn disk_issue(t: Lang, sample: &Sample) -> Option<Issue> {
+fn disk_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
     let issue = |is_urgent, title, free_bytes| {
         let key = ProblemKey::Disk;
         let text = t.disk_left(t.bytes(free_bytes));
@@ -255,7 +260,7 @@ mod tests {
         let found = collect_issues(
             EN,
             Some(&status),
-            &Sample { webhooks, free_bytes: Some(1 << 40), ..Sample::default() },
+            &HealthSample { webhooks, free_bytes: Some(1 << 40), ..HealthSample::default() },
             None,
         );
         let titles: Vec<_> =
@@ -278,7 +283,7 @@ mod tests {
             let found = collect_issues(
                 EN,
                 Some(&Snapshot { instances: vec![gateway], ..Default::default() }),
-                &Sample::default(),
+                &HealthSample::default(),
                 None,
             );
             (found[0].is_urgent, found[0].title.clone(), found[0].text.clone())
@@ -293,7 +298,7 @@ mod tests {
     #[test]
     fn unresponsive_hook_is_an_issue() {
         let hook_failures = vec![HookFailure::HookDown { refuses: false }, HookFailure::DatasourceBadResponse];
-        let found = collect_issues(EN, None, &Sample { hook_failures, ..Sample::default() }, None);
+        let found = collect_issues(EN, None, &HealthSample { hook_failures, ..HealthSample::default() }, None);
         let summary: Vec<_> =
             found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.text.as_str())).collect();
         assert_eq!(
@@ -307,11 +312,11 @@ mod tests {
     fn healthy_node_has_no_issues_until_disk_fills() {
         let status = Snapshot { instances: vec![instance("api@0", State::Ready, "")], ..Default::default() };
         assert!(
-            collect_issues(EN, Some(&status), &Sample::default(), None).is_empty()
+            collect_issues(EN, Some(&status), &HealthSample::default(), None).is_empty()
                 && pending_restart_issue(EN, Some(&status)).is_none()
         );
         let disk_issues = |free_bytes, full_in_ms| {
-            collect_issues(EN, None, &Sample { free_bytes, full_in_ms, ..Sample::default() }, None)
+            collect_issues(EN, None, &HealthSample { free_bytes, full_in_ms, ..HealthSample::default() }, None)
         };
         assert!(disk_issues(Some(1 << 29), None)[0].is_urgent && !disk_issues(Some(3 << 30), None)[0].is_urgent);
         assert_eq!(disk_issues(Some(1 << 40), Some(5 * 86_400_000))[0].title, "The disk will be full in 5 d");

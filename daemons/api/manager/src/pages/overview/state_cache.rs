@@ -1,7 +1,7 @@
 //! State of the node for the overview, read once for all viewers.
 //!
-//! The state of the processes is read at most every other second. Everything else belongs to a [`Sample`] and changes
-//! every ten seconds, so parts of the page that have not changed need not be sent again.
+//! The state of the processes is read at most every other second. Everything else belongs to a [`HealthSample`] and
+//! changes every ten seconds, so parts of the page that have not changed need not be sent again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,22 +11,22 @@ use futures_util::future::{join, join3};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use wk_base::clock::{millis_i64, unix_ms};
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_config::OnTimeout;
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::node::v1::State;
 use wk_proto::plugin::v1 as plugin;
 use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest, WhyReply};
-use wk_rpc::{Row, Table};
+use wk_rpc::{InstanceRow, Table};
 
 use crate::history::series::{Series, to_u64};
 use crate::limits::HISTORY_INTERVAL;
 use crate::pages::Pages;
 use crate::pages::chart::Span;
 use crate::pages::context::PageContext;
-use crate::pages::control::{Supervisor, call_with_timeout, status_from_table};
 use crate::pages::lang::Lang;
 use crate::pages::root_cause::is_working;
+use crate::pages::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
 use crate::pages::timeline::{Outage, Timeline, build_timelines};
 
 /// Maximum age of the cached process state when the browser polls for updates. A whole page always gets the current
@@ -77,7 +77,7 @@ pub(super) enum HookFailure {
 
 /// Data that is refreshed every ten seconds, when new metrics arrive, and also when a process ends or comes back.
 #[derive(Debug, Clone, Default)]
-pub struct Sample {
+pub struct HealthSample {
     /// Time of this data. Unit: ms since 1970.
     pub(crate) now_ms: i64,
     /// When the metrics were read. `None`: not recently, or a gateway did not answer. Unit: ms since 1970.
@@ -93,14 +93,14 @@ pub struct Sample {
     /// Messages of the last hour whose senders got a timeout.
     pub(super) timed_out_sends: u64,
     /// No client has ever connected or sent anything.
-    pub(super) is_unused: bool,
+    pub(super) never_had_clients: bool,
     /// When this node began to count the effect on its clients. Before that, another node served. `None`: it has always
     /// counted. Unit: ms since 1970.
-    pub(super) counted_since_ms: Option<i64>,
+    pub(super) serving_since_ms: Option<i64>,
     /// A client has connected or sent something at some time.
-    pub(super) is_used: bool,
+    pub(super) has_had_clients: bool,
     /// Clients need no token, although the node is in production.
-    pub(super) open_logins: bool,
+    pub(super) token_auth_disabled: bool,
     /// The node is in production, not a test node.
     pub(super) is_production: bool,
     /// Time of the last backup. 0: there is none. `None`: unknown. Unit: ms since 1970.
@@ -113,11 +113,11 @@ pub struct Sample {
     pub(super) hook_failures: Vec<HookFailure>,
 }
 
-impl Sample {
+impl HealthSample {
     /// Sets the state in which clients need no token.
     #[cfg(test)]
-    pub(crate) fn with_open_logins(self) -> Self {
-        Self { open_logins: true, ..self }
+    pub(crate) fn with_token_auth_disabled(self) -> Self {
+        Self { token_auth_disabled: true, ..self }
     }
 
     /// Adds a webhook with waiting events, and a failing plugin.
@@ -145,9 +145,9 @@ impl Sample {
         let (Some(sampled), Some(current)) = (&self.status, current) else {
             return self.status.is_none() && current.is_none();
         };
-        let incarnation = |instance: &InstanceStatus| (instance.generation, is_working(instance.state()));
+        let comparison_key = |instance: &InstanceStatus| (instance.generation, is_working(instance.state()));
         let same = |(instance, other): (&InstanceStatus, &InstanceStatus)| {
-            instance.name == other.name && incarnation(instance) == incarnation(other)
+            instance.name == other.name && comparison_key(instance) == comparison_key(other)
         };
         sampled.instances.len() == current.instances.len() && sampled.instances.iter().zip(&current.instances).all(same)
     }
@@ -160,7 +160,7 @@ pub struct NodeSnapshot {
     pub status: Option<Arc<Snapshot>>,
     /// Nodes of the cluster and their state, from the last answer of the cluster daemon.
     pub nodes: Option<Arc<NodesReply>>,
-    pub(crate) sample: Arc<Sample>,
+    pub(crate) sample: Arc<HealthSample>,
     /// Time of the newest row of metrics in the sample.
     newest_row_ms: Option<i64>,
     /// When the state of the processes was read.
@@ -172,7 +172,7 @@ impl NodeSnapshot {
     /// generation.
     fn is_stable(&self, table: &Table) -> bool {
         let Some(status) = &self.status else { return false };
-        let is_same = |row: &Row| {
+        let is_same = |row: &InstanceRow| {
             let cached = status
                 .instances
                 .iter()
@@ -188,7 +188,7 @@ impl NodeSnapshot {
 type CachedExplanation = (String, Option<Instant>, Arc<WhyReply>);
 
 /// A rendered part of the page: language and span, the sample that it shows, and the HTML.
-type CachedPart = ((Lang, Span), Arc<Sample>, Arc<str>);
+type CachedPart = ((Lang, Span), Arc<HealthSample>, Arc<str>);
 
 /// The last state of the node, shared by all viewers.
 #[derive(Debug, Clone, Default)]
@@ -201,12 +201,12 @@ pub struct StateCache {
 impl StateCache {
     /// Returns the last snapshot, or a new one if that is too old. Concurrent readers get the same one.
     pub async fn get(&self, pages: &Pages, ctx: &PageContext) -> NodeSnapshot {
-        self.get_with(pages, pages.control.client_for(&ctx.operator), ctx.is_full_page()).await
+        self.get_with(pages, pages.supervisor.client_for(&ctx.operator), ctx.is_full_page()).await
     }
 
     /// Returns a new snapshot, read without an operator's name. Used for alerts.
     pub async fn refresh(&self, pages: &Pages) -> NodeSnapshot {
-        self.get_with(pages, pages.control.anonymous_client(), true).await
+        self.get_with(pages, pages.supervisor.anonymous_client(), true).await
     }
 
     async fn get_with(&self, pages: &Pages, mut supervisor: Supervisor, force_refresh: bool) -> NodeSnapshot {
@@ -238,7 +238,9 @@ impl StateCache {
         }
         cached.status = status
             .ok()
-            .or_else(|| if pages.control.has_supervisor() { None } else { status_from_table(&pages.node_table.get()) })
+            .or_else(
+                || if pages.supervisor.socket_exists() { None } else { status_from_table(&pages.node_table.get()) },
+            )
             .map(Arc::new);
         if is_due || !cached.sample.is_current(cached.status.as_deref()) {
             let last_event_ms = cached.sample.events.last().map_or(0, |event| event.wall_ms);
@@ -250,18 +252,18 @@ impl StateCache {
             let timelines = build_timelines(&all_events);
             // Read this time before the sums. If a new row arrives in between, the next check calculates them again.
             cached.newest_row_ms = pages.history.last_sample_ms();
-            cached.sample = Arc::new(Sample {
+            cached.sample = Arc::new(HealthSample {
                 status: cached.status.clone(),
                 events: all_events,
                 timelines,
                 plugins,
                 backup_ms,
-                counted_since_ms: cached
+                serving_since_ms: cached
                     .nodes
                     .as_ref()
                     .filter(|nodes| nodes.nodes.len() > 1)
                     .map(|_| pages.history.started_ms()),
-                ..local_sample(pages, now_ms, cached.sample.is_used)
+                ..local_sample(pages, now_ms, cached.sample.has_had_clients)
             });
         }
         cached.fetched_at = Some(fetched_at);
@@ -270,7 +272,7 @@ impl StateCache {
 
     /// Returns the supervisor's explanation of a process's state. Uses the cached one if it belongs to the snapshot
     /// taken at `fetched_at`, and otherwise awaits `fetch`.
-    pub(crate) async fn explanations(
+    pub(crate) async fn get_explanation(
         &self,
         name: &str,
         fetched_at: Option<Instant>,
@@ -293,10 +295,10 @@ impl StateCache {
     }
 
     /// Renders a part that depends only on the sample, once for all readers.
-    pub(super) fn rendered(
+    pub(super) fn render_cached(
         &self,
         key: (Lang, Span),
-        sample: &Arc<Sample>,
+        sample: &Arc<HealthSample>,
         render: impl FnOnce() -> askama::Result<String>,
     ) -> Arc<str> {
         let mut rendered = self.rendered.lock();
@@ -329,7 +331,7 @@ async fn fetch_events(mut supervisor: Supervisor, now_ms: i64, last_event_ms: i6
         }
         Ok::<_, tonic::Status>(events)
     };
-    timeout(PAGE_DEADLINE, read).await.ok().and_then(Result::ok).unwrap_or_default()
+    timeout(MANAGER_PAGE_DEADLINE, read).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Adds new events and removes old ones.
@@ -367,32 +369,32 @@ async fn last_backup_ms(pages: &Pages) -> Option<u64> {
 }
 
 /// Collects the data that is available in this process, without calling others.
-fn local_sample(pages: &Pages, now_ms: i64, was_used: bool) -> Sample {
+fn local_sample(pages: &Pages, now_ms: i64, had_clients_before: bool) -> HealthSample {
     let (config, history) = (&pages.config, &pages.history);
     let metrics_read_ms = history.last_sample_ms();
     let (hour, day) = (history.window(now_ms, 3_600_000, 60), history.window(now_ms, 86_400_000, 24));
     let latest = history.latest(now_ms);
-    let is_used = was_used || {
+    let has_had_clients = had_clients_before || {
         let week = history.window(now_ms, EVENT_RETENTION_MS, 168);
-        [Series::Clients, Series::Accepted, Series::Stored]
+        [Series::Clients, Series::AcceptedConns, Series::StoredMessages]
             .into_iter()
             .any(|series| hour.sum(series) + week.sum(series) > 0.0)
     };
-    Sample {
+    HealthSample {
         now_ms,
         metrics_read_ms: metrics_read_ms.filter(|_| latest.is_none_or(|latest| !latest.get(Series::Clients).is_nan())),
-        dropped_conns: to_u64(hour.sum(Series::Dropped)),
+        dropped_conns: to_u64(hour.sum(Series::DroppedConns)),
         timed_out_sends: to_u64(hour.sum(Series::TimedOutSends)),
         // Unknown until a new history has its first row.
-        is_unused: latest.is_some() && !is_used,
-        is_used,
+        never_had_clients: latest.is_some() && !has_had_clients,
+        has_had_clients,
         is_production: config.is_release_mode,
-        open_logins: config.is_release_mode && !config.monitoring.token_auth_on,
+        token_auth_disabled: config.is_release_mode && !config.monitoring.token_auth_on,
         free_bytes: latest.map(|latest| latest.get(Series::DiskFree)).filter(|free| !free.is_nan()).map(to_u64),
         full_in_ms: time_until_full(&day.series(Series::DiskFree), u64::from(day.step_s) * 1000),
         webhooks: parse_webhook_metrics(&pages.registry.gather()),
         hook_failures: hook_failures(pages),
-        ..Sample::default()
+        ..HealthSample::default()
     }
 }
 
@@ -416,8 +418,8 @@ fn hook_failures(pages: &Pages) -> Vec<HookFailure> {
 /// the values of a whole day, because other programs write and delete at certain times of the day. `free`: one value
 /// for each hour.
 fn time_until_full(free: &[f32], step_ms: u64) -> Option<u64> {
-    let mut last_seq = free.iter().enumerate().filter(|(_, free)| !free.is_nan());
-    let ((first_index, first_free), (last_index, last_free)) = (last_seq.next()?, last_seq.next_back()?);
+    let mut known = free.iter().enumerate().filter(|(_, free)| !free.is_nan());
+    let ((first_index, first_free), (last_index, last_free)) = (known.next()?, known.next_back()?);
     let steps = (last_index - first_index) as f32;
     (steps >= FORECAST_HOURS_MIN && first_free > last_free)
         .then(|| to_u64(last_free / ((first_free - last_free) / steps)).saturating_mul(step_ms))
@@ -460,10 +462,10 @@ mod tests {
 
     #[test]
     fn snapshot_is_stable_until_a_process_changes() {
-        use wk_proto::node::v1::{Instance, Table as Told};
+        use wk_proto::node::v1::{Instance, Table as TableProto};
         let table = |generation, state: State| {
             let instance = Instance { name: "api@0".into(), generation, state: state.into(), ..Instance::default() };
-            Table::from(Told { epoch: 3, instances: vec![instance], ..Told::default() })
+            Table::from(TableProto { epoch: 3, instances: vec![instance], ..TableProto::default() })
         };
         let instance = InstanceStatus {
             name: "api@0".into(),
@@ -476,7 +478,7 @@ mod tests {
             ..NodeSnapshot::default()
         };
         assert!(snapshot.is_stable(&table(2, State::Ready)));
-        let sample = Sample { status: snapshot.status.clone(), ..Sample::default() };
+        let sample = HealthSample { status: snapshot.status.clone(), ..HealthSample::default() };
         let status_with = |generation, state: State| {
             let instance =
                 InstanceStatus { name: "api@0".into(), generation, state: state.into(), ..InstanceStatus::default() };

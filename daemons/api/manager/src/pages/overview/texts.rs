@@ -84,8 +84,8 @@ texts! {
     config_refused = "The configuration file was refused", "配置文件被拒绝";
     see_settings = "See settings", "查看设置";
     settings_pending = "Changed settings require a restart of the supervisor", "已更改的设置等待 supervisor 重启";
-    open_logins = "Anybody can sign in as anybody", "任何人都能以任何身份登录";
-    open_logins_text = "tokenAuthOn is off although mode is release: clients need no token.",
+    token_auth_disabled = "Anybody can sign in as anybody", "任何人都能以任何身份登录";
+    token_auth_disabled_text = "tokenAuthOn is off although mode is release: clients need no token.",
         "mode 为 release，但 tokenAuthOn 已关闭：客户端无需令牌。";
     disk_almost_full = "The disk is almost full", "磁盘即将写满";
     disk_left(free) = "{free} free. When the disk is full, messages are refused.", "剩余 {free}。写满后消息会被拒绝。";

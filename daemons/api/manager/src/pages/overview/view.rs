@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use wk_business::config::Config;
 use wk_proto::supervisor::v1::{Event, Snapshot};
 
-use super::heading::LastHour;
-use super::state_cache::Sample;
+use super::heading::LastHourStats;
+use super::state_cache::HealthSample;
 use crate::history::History;
-use crate::history::series::{Series, Values, to_u64};
+use crate::history::series::{Series, SeriesValues, to_u64};
 use crate::pages::chart::{Axis, ChartLine, Span};
 use crate::pages::commands::{self, Author};
 use crate::pages::lang::Lang;
@@ -21,7 +21,7 @@ const POINTS: u32 = 180;
 /// Number of points in the small charts.
 const TILE_POINTS: u32 = 60;
 /// Maximum number of processes in the chart. A link leads to the others.
-const LANES_MAX: usize = 16;
+const PROCESS_BARS_MAX: usize = 16;
 /// Maximum number of recent events.
 const RECENT_EVENTS_MAX: usize = 8;
 /// Height of the graph of connected clients. Unit: px, as in the style sheet.
@@ -29,7 +29,7 @@ const CLIENTS_PX: usize = 96;
 /// Height of the graph of sent messages. Unit: px.
 const SENDS_PX: usize = 56;
 /// Height of the bar of a process. Unit: px.
-const LANE_PX: usize = 26;
+const PROCESS_BAR_PX: usize = 26;
 
 /// The main chart: a graph of connected clients, and below it an uptime bar for every process.
 pub(super) struct Chart {
@@ -43,8 +43,8 @@ pub(super) struct Chart {
     pub(super) sends: String,
     pub(super) clients_line: ChartLine,
     pub(super) sends_line: ChartLine,
-    pub(super) lanes: Vec<Lane>,
-    pub(super) hidden_lanes: usize,
+    pub(super) process_bars: Vec<ProcessBar>,
+    pub(super) hidden_bar_count: usize,
     /// Lower end of the bars. Unit: px.
     pub(super) bottom_px: usize,
     /// Time and text of the last crash.
@@ -52,7 +52,7 @@ pub(super) struct Chart {
 }
 
 /// The bar of one process.
-pub(super) struct Lane {
+pub(super) struct ProcessBar {
     pub(super) name: String,
     pub(super) href: String,
     pub(super) in_crash_loop: bool,
@@ -66,20 +66,20 @@ pub(super) struct Lane {
 }
 
 impl Chart {
-    pub(super) fn new(t: Lang, span: Span, history: &History, sample: &Sample) -> Self {
+    pub(super) fn new(t: Lang, span: Span, history: &History, sample: &HealthSample) -> Self {
         let (to_ms, timelines) = (sample.now_ms, &sample.timelines);
         let axis =
             Axis::from_first_value(span, to_ms, history.window(to_ms, span.duration_ms(), u32::MAX).data_age_ms());
         let window = history.window(to_ms, axis.duration_ms(), POINTS);
         let (latest, is_pending) =
-            (history.latest(to_ms).unwrap_or_default(), LastHour::from_sample(sample).just_restarted.is_some());
+            (history.latest(to_ms).unwrap_or_default(), LastHourStats::from_sample(sample).just_restarted.is_some());
         let [clients, sends] = [(Series::ClusterClients, Series::Clients), (Series::ClusterSends, Series::Sends)]
             .map(|pair| cluster_or_local(&latest, pair));
         let instances = sample.status.as_ref().map_or(&[][..], |status| &status.instances);
         let format_count = |value| format_or_dash(value, |count| t.count(count));
-        let lanes: Vec<Lane> = instances
+        let process_bars: Vec<ProcessBar> = instances
             .iter()
-            .take(LANES_MAX)
+            .take(PROCESS_BARS_MAX)
             .enumerate()
             .map(|(index, instance)| {
                 let timeline = timelines.get(&instance.name);
@@ -87,11 +87,11 @@ impl Chart {
                     .into_iter()
                     .flat_map(|timeline| &timeline.outages)
                     .map(|outage| (outage.from_ms, outage.to_ms.unwrap_or(to_ms)));
-                Lane {
+                ProcessBar {
                     name: instance.name.clone(),
                     href: crate::pages::path(&["processes", &instance.name]),
                     in_crash_loop: root_cause::is_crash_looping(instance),
-                    y: CLIENTS_PX + SENDS_PX + index * LANE_PX + 10,
+                    y: CLIENTS_PX + SENDS_PX + index * PROCESS_BAR_PX + 10,
                     since_ms: timeline.and_then(|timeline| timeline.since_ms).unwrap_or(axis.from_ms),
                     crash_loop_since_ms: timeline
                         .filter(|_| root_cause::is_crash_looping(instance))
@@ -116,15 +116,15 @@ impl Chart {
             clients: format_count(latest.get(clients)),
             dropped: match is_pending {
                 true => t.dropped_pending().to_owned(),
-                false => t.dropped_by_server(t.count(to_u64(window.sum(Series::Dropped)))),
+                false => t.dropped_by_server(t.count(to_u64(window.sum(Series::DroppedConns)))),
             },
-            has_dropped: !is_pending && window.sum(Series::Dropped) > 0.0,
+            has_dropped: !is_pending && window.sum(Series::DroppedConns) > 0.0,
             sends: format_count(latest.get(sends)),
             clients_line: ChartLine::auto_scaled(&window.series(clients), format_count),
             sends_line: ChartLine::auto_scaled(&window.series(sends), format_count),
-            hidden_lanes: instances.len() - lanes.len(),
-            bottom_px: CLIENTS_PX + SENDS_PX + lanes.len() * LANE_PX + 2,
-            lanes,
+            hidden_bar_count: instances.len() - process_bars.len(),
+            bottom_px: CLIENTS_PX + SENDS_PX + process_bars.len() * PROCESS_BAR_PX + 2,
+            process_bars,
             last_crash: last_crash
                 .map(|(name, outage)| (outage.from_ms, format!("{name} {}", describe_outage(t, outage)))),
         }
@@ -132,7 +132,7 @@ impl Chart {
 }
 
 /// Returns the series for all nodes, or for this node if there is no sum. A single node does not store the sum.
-fn cluster_or_local(latest: &Values, (cluster, local): (Series, Series)) -> Series {
+fn cluster_or_local(latest: &SeriesValues, (cluster, local): (Series, Series)) -> Series {
     if latest.get(cluster).is_nan() { local } else { cluster }
 }
 
@@ -150,25 +150,25 @@ pub(super) struct Tile {
 }
 
 /// Creates the tiles. `node` is this node; in a cluster it is added to the labels of per-node values.
-pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &Sample, node: u16) -> Vec<Tile> {
+pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &HealthSample, node: u16) -> Vec<Tile> {
     let window = history.window(sample.now_ms, axis.duration_ms(), TILE_POINTS);
     let latest = history.latest(sample.now_ms).unwrap_or_default();
     let format_ms =
         |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
     let format_count = |value| format_or_dash(value, |count| t.count(count));
     let format_bytes = |value| format_or_dash(value, |bytes| t.bytes(bytes));
-    let memory: Vec<f32> = window.values.iter().map(|values| values.total(Series::Memory)).collect();
-    let cores = latest.total(Series::Cpu);
+    let memory: Vec<f32> = window.values.iter().map(|values| values.sum_over_daemons(Series::Memory)).collect();
+    let cores = latest.sum_over_daemons(Series::Cpu);
     let [sends, deliveries] = [(Series::ClusterSends, Series::Sends), (Series::ClusterDeliveries, Series::Deliveries)]
         .map(|pair| cluster_or_local(&latest, pair));
     // These values are of this node only: a sum would not show which node is slow or full.
     let is_single_node = latest.get(Series::ClusterClients).is_nan();
     let node_label = |name: &str| if is_single_node { name.to_owned() } else { t.label_with_node(name, node) };
     let caption = |available: bool, text: String| if available { text } else { String::new() };
-    let available = |series| Some(latest.get(series)).filter(|bytes| !bytes.is_nan()).map(to_u64);
+    let known_bytes = |series| Some(latest.get(series)).filter(|bytes| !bytes.is_nan()).map(to_u64);
     let free = sample
         .free_bytes
-        .map(|free| describe_disk(t, free, available(Series::DiskUsed).zip(available(Series::DiskSize))))
+        .map(|free| describe_disk(t, free, known_bytes(Series::DiskUsed).zip(known_bytes(Series::DiskSize))))
         .unwrap_or_default();
     vec![
         Tile {
@@ -192,7 +192,7 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &Sample, no
         },
         Tile {
             name: node_label(t.total_memory()),
-            value: format_bytes(latest.total(Series::Memory)),
+            value: format_bytes(latest.sum_over_daemons(Series::Memory)),
             caption: caption(!cores.is_nan(), t.cpu_usage(format!("{:.0}", cores * 100.0))),
             line: ChartLine::auto_scaled(&memory, format_bytes),
         },
@@ -228,7 +228,7 @@ pub(super) struct EventRow {
 }
 
 /// Returns the commands to the supervisor and the crashes, the latest first.
-pub(super) fn recent_events(t: Lang, sample: &Sample) -> Vec<EventRow> {
+pub(super) fn recent_events(t: Lang, sample: &HealthSample) -> Vec<EventRow> {
     let crashes = sample.timelines.iter().flat_map(|(name, timeline)| {
         timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage))
     });
@@ -295,9 +295,9 @@ fn describe_outage(t: Lang, outage: &Outage) -> String {
     }
 }
 
-impl<'a> LastHour<'a> {
+impl<'a> LastHourStats<'a> {
     /// Collects the events of the hour before a sample.
-    pub(super) fn from_sample(sample: &'a Sample) -> Self {
+    pub(super) fn from_sample(sample: &'a HealthSample) -> Self {
         let since_ms = sample.now_ms - Span::Hour.duration_ms();
         // A worker that was removed by scaling never comes back.
         let still_exists = |name: &str| {
@@ -307,23 +307,23 @@ impl<'a> LastHour<'a> {
         let outages =
             timelines.flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name.as_str(), outage)));
         let outages: Vec<_> = outages.filter(|(_, outage)| outage.from_ms > since_ms).collect();
-        let is_pending = outages.iter().find(|(_, outage)| !sample.includes_impact(outage)).map(|(name, _)| *name);
+        let just_restarted = outages.iter().find(|(_, outage)| !sample.includes_impact(outage)).map(|(name, _)| *name);
         let restarts = outages.iter().map(|(name, _)| *name).collect();
         let impact_unknown =
-            sample.counted_since_ms.is_some_and(|since_ms| outages.iter().any(|(_, outage)| outage.from_ms < since_ms));
+            sample.serving_since_ms.is_some_and(|since_ms| outages.iter().any(|(_, outage)| outage.from_ms < since_ms));
         Self {
             restarts,
             dropped_conns: sample.dropped_conns,
             timed_out_sends: sample.timed_out_sends,
-            is_unused: sample.is_unused,
+            never_had_clients: sample.never_had_clients,
             impact_unknown,
-            just_restarted: is_pending,
+            just_restarted,
         }
     }
 }
 
 /// First steps with a node that no client has used yet.
-pub(super) struct FirstSteps {
+pub(super) struct GettingStarted {
     /// Address of the chat demo. `None`: it is off, or only a proxy knows its address.
     pub(super) demo: Option<String>,
     pub(super) api: String,
@@ -331,12 +331,12 @@ pub(super) struct FirstSteps {
     pub(super) ws: String,
 }
 
-impl FirstSteps {
+impl GettingStarted {
     /// `host`: name and port with which the reader has opened this page.
     pub(super) fn new(config: &Config, status: Option<&Snapshot>, host: Option<&str>) -> Self {
         let address = |label: &str| {
-            let instances = status.into_iter().flat_map(|status| &status.addresses);
-            instances
+            let addresses = status.into_iter().flat_map(|status| &status.addresses);
+            addresses
                 .filter_map(|address| address.split_once(' '))
                 .find(|(name, _)| *name == label)
                 .map(|(_, address)| address.to_owned())
@@ -413,15 +413,16 @@ mod tests {
         let outage = |to_ms| Outage { from_ms: 99_000, to_ms, cause: "restart".into(), signal: 0 };
         let sample = |to_ms, metrics_read_ms| {
             let timeline = Timeline { since_ms: None, outages: vec![outage(to_ms)] };
-            Sample {
+            HealthSample {
                 now_ms: 110_000,
                 metrics_read_ms,
                 timelines: BTreeMap::from([("gateway@0".to_owned(), timeline)]),
-                ..Sample::default()
+                ..HealthSample::default()
             }
         };
-        let is_pending =
-            |to_ms, metrics_read_ms| LastHour::from_sample(&sample(to_ms, metrics_read_ms)).just_restarted.is_some();
+        let is_pending = |to_ms, metrics_read_ms| {
+            LastHourStats::from_sample(&sample(to_ms, metrics_read_ms)).just_restarted.is_some()
+        };
         assert!(
             is_pending(Some(100_000), Some(100_000))
                 && is_pending(Some(100_000), None)
@@ -430,8 +431,11 @@ mod tests {
         assert!(!is_pending(Some(100_000), Some(110_000)));
         assert!(!is_pending(Some(9_000_000), Some(110_000)), "the clock was set back");
         let impact_unknown = |since_ms| {
-            LastHour::from_sample(&Sample { counted_since_ms: since_ms, ..sample(Some(100_000), Some(110_000)) })
-                .impact_unknown
+            LastHourStats::from_sample(&HealthSample {
+                serving_since_ms: since_ms,
+                ..sample(Some(100_000), Some(110_000))
+            })
+            .impact_unknown
         };
         assert!(
             !impact_unknown(None) && !impact_unknown(Some(98_000)) && impact_unknown(Some(105_000)),
@@ -454,9 +458,9 @@ mod tests {
             ("[::1]:5300", "[::1]"),
             ("[::1]", "[::1]"),
         ] {
-            let first_steps = FirstSteps::new(&config, None, Some(host));
-            assert_eq!(first_steps.demo, Some(format!("http://{address}:5172/chatdemo/")), "{host}");
+            let getting_started = GettingStarted::new(&config, None, Some(host));
+            assert_eq!(getting_started.demo, Some(format!("http://{address}:5172/chatdemo/")), "{host}");
         }
-        assert_eq!(FirstSteps::new(&config, None, None).demo, None);
+        assert_eq!(GettingStarted::new(&config, None, None).demo, None);
     }
 }

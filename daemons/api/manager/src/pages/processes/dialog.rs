@@ -6,8 +6,8 @@ use wk_types::{Daemon, InstanceName, Pool};
 
 use crate::pages::Pages;
 use crate::pages::context::PageContext;
-use crate::pages::control::{Supervisor, call_with_timeout, describe_error};
 use crate::pages::lang::Lang;
+use crate::pages::supervisor_client::{Supervisor, call_with_timeout, describe_error};
 
 /// The open dialog.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ pub(super) struct UpgradePlan {
 
 /// Returns the dialog that `?ask=WHAT` selects, if the operator has the right to run the command.
 pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapshot, name: &str) -> Dialog {
-    let (t, supervisor) = (ctx.t, pages.control.client_for(&ctx.operator));
+    let (t, supervisor) = (ctx.t, pages.supervisor.client_for(&ctx.operator));
     if !ctx.can_change(RESOURCE_NODE) {
         return Dialog::Closed;
     }
@@ -64,7 +64,7 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
         }
         "kill" if super::can_kill(pages, &name) => Dialog::Kill { name },
         "scale" => {
-            let slots = |pool: &Pool| {
+            let pool_size = |pool: &Pool| {
                 let daemon = Daemon::Worker(*pool).name();
                 let current = status
                     .instances
@@ -73,7 +73,7 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
                 (daemon, u32::try_from(current.count()).unwrap_or(1))
             };
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            Dialog::Scale { pools: Pool::ALL.iter().map(slots).collect(), cores }
+            Dialog::Scale { pools: Pool::ALL.iter().map(pool_size).collect(), cores }
         }
         "upgrade" => Dialog::Upgrade(plan_upgrade(pages, t, supervisor, status).await),
         _ => Dialog::Closed,
@@ -82,9 +82,9 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
 
 async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status: &Snapshot) -> UpgradePlan {
     let stays_connected = keeps_connections(supervisor.clone(), "roll", outdated_processes(status, true)).await;
-    let gateway_clients = !stays_connected && outdated_processes(status, true).iter().any(|name| is_gateway(name));
+    let would_disconnect = !stays_connected && outdated_processes(status, true).iter().any(|name| is_gateway(name));
     let gateway_clients =
-        if gateway_clients { Some(t.count(super::read_client_counters(pages, status).await.online)) } else { None };
+        if would_disconnect { Some(t.count(super::read_client_counters(pages, status).await.online)) } else { None };
     let names = outdated_processes(status, stays_connected);
     if names.is_empty() {
         return UpgradePlan { gateway_clients, ..UpgradePlan::default() };

@@ -37,7 +37,7 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
         State::Draining | State::Stopping => (Severity::Info, t.is_stopping().to_owned()),
         State::Stuck => (Severity::Critical, t.is_stuck().to_owned()),
         State::Backoff => (Severity::Critical, t.crashed().to_owned()),
-        State::Failed => (Severity::Critical, t.is_given_up().to_owned()),
+        State::Failed => (Severity::Critical, t.has_failed_for_good().to_owned()),
         _ if root_cause::is_stopped(instance) => {
             return Explanation {
                 severity: Severity::Warning,
@@ -49,12 +49,12 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
         State::Down | State::Exited | State::Done | State::Unspecified => (Severity::Info, t.is_stopped().to_owned()),
     };
     let exit_text = reply.last_exit.as_ref().map_or("", |exit| exit.text.as_str());
-    let own_reason =
+    let reported_reason =
         if instance.why.is_empty() && severity > Severity::Normal { exit_text } else { instance.why.as_str() };
     let details = if t == Lang::English {
-        own_reason.to_owned()
+        reported_reason.to_owned()
     } else {
-        t.translate(&untranslated_details(t, reply, instance, own_reason))
+        t.translate(&untranslated_details(t, reply, instance, reported_reason))
     };
     let explanation = Explanation { severity, summary, details, ..Explanation::default() };
     if severity < Severity::Critical && !root_cause::is_crash_looping(instance) {
@@ -74,7 +74,7 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
         _ if reply.cause == "oom" => diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB")),
         // The text contains the name of the program.
         _ if reply.cause == "spawn" => Explanation {
-            details: t.translate(own_reason),
+            details: t.translate(reported_reason),
             ..diagnosed(t.cause_spawn(), t.help_spawn(), String::new())
         },
         _ if reply.cause == "start-timeout" => diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m")),
@@ -85,14 +85,15 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
 
 /// Returns the details to translate. Leaves out what the page already shows in the state sentence or in the list of
 /// awaited processes.
-fn untranslated_details(t: Lang, reply: &WhyReply, instance: &InstanceStatus, own_reason: &str) -> String {
+fn untranslated_details(t: Lang, reply: &WhyReply, instance: &InstanceStatus, reported_reason: &str) -> String {
     match instance.state() {
         _ if instance.held => String::new(),
-        State::Backoff | State::Failed => {
-            reply.last_exit.as_ref().map_or_else(|| own_reason.to_owned(), |exit| exit_reasons::describe_exit(t, exit))
-        }
+        State::Backoff | State::Failed => reply
+            .last_exit
+            .as_ref()
+            .map_or_else(|| reported_reason.to_owned(), |exit| exit_reasons::describe_exit(t, exit)),
         // Text of the process about itself, unless the cause is another process.
-        State::Ready | State::Degraded if reply.chain.len() < 2 => own_reason.to_owned(),
+        State::Ready | State::Degraded if reply.chain.len() < 2 => reported_reason.to_owned(),
         _ => String::new(),
     }
 }

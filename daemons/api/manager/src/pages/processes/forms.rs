@@ -7,8 +7,8 @@ use axum::http::header::SET_COOKIE;
 use axum::response::Response;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
-use wk_business::actions::{Action, Details};
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::audit_actions::{Action, Details};
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::operators::rights::RESOURCE_NODE;
 use wk_proto::supervisor::v1::{
     CommandReply, HoldRequest, NamesRequest, OpEvent, OpId, OpRequest, ScaleRequest, SignalRequest, StatusRequest,
@@ -19,8 +19,8 @@ use wk_types::{Daemon, Pool};
 use super::{can_kill, dialog, read_client_counters, roll};
 use crate::pages::Pages;
 use crate::pages::context::PostedForm;
-use crate::pages::control::{Supervisor, call_with_timeout, describe_error};
 use crate::pages::lang::Lang;
+use crate::pages::supervisor_client::{Supervisor, call_with_timeout, describe_error};
 
 /// SIGKILL.
 const SIGKILL: i32 = 9;
@@ -32,10 +32,10 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
     }
     let t = form.ctx.t;
     let name = form.field("name");
-    let verb = form.field("do");
-    let mut supervisor = pages.control.client_for(&form.ctx.operator);
+    let action_name = form.field("do");
+    let mut supervisor = pages.supervisor.client_for(&form.ctx.operator);
     let (names, process) = (vec![name.to_owned()], name.into());
-    let (action, outcome) = match verb {
+    let (action, outcome) = match action_name {
         "upgrade" => return upgrade(&pages, supervisor, &form).await,
         "restart" => {
             // Do not wait for a restart of the api: that is this process, and it must answer before it exits.
@@ -87,7 +87,7 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
         _ => return form.redirect_back(t.form_expired()),
     };
     let result = outcome.unwrap_or_else(|error| t.flash_failed(error));
-    form.finish(&action, &result)
+    form.audit_and_redirect(&action, &result)
 }
 
 /// Replaces outdated processes, and saves the current counters in a cookie.
@@ -95,14 +95,16 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
     let t = form.ctx.t;
     let status = match call_with_timeout(supervisor.status(StatusRequest::default())).await {
         Ok(status) => status,
-        Err(status) => return form.finish(&Action::Upgrade {}, &t.flash_failed(describe_error(t, &status))),
+        Err(status) => {
+            return form.audit_and_redirect(&Action::Upgrade {}, &t.flash_failed(describe_error(t, &status)));
+        }
     };
     let include_gateway = form.field("gateway") == "1"
         || dialog::keeps_connections(supervisor.clone(), "roll", dialog::outdated_processes(&status, true)).await;
     let (names, before) =
         (dialog::outdated_processes(&status, include_gateway), read_client_counters(pages, &status).await);
     if names.is_empty() {
-        return form.finish(&Action::Upgrade {}, t.nothing_to_upgrade());
+        return form.audit_and_redirect(&Action::Upgrade {}, t.nothing_to_upgrade());
     }
     let canary = u32::from(form.field("first") == "1");
     let request = OpRequest { names, canary, ..OpRequest::default() };
@@ -111,9 +113,9 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
         Err(status) => Err(describe_error(t, &status)),
     };
     match op {
-        Err(error) => form.finish(&Action::Upgrade {}, &t.flash_failed(error)),
+        Err(error) => form.audit_and_redirect(&Action::Upgrade {}, &t.flash_failed(error)),
         Ok(event) => {
-            let mut response = form.finish(&Action::Upgrade {}, t.flash_upgrade_started());
+            let mut response = form.audit_and_redirect(&Action::Upgrade {}, t.flash_upgrade_started());
             let name = form.ctx.cookie_name(super::COUNTERS_COOKIE);
             let cookie = format!(
                 "{name}={}; Path=/web; Max-Age=3600; HttpOnly; SameSite=Strict",
@@ -142,7 +144,8 @@ async fn scale(mut supervisor: Supervisor, form: &PostedForm) -> Result<(), Stri
 
 /// Returns the first event of an operation, or the error text if it was refused.
 async fn first_event(t: Lang, mut stream: Streaming<OpEvent>) -> Result<OpEvent, String> {
-    let event = timeout(PAGE_DEADLINE, stream.message()).await.map_err(|_| t.supervisor_timeout().to_owned())?;
+    let event =
+        timeout(MANAGER_PAGE_DEADLINE, stream.message()).await.map_err(|_| t.supervisor_timeout().to_owned())?;
     let event = event.map_err(|status| describe_error(t, &status))?.unwrap_or_default();
     match &event.end {
         Some(op_event::End::Done(end)) if end.code != 0 => Err(end.message.clone()),
@@ -150,8 +153,8 @@ async fn first_event(t: Lang, mut stream: Streaming<OpEvent>) -> Result<OpEvent,
     }
 }
 
-/// Starts an operation. If `wait_for_end` is true, waits for the operation to finish, at most for [`PAGE_DEADLINE`].
-/// Returns whether it has finished.
+/// Starts an operation. If `wait_for_end` is true, waits for the operation to finish, at most for
+/// [`MANAGER_PAGE_DEADLINE`]. Returns whether it has finished.
 async fn start_operation(
     t: Lang,
     call: impl Future<Output = Result<tonic::Response<Streaming<OpEvent>>, Status>>,
@@ -169,7 +172,7 @@ async fn start_operation(
         }
         Ok(false)
     };
-    timeout(PAGE_DEADLINE, follow).await.unwrap_or(Ok(false))
+    timeout(MANAGER_PAGE_DEADLINE, follow).await.unwrap_or(Ok(false))
 }
 
 /// Returns the error text if a command has failed.

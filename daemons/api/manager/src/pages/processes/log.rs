@@ -3,11 +3,11 @@
 use askama::Template;
 use axum::response::Response;
 use tokio::time::timeout;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_proto::supervisor::v1::LogsRequest;
 
 use crate::pages::context::PageContext;
-use crate::pages::control::Supervisor;
+use crate::pages::supervisor_client::Supervisor;
 use crate::pages::{Pages, path};
 
 /// Maximum number of lines.
@@ -75,17 +75,17 @@ pub(super) async fn tail(mut supervisor: Supervisor, name: &str, lines: u32) -> 
         }
         Ok(found)
     };
-    timeout(PAGE_DEADLINE, read)
+    timeout(MANAGER_PAGE_DEADLINE, read)
         .await
         .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the supervisor does not answer")))
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext, name: &str) -> Response {
     let t = ctx.t;
-    let (lines, empty_text, exists) = match tail(pages.control.client_for(&ctx.operator), name, LINES_MAX).await {
+    let (lines, empty_text, exists) = match tail(pages.supervisor.client_for(&ctx.operator), name, LINES_MAX).await {
         Ok(lines) => (lines, t.no_lines().to_owned(), true),
         Err(status) if status.code() == tonic::Code::NotFound => (Vec::new(), t.no_such_process(name), false),
-        Err(_) if !pages.control.has_supervisor() => {
+        Err(_) if !pages.supervisor.socket_exists() => {
             (Vec::new(), t.log_in_journal(format!("wkctl logs {name} -f")), true)
         }
         Err(_) => (Vec::new(), t.supervisor_down().to_owned(), true),

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::monitor::ProcessMetrics;
 use wk_proto::supervisor::v1::{OpEvent, OpId, OpSummary, Snapshot, op_event};
 
-use crate::history::DROPPED_METRICS;
-use crate::pages::control::Supervisor;
+use crate::history::DROPPED_CONN_METRICS;
+use crate::pages::supervisor_client::Supervisor;
 
 /// A finished upgrade is shown for this time. Unit: ms.
 const SHOW_FINISHED_MS: u64 = 10 * 60_000;
@@ -40,7 +40,7 @@ impl ClientCounters {
             let Ok(value) = value.parse::<u64>() else { continue };
             if name == "app_conn_count_total" {
                 sum.online += value;
-            } else if DROPPED_METRICS.contains(&name) {
+            } else if DROPPED_CONN_METRICS.contains(&name) {
                 sum.dropped += value;
             }
         }
@@ -48,13 +48,13 @@ impl ClientCounters {
         Self { generation: gateways.map(|instance| instance.generation).sum(), ..sum }
     }
 
-    /// Returns the number of clients that the server has disconnected between `self` and `now`.
-    pub(super) fn disconnected_until(&self, now: &Self) -> u64 {
+    /// Returns the number of clients that the server has disconnected between `self` and `current`.
+    pub(super) fn disconnected_until(&self, current: &Self) -> u64 {
         // When a gateway ends, all its connections end too.
-        if now.generation == self.generation {
-            now.dropped.saturating_sub(self.dropped)
+        if current.generation == self.generation {
+            current.dropped.saturating_sub(self.dropped)
         } else {
-            self.online + now.dropped
+            self.online + current.dropped
         }
     }
 }
@@ -139,16 +139,18 @@ fn is_selected(instance: &str, names: &[String]) -> bool {
 }
 
 /// Returns the running upgrade, or one that this browser has started and that ended recently.
-pub(super) fn find_roll(ops: &[OpSummary], own_op: Option<u64>) -> Option<&OpSummary> {
+pub(super) fn find_roll(ops: &[OpSummary], initiated_op: Option<u64>) -> Option<&OpSummary> {
     let is_visible = |op: &&OpSummary| {
-        op.state == "running" || Some(op.op) == own_op && op.age_ms.saturating_sub(op.took_ms) < SHOW_FINISHED_MS
+        op.state == "running" || Some(op.op) == initiated_op && op.age_ms.saturating_sub(op.took_ms) < SHOW_FINISHED_MS
     };
     ops.iter().rev().filter(|op| op.kind == "roll").find(is_visible)
 }
 
 /// Returns the past events of an operation.
 pub(super) async fn past_events(mut supervisor: Supervisor, op: u64) -> Vec<OpEvent> {
-    let Ok(Ok(stream)) = timeout(PAGE_DEADLINE, supervisor.wait_op(OpId { op })).await else { return Vec::new() };
+    let Ok(Ok(stream)) = timeout(MANAGER_PAGE_DEADLINE, supervisor.wait_op(OpId { op })).await else {
+        return Vec::new();
+    };
     let (mut stream, mut events) = (stream.into_inner(), Vec::new());
     while let Ok(Ok(Some(event))) = timeout_at(Instant::now() + EVENT_IDLE_TIMEOUT, stream.message()).await {
         let is_done = matches!(event.end, Some(op_event::End::Done(_)));
@@ -230,7 +232,7 @@ mod tests {
             age_ms,
             ..OpSummary::default()
         };
-        let found = |ops: &[OpSummary], own_op| find_roll(ops, own_op).map(|op| op.op);
+        let found = |ops: &[OpSummary], initiated_op| find_roll(ops, initiated_op).map(|op| op.op);
         assert_eq!(found(&[op(1, "running", 5)], None), Some(1));
         assert_eq!(found(&[op(1, "done", 5)], None), None);
         assert_eq!(found(&[op(1, "done", 5)], Some(1)), Some(1));

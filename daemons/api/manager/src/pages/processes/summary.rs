@@ -40,7 +40,7 @@ pub(super) fn state_label(t: Lang, instance: &InstanceStatus) -> (Severity, Stri
         State::Starting | State::Spawning => (Severity::Info, t.starting().to_owned()),
         State::Waiting | State::Blocked if instance.waits_for.is_empty() => (Severity::Info, t.starting().to_owned()),
         State::Waiting | State::Blocked => (Severity::Info, t.waits_for(&instance.waits_for)),
-        State::Degraded if root_cause::lacks_requirement(instance) => (Severity::Info, t.degraded().to_owned()),
+        State::Degraded if root_cause::is_missing_dependency(instance) => (Severity::Info, t.degraded().to_owned()),
         State::Degraded => (Severity::Warning, t.degraded().to_owned()),
         State::Suspect => (Severity::Warning, t.unresponsive().to_owned()),
         State::Draining | State::Stopping => (Severity::Info, t.stopping().to_owned()),
@@ -52,7 +52,7 @@ pub(super) fn state_label(t: Lang, instance: &InstanceStatus) -> (Severity, Stri
                 _ => t.starts_soon().to_owned(),
             },
         ),
-        State::Failed => (Severity::Critical, t.given_up().to_owned()),
+        State::Failed => (Severity::Critical, t.state_failed().to_owned()),
         State::Done => (Severity::Info, t.stopped().to_owned()),
         State::Down | State::Exited | State::Unspecified => (Severity::Warning, t.stopped().to_owned()),
     };

@@ -37,7 +37,7 @@ texts! {
     held = "on hold", "已保持";
     standby = "standby", "待命";
     stopped = "stopped", "已停止";
-    given_up = "failed", "已放弃";
+    state_failed = "failed", "已放弃";
     degraded = "degraded", "受限";
     unresponsive = "not responding", "无响应";
 
@@ -60,7 +60,8 @@ texts! {
     stays_held = "It is on hold: nothing restarts or replaces it until you release it.",
         "已保持：在解除之前不会被重启或替换。";
     is_stopped = "It was stopped by a command.", "已按命令停止。";
-    is_given_up = "It is not restarted, because it would fail the same way again.", "已放弃：再次启动也会同样结束。";
+    has_failed_for_good = "It is not restarted, because it would fail the same way again.",
+        "已放弃：再次启动也会同样结束。";
     crashes(count, time) = "It crashed {count} times since {time}.", "自 {time} 起崩溃 {count} 次。";
     crashed = "It exited unexpectedly and is being restarted.", "它自行结束，正在重新启动。";
 

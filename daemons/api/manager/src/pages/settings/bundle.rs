@@ -18,8 +18,8 @@ use wk_proto::supervisor::v1 as pb;
 use super::call_supervisor;
 use crate::limits::BUNDLE_TIMEOUT;
 use crate::pages::Pages;
-use crate::pages::control::Supervisor;
 use crate::pages::lang::Lang;
+use crate::pages::supervisor_client::Supervisor;
 
 /// Number of lines from each log.
 const LOG_LINES: u32 = 500;
@@ -47,7 +47,7 @@ const PRIVATE_FIELDS: [&str; 17] = [
 
 /// Collects the data. If a part does not answer, the bundle contains the reason instead.
 pub(super) async fn build_bundle(pages: &Pages, operator: &Operator) -> io::Result<Vec<u8>> {
-    let supervisor = || pages.control.client_for(operator);
+    let supervisor = || pages.supervisor.client_for(operator);
     let mut hello_client = supervisor();
     let mut status_client = supervisor();
     let mut settings_client = supervisor();

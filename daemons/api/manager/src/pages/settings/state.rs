@@ -63,8 +63,8 @@ impl SupervisorReplies<'_> {
                 ..heading(t.settings_unknown().to_owned(), t.settings_unknown_advice())
             };
         }
-        let waiting = self.status.map_or(&[][..], |status| &status.waiting_keys);
-        let is_new = |change: &pb::ConfigChange| !waiting.contains(&change.key);
+        let pending_keys = self.status.map_or(&[][..], |status| &status.waiting_keys);
+        let is_new = |change: &pb::ConfigChange| !pending_keys.contains(&change.key);
         if self.dry_run.is_some_and(|reply| reply.changes.iter().any(is_new)) {
             return heading(t.settings_file_changed().to_owned(), t.settings_file_changed_advice());
         }
@@ -74,7 +74,7 @@ impl SupervisorReplies<'_> {
         if !outdated.is_empty() {
             return heading(t.settings_outdated(outdated), t.settings_outdated_advice());
         }
-        if !waiting.is_empty() {
+        if !pending_keys.is_empty() {
             return heading(t.settings_deferred().to_owned(), t.settings_deferred_advice());
         }
         let overridden =
@@ -126,7 +126,7 @@ pub(super) struct Change {
 
 /// Returns whether the process runs with an outdated configuration.
 fn is_outdated(instance: &pb::InstanceStatus) -> bool {
-    instance.pending_restart.iter().any(|what| what == "configuration")
+    instance.pending_restart.iter().any(|reason| reason == "configuration")
 }
 
 /// Describes the changes that a reload would make.
@@ -229,7 +229,7 @@ mod tests {
         let changes = describe_changes(Lang::English, &all);
         assert_eq!(
             (changes[0].effect.as_str(), changes[2].effect.as_str()),
-            ("after a restart of api, gateway", "at once")
+            ("after a restart of api, gateway", "immediately")
         );
         assert_eq!(daemons_to_restart(&all, None).into_iter().collect::<Vec<_>>(), ["api", "gateway"]);
         let old = pb::InstanceStatus {

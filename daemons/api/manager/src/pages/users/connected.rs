@@ -1,7 +1,7 @@
 //! Connected users, read from the gateways and sorted by uid.
 
 use tokio::time::timeout;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::monitor::Monitor;
 use wk_proto::gateway::v1::{Connection, ConnectionsRequest, SortBy};
 
@@ -29,7 +29,7 @@ pub(super) async fn list_users(
     let prefix = prefix.to_owned();
     let after = after.to_owned();
     let request = ConnectionsRequest { sort, limit, prefix, after, ..ConnectionsRequest::default() };
-    let replies = timeout(PAGE_DEADLINE, monitor.connections(request)).await.ok()?.ok()?;
+    let replies = timeout(MANAGER_PAGE_DEADLINE, monitor.connections(request)).await.ok()?.ok()?;
     Some(group_by_uid(replies.into_iter().flat_map(|reply| reply.connections).collect(), users_max))
 }
 

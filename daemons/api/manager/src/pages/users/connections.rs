@@ -5,7 +5,7 @@ use axum::response::Response;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
 use wk_business::connections::merge_page;
-use wk_business::limits::{CONNECTIONS_OFFSET_MAX, PAGE_DEADLINE};
+use wk_business::limits::{CONNECTIONS_OFFSET_MAX, MANAGER_PAGE_DEADLINE};
 use wk_proto::gateway::v1::{Connection, ConnectionsRequest, SortBy};
 
 use super::{Lang, PageContext, Pages, device_name, peer_host, texts, user_url};
@@ -27,7 +27,7 @@ texts! {
         "Sent and received: messages of the app since its login. Pending: data that the app has not received yet. At 8 \
          MB the connection is closed.",
         "已发、已收：客户端登录以来的消息。等待：客户端尚未接收的数据，达到 8 MB 时关闭连接。";
-    conns_depth_limit = "Only the first 10,000 can be listed: choose another order, or find the user by name.",
+    conns_offset_limit = "Only the first 10,000 can be listed: choose another order, or find the user by name.",
         "仅能列出前 10,000 个：请更换排序，或按名称查找用户。";
 }
 
@@ -105,17 +105,17 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let offset: u32 = ctx.query_param("from").parse().unwrap_or(0).min(CONNECTIONS_OFFSET_MAX - PAGE_ROWS);
     let limit = if ctx.should_render("list") { offset + PAGE_ROWS + 1 } else { 0 };
     let request = ConnectionsRequest { sort: sort.into(), descending, limit, ..ConnectionsRequest::default() };
-    let replies = timeout(PAGE_DEADLINE, pages.monitor.connections(request)).await.ok().and_then(Result::ok);
+    let replies = timeout(MANAGER_PAGE_DEADLINE, pages.monitor.connections(request)).await.ok().and_then(Result::ok);
     let total = replies.as_ref().map(|replies| replies.iter().map(|reply| u64::from(reply.total)).sum());
     let mut found = merge_page(replies.unwrap_or_default(), descending, offset, PAGE_ROWS + 1);
     let (has_more, next_offset) = (found.len() > PAGE_ROWS as usize, offset + PAGE_ROWS);
     found.truncate(PAGE_ROWS as usize);
-    let at_depth_limit = next_offset + PAGE_ROWS > CONNECTIONS_OFFSET_MAX;
+    let at_offset_limit = next_offset + PAGE_ROWS > CONNECTIONS_OFFSET_MAX;
     let mut warnings = Vec::new();
     if total.is_none() {
         warnings.push(t.gateway_unresponsive().to_owned());
-    } else if has_more && at_depth_limit {
-        warnings.push(t.conns_depth_limit().to_owned());
+    } else if has_more && at_offset_limit {
+        warnings.push(t.conns_offset_limit().to_owned());
     }
     let now_ms = unix_ms();
     let page = ConnectionsPage {
@@ -127,7 +127,7 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
         columns: columns(t),
         sort_name,
         rows: found.into_iter().map(|conn| ConnectionRow::new(t, conn, now_ms)).collect(),
-        next_offset: if has_more && !at_depth_limit { next_offset } else { 0 },
+        next_offset: if has_more && !at_offset_limit { next_offset } else { 0 },
         is_first_page: offset == 0,
     };
     ctx.render(&page, &[("top", &|| page.as_top().render()), ("list", &|| page.as_list().render())])

@@ -12,10 +12,10 @@ use wk_business::channels::ChannelTarget;
 use wk_business::cluster::users::read_devices;
 use wk_business::conversations;
 use wk_business::erasure_steps::without_erasure_ban;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::NodeError;
 use wk_business::node::queries::lookup_all;
-use wk_business::restrictions::Kind;
+use wk_business::restrictions::RestrictionKind;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::gateway::v1::Connection;
 use wk_proto::worker::v1::{LoginsRequest, Logout, LogoutCause, OnlineConn, RefusedLogin};
@@ -42,7 +42,7 @@ texts! {
     profile_refused(name) = "{name} is offline, and a login was refused", "{name} 离线，且有登录被拒绝";
     profile_unknown(name) = "There is no user {name}", "没有名为 {name} 的用户";
     profile_was_erased = "All data of this user was erased:", "此用户名的全部数据已清除：";
-    profile_see_proof = "see the report", "查看证明";
+    profile_see_report = "see the report", "查看证明";
     profile_see_erasure = "View progress", "查看进度";
     profile_presence_unknown(name) = "The online status of {name} is unavailable", "暂时无法得知 {name} 是否在线";
     profile_ban_details(details) = "No login is accepted: {details}. Messages are kept.",
@@ -174,9 +174,9 @@ impl UserData {
     }
 }
 
-/// Waits for an answer, at most for [`PAGE_DEADLINE`].
+/// Waits for an answer, at most for [`MANAGER_PAGE_DEADLINE`].
 async fn with_timeout<T>(call: impl Future<Output = Result<T, NodeError>>) -> Option<T> {
-    timeout(PAGE_DEADLINE, call)
+    timeout(MANAGER_PAGE_DEADLINE, call)
         .await
         .ok()?
         .inspect_err(|err| tracing::debug!(%err, "a part of a page is missing"))
@@ -201,8 +201,8 @@ async fn load_connections(pages: &Pages, uid: &str) -> (Option<Vec<Connection>>,
 }
 
 async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserData {
-    let refused = pages.monitor.logins(LoginsRequest { uid: uid.to_owned(), limit: REFUSED_LOGINS_MAX });
-    let conns = timeout(PAGE_DEADLINE, load_connections(pages, uid));
+    let refused = pages.monitor.login_reports(LoginsRequest { uid: uid.to_owned(), limit: REFUSED_LOGINS_MAX });
+    let conns = timeout(MANAGER_PAGE_DEADLINE, load_connections(pages, uid));
     let conversations = async {
         if with_conversations {
             return load_conversations(pages, uid)
@@ -241,9 +241,9 @@ async fn load_stored(pages: &Pages, uid: &str) -> Result<StoredUser, NodeError> 
         member: uid.to_owned(),
     };
     let lookups = [Of::Row(row), Of::Contains(system), count(cluster::List::Deny), count(cluster::List::Allow)];
-    let queries = lookups.into_iter().map(|lookups| cluster::Query { of: Some(lookups) }).collect();
+    let queries = lookups.into_iter().map(|query| cluster::Query { of: Some(query) }).collect();
     let (found, info, tokens) =
-        join!(lookup_all(&*pages.node, queries), target.read_info(&*pages.node), read_devices(pages.sources(), uid));
+        join!(lookup_all(&*pages.node, queries), target.read_info(&*pages.node), read_devices(pages.services(), uid));
     let found = found?;
     let number = |index: usize| found.get(index).map_or(0, |response| response.number);
     Ok(StoredUser {
@@ -259,8 +259,8 @@ async fn load_stored(pages: &Pages, uid: &str) -> Result<StoredUser, NodeError> 
 /// Returns the conversations with the newest messages.
 async fn load_conversations(pages: &Pages, uid: &str) -> Result<Vec<ConversationRow>, NodeError> {
     let mut entries = {
-        let _permit = pages.permits.acquire(uid).await;
-        conversations::list_newest(&*pages.node, &pages.permits, uid).await?
+        let _permit = pages.read_permits.acquire(uid).await;
+        conversations::list_newest(&*pages.node, &pages.read_permits, uid).await?
     };
     entries.truncate(CONVERSATIONS_MAX);
     // In a person channel, the deny list belongs to the other user.
@@ -268,14 +268,14 @@ async fn load_conversations(pages: &Pages, uid: &str) -> Result<Vec<Conversation
         Some(peer) if entry.channel.kind == ChannelType::PERSON => (peer.to_owned(), peer.to_owned()),
         _ => (entry.channel.id.to_string(), entry.channel.id.to_string()),
     };
-    let denied = |entry: &conversations::ConversationEntry| {
+    let deny_list_query = |entry: &conversations::ConversationEntry| {
         let list = ChannelTarget::new_unvalidated(&owner_and_title(entry).0, entry.channel.kind.0)
             .list_key(cluster::List::Deny);
         cluster::Query {
             of: Some(cluster::query::Of::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })),
         }
     };
-    let denied = lookup_all(&*pages.node, entries.iter().map(denied).collect()).await?;
+    let denied = lookup_all(&*pages.node, entries.iter().map(deny_list_query).collect()).await?;
     let to_row = |(entry, denied): (&conversations::ConversationEntry, cluster::Answer)| ConversationRow {
         title: owner_and_title(entry).1,
         href: path(&["channels", &entry.channel.kind.0.to_string(), &entry.channel.id]),
@@ -336,7 +336,7 @@ struct UserPage<'a> {
     refused: Vec<refused_logins::RefusedRow>,
     /// Sessions that the server ended: time, device and reason.
     logouts: Vec<(i64, String, &'static str)>,
-    facts: Vec<String>,
+    notes: Vec<String>,
     tokens: Vec<TokenRow>,
     conversations: Vec<ConversationRow>,
     is_banned: bool,
@@ -352,9 +352,11 @@ pub(super) async fn show(
     Path(PathSegment(uid)): Path<PathSegment>,
 ) -> Response {
     let (t, now_ms) = (ctx.t, unix_ms());
-    let (data, proof) =
-        join!(load_user(&pages, &uid, !ctx.is_part_requested("all")), pages.erasures.report(&uid, Duration::ZERO));
-    let is_erasing = proof.asked > 0 && !proof.done;
+    let (data, erasure) = join!(
+        load_user(&pages, &uid, !ctx.is_part_requested("all")),
+        pages.erasures.wait_for_report(&uid, Duration::ZERO)
+    );
+    let is_erasing = erasure.asked > 0 && !erasure.done;
     let status = if is_erasing { UserStatus::Erasing } else { data.status(now_ms) };
     let mut warnings = worker_warnings(t, &data.unresponsive_workers);
     warnings.extend(data.gateway_down.then(|| t.gateway_unresponsive().to_owned()));
@@ -380,7 +382,7 @@ pub(super) async fn show(
         status,
         heading: heading(t, &uid, status),
         warnings,
-        facts: user_facts(t, &stored, &info, now_ms),
+        notes: user_notes(t, &stored, &info, now_ms),
         tokens: stored.tokens.iter().map(token).collect(),
         conns: conns.iter().map(|conn| ConnectionRow::new(t, conn, now_ms)).collect(),
         logouts: data
@@ -397,7 +399,7 @@ pub(super) async fn show(
         conversations: data.conversations.unwrap_or_default(),
         is_banned: info.ban,
         is_muted: info.send_ban,
-        erased_at: if proof.done { datetime_html(proof.finished * 1000) } else { String::new() },
+        erased_at: if erasure.done { datetime_html(erasure.finished * 1000) } else { String::new() },
         dialog,
     };
     ctx.render(&page, &[("all", &|| page.as_all().render())])
@@ -428,17 +430,17 @@ fn describe_logout(t: Lang, cause: LogoutCause) -> &'static str {
 }
 
 /// Describes further properties of the user as sentences.
-fn user_facts(t: Lang, stored: &StoredUser, info: &cluster::ChannelInfoRow, now_ms: i64) -> Vec<String> {
+fn user_notes(t: Lang, stored: &StoredUser, info: &cluster::ChannelInfoRow, now_ms: i64) -> Vec<String> {
     let describe = |kind, restriction: &Option<cluster::Bar>| {
         describe_restriction(t, kind, &restriction.clone().unwrap_or_default(), now_ms)
     };
-    let mut facts = Vec::new();
-    facts.extend(info.ban.then(|| t.profile_ban_details(describe(Kind::Ban, &info.banned))));
-    facts.extend(info.send_ban.then(|| t.profile_mute_details(describe(Kind::Mute, &info.muted))));
-    facts.extend(stored.is_system.then(|| t.profile_is_system().to_owned()));
-    facts.extend((stored.deny_list_len > 0).then(|| t.profile_deny_list(t.count(stored.deny_list_len))));
-    facts.extend((stored.allow_list_len > 0).then(|| t.profile_allow_list(t.count(stored.allow_list_len))));
-    facts
+    let mut notes = Vec::new();
+    notes.extend(info.ban.then(|| t.profile_ban_details(describe(RestrictionKind::Ban, &info.banned))));
+    notes.extend(info.send_ban.then(|| t.profile_mute_details(describe(RestrictionKind::Mute, &info.muted))));
+    notes.extend(stored.is_system.then(|| t.profile_is_system().to_owned()));
+    notes.extend((stored.deny_list_len > 0).then(|| t.profile_deny_list(t.count(stored.deny_list_len))));
+    notes.extend((stored.allow_list_len > 0).then(|| t.profile_allow_list(t.count(stored.allow_list_len))));
+    notes
 }
 
 #[cfg(test)]
@@ -483,12 +485,12 @@ mod tests {
     }
 
     #[test]
-    fn facts_describe_restrictions_and_lists() {
+    fn notes_describe_restrictions_and_lists() {
         let t = Lang::English;
         let stored = StoredUser { is_system: true, deny_list_len: 3, ..StoredUser::default() };
         let info = cluster::ChannelInfoRow { send_ban: true, ..Default::default() };
-        let sentences = user_facts(t, &stored, &info, 0);
+        let sentences = user_notes(t, &stored, &info, 0);
         assert!(sentences.len() == 3 && sentences[2] == "3 users are on the deny list.", "{sentences:?}");
-        assert!(user_facts(t, &StoredUser::default(), &cluster::ChannelInfoRow::default(), 0).is_empty());
+        assert!(user_notes(t, &StoredUser::default(), &cluster::ChannelInfoRow::default(), 0).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Erases a user's data, shows the progress, and offers a proof of the erasure for download.
+//! Erases a user's data, shows the progress, and offers a report of the erasure for download.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use askama::Template;
 use axum::extract::{Path, State};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
-use wk_business::actions::Action;
-use wk_business::dto::Erased;
+use wk_business::audit_actions::Action;
+use wk_business::dto::ErasureReport;
 use wk_business::infra::text::format_minute;
 use wk_business::operators::rights::RESOURCE_USERS;
 
@@ -27,7 +27,7 @@ texts! {
     erasure_failed(reason) = "Nothing was erased: {reason}.", "未清除：{reason}。";
     erased_heading = "Erased data", "已删除";
     retained_heading = "Retained data", "保留内容";
-    erasure_save_proof = "Save the report", "保存证明";
+    erasure_save_report = "Save the report", "保存证明";
     erasure_back_to_user = "Back to the user", "返回用户页面";
     erased_messages(count, channels) = "Messages: {count}, in channels: {channels}",
         "消息：{count} 条，涉及 {channels} 个频道";
@@ -49,30 +49,30 @@ texts! {
         "已知最新的备份时间为 {time} UTC。恢复该备份后请重新清除此用户。";
     retained_elsewhere = "Data that clients, webhooks and plugins have stored themselves.",
         "客户端、Webhook 和插件自行保存的内容。";
-    proof_title(name, node) = "Erased: {name}, node {node}", "已清除：{name}，节点 {node}";
-    proof_times(requested, finished) = "Requested {requested} UTC, finished {finished} UTC",
+    erasure_report_title(name, node) = "Erased: {name}, node {node}", "已清除：{name}，节点 {node}";
+    erasure_report_times(requested, finished) = "Requested {requested} UTC, finished {finished} UTC",
         "请求时间 {requested} UTC，完成时间 {finished} UTC";
 }
 
 /// Lists the deleted data as sentences.
-fn erased_items(t: Lang, proof: &Erased) -> Vec<String> {
+fn erased_items(t: Lang, report: &ErasureReport) -> Vec<String> {
     let mut lines = vec![
-        t.erased_messages(t.count(proof.messages), t.count(proof.channels)),
-        t.erased_lists(t.count(proof.lists)),
-        t.erased_devices(t.count(proof.devices)),
-        t.erased_positions(t.count(proof.conversations)),
+        t.erased_messages(t.count(report.messages), t.count(report.channels)),
+        t.erased_lists(t.count(report.lists)),
+        t.erased_devices(t.count(report.devices)),
+        t.erased_positions(t.count(report.conversations)),
     ];
-    lines.extend(proof.interrupted.then(|| t.erasure_interrupted().to_owned()));
+    lines.extend(report.interrupted.then(|| t.erasure_interrupted().to_owned()));
     lines
 }
 
 /// Lists the remaining data, and where it is.
-fn retained_items(t: Lang, proof: &Erased) -> Vec<String> {
+fn retained_items(t: Lang, report: &ErasureReport) -> Vec<String> {
     let mut lines = vec![t.retained_others().to_owned()];
     lines.push(t.retained_deny_lists().to_owned());
-    lines.extend(proof.barred.then(|| t.retained_restriction().to_owned()));
-    lines.push(t.retained_backups(format_minute(proof.finished * 1000)));
-    lines.extend((proof.last_backup > 0).then(|| t.retained_last_backup(format_minute(proof.last_backup * 1000))));
+    lines.extend(report.barred.then(|| t.retained_restriction().to_owned()));
+    lines.push(t.retained_backups(format_minute(report.finished * 1000)));
+    lines.extend((report.last_backup > 0).then(|| t.retained_last_backup(format_minute(report.last_backup * 1000))));
     lines.extend([t.retained_audit_log().to_owned(), t.retained_elsewhere().to_owned()]);
     lines
 }
@@ -85,7 +85,7 @@ struct ErasurePage<'a> {
     uid: &'a str,
     href: String,
     heading: String,
-    proof: Option<Erased>,
+    report: Option<ErasureReport>,
 }
 
 pub(super) async fn start(
@@ -103,8 +103,10 @@ pub(super) async fn start(
     }
     let action = Action::Erase { user: (&*uid).into() };
     match pages.erasures.start(&*pages.node, &uid, &form.ctx.operator.name).await {
-        Ok(()) => form.finish_at(&format!("{user_href}/erased"), &action, &t.erasure_started(inline_name(&uid))),
-        Err(err) => form.finish_at(&user_href, &action, &t.erasure_failed(err)),
+        Ok(()) => {
+            form.audit_and_redirect_to(&format!("{user_href}/erased"), &action, &t.erasure_started(inline_name(&uid)))
+        }
+        Err(err) => form.audit_and_redirect_to(&user_href, &action, &t.erasure_failed(err)),
     }
 }
 
@@ -113,42 +115,44 @@ pub(super) async fn show(
     ctx: PageContext,
     Path(PathSegment(uid)): Path<PathSegment>,
 ) -> Response {
-    let (t, proof) = (ctx.t, Some(pages.erasures.report(&uid, Duration::ZERO).await).filter(|proof| proof.asked > 0));
-    let heading = match &proof {
+    let (t, report) =
+        (ctx.t, Some(pages.erasures.wait_for_report(&uid, Duration::ZERO).await).filter(|report| report.asked > 0));
+    let heading = match &report {
         None => t.erasure_not_requested(inline_name(&uid)),
-        Some(proof) if proof.done => t.erasure_done(inline_name(&uid)),
+        Some(report) if report.done => t.erasure_done(inline_name(&uid)),
         Some(_) => t.erasure_running(inline_name(&uid)),
     };
-    let page = ErasurePage { ctx: &ctx, t, uid: &uid, href: user_url(&uid), heading, proof };
+    let page = ErasurePage { ctx: &ctx, t, uid: &uid, href: user_url(&uid), heading, report };
     let response = ctx.render(&page, &[("all", &|| page.as_all().render())]);
-    if page.proof.is_none() { ctx.with_not_found(response) } else { response }
+    if page.report.is_none() { ctx.with_not_found(response) } else { response }
 }
 
-pub(super) async fn download_proof(
+pub(super) async fn download_report(
     State(pages): State<Pages>,
     ctx: PageContext,
     Path(PathSegment(uid)): Path<PathSegment>,
 ) -> Response {
-    let proof = pages.erasures.report(&uid, Duration::ZERO).await;
-    if !proof.done {
+    let report = pages.erasures.wait_for_report(&uid, Duration::ZERO).await;
+    if !report.done {
         return not_found(ctx).await;
     }
     let disposition = format!("attachment; filename=\"wukongim-{}-erased.txt\"", ctx.serving_node);
     let headers =
         [(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, disposition)];
-    (headers, proof_text(ctx.t, ctx.serving_node, &proof)).into_response()
+    (headers, report_text(ctx.t, ctx.serving_node, &report)).into_response()
 }
 
-/// Creates the proof as a text. It begins with a byte order mark, because some programs guess the encoding without one.
-fn proof_text(t: Lang, node: u16, proof: &Erased) -> String {
+/// Creates the report as a text. It begins with a byte order mark, because some programs guess the encoding without
+/// one.
+fn report_text(t: Lang, node: u16, report: &ErasureReport) -> String {
     let section = |title: &str, lines: Vec<String>| {
         format!("\r\n{title}\r\n{}", lines.iter().map(|line| format!("- {line}\r\n")).collect::<String>())
     };
-    let times = t.proof_times(format_minute(proof.asked * 1000), format_minute(proof.finished * 1000));
-    let header = format!("\u{feff}{}\r\n{times}\r\n", t.proof_title(inline_name(&proof.uid), node));
+    let times = t.erasure_report_times(format_minute(report.asked * 1000), format_minute(report.finished * 1000));
+    let header = format!("\u{feff}{}\r\n{times}\r\n", t.erasure_report_title(inline_name(&report.uid), node));
     header
-        + &section(t.erased_heading(), erased_items(t, proof))
-        + &section(t.retained_heading(), retained_items(t, proof))
+        + &section(t.erased_heading(), erased_items(t, report))
+        + &section(t.retained_heading(), retained_items(t, report))
 }
 
 #[cfg(test)]
@@ -156,16 +160,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proof_lists_erased_and_retained_data() {
-        let proof = Erased {
+    fn report_lists_erased_and_retained_data() {
+        let report = ErasureReport {
             uid: "ann".into(),
             done: true,
             finished: 90_000,
             messages: 1_234,
             last_backup: 60,
-            ..Erased::default()
+            ..ErasureReport::default()
         };
-        let text = proof_text(Lang::English, 7, &proof);
+        let text = report_text(Lang::English, 7, &report);
         assert!(
             text.starts_with("\u{feff}Erased: ann, node 7\r\n")
                 && text.contains("- Messages: 1,234, in channels: 0\r\n"),
@@ -177,6 +181,6 @@ mod tests {
                 && !text.contains("The ban"),
             "{text}"
         );
-        assert!(retained_items(Lang::Chinese, &Erased { barred: true, ..proof }).len() == 7);
+        assert!(retained_items(Lang::Chinese, &ErasureReport { barred: true, ..report }).len() == 7);
     }
 }

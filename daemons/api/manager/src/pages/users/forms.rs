@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use futures_util::future::try_join_all;
-use wk_business::actions::{Action, Channel, Device};
+use wk_business::audit_actions::{Action, Channel, Device};
 use wk_business::dto::{Blob, MessageSend, SendHeader};
 use wk_business::node::NodeError;
 use wk_business::operators::rights::RESOURCE_USERS;
-use wk_business::restrictions::{self, Kind, kick_all};
+use wk_business::restrictions::{self, RestrictionKind, kick_all};
 use wk_business::sending;
 use wk_proto::gateway::v1::Connection;
 use wk_proto::worker::v1::{OnlineConn, QuitRequest};
@@ -111,7 +111,7 @@ impl Dialog {
 
     fn new(t: Lang, dialog: &str, name: &str, conns: &[Connection], conn: &str, flag: &str) -> Option<Self> {
         let plain = |title, help, button| Self { title, help, button, action: "ban", ..Self::default() };
-        let with_rule = |base: Self| Self { fields: vec![("rule", dialog.to_owned())], ..base };
+        let with_rule_field = |base: Self| Self { fields: vec![("rule", dialog.to_owned())], ..base };
         Some(match dialog {
             "kick" => {
                 let connection = conns.iter().find(|connection| connection.conn.to_string() == conn);
@@ -132,14 +132,16 @@ impl Dialog {
                     ..plain(title, t.token_help(), t.token_submit())
                 }
             }
-            "ban" => {
-                Self { has_reason_fields: true, ..with_rule(plain(t.ban_title(name), t.ban_help(), t.ban_submit())) }
-            }
-            "unban" => with_rule(plain(t.unban_title(name), t.unban_help(), t.unban_submit())),
-            "mute" => {
-                Self { has_reason_fields: true, ..with_rule(plain(t.mute_title(name), t.mute_help(), t.mute_submit())) }
-            }
-            "unmute" => with_rule(plain(t.unmute_title(name), t.unmute_help(), t.unmute_submit())),
+            "ban" => Self {
+                has_reason_fields: true,
+                ..with_rule_field(plain(t.ban_title(name), t.ban_help(), t.ban_submit()))
+            },
+            "unban" => with_rule_field(plain(t.unban_title(name), t.unban_help(), t.unban_submit())),
+            "mute" => Self {
+                has_reason_fields: true,
+                ..with_rule_field(plain(t.mute_title(name), t.mute_help(), t.mute_submit()))
+            },
+            "unmute" => with_rule_field(plain(t.unmute_title(name), t.unmute_help(), t.unmute_submit())),
             "erase" => Self {
                 action: "erase",
                 needs_confirmation: true,
@@ -160,12 +162,12 @@ impl Dialog {
 }
 
 /// Records the result of an action.
-fn finish(form: &PostedForm, action: &Action, result: Result<String, NodeError>) -> Response {
+fn audit_outcome(form: &PostedForm, action: &Action, result: Result<String, NodeError>) -> Response {
     let failed = |err: NodeError| {
         tracing::warn!(%err, ?action, "an order of an operator failed");
         form.ctx.t.action_failed().to_owned()
     };
-    form.finish(action, &result.unwrap_or_else(failed))
+    form.audit_and_redirect(action, &result.unwrap_or_else(failed))
 }
 
 /// Ends one connection, removes the token of a device type, or ends all connections.
@@ -179,12 +181,12 @@ pub(super) async fn kick(
     }
     let user = (&*uid).into();
     match form.field("flag").parse::<u8>() {
-        Ok(flag) => finish(
+        Ok(flag) => audit_outcome(
             &form,
             &Action::LogOut { user, device: Device(flag.into()) },
             remove_token(&pages, form.ctx.t, &uid, flag).await,
         ),
-        Err(_) => finish(&form, &Action::Kick { user }, kick_conns(&pages, &form, &uid).await),
+        Err(_) => audit_outcome(&form, &Action::Kick { user }, kick_conns(&pages, &form, &uid).await),
     }
 }
 
@@ -203,8 +205,8 @@ async fn kick_conns(pages: &Pages, form: &PostedForm, uid: &str) -> Result<Strin
         let all_devices = conn_id.is_empty().then_some(-1);
         let flags: BTreeSet<i32> =
             selected.iter().filter_map(|conn| i32::try_from(conn.device_flag).ok()).chain(all_devices).collect();
-        let quit = |device_flag| pages.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag });
-        try_join_all(flags.into_iter().map(quit)).await?;
+        let sign_out = |device_flag| pages.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag });
+        try_join_all(flags.into_iter().map(sign_out)).await?;
     } else {
         kick_all(&*pages.monitor, selected.iter()).await?;
     }
@@ -227,19 +229,19 @@ pub(super) async fn ban(
     }
     let t = form.ctx.t;
     let user = (&*uid).into();
-    let term = action_text::term_from_form(&form);
-    let (kind, is_imposed, action, message) = match form.field("rule") {
-        "ban" => (Kind::Ban, true, Action::Ban { user, term }, t.ban_done(inline_name(&uid))),
-        "unban" => (Kind::Ban, false, Action::Unban { user }, t.unban_done(inline_name(&uid))),
-        "mute" => (Kind::Mute, true, Action::Mute { user, term }, t.mute_done(inline_name(&uid))),
-        "unmute" => (Kind::Mute, false, Action::Unmute { user }, t.unmute_done(inline_name(&uid))),
+    let term = action_text::restriction_terms_from_form(&form);
+    let (kind, should_restrict, action, message) = match form.field("rule") {
+        "ban" => (RestrictionKind::Ban, true, Action::Ban { user, term }, t.ban_done(inline_name(&uid))),
+        "unban" => (RestrictionKind::Ban, false, Action::Unban { user }, t.unban_done(inline_name(&uid))),
+        "mute" => (RestrictionKind::Mute, true, Action::Mute { user, term }, t.mute_done(inline_name(&uid))),
+        "unmute" => (RestrictionKind::Mute, false, Action::Unmute { user }, t.unmute_done(inline_name(&uid))),
         _ => return form.redirect_back(t.form_expired()),
     };
-    let restriction = match is_imposed.then(|| parse_restriction(&form)).transpose() {
+    let restriction = match should_restrict.then(|| parse_restriction(&form)).transpose() {
         Ok(restriction) => restriction,
-        Err(reason) => return form.finish(&action, &t.restriction_invalid(reason)),
+        Err(reason) => return form.audit_and_redirect(&action, &t.restriction_invalid(reason)),
     };
-    finish(
+    audit_outcome(
         &form,
         &action,
         restrictions::set(&*pages.node, &*pages.monitor, kind, &uid, restriction).await.map(|()| message),
@@ -286,7 +288,7 @@ pub(super) async fn send(
         },
         Err(err) => t.send_failed(err),
     };
-    form.finish(&action, &message)
+    form.audit_and_redirect(&action, &message)
 }
 
 #[cfg(test)]

@@ -89,7 +89,7 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
         OptionFuture::from(ctx.should_render("list").then(|| read_users(monitor, include_offline, &search, &after)));
     // Only needed for the number of online users.
     let login_stats = OptionFuture::from(
-        (!include_offline && ctx.should_render("top")).then(|| monitor.logins(LoginsRequest::default())),
+        (!include_offline && ctx.should_render("top")).then(|| monitor.login_reports(LoginsRequest::default())),
     );
     let (found, login_stats) = join!(found, login_stats);
     let FoundUsers { users, has_more, gateway_down, cluster_down } = found.unwrap_or_default();

@@ -6,7 +6,7 @@ use askama::Template;
 use axum::response::Response;
 use tokio::time::{Instant, timeout_at};
 use wk_base::clock::unix_ms;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::Node;
 use wk_proto::worker::v1::{Cause, LoginsRequest, RefusedLogin};
 use wk_types::{InstanceName, Reason};
@@ -164,8 +164,9 @@ struct RefusedPage<'a> {
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
-    let (t, deadline) = (ctx.t, Instant::now() + PAGE_DEADLINE);
-    let (replies, unresponsive) = pages.monitor.logins(LoginsRequest { uid: String::new(), limit: u32::MAX }).await;
+    let (t, deadline) = (ctx.t, Instant::now() + MANAGER_PAGE_DEADLINE);
+    let (replies, unresponsive) =
+        pages.monitor.login_reports(LoginsRequest { uid: String::new(), limit: u32::MAX }).await;
     let refusals = newest_first(replies.into_iter().flat_map(|reply| reply.refused).collect());
     let offset: usize = ctx.query_param("from").parse().unwrap_or(0);
     let end = offset.saturating_add(PAGE_ROWS);

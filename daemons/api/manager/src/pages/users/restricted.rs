@@ -4,9 +4,9 @@ use askama::Template;
 use axum::response::Response;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
-use wk_business::limits::PAGE_DEADLINE;
+use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::NodeError;
-use wk_business::restrictions::{self, ActiveRestriction, Kind};
+use wk_business::restrictions::{self, ActiveRestriction, RestrictionKind};
 use wk_types::ChannelType;
 
 use super::{Lang, PageContext, Pages, path, texts, user_url};
@@ -14,7 +14,7 @@ use crate::pages::context::datetime_html;
 use crate::pages::restrictions::describe_expiry;
 
 /// Maximum number of rows on a page.
-const ROWS: u32 = 50;
+const PAGE_ROWS: u32 = 50;
 
 texts! {
     restricted_none = "Nobody is banned or muted", "没有封禁或禁言";
@@ -49,8 +49,8 @@ impl RestrictionRow {
             if is_user { user_url(&entry.id) } else { path(&["channels", &entry.channel_type.to_string(), &entry.id]) };
         let dialog = match entry.kind {
             _ if !is_user => "allow",
-            Kind::Ban => "unban",
-            Kind::Mute => "unmute",
+            RestrictionKind::Ban => "unban",
+            RestrictionKind::Mute => "unmute",
         };
         Self {
             lift_href: format!("{href}?ask={dialog}"),
@@ -79,11 +79,12 @@ struct RestrictionsPage<'a> {
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let (t, cursor) = (ctx.t, ctx.query_param("from").parse().unwrap_or(0));
-    let (found, error) = match timeout(PAGE_DEADLINE, restrictions::list(&*pages.monitor, cursor, ROWS, None)).await {
-        Ok(Ok(found)) => (found, None),
-        Ok(Err(NodeError::ClusterOutdated)) => (Default::default(), Some(t.restricted_cluster_too_old())),
-        _ => (Default::default(), Some(t.restricted_unavailable())),
-    };
+    let (found, error) =
+        match timeout(MANAGER_PAGE_DEADLINE, restrictions::list(&*pages.monitor, cursor, PAGE_ROWS, None)).await {
+            Ok(Ok(found)) => (found, None),
+            Ok(Err(NodeError::ClusterOutdated)) => (Default::default(), Some(t.restricted_cluster_too_old())),
+            _ => (Default::default(), Some(t.restricted_unavailable())),
+        };
     let now_ms = unix_ms();
     let heading = match found.total {
         _ if error.is_some() => t.restricted_title().to_owned(),

@@ -33,7 +33,7 @@ impl FailedLogins {
     /// Whether these credentials may be checked.
     pub(super) fn allows_attempt(&self, address: IpAddr, credentials: Credentials<'_>) -> bool {
         let (slot, hash) = self.slot(credentials);
-        slot.load(Ordering::Relaxed) == hash || self.failures.has_capacity(network(address))
+        slot.load(Ordering::Relaxed) == hash || self.failures.has_capacity(network_prefix(address))
     }
 
     /// Records the result of a check.
@@ -44,7 +44,7 @@ impl FailedLogins {
         }
         // If the slot has other credentials, they stay.
         slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
-        self.failures.try_acquire(network(address));
+        self.failures.try_acquire(network_prefix(address));
     }
 
     fn slot(&self, credentials: Credentials<'_>) -> (&AtomicU64, u64) {
@@ -54,7 +54,7 @@ impl FailedLogins {
 }
 
 /// Reduces an IPv6 address to its /64, all of which usually belongs to one machine.
-fn network(address: IpAddr) -> IpAddr {
+fn network_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address => address,

@@ -8,7 +8,7 @@ async fn channels_are_written_through_their_owners() {
     let server = test_server(test_config());
     let body = r#"{"channel_id":"g1","channel_type":2,"ban":1,"reset":1,"subscribers":["u1"," ","u2","u1"]}"#;
     assert_eq!(server.post("/channel", body).await, (200, OK_BODY.into()));
-    let (owner, key, commands) = server.fake.commands.lock().remove(0);
+    let (owner, key, commands) = server.node.writes.lock().remove(0);
     assert_eq!((owner, key.as_str()), ("channel", "g1"));
     let changes: Vec<Change> = commands.into_iter().map(|command| command.change.unwrap()).collect();
     let Change::Put(put) = &changes[0] else { unreachable!("{changes:?}") };
@@ -21,15 +21,15 @@ async fn channels_are_written_through_their_owners() {
         server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"send_ban":1}"#).await,
         (200, OK_BODY.into())
     );
-    assert_eq!(server.fake.commands.lock().remove(0).0, "user");
+    assert_eq!(server.node.writes.lock().remove(0).0, "user");
     assert_eq!(server.post("/channel/delete", r#"{"channel_id":"g9","channel_type":2}"#).await, (200, OK_BODY.into()));
     for (path, body) in [("/channel/delete", "{}"), ("/channel/info", r#"{"ban":1}"#)] {
         assert_eq!(server.post(path, body).await, (200, OK_BODY.into()), "{path}");
     }
-    assert!(server.fake.commands.lock().is_empty(), "nothing is created for an absent channel, or one without an id");
-    server.fake.rows.lock().insert(("g1".into(), 2), row.encode_to_vec());
+    assert!(server.node.writes.lock().is_empty(), "nothing is created for an absent channel, or one without an id");
+    server.node.rows.lock().insert(("g1".into(), 2), row.encode_to_vec());
     assert_eq!(server.post("/channel/delete", r#"{"channel_id":"g1","channel_type":2}"#).await, (200, OK_BODY.into()));
-    let commands = server.fake.commands.lock().remove(0).2;
+    let commands = server.node.writes.lock().remove(0).2;
     let Some(Change::Put(put)) = &commands[0].change else { unreachable!("{commands:?}") };
     let deleted = pb::ChannelInfoRow::decode(&*put.value).unwrap();
     assert!(deleted.disband && deleted.ban && deleted.created_at_ms == row.created_at_ms);
@@ -39,14 +39,14 @@ async fn channels_are_written_through_their_owners() {
         server.post("/channel/subscriber_add", r#"{"channel_id":"g1","subscribers":["u3"]}"#).await,
         (200, OK_BODY.into())
     );
-    assert_eq!(server.fake.commands.lock().remove(0).2.len(), 1);
+    assert_eq!(server.node.writes.lock().remove(0).2.len(), 1);
     assert_eq!(
         server.post("/channel/blacklist_set", r#"{"channel_id":"u1","channel_type":1,"uids":[]}"#).await,
         (200, OK_BODY.into())
     );
-    let (owner, _, commands) = server.fake.commands.lock().remove(0);
+    let (owner, _, commands) = server.node.writes.lock().remove(0);
     assert_eq!((owner, commands.len()), ("user", 1));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/channel", body).await, refusal("创建或更新频道失败"));
     assert_eq!(server.post("/channel/info", body).await, refusal("添加或更新频道信息失败！"));
     assert_eq!(
@@ -66,8 +66,8 @@ async fn reset_removes_only_dropped_members() {
         let server = &server;
         async move {
             assert_eq!(server.post(path, body).await, (200, OK_BODY.into()), "{path}");
-            let commands = std::mem::take(&mut *server.fake.commands.lock());
-            let name = |command: pb::Command| match command.change.unwrap() {
+            let commands = std::mem::take(&mut *server.node.writes.lock());
+            let describe = |command: pb::Command| match command.change.unwrap() {
                 Change::Remove(change) => format!("-{}", change.members.join(",")),
                 Change::Add(change) => format!("+{}", change.members.join(",")),
                 Change::Clear(_) => "clear".to_owned(),
@@ -75,7 +75,7 @@ async fn reset_removes_only_dropped_members() {
             };
             commands
                 .into_iter()
-                .map(|(_, _, commands)| commands.into_iter().map(name).collect::<Vec<_>>())
+                .map(|(_, _, commands)| commands.into_iter().map(describe).collect::<Vec<_>>())
                 .collect::<Vec<_>>()
         }
     };
@@ -90,28 +90,28 @@ async fn reset_removes_only_dropped_members() {
 #[tokio::test]
 async fn long_member_list_is_written_in_batches() {
     let server = test_server(test_config());
-    let members: Vec<String> = (0..limits::CHANGE_MEMBERS_MAX * 2 + 1).map(|i| format!("u{i}")).collect();
+    let members: Vec<String> = (0..limits::MEMBERS_PER_CHANGE_MAX * 2 + 1).map(|i| format!("u{i}")).collect();
     let body = serde_json::json!({"channel_id": "g1", "channel_type": 2, "subscribers": members}).to_string();
     assert_eq!(server.post("/channel", &body).await, (200, OK_BODY.into()));
-    let commands: Vec<usize> = server.fake.commands.lock().iter().map(|(_, _, commands)| commands.len()).collect();
-    assert_eq!(commands, [2, 1, 1]);
+    let batch_sizes: Vec<usize> = server.node.writes.lock().iter().map(|(_, _, commands)| commands.len()).collect();
+    assert_eq!(batch_sizes, [2, 1, 1]);
 }
 
 #[tokio::test]
 async fn long_member_list_is_rejected_early_or_resumed() {
-    let test_server = test_server(test_config());
+    let server = test_server(test_config());
     let body = |count: usize| {
         let members: Vec<String> = (1..=count).map(|i| format!("u{i}")).collect();
         serde_json::json!({"channel_id": "g1", "channel_type": 2, "subscribers": members}).to_string()
     };
     let oversized =
         serde_json::json!({"channel_id": "g1", "subscribers": vec!["u"; 2 * limits::JSON_VALUES_MAX]}).to_string();
-    let (status, text) = test_server.post("/channel/subscriber_add", &oversized).await;
+    let (status, text) = server.post("/channel/subscriber_add", &oversized).await;
     assert!(status == 400 && text.contains("at most 500000 values"), "{text}");
-    assert!(test_server.fake.commands.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty());
     // An attempt that timed out has stored the first two members.
-    let added = |test_server: &TestServer| {
-        let commands = std::mem::take(&mut *test_server.fake.commands.lock());
+    let take_added_count = |server: &TestServer| {
+        let commands = std::mem::take(&mut *server.node.writes.lock());
         let members = commands.iter().flat_map(|(_, _, commands)| commands).map(|command| match &command.change {
             Some(pb::command::Change::Add(change)) => change.members.len(),
             _ => 0,
@@ -119,15 +119,15 @@ async fn long_member_list_is_rejected_early_or_resumed() {
         members.sum::<usize>()
     };
     for (added_at_ms, skipped) in [(1500, 0), (wk_base::clock::unix_ms(), 2)] {
-        test_server.fake.members_added_ms.store(added_at_ms, Ordering::Relaxed);
+        server.node.members_added_ms.store(added_at_ms, Ordering::Relaxed);
         assert_eq!(
-            test_server.post("/channel/subscriber_add", &body(limits::LONG_LIST_MEMBERS + 1)).await,
+            server.post("/channel/subscriber_add", &body(limits::LONG_LIST_THRESHOLD + 1)).await,
             (200, OK_BODY.into())
         );
-        assert_eq!(added(&test_server), limits::LONG_LIST_MEMBERS + 1 - skipped);
+        assert_eq!(take_added_count(&server), limits::LONG_LIST_THRESHOLD + 1 - skipped);
         // A short list is written completely. A member that is added again counts as having read everything.
-        assert_eq!(test_server.post("/channel/subscriber_add", &body(5)).await, (200, OK_BODY.into()));
-        assert_eq!(added(&test_server), 5);
+        assert_eq!(server.post("/channel/subscriber_add", &body(5)).await, (200, OK_BODY.into()));
+        assert_eq!(take_added_count(&server), 5);
     }
 }
 

@@ -23,7 +23,7 @@ const CHANNEL_PATHS: [&str; 7] = [
 
 struct ClientPort {
     node: Arc<FakeCluster>,
-    gate: AdmissionGate,
+    request_gate: RequestGate,
     router: Router,
 }
 
@@ -39,9 +39,9 @@ impl ClientPort {
 
     async fn with_config(config: Config) -> Self {
         let (node, api) = (Arc::new(FakeCluster::default()), test_server(config).api);
-        let api = Api::from(Shared { node: Arc::clone(&node) as Arc<dyn Node>, ..Shared::clone(&api) });
+        let api = Api::from(ApiState { node: Arc::clone(&node) as Arc<dyn Node>, ..ApiState::clone(&api) });
         let port = Self {
-            gate: api.gate.clone(),
+            request_gate: api.request_gate.clone(),
             router: crate::http::routes::clients::router(&api, ThreadPool::default()),
             node,
         };
@@ -177,14 +177,14 @@ async fn only_receivers_can_read_a_channel() {
 #[tokio::test]
 async fn request_cannot_impersonate_another_user() {
     let client_port = ClientPort::start(&[]).await;
-    let pair = wk_types::channel::person_channel_id("ann", "ben");
-    client_port.node.store_message(&ChannelKey::new(pair.clone(), ChannelType::PERSON), "ann");
+    let person_channel = wk_types::channel::person_channel_id("ann", "ben");
+    client_port.node.store_message(&ChannelKey::new(person_channel.clone(), ChannelType::PERSON), "ann");
     let params = json!({"uid": "ann", "login_uid": "ann", "LOGIN_UID": "ann", "channel_id": "ben", "channel_type": 1});
     assert_eq!(
         (client_port.history("ann", params.clone()).await, client_port.history("eve", params).await),
         (vec![1], vec![])
     );
-    assert_eq!(client_port.refusal_code("eve", &pair, 1).await, Some("not_a_member".to_owned()));
+    assert_eq!(client_port.refusal_code("eve", &person_channel, 1).await, Some("not_a_member".to_owned()));
     let (hall, room) = (ChannelKey::new("hall", ChannelType::GROUP), ChannelKey::new("room", ChannelType::GROUP));
     client_port.set_list_member(pb::List::Subscribers, &hall, ("eve", true)).await;
     client_port.node.store_message(&room, "ann");
@@ -214,12 +214,13 @@ async fn request_cannot_impersonate_another_user() {
 #[tokio::test]
 async fn stored_conversation_grants_no_access() {
     let client_port = ClientPort::start(&[]).await;
-    let (room, foreign) = (ChannelKey::new("room", ChannelType::GROUP), ChannelKey::new("ann@bot", ChannelType::AGENT));
+    let (room, agent_channel) =
+        (ChannelKey::new("room", ChannelType::GROUP), ChannelKey::new("ann@bot", ChannelType::AGENT));
     let count = async |path: &str| {
         let (status, response) = client_port.call_as("eve", path, &json!({"msg_count": 1})).await;
         (status, response.as_array().map(Vec::len))
     };
-    for channel in [&room, &foreign] {
+    for channel in [&room, &agent_channel] {
         let kinds = pb::Kinds::Both.into();
         client_port.node.change_conversation(
             "eve",
@@ -244,16 +245,16 @@ async fn stored_conversation_grants_no_access() {
 #[tokio::test]
 async fn deleted_conversation_hides_earlier_messages() {
     let client_port = ClientPort::start(&[]).await;
-    let pair = ChannelKey::new(wk_types::channel::person_channel_id("ann", "ben"), ChannelType::PERSON);
+    let person_channel = ChannelKey::new(wk_types::channel::person_channel_id("ann", "ben"), ChannelType::PERSON);
     let params_for = |peer: &str, extra_fields: Value| {
         let mut params = json!({"channel_id": peer, "channel_type": 1});
         params.as_object_mut().unwrap().extend(extra_fields.as_object().unwrap().clone());
         params
     };
-    (0..3).for_each(|_| client_port.node.store_message(&pair, "ben"));
+    (0..3).for_each(|_| client_port.node.store_message(&person_channel, "ben"));
     assert_eq!(client_port.call_as("ann", "/conversations/delete", &params_for("ben", json!({}))).await.0, 200);
     assert_eq!(client_port.history("ann", params_for("ben", json!({}))).await, [0; 0]);
-    client_port.node.store_message(&pair, "ben");
+    client_port.node.store_message(&person_channel, "ben");
     let ranges = [
         json!({}),
         json!({"start_message_seq": 1, "pull_mode": 1}),
@@ -300,10 +301,10 @@ async fn every_route_requires_a_current_token() {
 /// A stored user token for the manager's uid is refused, as it is for a CONNECT.
 #[tokio::test]
 async fn manager_account_cannot_use_client_port() {
-    let shown = MonitoringSettings { manager_uid: "ben".into(), ..MonitoringSettings::default() };
+    let monitoring = MonitoringSettings { manager_uid: "ben".into(), ..MonitoringSettings::default() };
     let client_port = ClientPort::with_config(Config {
         manager_token: wk_config::Secret::new("secret"),
-        monitoring: shown,
+        monitoring,
         ..test_config()
     })
     .await;
@@ -358,8 +359,8 @@ async fn responses_allow_any_origin_and_are_not_cached() {
 #[tokio::test]
 async fn page_size_body_size_and_rate_are_limited() {
     let client_port = ClientPort::start(&[]).await;
-    let pair = ChannelKey::new(wk_types::channel::person_channel_id("ann", "ben"), ChannelType::PERSON);
-    (0..150).for_each(|_| client_port.node.store_message(&pair, "ben"));
+    let person_channel = ChannelKey::new(wk_types::channel::person_channel_id("ann", "ben"), ChannelType::PERSON);
+    (0..150).for_each(|_| client_port.node.store_message(&person_channel, "ben"));
     for limit in [0, 100, 10_000] {
         let params = json!({"channel_id": "ben", "channel_type": 1, "limit": limit});
         assert_eq!(client_port.history("ann", params).await.len(), 100, "{limit}");
@@ -390,9 +391,9 @@ async fn page_size_body_size_and_rate_are_limited() {
 
 /// The token is checked first. So a stopping server answers 401 to a wrong token, and 503 to a valid one.
 #[tokio::test]
-async fn token_is_checked_before_admission() {
+async fn token_is_checked_before_the_request_gate() {
     let client_port = ClientPort::with_config(test_config()).await;
-    client_port.gate.quiesce();
+    client_port.request_gate.quiesce();
     let status = async |credentials: &str| {
         client_port.send(client_request(credentials, "/message/syncack", &json!({}))).await.status().as_u16()
     };

@@ -4,7 +4,7 @@
 use wk_types::hash::list_sort_key;
 
 use super::messages::LARGE_IDS;
-use super::monitor::monitored_server;
+use super::monitor::server_with_monitor;
 use super::*;
 
 /// One log of the cluster, and two logs that the slots share.
@@ -83,10 +83,10 @@ pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
         let key = row.key.as_ref().unwrap();
         list_sort_key(key.id.trim_start_matches(char::is_alphabetic).parse().unwrap(), &key.id, key.sub)
     };
-    let log_row = || pb::PutRow { key: Some(pb::RowKey { table: 0, id: "g1".into(), sub: 2 }), value: Vec::new() };
-    let rows =
+    let channel_row = || pb::PutRow { key: Some(pb::RowKey { table: 0, id: "g1".into(), sub: 2 }), value: Vec::new() };
+    let rows_request =
         pb::RowsRequest { table: request.table, through: Some(u32::from(wk_types::BUCKETS)), ..Default::default() };
-    let mut rows = if request.table == 0 { vec![log_row()] } else { fake_rows(&rows).rows };
+    let mut rows = if request.table == 0 { vec![channel_row()] } else { fake_rows(&rows_request).rows };
     let total = rows.len() as u64;
     rows.retain(|row| {
         page.beside == 0 || if page.newer { sort_key(row) > page.beside } else { sort_key(row) < page.beside }
@@ -146,8 +146,8 @@ fn found_message(id: i64, seq: u64) -> pb::Found {
     pb::Found { channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }), record: record.freeze() }
 }
 
-async fn get_json(test_server: &TestServer, path: &str) -> serde_json::Value {
-    let (status, body) = test_server.get(path).await;
+async fn get_json(server: &TestServer, path: &str) -> serde_json::Value {
+    let (status, body) = server.get(path).await;
     assert_eq!(status, 200, "{path}: {body}");
     serde_json::from_str(&body).unwrap()
 }
@@ -159,32 +159,31 @@ fn column(list: &serde_json::Value, name: &str) -> Vec<String> {
 #[tokio::test]
 async fn lists_are_paged_newest_first() {
     for is_old_release in [false, true] {
-        let (server, monitor) = monitored_server("");
+        let (server, monitor) = server_with_monitor("");
         monitor.is_old_release.store(is_old_release, Ordering::Relaxed);
         assert_user_paging(&server).await;
     }
 }
 
-async fn assert_user_paging(test_server: &TestServer) {
-    let first = get_json(test_server, "/cluster/users?limit=2").await;
+async fn assert_user_paging(server: &TestServer) {
+    let first = get_json(server, "/cluster/users?limit=2").await;
     assert_eq!((column(&first, "uid"), &first["more"]), (vec!["u3".to_owned(), "u2".to_owned()], &1.into()));
     assert_eq!(
         (&first["data"][0]["device_count"], &first["data"][0]["created_at_format"]),
         (&1.into(), &"1970-01-01 00:00".into())
     );
     let offset = &first["data"][1]["created_at"];
-    let second = get_json(test_server, &format!("/cluster/users?limit=2&offset_created_at={offset}")).await;
+    let second = get_json(server, &format!("/cluster/users?limit=2&offset_created_at={offset}")).await;
     assert_eq!((column(&second, "uid"), &second["more"]), (vec!["u1".to_owned()], &0.into()));
     let offset = &second["data"][0]["created_at"];
-    let previous_page =
-        get_json(test_server, &format!("/cluster/users?limit=2&pre=1&offset_created_at={offset}")).await;
+    let previous_page = get_json(server, &format!("/cluster/users?limit=2&pre=1&offset_created_at={offset}")).await;
     assert_eq!(column(&previous_page, "uid"), ["u3", "u2"]);
-    assert_eq!(test_server.get("/cluster/users?node_id=77").await, refusal("node not found"));
+    assert_eq!(server.get("/cluster/users?node_id=77").await, refusal("node not found"));
 }
 
 #[tokio::test]
 async fn channels_are_filtered() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     assert_eq!(column(&get_json(&server, "/cluster/channels").await, "channel_id"), ["g3", "g2", "g1"]);
     let banned = get_json(&server, "/cluster/channels?ban=1").await;
     assert_eq!(
@@ -207,7 +206,7 @@ async fn channels_are_filtered() {
 
 #[tokio::test]
 async fn devices_are_filtered_and_hide_their_tokens() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     assert_eq!(column(&get_json(&server, "/cluster/devices?uid=u1").await, "token"), ["******"]);
     assert_eq!(column(&get_json(&server, "/cluster/devices?device_flag=1").await, "device_flag_format"), ["WEB"; 3]);
     assert_eq!(server.get("/cluster/devices?uid=u1&device_flag=0").await, refusal("not found"));
@@ -215,7 +214,7 @@ async fn devices_are_filtered_and_hide_their_tokens() {
 
 #[tokio::test]
 async fn message_search_merges_several_replies() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     assert_eq!(column(&get_json(&server, "/cluster/messages?payload=aGk=").await, "message_id"), ["2", "1"]);
     assert_eq!(column(&get_json(&server, "/cluster/messages?limit=1").await, "payload"), ["aGk="]);
     assert_eq!(
@@ -233,8 +232,8 @@ async fn message_search_merges_several_replies() {
 /// ignored.
 #[tokio::test]
 async fn message_search_accepts_rounded_ids() {
-    let (server, _) = monitored_server("");
-    let third = LARGE_IDS[2].to_string();
+    let (server, _) = server_with_monitor("");
+    let third_id = LARGE_IDS[2].to_string();
     for id in [
         format!("{}", LARGE_IDS[2] as f64),
         format!("{:e}", LARGE_IDS[2] as f64),
@@ -243,7 +242,7 @@ async fn message_search_accepts_rounded_ids() {
     ] {
         assert_eq!(
             column(&get_json(&server, &format!("/cluster/messages?message_id={id}")).await, "message_id"),
-            [&*third],
+            [&*third_id],
             "{id}"
         );
     }
@@ -274,7 +273,7 @@ async fn message_search_accepts_rounded_ids() {
 
 #[tokio::test]
 async fn nodes_and_slots_are_described() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     let node = get_json(&server, "/cluster/node").await;
     assert_eq!((&node["id"], &node["term"], &node["config_version"]), (&23.into(), &4.into(), &9.into()));
     let slots = get_json(&server, "/cluster/slots?ids=2,%203").await;
@@ -289,7 +288,7 @@ async fn nodes_and_slots_are_described() {
 
 #[tokio::test]
 async fn single_node_cluster_rejects_migrations() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     let forbidden = (400, problem_json("没有权限", 403));
     for path in [
         "/cluster/slots/1/migrate",
@@ -299,7 +298,7 @@ async fn single_node_cluster_rejects_migrations() {
     ] {
         assert_eq!(server.post(path, "{}").await, forbidden, "{path}");
     }
-    let (server, _) = monitored_server("boss");
+    let (server, _) = server_with_monitor("boss");
     let post = |path: &'static str, body: &'static str| {
         let request =
             Request::builder().method("POST").uri(path).header("token", "boss").body(Body::from(body)).unwrap();
@@ -320,7 +319,7 @@ async fn single_node_cluster_rejects_migrations() {
 
 #[tokio::test]
 async fn page_past_the_end_is_empty() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     for path in ["/cluster/conversations?current_page=99999", "/cluster/conversations?uid=u1&current_page=99999"] {
         assert_eq!(server.get(path).await, (200, r#"{"total":0,"data":[]}"#.into()), "{path}");
     }
@@ -328,7 +327,7 @@ async fn page_past_the_end_is_empty() {
 
 #[tokio::test]
 async fn lists_and_searches_share_one_permit() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     let permit = server.api.read_permits.acquire_for_scan().await;
     for path in ["/cluster/messages", "/cluster/users", "/cluster/channels", "/cluster/conversations"] {
         let result = tokio::time::timeout(std::time::Duration::from_millis(20), server.get(path)).await;
@@ -340,7 +339,7 @@ async fn lists_and_searches_share_one_permit() {
 
 #[tokio::test]
 async fn logs_are_paged_by_index() {
-    let (server, _) = monitored_server("");
+    let (server, _) = server_with_monitor("");
     let first = get_json(&server, "/cluster/logs?node_id=23&log_type=2&slot=3&limit=2").await;
     assert_eq!(
         (&first["next"], &first["pre"], &first["more"], &first["applied"]),

@@ -33,17 +33,17 @@ async fn error_texts_match_the_original() {
     for (path, body, text) in cases {
         assert_eq!(server.post(path, body).await, refusal(text), "{path} {body}");
     }
-    assert!(server.fake.commands.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty());
 }
 
 #[tokio::test]
 async fn read_failure_is_an_error_not_an_empty_list() {
     let server = test_server(test_config());
-    let sync = r#"{"uid":"u1","msg_count":1}"#;
-    assert_eq!(server.post("/conversation/sync", sync).await, (200, "[]".into()));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
-    assert_eq!(server.post("/conversation/sync", sync).await, refusal("获取conversation失败！"));
-    assert_eq!(server.post("/message/sync", sync).await, refusal("获取conversation失败！"));
+    let sync_body = r#"{"uid":"u1","msg_count":1}"#;
+    assert_eq!(server.post("/conversation/sync", sync_body).await, (200, "[]".into()));
+    server.node.should_fail.store(true, Ordering::Relaxed);
+    assert_eq!(server.post("/conversation/sync", sync_body).await, refusal("获取conversation失败！"));
+    assert_eq!(server.post("/message/sync", sync_body).await, refusal("获取conversation失败！"));
     assert_eq!(
         server.post("/message/syncack", r#"{"uid":"u1","last_message_seq":1}"#).await,
         refusal("消息同步回执失败！")
@@ -54,8 +54,8 @@ async fn read_failure_is_an_error_not_an_empty_list() {
 
 #[tokio::test]
 async fn offline_commands_can_be_disabled() {
-    let server = test_server(Config { commands_off: true, ..test_config() });
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    let server = test_server(Config { offline_commands_disabled: true, ..test_config() });
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/message/sync", "").await, (200, "[]".into()));
     assert_eq!(server.post("/message/syncack", "").await, (200, OK_BODY.into()));
 }
@@ -68,14 +68,16 @@ async fn channel_readers_lists_members_by_page() {
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2&limit=1").await, (200, first.into()));
     let rest = r#"{"status":200,"last_msg_seq":2,"more":0,"members":[{"uid":"u2","online":1}]}"#;
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2&after=u1").await, (200, rest.into()));
-    let (status, pair) = server.get("/channel/readers?channel_id=u1&channel_type=1&login_uid=u9").await;
+    let (status, person_readers) = server.get("/channel/readers?channel_id=u1&channel_type=1&login_uid=u9").await;
     assert!(
-        status == 200 && pair.contains(r#"{"uid":"u1","online":1}"#) && pair.contains(r#"{"uid":"u9","online":0}"#),
-        "{pair}"
+        status == 200
+            && person_readers.contains(r#"{"uid":"u1","online":1}"#)
+            && person_readers.contains(r#"{"uid":"u9","online":0}"#),
+        "{person_readers}"
     );
     // The visitor of a customer service channel is also a reader.
-    let (status, service) = server.get("/channel/readers?channel_id=a|shop&channel_type=3&limit=1").await;
-    assert!(status == 200 && service.contains(r#"[{"uid":"a","online":0},{"uid":"u1""#), "{service}");
+    let (status, service_readers) = server.get("/channel/readers?channel_id=a|shop&channel_type=3&limit=1").await;
+    assert!(status == 200 && service_readers.contains(r#"[{"uid":"a","online":0},{"uid":"u1""#), "{service_readers}");
     for (query, expected) in [
         ("channel_type=2", "channel_id不能为空！"),
         ("channel_id=g", "channel_type不能为0"),
@@ -87,7 +89,7 @@ async fn channel_readers_lists_members_by_page() {
         let (status, text) = server.get(&format!("/channel/readers?{query}")).await;
         assert!(status == 400 && text.contains(expected), "{query}: {text}");
     }
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2").await, refusal("获取conversation失败！"));
 }
 
@@ -112,6 +114,6 @@ async fn readers_of_messages_are_counted() {
         let (status, text) = server.post("/message/readers", body).await;
         assert!(status == 400 && text.contains(expected), "{body}: {text}");
     }
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/message/readers", request_body).await, refusal("获取conversation失败！"));
 }

@@ -31,7 +31,7 @@ async fn docs_are_embedded_and_disabled_in_release_mode() {
 #[tokio::test]
 async fn manager_port_serves_metrics_and_probes() {
     let server = test_server(test_config());
-    let router = checked_manager_router(server.api.clone(), Path::new("/nowhere"));
+    let router = validated_manager_router(server.api.clone(), Path::new("/nowhere"));
     let get = |path: &str| {
         let request = Request::builder().uri(path).body(Body::empty()).unwrap();
         let router = router.clone();

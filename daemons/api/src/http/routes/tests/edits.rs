@@ -17,7 +17,7 @@ pub(super) fn fake_edit(request: &pb::EditRequest) -> pb::EditReply {
 }
 
 /// Fake list of edits: it has one message, and reports that more follow.
-pub(super) fn fake_edited(request: &pb::EditedRequest) -> pb::EditedReply {
+pub(super) fn fake_edited_messages(request: &pb::EditedRequest) -> pb::EditedReply {
     if request.limit == 0 {
         return pb::EditedReply { last_ms: TIME_MS + 1, ..pb::EditedReply::default() };
     }
@@ -61,14 +61,14 @@ async fn update_replaces_payload_and_announces_edit() {
         r#"{{"status":200,"data":{{"message_id":"101","message_seq":"1","version":"1","updated_at_ms":{TIME_MS}}}}}"#
     );
     // Backends may send numbers, and may leave the optional fields empty.
-    let numbers = serde_json::json!({"message_id": 101, "expected_version": 0, "expected_content_epoch": 0});
+    let numeric_fields = serde_json::json!({"message_id": 101, "expected_version": 0, "expected_content_epoch": 0});
     let person_channel = serde_json::json!({"channel_id": "u2", "channel_type": 1, "login_uid": "u1",
         "expected_content_epoch": "", "request_id": null});
     let rounded = serde_json::json!({"message_id": 1e18, "message_idstr": "101"});
-    for overrides in [serde_json::json!({}), numbers, person_channel, rounded] {
+    for overrides in [serde_json::json!({}), numeric_fields, person_channel, rounded] {
         assert_eq!(server.post("/message/update", &edit_body(overrides)).await, (200, expected.clone()));
     }
-    let edits = server.fake.edits.lock();
+    let edits = server.node.edits.lock();
     let expected_edit = pb::EditRequest {
         channel: Some(pb::ChannelRef { id: "g".into(), r#type: 2 }),
         message_seq: 1,
@@ -79,7 +79,7 @@ async fn update_replaces_payload_and_announces_edit() {
     };
     assert_eq!(edits[..2], [expected_edit.clone(), expected_edit]);
     assert_eq!(edits[2].channel.as_ref().unwrap().id, wk_types::channel::person_channel_id("u1", "u2"));
-    let announced_edits = server.fake.announced_edits.lock();
+    let announced_edits = server.node.announced_edits.lock();
     assert_eq!((announced_edits.len(), &announced_edits[0]), (4, &("g".to_owned(), 101, 1, 1)));
 }
 
@@ -119,8 +119,8 @@ async fn refused_edit_has_error_code() {
         let (status, reply) = server.post("/message/update", body).await;
         assert!(status == 400 && reply.contains(r#""code":"invalid_request""#), "{reply}");
     }
-    assert!(server.fake.announced_edits.lock().is_empty());
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    assert!(server.node.announced_edits.lock().is_empty());
+    server.node.should_fail.store(true, Ordering::Relaxed);
     for path in ["/message/update", "/channel/messageupdates"] {
         let request = Request::post(path).body(Body::from(edit_body(json!({"update_cursor": "0"})))).unwrap();
         let response = server.call(request).await;
@@ -185,7 +185,7 @@ async fn sync_with_uid_equal_to_login_uid_keeps_requested_channel() {
 #[tokio::test]
 async fn message_responses_carry_content_epoch() {
     let server = test_server(test_config());
-    server.fake.content_epoch.store(1_789_300_800_001, Ordering::Relaxed);
+    server.node.content_epoch.store(1_789_300_800_001, Ordering::Relaxed);
     let epoch_headers = async |path: &str| {
         let headers = server.call(Request::post(path).body(Body::from("{}")).unwrap()).await.headers().clone();
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());

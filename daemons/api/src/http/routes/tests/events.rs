@@ -21,7 +21,7 @@ async fn events_are_routed_to_the_channel_owner() {
     let text = r#"{"kind":"text", "delta":"a"}"#;
     let event =
         |channel: &str, from: &str, key: &str| (channel.to_owned(), from.to_owned(), key.to_owned(), text.to_owned());
-    assert_eq!(*server.fake.events.lock(), [event("u2@bot", "bot", "main"), event("u2@robot", "robot", "__finish__")]);
+    assert_eq!(*server.node.events.lock(), [event("u2@bot", "bot", "main"), event("u2@robot", "robot", "__finish__")]);
 }
 
 #[tokio::test]
@@ -45,7 +45,7 @@ async fn event_errors_match_the_original() {
     ] {
         assert_eq!(server.post(path, body).await, refusal(text), "{path} {body}");
     }
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     let refused = r#"{"msg":"event cache not available","status":400}"#;
     assert_eq!(server.post("/message/event", EVENT_BODY).await, (400, refused.into()));
 }
@@ -55,10 +55,10 @@ async fn event_for_unknown_message_is_detected() {
     let server = test_server(test_config());
     let group = wk_types::ChannelKey::new("g", wk_types::ChannelType::GROUP);
     let is_unknown = async |client_msg_no: &str| {
-        wk_business::events::append::is_message_missing(&*server.fake, &group, client_msg_no).await
+        wk_business::events::append::is_message_missing(&*server.node, &group, client_msg_no).await
     };
     assert_eq!((is_unknown("n1").await, is_unknown("mistyped").await), (false, true));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert!(!is_unknown("mistyped").await, "it is not known");
 }
 

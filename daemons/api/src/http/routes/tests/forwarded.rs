@@ -20,7 +20,7 @@ async fn send_without_client_msg_no_uses_the_forwarded_one() {
         send("/message/send", r#"{"header":{"sync_once":1},"subscribers":["u1"],"payload":"aGk="}"#).await;
         send("/message/sendbatch", r#"{"from_uid":"u0","subscribers":["u1","u1"],"payload":"aGk="}"#).await;
     }
-    let sent = server.fake.sent.lock();
+    let sent = server.node.sent_items.lock();
     let client_msg_nos: Vec<_> =
         sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no.to_owned()).collect();
     let [first, retry] = [&client_msg_nos[..5], &client_msg_nos[5..]];

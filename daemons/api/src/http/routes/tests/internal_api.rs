@@ -25,7 +25,7 @@ async fn internal_requests_need_no_token() {
         (response.status, String::from_utf8(response.body.to_vec()).unwrap())
     };
     assert_eq!(call(request("POST", "/user/token", r#"{"uid":"a b","token":"t"}"#)).await, (200, OK_BODY.into()));
-    assert_eq!(server.fake.tokens.lock()[0].uid, "a b");
+    assert_eq!(server.node.tokens.lock()[0].uid, "a b");
     assert_eq!(call(request("POST", "/message/send", "{}")).await, (400, refusal("payload不能为空！").1));
     assert_eq!(call(request("GET", "/nothing", "")).await, (404, "404 page not found".into()));
     assert!(internal_api.call(tonic::Request::new(request("GET", "no address", ""))).await.is_err());

@@ -20,7 +20,7 @@ const SELF_SERVICE_PATHS: [&str; 4] = ["/manager/login", "/web/login", "/web/sig
 fn route_paths(router: &Router) -> Vec<String> {
     let text = format!("{router:?}");
     let paths = text.split("RouteId(").filter_map(|rest| rest.split_once("): \"")?.1.split('"').next());
-    let segment = |segment: &str| match segment {
+    let fill_param = |segment: &str| match segment {
         "{id}" => "1".to_owned(),
         "{channel_type}" | "{kind}" => "2".to_owned(),
         "{channel_id}" => "g1".to_owned(),
@@ -29,7 +29,7 @@ fn route_paths(router: &Router) -> Vec<String> {
     };
     let mut resolved: Vec<String> = paths
         .filter(|path| path.starts_with('/'))
-        .map(|path| path.split('/').map(segment).collect::<Vec<_>>().join("/"))
+        .map(|path| path.split('/').map(fill_param).collect::<Vec<_>>().join("/"))
         .collect();
     resolved.sort();
     resolved.dedup();
@@ -38,47 +38,47 @@ fn route_paths(router: &Router) -> Vec<String> {
 
 struct ManagerPort {
     browser: Browser,
-    fake: Arc<FakeNode>,
+    node: Arc<FakeNode>,
     monitor: Arc<monitor::FakeMonitor>,
 }
 
 impl ManagerPort {
     /// Opens the port in a browser where an operator with these rights has signed in. The node has a manager token.
     async fn with_rights(rights: &str) -> (Self, String) {
-        let (mut server, monitor) = monitor::monitored_server("boss");
+        let (mut server, monitor) = monitor::server_with_monitor("boss");
         let auth = wk_config::Auth {
             users: vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))],
             ..wk_config::Auth::default()
         };
-        server.api.sign_in = Arc::new(Authenticator::open(
+        server.api.authenticator = Arc::new(Authenticator::open(
             &wk_config::Config { auth, ..config_with_operators() },
             action_text::in_english,
         ));
         let browser =
-            Browser { router: checked_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
+            Browser { router: validated_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
         assert_eq!(browser.sign_in("clerk", "clerk").await.0, 303);
         let (_, _, response) =
             browser.request(Method::POST, "/manager/login", &[], r#"{"username":"clerk","password":"clerk"}"#).await;
         let response: serde_json::Value = serde_json::from_str(&response).unwrap();
-        let session = format!("Bearer {}", response["token"].as_str().unwrap());
-        (Self { browser, fake: server.fake, monitor }, session)
+        let bearer = format!("Bearer {}", response["token"].as_str().unwrap());
+        (Self { browser, node: server.node, monitor }, bearer)
     }
 
-    async fn request(&self, method: &Method, path: &str, session: &str, body: &str) -> (u16, String) {
-        let (status, _, text) = self.browser.request(method.clone(), path, &[("authorization", session)], body).await;
+    async fn request(&self, method: &Method, path: &str, bearer: &str, body: &str) -> (u16, String) {
+        let (status, _, text) = self.browser.request(method.clone(), path, &[("authorization", bearer)], body).await;
         (status, text)
     }
 
     fn is_unchanged(&self) -> bool {
-        let FakeNode { commands, sent, tokens, quits, events, .. } = &*self.fake;
-        let has_no_writes = commands.lock().is_empty() && sent.lock().is_empty() && events.lock().is_empty();
-        has_no_writes && tokens.lock().is_empty() && quits.lock().is_empty() && self.monitor.is_untouched()
+        let FakeNode { writes, sent_items, tokens, sign_outs, events, .. } = &*self.node;
+        let has_no_writes = writes.lock().is_empty() && sent_items.lock().is_empty() && events.lock().is_empty();
+        has_no_writes && tokens.lock().is_empty() && sign_outs.lock().is_empty() && self.monitor.is_untouched()
     }
 }
 
 #[tokio::test]
 async fn payloads_and_tokens_are_hidden_without_the_right() {
-    let ((read_only, session), (admin, admin_session)) =
+    let ((read_only, bearer), (admin, admin_bearer)) =
         (ManagerPort::with_rights("[*:r,texts:none]").await, ManagerPort::with_rights("*").await);
     let paths = route_paths(&read_only.browser.router);
     for known in ["/cluster/devices", "/plugin/install", "/plugins/u1/u1", "/web/users/u1", "/metrics/app"] {
@@ -86,9 +86,9 @@ async fn payloads_and_tokens_are_hidden_without_the_right() {
     }
     let mut payloads_seen = 0;
     for path in &paths {
-        let (status, response) = read_only.request(&Method::GET, path, &session, "").await;
+        let (status, response) = read_only.request(&Method::GET, path, &bearer, "").await;
         assert!(!response.contains(USER_TOKEN) && !response.contains(MESSAGE_PAYLOAD), "{path} {status}: {response}");
-        let (_, response) = admin.request(&Method::GET, path, &admin_session, "").await;
+        let (_, response) = admin.request(&Method::GET, path, &admin_bearer, "").await;
         assert!(
             !response.contains(USER_TOKEN),
             "{path} shows tokens to a caller without the manager token: {response}"
@@ -102,7 +102,7 @@ async fn payloads_and_tokens_are_hidden_without_the_right() {
 
 #[tokio::test]
 async fn read_only_operator_cannot_change_anything() {
-    let (read_only, session) = ManagerPort::with_rights("[*:r,texts:none]").await;
+    let (read_only, bearer) = ManagerPort::with_rights("[*:r,texts:none]").await;
     let csrf_token = get_page(&read_only.browser, "/web/session").await;
     for path in
         route_paths(&read_only.browser.router).iter().filter(|path| !SELF_SERVICE_PATHS.contains(&path.as_str()))
@@ -110,7 +110,7 @@ async fn read_only_operator_cannot_change_anything() {
         let is_page = path.starts_with("/web");
         for method in [Method::POST, Method::PUT, Method::DELETE, Method::PATCH] {
             let body = if is_page { format!("form={csrf_token}&kind=2&id=g1&name=u1") } else { "{}".to_owned() };
-            let (status, response) = read_only.request(&method, path, &session, &body).await;
+            let (status, response) = read_only.request(&method, path, &bearer, &body).await;
             let flash = read_only.browser.take_cookies("wk_said");
             let is_refused = if is_page {
                 flash.contains("may+not") || flash.contains("not+allowed")
@@ -132,7 +132,7 @@ async fn read_only_operator_cannot_change_anything() {
 #[tokio::test]
 async fn user_tokens_require_the_manager_token() {
     for (configured, presented, is_visible) in [("", "", false), ("", "x", false), ("boss", "boss", true)] {
-        let (server, _) = monitor::monitored_server(configured);
+        let (server, _) = monitor::server_with_monitor(configured);
         let request =
             Request::builder().uri("/cluster/devices").header("token", presented).body(Body::empty()).unwrap();
         assert_eq!(
@@ -141,7 +141,7 @@ async fn user_tokens_require_the_manager_token() {
             "{configured:?} {presented:?}"
         );
     }
-    let (server, _) = monitor::monitored_server("boss");
+    let (server, _) = monitor::server_with_monitor("boss");
     let request = Request::builder()
         .uri("/cluster/devices")
         .extension(crate::http::auth::InternalRequest)

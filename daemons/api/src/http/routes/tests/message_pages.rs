@@ -1,11 +1,11 @@
 //! The pages about messages and their channels.
 
-use super::user_pages::{get_page, signed_in, submit_dialog};
+use super::user_pages::{get_page, signed_in_browser, submit_dialog};
 use super::*;
 
 #[tokio::test]
 async fn message_is_found_by_client_msg_no_and_sender() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     let (status, location, _) = browser.request(Method::GET, "/web/messages/n", &[], "").await;
     assert_eq!((status, location.as_str()), (303, "/web/messages/2?channel=g1&type=2"));
     let page = get_page(&browser, "/web/messages?from=u1").await;
@@ -17,7 +17,7 @@ async fn message_is_found_by_client_msg_no_and_sender() {
 
 #[tokio::test]
 async fn refused_message_page_offers_a_fix() {
-    let (browser, fake, _) = signed_in("ann").await;
+    let (browser, node, _) = signed_in_browser("ann").await;
     let page = get_page(&browser, "/web/messages").await;
     assert!(
         page.contains("refused: carla is not a member of g1") && page.contains("/web/messages/1152921504606846976"),
@@ -32,25 +32,25 @@ async fn refused_message_page_offers_a_fix() {
         "{page}"
     );
     let csrf_token = page.split("name=\"form\" value=\"").nth(1).unwrap().split('"').next().unwrap();
-    let add = format!("form={csrf_token}&to={location}&kind=2&id=g1&list=members&user=carla&do=add");
-    assert_eq!(browser.request(Method::POST, "/web/channels/members", &[], &add).await.0, 303);
-    assert!(format!("{:?}", fake.commands.lock().last()).contains("carla"));
+    let add_member_form = format!("form={csrf_token}&to={location}&kind=2&id=g1&list=members&user=carla&do=add");
+    assert_eq!(browser.request(Method::POST, "/web/channels/members", &[], &add_member_form).await.0, 303);
+    assert!(format!("{:?}", node.writes.lock().last()).contains("carla"));
 }
 
 #[tokio::test]
 async fn member_with_spaces_in_uid_can_be_removed() {
-    let (browser, fake, _) = signed_in("ann").await;
+    let (browser, node, _) = signed_in_browser("ann").await;
     let page = get_page(&browser, "/web/channels/2/g1").await;
     assert!(page.contains("ask=remove+u1") && page.contains(">online<"), "{page}");
     let page = submit_dialog(&browser, "/web/channels/2/g1?ask=remove++ab+", "do=remove").await;
     assert!(page.contains("1 removed"), "{page}");
-    let (_, _, commands) = fake.commands.lock().pop().unwrap();
+    let (_, _, commands) = node.writes.lock().pop().unwrap();
     assert!(format!("{commands:?}").contains("\" ab \""), "{commands:?}");
 }
 
 #[tokio::test]
 async fn invalid_confirmation_keeps_the_dialog_open() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     let page = submit_dialog(&browser, "/web/channels/2/g1?ask=delete", "days=all&word=g").await;
     assert!(
         page.contains("Nothing was deleted")

@@ -68,7 +68,7 @@ async fn messages_are_returned_in_request_order() {
     assert_eq!(server.post("/messages", r#"{"channel_id":"g","message_seqs":[-1]}"#).await, refusal("数据格式有误！"));
     let many = serde_json::json!({"channel_id": "g", "channel_type": 2, "message_seqs": vec![1; 10_001]}).to_string();
     assert_eq!(server.post("/messages", &many).await, refusal("at most 10000 messages at a time"));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/messages", query).await, refusal("查询消息失败！"));
 }
 
@@ -157,7 +157,7 @@ async fn messages_are_sent() {
     let body = r#"{"header":{"red_dot":1},"from_uid":"u1","channel_id":"u2","channel_type":1,"client_msg_no":"n","payload":"aGk="}"#;
     let response = r#"{"status":200,"data":{"client_msg_no":"n","message_id":1,"message_idstr":"1"}}"#;
     assert_eq!(server.post("/message/send", body).await, (200, response.into()));
-    let sent = server.fake.sent.lock().remove(0);
+    let sent = server.node.sent_items.lock().remove(0);
     let item = ChannelSend::decode(&sent).unwrap();
     assert_eq!(
         (item.channel_id, item.message.message_id, item.message.flags, item.message.payload),
@@ -169,23 +169,23 @@ async fn messages_are_sent() {
     assert_eq!(server.post("/message/send", &duplicate).await, (200, first.into()));
     let refused = r#"{"status":200,"data":{"client_msg_no":"n","message_id":3,"message_idstr":"3","reason":11}}"#;
     assert_eq!(server.post("/message/send", &body.replace("aGk=", "c3BhbQ==")).await, (200, refused.into()));
-    server.fake.sent.lock().clear();
+    server.node.sent_items.lock().clear();
 
     let batch = r#"{"from_uid":"u1","subscribers":["u2","a@b","","u3"],"payload":"aGk="}"#;
     let failed = r#"{"fail_uids":["a@b"],"reason":["频道ID不合法！"]}"#;
     assert_eq!(server.post("/message/sendbatch", batch).await, (200, failed.into()));
-    assert_eq!(server.fake.sent.lock().len(), 2);
+    assert_eq!(server.node.sent_items.lock().len(), 2);
     let spam = r#"{"fail_uids":["u2","a@b","u3"],"reason":["消息被拒绝！reason 11","频道ID不合法！","消息被拒绝！reason 11"]}"#;
     assert_eq!(server.post("/message/sendbatch", &batch.replace("aGk=", "c3BhbQ==")).await, (200, spam.into()));
 
     let command = r#"{"header":{"sync_once":1},"subscribers":["u1","u2"],"payload":"aGk="}"#;
     assert_eq!(server.post("/message/send", command).await, (200, OK_BODY.into()));
-    assert_eq!(server.fake.commands.lock().remove(0).1, "17922244540036557902");
-    server.fake.sent.lock().clear();
+    assert_eq!(server.node.writes.lock().remove(0).1, "17922244540036557902");
+    server.node.sent_items.lock().clear();
     let online = r#"{"header":{"sync_once":1,"no_persist":1},"subscribers":["u1","u2","u1"],"payload":"aGk="}"#;
     assert_eq!(server.post("/message/send", online).await, (200, OK_BODY.into()));
-    assert!(server.fake.commands.lock().is_empty(), "no list is written");
-    let sent = server.fake.sent.lock().remove(0);
+    assert!(server.node.writes.lock().is_empty(), "no list is written");
+    let sent = server.node.sent_items.lock().remove(0);
     let item = ChannelSend::decode(&sent).unwrap();
     assert_eq!((item.channel_id, item.channel_type.0, item.message.flags), ("systemcmdonline", 8, 5));
     assert_eq!(item.receivers.iter().collect::<Vec<_>>(), ["u1", "u2"]);
@@ -199,7 +199,7 @@ async fn messages_are_sent() {
         );
     }
 
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/message/send", body).await, refusal("发送消息超时！"));
 }
 
@@ -229,13 +229,13 @@ async fn messages_are_read() {
 #[tokio::test(start_paused = true)]
 async fn slow_batch_reports_unsent_receivers() {
     let server = test_server(test_config());
-    *server.fake.send_delay.lock() = Duration::from_secs(4);
+    *server.node.send_delay.lock() = Duration::from_secs(4);
     let uids: Vec<String> = (0..400).map(|n| format!("u{n}")).collect();
     let body = serde_json::json!({"from_uid": "a", "subscribers": uids, "payload": "aGk="}).to_string();
     let (status, response) = server.post("/message/sendbatch", &body).await;
     let response: serde_json::Value = serde_json::from_str(&response).unwrap();
     // 64 messages start every 4 s, the last ones after 16 s.
-    assert_eq!((status, server.fake.sent.lock().len()), (200, 320));
+    assert_eq!((status, server.node.sent_items.lock().len()), (200, 320));
     assert_eq!(
         (&response["fail_uids"], &response["reason"][79]),
         (&serde_json::json!(uids[320..]), &"系统繁忙，请稍后重试！".into())
@@ -245,7 +245,7 @@ async fn slow_batch_reports_unsent_receivers() {
 #[tokio::test(start_paused = true)]
 async fn failed_send_does_not_wait_for_unresponsive_cluster() {
     let server = test_server(test_config());
-    server.fake.is_unresponsive.store(true, Ordering::Relaxed);
+    server.node.is_unresponsive.store(true, Ordering::Relaxed);
     let started = tokio::time::Instant::now();
     let response = server.post("/message/send", r#"{"channel_id":"g1","channel_type":2,"payload":"aGk="}"#).await;
     assert_eq!(response, refusal("发送消息失败！"));

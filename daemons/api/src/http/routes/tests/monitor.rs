@@ -59,7 +59,7 @@ impl Monitor for FakeMonitor {
         Ok(vec![reply(3, vec![conn(5, "u1")]), reply(1, vec![conn(2, "u2")])])
     }
 
-    async fn logins(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>) {
+    async fn login_reports(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>) {
         let wrong_token = |uid: &str| worker::RefusedLogin {
             uid: uid.into(),
             device_flag: 2,
@@ -116,7 +116,7 @@ impl Monitor for FakeMonitor {
         Ok(cluster::fake_channels(&request))
     }
 
-    async fn newest(&self, request: pb::NewestRequest) -> Result<pb::NewestReply, NodeError> {
+    async fn newest_rows(&self, request: pb::NewestRequest) -> Result<pb::NewestReply, NodeError> {
         if self.is_old_release.load(Ordering::Relaxed) {
             Err(NodeError::ClusterOutdated)
         } else {
@@ -124,11 +124,11 @@ impl Monitor for FakeMonitor {
         }
     }
 
-    async fn channel_extent(&self, _: pb::ChannelRef) -> Result<pb::ExtentReply, NodeError> {
+    async fn channel_disk_usage(&self, _: pb::ChannelRef) -> Result<pb::ExtentReply, NodeError> {
         Ok(pb::ExtentReply { bytes: 340, limits: Some(pb::RetentionRow::default()) })
     }
 
-    async fn search(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, NodeError> {
+    async fn search_messages(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, NodeError> {
         Ok(cluster::fake_search(&request))
     }
 
@@ -162,18 +162,18 @@ impl Monitor for FakeMonitor {
     }
 }
 
-pub(super) fn monitored_server(token: &str) -> (TestServer, Arc<FakeMonitor>) {
-    let mut test_server =
+pub(super) fn server_with_monitor(token: &str) -> (TestServer, Arc<FakeMonitor>) {
+    let mut server =
         test_server(Config { node: NodeId(23), manager_token: wk_config::Secret::new(token), ..test_config() });
     let monitor = Arc::new(FakeMonitor::default());
-    test_server.api.monitor = Arc::clone(&monitor) as Arc<dyn Monitor>;
-    test_server.router = checked_business_router(test_server.api.clone());
-    (test_server, monitor)
+    server.api.monitor = Arc::clone(&monitor) as Arc<dyn Monitor>;
+    server.router = validated_business_router(server.api.clone());
+    (server, monitor)
 }
 
 #[tokio::test]
 async fn connz_merges_all_gateways() {
-    let (server, monitor) = monitored_server("");
+    let (server, monitor) = server_with_monitor("");
     let (status, body) = server.get("/connz?uid=u&sort=idDesc&limit=1&offset=1").await;
     let list: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!((status, &list["total"], &list["offset"], &list["limit"]), (200, &4.into(), &1.into(), &1.into()));
@@ -203,7 +203,7 @@ async fn connz_merges_all_gateways() {
 
 #[tokio::test]
 async fn kick_and_remove_close_one_connection() {
-    let (server, monitor) = monitored_server("");
+    let (server, monitor) = server_with_monitor("");
     assert_eq!(server.post("/conn/kick", r#"{"uid":"u1","conn_id":5}"#).await, (200, OK_BODY.into()));
     assert_eq!(
         server.post("/conn/remove", r#"{"uid":"u1","conn_id":5,"node_id":23,"op_node_id":23}"#).await,
@@ -238,7 +238,7 @@ async fn kick_and_remove_close_one_connection() {
 
 #[tokio::test]
 async fn varz_reports_node_statistics() {
-    let (server, _) = monitored_server("secret");
+    let (server, _) = server_with_monitor("secret");
     let send = |path: &str| {
         let request = Request::builder().uri(path).header("token", "secret").body(Body::empty()).unwrap();
         let router = server.router.clone();
@@ -265,8 +265,8 @@ async fn manager_port_requires_the_token() {
     for (configured, presented, status) in
         [("", "", 401), ("", "x", 401), ("boss", "", 401), ("boss", "bos", 401), ("boss", "boss", 200)]
     {
-        let (server, _) = monitored_server(configured);
-        let router = checked_manager_router(server.api.clone(), Path::new("/nowhere"));
+        let (server, _) = server_with_monitor(configured);
+        let router = validated_manager_router(server.api.clone(), Path::new("/nowhere"));
         let send = |method: Method, path: &str| {
             let request =
                 Request::builder().method(method).uri(path).header("token", presented).body(Body::empty()).unwrap();
@@ -292,11 +292,11 @@ async fn inter_node_routes_of_the_original_are_served() {
         assert_eq!(server.post(path, r#"{"uids":["a"]}"#).await, (200, OK_BODY.into()));
         assert_eq!(server.post(path, "").await, refusal("EOF"));
     }
-    assert_eq!(server.fake.reloads.load(Ordering::Relaxed), 2);
-    assert!(server.fake.commands.lock().is_empty(), "nothing is stored");
+    assert_eq!(server.node.system_uid_reloads.load(Ordering::Relaxed), 2);
+    assert!(server.node.writes.lock().is_empty(), "nothing is stored");
     let path = "/tmpchannel/subscriber_set";
     assert_eq!(server.post(path, r#"{"channel_id":"t1____cmd","uids":["a","b","a"]}"#).await, (200, OK_BODY.into()));
-    let (_, id, commands) = server.fake.commands.lock().remove(0);
+    let (_, id, commands) = server.node.writes.lock().remove(0);
     assert_eq!((id.as_str(), commands.len()), ("t1", 2));
     for (body, text) in [
         (r#"{"uids":["a"]}"#, "channel_id不能为空！"),

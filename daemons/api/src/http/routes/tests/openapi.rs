@@ -32,17 +32,17 @@ impl Spec {
         let mut found = Vec::new();
         collect_schemas(&document["paths"], "/paths", &mut found);
         // A member of an answer that is not in the document is an error too.
-        let mut strict = json!({"components": document["components"]});
+        let mut strict_spec = json!({"components": document["components"]});
         let mut base_schemas = HashSet::new();
-        collect_base_schemas(&strict, &mut base_schemas);
-        for (name, schema) in strict["components"]["schemas"].as_object_mut().unwrap() {
+        collect_base_schemas(&strict_spec, &mut base_schemas);
+        for (name, schema) in strict_spec["components"]["schemas"].as_object_mut().unwrap() {
             if !base_schemas.contains(name) {
                 schema["unevaluatedProperties"] = false.into();
             }
         }
-        strict["$defs"] =
+        strict_spec["$defs"] =
             found.iter().enumerate().map(|(index, (_, schema))| (index.to_string(), (*schema).clone())).collect();
-        compiler.add_resource("http://wk/description.json", strict).unwrap();
+        compiler.add_resource("http://wk/description.json", strict_spec).unwrap();
         for (index, (location, _)) in found.into_iter().enumerate() {
             let schema = compiler.compile(&format!("http://wk/description.json#/$defs/{index}"), &mut schemas).unwrap();
             by_location.insert(location, schema);
@@ -180,7 +180,7 @@ const ID_FIELDS: [&str; 5] = ["uid", "uids", "channel_id", "channel_type", "plug
 
 #[tokio::test]
 async fn required_fields_match_validation() {
-    let (server, _) = monitor::monitored_server("");
+    let (server, _) = monitor::server_with_monitor("");
     let (mut checked, mut errors) = (0, Vec::new());
     for (path, method, operation) in SPEC.operations() {
         let request = ExampleRequest::new(&path, &method, operation);
@@ -237,7 +237,7 @@ impl ExampleRequest {
     }
 
     /// Sends the request without one field. Returns the status of the answer.
-    async fn send_without(&self, test_server: &TestServer, omitted: &str) -> u16 {
+    async fn send_without(&self, server: &TestServer, omitted: &str) -> u16 {
         let query =
             self.query.iter().filter(|(name, _)| name != omitted).map(|(name, value)| format!("{name}={value}"));
         let path = format!("{}?{}", self.path, query.collect::<Vec<_>>().join("&"));
@@ -245,6 +245,6 @@ impl ExampleRequest {
         if let Some(fields) = body.as_object_mut() {
             fields.remove(omitted);
         }
-        test_server.request(self.method.clone(), path.trim_end_matches('?'), &body.to_string()).await.0
+        server.request(self.method.clone(), path.trim_end_matches('?'), &body.to_string()).await.0
     }
 }

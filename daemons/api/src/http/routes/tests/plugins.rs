@@ -37,7 +37,7 @@ async fn call_with_token(router: &Router, method: Method, path: &str, body: &str
 #[tokio::test]
 async fn bindings_change_on_manager_port_and_list_on_both() {
     let server = test_server(Config { manager_token: wk_config::Secret::new("boss"), ..test_config() });
-    let manager = checked_manager_router(server.api.clone(), Path::new("/nowhere"));
+    let manager = validated_manager_router(server.api.clone(), Path::new("/nowhere"));
     let forbidden = (400, problem_json("没有权限", 403));
     for path in ["/plugin/bind", "/plugin/unbind", "/plugin/uninstall", "/pluginconfig/x"] {
         assert_eq!(call_with_token(&server.router, Method::POST, path, "{}").await, forbidden, "{path}");
@@ -55,9 +55,7 @@ async fn bindings_change_on_manager_port_and_list_on_both() {
         assert_eq!(status, 200);
         let list: Vec<serde_json::Value> = serde_json::from_str(&body).unwrap();
         list.iter()
-            .map(|bindings| {
-                format!("{}-{}", bindings["uid"].as_str().unwrap(), bindings["plugin_no"].as_str().unwrap())
-            })
+            .map(|binding| format!("{}-{}", binding["uid"].as_str().unwrap(), binding["plugin_no"].as_str().unwrap()))
             .collect::<Vec<_>>()
     };
     assert_eq!(bindings("?uid=a").await, ["a-p1", "a-p2", "a-p3"]);
@@ -79,16 +77,16 @@ async fn bindings_change_on_manager_port_and_list_on_both() {
     );
     assert_eq!(bindings("?uid=c").await, ["c-p1"]);
     let binding = Binding { uid: "c".into(), plugin_no: "p1".into() };
-    assert_eq!(server.fake.commands.lock().last().unwrap().2, [binding.to_command(true)]);
+    assert_eq!(server.node.writes.lock().last().unwrap().2, [binding.to_command(true)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn routes_report_missing_plugin_host() {
     let server = test_server(test_config());
     assert_eq!(server.get("/plugins").await, refusal("the plugin host does not run"));
-    let offline = (400, r#"{"msg":"the plugin host does not run","status":503}"#.to_owned());
-    assert_eq!(server.get("/plugins/wk.x/").await, offline);
-    assert_eq!(server.request(Method::DELETE, "/plugins/wk.x/a%20b/c?d=1", "").await, offline);
+    let no_host = (400, r#"{"msg":"the plugin host does not run","status":503}"#.to_owned());
+    assert_eq!(server.get("/plugins/wk.x/").await, no_host);
+    assert_eq!(server.request(Method::DELETE, "/plugins/wk.x/a%20b/c?d=1", "").await, no_host);
     assert_eq!(server.get("/plugins?node_id=7").await, refusal("node not found"));
     let request = Request::builder().uri("/plugins/wk.x?a=1").body(Body::empty()).unwrap();
     assert_eq!(server.call(request).await.headers()[header::LOCATION], "/plugins/wk.x/?a=1");
@@ -98,7 +96,7 @@ async fn routes_report_missing_plugin_host() {
 #[tokio::test(start_paused = true)]
 async fn plugin_routes_accept_null_and_unknown_fields() {
     let server = test_server(Config { manager_token: wk_config::Secret::new("boss"), ..test_config() });
-    let manager = checked_manager_router(server.api.clone(), Path::new("/nowhere"));
+    let manager = validated_manager_router(server.api.clone(), Path::new("/nowhere"));
     // This error means that the request itself was accepted.
     let no_host = refusal("the plugin host does not run");
     let plugin_body = r#"{"plugin_no":"wk.x","node_id":null,"trace":1}"#;

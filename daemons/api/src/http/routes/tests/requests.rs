@@ -76,7 +76,7 @@ async fn error_texts_match_the_specification() {
     }
     assert_eq!(server.get("/channel/max_message_seq").await, refusal("channel_id不能为空"));
     assert_eq!(server.get("/channel/last_message?channel_id=a&channel_type=1").await, refusal("login_uid不能为空"));
-    assert!(server.fake.commands.lock().is_empty() && server.fake.sent.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty() && server.node.sent_items.lock().is_empty());
 }
 
 #[tokio::test]
@@ -129,9 +129,9 @@ async fn non_utf8_body_and_query_are_rejected() {
     let utf_16: Vec<u8> = "\u{feff}{\"channel_id\":\"李雷\"}".encode_utf16().flat_map(u16::to_le_bytes).collect();
     let (status, response) = post(&utf_16).await;
     assert!(status == 400 && response.contains("The body is UTF-16"), "{response}");
-    assert!(server.fake.commands.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty());
     assert_eq!(post("\u{feff}{\"channel_id\":\"李雷\",\"channel_type\":2}".as_bytes()).await, (200, OK_BODY.into()));
-    assert_eq!(server.fake.commands.lock()[0].1, "李雷");
+    assert_eq!(server.node.writes.lock()[0].1, "李雷");
     let (status, response) = server.get("/channel/whitelist?channel_id=%C0%EE%C0%D7&channel_type=2").await;
     assert!(status == 400 && response.contains("not UTF-8"), "{response}");
     assert_eq!(server.get("/channel/whitelist?channel_id=%E6%9D%8E%EF%BF%BD&channel_type=2").await.0, 200);
@@ -212,29 +212,29 @@ async fn gzip_body_error_names_the_encoding() {
 }
 
 #[tokio::test]
-async fn requests_are_accepted_only_while_admitted() {
-    let mut test_server = test_server(test_config());
-    test_server.api.gate = AdmissionGate::default();
-    test_server.router = checked_business_router(test_server.api.clone());
-    let refused = |test_server: &TestServer| {
+async fn requests_are_accepted_only_while_gate_is_open() {
+    let mut server = test_server(test_config());
+    server.api.request_gate = RequestGate::default();
+    server.router = validated_business_router(server.api.clone());
+    let get_refusal = |server: &TestServer| {
         let request = Request::builder().uri("/route").body(Body::empty()).unwrap();
-        let router = test_server.router.clone();
+        let router = server.router.clone();
         async move {
             let response = router.oneshot(request).await.unwrap();
             assert_eq!(response.headers()[header::RETRY_AFTER], "1");
             status_and_body(response).await
         }
     };
-    assert_eq!(refused(&test_server).await, (503, r#"{"msg":"server is starting","status":503}"#.into()));
-    let (status, body) = test_server.get("/readyz").await;
+    assert_eq!(get_refusal(&server).await, (503, r#"{"msg":"server is starting","status":503}"#.into()));
+    let (status, body) = server.get("/readyz").await;
     assert_eq!((status, body.contains("node table")), (503, true));
-    assert_eq!(test_server.get("/healthz").await.0, 200);
-    test_server.api.gate.open();
-    assert_eq!(test_server.get("/route").await.0, 200);
-    test_server.api.gate.quiesce();
-    assert_eq!(refused(&test_server).await, (503, r#"{"msg":"server is stopping","status":503}"#.into()));
-    assert!(test_server.api.registry.gather().contains("wk_api_unavailable_total{reason=\"quiescing\"} 1"));
-    assert_eq!(test_server.api.request_limits.in_flight(), 0);
+    assert_eq!(server.get("/healthz").await.0, 200);
+    server.api.request_gate.open();
+    assert_eq!(server.get("/route").await.0, 200);
+    server.api.request_gate.quiesce();
+    assert_eq!(get_refusal(&server).await, (503, r#"{"msg":"server is stopping","status":503}"#.into()));
+    assert!(server.api.registry.gather().contains("wk_api_unavailable_total{reason=\"quiescing\"} 1"));
+    assert_eq!(server.api.request_limits.in_flight(), 0);
 }
 
 #[tokio::test]
@@ -255,7 +255,7 @@ async fn route_returns_public_or_intranet_addresses() {
 async fn health_reflects_cluster_availability() {
     let server = test_server(test_config());
     assert_eq!(server.get("/health").await, (200, r#"{"status":"ok"}"#.into()));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.get("/health").await, (500, r#"{"status":"error","message":"slot not ready"}"#.into()));
 }
 
@@ -269,18 +269,19 @@ async fn rejects_body_over_limit() {
 #[tokio::test]
 async fn large_body_parsing_does_not_block_the_runtime() {
     let server = test_server(test_config());
-    let numbers = |value: &str| {
+    let array_body = |value: &str| {
         format!(r#"{{"channel_id":"b","channel_type":1,"payload":[{}7]}}"#, format!("{value},").repeat(2_000_000))
     };
-    let (bytes, others) = (numbers("7"), numbers("256"));
+    let (byte_array, int_array) = (array_body("7"), array_body("256"));
     // All requests share one thread. This counter shows that it is not blocked while a large body is parsed.
     let (mut ticks, mut tick) = (0, tokio::time::interval(Duration::from_millis(1)));
-    let large = async { (server.post("/message/send", &bytes).await, server.post("/message/send", &others).await) };
-    tokio::pin!(large);
+    let requests =
+        async { (server.post("/message/send", &byte_array).await, server.post("/message/send", &int_array).await) };
+    tokio::pin!(requests);
     let (too_large, too_many) = loop {
         // Cancel-safe: at most one tick is lost.
         tokio::select! {
-            responses = &mut large => break responses,
+            responses = &mut requests => break responses,
             _ = tick.tick() => ticks += 1,
         }
     };

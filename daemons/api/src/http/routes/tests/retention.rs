@@ -39,7 +39,7 @@ async fn messages_are_deleted_by_id_and_cleared_by_bound() {
         let (status, text) = server.post(path, r#"{"channel_id":5}"#).await;
         assert!(status == 400 && text.contains("数据格式有误") && text.contains("channel_id"), "{text}");
     }
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/messages/delete", body).await, refusal("删除消息失败！"));
 }
 
@@ -74,7 +74,7 @@ async fn malformed_delete_requests_are_rejected() {
         assert!(status == 400 && text.contains("it belongs into the body"), "{misplaced}: {text}");
     }
     assert_eq!(server.post("/channel/messages/clear", &format!("{unbounded},\"before_seq\":5")).await.0, 400);
-    assert!(server.fake.commands.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty());
     // Without a bound all messages are deleted, as documented.
     let all_deleted = format!(r#"{{"status":200,"deleted":{}}}"#, u64::MAX);
     assert_eq!(server.post("/channel/messages/clear", unbounded).await, (200, all_deleted));
@@ -122,7 +122,7 @@ async fn retention_limits_can_be_set_read_and_removed() {
         server.post("/channel/retention", r#"{"channel_id":"g","channel_type":2,"max_count":1000,"max_age":0}"#).await,
         ok
     );
-    let row = server.fake.rows.lock().get(&("g".to_owned(), 2)).cloned().unwrap();
+    let row = server.node.rows.lock().get(&("g".to_owned(), 2)).cloned().unwrap();
     let limits = pb::RetentionRow { max_age_s: Some(0), max_count: Some(1000), max_bytes: None };
     assert_eq!(pb::RetentionRow::decode(&*row), Ok(limits));
     let expected_limits =
@@ -144,12 +144,12 @@ async fn retention_limits_can_be_set_read_and_removed() {
         server.post("/channel/retention", r#"{"channel_id":"s","channel_type":2,"max_age":90,"max_bytes":50}"#).await,
         ok
     );
-    let row = server.fake.rows.lock().get(&("s".to_owned(), 2)).cloned().unwrap();
+    let row = server.node.rows.lock().get(&("s".to_owned(), 2)).cloned().unwrap();
     let smallest = pb::RetentionRow { max_age_s: Some(3_600), max_count: None, max_bytes: Some(1_000_000) };
     assert_eq!(pb::RetentionRow::decode(&*row), Ok(smallest));
     // A channel without limits of its own has those of the configuration.
     assert_eq!(server.post("/channel/retention", r#"{"channel_id":"g","channel_type":2}"#).await, ok);
-    let (_, _, commands) = server.fake.commands.lock().pop().unwrap();
+    let (_, _, commands) = server.node.writes.lock().pop().unwrap();
     assert!(
         matches!(&commands[..], [pb::Command { change: Some(pb::command::Change::Delete(key)), .. }] if key.id == "g")
     );

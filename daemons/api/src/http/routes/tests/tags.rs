@@ -1,6 +1,6 @@
 //! Tests the routes for tags (cached receivers of channels). The fake channel worker has one tag, for the group `g`.
 
-use super::monitor::monitored_server;
+use super::monitor::server_with_monitor;
 use super::*;
 
 pub(super) fn fake_tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
@@ -19,7 +19,7 @@ pub(super) fn fake_tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
 
 #[tokio::test]
 async fn tag_is_found_by_channel_or_key() {
-    let (server, monitor) = monitored_server("");
+    let (server, monitor) = server_with_monitor("");
     let (status, by_channel) = server.get("/tag?channel_id=g&channel_type=2").await;
     let tag: serde_json::Value = serde_json::from_str(&by_channel).unwrap();
     assert_eq!((status, &tag["key"], &tag["get_count"]), (200, &"0267".into(), &3.into()));
@@ -51,9 +51,9 @@ async fn tag_key_selects_receivers_of_online_command() {
     let server = test_server(test_config());
     let body = r#"{"channel_id":"systemcmdonline","channel_type":8,"payload":"eA==","tag_key":"0267","header":{"no_persist":1}}"#;
     assert_eq!(server.post("/message/send", body).await.0, 200);
-    let sent = server.fake.sent.lock().remove(0);
+    let sent = server.node.sent_items.lock().remove(0);
     assert_eq!(ChannelSend::decode(&sent).unwrap().receivers.iter().collect::<Vec<_>>(), ["u1", "u2"]);
     // For other channels, the members are the receivers.
     assert_eq!(server.post("/message/send", &body.replace("systemcmdonline", "other")).await.0, 200);
-    assert!(ChannelSend::decode(&server.fake.sent.lock()[0]).unwrap().receivers.is_empty());
+    assert!(ChannelSend::decode(&server.node.sent_items.lock()[0]).unwrap().receivers.is_empty());
 }

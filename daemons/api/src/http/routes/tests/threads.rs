@@ -11,12 +11,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn cpu_bound_request_does_not_block_others() {
-    let server = test_server_on(test_config(), ThreadPool::start(2).unwrap());
+    let server = test_server_with_pool(test_config(), ThreadPool::start(2).unwrap());
     let path = "/channel/last_message?channel_id=g1&channel_type=2&login_uid=u1";
     let expected = server.get(path).await;
     assert_eq!(expected.0, 200);
     let ((started_tx, started_rx), (finish_tx, finish_rx)) = (oneshot::channel(), mpsc::sync_channel(1));
-    *server.fake.on_next_read.lock() = Some(Box::new(move || {
+    *server.node.on_next_read.lock() = Some(Box::new(move || {
         started_tx.send(()).unwrap();
         finish_rx.recv_timeout(TIMEOUT).unwrap();
     }));
@@ -28,7 +28,7 @@ async fn cpu_bound_request_does_not_block_others() {
     assert_eq!(server.get(path).await, expected);
     let page = Request::get("/web/login").body(Body::empty()).unwrap();
     assert_eq!(
-        checked_manager_router(server.api.clone(), Path::new("/nowhere")).oneshot(page).await.unwrap().status(),
+        validated_manager_router(server.api.clone(), Path::new("/nowhere")).oneshot(page).await.unwrap().status(),
         StatusCode::OK
     );
     assert!(!slow_request.is_finished());

@@ -4,12 +4,12 @@ use super::web_sessions::Browser;
 use super::*;
 
 /// Returns a browser in which an operator has signed in, and the node behind it.
-pub(super) async fn signed_in(name: &str) -> (Browser, Arc<FakeNode>, Arc<monitor::FakeMonitor>) {
-    let (server, monitor) = monitor::monitored_server("");
+pub(super) async fn signed_in_browser(name: &str) -> (Browser, Arc<FakeNode>, Arc<monitor::FakeMonitor>) {
+    let (server, monitor) = monitor::server_with_monitor("");
     let browser =
-        Browser { router: checked_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
+        Browser { router: validated_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
     browser.sign_in(name, if name == "ann" { "pwd" } else { name }).await;
-    (browser, server.fake, monitor)
+    (browser, server.node, monitor)
 }
 
 pub(super) async fn get_page(browser: &Browser, path: &str) -> String {
@@ -37,7 +37,7 @@ async fn submit_dialog_on(browser: &Browser, page: &str, extra_fields: &str) -> 
 
 #[tokio::test]
 async fn user_list_merges_all_gateways() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     let page = get_page(&browser, "/web/users").await;
     assert!(page.find("/web/users/u1") < page.find("/web/users/u2") && page.contains("10.0.0.1"), "{page}");
     let page = get_page(&browser, "/web/users?view=connections&sort=sent").await;
@@ -48,7 +48,7 @@ async fn user_list_merges_all_gateways() {
 
 #[tokio::test]
 async fn refused_logins_show_their_cause() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     let page = get_page(&browser, "/web/users?view=refused").await;
     assert!(
         page.contains("2 users could not log in") && page.contains("device_flag 2") && page.contains("28 times"),
@@ -64,16 +64,16 @@ async fn refused_logins_show_their_cause() {
 
 #[tokio::test]
 async fn actions_run_after_confirmation_dialog() {
-    let (browser, fake, monitor) = signed_in("ann").await;
+    let (browser, node, monitor) = signed_in_browser("ann").await;
     let page = submit_dialog(&browser, "/web/users/u1?ask=ban", "").await;
     assert!(page.contains("u1 is banned."), "{page}");
-    let (_, uid, commands) = fake.commands.lock().remove(0);
+    let (_, uid, commands) = node.writes.lock().remove(0);
     assert!(uid == "u1" && commands.len() == 1, "{uid} {commands:?}");
     let page = submit_dialog(&browser, "/web/users/u1?ask=token&flag=1", "").await;
     assert!(page.contains("The token of u1 for Web was removed."), "{page}");
-    assert_eq!(fake.quits.lock().remove(0).device_flag, 1);
+    assert_eq!(node.sign_outs.lock().remove(0).device_flag, 1);
     let page = submit_dialog(&browser, "/web/users/u1?ask=send", "text=hello").await;
-    assert!(page.contains("The message to u1 was sent.") && fake.sent.lock().len() == 1, "{page}");
+    assert!(page.contains("The message to u1 was sent.") && node.sent_items.lock().len() == 1, "{page}");
     let page = submit_dialog(&browser, "/web/users/u1?ask=send", "text=+").await;
     assert!(page.contains("Nothing was sent"), "{page}");
     drop(monitor);
@@ -81,7 +81,7 @@ async fn actions_run_after_confirmation_dialog() {
 
 #[tokio::test]
 async fn refused_message_is_not_reported_as_sent() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     for dialog_url in ["/web/users/u1?ask=send", "/web/channels/2/g1?ask=send"] {
         let page = submit_dialog(&browser, dialog_url, "text=spam").await;
         assert!(
@@ -94,7 +94,7 @@ async fn refused_message_is_not_reported_as_sent() {
 /// Without JavaScript a double click sends the form twice.
 #[tokio::test]
 async fn resubmitted_form_reuses_client_msg_no() {
-    let (browser, fake, _) = signed_in("ann").await;
+    let (browser, node, _) = signed_in_browser("ann").await;
     for dialog_url in ["/web/users/u1?ask=send", "/web/channels/2/g1?ask=send"] {
         let page = get_page(&browser, dialog_url).await;
         let client_msg_no = page.split("name=\"number\" value=\"").nth(1).unwrap().split('"').next().unwrap();
@@ -102,7 +102,7 @@ async fn resubmitted_form_reuses_client_msg_no() {
             submit_dialog_on(&browser, &page, "text=hello").await;
         }
         submit_dialog(&browser, dialog_url, "text=hello").await;
-        let sent = std::mem::take(&mut *fake.sent.lock());
+        let sent = std::mem::take(&mut *node.sent_items.lock());
         let client_msg_nos: Vec<&str> =
             sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no).collect();
         assert!(
@@ -116,20 +116,20 @@ async fn resubmitted_form_reuses_client_msg_no() {
 
 #[tokio::test]
 async fn read_only_operator_sees_no_actions() {
-    let (browser, fake, _) = signed_in("guest").await;
+    let (browser, node, _) = signed_in_browser("guest").await;
     let page = get_page(&browser, "/web/users/u1?ask=ban").await;
     assert!(!page.contains("<dialog") && !page.contains("?ask="), "{page}");
     let csrf_token = page.split("name=\"form\" value=\"").nth(1).unwrap().split('"').next().unwrap();
     let (status, ..) = browser
         .request(Method::POST, "/web/users/u1/ban", &[], &format!("form={csrf_token}&rule=ban&to=%2Fweb%2Fusers%2Fu1"))
         .await;
-    assert!(status == 303 && fake.commands.lock().is_empty());
+    assert!(status == 303 && node.writes.lock().is_empty());
     assert!(get_page(&browser, "/web/users/u1").await.contains("Permission denied"));
 }
 
 #[tokio::test]
 async fn user_names_are_html_escaped() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     for name in ["<script>x</script>", "\"'><img src=x>", "אן", "a/b?c=d&e#f", "👩‍👩‍👧 群"] {
         let page = get_page(&browser, &wk_manager::pages::users::user_url(name)).await;
         let page = page + &get_page(&browser, &format!("{}?ask=ban", wk_manager::pages::users::user_url(name))).await;
@@ -139,7 +139,7 @@ async fn user_names_are_html_escaped() {
 
 #[tokio::test]
 async fn search_redirects_on_exact_match_or_lists() {
-    let (browser, ..) = signed_in("ann").await;
+    let (browser, ..) = signed_in_browser("ann").await;
     let (status, location, _) = browser.request(Method::GET, "/web/find?q=+u1+", &[], "").await;
     assert_eq!((status, location.as_str()), (303, "/web/users/u1"));
     let (_, location, _) = browser.request(Method::GET, "/web/find?q=2134085242737135616", &[], "").await;
@@ -156,7 +156,7 @@ async fn search_redirects_on_exact_match_or_lists() {
 
 #[tokio::test]
 async fn user_is_found_with_gateways_of_older_release() {
-    let (browser, _, monitor) = signed_in("ann").await;
+    let (browser, _, monitor) = signed_in_browser("ann").await;
     monitor.is_old_release.store(true, Ordering::Relaxed);
     let page = get_page(&browser, "/web/users/u2").await;
     assert!(page.contains("u2 is online") && page.contains("runs an older version"), "{page}");

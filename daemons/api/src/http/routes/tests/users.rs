@@ -7,14 +7,14 @@ async fn token_quit_and_online_status_routes_work() {
     let server = test_server(test_config());
     let token = r#"{"uid":"u1","token":"t","device_flag":1,"device_level":1}"#;
     assert_eq!(server.post("/user/token", token).await, (200, OK_BODY.into()));
-    assert_eq!(server.fake.tokens.lock()[0].device_flag, 1);
+    assert_eq!(server.node.tokens.lock()[0].device_flag, 1);
     assert_eq!(server.post("/user/token", r#"{"uid":"banned","token":"t"}"#).await, (200, r#"{"status":19}"#.into()));
     assert_eq!(server.post("/user/device_quit", r#"{"uid":"u1","device_flag":-1}"#).await, (200, OK_BODY.into()));
-    assert_eq!(server.fake.quits.lock()[0].device_flag, -1);
+    assert_eq!(server.node.sign_outs.lock()[0].device_flag, -1);
     assert_eq!(server.post("/user/onlinestatus", "[]").await, (200, OK_BODY.into()));
     let online = r#"[{"uid":"u1","device_flag":1,"online":1},{"uid":"u1","device_flag":2,"online":1},{"uid":"u2","device_flag":0,"online":1}]"#;
     assert_eq!(server.post("/user/onlinestatus", r#"["u1","u2","u3"]"#).await, (200, online.into()));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/user/token", token).await.0, 400);
     assert_eq!(server.post("/user/device_quit", "{}").await, (200, OK_BODY.into()));
     assert_eq!(server.post("/user/onlinestatus", r#"["u1"]"#).await, refusal("获取在线状态失败！"));
@@ -25,7 +25,7 @@ async fn failed_device_quit_returns_503_with_signed_tokens() {
     let mut config = test_config();
     config.clients.secret = vec![wk_config::Secret::new("0123456789abcdef0123456789abcdef")];
     let server = test_server(config);
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/user/device_quit", r#"{"uid":"u1","device_flag":1}"#).await.0, 503);
 }
 
@@ -34,20 +34,20 @@ async fn system_accounts_are_added_removed_and_listed() {
     use pb::command::Change;
     let server = test_server(test_config());
     assert_eq!(server.post("/user/systemuids_add", r#"{"uids":["b","","a","b"]}"#).await, (200, OK_BODY.into()));
-    let (owner, key, commands) = server.fake.commands.lock().remove(0);
-    assert_eq!((owner, key.as_str(), server.fake.reloads.load(Ordering::Relaxed)), ("channel", "", 1));
+    let (owner, key, commands) = server.node.writes.lock().remove(0);
+    assert_eq!((owner, key.as_str(), server.node.system_uid_reloads.load(Ordering::Relaxed)), ("channel", "", 1));
     let Some(Change::Add(add)) = &commands[0].change else { unreachable!("{commands:?}") };
     assert_eq!(
         (add.list.as_ref().unwrap().list(), &*add.members),
         (pb::List::SystemUids, &["b".to_owned(), "a".to_owned()][..])
     );
     assert_eq!(server.post("/user/systemuids_remove", r#"{"uids":["a"]}"#).await, (200, OK_BODY.into()));
-    assert!(matches!(server.fake.commands.lock().remove(0).2[0].change, Some(Change::Remove(_))));
+    assert!(matches!(server.node.writes.lock().remove(0).2[0].change, Some(Change::Remove(_))));
     // Without users in the request nothing is written.
     assert_eq!(server.post("/user/systemuids_add", "{}").await, (200, OK_BODY.into()));
-    assert!(server.fake.commands.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty());
     assert_eq!(server.get("/user/systemuids").await, (200, r#"["u1","u2"]"#.into()));
-    server.fake.should_fail.store(true, Ordering::Relaxed);
+    server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/user/systemuids_add", r#"{"uids":["a"]}"#).await, refusal("添加系统账号失败！"));
     assert_eq!(server.post("/user/systemuids_remove", "{}").await, refusal("移除系统账号从缓存失败！"));
     assert_eq!(server.get("/user/systemuids").await, refusal("获取系统账号失败！"));
@@ -55,34 +55,44 @@ async fn system_accounts_are_added_removed_and_listed() {
 
 #[tokio::test]
 async fn ban_and_mute_are_stored_with_expiry() {
-    let (test_server, _) = monitor::monitored_server("");
-    let row = |test_server: &TestServer| {
-        let (owner, uid, commands) = test_server.fake.commands.lock().remove(0);
+    let (server, _) = monitor::server_with_monitor("");
+    let take_written_row = |server: &TestServer| {
+        let (owner, uid, commands) = server.node.writes.lock().remove(0);
         assert_eq!((owner, uid.as_str()), ("user", "u1"));
         let Some(pb::command::Change::Put(put)) = &commands[0].change else { unreachable!("{commands:?}") };
-        test_server.fake.rows.lock().insert((uid, 1), put.value.clone());
+        server.node.rows.lock().insert((uid, 1), put.value.clone());
         pb::ChannelInfoRow::decode(&*put.value).unwrap()
     };
     let before_ms = wk_base::clock::unix_ms();
     assert_eq!(
-        test_server.post("/user/ban", r#"{"uid":"u1","seconds":86400,"reason":"spam"}"#).await,
+        server.post("/user/ban", r#"{"uid":"u1","seconds":86400,"reason":"spam"}"#).await,
         (200, OK_BODY.into())
     );
-    let ban = row(&test_server).banned.unwrap();
+    let ban = take_written_row(&server).banned.unwrap();
     assert!(ban.until_ms >= before_ms + 86_400_000 && ban.reason == "spam" && ban.by.is_empty(), "{ban:?}");
-    assert_eq!(test_server.post("/user/mute", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
-    let both = row(&test_server);
-    assert!(both.ban && both.send_ban && both.banned == Some(ban) && both.muted.unwrap().until_ms == 0);
-    assert_eq!(test_server.post("/user/unban", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
-    let muted = row(&test_server);
+    assert_eq!(server.post("/user/mute", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
+    let banned_and_muted = take_written_row(&server);
+    assert!(
+        banned_and_muted.ban
+            && banned_and_muted.send_ban
+            && banned_and_muted.banned == Some(ban)
+            && banned_and_muted.muted.unwrap().until_ms == 0
+    );
+    assert_eq!(server.post("/user/unban", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
+    let muted = take_written_row(&server);
     assert!(!muted.ban && muted.banned.is_none() && muted.send_ban);
     // The route of the original replaces the whole row, and has no end time.
     assert_eq!(
-        test_server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"ban":1}"#).await,
+        server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"ban":1}"#).await,
         (200, OK_BODY.into())
     );
-    let plain = row(&test_server);
-    assert!(plain.ban && plain.banned.is_none() && !plain.send_ban && plain.without_expired(i64::MAX).ban);
+    let legacy_row = take_written_row(&server);
+    assert!(
+        legacy_row.ban
+            && legacy_row.banned.is_none()
+            && !legacy_row.send_ban
+            && legacy_row.without_expired(i64::MAX).ban
+    );
     for (path, invalid, expected) in [
         ("/user/ban", r#"{"uid":"u1","second":5}"#, "did you mean seconds?"),
         ("/user/ban", r#"{"uid":"u1","seconds":0}"#, "leave it out"),
@@ -91,27 +101,24 @@ async fn ban_and_mute_are_stored_with_expiry() {
         ("/user/unmute", r#"{}"#, "uid不能为空"),
         ("/user/ban?uid=u1", r#"{"uid":"u1"}"#, "it belongs into the body"),
     ] {
-        let (status, text) = test_server.post(path, invalid).await;
+        let (status, text) = server.post(path, invalid).await;
         assert!(status == 400 && text.contains(expected), "{path} {invalid}: {text}");
     }
-    assert!(test_server.fake.commands.lock().is_empty());
-    let (status, bans) = test_server.get("/user/bans").await;
+    assert!(server.node.writes.lock().is_empty());
+    let (status, bans) = server.get("/user/bans").await;
     assert!(
         status == 200 && bans.starts_with(r#"{"status":200,"bans":[]"#),
         "the only ban here is that of a channel: {bans}"
     );
-    assert_eq!(
-        (test_server.get("/user/bans?form=1").await.0, test_server.get("/user/bans?from=-1").await.0),
-        (400, 400)
-    );
+    assert_eq!((server.get("/user/bans?form=1").await.0, server.get("/user/bans?from=-1").await.0), (400, 400));
 }
 
 #[tokio::test]
-async fn erase_deletes_user_data_and_keeps_proof() {
+async fn erase_deletes_user_data_and_keeps_report() {
     let data_dir = tempfile::tempdir().unwrap();
-    let (mut server, monitor) = monitor::monitored_server("");
+    let (mut server, monitor) = monitor::server_with_monitor("");
     server.api.erasures = Erasures::open(data_dir.path());
-    server.router = checked_business_router(server.api.clone());
+    server.router = validated_business_router(server.api.clone());
     for (invalid, expected) in [
         (r#"{}"#, "uid不能为空"),
         (r#"{"uid":""}"#, "uid不能为空"),
@@ -125,26 +132,30 @@ async fn erase_deletes_user_data_and_keeps_proof() {
     let no_erasure = |uid: &str| {
         (
             200,
-            serde_json::to_string(&wk_business::dto::Erased { status: 200, uid: uid.into(), ..Default::default() })
-                .unwrap(),
+            serde_json::to_string(&wk_business::dto::ErasureReport {
+                status: 200,
+                uid: uid.into(),
+                ..Default::default()
+            })
+            .unwrap(),
         )
     };
     assert_eq!(server.get("/user/erase?uid=u1").await, no_erasure("u1"));
     assert_eq!(server.get("/user/erase").await.0, 400);
-    let erasures_task = tokio::spawn(server.api.erasures.clone().run(server.api.erasure_context()));
+    let erasures_task = tokio::spawn(server.api.erasures.clone().run(server.api.erasure_services()));
     let (status, body) = server.post("/user/erase", r#"{"uid":"u1"}"#).await;
-    let proof: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let report: serde_json::Value = serde_json::from_str(&body).unwrap();
     // The fake has two messages of this user in every log: here in a group and in its command log.
     assert_eq!(
-        (status, &proof["done"], &proof["messages"], &proof["channels"]),
+        (status, &report["done"], &report["messages"], &report["channels"]),
         (200, &true.into(), &4.into(), &1.into()),
         "{body}"
     );
-    assert_eq!((&proof["devices"], &proof["interrupted"]), (&1.into(), &false.into()), "{body}");
+    assert_eq!((&report["devices"], &report["interrupted"]), (&1.into(), &false.into()), "{body}");
     assert_eq!(server.get("/user/erase?uid=u1").await, (200, body));
     assert_eq!(server.get("/user/erase?uid=U1").await, no_erasure("U1"), "another user");
-    assert_eq!(server.fake.quits.lock()[0].device_flag, -1);
-    let last = server.fake.commands.lock().pop().unwrap();
+    assert_eq!(server.node.sign_outs.lock()[0].device_flag, -1);
+    let last = server.node.writes.lock().pop().unwrap();
     let deleted =
         |command: &pb::Command| matches!(&command.change, Some(pb::command::Change::Delete(key)) if key.id == "u1");
     assert_eq!((last.0, last.1.as_str(), last.2.iter().filter(|command| deleted(command)).count()), ("user", "u1", 3));

@@ -11,7 +11,7 @@ pub(super) struct Browser {
 impl Browser {
     pub(super) fn new() -> Self {
         Self {
-            router: checked_manager_router(test_server(test_config()).api, Path::new("/nowhere")),
+            router: validated_manager_router(test_server(test_config()).api, Path::new("/nowhere")),
             cookies: Mutex::default(),
         }
     }

@@ -252,11 +252,11 @@ fn concurrent_trim_does_not_change_the_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
     let (bucket, channel) = (Bucket::from_index(1).unwrap(), keys::ChannelNumber(1));
-    let index = keys::idx_client_msg_no(bucket, channel, keys::ClientMsgHash { msg_no_hash: 1, payload_hash: 1 });
+    let index_key = keys::idx_client_msg_no(bucket, channel, keys::ClientMsgHash { msg_no_hash: 1, payload_hash: 1 });
     let mut batch = Batch::new();
     // The message fills the first frame, so the index is read after that frame was sent.
     batch.put(Cf::Msg, keys::msg(bucket, channel, 1), vec![1; SNAPSHOT_FRAME_BYTES]);
-    batch.put(Cf::Idx, index, 1_u64.to_be_bytes());
+    batch.put(Cf::Idx, index_key, 1_u64.to_be_bytes());
     db.write(&batch).unwrap();
     let rows = GroupRows::new(&db, GROUP, [Cf::Msg, Cf::Idx].map(|cf| (cf, vec![0, 1], vec![0, 2])), vec![bucket]);
     let compact = || {
@@ -273,5 +273,5 @@ fn concurrent_trim_does_not_change_the_snapshot() {
     .unwrap();
     assert!(sent == before, "the index row is missing");
     compact();
-    assert_eq!(db.get(Cf::Idx, index).unwrap(), None, "it is dropped after the copy");
+    assert_eq!(db.get(Cf::Idx, index_key).unwrap(), None, "it is dropped after the copy");
 }

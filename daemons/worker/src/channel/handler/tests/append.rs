@@ -60,7 +60,7 @@ fn replay_with_reused_client_msg_no_is_stored() {
         fixture.worker.on_lookup_done(request_id, Some(responses));
     }
     fixture.run_until_idle();
-    assert_eq!((fixture.out.acks.clone(), fixture.cluster.log.len()), (vec![success_ack(2, 1)], 1));
+    assert_eq!((fixture.out.acks.clone(), fixture.cluster.messages.len()), (vec![success_ack(2, 1)], 1));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn unknown_outcome_is_retried_unchanged_and_distributed_once() {
     assert_eq!(fixture.out.appends[0].2, batches);
     fixture.respond_appends();
     assert_eq!(
-        (fixture.out.acks.clone(), fixture.out.delivers.len(), fixture.cluster.log.len()),
+        (fixture.out.acks.clone(), fixture.out.delivers.len(), fixture.cluster.messages.len()),
         (vec![success_ack(1, 1)], 1, 1)
     );
     // The first attempt wrote the journal entry. The cursor passes this entry only when the message is distributed.
@@ -111,7 +111,7 @@ fn expired_send_gets_system_error_and_order_is_kept() {
     assert_eq!(fixture.out.acks.len(), 1);
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [1]);
     fixture.respond_appends();
-    assert_eq!(fixture.cluster.log.iter().map(|entry| entry.1).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(fixture.cluster.messages.iter().map(|entry| entry.1).collect::<Vec<_>>(), [1, 2]);
 }
 
 #[test]

@@ -6,8 +6,8 @@ use wk_proto::cluster::v1::{How, Kinds};
 use super::*;
 use crate::limits::{CONVERSATION_BATCH_MAX, CONVERSATIONS_IN_FLIGHT};
 
-const PERSON: Target<'_> = ("u2@u1", ChannelType::PERSON);
-const COMMAND_LOG: Target<'_> = ("u2@u1____cmd", ChannelType::PERSON);
+const PERSON_CHANNEL: TestChannel<'_> = ("u2@u1", ChannelType::PERSON);
+const COMMAND_CHANNEL: TestChannel<'_> = ("u2@u1____cmd", ChannelType::PERSON);
 
 impl Fixture {
     /// A worker whose cluster supports conversations.
@@ -20,20 +20,20 @@ impl Fixture {
     /// Conversations that the worker wants to create: user, kinds, read position, and position of acknowledged
     /// commands.
     fn requested_conversations(&self) -> Vec<(String, Kinds, Option<u32>, Option<u32>)> {
-        let changes = self.out.conversations.iter().flat_map(|(_, changes)| changes);
+        let commands = self.out.conversations.iter().flat_map(|(_, commands)| commands);
         let row = |command: &pb::Command| match &command.change {
             Some(Change::Conversation(change)) if change.how() == How::IfMissing => {
                 (change.uid.clone(), change.kinds(), change.read, change.commands)
             }
             other => unreachable!("{other:?}"),
         };
-        changes.map(row).collect()
+        commands.map(row).collect()
     }
 
     /// The cluster creates the requested conversations, or fails.
     fn respond_conversations(&mut self, succeeds: bool) -> &mut Self {
-        for (request_id, changes) in std::mem::take(&mut self.out.conversations) {
-            for command in changes.into_iter().filter(|_| succeeds) {
+        for (request_id, commands) in std::mem::take(&mut self.out.conversations) {
+            for command in commands.into_iter().filter(|_| succeeds) {
                 let Some(Change::Conversation(change)) = command.change else { unreachable!("only conversations") };
                 *self.cluster.conversations.entry((change.uid, change.channel.expect("a channel").id)).or_default() |=
                     change.kinds;
@@ -51,7 +51,7 @@ impl Fixture {
 #[test]
 fn cursor_waits_for_conversations_of_first_message() {
     let mut fixture = Fixture::with_conversations(Rules::default());
-    fixture.send(1, PERSON.0, PERSON.1, "u1").flush();
+    fixture.send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").flush();
     assert_eq!(fixture.out.lookups.len(), 1, "conversations are queried together with permissions");
     assert_eq!(fixture.out.lookups[0].1.len(), 2 + 2);
     fixture.run_until_idle().settle_delivers();
@@ -70,13 +70,13 @@ fn cursor_waits_for_conversations_of_first_message() {
         (vec![], None),
         "not again before the next tick"
     );
-    fixture.send(2, PERSON.0, PERSON.1, "u2").run_until_idle().settle_delivers();
+    fixture.send(2, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u2").run_until_idle().settle_delivers();
     fixture.worker.tick(fixture.now, &mut fixture.out);
     fixture.flush();
     assert_eq!((fixture.requested_conversations(), fixture.unsaved_cursor()), (rows(0), None));
     fixture.respond_conversations(true);
     assert_eq!((fixture.unsaved_cursor(), fixture.worker.in_flight()), (Some(2), 0));
-    fixture.send(3, PERSON.0, PERSON.1, "u1").flush();
+    fixture.send(3, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").flush();
     assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message asks for nothing");
 }
 
@@ -91,7 +91,7 @@ fn conversation_requests_in_flight_are_bounded() {
     }
     fixture.run_until_idle();
     let request_sizes =
-        |fixture: &Fixture| fixture.out.conversations.iter().map(|(_, changes)| changes.len()).collect::<Vec<_>>();
+        |fixture: &Fixture| fixture.out.conversations.iter().map(|(_, commands)| commands.len()).collect::<Vec<_>>();
     assert_eq!(request_sizes(&fixture), [2 * CONVERSATION_BATCH_MAX; CONVERSATIONS_IN_FLIGHT]);
     assert_eq!(fixture.out.acks.len(), 0);
     fixture.respond_conversations(true);
@@ -108,11 +108,18 @@ fn earlier_messages_count_as_read_and_existing_rows_stay() {
     let mut fixture = Fixture::with_conversations(Rules::default());
     fixture.cluster.conversations.insert(("u1".into(), "u2@u1".into()), Kinds::Chat.into());
     for id in 1..=3 {
-        fixture.cluster.log.push((PERSON.0.into(), id, Vec::new()));
+        fixture.cluster.messages.push((PERSON_CHANNEL.0.into(), id, Vec::new()));
     }
-    fixture.send(4, PERSON.0, PERSON.1, "u1").send(5, PERSON.0, PERSON.1, "u1").run_until_idle();
+    fixture
+        .send(4, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
+        .send(5, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
+        .run_until_idle();
     assert_eq!(fixture.requested_conversations(), [("u2".to_owned(), Kinds::Chat, Some(3), None)]);
-    fixture.respond_conversations(true).run_until_idle().send(6, COMMAND_LOG.0, COMMAND_LOG.1, "u1").run_until_idle();
+    fixture
+        .respond_conversations(true)
+        .run_until_idle()
+        .send(6, COMMAND_CHANNEL.0, COMMAND_CHANNEL.1, "u1")
+        .run_until_idle();
     let command = |uid: &str| (uid.to_owned(), Kinds::Commands, None, Some(0));
     assert_eq!(fixture.requested_conversations(), [command("u2"), command("u1")]);
 }
@@ -120,28 +127,32 @@ fn earlier_messages_count_as_read_and_existing_rows_stay() {
 #[test]
 fn next_message_recreates_removed_conversation() {
     let mut fixture = Fixture::with_conversations(Rules::default());
-    fixture.send(1, PERSON.0, PERSON.1, "u1").run_until_idle().respond_conversations(true).run_until_idle();
-    fixture.send(2, PERSON.0, PERSON.1, "u1").run_until_idle();
+    fixture
+        .send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
+        .run_until_idle()
+        .respond_conversations(true)
+        .run_until_idle();
+    fixture.send(2, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
     assert_eq!(fixture.requested_conversations(), [], "both have it");
     // The user worker reports changed rows when a user was erased or has blocked another one.
-    fixture.cluster.conversations.remove(&("u2".to_owned(), PERSON.0.to_owned()));
+    fixture.cluster.conversations.remove(&("u2".to_owned(), PERSON_CHANNEL.0.to_owned()));
     let body = Encoder::default().encode(&wk_link::item::PersonRulesChanged { uid: "u2" });
-    fixture.position += 1;
+    fixture.link_position += 1;
     let delivery = Delivery {
-        position: fixture.position,
+        position: fixture.link_position,
         kind: Kind::PersonRulesChanged,
         replay: false,
         bucket: Bucket::default(),
         body,
     };
-    fixture.worker.on_item(user_worker(), delivery, fixture.now, &mut fixture.out);
-    fixture.send(3, PERSON.0, PERSON.1, "u1").run_until_idle();
+    fixture.worker.on_item(user_worker_sender(), delivery, fixture.now, &mut fixture.out);
+    fixture.send(3, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
     assert_eq!(
         fixture.requested_conversations(),
         [("u2".to_owned(), Kinds::Chat, Some(2), None)],
         "with the new message unread"
     );
-    fixture.respond_conversations(true).run_until_idle().send(4, PERSON.0, PERSON.1, "u1").flush();
+    fixture.respond_conversations(true).run_until_idle().send(4, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").flush();
     assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message asks for nothing");
 }
 
@@ -150,7 +161,7 @@ fn refused_unstored_and_group_messages_create_no_conversation() {
     let mut fixture = Fixture::with_conversations(Rules::default());
     fixture.cluster.rows.extend(["deny u2 u1", "member g1 u1"].map(str::to_owned));
     fixture
-        .send(1, PERSON.0, PERSON.1, "u1")
+        .send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
         .send_with(2, ("u4@u3", ChannelType::PERSON), "u3", 1, false)
         .send(3, "g1", GROUP, "u1")
         .run_until_idle();
@@ -161,6 +172,6 @@ fn refused_unstored_and_group_messages_create_no_conversation() {
     fixture.worker.tick(fixture.now, &mut fixture.out);
     assert_eq!(fixture.worker.sizes(), Sizes::default(), "the channels have left memory");
     let mut disabled = Fixture::with_conversations(Rules { conversations_enabled: false, ..Rules::default() });
-    disabled.send(1, PERSON.0, PERSON.1, "u1").run_until_idle();
+    disabled.send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
     assert_eq!((disabled.requested_conversations(), disabled.out.acks.len()), (vec![], 1));
 }

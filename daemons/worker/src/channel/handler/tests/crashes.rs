@@ -11,7 +11,7 @@ use super::replay::journal_entry_from;
 use super::*;
 use crate::conversations::rules;
 
-const CHANNELS: [Target<'_>; 4] = [
+const CHANNELS: [TestChannel<'_>; 4] = [
     ("u2@u1", ChannelType::PERSON),
     ("u2@u1____cmd", ChannelType::PERSON),
     ("u3@u1", ChannelType::PERSON),
@@ -52,12 +52,12 @@ struct Simulation {
     cursors: Vec<u64>,
     journal: Vec<pb::JournalEntry>,
     /// Messages without a response. Their senders repeat them.
-    unacked: Vec<(i64, Target<'static>)>,
+    unacked: Vec<(i64, TestChannel<'static>)>,
     last_id: i64,
 }
 
 impl Simulation {
-    fn new(bug: Option<Bug>) -> Self {
+    fn new(bug: Option<InjectedBug>) -> Self {
         let rules = Rules { bug, ..Rules::default() };
         let mut fixture = Fixture::new(rules.clone());
         fixture.worker.set_creates_conversations(true);
@@ -87,8 +87,8 @@ impl Simulation {
             }
             Event::Settle => drop(self.fixture.respond_members().settle_delivers()),
             Event::CreateConversations(succeeds) => {
-                for (request_id, changes) in std::mem::take(&mut self.fixture.out.conversations) {
-                    self.create_conversations(changes, succeeds);
+                for (request_id, commands) in std::mem::take(&mut self.fixture.out.conversations) {
+                    self.create_conversations(commands, succeeds);
                     self.fixture.worker.on_conversations_created(
                         request_id,
                         succeeds,
@@ -141,8 +141,8 @@ impl Simulation {
         reply
     }
 
-    fn create_conversations(&mut self, changes: Vec<pb::Command>, succeeds: bool) {
-        for command in changes.into_iter().filter(|_| succeeds) {
+    fn create_conversations(&mut self, commands: Vec<pb::Command>, succeeds: bool) {
+        for command in commands.into_iter().filter(|_| succeeds) {
             let Some(Change::Conversation(change)) = command.change else { unreachable!("only conversations") };
             *self
                 .fixture
@@ -158,13 +158,13 @@ impl Simulation {
         let out = std::mem::take(&mut self.fixture.out);
         if requests_arrive {
             out.appends.iter().for_each(|(_, _, batches)| drop(self.append(batches)));
-            out.conversations.into_iter().for_each(|(_, changes)| self.create_conversations(changes, true));
+            out.conversations.into_iter().for_each(|(_, commands)| self.create_conversations(commands, true));
         }
         self.unacked.retain(|(id, _)| out.acks.iter().all(|ack| ack.0 != *id));
         let cluster = std::mem::take(&mut self.fixture.cluster);
         self.fixture = Fixture {
             cluster,
-            position: self.fixture.position,
+            link_position: self.fixture.link_position,
             now: self.fixture.now,
             ..Fixture::with_closed_buckets(self.rules.clone())
         };
@@ -172,7 +172,7 @@ impl Simulation {
         let start_indexes: Vec<(u16, u64)> = (0..).zip(self.cursors.iter().copied()).collect();
         self.fixture.worker.on_cursors_loaded(self.fixture.out.last_activation_id, 4, &start_indexes);
         for entry in &self.journal {
-            self.fixture.worker.replay(entry, self.fixture.now);
+            self.fixture.worker.replay_journal_entry(entry, self.fixture.now);
         }
         self.fixture.worker.open_buckets(self.fixture.out.last_activation_id, &(0..BUCKETS).collect::<Vec<_>>());
         for (id, target) in self.unacked.clone() {
@@ -196,22 +196,22 @@ impl Simulation {
             }
         }
         let has_conversation = |id: &str, uid: &str| {
-            let key = (uid.to_owned(), wk_types::channel::base_id(id).to_owned());
+            let key = (uid.to_owned(), wk_types::channel::strip_cmd_suffix(id).to_owned());
             self.fixture
                 .cluster
                 .conversations
                 .get(&key)
-                .is_some_and(|kinds| kinds & i32::from(rules::kinds_for_log(id)) != 0)
+                .is_some_and(|kinds| kinds & i32::from(rules::kinds_for_channel(id)) != 0)
         };
         let channel_type =
             |id: &str| CHANNELS.iter().find(|target| target.0 == id).map_or(ChannelType::PERSON, |target| target.1);
-        let complete = self.fixture.cluster.log.iter().all(|(id, ..)| {
+        let complete = self.fixture.cluster.messages.iter().all(|(id, ..)| {
             rules::participants(channel_type(id), id, true).iter().all(|uid| has_conversation(id, uid))
         });
         complete
             && self.unacked.is_empty()
             && self.fixture.worker.in_flight() == 0
-            && self.fixture.cluster.log.len() == self.sent_count()
+            && self.fixture.cluster.messages.len() == self.sent_count()
     }
 
     fn sent_count(&self) -> usize {
@@ -219,7 +219,7 @@ impl Simulation {
     }
 }
 
-fn run(events: &[Event], bug: Option<Bug>) -> bool {
+fn run_history(events: &[Event], bug: Option<InjectedBug>) -> bool {
     let mut simulation = Simulation::new(bug);
     events.iter().for_each(|event| simulation.step(*event));
     simulation.invariants_hold()
@@ -230,7 +230,7 @@ proptest! {
 
     #[test]
     fn worker_crashes_lose_no_conversation(events in proptest::collection::vec(event(), 1..60)) {
-        prop_assert!(run(&events, None));
+        prop_assert!(run_history(&events, None));
     }
 }
 
@@ -238,7 +238,11 @@ proptest! {
 fn detects_cursor_that_skips_conversation_wait() {
     let mut runner = TestRunner::deterministic();
     let histories = proptest::collection::vec(event(), 1..60);
-    let fails = (0..500)
-        .any(|_| !run(&histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::NoConversationWait)));
+    let fails = (0..500).any(|_| {
+        !run_history(
+            &histories.new_tree(&mut runner).expect("a history").current(),
+            Some(InjectedBug::NoConversationWait),
+        )
+    });
     assert!(fails);
 }

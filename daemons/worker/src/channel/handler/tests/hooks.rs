@@ -3,35 +3,32 @@
 use super::*;
 use crate::limits::HOOK_REQUESTS_MAX;
 
-const PERSON: Target<'_> = ("u2@u1", ChannelType::PERSON);
+const PERSON_CHANNEL: TestChannel<'_> = ("u2@u1", ChannelType::PERSON);
 
-fn rules(allow_on_timeout: bool) -> Rules {
+fn rules_with_hook(allow_on_timeout: bool) -> Rules {
     let before_send = Some(BeforeSendConfig { channel_types: vec![1, 2], timeout_ms: 2_000, allow_on_timeout });
     Rules { before_send, incarnation: 7, ..Rules::default() }
 }
 
 impl Fixture {
     /// A hook responds.
-    pub(super) fn respond_hook(&mut self, request_id: u64, response: HookDecision<'_>) -> &mut Self {
+    pub(super) fn respond_hook(&mut self, request_id: u64, decision: HookDecision<'_>) -> &mut Self {
         let incarnation = self.worker.rules.incarnation;
-        self.deliver_item(
-            Kind::Verdict,
-            &item::Verdict { worker_incarnation: incarnation, request_id, decision: response },
-        )
+        self.deliver_item(Kind::Verdict, &item::Verdict { worker_incarnation: incarnation, request_id, decision })
     }
 
     pub(super) fn deliver_item<'a>(&mut self, kind: Kind, item: &impl item::Body<'a>) -> &mut Self {
-        self.position += 1;
+        self.link_position += 1;
         let body = Encoder::default().encode(item);
-        let delivery = Delivery { position: self.position, kind, replay: false, bucket: Bucket::default(), body };
-        self.worker.on_item(user_worker(), delivery, self.now, &mut self.out);
-        assert_eq!(self.out.settled.last(), Some(&self.position));
+        let delivery = Delivery { position: self.link_position, kind, replay: false, bucket: Bucket::default(), body };
+        self.worker.on_item(user_worker_sender(), delivery, self.now, &mut self.out);
+        assert_eq!(self.out.settled.last(), Some(&self.link_position));
         self
     }
 
     /// A message with a `client_msg_no`.
     fn send_with_msg_no(&mut self, id: i64, client_msg_no: &str, payload: &[u8]) -> &mut Self {
-        self.send_modified(id, PERSON, "u1", |send| {
+        self.send_modified(id, PERSON_CHANNEL, "u1", |send| {
             (send.message.client_msg_no, send.message.payload) = (client_msg_no, payload)
         });
         self
@@ -42,15 +39,15 @@ impl Fixture {
     }
 
     fn stored_payloads(&self) -> Vec<&[u8]> {
-        self.cluster.log.iter().map(|(.., payload)| &payload[..]).collect()
+        self.cluster.messages.iter().map(|(.., payload)| &payload[..]).collect()
     }
 }
 
 #[test]
 fn hook_requests_run_concurrently_and_order_is_kept() {
-    let mut fixture = Fixture::new(rules(true));
+    let mut fixture = Fixture::new(rules_with_hook(true));
     for id in 1..=4 {
-        fixture.send(id, PERSON.0, PERSON.1, "u1");
+        fixture.send(id, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1");
     }
     fixture.run_until_idle();
     assert_eq!((fixture.hook_request_ids(), fixture.out.appends.len()), (vec![1, 2, 3, 4], 0));
@@ -60,7 +57,7 @@ fn hook_requests_run_concurrently_and_order_is_kept() {
         .respond_hook(3, HookDecision::ReplacePayload(b"new"))
         .respond_hook(2, HookDecision::Refuse(Reason::NOT_ALLOW_SEND))
         .run_until_idle();
-    assert_eq!(fixture.cluster.log.len(), 0, "nothing overtakes the first");
+    assert_eq!(fixture.cluster.messages.len(), 0, "nothing overtakes the first");
     fixture
         .respond_hook(1, HookDecision::Allow)
         .respond_hook(4, HookDecision::Refuse(Reason::SUCCESS))
@@ -75,10 +72,10 @@ fn hook_requests_run_concurrently_and_order_is_kept() {
 
 #[test]
 fn hook_requests_per_channel_are_bounded() {
-    let mut fixture = Fixture::new(rules(true));
+    let mut fixture = Fixture::new(rules_with_hook(true));
     let total = i64::try_from(HOOK_REQUESTS_MAX).expect("small") + 3;
     for id in 1..=total {
-        fixture.send(id, PERSON.0, PERSON.1, "u1");
+        fixture.send(id, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1");
     }
     fixture.run_until_idle();
     assert_eq!(fixture.out.hook_requests.len(), HOOK_REQUESTS_MAX);
@@ -88,27 +85,27 @@ fn hook_requests_per_channel_are_bounded() {
 
 #[test]
 fn refused_senders_and_other_channel_types_skip_hook() {
-    let mut fixture = Fixture::new(rules(true));
+    let mut fixture = Fixture::new(rules_with_hook(true));
     fixture.cluster.rows.extend(["member g1 u1", "deny u2 u3"].map(str::to_owned));
     fixture
         .send(1, "g1", GROUP, "eve")
         .send(2, "u3@u2", ChannelType::PERSON, "u3")
         .send(3, "v1", ChannelType::VISITORS, "v1")
         .run_until_idle();
-    assert_eq!((fixture.hook_request_ids(), fixture.cluster.log.len()), (vec![], 1));
+    assert_eq!((fixture.hook_request_ids(), fixture.cluster.messages.len()), (vec![], 1));
     // Hooks also see messages of the backend, and messages that are not stored.
-    fixture.send(4, "g1", GROUP, "api").send_with(5, PERSON, "u1", 1, false).run_until_idle();
+    fixture.send(4, "g1", GROUP, "api").send_with(5, PERSON_CHANNEL, "u1", 1, false).run_until_idle();
     assert_eq!(fixture.hook_request_ids(), [1, 2]);
     fixture
         .respond_hook(1, HookDecision::Refuse(Reason::NOT_ALLOW_SEND))
         .respond_hook(2, HookDecision::Allow)
         .run_until_idle();
-    assert_eq!((fixture.cluster.log.len(), fixture.out.delivers.last().map(|deliver| deliver.0)), (1, Some(5)));
+    assert_eq!((fixture.cluster.messages.len(), fixture.out.delivers.last().map(|deliver| deliver.0)), (1, Some(5)));
 }
 
 #[test]
 fn duplicate_send_reuses_hook_response() {
-    let mut fixture = Fixture::new(rules(true));
+    let mut fixture = Fixture::new(rules_with_hook(true));
     fixture.worker.set_stores_payload_hash(true);
     // The client reconnects and sends again while the hook has not responded.
     fixture.send_with_msg_no(1, "n1", b"damn").run_until_idle();
@@ -151,8 +148,8 @@ fn duplicate_send_reuses_hook_response() {
 #[test]
 fn hook_timeout_applies_configured_default() {
     for (allow_on_timeout, expected_ack) in [(true, success_ack(1, 1)), (false, (1, 1, 0, Reason::SYSTEM_ERROR))] {
-        let mut fixture = Fixture::new(rules(allow_on_timeout));
-        fixture.send(1, PERSON.0, PERSON.1, "u1").run_until_idle();
+        let mut fixture = Fixture::new(rules_with_hook(allow_on_timeout));
+        fixture.send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
         // A response to a request of an earlier incarnation of this worker.
         fixture
             .deliver_item(
@@ -173,28 +170,28 @@ fn hook_timeout_applies_configured_default() {
 
 #[test]
 fn plugins_run_after_backend_hook_and_get_device() {
-    let mut fixture = Fixture::new(rules(true));
+    let mut fixture = Fixture::new(rules_with_hook(true));
     fixture.deliver_item(Kind::SendHook, &item::SendHook { enabled: true });
-    fixture.position += 1;
-    let body = fixture.encode_send(1, PERSON, "u1", |_| {});
+    fixture.link_position += 1;
+    let body = fixture.encode_send(1, PERSON_CHANNEL, "u1", |_| {});
     let send = ChannelSend::decode(&body).expect("own bytes");
     let device = item::Device { id: "phone", ..item::Device::default() };
-    let body = Encoder::default().encode(&item::DeviceSend { send, device });
+    let body = Encoder::default().encode(&item::ChannelSendWithDevice { send, device });
     let delivery = Delivery {
-        position: fixture.position,
+        position: fixture.link_position,
         kind: Kind::ChannelSend,
         replay: false,
         bucket: Bucket::default(),
         body,
     };
-    fixture.worker.on_item(user_worker(), delivery, fixture.now, &mut fixture.out);
+    fixture.worker.on_item(user_worker_sender(), delivery, fixture.now, &mut fixture.out);
     fixture.run_until_idle().respond_hook(1, HookDecision::ReplacePayload(b"new")).run_until_idle();
     let last = fixture.out.hook_requests.last().expect("a second question");
     assert_eq!((last.0, last.1, &last.3[..], last.4.as_str()), (Hook::Plugins, 2, &b"new"[..], "phone"));
     fixture.respond_hook(2, HookDecision::Allow).run_until_idle();
     assert_eq!((fixture.out.acks.clone(), fixture.stored_payloads()), (vec![success_ack(1, 1)], vec![&b"new"[..]]));
     // The plugin is removed while a message waits for the backend.
-    fixture.send(2, PERSON.0, PERSON.1, "u1").run_until_idle();
+    fixture.send(2, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
     fixture
         .deliver_item(Kind::SendHook, &item::SendHook { enabled: false })
         .respond_hook(3, HookDecision::Allow)
@@ -207,7 +204,10 @@ fn messages_wait_for_plugin_host_report_at_start() {
     let setup = || {
         let mut fixture = Fixture::new(Rules { incarnation: 7, ..Rules::default() });
         fixture.worker.set_plugin_host_running(true, fixture.now);
-        fixture.send(1, PERSON.0, PERSON.1, "u1").send(2, PERSON.0, PERSON.1, "api").run_until_idle();
+        fixture
+            .send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
+            .send(2, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "api")
+            .run_until_idle();
         assert_eq!((fixture.out.acks.len(), fixture.out.hook_requests.len()), (0, 0));
         fixture
     };
@@ -234,21 +234,27 @@ fn messages_wait_for_plugin_host_report_at_start() {
         assert_eq!((fixture.run_until_idle().out.acks.len(), fixture.out.hook_requests.len()), (1, 0));
         // Messages wait only after the start of a worker.
         fixture.worker.set_plugin_host_running(true, fixture.now);
-        assert_eq!(fixture.send(3, PERSON.0, PERSON.1, "u1").run_until_idle().out.acks.len(), 2);
+        assert_eq!(fixture.send(3, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle().out.acks.len(), 2);
     }
 }
 
 #[test]
 fn api_messages_overtake_messages_waiting_for_hook() {
-    let mut fixture = Fixture::new(rules(true));
+    let mut fixture = Fixture::new(rules_with_hook(true));
     fixture.deliver_item(Kind::SendHook, &item::SendHook { enabled: true });
-    fixture.send(1, PERSON.0, PERSON.1, "u1").send(2, PERSON.0, PERSON.1, "u1").run_until_idle();
-    fixture.send(3, PERSON.0, PERSON.1, "api").send(4, PERSON.0, PERSON.1, "api").run_until_idle();
+    fixture
+        .send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
+        .send(2, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1")
+        .run_until_idle();
+    fixture
+        .send(3, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "api")
+        .send(4, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "api")
+        .run_until_idle();
     assert_eq!(fixture.hook_request_ids(), [1, 2, 3, 4]);
     fixture.respond_hook(4, HookDecision::Allow).run_until_idle();
-    assert_eq!(fixture.cluster.log.len(), 0, "messages of backends keep their order");
+    assert_eq!(fixture.cluster.messages.len(), 0, "messages of backends keep their order");
     fixture.respond_hook(3, HookDecision::Allow).run_until_idle();
-    let stored = |fixture: &Fixture| fixture.cluster.log.iter().map(|(_, id, _)| *id).collect::<Vec<_>>();
+    let stored = |fixture: &Fixture| fixture.cluster.messages.iter().map(|(_, id, _)| *id).collect::<Vec<_>>();
     assert_eq!((stored(&fixture), fixture.out.hook_requests.len()), (vec![3, 4], 4), "plugins do not see them");
     fixture.respond_hook(2, HookDecision::Allow).respond_hook(1, HookDecision::Allow).run_until_idle();
     fixture.respond_hook(5, HookDecision::Allow).respond_hook(6, HookDecision::Allow).run_until_idle();

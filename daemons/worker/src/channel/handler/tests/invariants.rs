@@ -26,7 +26,8 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (0_u8..4).prop_map(Step::Append),
         1 => Just(Step::Settle),
         1 => Just(Step::Tick),
-        3 => (any::<prop::sample::Index>(), any::<bool>()).prop_map(|(pick, change)| Step::HookResponse(pick, change)),
+        3 => (any::<prop::sample::Index>(), any::<bool>())
+            .prop_map(|(pick, replaces_payload)| Step::HookResponse(pick, replaces_payload)),
     ]
 }
 
@@ -39,16 +40,16 @@ proptest! {
         let before_send = with_hook.then(
             || BeforeSendConfig { timeout_ms: 200, allow_on_timeout: true, ..BeforeSendConfig::default() });
         let mut fixture = Fixture::new(Rules { batch_messages_max: 3, before_send, ..Rules::default() });
-        let names = ["u2@u1", "u3@u1", "u4@u1"];
+        let channel_ids = ["u2@u1", "u3@u1", "u4@u1"];
         let (mut sent, mut distributed) = (Vec::new(), Vec::new());
         let mut last_id = 0;
-        let mut run = |fixture: &mut Fixture, step: Step| {
+        let mut run_step = |fixture: &mut Fixture, step: Step| {
             match step {
                 Step::Send(n) => {
                     last_id += 1;
-                    let name = names[usize::from(n)];
-                    fixture.send(last_id, name, ChannelType::PERSON, "u1");
-                    sent.push((name, last_id));
+                    let channel_id = channel_ids[usize::from(n)];
+                    fixture.send(last_id, channel_id, ChannelType::PERSON, "u1");
+                    sent.push((channel_id, last_id));
                 }
                 Step::Flush => drop(fixture.flush()),
                 Step::Lookups => drop(fixture.respond_lookups()),
@@ -63,11 +64,12 @@ proptest! {
                     fixture.flush();
                 }
                 Step::Append(_) => {}
-                Step::HookResponse(pick, change) if !fixture.out.hook_requests.is_empty() => {
+                Step::HookResponse(pick, replaces_payload) if !fixture.out.hook_requests.is_empty() => {
                     let hook_request_id = fixture.out.hook_requests.remove(pick.index(fixture.out.hook_requests.len()))
                         .1;
                     fixture.respond_hook(hook_request_id,
-                        if change { HookDecision::ReplacePayload(b"changed") } else { HookDecision::Allow }).flush();
+                        if replaces_payload { HookDecision::ReplacePayload(b"changed") } else { HookDecision::Allow })
+                            .flush();
                 }
                 Step::HookResponse(..) => {}
                 Step::Settle => {
@@ -81,7 +83,7 @@ proptest! {
                 }
             }
             // One append per channel at a time.
-            let mut appending = StdSet::new();
+            let mut appending = StdHashSet::new();
             for (_, _, batches) in &fixture.out.appends {
                 let mut reader = Reader::new(batches);
                 while !reader.is_empty() {
@@ -91,20 +93,21 @@ proptest! {
             }
         };
         for next_step in steps {
-            run(&mut fixture, next_step);
+            run_step(&mut fixture, next_step);
         }
         for _ in 0..400 {
             for next_step in [Step::Flush, Step::Lookups, Step::Tick, Step::Append(2), Step::Append(2), Step::Settle] {
-                run(&mut fixture, next_step);
+                run_step(&mut fixture, next_step);
             }
         }
-        for name in names {
-            let ids: Vec<i64> = sent.iter().filter(|(n, _)| *n == name).map(|(_, id)| *id).collect();
-            let log: Vec<i64> = fixture.cluster.log.iter().filter(|(entry, ..)| entry == name).map(|(_, id, _)| *id)
+        for channel_id in channel_ids {
+            let ids: Vec<i64> = sent.iter().filter(|(sent_to, _)| *sent_to == channel_id).map(|(_, id)| *id).collect();
+            let stored_ids: Vec<i64> = fixture.cluster.messages.iter().filter(|(stored_in, ..)| stored_in == channel_id)
+                .map(|(_, id, _)| *id)
                 .collect();
-            prop_assert_eq!(&log, &ids);
-            let acks: Vec<_> = fixture.out.acks.iter().filter(|entry| ids.contains(&entry.0)).collect();
-            prop_assert_eq!(acks.iter().map(|entry| entry.0).collect::<Vec<_>>(), ids.clone());
+            prop_assert_eq!(&stored_ids, &ids);
+            let acks: Vec<_> = fixture.out.acks.iter().filter(|ack| ids.contains(&ack.0)).collect();
+            prop_assert_eq!(acks.iter().map(|ack| ack.0).collect::<Vec<_>>(), ids.clone());
             for (seq, ack) in (1..).zip(&acks) {
                 prop_assert_eq!((ack.2, ack.3), (seq, Reason::SUCCESS));
             }
@@ -114,6 +117,7 @@ proptest! {
         prop_assert_eq!(fixture.worker.in_flight(), 0);
         // Everything is settled, so the cursors are at the end of the journal.
         let cursors = fixture.worker.buckets.unsaved_cursors(true);
-        prop_assert!(sent.is_empty() || cursors.iter().map(|entry| entry.index).max() == Some(fixture.cluster.index));
+        prop_assert!(sent.is_empty()
+            || cursors.iter().map(|cursor| cursor.index).max() == Some(fixture.cluster.journal_index));
     }
 }

@@ -19,7 +19,7 @@ fn group_message_is_checked_stored_acked_and_distributed() {
     let delivered: Vec<_> =
         fixture.out.delivers.iter().map(|deliver| (deliver.0, deliver.1, deliver.2.join(","), deliver.3)).collect();
     let receivers = "u1,u2".to_owned();
-    assert_eq!(delivered, [(1, 1, receivers.clone(), Keep::UntilSettled), (2, 2, receivers, Keep::UntilSettled)]);
+    assert_eq!(delivered, [(1, 1, receivers.clone(), RetainUntil::Settled), (2, 2, receivers, RetainUntil::Settled)]);
     // The cursor advances when the Delivers are settled.
     assert_eq!(fixture.worker.buckets.unsaved_cursors(false), []);
     fixture.settle_delivers();
@@ -43,7 +43,7 @@ fn refuses_non_members_bans_and_deny_lists() {
     let reasons: Vec<_> = fixture.out.acks.iter().map(|ack| (ack.0, ack.3.0)).collect();
     // Message 2 came through the API: it gets no SENDACK, and it is settled but not stored.
     assert_eq!(reasons, [(1, 3), (3, 4), (4, 1), (5, 1)]);
-    assert_eq!((&*fixture.out.settled, &*fixture.out.failed, fixture.cluster.log.len()), (&[2][..], &[][..], 2));
+    assert_eq!((&*fixture.out.settled, &*fixture.out.failed, fixture.cluster.messages.len()), (&[2][..], &[][..], 2));
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn unstored_message_is_acked_after_push_workers_confirm() {
     let mut fixture = Fixture::new(Rules::default());
     fixture.send_with(1, ("u2@u1", ChannelType::PERSON), "u1", 1, false).run_until_idle();
     assert_eq!((fixture.out.acks.len(), fixture.out.appends.len(), fixture.out.delivers.len()), (0, 0, 1));
-    assert_eq!((fixture.out.delivers[0].1, fixture.out.delivers[0].3), (0, Keep::UntilConfirmed));
+    assert_eq!((fixture.out.delivers[0].1, fixture.out.delivers[0].3), (0, RetainUntil::Confirmed));
     fixture.settle_delivers();
     assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::SUCCESS)]);
 }
@@ -89,7 +89,7 @@ fn rule_and_member_changes_apply_after_invalidation() {
     let body = Encoder::default().encode(&PersonRulesChanged { uid: "u2" });
     let delivery =
         Delivery { position: 9, kind: Kind::PersonRulesChanged, replay: false, bucket: Bucket::default(), body };
-    fixture.worker.on_item(user_worker(), delivery, NOW, &mut fixture.out);
+    fixture.worker.on_item(user_worker_sender(), delivery, NOW, &mut fixture.out);
     assert_eq!(fixture.out.settled.last(), Some(&9));
     fixture.out.delivers.clear();
     fixture.send(3, "g1", GROUP, "u1").send(4, "u2@u1", ChannelType::PERSON, "u1").run_until_idle();
@@ -152,7 +152,7 @@ fn edit_notice_follows_message_and_omits_id_in_large_channels() {
         let body = Encoder::default().encode(&notice);
         let delivery =
             Delivery { position: 99, kind: Kind::EditNotice, replay: false, bucket: Bucket::default(), body };
-        fixture.worker.on_item(user_worker(), delivery, fixture.now, &mut fixture.out);
+        fixture.worker.on_item(user_worker_sender(), delivery, fixture.now, &mut fixture.out);
         fixture.run_until_idle();
         assert_eq!(
             (fixture.out.delivers.len(), fixture.out.events.len(), fixture.out.settled.last()),

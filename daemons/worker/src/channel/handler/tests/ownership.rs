@@ -6,17 +6,17 @@ use wk_proto::node::v1 as node;
 use super::*;
 
 /// A node table in which a pool has the slots `slots` now, and the slots `next` after a move.
-pub(super) fn table(pool: &str, slots: &[u32], next: &[u32], held: bool) -> wk_rpc::Table {
-    table_with(pool, slots, next, held, &[])
+pub(super) fn node_table(pool: &str, slots: &[u32], next: &[u32], draining: bool) -> wk_rpc::Table {
+    node_table_with_running(pool, slots, next, draining, &[])
 }
 
-/// Like [`table`], with processes in some of the slots.
-fn table_with(pool: &str, slots: &[u32], next: &[u32], held: bool, running: &[u32]) -> wk_rpc::Table {
+/// Like [`node_table`], with processes in some of the slots.
+fn node_table_with_running(pool: &str, slots: &[u32], next: &[u32], draining: bool, running: &[u32]) -> wk_rpc::Table {
     let single_slot =
         |daemon: &str| node::PoolSlots { daemon: daemon.into(), slots: vec![0], ..node::PoolSlots::default() };
     let mut pools = vec![single_slot("worker.channel"), single_slot("worker.push")];
     pools.retain(|other| other.daemon != pool);
-    pools.push(node::PoolSlots { daemon: pool.into(), slots: slots.to_vec(), next: next.to_vec(), held });
+    pools.push(node::PoolSlots { daemon: pool.into(), slots: slots.to_vec(), next: next.to_vec(), held: draining });
     let instances = running
         .iter()
         .map(|slot| node::Instance { name: format!("{pool}@{slot}"), ..node::Instance::default() })
@@ -76,7 +76,7 @@ fn fence_closes_and_reactivates_only_its_bucket() {
     assert_eq!(fixture.out.acks, [success_ack(3, 1)], "other buckets continue");
     fixture.open_buckets(&reactivation).run_until_idle();
     assert_eq!(fixture.out.acks, [success_ack(3, 1), success_ack(1, 1), success_ack(2, 2)], "in order, nothing twice");
-    assert_eq!(fixture.cluster.log.len(), 3);
+    assert_eq!(fixture.cluster.messages.len(), 3);
 }
 
 #[test]
@@ -145,24 +145,24 @@ fn bucket_is_released_after_distribution_and_cursor_save() {
     let mut fixture = Fixture::new(Rules::default());
     let group = moving_group();
     fixture.cluster.rows.insert(format!("member {group} u1"));
-    let hold = table("worker.channel", &[0], &[0, 1], false);
-    let drain = table("worker.channel", &[0], &[0, 1], true);
-    assert!(fixture.worker.can_move_buckets(&drain, 0));
+    let hold_table = node_table("worker.channel", &[0], &[0, 1], false);
+    let drain_table = node_table("worker.channel", &[0], &[0, 1], true);
+    assert!(fixture.worker.can_move_buckets(&drain_table, 0));
     fixture.send(1, &group, GROUP, "u1").flush();
-    assert!(fixture.worker.can_move_buckets(&hold, 0), "in this step of the move, only the senders have to act");
+    assert!(fixture.worker.can_move_buckets(&hold_table, 0), "in this step of the move, only the senders have to act");
     for step in 0..3 {
-        assert!(!fixture.worker.can_move_buckets(&drain, 0), "step {step}");
+        assert!(!fixture.worker.can_move_buckets(&drain_table, 0), "step {step}");
         fixture.respond_lookups();
         if step > 0 {
             fixture.respond_appends().respond_members();
         }
     }
     assert_eq!(fixture.out.delivers.len(), 1);
-    assert!(!fixture.worker.can_move_buckets(&drain, 0));
+    assert!(!fixture.worker.can_move_buckets(&drain_table, 0));
     fixture.settle_delivers();
-    assert!(!fixture.worker.can_move_buckets(&drain, 0), "the next owner would distribute it again");
+    assert!(!fixture.worker.can_move_buckets(&drain_table, 0), "the next owner would distribute it again");
     fixture.save_cursors();
-    assert!(fixture.worker.can_move_buckets(&drain, 0));
+    assert!(fixture.worker.can_move_buckets(&drain_table, 0));
 }
 
 #[test]
@@ -171,32 +171,32 @@ fn distribution_pauses_while_receivers_move() {
     fixture.cluster.rows.insert("member g1 u1".into());
     fixture.send(1, "g1", GROUP, "u1").run_until_idle();
     assert_eq!(fixture.out.delivers.len(), 1);
-    let hold = table("worker.push", &[0], &[0, 1], false);
-    fixture.worker.on_table(&hold, ProcessAddr::local(0), &mut fixture.out);
+    let hold_table = node_table("worker.push", &[0], &[0, 1], false);
+    fixture.worker.on_table(&hold_table, ProcessAddr::local(0), &mut fixture.out);
     fixture.send(2, "g1", GROUP, "u1").run_until_idle();
     assert_eq!(
         (fixture.out.delivers.len(), fixture.out.acks.len()),
         (1, 2),
         "the message is still stored and answered"
     );
-    assert!(!fixture.worker.can_move_buckets(&hold, 1));
+    assert!(!fixture.worker.can_move_buckets(&hold_table, 1));
     fixture.settle_delivers();
-    assert!(!fixture.worker.can_move_buckets(&hold, 1), "a push worker has not settled a Deliver");
-    assert!(fixture.worker.can_move_buckets(&hold, 0));
-    fixture.worker.on_table(&table("worker.push", &[0, 1], &[], false), ProcessAddr::local(0), &mut fixture.out);
+    assert!(!fixture.worker.can_move_buckets(&hold_table, 1), "a push worker has not settled a Deliver");
+    assert!(fixture.worker.can_move_buckets(&hold_table, 0));
+    fixture.worker.on_table(&node_table("worker.push", &[0, 1], &[], false), ProcessAddr::local(0), &mut fixture.out);
     fixture.worker.unblock_all(fixture.now, &mut fixture.out);
     fixture.run_until_idle();
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [2]);
 }
 
 /// A message for users of two push workers. The second worker is permanently gone, and its receivers are moving.
-fn with_lost_deliver(drain: &wk_rpc::Table) -> Fixture {
+fn fixture_with_lost_deliver(drain_table: &wk_rpc::Table) -> Fixture {
     let mut fixture = Fixture::new(Rules::default());
     fixture.cluster.rows.extend([0, 1].map(|slot| format!("member g {}", id_for_slot(slot))));
-    fixture.worker.on_table(&table("worker.push", &[0, 1], &[], false), ProcessAddr::local(0), &mut fixture.out);
+    fixture.worker.on_table(&node_table("worker.push", &[0, 1], &[], false), ProcessAddr::local(0), &mut fixture.out);
     fixture.send(1, "g", GROUP, &id_for_slot(0)).run_until_idle();
     assert_eq!(fixture.out.delivers.len(), 2);
-    fixture.worker.on_table(drain, ProcessAddr::local(0), &mut fixture.out);
+    fixture.worker.on_table(drain_table, ProcessAddr::local(0), &mut fixture.out);
     for ((receiver, body), (.., token)) in
         std::mem::take(&mut fixture.out.deliver_bodies).into_iter().zip(std::mem::take(&mut fixture.out.delivers))
     {
@@ -219,10 +219,10 @@ fn with_lost_deliver(drain: &wk_rpc::Table) -> Fixture {
 
 #[test]
 fn lost_deliver_is_resent_to_same_slot_after_cancelled_move() {
-    let mut fixture = with_lost_deliver(&table("worker.push", &[0, 1], &[0], true));
+    let mut fixture = fixture_with_lost_deliver(&node_table("worker.push", &[0, 1], &[0], true));
     for (running, sent) in [(&[0][..], 0), (&[0, 1][..], 1)] {
         fixture.worker.on_table(
-            &table_with("worker.push", &[0, 1], &[], false, running),
+            &node_table_with_running("worker.push", &[0, 1], &[], false, running),
             ProcessAddr::local(0),
             &mut fixture.out,
         );
@@ -236,15 +236,15 @@ fn lost_deliver_is_resent_to_same_slot_after_cancelled_move() {
 
 #[test]
 fn lost_deliver_reaches_new_owners_before_newer_messages() {
-    let drain = table("worker.push", &[0, 1], &[0], true);
-    let mut fixture = with_lost_deliver(&drain);
+    let drain_table = node_table("worker.push", &[0, 1], &[0], true);
+    let mut fixture = fixture_with_lost_deliver(&drain_table);
     fixture.send(2, "g", GROUP, &id_for_slot(0)).run_until_idle();
     fixture.worker.unblock_all(fixture.now, &mut fixture.out);
     assert!(
-        fixture.out.delivers.is_empty() && fixture.worker.can_move_buckets(&drain, 0),
+        fixture.out.delivers.is_empty() && fixture.worker.can_move_buckets(&drain_table, 0),
         "the Deliver waits for the move, not the reverse"
     );
-    fixture.worker.on_table(&table("worker.push", &[0], &[], false), ProcessAddr::local(0), &mut fixture.out);
+    fixture.worker.on_table(&node_table("worker.push", &[0], &[], false), ProcessAddr::local(0), &mut fixture.out);
     fixture.worker.unblock_all(fixture.now, &mut fixture.out);
     fixture.run_until_idle();
     let sent: Vec<_> = fixture.out.delivers.iter().map(|(id, _, uids, ..)| (*id, uids.len())).collect();
@@ -263,8 +263,11 @@ fn bucket_move_shortens_hook_timeout() {
         let before_send =
             Some(BeforeSendConfig { channel_types: Vec::new(), timeout_ms: 4_000, allow_on_timeout: true });
         let mut fixture = Fixture::new(Rules { before_send, ..Rules::default() });
-        let steps =
-            [table(pool, &[0], &[0, 1], false), table(pool, &[0], &[], false), table(pool, &[0], &[0, 1], false)];
+        let steps = [
+            node_table(pool, &[0], &[0, 1], false),
+            node_table(pool, &[0], &[], false),
+            node_table(pool, &[0], &[0, 1], false),
+        ];
         for (id, (group, uid)) in [(1, first), (2, second)] {
             fixture.cluster.rows.insert(format!("member {group} {uid}"));
             fixture.send(id, group, GROUP, uid);

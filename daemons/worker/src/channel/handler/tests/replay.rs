@@ -3,7 +3,7 @@
 use super::*;
 
 /// A journal entry of one channel: these message ids, with sequences from 1, sent by connection 44.
-fn journal_entry(index: u64, target: Target<'_>, ids: &[i64], sender_channel_ids: &[&str]) -> pb::JournalEntry {
+fn journal_entry(index: u64, target: TestChannel<'_>, ids: &[i64], sender_channel_ids: &[&str]) -> pb::JournalEntry {
     journal_entry_from(1, index, target, ids, sender_channel_ids)
 }
 
@@ -11,7 +11,7 @@ fn journal_entry(index: u64, target: Target<'_>, ids: &[i64], sender_channel_ids
 pub(super) fn journal_entry_from(
     first_seq: u64,
     index: u64,
-    target: Target<'_>,
+    target: TestChannel<'_>,
     ids: &[i64],
     sender_channel_ids: &[&str],
 ) -> pb::JournalEntry {
@@ -43,7 +43,7 @@ pub(super) fn journal_entry_from(
     }
 }
 
-const PERSON: Target<'_> = ("u2@u1", ChannelType::PERSON);
+const PERSON_CHANNEL: TestChannel<'_> = ("u2@u1", ChannelType::PERSON);
 
 /// A worker that has lost all buckets and is activating them again.
 fn activating_fixture() -> Fixture {
@@ -86,11 +86,11 @@ fn journal_is_replayed_before_bucket_opens() {
     assert!(!fixture.worker.set_owned(|_| false, &mut fixture.out), "losing buckets does not need a newer epoch");
     assert!(fixture.worker.set_owned(|_| true, &mut fixture.out));
     assert!(!fixture.worker.set_owned(|_| true, &mut fixture.out), "nothing new");
-    fixture.send(7, PERSON.0, PERSON.1, "u1").flush();
+    fixture.send(7, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").flush();
     assert_eq!(fixture.out.lookups.len(), 0);
     fixture.load_cursors(10);
     for index in [10, 11] {
-        fixture.worker.replay(&journal_entry(index, PERSON, &[5], &[]), NOW);
+        fixture.worker.replay_journal_entry(&journal_entry(index, PERSON_CHANNEL, &[5], &[]), NOW);
     }
     fixture.flush();
     // 10 is done already; 11 is distributed before anything new.
@@ -105,11 +105,11 @@ fn journal_is_replayed_before_bucket_opens() {
 fn retried_activation_ignores_settlements_of_first_attempt() {
     let mut fixture = activating_fixture();
     fixture.load_cursors(10);
-    fixture.worker.replay(&journal_entry(11, PERSON, &[5, 6], &[]), NOW);
+    fixture.worker.replay_journal_entry(&journal_entry(11, PERSON_CHANNEL, &[5, 6], &[]), NOW);
     fixture.flush();
     // The cluster goes away while the journal is read. The second attempt begins at the stored cursor again.
     fixture.load_cursors(10);
-    fixture.worker.replay(&journal_entry(11, PERSON, &[5, 6], &[]), NOW);
+    fixture.worker.replay_journal_entry(&journal_entry(11, PERSON_CHANNEL, &[5, 6], &[]), NOW);
     fixture.flush();
     fixture.open_all_buckets();
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [5, 6, 5, 6]);
@@ -130,7 +130,10 @@ fn restored_delivered_entry_only_creates_conversations() {
     let mut fixture = activating_fixture();
     fixture.worker.set_creates_conversations(true);
     fixture.load_cursors(10);
-    fixture.worker.replay(&pb::JournalEntry { delivered: true, ..journal_entry(11, PERSON, &[5], &[]) }, NOW);
+    fixture.worker.replay_journal_entry(
+        &pb::JournalEntry { delivered: true, ..journal_entry(11, PERSON_CHANNEL, &[5], &[]) },
+        NOW,
+    );
     fixture.run_until_idle();
     fixture.open_all_buckets();
     assert_eq!(
@@ -148,11 +151,17 @@ fn restored_delivered_entry_only_creates_conversations() {
 fn replayed_message_keeps_sender_channel_id() {
     let mut fixture = activating_fixture();
     fixture.load_cursors(10);
-    fixture.worker.replay(&journal_entry(11, ("u1@bot", ChannelType::AGENT), &[5, 6], &["bot", "u1@bot"]), NOW);
-    fixture.worker.replay(&journal_entry(12, PERSON, &[7], &[]), NOW);
+    fixture
+        .worker
+        .replay_journal_entry(&journal_entry(11, ("u1@bot", ChannelType::AGENT), &[5, 6], &["bot", "u1@bot"]), NOW);
+    fixture.worker.replay_journal_entry(&journal_entry(12, PERSON_CHANNEL, &[7], &[]), NOW);
     fixture.flush();
-    let channel_ids: Vec<_> =
-        fixture.out.channel_ids.iter().map(|(id, channel_ids)| (id.as_str(), channel_ids.as_str())).collect();
+    let channel_ids: Vec<_> = fixture
+        .out
+        .channel_ids
+        .iter()
+        .map(|(id, sender_channel_id)| (id.as_str(), sender_channel_id.as_str()))
+        .collect();
     assert_eq!(channel_ids, [("u1@bot", "bot"), ("u1@bot", "u1@bot"), ("u2@u1", "")]);
 }
 
@@ -179,7 +188,7 @@ fn command_goes_only_to_explicit_receivers() {
     fixture.run_until_idle();
     let delivered: Vec<_> =
         fixture.out.delivers.iter().map(|deliver| (deliver.1, deliver.2.join(","), deliver.3)).collect();
-    assert_eq!(delivered, [(0, "u1,u3".to_owned(), Keep::UntilConfirmed)]);
+    assert_eq!(delivered, [(0, "u1,u3".to_owned(), RetainUntil::Confirmed)]);
     assert_eq!((fixture.out.member_loads.len(), fixture.out.appends.len(), fixture.out.settled.len()), (0, 0, 0));
     fixture.settle_delivers();
     assert_eq!(fixture.out.settled, [1], "the push workers have it");

@@ -17,7 +17,7 @@ impl Fixture {
     /// Connects the `devices` of the user `ann`, each with level master.
     fn new(suspend_after_ms: Option<u64>, devices: &[u64]) -> Self {
         let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
-        let mut push = push_with(&[], &mut out);
+        let mut push = worker_with_sessions(&[], &mut out);
         push.policy = RetryPolicy { interval_ms: 60_000, scan_interval_ms: 30_000, resends_max: 5, suspend_after_ms };
         for device in devices {
             push.on_item(gateway(0, 1), item(Kind::SessionUp, 0, master_session(conn(0, *device), "ann")), &mut out);
@@ -31,7 +31,7 @@ impl Fixture {
 
     fn send_from(&mut self, sender: ConnId, id: i64) {
         self.push.on_item(channel_worker(), item(Kind::Deliver, 1, message(id, 0, sender, &["ann"])), &mut self.out);
-        self.push.run(at(self.now_ms), &mut self.out);
+        self.push.process_queue(at(self.now_ms), &mut self.out);
     }
 
     fn ack(&mut self, device: u64, id: i64) {
@@ -151,7 +151,7 @@ fn without_offline_after_notice_waits_for_close() {
 fn deferred_message_is_reported_if_app_is_suspended() {
     let mut fixture = Fixture::new(Some(SUSPEND_AFTER_MS), &[PHONE]);
     let remote = ProcessAddr::new(NodeId(2), 0);
-    let sender = Sender { id: PeerId(50), daemon: Daemon::Gateway, place: remote, incarnation: 1 };
+    let sender = SenderInfo { id: PeerId(50), daemon: Daemon::Gateway, addr: remote, incarnation: 1 };
     let remote_conn = ConnId::new(NodeId(2), 0, 1);
     fixture.close(PHONE);
     fixture.push.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1), (remote, 1)]));
@@ -168,7 +168,7 @@ fn deferred_message_is_reported_if_app_is_suspended() {
     fixture.send(2);
     assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 1);
     fixture.out.full_gateways.clear();
-    fixture.push.run(at(fixture.now_ms), &mut fixture.out);
+    fixture.push.process_queue(at(fixture.now_ms), &mut fixture.out);
     assert_eq!((fixture.notices_within(2 * RECONNECT_GRACE_MS), fixture.out.sent.len()), (1, 2));
 }
 

@@ -46,21 +46,18 @@ impl NoticeQueue {
         if queries.is_empty() {
             return false;
         }
-        batch.mark_sent();
+        batch.mark_in_flight();
         let store = Arc::clone(&self.store);
         self.refreshes.spawn(async move {
-            RefreshResult { batch_id, unit_count, indexes, current: store.current_state(&queries).await }
+            RefreshResult { batch_id, unit_count, indexes, current: store.current_messages(&queries).await }
         });
         true
     }
 
     /// Updates the notices of a batch, which is then due.
-    pub(super) fn apply_refresh(
-        &mut self,
-        RefreshResult { batch_id: batch, unit_count, indexes, current }: RefreshResult,
-    ) {
+    pub(super) fn apply_refresh(&mut self, RefreshResult { batch_id, unit_count, indexes, current }: RefreshResult) {
         // A batch that was skipped is already gone.
-        let Some(batch) = self.batches.get_mut(&batch) else { return };
+        let Some(batch) = self.batches.get_mut(&batch_id) else { return };
         let current = match current {
             Ok(current) => current,
             Err(err) => {

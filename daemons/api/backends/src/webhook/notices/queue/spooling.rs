@@ -8,14 +8,14 @@ use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use wk_base::clock::{millis, unix_ms_u64};
 use wk_journal::limits::BACKLOG_AGE_MIN;
-use wk_journal::spool::{Item, Row, RowPage, RowPosition, WriteError, split_into_rows};
+use wk_journal::spool::{Row, RowPage, RowPosition, SpoolItem, WriteError, split_into_rows};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_telemetry::Damaged;
 
 use super::{AbandonedUnit, FAILURE_LOG_LIMIT, NoticeQueue};
 use crate::limits::{SPOOL_AGE_MAX, SPOOL_BYTES_MAX, SPOOL_PAGE_ROWS, UNSPOOLED_BYTES_MAX};
-use crate::webhook::notices::requests::{EncodeResult, Notice, Owner};
+use crate::webhook::notices::requests::{EncodeResult, Notice, NoticeLocation};
 
 /// Delay before the store is used again after a failure.
 const STORE_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
@@ -39,17 +39,21 @@ impl NoticeQueue {
         };
         let all = || in_flight().chain(&self.queue).chain(&self.deferred);
         let oldest = all()
-            .filter_map(
-                |notice| if let Owner::Worker(unsettled) = &notice.owner { Some(unsettled.received_at) } else { None },
-            )
+            .filter_map(|notice| {
+                if let NoticeLocation::Worker(unsettled) = &notice.location {
+                    Some(unsettled.received_at)
+                } else {
+                    None
+                }
+            })
             .min();
         self.oldest_unsettled_at = oldest;
         if oldest.is_none_or(|received_at| received_at + spill_delay > now) {
             return;
         }
-        let unsettled_items = |notices: &mut dyn Iterator<Item = &Notice>| -> Vec<Item> {
+        let unsettled_items = |notices: &mut dyn Iterator<Item = &Notice>| -> Vec<SpoolItem> {
             notices
-                .filter(|notice| matches!(notice.owner, Owner::Worker(_)))
+                .filter(|notice| matches!(notice.location, NoticeLocation::Worker(_)))
                 .map(|notice| (notice.kind, notice.body.clone()))
                 .collect()
         };
@@ -70,7 +74,7 @@ impl NoticeQueue {
                 // Remove the rows that were written, and keep their notices in memory. If these rows were read later,
                 // old events would be sent after newer ones.
                 self.row_refcounts.extend(positions.iter().map(|position| (*position, 0)));
-                self.to_delete.extend(positions);
+                self.rows_to_delete.extend(positions);
                 self.spill_retry_at = self.on_write_error(&err);
                 self.enforce_memory_limit();
             }
@@ -82,20 +86,22 @@ impl NoticeQueue {
         let mut positions = positions.into_iter();
         let batches = self.batches.values_mut().flat_map(|batch| batch.notices_mut());
         for notice in batches.chain(self.abandoned.iter_mut().flat_map(|abandoned| &mut abandoned.notices)) {
-            if matches!(notice.owner, Owner::Spool(_)) {
+            if matches!(notice.location, NoticeLocation::Spool(_)) {
                 continue;
             }
             let Some(position) = positions.next() else { break };
             *self.row_refcounts.entry(position).or_default() += 1;
-            if let Owner::Worker(unsettled) = std::mem::replace(&mut notice.owner, Owner::Spool(position)) {
+            if let NoticeLocation::Worker(unsettled) =
+                std::mem::replace(&mut notice.location, NoticeLocation::Spool(position))
+            {
                 (unsettled.settle)();
             }
         }
         for queue in [&mut self.queue, &mut self.deferred] {
             for notice in std::mem::take(queue) {
-                match notice.owner {
-                    Owner::Worker(unsettled) => (unsettled.settle)(),
-                    Owner::Spool(_) => queue.push_back(notice),
+                match notice.location {
+                    NoticeLocation::Worker(unsettled) => (unsettled.settle)(),
+                    NoticeLocation::Spool(_) => queue.push_back(notice),
                 }
             }
         }
@@ -107,8 +113,8 @@ impl NoticeQueue {
         while bytes > UNSPOOLED_BYTES_MAX {
             let Some(notice) = self.queue.pop_front().or_else(|| self.deferred.pop_front()) else { return };
             bytes -= notice.body.len();
-            self.metrics.webhook_lost.inc();
-            self.finish(vec![vec![notice]]);
+            self.metrics.webhook_notices_dropped.inc();
+            self.complete_units(vec![vec![notice]]);
         }
     }
 
@@ -129,7 +135,7 @@ impl NoticeQueue {
                         reason,
                         "an event became a dead letter, because the backend accepts the others"
                     );
-                    self.finish(vec![unit]);
+                    self.complete_units(vec![unit]);
                 }
             }
             Err(err) => self.dead_letter_retry_at = self.on_write_error(&err),
@@ -145,7 +151,7 @@ impl NoticeQueue {
         let spooled_ms = abandoned
             .notices
             .iter()
-            .find_map(|notice| if let Owner::Spool((time, _)) = notice.owner { Some(time) } else { None });
+            .find_map(|notice| if let NoticeLocation::Spool((time, _)) = notice.location { Some(time) } else { None });
         let (time_ms, given_up_ms) = (spooled_ms.unwrap_or_else(unix_ms_u64), unix_ms_u64());
         let dead_letter = |body: Bytes| {
             // The key is derived from the event, so that storing it again after a crash is idempotent.
@@ -163,12 +169,12 @@ impl NoticeQueue {
     }
 
     pub(super) async fn delete_finished_rows(&mut self) {
-        while !self.to_delete.is_empty() && Instant::now() >= self.store_retry_at {
-            let count = self.to_delete.len().min(DELETE_BATCH_ROWS);
-            let positions = self.to_delete.get(..count).unwrap_or_default();
+        while !self.rows_to_delete.is_empty() && Instant::now() >= self.store_retry_at {
+            let count = self.rows_to_delete.len().min(DELETE_BATCH_ROWS);
+            let positions = self.rows_to_delete.get(..count).unwrap_or_default();
             match self.store.remove(positions).await {
                 Ok(()) => {
-                    for position in self.to_delete.drain(..count) {
+                    for position in self.rows_to_delete.drain(..count) {
                         self.row_refcounts.remove(&position);
                     }
                 }
@@ -203,7 +209,7 @@ impl NoticeQueue {
             let size_limit = || if self.store.is_disk_low() { page.total_bytes / 10 * 9 } else { SPOOL_BYTES_MAX };
             let bytes_max = *bytes_max.get_or_insert_with(size_limit);
             let mut bytes = page.total_bytes;
-            let len_before = self.to_delete.len();
+            let len_before = self.rows_to_delete.len();
             for row in page.rows {
                 let is_surplus = bytes > SPOOL_BYTES_MAX || bytes > bytes_max && row.position.0 < backlog_cutoff_ms;
                 if !is_surplus && row.position.0 >= self.expiry_cutoff_ms {
@@ -214,16 +220,16 @@ impl NoticeQueue {
                     bytes = bytes.saturating_sub(row.bytes);
                     lost += row.items.map_or(1, |items| u64::try_from(items.len()).unwrap_or(0));
                     entry.insert(0);
-                    self.to_delete.push(row.position);
+                    self.rows_to_delete.push(row.position);
                 }
             }
-            if self.to_delete.len() == len_before {
+            if self.rows_to_delete.len() == len_before {
                 break;
             }
             self.delete_finished_rows().await;
         }
         if lost > 0 {
-            self.metrics.webhook_lost.inc_by(lost);
+            self.metrics.webhook_notices_dropped.inc_by(lost);
             let endpoint = self.endpoint.name();
             let event = self.event;
             let disk_is_short = self.store.is_disk_low();
@@ -249,32 +255,34 @@ impl NoticeQueue {
             Err(err) => return self.on_store_error(&err),
         };
         let mut bytes = page.total_bytes;
-        let (mut found, last) = (false, page.rows.last().map(|row| row.position));
+        let (mut has_new_rows, last_position) = (false, page.rows.last().map(|row| row.position));
         for row in
             page.rows.into_iter().filter(|row| !self.row_refcounts.contains_key(&row.position)).collect::<Vec<_>>()
         {
-            found = true;
+            has_new_rows = true;
             if bytes > SPOOL_BYTES_MAX || row.position.0 < self.expiry_cutoff_ms {
                 bytes = bytes.saturating_sub(row.bytes);
-                self.metrics.webhook_lost.inc_by(row.items.map_or(1, |items| u64::try_from(items.len()).unwrap_or(0)));
+                self.metrics
+                    .webhook_notices_dropped
+                    .inc_by(row.items.map_or(1, |items| u64::try_from(items.len()).unwrap_or(0)));
                 self.row_refcounts.insert(row.position, 0);
-                self.to_delete.push(row.position);
+                self.rows_to_delete.push(row.position);
             } else {
                 self.enqueue_row(row);
             }
         }
-        self.has_spool_backlog = found || page.has_more;
-        if let Some(last) = last {
-            self.store.advance_past(last.0);
-            if !found && page.has_more {
+        self.has_spool_backlog = has_new_rows || page.has_more;
+        if let Some(last_position) = last_position {
+            self.store.advance_past(last_position.0);
+            if !has_new_rows && page.has_more {
                 // All rows of the page are in memory.
                 self.store_retry_at = Instant::now() + STORE_RETRY_DELAY;
             }
         }
         // UNTIL 0.4: a cluster daemon of an earlier release returns only the oldest rows. Then there is no last row,
         // and the next read begins anew.
-        if last.is_some() || page.has_more {
-            self.read_cursor = last;
+        if last_position.is_some() || page.has_more {
+            self.read_cursor = last_position;
         }
     }
 
@@ -282,13 +290,13 @@ impl NoticeQueue {
         match row.items {
             Ok(items) => {
                 self.row_refcounts.insert(row.position, items.len());
-                let notice = |(kind, body)| Notice::new(kind, body, Owner::Spool(row.position), self.rules);
+                let notice = |(kind, body)| Notice::new(kind, body, NoticeLocation::Spool(row.position), self.rules);
                 self.queue.extend(items.into_iter().map(notice));
             }
             Err(err) => {
                 // An unknown version or kind is not damage.
                 if !matches!(err, wk_link::codec::DecodeError::OutOfRange(_)) {
-                    Damaged::Row.count();
+                    Damaged::Row.increment();
                 }
                 // Keep the row until it expires: another release may be able to read it.
                 tracing::error!(event = self.event, %err, "notices in the spool cannot be read");

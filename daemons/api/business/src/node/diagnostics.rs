@@ -1,0 +1,182 @@
+//! Reads metrics, traces and problems from all daemons of the node, and merges their metrics into one page.
+//!
+//! The pages are read from the admin sockets of the daemons, all in parallel. Samples get the labels `daemon` and
+//! `slot`, which separate the same metric of several processes. The HELP and TYPE lines of each family appear once. No
+//! label names the node, because the scraper adds it.
+
+use std::collections::HashMap;
+
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use wk_proto::lifecycle::v1::admin_client::AdminClient;
+use wk_proto::lifecycle::v1::{ComponentsRequest, MetricsRequest, RefusedMessage, TraceRequest};
+use wk_rpc::limits::MESSAGE_BYTES_MAX;
+use wk_rpc::{InstanceRow, Table, dial};
+use wk_types::{Daemon, InstanceName, MessageId};
+
+use crate::limits::{MANAGER_PAGE_DEADLINE, METRICS_FETCH_DEADLINE};
+use crate::node::monitor::ProcessTrace;
+
+/// Component of the cluster daemon that reports whether there is disk space for messages.
+const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
+
+/// Reads the pages of all other instances in the table whose daemon passes `filter`. Pages that do not arrive in
+/// time are left out. Also returns the number of missing pages.
+pub async fn fetch_metrics(
+    table: &Table,
+    local_name: InstanceName,
+    filter: impl Fn(Daemon) -> bool,
+) -> (Vec<(InstanceName, String)>, u64) {
+    let others = table.instances().filter(|row| row.name != local_name && filter(row.name.daemon));
+    let rows = others.filter(|row| row.is_dialable() && !row.health_socket.as_os_str().is_empty());
+    let requests = rows.cloned().map(|row| async move {
+        let page = timeout(METRICS_FETCH_DEADLINE, fetch_page(&row)).await;
+        match page {
+            Ok(Ok(text)) => Ok((row.name, text)),
+            Ok(Err(err)) => Err((row.name, err)),
+            Err(_) => Err((row.name, "no answer in time".to_owned())),
+        }
+    });
+    let (mut found, mut failures) = (Vec::new(), 0);
+    for result in join_all(requests).await {
+        match result {
+            Ok(page) => found.push(page),
+            Err((instance, err)) => {
+                failures += 1;
+                tracing::warn!(%instance, err, "metrics are missing");
+            }
+        }
+    }
+    (found, failures)
+}
+
+/// Problem of a cluster daemon that is ready, with its text for the operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClusterProblem {
+    /// A disk is full. Messages cannot be stored, everything else works.
+    DiskFull(String),
+    /// Clients of this node are not served.
+    NotServing(String),
+}
+
+/// Returns the worst problem of this node's cluster daemon. `None`: it has no problem, or does not respond in time.
+pub async fn cluster_problem(table: &Table) -> Option<ClusterProblem> {
+    let row = table.instances().find(|row| row.name.daemon == Daemon::Cluster && row.is_dialable())?;
+    let request = async {
+        let mut client = AdminClient::new(dial(&row.health_socket).await.ok()?);
+        let components = client.components(ComponentsRequest {}).await.ok()?.into_inner().components;
+        let mut problems = components.into_iter().filter(|component| !component.serving && !component.why.is_empty());
+        let first = problems.next()?;
+        // Any other problem is worse than a full disk.
+        let worst = std::iter::once(first.clone())
+            .chain(problems)
+            .find(|component| component.name != DISK_SPACE_COMPONENT)
+            .unwrap_or(first);
+        Some(if worst.name == DISK_SPACE_COMPONENT {
+            ClusterProblem::DiskFull(worst.why)
+        } else {
+            ClusterProblem::NotServing(worst.why)
+        })
+    };
+    timeout(METRICS_FETCH_DEADLINE, request).await.ok().flatten()
+}
+
+/// Reads the trace of a message from each process. Processes of an earlier release, and those that do not respond in
+/// time, are left out.
+pub async fn fetch_traces(table: &Table, message_id: MessageId) -> Vec<ProcessTrace> {
+    query_traces(table, |_| true, message_id).await
+}
+
+/// Reads the refused messages that gateways still remember.
+pub async fn fetch_refusals(table: &Table) -> Vec<RefusedMessage> {
+    let records_refusals = |daemon| matches!(daemon, Daemon::Gateway | Daemon::PluginHost | Daemon::Api);
+    merge_refusals(query_traces(table, records_refusals, 0).await.into_iter().flat_map(|trace| trace.reply.refused))
+}
+
+/// Combines the reports about each refused message. Gateways know its sender, other processes know the plugin or hook
+/// that refused it.
+pub fn merge_refusals(reports: impl Iterator<Item = RefusedMessage>) -> Vec<RefusedMessage> {
+    let (refusers, mut messages): (Vec<_>, Vec<_>) = reports.partition(|report| !report.by.is_empty());
+    let refusers: HashMap<i64, String> = refusers.into_iter().map(|report| (report.message_id, report.by)).collect();
+    for report in &mut messages {
+        report.by = refusers.get(&report.message_id).cloned().unwrap_or_default();
+    }
+    messages
+}
+
+async fn query_traces(table: &Table, filter: impl Fn(Daemon) -> bool, message_id: MessageId) -> Vec<ProcessTrace> {
+    let rows = table
+        .instances()
+        .filter(|row| filter(row.name.daemon) && row.is_dialable() && !row.health_socket.as_os_str().is_empty());
+    let requests = rows.map(|row| async move {
+        let request = async {
+            let mut client = AdminClient::new(dial(&row.health_socket).await.ok()?);
+            Some(client.hops(TraceRequest { message_id }).await.ok()?.into_inner())
+        };
+        let reply = timeout(MANAGER_PAGE_DEADLINE, request).await.ok().flatten()?;
+        Some(ProcessTrace { process: row.name, reply })
+    });
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+async fn fetch_page(row: &InstanceRow) -> Result<String, String> {
+    let channel = dial(&row.health_socket).await.map_err(|e| e.to_string())?;
+    let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    Ok(client.metrics(MetricsRequest {}).await.map_err(|e| e.message().to_owned())?.into_inner().text)
+}
+
+/// The response to `/metrics`.
+pub fn metrics_response(pages: &[(InstanceName, String)]) -> Response {
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8; escaping=values")], merge_metrics(pages))
+        .into_response()
+}
+
+/// Merges pages into one valid page, with the labels `daemon` and `slot`.
+pub fn merge_metrics(pages: &[(InstanceName, String)]) -> String {
+    let labels = |instance: &InstanceName| format!("daemon=\"{}\",slot=\"{}\"", instance.daemon, instance.slot);
+    wk_telemetry::merge_metrics(pages.iter().map(|(instance, page)| (labels(instance), page.as_str())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merges_metric_families_of_several_daemons() {
+        let page = "# HELP a_total A.\n# TYPE a_total counter\na_total 1\n\
+                    # HELP h H.\n# TYPE h histogram\nh_bucket{le=\"1\"} 0\nh_bucket{le=\"+Inf\"} 2\nh_sum 3\n\
+                    h_count 2\n";
+        let user = ("worker.user@0".parse().unwrap(), page.to_owned());
+        let push = (
+            "worker.push@1".parse().unwrap(),
+            "# HELP a_total A.\n# TYPE a_total counter\na_total{x=\"y\"} 4\n".to_owned(),
+        );
+        assert_eq!(
+            merge_metrics(&[user, push]),
+            "# HELP a_total A.\n# TYPE a_total counter\n\
+             a_total{daemon=\"worker.user\",slot=\"0\"} 1\n\
+             a_total{daemon=\"worker.push\",slot=\"1\",x=\"y\"} 4\n\
+             # HELP h H.\n# TYPE h histogram\n\
+             h_bucket{daemon=\"worker.user\",slot=\"0\",le=\"1\"} 0\n\
+             h_bucket{daemon=\"worker.user\",slot=\"0\",le=\"+Inf\"} 2\n\
+             h_sum{daemon=\"worker.user\",slot=\"0\"} 3\n\
+             h_count{daemon=\"worker.user\",slot=\"0\"} 2\n"
+        );
+    }
+
+    #[test]
+    fn merge_labels_every_sample_of_a_real_registry() {
+        let metrics = wk_telemetry::Metrics::new();
+        let api = crate::metrics::ApiMetrics::new(&metrics);
+        api.count_response(crate::metrics::ResponseClass::Ok);
+        let merged = merge_metrics(&[("api@0".parse().unwrap(), metrics.gather())]);
+        assert!(merged.contains("wk_api_requests_total{daemon=\"api\",slot=\"0\",class=\"ok\"} 1\n"), "{merged}");
+        let types = merged.lines().filter(|l| l.starts_with("# TYPE wk_api_request_seconds ")).count();
+        assert_eq!(types, 1);
+        for line in merged.lines().filter(|l| !l.starts_with('#')) {
+            assert!(line.contains("{daemon=\"api\",slot=\"0\""), "{line}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! State of an outbox for a handover at a reexec. The patterns list every field, so that adding a field causes a
+//! compile error here.
+
+use std::collections::VecDeque;
+
+use wk_proto::link::v1 as pb;
+use wk_types::Bucket;
+
+use super::{Completion, Entry, Outbox, RetainUntil, Window};
+use crate::item::{Encoder, Kind, Receipt, Recvack};
+
+impl Outbox {
+    /// Returns the state with all unfinished items. The state of the current stream and the waiting tasks are not
+    /// included.
+    pub fn pack(&self) -> pb::RingState {
+        let Self {
+            entries,
+            base,
+            next,
+            highest_sent,
+            received,
+            in_flight_batches: _,
+            bytes_since_ack_request: _,
+            last_suspect,
+            suspect_group_size,
+            bytes: _,
+            unsettled_count: _,
+            window: _,
+        } = self;
+        pb::RingState {
+            first: *base,
+            items: split_receipts(entries.iter().map(Entry::pack).collect()),
+            next: *next,
+            sent_ever: *highest_sent,
+            received: *received,
+            suspect_to: *last_suspect,
+            suspects_together: u32::try_from(*suspect_group_size).unwrap_or(1),
+        }
+    }
+
+    /// Restores the outbox. [`Outbox::on_stream_open`] must be called before anything is sent. `None`: the state is
+    /// invalid.
+    pub fn unpack(state: pb::RingState, window: Window) -> Option<Self> {
+        let pb::RingState {
+            first,
+            items,
+            next,
+            sent_ever: highest_sent,
+            received,
+            suspect_to: last_suspect,
+            suspects_together: suspect_group_size,
+        } = state;
+        let entries = items.into_iter().map(Entry::unpack).collect::<Option<VecDeque<Entry>>>()?;
+        let end = first.checked_add(entries.len() as u64)?;
+        let is_valid =
+            first > 0 && first <= received.checked_add(1)? && received < next && next <= end && highest_sent < end;
+        is_valid.then(|| Self {
+            base: first,
+            next,
+            highest_sent,
+            received,
+            in_flight_batches: VecDeque::new(),
+            bytes_since_ack_request: 0,
+            last_suspect,
+            suspect_group_size: usize::try_from(suspect_group_size).unwrap_or(1).max(1),
+            bytes: entries.iter().map(|entry| entry.body.len()).sum(),
+            unsettled_count: entries
+                .iter()
+                .map(|entry| u64::from(!entry.done && entry.retain_until == RetainUntil::Settled))
+                .sum(),
+            window,
+            entries,
+        })
+    }
+}
+
+/// UNTIL 0.4: packs each RECVACK as an item of its own.
+/// After a downgrade, the next program does not know [`Kind::Receipts`], and would refuse the whole state.
+fn split_receipts(mut items: Vec<pb::ItemState>) -> Vec<pb::ItemState> {
+    let (mut encoder, mut extra_items) = (Encoder::default(), Vec::new());
+    for item in items.iter_mut().filter(|item| item.kind == u32::from(Kind::Receipts as u8)) {
+        let receipts = std::mem::take(&mut item.body);
+        let mut bodies = Receipt::decode_all(&receipts).map(|Receipt { conn, message_id, message_seq }| {
+            encoder.encode(&Recvack { conn, message_id, message_seq, flags: 0, uid: "" })
+        });
+        // The first RECVACK keeps the position of the item. The others are appended.
+        (item.kind, item.body) = (u32::from(Kind::Recvack as u8), bodies.next().unwrap_or_default());
+        extra_items.extend(bodies.map(|body| pb::ItemState { body, ..item.clone() }));
+    }
+    items.append(&mut extra_items);
+    items
+}
+
+impl Entry {
+    fn pack(&self) -> pb::ItemState {
+        let Self { kind, bucket, retain_until, crash_count, done, routed, is_replay, body, completion } = self;
+        pb::ItemState {
+            kind: u32::from(*kind as u8),
+            bucket: bucket.index().into(),
+            keep: match retain_until {
+                RetainUntil::Received => 0,
+                RetainUntil::Confirmed => 1,
+                RetainUntil::Settled => 2,
+            },
+            deaths: (*crash_count).into(),
+            done: *done,
+            routed: *routed,
+            seen: *is_replay,
+            body: body.clone(),
+            token: if let Completion::Token(token) = completion { *token } else { 0 },
+        }
+    }
+
+    fn unpack(state: pb::ItemState) -> Option<Self> {
+        let pb::ItemState {
+            kind,
+            bucket,
+            keep: retain_until,
+            deaths: crash_count,
+            done,
+            routed,
+            seen: is_replay,
+            body,
+            token,
+        } = state;
+        Some(Self {
+            kind: Kind::from_u8(u8::try_from(kind).ok()?)?,
+            bucket: Bucket::from_index(u16::try_from(bucket).ok()?)?,
+            retain_until: match retain_until {
+                0 => RetainUntil::Received,
+                1 => RetainUntil::Confirmed,
+                2 => RetainUntil::Settled,
+                _ => return None,
+            },
+            crash_count: u8::try_from(crash_count).unwrap_or(u8::MAX),
+            done,
+            routed,
+            is_replay,
+            body,
+            completion: if token == 0 { Completion::Ignore } else { Completion::Token(token) },
+        })
+    }
+}

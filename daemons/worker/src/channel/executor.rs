@@ -1,0 +1,384 @@
+//! Connects the decisions of [`ChannelWorker`] to the event loop of the pool. Also reads the list of system accounts
+//! and saves cursors periodically.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use wk_link::sender::{LostItem, PoisonedItem};
+use wk_link::{Delivery, Kind};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::worker::v1::{TagsReply, TagsRequest};
+use wk_rpc::{InstanceRow, Table};
+use wk_types::{ChannelType, Daemon, Incarnation, Pool, features};
+
+use super::calls::{Call, ClusterCaller, Reply};
+use super::handler::ChannelWorker;
+use super::member_change::MemberChange;
+use super::output::Links;
+use super::stream::handler::Streams;
+use crate::event_loop::{PendingCalls, PoolHandler};
+use crate::fault::FaultInjector;
+use crate::limits::{CURSOR_SAVE_INTERVAL, SYSTEM_UIDS_TTL};
+use crate::metrics::ChannelMetrics;
+use crate::peers::Peers;
+use crate::rpc::change_tracker::ChangeTracker;
+use crate::state::PoolState;
+use crate::types::{Now, SenderInfo, SettleToken};
+
+/// Control calls, and reports of activations.
+#[derive(Debug)]
+pub enum Control {
+    /// Rows or lists of these channels have changed in the cluster.
+    Invalidate(Vec<(String, ChannelType)>, MemberChange, oneshot::Sender<()>),
+    /// Cursors are loaded. Id of the activation, number of groups, and where the distribution of each gained bucket
+    /// continues.
+    CursorsLoaded(u64, u32, Vec<(u16, u64)>),
+    /// Distribute journal entries again. Answered when there is capacity for more.
+    ReplayJournal(Vec<pb::JournalEntry>, oneshot::Sender<()>),
+    /// Journals are read. Id of the activation, and buckets to open.
+    OpenBuckets(u64, Vec<u16>),
+    /// Save the cursors now, also those of idle buckets. Answered after the attempt.
+    SaveCursors(oneshot::Sender<()>),
+    /// Read the current state of these streams.
+    ReadStreams(pb::EventsRequest, oneshot::Sender<pb::EventsReply>),
+    /// The system accounts have changed. Answered after a read of the list that began after this request.
+    ReloadSystemUids(oneshot::Sender<()>),
+    /// Rows and lists of any channel or user may have changed.
+    InvalidateAll(oneshot::Sender<()>),
+    /// Return the cached lists of receivers.
+    ListTags(TagsRequest, oneshot::Sender<TagsReply>),
+}
+
+/// Once in this many saves, the cursors of idle buckets are advanced too.
+const SAVES_PER_FULL_SAVE: u64 = 120;
+
+/// Channel pool.
+#[derive(Debug)]
+pub struct ChannelPool {
+    /// Number of starts of this slot, as the supervisor counts them.
+    pub generation: u64,
+    /// Incarnation of this worker.
+    pub incarnation: Incarnation,
+    /// Changes of rows in progress.
+    pub change_tracker: ChangeTracker,
+    pub worker: ChannelWorker,
+    /// Streams: messages whose text arrives piece by piece in events.
+    pub streams: Streams,
+    pub links: Links,
+    /// Starts calls to the cluster.
+    pub caller: ClusterCaller,
+    /// Readiness and counts, read by the process.
+    pub state: Arc<PoolState>,
+    pub metrics: ChannelMetrics,
+    /// Fault injection for tests.
+    pub fault_injector: FaultInjector,
+    /// State of the periodic work.
+    pub background: BackgroundState,
+}
+
+/// State of the periodic work.
+#[derive(Debug, Default)]
+pub struct BackgroundState {
+    is_saving: bool,
+    save_count: u64,
+    last_save: Option<Instant>,
+    last_system_uids_load: Option<Instant>,
+    /// The system accounts are being read. There is one read at a time, so that an older list never replaces a newer
+    /// one.
+    is_loading_system_uids: bool,
+    /// Callers that wait for the next read (`next_system_uids_waiters`), and callers that wait for the read in progress
+    /// (`system_uids_waiters`).
+    next_system_uids_waiters: Vec<oneshot::Sender<()>>,
+    system_uids_waiters: Vec<oneshot::Sender<()>>,
+    /// Readers of the journal that wait for capacity.
+    journal_waiters: Vec<oneshot::Sender<()>>,
+    /// Callers that wait for the next save of cursors (`next_save_waiters`), and callers that wait for the save in
+    /// progress (`save_waiters`).
+    next_save_waiters: Vec<oneshot::Sender<()>>,
+    save_waiters: Vec<oneshot::Sender<()>>,
+    /// Epoch of the first node table.
+    first_epoch: Option<u64>,
+    /// Epoch at which this worker last gained buckets. When the number of workers changes, a slot either gains or loses
+    /// buckets, never both (rendezvous hashing). So requests for lost buckets carry a lower epoch than those of the new
+    /// owner.
+    last_gain_epoch: u64,
+    /// Buckets are leaving this worker, so cursors are saved as soon as they change.
+    is_releasing_buckets: bool,
+}
+
+impl PoolHandler for ChannelPool {
+    type Control = Control;
+    type Reply = Reply;
+
+    fn peers(&mut self) -> &mut Peers {
+        &mut self.links.peers
+    }
+
+    fn on_table(&mut self, table: &Table, _: &Table, now: Now) {
+        if table.epoch > 0 {
+            self.background.first_epoch.get_or_insert(table.owner_epoch());
+            self.worker
+                .set_plugin_host_running(table.local_instances(Daemon::PluginHost).any(InstanceRow::is_dialable), now);
+        }
+        self.background.is_releasing_buckets = table.is_pool_draining(self.caller.instance.daemon);
+        self.update_stream_ownership(table);
+        self.worker.track_move(table, now);
+        if self.worker.on_table(table, self.caller.instance.process_addr(), &mut self.links) {
+            self.background.last_gain_epoch = table.owner_epoch();
+        }
+    }
+
+    /// A stopping pool still accepts responses of hooks and backends, because messages in progress wait for them.
+    fn accepts_in_drain(kind: Kind) -> bool {
+        matches!(kind, Kind::Verdict | Kind::Pulled)
+    }
+
+    fn on_new_sender(&mut self, sender: SenderInfo) {
+        self.worker.on_new_sender(sender);
+    }
+
+    fn on_item(&mut self, sender: SenderInfo, item: Delivery, now: Now) {
+        self.fault_injector.abort_on_match(&item.body);
+        match item.kind {
+            Kind::Event => self.on_stream_event(sender, &item, now),
+            Kind::MessagesDeleted => self.on_messages_deleted(sender, &item),
+            _ => self.worker.on_item(sender, item, now, &mut self.links),
+        }
+    }
+
+    fn on_settled(&mut self, tokens: &[u64]) {
+        for token in tokens {
+            if let Some(slot) = ChannelWorker::token_to_slot(*token) {
+                self.worker.on_deliver_settled(slot, &mut self.links);
+            } else if let Some(settle_token) = SettleToken::from_raw(*token) {
+                self.links.peers.settle(settle_token);
+            }
+        }
+    }
+
+    fn on_lost(&mut self, lost_items: Vec<LostItem>) {
+        for item in lost_items {
+            if item.kind == Kind::Deliver {
+                self.worker.on_deliver_lost(item);
+            } else {
+                self.on_settled(&[item.token]);
+            }
+        }
+    }
+
+    /// Settles an item that has crashed two receivers, so that nothing waits for it. If the item is a Deliver, its
+    /// users do not get it. If it is a SENDACK, the client has lost its connection in the crash anyway.
+    fn on_poisoned(&mut self, item: &PoisonedItem) {
+        self.on_settled(&[item.token]);
+    }
+
+    fn on_control(&mut self, control: Control, now: Now) {
+        match control {
+            Control::Invalidate(channels, change, reply_tx) => {
+                for (id, channel_type) in channels {
+                    if id.is_empty() {
+                        self.background.last_system_uids_load = None;
+                    }
+                    self.worker.invalidate(&id, channel_type, &change);
+                }
+                notify_all(&mut vec![reply_tx]);
+            }
+            Control::InvalidateAll(reply_tx) => {
+                self.worker.invalidate_all();
+                notify_all(&mut vec![reply_tx]);
+            }
+            Control::CursorsLoaded(activation_id, group_count, start_indexes) => {
+                self.worker.on_cursors_loaded(activation_id, group_count, &start_indexes)
+            }
+            Control::ReplayJournal(entries, reply_tx) => {
+                for entry in entries {
+                    self.worker.replay_journal_entry(&entry, now);
+                }
+                self.background.journal_waiters.push(reply_tx);
+            }
+            Control::OpenBuckets(activation_id, buckets) => self.worker.open_buckets(activation_id, &buckets),
+            Control::SaveCursors(reply_tx) => {
+                self.streams.save_now();
+                self.background.next_save_waiters.push(reply_tx);
+            }
+            // An error means that the caller has given up, which is harmless.
+            Control::ListTags(request, reply_tx) => drop(reply_tx.send(self.worker.channels.list_tags(&request, now))),
+            Control::ReadStreams(request, reply_tx) => drop(reply_tx.send(self.read_streams(request))),
+            Control::ReloadSystemUids(reply_tx) => {
+                self.background.next_system_uids_waiters.push(reply_tx);
+                self.background.last_system_uids_load = None;
+            }
+        }
+    }
+
+    fn on_reply(&mut self, reply: Reply, now: Now) {
+        match reply {
+            Reply::Lookup(request_id, responses) => self.worker.on_lookup_done(request_id, responses),
+            Reply::Members(channel_index, epoch, members) => {
+                self.worker.on_members_loaded(channel_index, epoch, members, now)
+            }
+            Reply::SystemUids(uids) => self.on_system_uids(uids),
+            Reply::ConversationsCreated(request_id, created) => {
+                self.worker.on_conversations_created(request_id, created, now, &mut self.links)
+            }
+            Reply::Append(request_id, result) => self.worker.on_append_reply(request_id, result, now, &mut self.links),
+            Reply::CursorsSaved(cursors, saved) => {
+                self.background.is_saving = false;
+                if saved {
+                    self.worker.buckets.mark_cursors_saved(&cursors);
+                }
+                notify_all(&mut self.background.save_waiters);
+            }
+            Reply::StreamsLoaded(..) | Reply::MessageCompleted(..) | Reply::StreamsSaved(..) => {
+                self.on_stream_reply(reply, now)
+            }
+            Reply::Activated => {}
+        }
+    }
+
+    fn on_tick(&mut self, now: Now) {
+        self.worker.tick(now, &mut self.links);
+        self.streams.tick(now);
+        let instant = Instant::now();
+        let is_due =
+            |last: Option<Instant>, period| last.is_none_or(|last_run| instant.duration_since(last_run) >= period);
+        if !self.background.is_loading_system_uids && is_due(self.background.last_system_uids_load, SYSTEM_UIDS_TTL) {
+            self.background.last_system_uids_load = Some(instant);
+            self.background.is_loading_system_uids = true;
+            self.background.system_uids_waiters.append(&mut self.background.next_system_uids_waiters);
+            self.links.calls.push(Call::LoadSystemUids);
+        }
+        if is_due(self.background.last_save, CURSOR_SAVE_INTERVAL) {
+            self.background.save_count += 1;
+            self.save_cursors(self.background.save_count.is_multiple_of(SAVES_PER_FULL_SAVE));
+        }
+        let unsettled = self.links.peers.unsettled();
+        self.state.unsettled.store(u64::try_from(self.worker.in_flight()).unwrap_or(0), Ordering::Relaxed);
+        self.metrics.update(&self.worker, &self.streams, unsettled);
+    }
+
+    fn save_now(&mut self) {
+        self.streams.save_now();
+    }
+
+    fn flush(&mut self, calls: &PendingCalls<Reply>, now: Now) {
+        let feature_level = self.caller.cluster.feature_level();
+        self.worker.set_creates_conversations(feature_level >= features::LEVEL_CONVERSATIONS);
+        self.worker.set_stores_payload_hash(feature_level >= features::LEVEL_RETENTION);
+        self.worker.set_completes_streams(feature_level >= features::LEVEL_EDITS);
+        self.flush_streams(now);
+        self.worker.unblock_all(now, &mut self.links);
+        self.worker.flush(now, &mut self.links);
+        self.resume_journal_readers();
+        self.flush_cursors();
+        if self.background.is_releasing_buckets {
+            self.save_cursors(false);
+        }
+        let owner = self.owner();
+        for call in self.links.calls.drain(..) {
+            calls.push(self.caller.start(call, owner));
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        self.worker.buckets.are_all_open()
+    }
+
+    fn can_ack_epoch(&self, table: &Table) -> bool {
+        let unsettled_delivers =
+            if table.is_moving(Daemon::Worker(Pool::Push)) { self.links.push_workers.pending_count() } else { 0 };
+        let daemon = self.caller.instance.daemon;
+        let streams_idle =
+            !table.is_pool_draining(daemon) || self.streams.is_idle(|bucket| table.is_bucket_moving(daemon, bucket));
+        streams_idle
+            && self.worker.can_move_buckets(table, unsettled_delivers)
+            && self.change_tracker.can_move_buckets(table, daemon)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.streams.is_idle(|_| true) && self.worker.in_flight() == 0 && self.links.pending_count() == 0
+    }
+
+    /// Saves the cursors of all settled messages.
+    async fn finish(&mut self) {
+        let cursors = self.worker.buckets.unsaved_cursors(true);
+        let in_flight = self.worker.in_flight();
+        if !cursors.is_empty()
+            && let Err(err) = self.caller.cluster.save_cursors(cursors).await
+        {
+            tracing::warn!(%err, "last cursors are not saved: the next process will distribute some messages again");
+        }
+        tracing::info!(in_flight, "channel pool has drained");
+    }
+}
+
+impl ChannelPool {
+    fn resume_journal_readers(&mut self) {
+        if !self.background.journal_waiters.is_empty() && self.worker.distribution.has_capacity() {
+            notify_all(&mut self.background.journal_waiters);
+        }
+    }
+
+    /// Handles the system accounts; `None`: they could not be read, and the next tick tries again.
+    fn on_system_uids(&mut self, uids: Option<Vec<String>>) {
+        self.background.is_loading_system_uids = false;
+        match uids {
+            Some(uids) => {
+                self.worker.set_system_uids(uids);
+                notify_all(&mut self.background.system_uids_waiters);
+            }
+            None => {
+                self.background.next_system_uids_waiters.append(&mut self.background.system_uids_waiters);
+                self.background.last_system_uids_load = None;
+            }
+        }
+    }
+
+    /// Identity for requests to the cluster, which refuses older owners of a bucket.
+    fn owner(&self) -> pb::Owner {
+        let epoch = self.background.last_gain_epoch;
+        pb::Owner {
+            slot: u32::from(self.caller.instance.slot),
+            generation: self.generation,
+            epoch,
+            born: self.background.first_epoch.unwrap_or(epoch),
+            incarnation: self.incarnation,
+        }
+    }
+
+    /// Saves cursors that have moved, unless a save is in progress.
+    fn save_cursors(&mut self, include_idle: bool) {
+        if self.background.is_saving {
+            return;
+        }
+        self.background.last_save = Some(Instant::now());
+        let cursors = self.worker.buckets.unsaved_cursors(include_idle);
+        if !cursors.is_empty() {
+            self.background.is_saving = true;
+            self.links.calls.push(Call::SaveCursors(cursors));
+        }
+    }
+
+    /// Begins the save that a quiesce request waits for, when no other save is in progress.
+    fn flush_cursors(&mut self) {
+        if self.background.next_save_waiters.is_empty() || self.background.is_saving {
+            return;
+        }
+        self.background.save_waiters.append(&mut self.background.next_save_waiters);
+        self.save_cursors(true);
+        if !self.background.is_saving {
+            notify_all(&mut self.background.save_waiters);
+        }
+    }
+}
+
+/// Responds to waiting callers. Those that have given up are ignored.
+fn notify_all(waiters: &mut Vec<oneshot::Sender<()>>) {
+    for waiter in waiters.drain(..) {
+        if waiter.send(()).is_err() {
+            tracing::debug!("the caller no longer waits");
+        }
+    }
+}

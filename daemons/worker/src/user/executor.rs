@@ -1,0 +1,233 @@
+//! Connects the decisions of [`UserWorker`] to the event loop of the pool. The lookups from one round of the loop are
+//! sent in one request.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::oneshot;
+use wk_link::sender::PoisonedItem;
+use wk_link::{Delivery, Kind};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::worker::v1::{LoginsReply, LoginsRequest, OnlineConn};
+use wk_rpc::{ClusterDataClient, Table};
+use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName};
+
+use super::handler::UserWorker;
+use super::kick;
+use super::online_file::FileWrite;
+use super::output::Links;
+use crate::clock::now;
+use crate::event_loop::{PendingCalls, PoolHandler};
+use crate::limits::LOOKUP_QUERIES_MAX;
+use crate::metrics::UserMetrics;
+use crate::peers::Peers;
+use crate::rpc::change_tracker::ChangeTracker;
+use crate::state::PoolState;
+use crate::types::{Now, SenderInfo, SettleToken};
+
+/// Control calls.
+#[derive(Debug)]
+pub enum Control {
+    /// Live connections of these uids; `None`: sessions are not complete yet.
+    Online(Vec<String>, oneshot::Sender<Option<Vec<OnlineConn>>>),
+    /// Number of online users, refused logins and ended sessions.
+    Logins(LoginsRequest, oneshot::Sender<LoginsReply>),
+    /// Rows of a uid have changed in the cluster, so drop the cached ones.
+    Invalidate(String, Vec<DeviceFlag>, oneshot::Sender<()>),
+    /// Rows of any user may have changed.
+    InvalidateAll(oneshot::Sender<()>),
+    /// Kick the connections of a uid with one of these flags.
+    Kick(String, Vec<DeviceFlag>, kick::KickAction),
+    /// Kick one connection of a uid.
+    KickConn(String, ConnId, kick::KickAction),
+}
+
+/// Results of calls and writes.
+#[derive(Debug)]
+pub enum Reply {
+    /// Id of a lookup, and its responses.
+    Lookup(usize, Option<Vec<pb::Answer>>),
+    /// Result of a write to the file of reported connections.
+    FileWrite(io::Result<()>),
+}
+
+/// User pool.
+#[derive(Debug)]
+pub struct UserPool {
+    pub instance: InstanceName,
+    /// Changes of rows in progress.
+    pub change_tracker: ChangeTracker,
+    pub worker: UserWorker,
+    pub links: Links,
+    /// Client for rows of users.
+    pub cluster: ClusterDataClient,
+    /// Readiness and counts, read by the process.
+    pub state: Arc<PoolState>,
+    pub metrics: UserMetrics,
+}
+
+impl PoolHandler for UserPool {
+    type Control = Control;
+    type Reply = Reply;
+
+    fn peers(&mut self) -> &mut Peers {
+        &mut self.links.peers
+    }
+
+    fn on_table(&mut self, table: &Table, previous: &Table, now: Now) {
+        let daemon = self.instance.daemon;
+        let owners_changed = !table.has_same_owners(previous, daemon);
+        let is_owned = |uid: &str| {
+            table.owner(daemon, Bucket::for_key(uid)).is_none_or(|owner| owner == self.instance.process_addr())
+        };
+        self.worker.drop_unowned_restored_conns(is_owned, &mut self.links);
+        self.worker.on_table(table, owners_changed, now, &mut self.links);
+        if !table.is_moving(daemon) && (owners_changed || previous.is_moving(daemon)) {
+            // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
+            self.worker.retain_owned(is_owned, &mut self.links);
+        }
+    }
+
+    fn on_new_sender(&mut self, sender: SenderInfo) {
+        self.worker.on_new_sender(sender, now(), &mut self.links);
+    }
+
+    fn on_item(&mut self, sender: SenderInfo, item: Delivery, now: Now) {
+        self.worker.on_item(sender, item, now, &mut self.links);
+    }
+
+    fn on_settled(&mut self, tokens: &[u64]) {
+        self.links.on_settled(tokens);
+    }
+
+    fn on_poisoned(&mut self, item: &PoisonedItem) {
+        if item.kind == Kind::Online {
+            return self.links.on_settled(&[item.token]);
+        }
+        self.worker.refuse_poisoned(&item.body, SettleToken::from_raw(item.token), &mut self.links);
+    }
+
+    /// Ignores callers that have given up.
+    fn on_control(&mut self, call: Control, now: Now) {
+        match call {
+            Control::Online(uids, reply) => drop(reply.send(self.online_conns(&uids))),
+            Control::Logins(request, reply) => drop(reply.send(self.login_report(&request))),
+            Control::Invalidate(uid, flags, reply) => {
+                self.worker.invalidate(&uid, &flags);
+                if reply.send(()).is_err() {
+                    tracing::debug!("the caller no longer waits");
+                }
+            }
+            Control::InvalidateAll(reply) => {
+                self.worker.invalidate_all();
+                if reply.send(()).is_err() {
+                    tracing::debug!("the caller no longer waits");
+                }
+            }
+            Control::Kick(uid, flags, action) => self.worker.kick_devices(&uid, &flags, action, now, &mut self.links),
+            Control::KickConn(uid, conn, action) => self.worker.kick_conn(&uid, conn, action, now, &mut self.links),
+        }
+    }
+
+    fn on_reply(&mut self, reply: Reply, now: Now) {
+        match reply {
+            Reply::Lookup(request_id, responses) => {
+                self.worker.on_lookup_done(request_id, responses, now, &mut self.links)
+            }
+            Reply::FileWrite(outcome) => {
+                if let Some(reporter) = &mut self.links.reporter {
+                    reporter.file.finish_write(outcome);
+                }
+            }
+        }
+    }
+
+    fn on_tick(&mut self, now: Now) {
+        self.worker.tick(now, &mut self.links);
+        if let Some(reporter) = &mut self.links.reporter {
+            reporter.tick(now);
+        }
+        let unsettled = self.links.peers.unsettled();
+        self.state.connections.store(u64::try_from(self.worker.presence().len()).unwrap_or(0), Ordering::Relaxed);
+        self.metrics.update(&self.worker, unsettled);
+    }
+
+    fn flush(&mut self, calls: &PendingCalls<Reply>, now: Now) {
+        self.links.flush(now);
+        if let Some(write) = self.links.reporter.as_mut().and_then(|reporter| reporter.file.next_write()) {
+            calls.push(Box::pin(async { Reply::FileWrite(run_write(write).await) }));
+        }
+        self.worker.flush(&mut self.links);
+        for (request_id, queries) in self.links.lookups.drain(..) {
+            self.metrics.lookups.inc();
+            let cluster = self.cluster.clone();
+            calls.push(Box::pin(async move { Reply::Lookup(request_id, lookup(&cluster, &queries).await) }));
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        self.worker.knows_all_sessions()
+    }
+
+    /// True when no change is in progress in the moving buckets. At the end of a move, all sessions must be known, too.
+    fn can_ack_epoch(&self, table: &Table) -> bool {
+        let daemon = self.instance.daemon;
+        self.change_tracker.can_move_buckets(table, daemon)
+            && (!table.is_pool_draining(daemon) || self.worker.knows_all_sessions())
+    }
+
+    fn is_idle(&self) -> bool {
+        self.links.pending_count() == 0 && self.worker.waiting_count() == 0
+    }
+
+    /// Writes the last changes to the file of reported connections.
+    async fn finish(&mut self) {
+        if let Some(write) = self.links.reporter.as_mut().and_then(|reporter| reporter.file.next_write())
+            && let Err(err) = run_write(write).await
+        {
+            tracing::warn!(%err, "the file of connections was not written: backends may get offline events twice");
+        }
+    }
+}
+
+impl UserPool {
+    fn login_report(&self, request: &LoginsRequest) -> LoginsReply {
+        let online = u32::try_from(self.worker.presence().user_count()).unwrap_or(u32::MAX);
+        let (uid, limit) = (&request.uid, request.limit as usize);
+        LoginsReply {
+            online,
+            refused: self.worker.refused_logins().latest(uid, limit),
+            logouts: self.worker.logouts().latest(uid, limit),
+        }
+    }
+
+    fn online_conns(&self, uids: &[String]) -> Option<Vec<OnlineConn>> {
+        self.worker.knows_all_sessions().then(|| {
+            let sessions = uids.iter().flat_map(|uid| self.worker.presence().user_sessions(uid));
+            sessions
+                .map(|session| OnlineConn {
+                    uid: session.uid.to_string(),
+                    device_flag: u32::from(session.device_flag.0),
+                    device_level: u32::from(session.device_level.0),
+                    conn: session.conn.0,
+                })
+                .collect()
+        })
+    }
+}
+
+/// Runs a write on a thread for blocking calls.
+async fn run_write(file_write: FileWrite) -> io::Result<()> {
+    tokio::task::spawn_blocking(|| file_write.run()).await.map_err(io::Error::other).flatten()
+}
+
+/// Responses to all queries; `None`: a request has failed, and all are retried.
+async fn lookup(cluster: &ClusterDataClient, queries: &[pb::Query]) -> Option<Vec<pb::Answer>> {
+    let mut responses = Vec::with_capacity(queries.len());
+    for chunk in queries.chunks(LOOKUP_QUERIES_MAX) {
+        let result = cluster.lookup(chunk.to_vec()).await;
+        responses.extend(result.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok()?);
+    }
+    Some(responses)
+}

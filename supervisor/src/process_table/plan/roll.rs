@@ -1,0 +1,133 @@
+//! Plans the dry run of a rolling restart, or of a restart of single daemons.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use wk_base::clock::micros;
+use wk_proto::supervisor::v1::PlanReply;
+use wk_types::{Daemon, InstanceName};
+
+use super::super::surge::surge_slot_names;
+use super::super::{Instance, ProcessTable, Request};
+use super::{StartEstimates, join_names, step};
+
+/// Steps of the plan so far, and the time at which the next one begins.
+struct PlanBuilder<'a> {
+    plan: PlanReply,
+    at: Option<Duration>,
+    estimates: &'a StartEstimates,
+    /// How long a new process must be ready.
+    min_ready: Duration,
+    /// Condition that the next step waits for.
+    precondition: String,
+}
+
+impl PlanBuilder<'_> {
+    fn add_step(&mut self, action: String, reason: &str) {
+        let reason = match (self.precondition.as_str(), reason) {
+            ("", "") => "first".to_owned(),
+            ("", other) => other.to_owned(),
+            (precondition, "") => precondition.to_owned(),
+            (precondition, other) => format!("{precondition}; {other}"),
+        };
+        self.plan.steps.push(step(self.at, action, reason));
+    }
+
+    /// Adds a step that ends when new processes have been ready for long enough.
+    fn add_verified_step(&mut self, action: String, instances: &str, daemon: Daemon, reason: &str) {
+        self.add_step(action, reason);
+        if let Some(step) = self.plan.steps.last_mut() {
+            instances.clone_into(&mut step.instances);
+        }
+        self.precondition = format!("{instances} ready for {:?}", self.min_ready);
+        self.at =
+            self.at.and_then(|at| Some(at + self.estimates.ready_after(daemon, Duration::ZERO)? + self.min_ready));
+    }
+}
+
+impl ProcessTable {
+    /// Order in which instances are replaced. With `--surge`, instances that are not ready come first, because work can
+    /// only move to the extra slots when the whole pool is ready.
+    pub(in super::super) fn replacement_order(
+        &self,
+        targets: &BTreeSet<InstanceName>,
+        surge: u32,
+    ) -> Vec<InstanceName> {
+        let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
+        if surge > 0 {
+            queue.sort_by_key(|n| (n.daemon, self.is_ready(*n)));
+        }
+        queue
+    }
+
+    fn is_ready(&self, name: InstanceName) -> bool {
+        self.instances.get(&name).is_some_and(Instance::is_ready)
+    }
+
+    pub(super) fn plan_replacements(
+        &self,
+        request: &Request,
+        targets: &BTreeSet<InstanceName>,
+        estimates: &StartEstimates,
+    ) -> PlanReply {
+        let mut names: Vec<InstanceName> = self
+            .replacement_order(targets, request.params.surge)
+            .into_iter()
+            .filter(|n| !self.on_hold.contains(n))
+            .collect();
+        let canary = request.params.canary as usize;
+        let skipped = if canary > 0 { names.split_off(names.len().min(canary)) } else { Vec::new() };
+        let mut builder = PlanBuilder {
+            plan: PlanReply::default(),
+            at: Some(Duration::ZERO),
+            estimates,
+            min_ready: request.min_ready(),
+            precondition: String::new(),
+        };
+        let surges = self.surge_slots(request, targets);
+        while let Some(first) = names.first().copied() {
+            let daemon = first.daemon;
+            let count = names.iter().take_while(|n| n.daemon == daemon).count();
+            let mut pool: Vec<InstanceName> = names.drain(..count).collect();
+            let extra = surges
+                .get(&daemon)
+                .map(|slots| surge_slot_names(daemon, self.slots(daemon), slots - self.slots(daemon)));
+            let unready: Vec<InstanceName> = pool.extract_if(.., |n| extra.is_some() && !self.is_ready(*n)).collect();
+            for name in unready {
+                builder.add_verified_step(
+                    format!("replace {name}"),
+                    &name.to_string(),
+                    daemon,
+                    "it is not ready, so no capacity is lost",
+                );
+            }
+            if let Some(extra) = extra.as_ref().filter(|_| !pool.is_empty()) {
+                builder.add_verified_step(format!("add {extra}"), extra, daemon, "");
+            }
+            let has_surged = !pool.is_empty();
+            let mut reason = if extra.is_some() { "buckets have moved to it" } else { "" };
+            for batch in pool.chunks(request.batch_size()) {
+                let instances = join_names(batch.iter().copied());
+                builder.add_verified_step(
+                    format!("replace {instances}"),
+                    &instances,
+                    daemon,
+                    std::mem::take(&mut reason),
+                );
+            }
+            if let Some(extra) = extra.filter(|_| has_surged) {
+                builder.add_step(format!("drain {extra}"), "its buckets move back first");
+                builder.precondition = format!("{extra} gone");
+            }
+        }
+        let mut plan = PlanReply { total_us: builder.at.map(micros), ..builder.plan };
+        plan.summary = "stops at the first one that is bad; the rest stays as it is".into();
+        if !surges.is_empty() {
+            plan.summary = format!("the configured number stays ready; {}", plan.summary);
+        }
+        if !skipped.is_empty() {
+            plan.summary = format!("canary: ends there; left as they are: {}", join_names(skipped));
+        }
+        plan
+    }
+}

@@ -1,0 +1,445 @@
+//! Describes the table for callers: states with their reasons, node table, snapshot.
+
+use std::time::Duration;
+
+use wk_ctl::event_format::{ON_HOLD_REASON, state_name};
+use wk_node::table::TableHeader;
+use wk_proto::lifecycle::v1::ActivateReply;
+use wk_proto::node::v1 as node;
+use wk_types::{Daemon, InstanceName};
+
+use super::{
+    InactiveState, Instance, LastExit, LiveProcess, Op, OpKind, ProcessTable, QueuedRequest, State, TerminationStep,
+    severity,
+};
+use crate::observe::events::EventCause;
+use crate::observe::timing::StartTiming;
+use crate::process_table::backoff::Time;
+use crate::spec::NodeSpec;
+
+/// Maximum number of missing requirements that a message names.
+const MISSING_SHOWN_MAX: usize = 3;
+
+/// An instance as shown to callers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InstanceView {
+    pub name: InstanceName,
+    pub state: State,
+    /// Process id. 0: no process.
+    pub pid: u32,
+    pub generation: u64,
+    /// Random identity of the current or last process.
+    pub incarnation: u64,
+    /// Time since the spawn.
+    pub uptime: Duration,
+    /// Number of crashes.
+    pub restarts: u32,
+    /// Time since the last crash.
+    pub last_restart: Option<Duration>,
+    /// Reason for the state. Empty only when Ready.
+    pub reason: String,
+    /// The failure for which it is down or is being ended.
+    pub failure: Option<EventCause>,
+    /// Whether it is degraded only because a required daemon is not ready.
+    pub lacks_requirement: bool,
+    /// While it waits or is blocked: a required instance that is not ready, preferably one that has failed.
+    pub waits_for: Option<InstanceName>,
+    /// Whether it is in a crash loop.
+    pub crash_loop: bool,
+    /// Whether the instance should run.
+    pub wanted: bool,
+    /// Whether an earlier supervisor started the process.
+    pub adopted: bool,
+    /// Whether an operator has put it on hold (`wkctl hold`).
+    pub on_hold: bool,
+    /// How the last generation ended.
+    pub last_exit: Option<LastExit>,
+    /// Number of crashes that determines the delays.
+    pub weighted_crashes: u32,
+    /// Time until the next start attempt.
+    pub next_attempt: Option<Duration>,
+    /// Whether its start waits for something outside this machine. [`Self::reason`] names it.
+    pub waits_externally: bool,
+    /// How the daemon works, as it reported at its activation.
+    pub capabilities: ActivateReply,
+}
+
+/// State of the whole node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum NodeState {
+    /// Nothing runs, and nothing is wanted.
+    Down,
+    /// The node is starting and does not accept clients yet.
+    Starting,
+    /// All wanted instances are Ready, and they include all daemons that clients need.
+    Ready,
+    /// A wanted instance is not Ready, or a daemon that clients need is not wanted.
+    Degraded,
+    /// Going down.
+    Stopping,
+}
+
+impl NodeState {
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl ProcessTable {
+    pub fn epoch(&self) -> u64 {
+        self.bucket_owners.epoch()
+    }
+
+    pub fn accepts_clients(&self) -> bool {
+        self.accepts_clients
+    }
+
+    /// Whether the last process ended through no fault of its own: it was killed or stopped from outside, ran out of
+    /// memory, or was killed at the deadline of a stop.
+    pub fn was_killed(&self, name: InstanceName) -> bool {
+        self.instances.get(&name).and_then(|i| i.last_exit.as_ref()).is_some_and(|last_exit| last_exit.killed)
+    }
+
+    /// Timing of the last completed start.
+    pub fn timing(&self) -> Option<&StartTiming> {
+        self.timing.as_ref()
+    }
+
+    pub fn spec(&self) -> &NodeSpec {
+        &self.spec
+    }
+
+    pub fn ops(&self) -> &[Op] {
+        self.ops.running()
+    }
+
+    /// Requests that wait for other operations.
+    pub fn queued_requests(&self) -> impl Iterator<Item = &QueuedRequest> {
+        self.ops.waiting().iter()
+    }
+
+    /// Number of wanted slots of a daemon.
+    pub fn slots(&self, daemon: Daemon) -> u16 {
+        self.slots.get(&daemon).copied().unwrap_or(1)
+    }
+
+    /// Whether nothing is wanted, nothing runs, and no operation is under way.
+    pub fn is_down(&self) -> bool {
+        self.ops.is_empty() && self.instances.values().all(|i| !i.is_live() && !self.is_wanted(i.name))
+    }
+
+    /// State of the whole node.
+    pub fn node_state(&self) -> NodeState {
+        let is_stopping = self.ops.is_taking_node_down();
+        let starting = self.ops().iter().any(|op| op.kind() == OpKind::Start);
+        if is_stopping {
+            NodeState::Stopping
+        } else if self.instances.values().all(|i| !i.is_live() && !self.is_wanted(i.name)) {
+            NodeState::Down
+        } else if starting && !self.accepts_clients {
+            NodeState::Starting
+        } else if self.accepts_clients
+            && self.all_required_ready()
+            && self.instances.values().filter(|i| self.is_wanted(i.name)).all(Instance::is_ready)
+        {
+            NodeState::Ready
+        } else {
+            NodeState::Degraded
+        }
+    }
+
+    /// All instances, sorted by name.
+    pub fn views(&self, now: Time) -> Vec<InstanceView> {
+        self.instances.keys().filter_map(|n| self.view(now, *n)).collect()
+    }
+
+    #[must_use]
+    pub fn view(&self, now: Time, name: InstanceName) -> Option<InstanceView> {
+        let instance = self.instances.get(&name)?;
+        let (state, reason) = self.describe(now, instance);
+        let process = instance.process.as_ref();
+        Some(InstanceView {
+            name,
+            state,
+            pid: process.map_or(0, |p| p.pid),
+            generation: instance.generation,
+            incarnation: process.map_or(instance.last_incarnation, |p| p.incarnation),
+            uptime: process.map_or(Duration::ZERO, |p| now.saturating_sub(p.times.spawn)),
+            restarts: instance.restarts,
+            last_restart: instance.last_restart.map(|at| now.saturating_sub(at)),
+            reason,
+            failure: instance.failure().map(EventCause::for_crash),
+            lacks_requirement: state == State::Degraded && process.is_some_and(|p| p.serving),
+            waits_for: match state {
+                State::Waiting | State::Blocked => self
+                    .unready_requirements(now, name)
+                    .min_by_key(|i| !matches!(i.inactive_state, InactiveState::Failed(_)))
+                    .map(|i| i.name),
+                _ => None,
+            },
+            crash_loop: instance.backoff.crash_loop_since().is_some() && self.is_wanted(name),
+            wanted: self.is_wanted(name),
+            adopted: process.is_some_and(|p| p.adopted),
+            on_hold: self.on_hold.contains(&name),
+            last_exit: instance.last_exit.clone(),
+            weighted_crashes: instance.backoff.weighted_crashes(),
+            next_attempt: match &instance.inactive_state {
+                InactiveState::Backoff { until, .. } if !self.on_hold.contains(&name) => {
+                    Some(until.saturating_sub(now))
+                }
+                _ => None,
+            },
+            waits_externally: state == State::Starting && process.is_some_and(|p| !p.wait_reason.is_empty()),
+            capabilities: process.map(|p| p.capabilities.clone()).unwrap_or_default(),
+        })
+    }
+
+    /// State of an instance, without its reason. Cheap.
+    pub(super) fn state(&self, now: Time, instance: &Instance) -> State {
+        match self.process_state(now, instance) {
+            // A daemon that is being stopped is not expected to take work.
+            State::Degraded if !self.is_wanted(instance.name) || self.ops.is_quiescing() => State::Draining,
+            state => state,
+        }
+    }
+
+    /// State of an instance, regardless of a stop that has not signalled it yet.
+    fn process_state(&self, now: Time, instance: &Instance) -> State {
+        let Some(process) = &instance.process else {
+            return match &instance.inactive_state {
+                InactiveState::Spawning => State::Spawning,
+                _ if !self.is_wanted(instance.name) => State::Down,
+                _ if self.on_hold.contains(&instance.name) => State::Down,
+                InactiveState::Idle => State::Spawning,
+                InactiveState::Backoff { .. } => State::Backoff,
+                InactiveState::Failed(_) => State::Failed,
+                InactiveState::Exited => State::Exited,
+            };
+        };
+        if let Some(termination) = &process.termination {
+            return match termination.step {
+                TerminationStep::Term => State::Draining,
+                TerminationStep::Abort | TerminationStep::Kill => State::Stopping,
+                TerminationStep::Stuck => State::Stuck,
+            };
+        }
+        if process.times.activate.is_none() {
+            let failed = self
+                .unready_requirements(now, instance.name)
+                .any(|i| matches!(i.inactive_state, InactiveState::Failed(_)));
+            return if failed { State::Blocked } else { State::Waiting };
+        }
+        if process.unconfirmed_since.is_some() {
+            return State::Starting;
+        }
+        match (process.times.ready.is_some(), process.serving) {
+            (_, true) if process.missed_checks > 0 => State::Suspect,
+            (_, true) if self.lacks_requirement(instance.name, process) => State::Degraded,
+            (_, true) => State::Ready,
+            (true, false) => State::Degraded,
+            (false, false) => State::Starting,
+        }
+    }
+
+    /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`docs/faults.md`, rows
+    /// 75 and 76).
+    fn lacks_requirement(&self, name: InstanceName, process: &LiveProcess) -> bool {
+        if !self.is_wanted(name) {
+            // A stop makes the requirements unwanted too, but they keep serving until this daemon has ended.
+            return self.spec.requires(name.daemon).any(|daemon| !self.instances_for(daemon).any(Instance::is_ready));
+        }
+        process.times.ready.is_some() && !self.requirements_ready(name.daemon)
+    }
+
+    /// Requirements that are not ready.
+    fn unready_requirements(&self, _now: Time, name: InstanceName) -> impl Iterator<Item = &Instance> {
+        self.spec.requires(name.daemon).flat_map(|daemon| self.instances_for(daemon)).filter(|i| !i.is_ready())
+    }
+
+    fn describe(&self, now: Time, instance: &Instance) -> (State, String) {
+        let state = self.state(now, instance);
+        let mut reason = match &instance.process {
+            Some(process) => self.running_reason(now, instance.name, process, state),
+            None => self.inactive_reason(now, instance),
+        };
+        if self.on_hold.contains(&instance.name) {
+            let sep = if reason.is_empty() { "" } else { "; " };
+            reason = format!("{ON_HOLD_REASON}{sep}{reason}");
+        }
+        (state, reason)
+    }
+
+    fn inactive_reason(&self, now: Time, instance: &Instance) -> String {
+        let on_hold = self.on_hold.contains(&instance.name);
+        match &instance.inactive_state {
+            InactiveState::Spawning => "fork and exec under way".into(),
+            _ if !self.is_wanted(instance.name) => {
+                let last = instance
+                    .last_exit
+                    .as_ref()
+                    .map_or(String::new(), |last_exit| format!(", last {}", last_exit.text()));
+                format!("not wanted{last}")
+            }
+            InactiveState::Idle if on_hold => {
+                instance.last_exit.as_ref().map_or_else(|| "not started".into(), LastExit::text)
+            }
+            InactiveState::Idle => "about to be started".into(),
+            InactiveState::Backoff { cause, .. } if on_hold => {
+                format!("{}; `wkctl unhold` starts it", instance.cause_text(cause))
+            }
+            InactiveState::Backoff { until, cause } => {
+                let wait = until.saturating_sub(now).as_secs_f64();
+                let flag = if instance.backoff.crash_loop_since().is_some() { "; crash loop" } else { "" };
+                format!("{}; next try in {wait:.1} s{flag}", instance.termination_text(cause))
+            }
+            InactiveState::Exited => "exit 0; its restart policy does not restart it, `wkctl start` starts it".into(),
+            InactiveState::Failed(cause) => {
+                format!("{}; not restarted, `wkctl start` tries again", instance.termination_text(cause))
+            }
+        }
+    }
+
+    fn running_reason(&self, now: Time, name: InstanceName, process: &LiveProcess, state: State) -> String {
+        if let Some(termination) = &process.termination {
+            let since = now.saturating_sub(termination.started_at).as_secs_f64();
+            let remaining = termination.deadline.saturating_sub(now).as_secs_f64();
+            let reason = termination.cause.as_ref().map_or_else(|| "stopping".to_owned(), ToString::to_string);
+            return match termination.step {
+                TerminationStep::Term if process.progress.is_active(now) => {
+                    format!("{reason}; SIGTERM {since:.1} s ago, still working")
+                }
+                TerminationStep::Term => format!("{reason}; SIGTERM {since:.1} s ago, killed in {remaining:.1} s"),
+                TerminationStep::Abort | TerminationStep::Kill => format!("{reason}; being killed for {since:.1} s"),
+                TerminationStep::Stuck => format!("{reason}; not gone {since:.1} s after the first signal"),
+            };
+        }
+        if let Some(since) = process.unconfirmed_since.filter(|_| process.times.activate.is_some()) {
+            return format!("adopted {:.1} s ago, no health answer yet", now.saturating_sub(since).as_secs_f64());
+        }
+        match state {
+            State::Suspect => {
+                let misses_max = self.spec.policy(name.daemon).liveness.failures.0;
+                format!("{} of {misses_max} liveness checks missed", process.missed_checks)
+            }
+            State::Ready => String::new(),
+            State::Draining => "stopping; no signal was sent yet".into(),
+            State::Degraded => self.degraded_reason(now, name, process.serving),
+            State::Starting if !process.wait_reason.is_empty() => process.wait_reason.clone(),
+            State::Starting if process.progress.is_active(now) => {
+                format!(
+                    "not ready {:.1} s after its start, still working",
+                    now.saturating_sub(process.times.spawn).as_secs_f64()
+                )
+            }
+            State::Starting if process.times.first_response.is_none() => "no health answer yet".into(),
+            State::Starting => {
+                let since = now.saturating_sub(process.times.activate.unwrap_or(now)).as_secs_f64();
+                format!("activated {since:.1} s ago, not ready yet")
+            }
+            _ => self.waiting_reason(now, name),
+        }
+    }
+
+    /// Reason for a degraded state, with the required daemons that are missing. `serving`: the daemon still works
+    /// without them.
+    fn degraded_reason(&self, now: Time, name: InstanceName, serving: bool) -> String {
+        let unready = self.unready_requirements(now, name).filter(|i| self.has_slot(i.name)).take(MISSING_SHOWN_MAX);
+        let list: Vec<String> =
+            unready.map(|i| format!("{} is {}", i.name, state_name(self.state(now, i).into()))).collect();
+        let sep = if list.is_empty() { "" } else { ": " };
+        format!(
+            "{}{sep}{}",
+            if serving { "what it needs is away" } else { "says it cannot take work" },
+            list.join(", ")
+        )
+    }
+
+    fn waiting_reason(&self, now: Time, name: InstanceName) -> String {
+        let (mut list, mut more) = (Vec::new(), 0);
+        for instance in self.unready_requirements(now, name) {
+            match &instance.inactive_state {
+                InactiveState::Failed(cause) => {
+                    return format!("{} failed: {}", instance.name, instance.cause_text(cause));
+                }
+                _ if list.len() < MISSING_SHOWN_MAX => list.push(instance.name.to_string()),
+                _ => more += 1,
+            }
+        }
+        match more {
+            _ if list.is_empty() => "waits for its turn".into(),
+            0 => format!("waits for {}", list.join(", ")),
+            _ => format!("waits for {} and {more} more", list.join(", ")),
+        }
+    }
+
+    /// Chain of causes: this instance, the one that it waits for, and so on to the root cause.
+    #[must_use]
+    pub fn cause_chain(&self, now: Time, name: InstanceName) -> Vec<InstanceView> {
+        let mut chain: Vec<InstanceView> = self.view(now, name).into_iter().collect();
+        while let Some(last) =
+            chain.last().filter(|v| matches!(v.state, State::Waiting | State::Blocked | State::Degraded))
+        {
+            let unready: Vec<InstanceName> = self.unready_requirements(now, last.name).map(|i| i.name).collect();
+            // Prefer a required daemon that has failed to one that is only waiting.
+            let worst = unready.into_iter().filter_map(|n| self.view(now, n)).max_by_key(|v| severity(v.state));
+            match worst.filter(|v| chain.iter().all(|c| c.name != v.name)) {
+                Some(view) => chain.push(view),
+                None => break,
+            }
+        }
+        chain
+    }
+
+    /// Node table for [`node::node_table_server::NodeTable`]. `socket_paths` returns the socket paths of a generation.
+    pub fn node_table(
+        &self,
+        now: Time,
+        node_id: u32,
+        socket_paths: impl Fn(InstanceName, u64) -> (String, String),
+    ) -> node::Table {
+        let socket_paths = &socket_paths;
+        let is_published = |i: &&Instance| i.generation > 0 && (i.process.is_some() || self.is_wanted(i.name));
+        let rows = self.instances.values().filter(is_published).flat_map(|i| {
+            // Publish an instance as Ready if it is degraded only because a required daemon is missing. That daemon has
+            // its own row.
+            let state = match self.process_state(now, i) {
+                State::Degraded if i.is_ready() => State::Ready,
+                state => state,
+            };
+            let (pid, incarnation) = i.process.as_ref().map_or((0, i.last_incarnation), |p| (p.pid, p.incarnation));
+            let (link_socket, health_socket) = socket_paths(i.name, i.generation);
+            self.spec.daemons_in_process(i.name.daemon).map(move |daemon| {
+                let name = InstanceName { daemon, ..i.name };
+                node::Instance {
+                    name: name.to_string(),
+                    generation: i.generation,
+                    incarnation,
+                    state: state.into(),
+                    link_socket: if name == i.name { link_socket.clone() } else { socket_paths(name, i.generation).0 },
+                    health_socket: health_socket.clone(),
+                    pid,
+                    crash_loop: i.backoff.crash_loop_since().is_some(),
+                }
+            })
+        });
+        let pools = self.spec.daemons.keys().flat_map(|host| {
+            self.spec.daemons_in_process(*host).map(|daemon| {
+                let (next_slots, migrating) = self.bucket_owners.move_target(daemon);
+                wk_node::table::PoolAssignment {
+                    daemon,
+                    slots: (0..self.owner_count(daemon)).collect(),
+                    next_slots: (0..next_slots).collect(),
+                    draining: migrating,
+                }
+            })
+        });
+        let table_header = TableHeader {
+            epoch: self.bucket_owners.epoch(),
+            node_id,
+            accepts_clients: self.accepts_clients,
+            quiescing: self.ops.is_quiescing(),
+        };
+        wk_node::table::build(table_header, rows, pools)
+    }
+}

@@ -1,5 +1,4 @@
-// What the backend of an application does for its clients. Here it is a few routes of the demo, each for the users of
-// this session only.
+// The application's backend: a few routes of the demo, limited to the users of this session.
 
 /** Timeout of requests that are not retried. The server itself gives up after 2 s. */
 const COMMAND_TIMEOUT_MS = 4000;
@@ -15,7 +14,7 @@ export class Backend {
       const response = await fetch('session', { method: 'POST' }).catch(() => null);
       onStopped(response?.status === 424 ? await response.text() : '');
       if (response?.ok) return response.json();
-      // Too many sessions: of this visitor, or of all; or the disk is full.
+      // Too many sessions, or a full disk.
       if (response?.status === 429) throw Object.assign(new Error('429'), { limit: await response.text() === 'own' ? 'own' : 'all' });
       if (response?.status === 507) throw Object.assign(new Error('507'), { limit: 'disk' });
       if (response && ![424, 502, 503].includes(response.status)) throw new Error(String(response.status));
@@ -49,14 +48,11 @@ export class Backend {
   readers(who, conversation, body) { return this.#request('POST', 'message/readers', { who, with: conversation }, { body }); }
   markReadByAssistant(to) { return this.#request('POST', 'assistant/read', { to }); }
   askAssistant(who) { return this.#request('POST', 'ask', { who, lang: document.documentElement.lang }); }
-  /** `seconds`: for which it stays dead. */
+  /** `seconds`: downtime. */
   kill(part, seconds) { return this.#request('POST', 'kill', { part, seconds }, { retry: false }); }
   revive(part) { return this.#request('POST', 'revive', { part }, { retry: false }); }
 
-  /**
-   * Calls back with the states of the server's parts, now and at each change. Not by an `EventSource` that stays open: a browser has six plain
-   * connections to a host for all its tabs. A tab that nobody sees lets go.
-   */
+  /** Watches the daemons while the tab is visible. No `EventSource`: all tabs share six HTTP connections. */
   watchProcesses(onStates) {
     const url = new URL(this.url('parts', { key: this.key }), location.href);
     let socket = null;
@@ -76,7 +72,7 @@ export class Backend {
     open();
   }
 
-  /** The states once: a proxy may let no WebSocket through. */
+  /** Polls once: a proxy may block WebSockets. */
   #fetchStatesOnce(url, onStates) {
     const source = new EventSource(url);
     source.onmessage = ({ data }) => { source.close(); onStates(JSON.parse(data)); };

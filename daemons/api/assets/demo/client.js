@@ -5,7 +5,7 @@
 const RECONNECT_DELAYS_MS = [0, 300, 1000, 2000, 5000];
 const OPEN_TIMEOUT_MS = 3000;
 const PING_INTERVAL_MS = 25_000;
-/** The server answers a `send` within 5 s, whatever happens. */
+/** The server always answers a `send` within 5 s. */
 const RESPONSE_TIMEOUT_MS = 8_000;
 
 const decoder = new TextDecoder();
@@ -33,7 +33,7 @@ export class Client {
 
   close() { this.#shouldConnect = false; clearTimeout(this.#reconnectTimer); this.#socket?.close(); }
 
-  /** The result of a request; fails when it is refused, or when the connection ends before the answer: then nobody knows what became of it. */
+  /** Sends a request. Fails on a refusal, or on a disconnect, after which the outcome is unknown. */
   request(method, params = {}) {
     return new Promise((resolve, reject) => {
       const id = String(++this.#lastId);
@@ -57,19 +57,19 @@ export class Client {
     if (!this.#shouldConnect || this.#socket) return;
     let socket;
     try { socket = this.#socket = new WebSocket(this.#addresses[0]); } catch {
-      // Not an address that a browser takes.
+      // Invalid address.
       this.#addresses.shift();
       return this.#addresses.length ? this.#dial() : undefined;
     }
     let opened = false;
-    // A firewall may swallow the attempt without a word.
+    // A firewall may drop the attempt silently.
     const openTimer = setTimeout(() => socket.close(), OPEN_TIMEOUT_MS);
     socket.onopen = () => { opened = true; clearTimeout(openTimer); this.#logIn(); };
     socket.onmessage = ({ data }) => this.#onFrame(data);
     socket.onclose = () => {
       this.#socket = null;
       clearTimeout(openTimer);
-      // An address that never answered gives way to the next one.
+      // If this address never worked, try the next.
       if (!opened) this.#addresses.push(this.#addresses.shift());
       this.#onClose();
     };
@@ -82,8 +82,7 @@ export class Client {
       this.#pingTimer = setInterval(() => this.request('ping').catch(() => {}), PING_INTERVAL_MS);
       this.#on.online();
     } catch (error) {
-      // Not the connection ended, but the server said no: this user is gone. 15 passes: the server could not look him
-      // up.
+      // The login was refused for good. Only reason 15 is temporary.
       if (error.code && error.code !== 15) { this.#shouldConnect = false; this.#on.refused(); }
     }
   }

@@ -1,5 +1,4 @@
-// One conversation as one of its users sees it. `messageSeq` decides the order; a number that is missing is fetched
-// from the history.
+// One user's view of a conversation, ordered by `messageSeq`. Gaps are filled from the history.
 
 /** Older messages leave the page; the server keeps them. */
 const MESSAGES_MAX = 2000;
@@ -7,7 +6,7 @@ const MESSAGES_MAX = 2000;
 const TEXT = 1, RECALL = 1999;
 
 export class Conversation {
-  /** Stored messages by their sequence, and those that wait for one, by their client number. */
+  /** Stored messages by sequence; pending ones by client number. */
   #log = new Map(); #pending = new Map(); #streams = new Map(); #olderUnread = 0;
   /** Newest versions of edited messages, by sequence. An edit may arrive before its message. */
   #edits = new Map();
@@ -22,7 +21,7 @@ export class Conversation {
 
   constructor(me) { this.me = me; }
 
-  /** A message that was written here and has no sequence yet. */
+  /** An outgoing message without a sequence. */
   addPending(message) { this.#pending.set(message.no, message); }
 
   /** A stored message: `{seq, id, no, from, time, version, payload, stream}`. It may come twice, and late. */
@@ -32,7 +31,7 @@ export class Conversation {
     if (message.version) this.edit(message);
     const existing = this.#log.get(message.seq);
     if (existing) {
-      // Of a text that grows the longer one is the newer one.
+      // Streamed text only grows.
       if (message.stream?.text.length >= existing.stream?.text.length) existing.stream = message.stream;
       return;
     }
@@ -48,7 +47,7 @@ export class Conversation {
     trim(this.#edits);
   }
 
-  /** The history has nothing else up to here: numbers without a message are of deleted ones. */
+  /** The history is complete up to here; gaps are deleted messages. */
   markComplete(upTo) {
     this.completeSeq = Math.max(this.completeSeq, upTo);
     while (this.#log.has(this.completeSeq + 1)) this.completeSeq++;
@@ -57,17 +56,17 @@ export class Conversation {
   /** Newest sequence that is here. */
   get lastSeq() { return Math.max(this.completeSeq, ...this.#log.keys()); }
 
-  /** There is a message behind one that has not come. */
+  /** Whether a message is missing. */
   get hasGap() { return this.lastSeq > this.completeSeq; }
 
-  /** The text of a stream message grows, or ends. Words that were missed come with the edit that follows its end. */
+  /** Extends or ends a stream. Missed words arrive with the final edit. */
   applyStreamEvent(no, type, payload) {
     const stream = this.#streams.get(no)?.stream;
     if (stream && type === 'stream.delta') stream.text += payload?.delta ?? '';
     else if (stream) stream.open = false;
   }
 
-  /** What the server counts as unread beyond the messages that are here. */
+  /** Unread messages that are not loaded. */
   setServerUnread(unread) {
     const loaded = [...this.#log.values()].filter((message) => message.seq > this.readSeq && message.from !== this.me).length;
     this.#olderUnread = Math.max(0, unread - loaded);
@@ -81,7 +80,7 @@ export class Conversation {
     return count;
   }
 
-  /** Messages in their order, each in its newest version and with its reactions; then those that wait. */
+  /** Stored messages with edits and reactions, then pending ones. */
   get lines() {
     const lines = new Map();
     for (const seq of [...this.#log.keys()].sort((a, b) => a - b)) {
@@ -97,7 +96,7 @@ export class Conversation {
     return [...lines.values(), ...pending.map(({ no, from, time, payload, refused }) => ({ no, from, seq: 0, time, text: payload.content, reactions: {}, refused }))];
   }
 
-  /** Sequence of the user's newest message, if it is stored and somebody may not have read it yet. */
+  /** Sequence of the user's newest stored message, unless all have read it. */
   get seqAwaitingReaders() {
     const seq = this.lines.findLast((line) => line.from === this.me)?.seq, { readers } = this;
     return readers?.message_seq === seq && readers?.readed_count && !readers.unread_count ? 0 : seq;

@@ -21,7 +21,7 @@ im.onmessage = ({ data }) => {
 /** The session and user that the URL of a QR code names, if the page was opened by one. */
 export function sessionFromUrl() {
   const [, who, key] = /^#(ann|ben)\.([\w.]+)$/.exec(location.hash) ?? [];
-  // The address bar is no place for a key.
+  // Keep the key out of the address bar.
   if (who) history.replaceState(null, '', location.pathname);
   return who && { session: key.split('.')[0], key, only: who };
 }
@@ -32,7 +32,7 @@ export function initDialogs(session, backend) {
   for (const button of $$('[data-open]')) {
     button.onclick = () => {
       code.textContent = sampleCode(session);
-      // No phone reaches the machine itself by this name.
+      // A phone cannot reach localhost.
       const isLoopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
       $('#phone .note').hidden = !isLoopback;
       $('#phone .far').hidden = qrCode.hidden = isLoopback;
@@ -42,6 +42,6 @@ export function initDialogs(session, backend) {
     };
   }
   for (const button of $$('[data-close]')) button.onclick = () => button.closest('dialog').close();
-  // Not by `navigator.clipboard`, which only pages with TLS have.
+  // `navigator.clipboard` needs TLS.
   $('#app .main').onclick = () => { getSelection().selectAllChildren(code); document.execCommand('copy'); };
 }

@@ -1,4 +1,4 @@
-// The demo: two real clients, and between them what the server shows of itself.
+// The demo: two real clients, and the state of the server.
 //
 //   client.js        a WebSocket with JSON-RPC
 //   payloads.js      the content of messages
@@ -31,7 +31,7 @@ async function loadSession() {
   return created;
 }
 
-/** Of the gateway, the best first. Only the last is sure to be reachable: it is on the port of this page. */
+/** Gateway addresses, best first. The last is on this page's port, so it always works. */
 function gatewayAddresses(key) {
   const { ws, wss } = document.body.dataset;
   const secure = location.protocol === 'https:', relay = new URL(`ws?key=${key}`, location.href);
@@ -94,7 +94,7 @@ function createScenarios(ann, ben, server) {
   };
 }
 
-/** A first visitor finds two people who talk, not two empty boxes. */
+/** Plays a sample chat at the first visit. */
 async function playIntro(ann, ben) {
   await until(() => ann.online && ben.online);
   for (const [from, to, text] of [
@@ -137,13 +137,13 @@ async function main() {
   server = new ServerPanel($('.engine'), { users, backend, kill: 'kill' in document.body.dataset });
   views = users.map((user) => new View($(`.client[data-user="${user.who}"]`), user, $('#client')));
   changed();
-  // On the phone that shows one of them, the other one is somewhere else.
+  // A page opened by the QR code runs only one user.
   for (const user of users) if (!only || only === user.who) user.connect();
   initDialogs({ address: gateways[0], session: id, key }, backend);
 
   const scenarios = createScenarios(...users, server);
   for (const button of $$('[data-try]')) button.onclick = async () => { if (await scenarios[button.dataset.try]() !== false) button.classList.add('done'); };
-  // On a phone one of the three is seen at a time.
+  // A phone shows one panel at a time.
   for (const button of $$('.who button')) button.onclick = () => {
     for (const other of $$('.who button')) other.setAttribute('aria-pressed', other === button);
     for (const pane of $$('.trio > *')) pane.classList.toggle('shown', pane.dataset.view === button.dataset.view);

@@ -1,7 +1,6 @@
-// Timeline of the last message that was in flight while a process was down. It shows only durations, each measured by
-// one clock, because events from different connections have no reliable order. If this page killed the process, the
-// durations of a later message also count from the kill. Otherwise a message could seem to arrive while the process
-// that it needs was still down.
+// Timeline of the last message that was in flight while a process was down. It shows durations, because events of
+// different connections have no reliable order. After a kill by this page they count from the kill, so that no message
+// seems to arrive during the outage.
 
 /** An outage that is reported later than this was not caused by the kill. */
 const DETECT_TIMEOUT_MS = 1000;
@@ -44,7 +43,7 @@ export class OutageTimeline {
     const { since, written, stored, got, outages } = this.affected;
     return [
       ...outages.map(({ name, downMs }) => ({ step: 'dead', name, ms: downMs })),
-      // Times count from the kill. So a message that was written later says when.
+      // Times count from the kill.
       ...[['written', written > since ? written : undefined], ['stored', stored], ['got', got]].filter(([, at]) => at !== undefined).map(([step, at]) => ({ step, name: '', ms: at - since })),
     ];
   }

@@ -1,5 +1,4 @@
-// What the messages of this page carry. The server takes any bytes; this is JSON with a numeric `type`, as the SDKs
-// expect it. Copy what you need.
+// Payloads of the demo. The server accepts any bytes; the SDKs expect JSON with a numeric `type`.
 //
 //   stored: in the log of the channel, so every device sees it in the same order, now or later
 //     text      {"type":1,"content":"Hello"}

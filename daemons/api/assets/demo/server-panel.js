@@ -8,7 +8,7 @@ const ROLES = {
   'worker.user': localize('may the sender send?', '发送者有权限吗？'), 'worker.channel': localize('puts messages in order', '排定消息顺序'),
   cluster: localize('writes them to disk', '写入磁盘'), 'worker.push': localize('sends them to every device', '发送到每台设备'),
 };
-/** What a frame proves: a message got so far.
+/** Stages that a frame proves.
  * @type {[RegExp, string[]][]} */
 const FRAME_HOPS = [
   [/^→.*"method":"send"/, ['gateway', 'worker.user']], [/^←.*"messageSeq".*"reasonCode"/, ['worker.channel', 'cluster']],
@@ -17,7 +17,7 @@ const FRAME_HOPS = [
 const FRAMES_MAX = 20;
 /** How long a killed process can be kept down. */
 const KEEP_DOWN_S = 5;
-/** Shortest time for which a process stays down after a message was written for it. */
+/** Minimum downtime after a message was written. */
 const DOWN_MIN_MS = 1000;
 /** The page learns of an exit within this time. */
 const DETECT_TIMEOUT_MS = 1000;
@@ -47,7 +47,7 @@ export class ServerPanel {
       }
       this.draw();
     });
-    // One stop for the key Tab; arrows go from frame to frame.
+    // One tab stop; arrows select a frame.
     this.#query('.wire').onkeydown = (event) => {
       const lines = this.#frameLines(), index = lines.indexOf(event.target), next = lines[index + { ArrowDown: 1, ArrowUp: -1 }[event.key]];
       if (index < 0 || !next) return;
@@ -80,7 +80,7 @@ export class ServerPanel {
     setTimeout(() => { this.#isDrawScheduled = false; this.#drawFrames(); }, 100);
   }
 
-  /** The newest first: in short, and as it was for who opens it. */
+  /** Newest first; each expands to the raw frame. */
   #drawFrames() {
     const list = this.#query('.wire');
     for (const [who, direction, text] of this.#frames.splice(0)) {
@@ -132,7 +132,7 @@ export class ServerPanel {
     item.classList.toggle('back', !isDown && backAfter !== undefined);
     const upText = backAfter === undefined ? ROLES[name] : localize(`back after ${time} s`, `恢复用时 ${time} 秒`);
     const waitingText = waiting ? localize(`, ${waiting} waiting`, `，${waiting} 条等待`) : '';
-    // Nothing starts again what was stopped.
+    // A stopped process is not restarted.
     const downText = localize(total ? 'down' : 'stopped', total ? '已中断' : '已停止') + (waitingText || (total ? localize(', starting again', '，正在重启') : ''));
     const failure = localize('was not killed: the log of the api says why', '未能终止：原因见 api 日志');
     item.querySelector('.what').textContent = name === this.#failedKill ? failure : isDown ? downText : upText;
@@ -151,17 +151,17 @@ export class ServerPanel {
     // The timeline counts from the click. On a slow page, the outage must still be longer than the time until the
     // message was written.
     await sleep(Math.max(DOWN_MIN_MS, performance.now() - startedAt));
-    // If this fails, the part comes back by itself.
+    // On failure, it restarts by itself.
     await this.#backend.revive(name).catch(() => {});
     return true;
   }
 
-  /** Kills it, and waits until it is seen dead: false when that was not done, which is told for a while. */
+  /** Kills it and waits for the exit. On failure, shows an error and returns false. */
   async kill(name, seconds = this.#keepDown ? KEEP_DOWN_S : 0) {
     const exited = new Promise((resolve) => this.#exitWaiters.set(name, () => resolve(true)));
     this.#timeline.kill(name, performance.now());
     const request = this.#backend.kill(name, seconds).then(() => true, () => false);
-    // A page that is behind may never see a death of some hundredths of a second.
+    // A slow page may miss a very short outage.
     const killed = await Promise.race([exited, request.then(async (ok) => { if (ok) await sleep(DETECT_TIMEOUT_MS); return ok; })]);
     this.#exitWaiters.delete(name);
     this.#failedKill = killed ? '' : name;

@@ -1,11 +1,11 @@
-// Texts that change while the page is open. Those that stay come with it.
+// Dynamic texts. Static ones are in the page.
 
 const isChinese = document.documentElement.lang.startsWith('zh');
 export const localize = (english, chinese) => isChinese ? chinese : english;
 
 export const names = { ann: 'Ann', ben: 'Ben', assistant: localize('Assistant', '助手'), team: localize('Team', '团队') };
 
-/** What a sender is told about his newest message. */
+/** Status of the sender's newest message. */
 export const statusTexts = {
   waits: localize('waits for a connection', '等待连接'), sending: localize('sending', '发送中'), stored: localize('stored', '已存储'),
   read: localize('read', '已读'), refused: localize('refused', '被拒绝'),

@@ -1,4 +1,4 @@
-// The colours of the system, until others were chosen. Before the first paint, so that nothing flashes.
+// Applies the chosen or the system's theme before the first paint.
 'use strict';
 const prefersDark = matchMedia('(prefers-color-scheme: dark)'), { dataset } = document.documentElement;
 const applyTheme = () => { if (!('chosen' in dataset)) dataset.theme = prefersDark.matches ? 'dark' : 'light'; };

@@ -14,12 +14,12 @@ const randomId = () => Array.from(crypto.getRandomValues(new Uint8Array(8)), (by
 
 export class User {
   #session; #backend; #on; #client;
-  /** Messages on their way, the oldest first. They outlive a reload. */
+  /** Pending messages, oldest first. They survive a reload. */
   #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
   typing = null;
   /** Error code of the last edit, if it was refused. */
   refusedEdit = null;
-  /** Whether somebody sees this user: on a phone one of the two is behind the other. */
+  /** Whether this user's panel is visible; a phone shows only one. */
   isVisible = () => true;
 
   /**
@@ -70,7 +70,7 @@ export class User {
     return message.no;
   }
 
-  /** Replaces the payload of a stored message. The version makes the edit fail if somebody else was faster. */
+  /** Replaces the payload of a stored message. The version detects concurrent edits. */
   async edit(key, { id, version }, payload) {
     const body = { message_id: id, expected_version: String(version), request_id: randomId(), payload: encode(payload) };
     this.refusedEdit = await this.#backend.update(this.who, key, body).then(() => null, ({ code }) => code);
@@ -79,7 +79,7 @@ export class User {
 
   recall(key, line) { return this.edit(key, line, payloads.recall(this.uid, names[this.who])); }
 
-  /** One at a time, so that their order holds whatever fails. After an unknown outcome the same number goes out again: it is stored once. */
+  /** Sends one at a time to keep the order. A retry has the same number, so it is stored once. */
   async #flushOutbox() {
     if (this.#sending) return;
     this.#sending = true;
@@ -107,7 +107,7 @@ export class User {
   notifyTyping() {
     if (this.open === 'assistant' || Date.now() - this.#typingSentAt < 2000) return;
     this.#typingSentAt = Date.now();
-    // For those who are online, and nobody's history.
+    // Not stored; only online users get it.
     this.#client.tell('send', { ...this.#channel(this.open), header: { noPersist: true }, payload: payloads.typing() });
   }
 
@@ -174,7 +174,7 @@ export class User {
     }
   }
 
-  /** A number that is missing may still be on its way; then the history has it. */
+  /** Waits for missing messages, then reads the history. */
   #scheduleFill(key) { if (this.conversations[key].hasGap) this.#schedule(`fill ${key}`, 300, () => this.#fillGaps(key)); }
 
   async #fillGaps(key) {

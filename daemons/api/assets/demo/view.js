@@ -67,7 +67,7 @@ export class View {
     Object.entries(user.conversations).forEach(([key, { unread }], i) => {
       const tab = this.#query('.convs').children[i];
       tab.setAttribute('aria-pressed', key === user.open);
-      // What somebody looks at is read in a moment.
+      // Visible messages are marked read soon.
       setBadge(tab.lastChild, key === user.open && user.isVisible() ? 0 : unread);
     });
     setBadge(document.querySelector(`.who [data-view="${user.who}"] .count`), user.isVisible() ? 0 : user.unread);
@@ -78,7 +78,7 @@ export class View {
     this.#drawMessages(conversation);
   }
 
-  /** Changes only the lines that are others than before: whoever reads or selects is not disturbed. */
+  /** Updates only changed lines, to keep the selection. */
   #drawMessages(conversation) {
     const user = this.#user, list = this.#query('.talk'), switched = this.#shownConversation !== conversation;
     const atEnd = list.scrollHeight - list.scrollTop - list.clientHeight < 40;

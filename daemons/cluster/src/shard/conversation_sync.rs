@@ -90,23 +90,24 @@ pub fn sync_conversations(
         is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some(),
         rows_max,
     };
-    if !is_chat || request.after.is_none() {
+    if !is_chat || !request.channels.is_empty() {
         let page = query.find_candidates(Selection::Changed)?;
-        let mut changed = query.read_channels(page.candidates)?;
-        if !is_chat {
-            return query.build_reply(changed, false, page.next);
-        }
-        if !request.channels.is_empty() {
-            return query.build_reply(changed, true, None);
-        }
-        if page.next.is_none() && (changed.is_empty() || page.conversation_count <= request.page_size) {
+        return query.build_reply(query.read_channels(&page.candidates)?, is_chat, page.next);
+    }
+    if request.after.is_none() {
+        let page = query.find_candidates(Selection::Changed)?;
+        if page.next.is_none() && page.conversation_count <= request.page_size {
+            let mut changed = query.read_channels(&page.candidates)?;
             // If the reply gets too large, the newest conversations have their messages.
             changed.sort_by_key(|(_, channel_row)| Reverse(channel_row.last_time_ms));
             return query.build_reply(changed, true, None);
         }
+        if page.next.is_none() && !query.is_any_selected(&page.candidates)? {
+            return Ok(pb::ConversationSyncReply::default());
+        }
     }
     let page = query.find_candidates(Selection::Visible)?;
-    query.build_reply(query.read_channels(page.candidates)?, false, page.next)
+    query.build_reply(query.read_channels(&page.candidates)?, false, page.next)
 }
 
 impl SyncQuery<'_> {
@@ -200,7 +201,7 @@ impl SyncQuery<'_> {
     }
 
     /// Reads the channels of the candidates, and returns those that belong to the selection.
-    fn read_channels(&self, candidates: Vec<Candidate>) -> Result<Vec<(Candidate, ChannelRow)>, Refusal> {
+    fn read_channels<'c>(&self, candidates: &'c [Candidate]) -> Result<Vec<(&'c Candidate, ChannelRow)>, Refusal> {
         let mut channel_rows = Vec::with_capacity(candidates.len());
         for chunk in candidates.chunks(READ_BATCH_ROWS) {
             let keys: Vec<&[u8]> = chunk.iter().map(|candidate| &candidate.channel_key[..]).collect();
@@ -211,24 +212,34 @@ impl SyncQuery<'_> {
                 channel_rows.push(channel_row);
             }
         }
-        let is_selected = |(candidate, channel_row): &(Candidate, ChannelRow)| {
+        let is_selected = |(candidate, channel_row): &(&Candidate, ChannelRow)| {
             channel_row.last_seq > u64::from(candidate.threshold_seq) && channel_row.last_seq >= channel_row.first_seq
         };
-        Ok(candidates.into_iter().zip(channel_rows).filter(is_selected).collect())
+        Ok(candidates.iter().zip(channel_rows).filter(is_selected).collect())
+    }
+
+    /// Reads channels only until one belongs to the selection.
+    fn is_any_selected(&self, candidates: &[Candidate]) -> Result<bool, Refusal> {
+        for chunk in candidates.chunks(READ_BATCH_ROWS) {
+            if !self.read_channels(chunk)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn build_reply(
         &self,
-        selected: Vec<(Candidate, ChannelRow)>,
+        selected: Vec<(&Candidate, ChannelRow)>,
         mut with_messages: bool,
         next: Option<pb::ChannelRef>,
     ) -> Result<pb::ConversationSyncReply, Refusal> {
         let mut entries = Vec::with_capacity(selected.len());
         let mut head_query = pb::HeadOf { uid: self.request.uid.clone(), ..pb::HeadOf::default() };
         let (mut bytes, mut message_count) = (0, 0);
-        for (Candidate { channel_key, row, after_seq, threshold_seq }, channel_row) in selected {
+        for (&Candidate { ref channel_key, row, after_seq, threshold_seq }, channel_row) in selected {
             let malformed = || StoreError::Malformed { what: "channel key" };
-            let (bucket, channel_type, id) = chan_decode(&channel_key).ok_or_else(malformed)?;
+            let (bucket, channel_type, id) = chan_decode(channel_key).ok_or_else(malformed)?;
             let id = strip_cmd_suffix(std::str::from_utf8(id).map_err(|_| malformed())?).to_owned();
             let (last_seq, last_ms) = (seq_u32(channel_row.last_seq), channel_row.last_time_ms);
             let mut recent = None;

@@ -147,7 +147,7 @@ async fn select_page(
     }
     let range = range_for(entries.len());
     // If nothing has changed, the order is unknown, and another device may be reading the pages of the cached one.
-    if request.page > 0 && !entries.is_empty() {
+    if request.page > 0 && (!entries.is_empty() || request.page == 1 && permits.cached_order(&cache_key()).is_none()) {
         let is_only_page = range == (0..entries.len());
         let channels = entries.iter().filter_map(|entry| entry.conversation.as_ref()?.channel.as_ref());
         let order = if is_only_page { Vec::new() } else { channels.map(to_channel_key).collect() };

@@ -30,7 +30,12 @@ impl Author {
         match event.details.as_ref().and_then(|details| details.caller.as_ref()) {
             Some(caller) if !caller.operator.is_empty() => Some(Self::Operator(caller.operator.clone())),
             Some(caller) => Some(Self::Program(format!("uid {}, {}", caller.uid, caller.program))),
-            None => (!event.actor.is_empty()).then(|| Self::Program(event.actor.clone())),
+            None if event.actor.is_empty() => None,
+            // COMPAT: the event file may have lines of release 0.3, whose actor is `ann, uid 0 pid 31 wk-api`.
+            None => Some(match event.actor.rsplit_once(", uid ") {
+                Some((operator, _)) => Self::Operator(operator.to_owned()),
+                None => Self::Program(event.actor.clone()),
+            }),
         }
     }
 }

@@ -119,7 +119,7 @@ impl AtomicFile {
     ///
     /// # Errors
     /// Any I/O error. The file then has its old content.
-    pub fn commit_unsynced(self) -> io::Result<()> {
+    fn commit_unsynced(self) -> io::Result<()> {
         let Self { file, mut temp, path } = self;
         // Close first, because a program cannot be executed while it is open for writing.
         drop(file);

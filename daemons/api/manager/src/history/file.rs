@@ -73,7 +73,7 @@ impl HistoryFile {
         let replacement = AtomicFile::create(&self.path, MODE_DEFAULT)?;
         let file = replacement.as_file().try_clone()?;
         write_chunks(&file, chunks)?;
-        replacement.commit_unsynced()?;
+        replacement.commit()?;
         Ok(file)
     }
 }

@@ -173,7 +173,7 @@ impl WorkerContext {
         let opened = self.crash_record_dir.as_ref().map(|folder| CrashRecord::open(&folder.join(instance.to_string())));
         let opened = opened
             .transpose()
-            .inspect_err(|err| tracing::warn!(%err, "no black box: crashes cannot be traced to an item"));
+            .inspect_err(|err| tracing::warn!(%err, "no crash record: crashes cannot be traced to an item"));
         let (crash_record, last_exit) = opened.ok().flatten().unwrap_or_default();
         let killed = self.process_context.as_ref().is_some_and(|context| context.last_exit() == LastExit::Killed);
         (crash_record, last_exit.unless_killed(killed))

@@ -275,7 +275,7 @@ impl ProxyRequest {
 async fn relay_upgraded(client: OnUpgrade, node: OnUpgrade) {
     if let Ok((client, node)) = tokio::try_join!(client, node) {
         let result = copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(node)).await;
-        tracing::debug!(?result, "a connection with another protocol ended");
+        tracing::debug!(outcome = ?result, "a connection with another protocol ended");
     }
 }
 

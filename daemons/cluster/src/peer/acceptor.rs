@@ -146,7 +146,7 @@ async fn serve_peer(shared: Arc<SharedLinkState>, AuthenticatedConn { hello, mut
         Purpose::Tunnel => return tunnel::forward_inbound(&shared, &hello.target, conn),
         _ => server::run(&shared, node, remote.ip(), purpose, conn).await,
     };
-    tracing::debug!(%node, %remote, ?result, "a connection of a node has ended");
+    tracing::debug!(%node, %remote, outcome = ?result, "a connection of a node has ended");
 }
 
 /// Whether the other side has closed the connection.

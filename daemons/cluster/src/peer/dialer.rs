@@ -65,7 +65,7 @@ async fn dial_loop(shared: Arc<SharedLinkState>, node: NodeId) {
                     tracing::info!(%node, address, "node is reachable again");
                 }
                 let result = client::run(&shared, node, conn).await;
-                tracing::info!(%node, address, ?result, "connection to a node has ended");
+                tracing::info!(%node, address, outcome = ?result, "connection to a node has ended");
             }
             Err(failures) => {
                 let address = shared.member_address(node).unwrap_or_default();

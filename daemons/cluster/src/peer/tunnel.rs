@@ -119,7 +119,7 @@ async fn accept_loop(shared: Arc<SharedLinkState>, target: RemoteProcessId, list
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
             let result = forward_outbound(&shared, target, local_conn, handshake_permit).await;
-            tracing::debug!(node = %target.0, process = %target.1, ?result, "a tunnel has ended");
+            tracing::debug!(node = %target.0, process = %target.1, outcome = ?result, "a tunnel has ended");
             drop(permit);
         });
     }
@@ -161,7 +161,7 @@ pub(super) fn forward_inbound(shared: &Arc<SharedLinkState>, process: &str, mut 
             copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
         };
         let result = forwarding.await;
-        tracing::debug!(process, ?result, "a tunnel of another node has ended");
+        tracing::debug!(process, outcome = ?result, "a tunnel of another node has ended");
         drop(permit);
     });
 }

@@ -233,7 +233,9 @@ fn exit_code_for(error: &OpenError) -> Exit {
         | OpenError::NodeRemoved { .. }
         | OpenError::Store(wk_store::OpenError::FormatMismatch { .. })
         | OpenError::Restore(
-            RestoreError::MissingSettings { .. } | RestoreError::ForeignRaftLog { .. } | RestoreError::MissingLayout { .. },
+            RestoreError::MissingSettings { .. }
+            | RestoreError::ForeignRaftLog { .. }
+            | RestoreError::MissingLayout { .. },
         )
         // A restart does not bring the lost data back.
         | OpenError::Store(wk_store::OpenError::LogLoss { .. }) => Exit::BadConfig,

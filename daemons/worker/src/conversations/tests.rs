@@ -293,8 +293,12 @@ struct History {
 }
 
 fn history() -> impl Strategy<Value = History> {
-    let action = prop_oneof![3 => Just(Action::AddMember), 2 => Just(Action::RemoveMember), 1 => Just(Action::AddToDenylist),
-        1 => Just(Action::RemoveFromDenylist)];
+    let action = prop_oneof![
+        3 => Just(Action::AddMember),
+        2 => Just(Action::RemoveMember),
+        1 => Just(Action::AddToDenylist),
+        1 => Just(Action::RemoveFromDenylist),
+    ];
     let user = proptest::collection::vec((0..GROUP_IDS.len(), action), 1..6);
     let crash_delays_ms = proptest::collection::vec(1_u64..150, 0..8);
     let all = (1_u64.., proptest::collection::vec(user, 1..4), any::<bool>(), crash_delays_ms);

@@ -67,7 +67,7 @@ impl Feed {
             result => {
                 tracing::debug!(
                     consumer = &*self.shared.name,
-                    ?result,
+                    outcome = ?result,
                     "waiting messages could not be compared with the stored ones"
                 );
                 self.sleep_unless_stopped(READ_RETRY_DELAY).await;

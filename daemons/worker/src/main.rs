@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| {
         let pools = service::dedup_pools(&cli.pool);
         wk_lifecycle::run(service::daemon_spec(&pools), &cli.args, |context| {
-            wk_lifecycle::run_on_serving_node(context, |context| service::run(context, pools))
+            wk_lifecycle::run_after_standby(context, |context| service::run(context, pools))
         })
     })
 }

@@ -52,7 +52,7 @@ pub(crate) async fn dial(
     }
     // The cluster daemon is asked on this node, because each node has one. Other daemons may work on another node.
     if daemon != Daemon::Cluster && node_table.get().local_instances(Daemon::Cluster).any(InstanceRow::is_dialable) {
-        let mut cluster_table = watch_in_cluster(&node_socket, "wkctl", 0, 0);
+        let mut cluster_table = watch_in_cluster(&node_socket, "wkctl", 0);
         if timeout(CLUSTER_TABLE_TIMEOUT, cluster_table.wait_for(table_loaded)).await.is_ok() {
             node_table = cluster_table;
         }

@@ -34,7 +34,7 @@ use crate::reexec::{ReexecCommand, ReexecState, fixed_settings};
 
 pub use phase::Phase;
 pub(crate) use serving_node::exit_superseded;
-pub use serving_node::{ServingLease, run_on_serving_node};
+pub use serving_node::{ServingLease, run_after_standby};
 
 /// Numbers of items in flight: `wk.lifecycle.v1.InFlightReply`.
 pub type InFlight = InFlightReply;
@@ -100,8 +100,10 @@ pub(crate) struct Inner {
     /// Last status line for operators.
     status: Mutex<String>,
     node_table: OnceLock<NodeTableWatch>,
-    /// Term in which this daemon began to work: [`ServingLease::term_for`].
-    start_term: OnceLock<u64>,
+    /// Lease under which this daemon began to work.
+    start_lease: OnceLock<ServingLease>,
+    /// Serving term in which this daemon began work that only the serving node does.
+    singleton_term: OnceLock<u64>,
     /// Most recently read lease.
     last_lease: Mutex<Option<ServingLease>>,
     /// State for a reexec to another program in this process, and for its rollback.
@@ -152,7 +154,8 @@ impl Context {
                 notifier,
                 status: Mutex::new(unit_status::READY.to_owned()),
                 node_table: OnceLock::new(),
-                start_term: OnceLock::new(),
+                start_lease: OnceLock::new(),
+                singleton_term: OnceLock::new(),
                 last_lease: Mutex::default(),
             }),
         }
@@ -264,7 +267,7 @@ impl Context {
             let socket = self.inner.runtime_dir.join(wk_rpc::table::NODE_SOCKET);
             let instance = self.inner.instance.to_string();
             match self.config().cluster.is_multi_node() {
-                true => wk_rpc::table::watch_in_cluster(socket, &instance, self.incarnation(), self.start_term()),
+                true => wk_rpc::table::watch_in_cluster(socket, &instance, self.incarnation()),
                 false => wk_rpc::table::watch(socket, &instance, self.incarnation()),
             }
         };

@@ -5,6 +5,7 @@
 //! - which daemon requires which ([`dependencies`]);
 //! - when a daemon is activated and clients are allowed ([`activation`]);
 //! - how buckets move between the slots of a pool ([`assignment`]);
+//! - how shards move between the nodes of a cluster ([`shard_map`], [`planner`]);
 //! - the node table ([`table`]), and its epoch, which never decreases ([`epoch`]);
 //! - when a daemon counts as hung ([`probe`]);
 //! - the password of the operator ([`password`]).
@@ -18,7 +19,9 @@ pub mod assignment;
 pub mod dependencies;
 pub mod epoch;
 pub mod password;
+pub mod planner;
 pub mod probe;
+pub mod shard_map;
 pub mod table;
 
 pub use epoch::EpochFile;

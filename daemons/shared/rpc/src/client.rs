@@ -27,7 +27,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_types::{Daemon, InstanceName};
 
-use crate::limits::CALLS_IN_FLIGHT_MAX;
+use crate::limits::{CALLS_IN_FLIGHT_MAX, FAILOVER_DEADLINE};
 use crate::table::NodeTableWatch;
 use pending::PendingCalls;
 
@@ -100,6 +100,7 @@ impl From<pb::Error> for CallError {
 #[derive(Clone)]
 pub struct ClusterDataClient {
     shared: Arc<Shared>,
+    table: NodeTableWatch,
     /// Ends the driver with the last clone. It is separate from `shared`, which the driver also holds.
     _driver: Arc<DriverGuard>,
 }
@@ -158,8 +159,8 @@ impl ClusterDataClient {
             content_epoch: AtomicU64::new(0),
             last_change_ms: AtomicI64::new(0),
         });
-        let task = tokio::spawn(driver::run(table, Arc::clone(&shared)));
-        Self { shared, _driver: Arc::new(DriverGuard(task)) }
+        let task = tokio::spawn(driver::run(table.clone(), Arc::clone(&shared)));
+        Self { shared, table, _driver: Arc::new(DriverGuard(task)) }
     }
 
     /// Sends one request and waits for its response, both within `timeout`. Waits for the connection if there is none.
@@ -188,6 +189,11 @@ impl ClusterDataClient {
             Ok(Ok(result)) => result,
             Ok(Err(_)) | Err(_) => Err(CallError::UnknownOutcome),
         }
+    }
+
+    /// Returns the deadline of a read. `single_node`: its deadline when there are no other nodes.
+    fn read_deadline(&self, single_node: Duration) -> Duration {
+        if self.table.get().cluster_node_id().0 == 0 { single_node } else { single_node.max(FAILOVER_DEADLINE) }
     }
 
     /// Waits until a stream to the cluster is open.

@@ -6,8 +6,8 @@
 //!
 //! With several nodes, the table is merged from several tables, each with its own epochs. The epoch of this node's
 //! table is reported to the supervisor only after the processes on other nodes have acknowledged it too. That makes the
-//! supervisor wait for processes that it does not know. The epochs of the other nodes' tables are reported to the
-//! cluster daemon.
+//! supervisor wait for processes that it does not know. The epochs of the other nodes' tables and of
+//! the cluster's table are reported to the cluster daemon.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,12 +20,12 @@ use wk_proto::cluster::v1::MetRequest;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
-use wk_types::{Incarnation, NodeId};
+use wk_types::Incarnation;
+use wk_types::features::LEVEL_NEWEST;
 
-use crate::client::CLUSTER_INSTANCE;
 use crate::dial::dial;
 use crate::limits::CONTROL_DEADLINE;
-use crate::table::{SourceEpochs, Table};
+use crate::table::{InstanceRow, SourceEpochs, Table};
 
 /// Delay before a failed report is repeated.
 const REPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -46,8 +46,10 @@ struct State {
     source_epochs: BTreeMap<u64, SourceEpochs>,
     /// Highest epoch that was reported to the supervisor.
     reported_to_supervisor: u64,
-    /// Epochs that were reported to the cluster daemon, and its incarnation at that time.
-    reported_to_cluster: (Incarnation, BTreeMap<NodeId, u64>),
+    /// Last report to the cluster daemon, and its incarnation at that time.
+    reported_to_cluster: (Incarnation, MetRequest),
+    /// See [`crate::NodeTableWatch::report_working`]. `None`: the process stands by.
+    session_losses: Option<u64>,
     /// Number of connections to a supervisor. A report to an earlier supervisor does not count for the current one.
     connect_count: u64,
 }
@@ -74,6 +76,11 @@ impl EpochTracker {
     /// Stores the source epochs of a merged table.
     pub(crate) fn record(&self, epoch: u64, sources: SourceEpochs) {
         self.state.lock().source_epochs.insert(epoch, sources);
+    }
+
+    pub(crate) fn set_session_losses(&self, session_losses: u64) {
+        self.state.lock().session_losses = Some(session_losses);
+        self.wake.notify_one();
     }
 
     pub(crate) fn new_acker(self: &Arc<Self>) -> EpochAcker {
@@ -134,7 +141,9 @@ pub(crate) struct EpochReporter {
     pub(crate) node_sock: PathBuf,
     pub(crate) instance: String,
     pub(crate) incarnation: Incarnation,
-    pub(crate) session_losses: u64,
+    /// Row of the cluster daemon. It is known before the first merged table, which may wait for the report.
+    pub(crate) cluster_row: watch::Receiver<Option<InstanceRow>>,
+    pub(crate) is_single_node: bool,
     pub(crate) epochs: Arc<EpochTracker>,
     pub(crate) table: watch::Receiver<Arc<Table>>,
 }
@@ -144,8 +153,8 @@ pub(crate) struct EpochReporter {
 struct DueReports {
     /// Epoch for the supervisor.
     to_supervisor: Option<u64>,
-    /// Epochs for the cluster daemon, with its incarnation and socket.
-    to_cluster: Option<(Incarnation, PathBuf, BTreeMap<NodeId, u64>)>,
+    /// Report for the cluster daemon, with its row.
+    to_cluster: Option<(InstanceRow, MetRequest)>,
 }
 
 impl EpochReporter {
@@ -153,10 +162,12 @@ impl EpochReporter {
     pub(crate) async fn run(mut self) {
         loop {
             let table = Arc::clone(&self.table.borrow_and_update());
-            let (due, connect_count) = self.due_reports(&table);
+            let cluster_row = self.cluster_row.borrow_and_update().clone().filter(|_| !self.is_single_node);
+            let (due, connect_count) = self.due_reports(&table, cluster_row);
             if due.to_supervisor.is_none() && due.to_cluster.is_none() {
                 tokio::select! {
                     () = self.epochs.wake.notified() => {}
+                    Ok(()) = self.cluster_row.changed() => {}
                     changed = self.table.changed() => if changed.is_err() {
                         return;
                     },
@@ -173,14 +184,22 @@ impl EpochReporter {
         }
     }
 
-    fn due_reports(&self, table: &Table) -> (DueReports, u64) {
+    fn due_reports(&self, table: &Table, cluster_row: Option<InstanceRow>) -> (DueReports, u64) {
         let mut state = self.epochs.state.lock();
         let sources = state.acked_sources(table.epoch);
         let to_supervisor =
             Some(sources.local.min(table.remote_acked_epoch())).filter(|epoch| *epoch > state.reported_to_supervisor);
-        let cluster = table.instance(CLUSTER_INSTANCE).filter(|row| row.is_dialable() && sources.cluster > 0);
-        let to_cluster = cluster.filter(|row| state.reported_to_cluster != (row.incarnation, sources.remote.clone()));
-        let to_cluster = to_cluster.map(|row| (row.incarnation, row.link_socket.clone(), sources.remote));
+        let report = MetRequest {
+            instance: self.instance.clone(),
+            incarnation: self.incarnation,
+            tables: sources.remote.iter().map(|(node_id, epoch)| (u32::from(node_id.0), *epoch)).collect(),
+            losses: state.session_losses,
+            epoch: sources.cluster,
+            features: LEVEL_NEWEST,
+        };
+        let (incarnation, previous) = &state.reported_to_cluster;
+        let to_cluster =
+            cluster_row.filter(|row| row.incarnation != *incarnation || report != *previous).map(|row| (row, report));
         (DueReports { to_supervisor, to_cluster }, state.connect_count)
     }
 
@@ -194,13 +213,10 @@ impl EpochReporter {
                 state.reported_to_supervisor = state.reported_to_supervisor.max(epoch);
             }
         }
-        if let Some((cluster_incarnation, socket, remote_epochs)) = due_reports.to_cluster {
-            let tables = remote_epochs.iter().map(|(node_id, epoch)| (u32::from(node_id.0), *epoch)).collect();
-            let (instance, losses) = (self.instance.clone(), Some(self.session_losses));
-            let request = MetRequest { instance, incarnation: self.incarnation, tables, losses };
-            let channel = dial(socket).await.map_err(|e| e.to_string())?;
-            NodesClient::new(channel).met(request).await.map_err(|e| e.to_string())?;
-            self.epochs.state.lock().reported_to_cluster = (cluster_incarnation, remote_epochs);
+        if let Some((row, report)) = due_reports.to_cluster {
+            let channel = dial(row.link_socket).await.map_err(|e| e.to_string())?;
+            NodesClient::new(channel).met(report.clone()).await.map_err(|e| e.to_string())?;
+            self.epochs.state.lock().reported_to_cluster = (row.incarnation, report);
         }
         Ok(())
     }
@@ -208,6 +224,8 @@ impl EpochReporter {
 
 #[cfg(test)]
 mod tests {
+    use wk_types::NodeId;
+
     use super::*;
 
     #[test]

@@ -25,6 +25,8 @@ pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a lookup.
 pub const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
+/// Shortest deadline of a read in a cluster of several nodes, where it may have to wait for a failover.
+pub const FAILOVER_DEADLINE: Duration = Duration::from_secs(12);
 /// Deadline of a request for a lease of message ids. The lease is synced to disk first, and it is of use as long as it
 /// has not expired.
 pub const ID_LEASE_DEADLINE: Duration = wk_types::limits::ID_LEASE_DURATION;

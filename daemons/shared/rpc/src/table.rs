@@ -10,7 +10,7 @@ use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 mod nodes;
 mod watch;
 
-use nodes::{Cluster, Node, PoolSlots, addr_on};
+use nodes::{Cluster, Homes, Node, PoolSlots, addr_on};
 
 pub use watch::{NodeTableWatch, follow_local_table, watch, watch_in_cluster};
 pub use wk_proto::node::v1::State as RowState;
@@ -123,9 +123,18 @@ impl Table {
         if self.cluster.is_some() { self.node_id } else { NodeId(0) }
     }
 
-    /// Returns the node on which a daemon works. `None`: on every node.
-    fn serving_node(&self, daemon: Daemon) -> Option<NodeId> {
-        self.cluster.as_ref()?.serving_node(daemon)
+    /// Returns the address of the api or the plugin host of the serving node. On a single node it is local.
+    pub fn serving_addr(&self) -> ProcessAddr {
+        ProcessAddr::new(self.cluster.as_ref().and_then(|cluster| cluster.serving_node()).unwrap_or_default(), 0)
+    }
+
+    /// Returns the row of the api or the plugin host of the serving node. `None`: the table has no such process.
+    pub fn serving_row(&self, daemon: Daemon) -> Option<&InstanceRow> {
+        self.row(daemon, self.serving_addr())
+    }
+
+    fn homes(&self, daemon: Daemon) -> Option<&Homes> {
+        self.cluster.as_ref()?.homes(daemon)
     }
 
     fn node(&self, id: NodeId) -> Option<&Node> {
@@ -138,39 +147,49 @@ impl Table {
         std::iter::once((NodeId(0), &self.local)).chain(others)
     }
 
-    /// Returns the slots of a pool, with their node.
-    fn pool_slots(&self, daemon: Daemon) -> Option<(NodeId, &PoolSlots)> {
-        let serving_node = self.serving_node(daemon).unwrap_or_default();
-        Some((serving_node, self.node(serving_node)?.pool_slots(daemon)?))
+    fn pool_slots(&self, node: NodeId, daemon: Daemon) -> Option<&PoolSlots> {
+        self.node(node)?.pool_slots(daemon)
+    }
+
+    /// Returns the slots of a pool on all nodes that own buckets.
+    fn pools(&self, daemon: Daemon) -> impl Iterator<Item = &PoolSlots> {
+        let is_home = move |id: NodeId| self.homes(daemon).map_or(id.0 == 0, |homes| homes.contains(id));
+        self.nodes().filter(move |(id, _)| is_home(*id)).filter_map(move |(_, node)| node.pool_slots(daemon))
+    }
+
+    /// Returns the home node of a bucket, now and after the current move.
+    fn home(&self, daemon: Daemon, bucket: Bucket) -> Option<(NodeId, NodeId)> {
+        self.homes(daemon).map_or(Some((NodeId(0), NodeId(0))), |homes| homes.for_bucket(bucket))
     }
 
     /// Returns the process that owns `bucket` in the pool of `daemon`, even if it is not running. `None`: the pool is
     /// unknown, or its node is down.
     pub fn owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
-        let (serving_node, pool) = self.pool_slots(daemon)?;
-        pool.owner(bucket).map(addr_on(serving_node))
+        let (home, _) = self.home(daemon, bucket)?;
+        self.pool_slots(home, daemon)?.owner(bucket).map(addr_on(home))
     }
 
-    /// Returns the owner after the current move. Without a move it is the current owner.
+    /// Returns the owner after the current move. Without a move it is the current owner. A node that gets a shard
+    /// uses its current slots for it.
     #[must_use]
     pub fn next_owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
-        let (serving_node, pool) = self.pool_slots(daemon)?;
-        pool.next_owner(bucket).map(addr_on(serving_node))
+        let (home, next_home) = self.home(daemon, bucket)?;
+        let pool = self.pool_slots(next_home, daemon)?;
+        if home == next_home { pool.next_owner(bucket) } else { pool.owner(bucket) }.map(addr_on(next_home))
     }
 
     /// Returns the owners of all buckets, now and after the current move.
     pub fn owners(&self, daemon: Daemon) -> impl Iterator<Item = [Option<ProcessAddr>; 2]> {
-        let pool = self.pool_slots(daemon);
+        let is_moving = self.is_moving(daemon);
         Bucket::all().map(move |bucket| {
-            let Some((serving_node, pool)) = pool else { return [None, None] };
-            let current = pool.owner(bucket).map(addr_on(serving_node));
-            [current, if pool.is_moving() { pool.next_owner(bucket).map(addr_on(serving_node)) } else { current }]
+            let current = self.owner(daemon, bucket);
+            [current, if is_moving { self.next_owner(daemon, bucket) } else { current }]
         })
     }
 
     /// True when buckets of the pool are moving to other owners.
     pub fn is_moving(&self, daemon: Daemon) -> bool {
-        self.pool_slots(daemon).is_some_and(|(_, pool)| pool.is_moving())
+        self.homes(daemon).is_some_and(Homes::is_moving) || self.pools(daemon).any(PoolSlots::is_moving)
     }
 
     /// True when `bucket` is moving to another owner in the pool of `daemon`.
@@ -181,12 +200,18 @@ impl Table {
 
     /// True in the second step of a move: no items for moving buckets are sent any more.
     pub fn is_pool_draining(&self, daemon: Daemon) -> bool {
-        self.pool_slots(daemon).is_some_and(|(_, pool)| pool.is_draining())
+        self.homes(daemon).is_some_and(Homes::is_draining) || self.pools(daemon).any(PoolSlots::is_draining)
     }
 
     /// True when `bucket` is in the second step of a move.
     pub fn is_bucket_draining(&self, daemon: Daemon, bucket: Bucket) -> bool {
-        self.is_pool_draining(daemon) && self.is_bucket_moving(daemon, bucket)
+        let is_draining = match self.home(daemon, bucket) {
+            Some((home, next_home)) if home == next_home => {
+                self.pool_slots(home, daemon).is_some_and(PoolSlots::is_draining)
+            }
+            _ => self.homes(daemon).is_some_and(Homes::is_draining),
+        };
+        is_draining && self.is_bucket_moving(daemon, bucket)
     }
 
     /// Returns the addresses that get buckets in the current move.
@@ -199,10 +224,18 @@ impl Table {
         self.owners(daemon).map(|[current, _]| current).eq(previous.owners(daemon).map(|[current, _]| current))
     }
 
-    /// True when processes of this kind are active on a node: gateways on every node, the others only on the serving
-    /// node.
+    /// True when processes of this kind are active on a node. Gateways and apis are active on every node, and the
+    /// plugin host only on the serving node. Workers are active on the homes of shards. On other nodes they count only
+    /// while they run, so that nothing waits for a worker without buckets.
     pub fn is_active_on(&self, daemon: Daemon, node: NodeId) -> bool {
-        self.serving_node(daemon).is_none_or(|serving_node| serving_node == node)
+        let Some(cluster) = &self.cluster else { return true };
+        let is_running = || self.rows_on_all_nodes(daemon).any(|(addr, row)| addr.node() == node && row.is_dialable());
+        cluster.homes(daemon).is_none_or(|homes| homes.contains(node))
+            || match daemon {
+                Daemon::Api => cluster.is_distributed,
+                Daemon::Worker(_) => cluster.is_distributed && is_running(),
+                Daemon::Cluster | Daemon::Gateway | Daemon::PluginHost => false,
+            }
     }
 
     /// Returns the addresses of a daemon on all nodes: its processes, and slots that own buckets now or after the move.

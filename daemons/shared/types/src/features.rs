@@ -15,10 +15,12 @@ pub const LEVEL_EDITS: u32 = 6;
 /// Changes of messages in the journal, the editor of a message, the state of unfinished streams, and read receipts
 /// apart from unread counts.
 pub const LEVEL_MESSAGE_CHANGES: u32 = 7;
+/// Shards that are distributed over the nodes, up to 16 nodes, and locks.
+pub const LEVEL_DISTRIBUTED: u32 = 8;
 /// Newest level that this release knows.
-pub const LEVEL_NEWEST: u32 = LEVEL_MESSAGE_CHANGES;
+pub const LEVEL_NEWEST: u32 = LEVEL_DISTRIBUTED;
 /// Highest level that a cluster of one node enables automatically.
-pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_MESSAGE_CHANGES;
+pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_DISTRIBUTED;
 
 /// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because
 /// replies of the first release lack the field, so it reads as 0. Only this function and [`from_wire_level`] use this

@@ -1,12 +1,12 @@
-//! Tells the daemons of a node which node is the *serving node*: the node that currently serves the cluster.
+//! Tells the daemons of a node whether they may work, and which node is the *serving node*: the node that runs what
+//! exists only once in a cluster, such as webhooks and plugins.
 //!
-//! The cluster daemon writes this into a file in the runtime folder, the *lease file*. Gateways run on every node and
-//! forward to the workers of the serving node. The other daemons work only on the serving node; on other nodes they are
-//! on standby.
+//! The cluster daemon writes this into a file in the runtime folder, the *lease file*. It renews the lease while it
+//! reaches a majority and its node is not marked as down. Without a valid lease all daemons stand by. The plugin host
+//! also stands by while another node serves.
 //!
-//! The cluster daemon renews the lease while it can reach a majority, or the serving node. A working daemon exits as
-//! soon as the lease expires, or if another node has been the serving node in the meantime, because its state may be
-//! outdated. A gateway exits when the cluster has dropped its sessions, because its clients have missed messages. After
+//! A working daemon exits when the lease expires, or when the cluster has dropped the sessions of this node, because
+//! its state is outdated then. A daemon that has worked for the serving node also exits when another node serves. After
 //! the restart the daemon reads the lease file again.
 //!
 //! A node without other nodes in its configuration has no lease file.
@@ -44,9 +44,14 @@ pub struct ServingLease {
     pub client_addrs: Addresses,
     /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
     pub session_losses: u32,
-    /// True when the serving node delivers to the gateway of this node, and the local disk is fast enough, so that
-    /// clients can use this node.
+    /// True when the workers of all nodes deliver to the gateway of this node, and the local disk is fast enough, so
+    /// that clients can use this node.
     pub can_deliver: bool,
+    /// True when the api and the workers work on every node. UNTIL 0.5: it is false only below feature level 8.
+    pub is_distributed: bool,
+    /// True when the api of this node may answer requests itself: its replicas are in sync, it can store, and it has
+    /// the settings of the serving node.
+    pub can_answer: bool,
 }
 
 impl ServingLease {
@@ -81,14 +86,16 @@ impl ServingLease {
         let serving_term = next_number();
         let expires_at_ms = next_number();
         let session_losses = u32::try_from(next_number()).unwrap_or(0);
-        // UNTIL 0.4: a cluster daemon of an earlier release does not write this field.
+        let [can_deliver, is_distributed, can_answer] = [(); 3].map(|()| next_number() == 1);
         Some(Self {
             serving_node,
             serving_term,
             expires_at_ms,
             client_addrs,
             session_losses,
-            can_deliver: next_line() != "0",
+            can_deliver,
+            is_distributed,
+            can_answer,
         })
     }
 
@@ -98,32 +105,37 @@ impl ServingLease {
     /// The lease file could not be changed.
     pub fn write(lease: Option<&Self>, runtime_dir: &Path) -> io::Result<()> {
         let path = runtime_dir.join(LEASE_FILE);
-        let Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver }) = lease
-        else {
-            return ignore_not_found(fs::remove_file(path));
-        };
-        let Addresses { tcp, ws, wss, tls, intranet_tcp } = client_addrs;
-        let can_deliver = u8::from(*can_deliver);
+        let Some(lease) = lease else { return ignore_not_found(fs::remove_file(path)) };
+        let Self { serving_node, serving_term, expires_at_ms, session_losses, .. } = lease;
+        let Addresses { tcp, ws, wss, tls, intranet_tcp } = &lease.client_addrs;
+        let [can_deliver, is_distributed, can_answer] =
+            [lease.can_deliver, lease.is_distributed, lease.can_answer].map(u8::from);
         // Not synced: the lease is renewed often, and means nothing after a reboot.
         file::replace_unsynced(
             &path,
             MODE_DEFAULT,
             format!(
                 "{serving_node}\n{tcp}\n{ws}\n{wss}\n{tls}\n{intranet_tcp}\n{serving_term}\n{expires_at_ms}\n\
-                 {session_losses}\n{can_deliver}\n"
+                 {session_losses}\n{can_deliver}\n{is_distributed}\n{can_answer}\n"
             ),
         )
     }
 
-    /// Returns the *term* of a daemon on node `local_id`: `session_losses` for a gateway, else `serving_term`. The
-    /// daemon exits when it changes. `None`: it must stand by.
-    fn term_for(&self, daemon: Daemon, local_id: u16) -> Option<u64> {
-        let term = if daemon == Daemon::Gateway {
-            Some(self.session_losses.into())
-        } else {
-            (self.serving_node == local_id).then_some(self.serving_term)
-        };
-        term.filter(|_| self.is_valid())
+    /// True when a daemon of this kind works only on the serving node.
+    fn requires_serving(&self, daemon: Daemon) -> bool {
+        daemon == Daemon::PluginHost || (daemon != Daemon::Gateway && !self.is_distributed)
+    }
+
+    /// True when a daemon on node `local_id` may begin to work.
+    fn permits(&self, daemon: Daemon, local_id: u16) -> bool {
+        self.is_valid() && (self.serving_node == local_id || !self.requires_serving(daemon))
+    }
+
+    /// True when a daemon that began to work under the lease `start` may continue under this one.
+    fn continues(&self, start: &Self, daemon: Daemon, local_id: u16) -> bool {
+        self.permits(daemon, local_id)
+            && self.session_losses == start.session_losses
+            && (self.serving_term == start.serving_term || !self.requires_serving(daemon))
     }
 
     /// True when node `local_id` is the serving node and its lease is valid.
@@ -142,9 +154,9 @@ impl ServingLease {
 }
 
 impl Context {
-    /// Returns the lease. While its file cannot be read, for example because no descriptor is free, the last content
+    /// Returns the lease; `None`: this node is alone. While its file cannot be read, for example because no descriptor is free, the last content
     /// stays valid until its lease expires.
-    fn current_lease(&self) -> Option<ServingLease> {
+    pub fn current_lease(&self) -> Option<ServingLease> {
         let mut last_lease = self.inner.last_lease.lock();
         match ServingLease::try_read(self.runtime_dir()) {
             Ok(lease) => *last_lease = lease,
@@ -153,10 +165,11 @@ impl Context {
         last_lease.clone()
     }
 
-    /// Returns the term in which this daemon may work now. `Err`: it has to stand by.
-    fn current_term(&self) -> Result<u64, Box<ServingLease>> {
-        let Some(lease) = self.current_lease() else { return Ok(0) };
-        lease.term_for(self.instance().daemon, self.config().cluster.node_id).ok_or_else(|| Box::new(lease))
+    /// True when this daemon has begun to work, and may not continue.
+    fn is_superseded(&self) -> bool {
+        let (Some(start), Some(lease)) = (self.inner.start_lease.get(), self.current_lease()) else { return false };
+        !lease.continues(start, self.instance().daemon, self.config().cluster.node_id)
+            || self.inner.singleton_term.get().is_some_and(|term| *term != lease.serving_term)
     }
 
     /// Waits for the activation, if the configuration names other nodes. Returns the lease if this daemon has to stand
@@ -177,32 +190,57 @@ impl Context {
     /// # Errors
     /// The lease, if this daemon has to stand by.
     pub fn try_begin_work(&self) -> Result<(), Box<ServingLease>> {
-        let term = self.current_term()?;
-        // Only the first term is recorded. If the term changes later, this process must exit.
-        self.inner.start_term.get_or_init(|| term);
+        let lease = match self.current_lease() {
+            Some(lease) if !lease.permits(self.instance().daemon, self.config().cluster.node_id) => {
+                return Err(Box::new(lease));
+            }
+            lease => lease.unwrap_or_default(),
+        };
+        // Only the first lease is recorded. If a later one does not continue it, this process must exit.
+        self.inner.start_lease.get_or_init(|| lease);
+        if self.config().cluster.is_multi_node() {
+            self.node_table().report_working(self.start_term());
+        }
         Ok(())
     }
 
-    /// Term in which this daemon began to work; 0 before.
+    /// How often the cluster had dropped the sessions of this node when this daemon began to work; 0 before.
     pub fn start_term(&self) -> u64 {
-        self.inner.start_term.get().copied().unwrap_or(0)
+        self.inner.start_lease.get().map_or(0, |lease| lease.session_losses.into())
     }
 
-    /// Like [`Context::try_begin_work`], but after a reexec. `term` is the term in which the previous program began.
-    /// If that term is over, the process exits at once.
+    /// Waits until this node is the serving node. From then on, this process exits as soon as another node serves.
+    /// Call it after this daemon has begun to work. On a single node it returns at once.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn wait_until_serving(&self) {
+        while let Some(lease) = self.current_lease() {
+            if lease.is_held_by(self.config().cluster.node_id) {
+                self.inner.singleton_term.get_or_init(|| lease.serving_term);
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Like [`Context::try_begin_work`], but after a reexec. `term` is the [`Context::start_term`] of the previous
+    /// program. If the cluster has dropped the sessions since then, the process exits at once.
     pub fn resume_after_reexec(&self, term: u64) {
         if self.try_begin_work().is_err() || self.start_term() != term {
             exit_superseded();
         }
     }
 
-    /// Waits while this daemon has nothing to do, because another node serves. True: this daemon may work now. False:
+    /// Waits while this daemon has nothing to do, because this node has no lease or another node serves. True: this daemon may work now. False:
     /// it must stop.
     ///
     /// # Cancel safety
     /// Safe.
     pub async fn wait_in_standby(&self) -> bool {
         let mut reported_node = None;
+        // The watch reports to the cluster daemon that this process stands by, and which features it supports.
+        drop(self.node_table());
         self.set_ready();
         while let Err(lease) = self.try_begin_work() {
             if reported_node != Some(lease.serving_node) {
@@ -212,6 +250,9 @@ impl Context {
                     }
                     other if self.instance().daemon == Daemon::Gateway => {
                         format!("ready: takes no clients, because node {other} is unreachable")
+                    }
+                    other if !lease.requires_serving(self.instance().daemon) => {
+                        format!("ready: waits for node {other}, which is the serving node")
                     }
                     other => format!("ready: follower, node {other} is the serving node"),
                 };
@@ -239,7 +280,7 @@ impl Context {
         }
         loop {
             sleep(POLL_INTERVAL).await;
-            if self.inner.start_term.get().is_some_and(|term| self.current_term().as_ref() != Ok(term)) {
+            if self.is_superseded() {
                 return;
             }
         }
@@ -254,11 +295,11 @@ pub(crate) fn exit_superseded() -> ! {
     std::process::exit(Exit::Superseded.code().into())
 }
 
-/// Runs a daemon while its node is the serving node. Before that, the daemon stands by.
+/// Runs a daemon as soon as the lease permits it. Before that, the daemon stands by.
 ///
 /// # Errors
 /// The errors of `main`.
-pub async fn run_on_serving_node<F, Fut>(context: Context, main: F) -> Result<(), Failure>
+pub async fn run_after_standby<F, Fut>(context: Context, main: F) -> Result<(), Failure>
 where
     F: FnOnce(Context) -> Fut,
     Fut: Future<Output = Result<(), Failure>>,
@@ -281,7 +322,7 @@ mod tests {
     fn new_lease(serving_node: u16, serving_term: u64, expires_at_ms: u64) -> ServingLease {
         let client_addrs =
             Addresses { tcp: "10.0.0.1:5100".into(), ws: "ws://10.0.0.1:5200".into(), ..Addresses::default() };
-        ServingLease { serving_node, serving_term, expires_at_ms, client_addrs, session_losses: 0, can_deliver: true }
+        ServingLease { serving_node, serving_term, expires_at_ms, client_addrs, can_deliver: true, ..ServingLease::default() }
     }
 
     #[test]
@@ -298,32 +339,30 @@ mod tests {
     #[test]
     fn lease_file_is_compatible_with_earlier_release() {
         let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(LEASE_FILE), "1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n").unwrap();
-        assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 0, 0)));
-        ServingLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
+        let earlier_text = "1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n3\n9\n0\n1\n";
+        fs::write(folder.path().join(LEASE_FILE), earlier_text).unwrap();
+        assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
+        let lease = ServingLease { is_distributed: true, can_answer: true, ..new_lease(1001, 3, 9) };
+        ServingLease::write(Some(&lease), folder.path()).unwrap();
+        assert_eq!(ServingLease::read(folder.path()), Some(lease));
         let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
-        assert!(
-            text.starts_with("1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n"),
-            "that release reads the same there: {text}"
-        );
+        assert!(text.starts_with(earlier_text), "that release reads the same there: {text}");
     }
 
     #[test]
-    fn gateway_term_depends_only_on_session_losses() {
-        let valid_until = monotonic_ms() + 60_000;
-        let term_for = |daemon, lease: &ServingLease| lease.term_for(daemon, 7);
-        for current in [new_lease(8, 3, valid_until), new_lease(7, 3, valid_until)] {
-            assert_eq!(term_for(Daemon::Gateway, &current), Some(0), "whichever node serves");
-            assert_eq!(term_for(Daemon::Gateway, &ServingLease { session_losses: 2, ..current }), Some(2));
+    fn failover_ends_only_daemons_that_need_the_serving_node() {
+        let daemons = [Daemon::Gateway, Daemon::Api, Daemon::Worker(wk_types::Pool::User), Daemon::PluginHost];
+        let start = new_lease(7, 3, monotonic_ms() + 60_000);
+        let continuing = |lease: &ServingLease| daemons.map(|daemon| lease.continues(&start, daemon, 7));
+        let distributed = ServingLease { is_distributed: true, ..start.clone() };
+        assert_eq!(continuing(&distributed), [true; 4], "raising the feature level restarts nothing");
+        for (serving_node, serving_term) in [(8, 4), (7, 5)] {
+            let after_failover = |lease: &ServingLease| ServingLease { serving_node, serving_term, ..lease.clone() };
+            assert_eq!(continuing(&after_failover(&distributed)), [true, true, true, false]);
+            assert_eq!(continuing(&after_failover(&start)), [true, false, false, false]);
         }
-        assert_eq!(
-            (
-                term_for(Daemon::Api, &new_lease(8, 3, valid_until)),
-                term_for(Daemon::Api, &new_lease(7, 3, valid_until))
-            ),
-            (None, Some(3))
-        );
-        assert_eq!(term_for(Daemon::Gateway, &new_lease(8, 3, 1)), None, "no node that serves was heard for long");
+        assert_eq!(continuing(&ServingLease { session_losses: 1, ..distributed.clone() }), [false; 4]);
+        assert_eq!(continuing(&ServingLease { expires_at_ms: 1, ..distributed }), [false; 4]);
     }
 
     #[tokio::test]

@@ -34,7 +34,7 @@ macro_rules! call {
 /// deadline.
 macro_rules! call_with_retry {
     ($self:ident, $op:ident($request:expr), $timeout:expr) => {{
-        let (request, deadline) = ($request, Instant::now() + $timeout);
+        let (request, deadline) = ($request, Instant::now() + $self.read_deadline($timeout));
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match $self.call(Op::$op(request.clone()), remaining).await {
@@ -61,9 +61,21 @@ impl ClusterDataClient {
     /// # Errors
     /// [`CallError`], and [`CallError::Mismatch`] when the number of responses differs.
     pub async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
-        let count = queries.len();
-        let reply: Result<pb::LookupReply, CallError> =
-            call!(self, Lookup(pb::LookupRequest { queries }), LOOKUP_DEADLINE);
+        self.send_lookup(pb::LookupRequest { queries, partial: false }, self.read_deadline(LOOKUP_DEADLINE)).await
+    }
+
+    /// Like [`Self::lookup`], for unrelated queries. A query whose shard has no leader soon gets the error
+    /// [`pb::Code::NoLeader`] in its response, so that it does not delay the others.
+    ///
+    /// # Errors
+    /// See [`Self::lookup`].
+    pub async fn lookup_partial(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
+        self.send_lookup(pb::LookupRequest { queries, partial: true }, LOOKUP_DEADLINE).await
+    }
+
+    async fn send_lookup(&self, request: pb::LookupRequest, timeout: Duration) -> Result<Vec<pb::Answer>, CallError> {
+        let count = request.queries.len();
+        let reply: Result<pb::LookupReply, CallError> = call!(self, Lookup(request), timeout);
         let responses = reply?.answers;
         if responses.len() == count { Ok(responses) } else { Err(CallError::Mismatch) }
     }
@@ -439,6 +451,6 @@ impl ClusterDataClient {
     /// [`CallError`].
     pub async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
         let request = pb::LoadCursorsRequest { consumer: consumer.to_owned() };
-        call!(self, LoadCursors(request), CONTROL_DEADLINE)
+        call!(self, LoadCursors(request), self.read_deadline(CONTROL_DEADLINE))
     }
 }

@@ -1,4 +1,4 @@
-//! Parts of the node table: which slots of a node own the buckets, and on which node each daemon is active.
+//! Parts of the node table: which slots of a node own the buckets, and which node is the home of each shard.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -86,12 +86,44 @@ impl Node {
     }
 }
 
+/// Home nodes of a pool's shards, now and after a move. For other daemons: the serving node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Homes {
+    nodes: Box<[NodeId]>,
+    next_nodes: Box<[NodeId]>,
+    draining: bool,
+}
+
+impl Homes {
+    /// Returns the home of a bucket's shard, now and after the current move.
+    pub(super) fn for_bucket(&self, bucket: Bucket) -> Option<(NodeId, NodeId)> {
+        let home_in = |nodes: &[NodeId]| nodes.get(usize::from(bucket.index()).checked_rem(nodes.len())?).copied();
+        let current = home_in(&self.nodes)?;
+        Some((current, home_in(&self.next_nodes).unwrap_or(current)))
+    }
+
+    /// True when a node is the home of any shard, now or after the current move.
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.nodes.contains(&node) || self.next_nodes.contains(&node)
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        !self.next_nodes.is_empty()
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining && self.is_moving()
+    }
+}
+
 /// Data of the cluster. Here the local node always has the id 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Cluster {
     pub(super) epoch: u64,
-    /// Node on which each daemon works. Daemons that are missing here, such as gateways, work on every node.
-    serving_nodes: HashMap<Daemon, NodeId>,
+    /// Daemons that are missing here, such as gateways, work on every node.
+    homes: HashMap<Daemon, Homes>,
+    /// The api and the workers are active on every node.
+    pub(super) is_distributed: bool,
     /// Other nodes that are up.
     pub(super) other_nodes: BTreeMap<NodeId, Node>,
     /// Newest epoch of this node's table that the processes on the other nodes have acknowledged.
@@ -102,18 +134,27 @@ impl Cluster {
     /// Converts the table to the view of node `local_node`.
     pub(super) fn for_node(local_node: NodeId, table: cluster::ClusterTable) -> Self {
         let node = |id: u32| NodeId(u16::try_from(id).ok().filter(|id| *id != local_node.0).unwrap_or(0));
-        let serving_entry = |pool: cluster::Homes| Some((pool.daemon.parse().ok()?, node(*pool.nodes.first()?)));
+        let nodes = |ids: Vec<u32>| ids.into_iter().map(node).collect();
+        let homes_entry = |pool: cluster::Homes| {
+            let daemon = pool.daemon.parse().ok()?;
+            Some((daemon, Homes { nodes: nodes(pool.nodes), next_nodes: nodes(pool.next), draining: pool.held }))
+        };
         let others = table.nodes.into_iter().map(|table| (node(table.node_id), Node::from(table)));
         Self {
             epoch: table.epoch,
-            serving_nodes: table.pools.into_iter().filter_map(serving_entry).collect(),
+            homes: table.pools.into_iter().filter_map(homes_entry).collect(),
+            is_distributed: table.distributed,
             other_nodes: others.filter(|(id, _)| id.0 != 0).collect(),
             remote_acked_epoch: table.met,
         }
     }
 
-    pub(super) fn serving_node(&self, daemon: Daemon) -> Option<NodeId> {
-        self.serving_nodes.get(&daemon).copied()
+    pub(super) fn homes(&self, daemon: Daemon) -> Option<&Homes> {
+        self.homes.get(&daemon)
+    }
+
+    pub(super) fn serving_node(&self) -> Option<NodeId> {
+        self.homes(Daemon::Api)?.nodes.first().copied()
     }
 
     pub(super) fn epochs(&self) -> BTreeMap<NodeId, u64> {

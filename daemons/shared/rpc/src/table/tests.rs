@@ -21,12 +21,13 @@ fn node(id: u32, epoch: u64, [slots, next]: [u32; 2]) -> pb::Table {
 
 /// Cluster of nodes 1 to 3, as node 1 sees it. User workers work on `serving_node`.
 fn cluster(epoch: u64, serving_node: u32, up_nodes: &[u32]) -> ClusterTable {
-    let pool_nodes = PbHomes { daemon: USER.to_string(), nodes: vec![serving_node] };
+    let pool_nodes = PbHomes { daemon: USER.to_string(), nodes: vec![serving_node], ..PbHomes::default() };
     ClusterTable {
         epoch,
         pools: vec![pool_nodes],
         nodes: up_nodes.iter().map(|id| node(*id, 5, [1, 0])).collect(),
         met: u64::MAX,
+        distributed: false,
     }
 }
 
@@ -107,4 +108,38 @@ fn workers_are_active_on_serving_node_gateways_on_all() {
         |daemon| [ProcessAddr::local(0), serving_node, other].map(|addr| table.is_expected_active(daemon, addr));
     assert_eq!((expected_active(USER), expected_active(Daemon::Gateway)), ([false, true, false], [true; 3]));
     assert!(table.is_expected(USER, other), "it may have something left to say");
+}
+
+/// Nodes 1 to 3 with one user worker each, as node 1 sees them.
+fn distributed(nodes: &[u32], next: &[u32], held: bool, up_nodes: &[u32]) -> Table {
+    let homes = PbHomes { daemon: USER.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), held };
+    let api = PbHomes { daemon: Daemon::Api.to_string(), nodes: vec![3], ..PbHomes::default() };
+    let cluster_table = ClusterTable { pools: vec![homes, api], distributed: true, ..cluster(3, 1, up_nodes) };
+    Table::merged(node(1, 4, [1, 0]), cluster_table, &Table::default())
+}
+
+#[test]
+fn only_buckets_of_a_moving_shard_move() {
+    let [two, three] = [2, 3].map(|node| ProcessAddr::new(NodeId(node), 0));
+    for held in [false, true] {
+        let table = distributed(&[1, 2], &[1, 3], held, &[2, 3]);
+        for (bucket, owners) in Bucket::all().zip(table.owners(USER)) {
+            let moves = bucket.index() % 2 == 1;
+            assert_eq!(owners, if moves { [Some(two), Some(three)] } else { [Some(ProcessAddr::local(0)); 2] });
+            assert_eq!(table.is_bucket_draining(USER, bucket), moves && held);
+        }
+        assert_eq!((table.is_pool_draining(USER), table.next_owners(USER)), (held, BTreeSet::from([three])));
+    }
+}
+
+#[test]
+fn worker_without_shards_is_active_only_while_it_runs() {
+    let mut table = distributed(&[1, 2], &[], false, &[2, 3]);
+    let is_active = |table: &Table| [0, 2, 3].map(|node| table.is_active_on(USER, NodeId(node)));
+    assert_eq!(is_active(&table), [true, true, false]);
+    let rows = &mut table.cluster.as_mut().unwrap().other_nodes.get_mut(&NodeId(3)).unwrap().instances;
+    rows.values_mut().for_each(|row| (row.state, row.link_socket) = (RowState::Ready, "socket".into()));
+    assert_eq!(is_active(&table), [true; 3]);
+    assert!(table.is_active_on(Daemon::Api, NodeId(2)));
+    assert_eq!(table.serving_addr(), ProcessAddr::new(NodeId(3), 0));
 }

@@ -104,27 +104,16 @@ impl TableMerger {
 ///
 /// The watch reconnects by itself, and keeps the last table until then. Must be called inside a tokio runtime.
 pub fn watch(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation) -> NodeTableWatch {
-    start(node_sock.into(), instance, incarnation, 0, RemoteTables::SingleNode)
+    start(node_sock.into(), instance, incarnation, RemoteTables::SingleNode)
 }
 
-/// Like [`watch`], for a node of a cluster. The table also has the relevant processes of other nodes. `session_losses`
-/// is for a gateway: the number of times that the cluster had dropped this node's sessions when the gateway started.
-pub fn watch_in_cluster(
-    node_sock: impl Into<PathBuf>,
-    instance: &str,
-    incarnation: Incarnation,
-    session_losses: u64,
-) -> NodeTableWatch {
-    start(node_sock.into(), instance, incarnation, session_losses, RemoteTables::NotReceived)
+/// Like [`watch`], for a node of a cluster. The table also has the relevant processes of other nodes. These see this
+/// process only after [`NodeTableWatch::report_working`].
+pub fn watch_in_cluster(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation) -> NodeTableWatch {
+    start(node_sock.into(), instance, incarnation, RemoteTables::NotReceived)
 }
 
-fn start(
-    node_sock: PathBuf,
-    instance: &str,
-    incarnation: Incarnation,
-    session_losses: u64,
-    remote: RemoteTables,
-) -> NodeTableWatch {
+fn start(node_sock: PathBuf, instance: &str, incarnation: Incarnation, remote: RemoteTables) -> NodeTableWatch {
     let is_single_node = matches!(remote, RemoteTables::SingleNode);
     let (sender, table) = tokio_watch::channel(Arc::new(Table::default()));
     let epochs = Arc::new(EpochTracker::default());
@@ -139,7 +128,8 @@ fn start(
         node_sock: node_sock.clone(),
         instance: instance.to_owned(),
         incarnation,
-        session_losses,
+        cluster_row: merger.cluster_row.subscribe(),
+        is_single_node,
         epochs: Arc::clone(&epochs),
         table: table.clone(),
     };
@@ -209,6 +199,12 @@ impl NodeTableWatch {
                 None => drop(self.changed().await),
             }
         }
+    }
+
+    /// Reports to the cluster daemon that this process has left its standby. `session_losses`: how often the cluster
+    /// had dropped the sessions of this node at that time.
+    pub fn report_working(&self, session_losses: u64) {
+        self.shared.epochs.set_session_losses(session_losses);
     }
 
     /// Registers a component that handles moves of buckets. The process reports an epoch when all its ackers have

@@ -1,0 +1,260 @@
+//! Decides the next change of the [`ShardMap`]. It runs on the leader of the node group, and has no I/O and no clock.
+//!
+//! The fittest nodes get equal numbers of shards. Each step of a move begins when all nodes that are up have applied
+//! the previous one.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use wk_base::backoff::Backoff;
+use wk_types::NodeId;
+
+use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
+use crate::shard_map::{MapChange, ShardMap};
+
+#[cfg(test)]
+mod tests;
+
+/// Time for which a node without shards must be fit before it gets some. Otherwise a node that fails repeatedly would
+/// cause a pause each time.
+pub const STABLE_AFTER: Duration = Duration::from_secs(30);
+/// A broken node that still has shards after this time is marked as down, because it cannot complete a planned move.
+const EVICT_AFTER: Duration = Duration::from_secs(5);
+/// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
+/// the planner notices that itself within this time.
+const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
+/// Pauses after cancelled moves. They grow, because each attempt holds items back for [`MOVE_TIMEOUT`].
+const RETRY_BACKOFF: Backoff = Backoff::new(MOVE_RETRY_DELAY, Duration::from_secs(30));
+
+/// Whether a node should have shards, the best first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// Nothing is wrong.
+    #[default]
+    Fit,
+    /// Its clock differs from all others, so its messages would have wrong times.
+    WrongClock,
+    /// An operator has drained it.
+    Drained,
+    /// Its disk is full or hangs.
+    CannotStore,
+    /// It is stopping, or its replicas are not in sync.
+    Unavailable,
+    /// One of its pools has no worker that is ready.
+    NoWorkers,
+}
+
+/// What the leader of the node group knows about a member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeReport {
+    /// The member.
+    pub id: NodeId,
+    /// The planner has not heard from it for too long.
+    pub is_lost: bool,
+    /// None of its processes is older than the last time when it was marked as down.
+    pub has_restarted: bool,
+    /// All its processes have applied the current map.
+    pub has_applied_map: bool,
+    /// Buckets move between its own slots. Planned moves between nodes wait for that.
+    pub is_scaling: bool,
+    /// Its settings differ from those of the serving node, so it gets no more shards than it has.
+    pub has_other_settings: bool,
+    /// Whether it should have shards.
+    pub fitness: Fitness,
+    /// Nodes that it does not hear, or to which its network is too slow.
+    pub faulty_links: Vec<NodeId>,
+}
+
+/// The cluster as the leader of the node group sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct ClusterView<'a> {
+    /// Monotonic time.
+    pub now: Duration,
+    /// The node on which the planner runs. It never marks itself as down.
+    pub local_node: NodeId,
+    /// It has other work too, so it gets the smaller number of shards.
+    pub serving_node: NodeId,
+    /// All members.
+    pub nodes: &'a [NodeReport],
+    /// For each shard, the nodes that vote in both of its groups. Only these can lead them.
+    pub voters: &'a [Vec<NodeId>],
+}
+
+/// State of the planner. A new leader begins with a new one, and cancels a planned move that it finds.
+#[derive(Debug)]
+pub struct Planner {
+    stable_after: Duration,
+    /// Epoch of the map before the last planned move, and the time at which that move is cancelled.
+    last_move: Option<(u64, Duration)>,
+    /// No move begins before this time.
+    paused_until: Duration,
+    retry_backoff: Backoff,
+    /// Fitness of each node that is up, and the time since which it has had it.
+    fitness: BTreeMap<NodeId, (Fitness, Duration)>,
+    /// Time since which two other nodes have had a fault between them.
+    link_fault_since: Option<Duration>,
+}
+
+impl Planner {
+    /// Creates a planner. `stable_after`: see [`STABLE_AFTER`].
+    pub fn new(stable_after: Duration) -> Self {
+        Self {
+            stable_after,
+            last_move: None,
+            paused_until: Duration::ZERO,
+            retry_backoff: RETRY_BACKOFF,
+            fitness: BTreeMap::new(),
+            link_fault_since: None,
+        }
+    }
+
+    /// Returns the change that is due for this map, if any. Call it again after each change, and regularly.
+    pub fn next_change(&mut self, map: &ShardMap, view: &ClusterView<'_>) -> Option<MapChange> {
+        let up: Vec<&NodeReport> = view.nodes.iter().filter(|node| !map.is_down(node.id)).collect();
+        self.fitness.retain(|id, (fitness, _)| up.iter().any(|node| node.id == *id && node.fitness == *fitness));
+        for node in &up {
+            self.fitness.entry(node.id).or_insert((node.fitness, view.now));
+        }
+        if let Some(node) = self.failed_node(map, view, &up) {
+            return Some(MapChange::Down { node, successors: successors(map, view, node) });
+        }
+        let is_applied = up.iter().all(|node| node.has_applied_map);
+        let is_scaling = up.iter().any(|node| node.is_scaling);
+        if let Some(pool) = map.pools.iter().find(|pool| !pool.next_nodes.is_empty()) {
+            let is_failover = pool.nodes.iter().zip(&pool.next_nodes).any(|(old, new)| old != new && map.is_down(*old));
+            let deadline = self.last_move.filter(|(epoch, _)| map.epoch <= epoch + 2).map(|(_, deadline)| deadline);
+            if !is_failover && (is_scaling || deadline.is_none_or(|deadline| deadline <= view.now)) {
+                if self.last_move.take().is_some() {
+                    self.paused_until = view.now + self.retry_backoff.next_delay();
+                }
+                return Some(MapChange::Cancel);
+            }
+            return is_applied.then_some(if pool.draining { MapChange::Switch } else { MapChange::Drain });
+        }
+        if !is_applied {
+            return None;
+        }
+        if let Some(node) = view.nodes.iter().find(|node| map.is_down(node.id) && has_recovered(node, &up)) {
+            return Some(MapChange::Up(node.id));
+        }
+        if let Some(node) = map.down.iter().copied().find(|node| map.home_count(*node) > 0) {
+            // A planned move cannot drain a node that is down.
+            let (change, mut changed) = (MapChange::Down { node, successors: successors(map, view, node) }, map.clone());
+            changed.apply(map.epoch, &change);
+            return (changed.pools != map.pools).then_some(change);
+        }
+        self.rebalance(map, view, &up).filter(|_| !is_scaling)
+    }
+
+    /// Time for which a node has had its current fitness.
+    fn fitness_age(&self, node: NodeId, now: Duration) -> Duration {
+        self.fitness.get(&node).map_or(Duration::ZERO, |(_, since)| now.saturating_sub(*since))
+    }
+
+    /// Returns a node that has to be marked as down.
+    fn failed_node(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<NodeId> {
+        let others: Vec<&NodeReport> = up.iter().copied().filter(|node| node.id != view.local_node).collect();
+        if let Some(lost) = others.iter().find(|node| node.is_lost) {
+            return Some(lost.id);
+        }
+        let best_fitness = up.iter().map(|node| node.fitness).min()?;
+        let must_evict = |node: &&&NodeReport| {
+            matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
+                && best_fitness < Fitness::CannotStore
+                && map.home_count(node.id) > 0
+                && self.fitness_age(node.id, view.now) >= EVICT_AFTER
+        };
+        let broken = others.iter().find(must_evict).map(|node| node.id);
+        // Of the nodes with faulty links, choose the one with most of them, and then the one that more nodes report.
+        let fault_counts = |node: &&NodeReport| {
+            let reported_by = up.iter().filter(|other| other.faulty_links.contains(&node.id)).count();
+            (up.iter().filter(|other| has_link_fault(node, other)).count(), reported_by, node.id)
+        };
+        let isolated = others.iter().map(fault_counts).max().filter(|(faults, ..)| *faults > 0).map(|(.., id)| id);
+        self.link_fault_since = isolated.map(|_| self.link_fault_since.unwrap_or(view.now));
+        let isolated = isolated.filter(|_| self.link_fault_since.is_some_and(|at| at + LINK_FAULT_AFTER <= view.now));
+        // A node that is down cannot lead, so every shard must keep a majority of its voters up.
+        let keeps_majorities = |failed: &NodeId| {
+            let stays_up = |id: &&NodeId| *id != failed && !map.is_down(**id);
+            view.voters.iter().all(|voters| voters.iter().filter(stays_up).count() > voters.len() / 2)
+        };
+        broken.or(isolated).filter(keeps_majorities)
+    }
+
+    /// Returns the next step towards equal numbers of shards.
+    fn rebalance(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
+        let best_fitness = up.iter().map(|node| node.fitness).min().filter(|best| *best < Fitness::Unavailable)?;
+        let fittest: Vec<&NodeReport> = up.iter().copied().filter(|node| node.fitness == best_fitness).collect();
+        let is_proven = |node: &&NodeReport| {
+            let is_stable = map.home_count(node.id) > 0 || self.fitness_age(node.id, view.now) >= self.stable_after;
+            is_stable && !node.has_other_settings
+        };
+        let mut receivers: Vec<NodeId> = fittest.iter().copied().filter(is_proven).map(|node| node.id).collect();
+        if receivers.is_empty() {
+            receivers.extend(fittest.iter().map(|node| node.id));
+        }
+        let is_pinned = |id: NodeId| !receivers.contains(&id) && fittest.iter().any(|node| node.id == id);
+        let targets = balance(&map.targets, &receivers, view.serving_node, is_pinned);
+        if targets != map.targets {
+            self.paused_until = view.now;
+            self.retry_backoff.reset();
+            return Some(MapChange::Plan(targets));
+        }
+        let (pool, _) = map.pools().find(|(_, pool)| pool.nodes != targets)?;
+        let can_lead = targets.iter().zip(view.voters).all(|(target, voters)| voters.contains(target));
+        if !can_lead || view.now < self.paused_until {
+            return None;
+        }
+        self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT));
+        Some(MapChange::Hold(pool))
+    }
+}
+
+fn has_link_fault(node: &NodeReport, other: &NodeReport) -> bool {
+    node.faulty_links.contains(&other.id) || other.faulty_links.contains(&node.id)
+}
+
+/// Whether a node that is down can be marked as up. Its workers need not be ready: they wait for the other nodes.
+fn has_recovered(node: &NodeReport, up: &[&NodeReport]) -> bool {
+    !node.is_lost && node.has_restarted && !up.iter().any(|other| has_link_fault(node, other))
+}
+
+/// Returns a home for each shard that is neither `failed` nor down: its current one, or else the fittest voter with
+/// the fewest shards. A shard without such a voter keeps its home.
+fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<NodeId> {
+    let is_alive = |node: &&NodeReport| node.id != failed && !map.is_down(node.id) && !node.is_lost;
+    let alive: Vec<&NodeReport> = view.nodes.iter().filter(is_alive).collect();
+    let mut homes = map.channel_pool().nodes.clone();
+    for (shard, voters) in view.voters.iter().enumerate() {
+        let load = |id: NodeId| homes.iter().filter(|home| **home == id).count();
+        let candidates = alive.iter().filter(|node| voters.contains(&node.id));
+        let best = candidates.min_by_key(|node| (node.fitness, load(node.id), node.id == view.serving_node));
+        let orphan = homes.get_mut(shard).filter(|home| **home == failed || map.is_down(**home));
+        if let (Some(home), Some(best)) = (orphan, best) {
+            *home = best.id;
+        }
+    }
+    homes
+}
+
+/// Gives each of `receivers` an equal number of shards, and moves as few as possible. Shards of pinned nodes stay.
+fn balance(
+    homes: &[NodeId],
+    receivers: &[NodeId],
+    serving_node: NodeId,
+    is_pinned: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
+    let movable = homes.iter().filter(|home| !is_pinned(**home)).count();
+    let (share, remainder) = (movable / receivers.len().max(1), movable % receivers.len().max(1));
+    let mut by_rank = receivers.to_vec();
+    by_rank.sort_by_key(|id| (*id == serving_node, Reverse(homes.iter().filter(|home| *home == id).count()), *id));
+    let mut quotas: BTreeMap<NodeId, usize> =
+        by_rank.into_iter().enumerate().map(|(rank, id)| (id, share + usize::from(rank < remainder))).collect();
+    let mut stays = |home: NodeId| {
+        is_pinned(home) || quotas.get_mut(&home).filter(|quota| **quota > 0).map(|quota| *quota -= 1).is_some()
+    };
+    let kept: Vec<bool> = homes.iter().map(|home| stays(*home)).collect();
+    let mut free = quotas.into_iter().flat_map(|(id, quota)| std::iter::repeat_n(id, quota));
+    homes.iter().zip(kept).map(|(home, is_kept)| if is_kept { *home } else { free.next().unwrap_or(*home) }).collect()
+}

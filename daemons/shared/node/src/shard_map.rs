@@ -1,0 +1,159 @@
+//! The shard map: which node is the *home* of each shard. The workers of the home own the buckets of the shard, and the
+//! home leads its two raft groups.
+//!
+//! The map is part of the state of the node group, so every node applies the same changes in the same order. The
+//! [`crate::planner`] decides which change is next. Shards move in the three steps of [`crate::assignment`]:
+//!
+//! - A *planned* move takes one pool after the other. A SEND at a user worker is settled by a channel worker, so two
+//!   pools that hold their items at the same time would wait for each other.
+//! - When a node is marked as *down*, its shards enter the second step at once, in all pools. This cancels a planned
+//!   move, and is never cancelled itself.
+
+use std::collections::BTreeSet;
+
+use wk_proto::cluster::v1 as pb;
+use wk_types::{Daemon, NodeId, Pool};
+
+/// Homes of the shards in one pool of workers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PoolHomes {
+    /// Home of each shard.
+    pub nodes: Vec<NodeId>,
+    /// Homes after the current move. Empty: there is no move.
+    pub next_nodes: Vec<NodeId>,
+    /// True in the second step of the move.
+    pub draining: bool,
+}
+
+/// Homes of all shards, and the nodes that are down.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardMap {
+    /// Increases with each change.
+    pub epoch: u64,
+    /// Nodes that take no part in the work. They still get the data.
+    pub down: BTreeSet<NodeId>,
+    /// Home that each shard will have in all pools when the planned moves are done.
+    pub targets: Vec<NodeId>,
+    /// In the order of [`Pool::ALL`].
+    pub pools: [PoolHomes; 3],
+}
+
+/// Change of the shard map.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MapChange {
+    /// Sets [`ShardMap::targets`]. Nothing moves yet.
+    Plan(Vec<NodeId>),
+    /// First step of the move of a pool to the targets.
+    Hold(Pool),
+    /// Second step.
+    Drain,
+    /// Third step: the next homes become the homes.
+    Switch,
+    /// Cancels a planned move.
+    Cancel,
+    /// Marks a node as down. The shards of all nodes that are down enter the second step of a move.
+    Down {
+        /// The node. It may be down already, if its shards had no successor then.
+        node: NodeId,
+        /// For each shard, the node that replaces a home that is down. If there is none, it is that home itself.
+        successors: Vec<NodeId>,
+    },
+    /// Marks a node as up again.
+    Up(NodeId),
+}
+
+impl ShardMap {
+    /// Creates a map in which `node` is the home of all shards.
+    pub fn new(node: NodeId, shard_count: usize) -> Self {
+        let pool = || PoolHomes { nodes: vec![node; shard_count], ..PoolHomes::default() };
+        Self { epoch: 1, down: BTreeSet::new(), targets: vec![node; shard_count], pools: [pool(), pool(), pool()] }
+    }
+
+    /// True for a node that is down.
+    pub fn is_down(&self, node: NodeId) -> bool {
+        self.down.contains(&node)
+    }
+
+    /// Homes of each pool.
+    pub fn pools(&self) -> impl Iterator<Item = (Pool, &PoolHomes)> {
+        Pool::ALL.into_iter().zip(&self.pools)
+    }
+
+    /// Homes in the channel pool, whose workers append to the logs.
+    pub fn channel_pool(&self) -> &PoolHomes {
+        let [_, channel, _] = &self.pools;
+        channel
+    }
+
+    /// Node that should lead the groups of a shard: its home in the channel pool, or the successor of a home that is
+    /// down. `None`: there is no such shard.
+    pub fn preferred_leader(&self, shard: usize) -> Option<NodeId> {
+        let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
+        let home = *nodes.get(shard)?;
+        Some(next_nodes.get(shard).copied().filter(|_| self.is_down(home)).unwrap_or(home))
+    }
+
+    /// Number of shards of which a node is the home in any pool, now or after the current move.
+    pub fn home_count(&self, node: NodeId) -> usize {
+        let is_home = |pool: &PoolHomes, shard: usize| {
+            pool.nodes.get(shard) == Some(&node) || pool.next_nodes.get(shard) == Some(&node)
+        };
+        (0..self.targets.len()).filter(|shard| self.pools.iter().any(|pool| is_home(pool, *shard))).count()
+    }
+
+    /// Homes of the pools, for the table of the processes.
+    pub fn to_proto(&self) -> impl Iterator<Item = pb::Homes> {
+        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| u32::from(node.0)).collect();
+        self.pools().map(move |(pool, homes)| pb::Homes {
+            daemon: Daemon::Worker(pool).to_string(),
+            nodes: ids(&homes.nodes),
+            next: ids(&homes.next_nodes),
+            held: homes.draining,
+        })
+    }
+
+    /// Applies a change that was planned for the map of `epoch`. Returns false and changes nothing if the map has
+    /// another epoch by now, so a late proposal of an earlier planner is harmless.
+    pub fn apply(&mut self, epoch: u64, change: &MapChange) -> bool {
+        if epoch != self.epoch {
+            return false;
+        }
+        match change {
+            MapChange::Plan(nodes) | MapChange::Down { successors: nodes, .. } if nodes.len() != self.targets.len() => {
+                return false;
+            }
+            MapChange::Plan(targets) => self.targets.clone_from(targets),
+            MapChange::Hold(moving_pool) => {
+                for (_, homes) in Pool::ALL.iter().zip(&mut self.pools).filter(|(pool, _)| *pool == moving_pool) {
+                    homes.next_nodes.clone_from(&self.targets);
+                }
+            }
+            MapChange::Drain => self.pools.iter_mut().for_each(|pool| pool.draining = !pool.next_nodes.is_empty()),
+            MapChange::Switch => {
+                for pool in self.pools.iter_mut().filter(|pool| !pool.next_nodes.is_empty()) {
+                    *pool = PoolHomes { nodes: std::mem::take(&mut pool.next_nodes), ..PoolHomes::default() };
+                }
+            }
+            MapChange::Cancel => {
+                self.pools.iter_mut().for_each(|pool| (pool.next_nodes, pool.draining) = (Vec::new(), false));
+            }
+            MapChange::Down { node, successors } => self.mark_down(*node, successors),
+            MapChange::Up(node) => self.down.retain(|down| down != node),
+        }
+        self.epoch += 1;
+        true
+    }
+
+    fn mark_down(&mut self, node: NodeId, successors: &[NodeId]) {
+        self.down.insert(node);
+        for pool in &mut self.pools {
+            let replace = |(home, successor): (&NodeId, &NodeId)| {
+                if self.down.contains(home) && !self.down.contains(successor) { *successor } else { *home }
+            };
+            let next_nodes: Vec<NodeId> = pool.nodes.iter().zip(successors).map(replace).collect();
+            pool.draining = next_nodes != pool.nodes;
+            pool.next_nodes = if pool.draining { next_nodes } else { Vec::new() };
+        }
+        self.targets = (0..self.targets.len()).filter_map(|shard| self.preferred_leader(shard)).collect();
+    }
+}

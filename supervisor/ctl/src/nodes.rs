@@ -297,7 +297,7 @@ mod tests {
             address,
             whole: true,
             silent_ms: Some(40),
-            version: "0.3.0".into(),
+            version: "0.4.0".into(),
             groups: 33,
             ..NodeState::default()
         }

@@ -198,7 +198,7 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
         )
         .await
         .unwrap();
-        let features = if feature_raise_delay == 0 { features::LEVEL_MESSAGE_CHANGES } else { features::LEVEL_EDITS };
+        let features = if feature_raise_delay == 0 { features::LEVEL_SINGLE_NODE_AUTO } else { features::LEVEL_EDITS };
         wk_testkit::wait_until("the features", async || Ok((node.features() == features).then_some(()))).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let (payload, change) = ((&b"again"[..]).into(), pb::MessageChange::BackendEdit.into());

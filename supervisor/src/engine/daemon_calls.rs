@@ -26,8 +26,6 @@ pub(crate) async fn activate(channel: Channel, event_tx: ProcessEventSender) {
     loop {
         let reason = match client.waits(WaitsRequest { known: last_reason.clone() }).await {
             Ok(reply) => reply.into_inner().why,
-            // UNTIL 0.4: a daemon of an earlier release does not know this call.
-            Err(status) if status.code() == Code::Unimplemented => return,
             // Retry. While the daemon does not answer, its start deadline applies.
             Err(_) => {
                 sleep(HEALTH_RETRY_DELAY).await;

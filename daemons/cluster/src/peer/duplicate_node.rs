@@ -13,7 +13,7 @@ use wk_types::NodeId;
 use super::links::SharedLinkState;
 use crate::limits::DUPLICATE_NODE_REPORT_DELAY;
 
-/// Random numbers that identify cluster daemons. 0: an earlier release, which has no such number.
+/// Random numbers that identify cluster daemons. They are never 0.
 #[derive(Debug)]
 pub(super) struct Incarnations {
     /// Number of this process.
@@ -80,8 +80,7 @@ impl SharedLinkState {
 
 /// Whether another process answers at the address of the node. `accepted`: number of that process, if it is connected.
 fn is_duplicate(accepted: Option<u64>, incarnation: u64) -> bool {
-    // UNTIL 0.4: the comparisons with 0 are needed because earlier releases send no number.
-    accepted.is_some_and(|accepted| accepted != 0 && incarnation != 0 && accepted != incarnation)
+    accepted.is_some_and(|accepted| accepted != incarnation)
 }
 
 #[cfg(test)]
@@ -92,7 +91,6 @@ mod tests {
     fn duplicate_has_other_incarnation_than_connected_node() {
         assert!(is_duplicate(Some(5), 6) && !is_duplicate(Some(5), 5));
         assert!(!is_duplicate(None, 6), "the previous process has ended");
-        assert!(!is_duplicate(Some(0), 6) && !is_duplicate(Some(5), 0), "an earlier release");
     }
 
     #[test]

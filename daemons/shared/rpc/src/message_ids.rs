@@ -83,13 +83,12 @@ impl IdAllocator {
         let shared = &self.shared;
         loop {
             let (started, generated_count) = (Instant::now(), shared.generated_count.swap(0, Ordering::Relaxed));
-            // UNTIL 0.4: remove `count`. It is only set because a cluster daemon of an earlier release refuses 0.
             let request = pb::AllocIdsRequest {
-                count: 1,
                 owner: shared.owner,
                 side: shared.source as u32,
                 last: shared.generator.last(),
                 made: generated_count,
+                ..Default::default()
             };
             match cluster.alloc_ids(request).await {
                 Ok(reply) => {

@@ -1,6 +1,6 @@
 //! `wkctl conversations rebuild`: makes the channel workers create missing conversations.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use wk_proto::cluster::v1::Code;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::{RebuildConversationsReply as Progress, RebuildConversationsRequest};
 use wk_rpc::status::{code_from_status, is_retryable};
-use wk_rpc::{InstanceRow, NodeTableWatch, dial_lazy};
+use wk_rpc::{InstanceRow, Table, dial_lazy};
 use wk_types::{Daemon, Exit, Incarnation, Pool};
 
 use crate::cli::OutputFormat;
@@ -24,20 +24,21 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CHANNEL_WORKER: Daemon = Daemon::Worker(Pool::Channel);
 
-/// Starts the job on every channel worker and shows its progress until the end.
+/// Starts the job on the channel workers of all nodes and shows its progress until the end.
 pub(crate) async fn rebuild(
     runtime_dir: Option<&Path>,
     node: Option<u16>,
     output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let node_table = wk_rpc::table::watch(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
+    let node_table = wk_rpc::table::watch_in_cluster(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
     let mut baselines = HashMap::new();
     let mut last_response_at = Instant::now();
     let mut last_printed = None;
     loop {
-        match poll_workers(&node_table, &mut baselines).await? {
+        match poll_workers(&node_table.get(), &mut baselines).await? {
             Some(progress) => {
                 last_response_at = Instant::now();
                 if last_printed.replace(progress) != Some(progress) {
@@ -58,17 +59,16 @@ pub(crate) async fn rebuild(
     }
 }
 
-/// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer.
-/// Counts from before this command began are subtracted.
+/// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer,
+/// or buckets are moving. Counts from before this command began are subtracted.
 async fn poll_workers(
-    node_table: &NodeTableWatch,
+    table: &Table,
     baselines: &mut HashMap<Incarnation, Progress>,
 ) -> Result<Option<Progress>, Failure> {
-    let node_table = node_table.get();
-    let workers: Vec<&InstanceRow> = node_table.local_instances(Daemon::Worker(Pool::Channel)).collect();
-    if workers.is_empty() || !workers.iter().all(|instance| instance.is_dialable()) {
-        return Ok(None);
-    }
+    let owners: Option<BTreeSet<_>> = table.owners(CHANNEL_WORKER).map(|[current, _]| current).collect();
+    let running_row = |addr| table.row(CHANNEL_WORKER, addr).filter(|row| row.is_dialable());
+    let workers: Option<Vec<&InstanceRow>> = owners.and_then(|owners| owners.into_iter().map(running_row).collect());
+    let Some(workers) = workers.filter(|_| !table.is_moving(CHANNEL_WORKER)) else { return Ok(None) };
     let mut total = Progress::default();
     for instance in workers {
         let request = RebuildConversationsRequest { start: !baselines.contains_key(&instance.incarnation) };

@@ -23,7 +23,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait until the cluster daemon reports the other nodes. If it hangs, it is restarted within this time.
 const CLUSTER_TABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Finds the active process of a daemon, perhaps on another node, and connects to it.
+/// Connects to the cluster daemon of this node, or to the api or the plugin host of the serving node.
 pub(crate) async fn dial(
     daemon: Daemon,
     runtime_dir: Option<&Path>,
@@ -32,10 +32,7 @@ pub(crate) async fn dial(
 ) -> Result<Channel, Failure> {
     let node_socket = systemd::node_socket(runtime_dir, node, env)?;
     let active_socket = |node_table: &Table| {
-        let mut rows = node_table
-            .rows_on_all_nodes(daemon)
-            .filter(|(location, row)| row.is_dialable() && node_table.is_active_on(daemon, location.node()));
-        rows.next().map(|(_, row)| row.link_socket.clone())
+        node_table.serving_row(daemon).filter(|row| row.is_dialable()).map(|row| row.link_socket.clone())
     };
     let not_running = || {
         let text = format!(

@@ -80,10 +80,9 @@ impl FileReceiver {
         let mut backoff = RECONNECT_BACKOFF;
         let warn_limit = LogRateLimiter::every(WARN_INTERVAL);
         let daemon = self.files.daemon;
-        // Nodes with a replica see the daemons of the serving node in their table.
         let find_source = move |table: &Table| {
-            let found = table.rows_on_all_nodes(daemon).find(|(addr, row)| !addr.is_local() && row.is_dialable());
-            found.map(|(_, row)| (row.incarnation, row.link_socket.clone()))
+            let found = table.serving_row(daemon).filter(|row| !table.serving_addr().is_local() && row.is_dialable());
+            found.map(|row| (row.incarnation, row.link_socket.clone()))
         };
         loop {
             let source = table.wait_for(find_source).await;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep};
 use tonic::service::Routes;
-use wk_proto::cluster::v1::ClusterTable;
+use wk_proto::cluster::v1::{ClusterTable, Homes};
 use wk_proto::node::v1 as pb;
 use wk_rpc::{NodeTableWatch, ServeOptions, Table};
 use wk_types::Daemon;
@@ -86,7 +86,14 @@ fn write_file(data: &Path, name: &str, content: &str) {
 /// Creates a node table in which `serving` is the serving node.
 fn table(previous: &Table, serving: &FakeServingNode) -> Arc<Table> {
     let local = pb::Table { epoch: 1, node_id: 1002, ..Default::default() };
-    let cluster = ClusterTable { epoch: previous.epoch + 1, nodes: vec![serving.node_table()], ..Default::default() };
+    let serving = serving.node_table();
+    let pools = vec![Homes { daemon: "api".into(), nodes: vec![serving.node_id], ..Default::default() }];
+    // Another follower, whose api must not be taken for the source.
+    let mut other = pb::Table { node_id: 1000, ..serving.clone() };
+    for row in &mut other.instances {
+        row.link_socket = "/nonexistent".into();
+    }
+    let cluster = ClusterTable { epoch: previous.epoch + 1, nodes: vec![other, serving], pools, ..Default::default() };
     Arc::new(Table::merged(local, cluster, previous))
 }
 

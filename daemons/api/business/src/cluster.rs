@@ -69,6 +69,11 @@ impl RaftGroups {
     }
 }
 
+/// Returns this node as the leader of a group that has one, because plugins call the leader and run only on this node.
+fn shown_leader(group: &pb::Group, node_id: u16) -> u64 {
+    if group.leader == 0 { 0 } else { node_id.into() }
+}
+
 /// Description of this node, from its configuration.
 pub fn node_from_config(config: &Config) -> NodeListEntry {
     NodeListEntry {
@@ -106,7 +111,7 @@ pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
     let node_id = services.config.node.0;
     let describe_slot_info = |id| {
         let group = groups.slot_group(id);
-        ClusterInfoSlot { id, leader: group.leader, term: group.term, replicas: vec![node_id] }
+        ClusterInfoSlot { id, leader: shown_leader(&group, node_id), term: group.term, replicas: vec![node_id] }
     };
     Ok(ClusterInfo {
         version: config_group.applied,
@@ -145,7 +150,7 @@ fn describe_slot(groups: &RaftGroups, id: u16, node_id: u16) -> SlotListEntry {
     let (status, status_format) = if group.leader == 0 { (1, "候选中") } else { (0, STATUS_NORMAL) };
     SlotListEntry {
         id,
-        leader_id: group.leader,
+        leader_id: shown_leader(&group, node_id),
         term: group.term,
         replicas: vec![node_id],
         channel_count: 0,
@@ -170,7 +175,7 @@ pub async fn slot_state(services: Services<'_>, id: &str) -> Result<SlotState, A
     let group = RaftGroups::fetch(services.monitor).await?.slot_group(id);
     Ok(SlotState {
         id,
-        leader_id: group.leader,
+        leader_id: shown_leader(&group, services.config.node.0),
         term: group.term,
         replicas: vec![services.config.node.0],
         log_max_index: group.last_log,
@@ -186,7 +191,7 @@ pub async fn slot_replica(services: Services<'_>, id: &str) -> Result<SlotReplic
     let group = groups.slot_group(id);
     Ok(SlotReplica {
         replica_id: services.config.node.0,
-        leader_id: group.leader,
+        leader_id: shown_leader(&group, services.config.node.0),
         running: group.open.into(),
         last_log_seq: group.last_log,
         last_log_time: 0,

@@ -31,9 +31,9 @@ pub const SEND_DEADLINE: Duration = wk_types::limits::SEND_DEADLINE;
 /// Timeout of lookups that only diagnose a problem: whether an import has closed a channel, and whether the message of
 /// an event exists.
 pub const DIAGNOSTIC_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout of a call to the owner of a key, retries included.
+/// Timeout of a call to the owner of a key, retries included. It is longer in a cluster.
 pub const OWNER_CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// Timeout of changes and lookups in the cluster, retries included.
+/// Timeout of changes and lookups in the cluster, retries included. It is longer with several nodes.
 pub const CLUSTER_CALL_DEADLINE: Duration = Duration::from_secs(5);
 /// Delay before a retry of a change or lookup, if the cluster does not ask for a longer one.
 pub const CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -46,9 +46,6 @@ pub enum NodeError {
     /// stored.
     #[error("message was given up")]
     SendFailed,
-    /// UNTIL 0.4: either `SendFailed` or `Importing`. A channel worker of an earlier release does not report which one.
-    #[error("message was given up")]
-    SendFailedLegacy,
     /// An import has closed the channel for writing. Nothing was stored.
     #[error("an import has closed the channel")]
     Importing,
@@ -175,7 +172,7 @@ impl std::fmt::Debug for LiveNode {
 #[tonic::async_trait]
 impl Node for LiveNode {
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError> {
-        with_retries(|| self.cluster_client.lookup(queries.clone())).await
+        with_retries(&self.owners, || self.cluster_client.lookup(queries.clone())).await
     }
 
     async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError> {
@@ -219,7 +216,7 @@ impl Node for LiveNode {
     }
 
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError> {
-        with_retries(|| self.cluster_client.propose(commands.clone())).await.map(drop)
+        with_retries(&self.owners, || self.cluster_client.propose(commands.clone())).await.map(drop)
     }
 
     fn feature_level(&self) -> u32 {
@@ -231,7 +228,7 @@ impl Node for LiveNode {
     }
 
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError> {
-        with_retries(|| self.cluster_client.edit_message(request.clone())).await
+        with_retries(&self.owners, || self.cluster_client.edit_message(request.clone())).await
     }
 
     async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError> {
@@ -239,13 +236,13 @@ impl Node for LiveNode {
     }
 
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {
-        let outcome = with_retries(|| self.cluster_client.delete_messages(request.clone())).await;
+        let outcome = with_retries(&self.owners, || self.cluster_client.delete_messages(request.clone())).await;
         self.announce_deletion(&request.channel.unwrap_or_default());
         outcome
     }
 
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError> {
-        let outcome = with_retries(|| self.cluster_client.clear_messages(request.clone())).await;
+        let outcome = with_retries(&self.owners, || self.cluster_client.clear_messages(request.clone())).await;
         self.announce_deletion(&request.channel.unwrap_or_default());
         outcome
     }
@@ -331,15 +328,6 @@ impl Node for LiveNode {
                 trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)
             }
-            // UNTIL 0.4: this arm. A channel worker of an earlier release does not say why it could not store the
-            // message.
-            Ok(Some(ApiSendack { code: None, .. })) => {
-                let is_full = matches!(
-                    diagnostics::cluster_problem(&self.owners.table()).await,
-                    Some(diagnostics::ClusterProblem::DiskFull(_))
-                );
-                Err(if is_full { NodeError::DiskFull } else { NodeError::SendFailedLegacy })
-            }
             Ok(response) => Err(match response.and_then(|response| response.code) {
                 Some(cluster::Code::DiskFull) => NodeError::DiskFull,
                 Some(cluster::Code::Importing) => NodeError::Importing,
@@ -351,13 +339,14 @@ impl Node for LiveNode {
 }
 
 /// Retries a call to the cluster until it succeeds, is refused permanently, or the deadline passes. A cluster daemon
-/// that is being replaced is back before the deadline.
-async fn with_retries<T, F>(call: impl Fn() -> F + Send + Sync) -> Result<T, NodeError>
+/// that is being replaced is back before the deadline, and so is the leader of a group. A call with an unknown outcome
+/// is repeated too.
+async fn with_retries<T, F>(owners: &Owners, call: impl Fn() -> F + Send + Sync) -> Result<T, NodeError>
 where
     T: Send,
     F: Future<Output = Result<T, CallError>> + Send,
 {
-    let deadline = Instant::now() + CLUSTER_CALL_DEADLINE;
+    let deadline = owners.deadline(CLUSTER_CALL_DEADLINE);
     loop {
         match call().await {
             Ok(response) => return Ok(response),

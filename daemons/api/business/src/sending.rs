@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use wk_link::item::{Body as _, ChannelSend, Receivers};
 use wk_link::record::Message;
 use wk_types::channel::{
@@ -17,8 +17,7 @@ use crate::error::{ApiError, BUSY, INVALID_CHANNEL_ID, PAYLOAD_TOO_LARGE, intern
 use crate::events::append::register_stream;
 use crate::events::{SETTING_STREAM, idle};
 use crate::infra::text::{fnv1a64, hex};
-use crate::limits::{COMMAND_RECEIVERS_BYTES, DIAGNOSTIC_TIMEOUT, SENDBATCH_CONCURRENCY, SENDBATCH_TIME_LIMIT};
-use crate::node::queries::channel_ref;
+use crate::limits::{COMMAND_RECEIVERS_BYTES, SENDBATCH_CONCURRENCY, SENDBATCH_TIME_LIMIT};
 use crate::node::{Node, NodeError};
 use crate::tags::{self, read_receivers};
 
@@ -363,14 +362,8 @@ async fn dispatch(
     receivers: &[String],
 ) -> Result<(MessageId, Option<u8>), NodeError> {
     let message_id = node.next_message_id().await?;
-    match node.send(outgoing.channel.bucket(), message_id, encode(outgoing, message_id, receivers)).await {
-        Ok(ack) => Ok((ack.stored_id, (!ack.reason.is_success()).then_some(ack.reason.0))),
-        // UNTIL 0.4: this arm and `is_importing`.
-        Err(NodeError::SendFailedLegacy) => {
-            Err(if is_importing(node, &outgoing.channel).await { NodeError::Importing } else { NodeError::SendFailed })
-        }
-        Err(err) => Err(err),
-    }
+    let ack = node.send(outgoing.channel.bucket(), message_id, encode(outgoing, message_id, receivers)).await?;
+    Ok((ack.stored_id, (!ack.reason.is_success()).then_some(ack.reason.0)))
 }
 
 /// Sends a message that is not stored to these users, in parts of limited size. Returns a refusal if a part was
@@ -384,15 +377,6 @@ async fn dispatch_chunked(
     let sent = sent.map_err(|err| send_error(&err))?;
     let refusal = sent.iter().find(|(_, reason)| reason.is_some());
     Ok(refusal.or(sent.first()).copied().unwrap_or_default())
-}
-
-/// Whether an import has closed a channel for writing. The timeout is short, because messages also fail when the
-/// cluster is unavailable.
-async fn is_importing(node: &dyn Node, channel: &ChannelKey) -> bool {
-    use wk_proto::cluster::v1 as pb;
-    let query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
-    let timed = timeout(DIAGNOSTIC_TIMEOUT, node.lookup(vec![query])).await;
-    timed.is_ok_and(|result| result.is_ok_and(|responses| responses.first().is_some_and(|response| response.claimed)))
 }
 
 /// Encodes the item for the channel's owner.

@@ -222,10 +222,8 @@ impl Spool {
             }
             Row { position, bytes, items: decode(&row.value.into()) }
         };
-        // UNTIL 0.4: a cluster daemon of an earlier release always begins with the oldest row.
-        let rows = reply.rows.into_iter().map(row).filter(|row| after.is_none_or(|after| row.position > after));
         Ok(RowPage {
-            rows: rows.collect(),
+            rows: reply.rows.into_iter().map(row).collect(),
             total_bytes: reply.bytes,
             has_more: reply.more,
             clocks_differ: reply.clocks_differ,

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::transport::Channel as GrpcChannel;
 use tonic::{Code as GrpcCode, Response, Status};
 use wk_proto::cluster::v1::admin_client::AdminClient;
@@ -24,7 +25,7 @@ use wk_proto::gateway::v1::{ConnectionsReply, ConnectionsRequest};
 use wk_proto::worker::v1 as pb;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::user_admin_client::UserAdminClient;
-use wk_rpc::limits::MESSAGE_BYTES_MAX;
+use wk_rpc::limits::{FAILOVER_DEADLINE, MESSAGE_BYTES_MAX};
 use wk_rpc::status::{code_from_status, is_retryable};
 use wk_rpc::{InstanceRow, NodeTableWatch, Table, dial_lazy};
 use wk_telemetry::IntCounter;
@@ -91,6 +92,8 @@ enum AttemptError {
 /// An owner that can be called.
 struct Owner {
     name: InstanceName,
+    address: ProcessAddr,
+    incarnation: Incarnation,
     grpc: GrpcChannel,
 }
 
@@ -103,6 +106,11 @@ impl Owners {
     /// Returns the current node table.
     pub fn table(&self) -> Arc<Table> {
         self.table.get()
+    }
+
+    /// Returns the deadline of a call that begins now. In a cluster it leaves time for a failover.
+    pub(super) fn deadline(&self, single_node: Duration) -> Instant {
+        Instant::now() + if self.table.get().cluster_node_id().0 == 0 { single_node } else { FAILOVER_DEADLINE }
     }
 
     pub async fn set_token(&self, request: pb::SetTokenRequest) -> Result<u32, OwnerError> {
@@ -143,9 +151,9 @@ impl Owners {
             let mut gateway = GatewayAdminClient::new(self.grpc_channel_at(address, row))
                 .max_decoding_message_size(MESSAGE_BYTES_MAX);
             let request = request.clone();
-            async move { await_response(row.name, gateway.connections(request)).await }
+            async move { self.await_if_listed(address, row, gateway.connections(request)).await }
         });
-        try_join_all(calls).await
+        Ok(try_join_all(calls).await?.into_iter().flatten().collect())
     }
 
     /// Reads the reports of all user workers about logins. Also returns the workers that do not respond.
@@ -176,12 +184,14 @@ impl Owners {
             return Ok(self.call(Pool::Channel, Bucket::for_key(strip_cmd_suffix(&channel.id)), call).await?.tags);
         }
         let table = self.table.get();
-        let workers = table.local_instances(Daemon::Worker(Pool::Channel)).filter(|row| row.is_dialable());
-        let calls = workers.map(|row| async {
-            let mut client = channel_client(self.local_grpc_channel(row));
-            await_response(row.name, client.tags(request.clone())).await
+        let daemon = Daemon::Worker(Pool::Channel);
+        let workers = table.rows_on_all_nodes(daemon);
+        let workers = workers.filter(|(address, row)| row.is_dialable() && table.is_active_on(daemon, address.node()));
+        let calls = workers.map(|(address, row)| {
+            let (mut worker, request) = (channel_client(self.grpc_channel_at(address, row)), request.clone());
+            async move { self.await_if_listed(address, row, worker.tags(request)).await }
         });
-        Ok(try_join_all(calls).await?.into_iter().flat_map(|reply| reply.tags).collect())
+        Ok(try_join_all(calls).await?.into_iter().flatten().flat_map(|reply| reply.tags).collect())
     }
 
     /// Drops the cached receivers of a channel.
@@ -242,7 +252,7 @@ impl Owners {
     /// # Errors
     /// [`OwnerError`] of an owner that refuses, or when the deadline has passed before every owner has responded.
     pub async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<pb::OnlineConn>, OwnerError> {
-        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
+        let deadline = self.deadline(OWNER_CALL_DEADLINE);
         let mut table = self.table.clone();
         let (mut remaining, mut conns) = (uids, Vec::new());
         loop {
@@ -350,7 +360,7 @@ impl Owners {
     where
         F: Future<Output = Result<(), Status>>,
     {
-        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
+        let deadline = self.deadline(OWNER_CALL_DEADLINE);
         let mut table = self.table.clone();
         let mut acknowledged = HashSet::new();
         loop {
@@ -360,14 +370,19 @@ impl Owners {
                 .filter(|(_, row)| row.is_dialable() && !acknowledged.contains(&row.incarnation));
             let calls = workers.map(|(address, row)| {
                 let future = call(self.grpc_channel_at(address, row));
-                async move { (row, timeout_at(deadline, future).await) }
+                async move {
+                    let response = self.while_listed(row.name.daemon, address, row.incarnation, future);
+                    (row, timeout_at(deadline, response).await)
+                }
             });
             let calls = join_all(calls).await;
             let mut failure = None;
             for (row, result) in calls {
                 match result {
-                    Ok(Ok(())) => drop(acknowledged.insert(row.incarnation)),
-                    Ok(Err(status)) => failure = Some(format!("{}: {}", row.name, status.message())),
+                    Ok(Some(Ok(()))) => drop(acknowledged.insert(row.incarnation)),
+                    // A worker restarts before its node returns to the table.
+                    Ok(None) => {}
+                    Ok(Some(Err(status))) => failure = Some(format!("{}: {}", row.name, status.message())),
                     Err(_) => failure = Some(format!("{}: no answer in time", row.name)),
                 }
             }
@@ -381,7 +396,7 @@ impl Owners {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
+        let deadline = self.deadline(OWNER_CALL_DEADLINE);
         let mut table = self.table.clone();
         loop {
             match self.attempt(pool, bucket, deadline, &call).await {
@@ -408,16 +423,58 @@ impl Owners {
         let Some(owner) = self.find_owner(pool, bucket) else {
             return Err(AttemptError::Retryable("no owner in the node table".to_owned()));
         };
-        match timeout_at(deadline, call(owner.grpc)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if should_retry(&status) => {
+        let response = self.while_listed(owner.name.daemon, owner.address, owner.incarnation, call(owner.grpc));
+        match timeout_at(deadline, response).await {
+            Ok(Some(Ok(response))) => Ok(response.into_inner()),
+            Ok(None) => Err(AttemptError::Retryable(format!("{}: no longer in the node table", owner.name))),
+            Ok(Some(Err(status))) if should_retry(&status) => {
                 Err(AttemptError::Retryable(format!("{}: {}", owner.name, status.message())))
             }
-            Ok(Err(status)) => {
+            Ok(Some(Err(status))) => {
                 Err(AttemptError::Refused(OwnerError::Refused { instance: owner.name, status: Box::new(status) }))
             }
             Err(_) => Err(AttemptError::Retryable(format!("{}: no answer in time", owner.name))),
         }
+    }
+
+    /// Waits for a call to a process. `None`: the process is on another node and has left the table. A dead node may
+    /// never end the call by itself.
+    async fn while_listed<F: Future>(
+        &self,
+        daemon: Daemon,
+        address: ProcessAddr,
+        incarnation: Incarnation,
+        call: F,
+    ) -> Option<F::Output> {
+        let mut table = self.table.clone();
+        let has_left = move |table: &Table| {
+            table.row(daemon, address).is_none_or(|row| row.incarnation != incarnation).then_some(())
+        };
+        // Cancel-safe: the calls are idempotent.
+        tokio::select! {
+            output = call => Some(output),
+            () = table.wait_for(has_left), if !address.is_local() => None,
+        }
+    }
+
+    /// Like [`await_response`], for a call that goes to the processes of all nodes. `None`: the process has left the
+    /// table, so it has nothing to report.
+    async fn await_if_listed<T>(
+        &self,
+        address: ProcessAddr,
+        row: &InstanceRow,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Option<T>, OwnerError> {
+        let deadline = Instant::now() + OWNER_CALL_DEADLINE;
+        let response = async move {
+            let result = await_response(row.name, call).await;
+            if result.is_err() && !address.is_local() {
+                // A node that has just died stays in the table for a moment.
+                sleep_until(deadline).await;
+            }
+            result
+        };
+        self.while_listed(row.name.daemon, address, row.incarnation, Box::pin(response)).await.transpose()
     }
 
     /// Waits for the next change of the table, or for a short delay. Fails when there is no time for another attempt.
@@ -442,7 +499,12 @@ impl Owners {
         let table = self.table.get();
         let owner = table.owner(Daemon::Worker(pool), bucket)?;
         let row = table.row(Daemon::Worker(pool), owner).filter(|row| row.is_dialable())?;
-        Some(Owner { name: row.name, grpc: self.grpc_channel_at(owner, row) })
+        Some(Owner {
+            name: row.name,
+            address: owner,
+            incarnation: row.incarnation,
+            grpc: self.grpc_channel_at(owner, row),
+        })
     }
 
     /// Connection to this incarnation of an instance on this node.

@@ -314,7 +314,7 @@ impl Node for FakeNode {
     async fn send(&self, bucket: Bucket, message_id: i64, body: Bytes) -> Result<Sendack, NodeError> {
         self.fail_if_set()?;
         if self.is_unresponsive.load(Ordering::Relaxed) {
-            return Err(NodeError::SendFailedLegacy);
+            return Err(NodeError::SendFailed);
         }
         let item = ChannelSend::decode(&body).unwrap();
         assert_eq!(bucket, wk_types::ChannelKey::new(item.channel_id, item.channel_type).bucket());

@@ -125,3 +125,17 @@ async fn online_query_retries_moved_users_at_new_owners() {
     let unresponsive = [0, 1].map(|slot| InstanceName { daemon: Daemon::Worker(Pool::User), slot });
     assert_eq!(logins, (vec![], unresponsive.to_vec()), "workers without an answer are named");
 }
+
+#[tokio::test(start_paused = true)]
+async fn calls_do_not_wait_for_a_node_that_has_left() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let local = table(dir.path(), 1, &[0]);
+    let table_tx = TableSender::new(Arc::clone(&local));
+    let retries = IntCounter::new("retries", "of the test").expect("a counter");
+    let owners = Owners::new(NodeTableWatch::from_channel(table_tx.subscribe()), retries);
+    let row = local.instances().next().expect("a worker");
+    let hanging = std::future::pending::<Result<Response<()>, Status>>;
+    let remote = ProcessAddr::new(wk_types::NodeId(2), 0);
+    assert!(matches!(owners.await_if_listed(remote, row, hanging()).await, Ok(None)));
+    assert!(owners.await_if_listed(row.name.process_addr(), row, hanging()).await.is_err());
+}

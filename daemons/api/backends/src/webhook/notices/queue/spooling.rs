@@ -278,11 +278,7 @@ impl NoticeQueue {
                 // All rows of the page are in memory.
                 self.store_retry_at = Instant::now() + STORE_RETRY_DELAY;
             }
-        }
-        // UNTIL 0.4: a cluster daemon of an earlier release returns only the oldest rows. Then there is no last row,
-        // and the next read begins anew.
-        if last_position.is_some() || page.has_more {
-            self.read_cursor = last_position;
+            self.read_cursor = Some(last_position);
         }
     }
 

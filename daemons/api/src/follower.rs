@@ -1,151 +1,156 @@
-//! The api on a follower, a node that only keeps a replica of the data. It forwards requests to the serving node
-//! ([`crate::proxy`]).
+//! The api on a follower, a node that is not the serving node. It answers the [`LocalRoutes`] itself, forwards other
+//! requests to the serving node ([`crate::proxy`]), and keeps a replica of that node's files.
 
-use std::net::TcpListener;
-use std::pin::pin;
+use std::convert::Infallible;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use rustls::ServerConfig;
-use tokio::task::JoinSet;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::owners::Owners;
-use wk_lifecycle::{Context, Exit, Failure, OrExit};
-use wk_manager::alerts::{Alerts, ProblemSource};
+use wk_lifecycle::{Context, Exit, Failure, FileFollower, OrExit};
 
 use crate::http::auth::AuthConfig;
+use crate::http::readiness::{Phase, RequestGate};
 use crate::http::routes::follower::{FollowerState, router};
+use crate::http::routes::local::LocalRoutes;
+use crate::limits::LEASE_POLL_INTERVAL;
+use crate::listen::{self, ShutdownWatch};
 use crate::proxy::{Port, Proxy};
-use crate::{demo, listen, service};
+use crate::{demo, service};
 
-/// Runs the api. While another node is the serving node, requests are forwarded to it.
-///
-/// # Errors
-/// See [`service::run`].
-pub async fn run(context: Context) -> Result<(), Failure> {
-    let metrics = ApiMetrics::new(context.metrics());
-    spawn_isolation_alerts(&context, &metrics);
-    if context.check_standby().await.is_some() && !forward_requests(&context, &metrics).await? {
-        return Ok(());
-    }
-    Box::pin(service::run(context, metrics)).await
-}
-
-/// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every
-/// node, serving or not.
-fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
-    let Some(config) = Config::new(context.config()).ok().filter(|_| context.config().cluster.is_multi_node()) else {
-        return;
-    };
-    let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
-    if alerts.is_enabled() {
-        let source =
-            ProblemSource::Isolated(Owners::new(context.node_table(), metrics.owner_retries.clone()), config.node);
-        context.tasks().spawn(
-            context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())),
-        );
-    }
-}
-
-/// Forwards requests. Returns true when this node becomes the serving node, or false when the process has to exit.
-async fn forward_requests(context: &Context, metrics: &ApiMetrics) -> Result<bool, Failure> {
-    let (proxy, table) = (Proxy::new(metrics.clone()), context.node_table());
-    let state = FollowerState {
-        proxy: proxy.clone(),
-        auth: AuthConfig {
-            token: context.config().manager_token.clone(),
-            allowed_origins: context.config().allowed_origins.clone().into(),
-        },
-        runtime_dir: Arc::new(context.runtime_dir().to_owned()),
-        table: table.clone(),
-        instance: context.instance(),
-        metrics: metrics.clone(),
-        registry: context.metrics().clone(),
-    };
-    let replicated_files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
-    let mut ports = FollowerPorts {
-        context,
-        state,
-        tls_config: None,
-        stop: CancellationToken::new(),
-        accept_stop_tasks: JoinSet::new(),
-    };
-    for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
-        if let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? {
-            ports.serve(port, &listener)?;
-        }
-    }
-    // Errors of the configuration are reported when this node serves.
-    let demo_config = Config::new(context.config()).ok().and_then(|config| config.demo);
-    let (mut promotion, mut track_upstream) =
-        (pin!(context.wait_in_standby()), pin!(proxy.track_upstream(table.clone())));
-    let (mut demo_port, mut demo_is_open) =
-        (pin!(demo::port::bind_with_retry(demo_config.map(|demo| demo.addr))), false);
-    // Cancel-safe: all branches only wait.
-    let is_serving = loop {
-        tokio::select! {
-            is_serving = &mut promotion => break is_serving,
-            never = &mut track_upstream => match never {},
-            listener = &mut demo_port, if !demo_is_open => {
-                ports.serve(Port::Demo, &listener)?;
-                demo_is_open = true;
-            }
-        }
-    };
-    match table.get().instance(context.instance()) {
-        Some(local_api) if is_serving => proxy.switch_to_local(local_api),
-        _ => proxy.shut_down(),
-    }
-    ports.close().await;
-    replicated_files.stop().await;
-    Ok(is_serving)
-}
-
-struct FollowerPorts<'a> {
-    context: &'a Context,
-    state: FollowerState,
-    /// Settings for TLS, once a port needs them.
-    tls_config: Option<Arc<ServerConfig>>,
+/// The ports and tasks of a follower.
+pub(crate) struct Follower {
+    pub(crate) local_routes: LocalRoutes,
+    proxy: Proxy,
+    upstream_task: JoinHandle<Infallible>,
+    /// `None`: the files are no longer followed.
+    files: Option<FileFollower>,
     stop: CancellationToken,
-    /// Tasks that end when their port has stopped accepting connections.
-    accept_stop_tasks: JoinSet<()>,
+    ports: Vec<ShutdownWatch>,
 }
 
-impl FollowerPorts<'_> {
-    fn serve(&mut self, port: Port, listener: &TcpListener) -> Result<(), Failure> {
-        let new_tls_config = || self.context.certificates(service::TLS_COMPONENT).server_config(&["http/1.1"]);
-        let tls_config =
-            port.has_tls(self.context.config()).then(|| Arc::clone(self.tls_config.get_or_insert_with(new_tls_config)));
-        let (router, connections) = (router(port, self.state.clone()), self.state.metrics.connections.clone());
-        let (server, mut shutdown) = listen::serve(
-            listener,
-            tls_config,
-            router,
-            connections,
-            port.timeouts(self.context.config()),
-            self.stop.clone(),
-        )
-        .or_exit(Exit::Failed)?;
-        let server = async move {
-            if let Err(err) = server.await {
-                tracing::error!(%err, port = port.name(), "http server ended");
-            }
+impl Follower {
+    /// Opens the ports, which forward all requests at first, and begins to follow the files.
+    pub(crate) fn start(context: &Context, metrics: &ApiMetrics) -> Result<Self, Failure> {
+        let (proxy, table) = (Proxy::new(metrics.clone()), context.node_table());
+        let state = FollowerState {
+            proxy: proxy.clone(),
+            auth: AuthConfig {
+                token: context.config().manager_token.clone(),
+                allowed_origins: context.config().allowed_origins.clone().into(),
+            },
+            runtime_dir: Arc::new(context.runtime_dir().to_owned()),
+            table: table.clone(),
+            instance: context.instance(),
+            metrics: metrics.clone(),
+            registry: context.metrics().clone(),
         };
-        if port == Port::Demo {
-            // Connections of the demo stay open until the visitor leaves or the node stops, so do not wait for them.
-            drop(tokio::spawn(server));
-        } else {
+        let files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
+        let (local_routes, stop) = (LocalRoutes::default(), CancellationToken::new());
+        let mut ports = Vec::new();
+        let mut shared_tls_config: Option<Arc<ServerConfig>> = None;
+        for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
+            let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? else { continue };
+            let new_tls_config = || context.certificates(service::TLS_COMPONENT).server_config(&["http/1.1"]);
+            let tls_config = port
+                .has_tls(context.config())
+                .then(|| Arc::clone(shared_tls_config.get_or_insert_with(new_tls_config)));
+            let router = local_routes.wrap(port, router(port, state.clone()));
+            let (connections, timeouts) = (metrics.connections.clone(), port.timeouts(context.config()));
+            let (server, shutdown) = listen::serve(&listener, tls_config, router, connections, timeouts, stop.clone())
+                .or_exit(Exit::Failed)?;
             // Requests in flight are finished, also when this node begins to serve meanwhile.
-            self.context.tasks().spawn(server);
+            context.tasks().spawn(async move {
+                if let Err(err) = server.await {
+                    tracing::error!(%err, port = port.name(), "http server ended");
+                }
+            });
+            ports.push(shutdown);
         }
-        self.accept_stop_tasks.spawn(async move { shutdown.wait_accept_stopped().await });
-        Ok(())
+        // Errors of the configuration are reported when this api leaves its standby.
+        if let Some(demo) = Config::new(context.config()).ok().and_then(|config| config.demo) {
+            // Connections of the demo stay open until the visitor leaves or the node stops, so do not wait for them.
+            drop(tokio::spawn(forward_demo(demo.addr, state, stop.clone())));
+        }
+        let tracking_proxy = proxy.clone();
+        let upstream_task = tokio::spawn(async move { tracking_proxy.track_upstream(table).await });
+        Ok(Self { local_routes, proxy, upstream_task, files: Some(files), stop, ports })
     }
 
-    /// Returns when no connection is accepted any more. Until then a new request might still be forwarded.
-    async fn close(self) {
+    /// Answers the local routes whenever the lease allows it. Returns when this node has become the serving node, and
+    /// its files belong to this process. Forwarded requests then wait for the routes of this process.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub(crate) async fn run_until_serving(&mut self, context: &Context, request_gate: &RequestGate) {
+        context.set_ready();
+        let (mut allow_clients, mut quiesce) = (context.on_allow_clients(), context.on_quiesce());
+        let mut serving = std::pin::pin!(context.wait_until_serving());
+        loop {
+            let can_answer = context.current_lease().is_some_and(|lease| lease.is_distributed && lease.can_answer);
+            self.local_routes.set_enabled(can_answer && request_gate.phase() == Phase::Open);
+            // Cancel-safe: all branches only wait.
+            tokio::select! {
+                () = &mut serving => break,
+                _ = allow_clients.wait_requested() => {
+                    request_gate.open();
+                    allow_clients.done();
+                }
+                _ = quiesce.wait_requested() => {
+                    request_gate.quiesce();
+                    quiesce.done();
+                }
+                () = sleep(LEASE_POLL_INTERVAL) => {}
+            }
+        }
+        self.upstream_task.abort();
+        let mut table = context.node_table();
+        let local_api = table.wait_for(|table| table.instance(context.instance()).cloned()).await;
+        self.proxy.switch_to_local(&local_api);
+        self.stop_following_files().await;
+    }
+
+    /// Stops accepting connections. Those that are open end after their requests.
+    pub(crate) fn close_ports(&self) {
         self.stop.cancel();
-        self.accept_stop_tasks.join_all().await;
+    }
+
+    /// Closes the ports, and waits for the requests that this node answers itself.
+    pub(crate) async fn shut_down(mut self) {
+        self.close_ports();
+        for port in &mut self.ports {
+            port.wait_first_bytes().await;
+        }
+        self.proxy.shut_down();
+        self.local_routes.drain().await;
+        self.stop_following_files().await;
+    }
+
+    async fn stop_following_files(&mut self) {
+        if let Some(files) = self.files.take() {
+            files.stop().await;
+        }
+    }
+}
+
+/// Forwards the port of the demo, as soon as its address is free.
+async fn forward_demo(addr: SocketAddr, state: FollowerState, stop: CancellationToken) {
+    let bound: Option<TcpListener> = stop.run_until_cancelled(demo::port::bind_with_retry(Some(addr))).await;
+    let Some(listener) = bound else { return };
+    let connections = state.metrics.connections.clone();
+    let served =
+        listen::serve(&listener, None, router(Port::Demo, state), connections, listen::Timeouts::default(), stop);
+    // The server has its own copy, which it closes at the stop. Only then can the serving api bind the address.
+    drop(listener);
+    let result = match served {
+        Ok((server, _)) => server.await,
+        Err(err) => Err(err),
+    };
+    if let Err(err) = result {
+        tracing::error!(%err, port = Port::Demo.name(), "http server ended");
     }
 }

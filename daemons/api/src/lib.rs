@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`http`] | routes for programs: decode a request, make one call, encode the answer |
 //! | [`listen`] | ports and their connections |
-//! | [`proxy`], [`follower`] | a follower forwards requests to the serving node |
+//! | [`proxy`], `follower` | a follower answers frequent requests, and forwards the others to the serving node |
 //! | [`item_dispatcher`] | items that workers send to the api |
 //! | `demo` | a chat for visitors, on a port of its own |
 //!
@@ -17,7 +17,7 @@
 //! | `wk-manager` | pages of operators, charts, alerts | both |
 //! | `wk-import` | imports the data of an original server | both |
 //!
-//! [`service`] starts and stops them all. On a follower, [`follower`] runs instead.
+//! [`service`] starts and stops them all. What exists only once in a cluster starts only on the serving node.
 //!
 //! Invariants
 //! - Rows are written through the worker that owns their key. Only an import bypasses this worker
@@ -30,7 +30,7 @@
 //! Deliberately absent: caches of rows (the owners have them) and a queue of webhooks (the journal is the queue).
 
 mod demo;
-pub mod follower;
+mod follower;
 pub mod http;
 pub mod item_dispatcher;
 pub mod limits;

@@ -14,6 +14,7 @@ mod retry;
 mod server;
 mod upstream;
 
+pub(crate) use client::BODY_INCOMPLETE;
 pub use client::Proxy;
 pub(crate) use headers::NODE_ID_HEADER;
 #[cfg(test)]

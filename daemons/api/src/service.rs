@@ -1,13 +1,21 @@
 //! Creates the components of the daemon, and defines the order of start, drain and stop.
 //!
-//! Start: descriptors → link socket, links, ids, cluster stream → (activated) alerts → cluster answers → webhook
-//! cursors → manager port → ready → (clients allowed) business port, webhooks. Stop: new requests are refused →
-//! listeners accept no more connections → requests in flight end → webhooks stop at their cursors → links.
+//! Start on every node: (lease) → descriptors → link socket, links, ids, cluster stream → hook, datasource. A follower
+//! opens its ports before all that, and is ready at once (`crate::follower`). The serving node continues: signing key →
+//! (activated) alerts → cluster answers → webhook cursors → manager port → ready → (clients allowed) business port,
+//! webhooks.
+//!
+//! Stop: new requests are refused → listeners accept no more connections → requests in flight end → webhooks stop at
+//! their cursors → links.
 
 use std::net::TcpListener;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -50,6 +58,7 @@ use wk_rpc::{ClusterDataClient, IdAllocator, IdSource};
 use wk_types::{Daemon, Pool};
 
 use crate::demo::{self, Demo};
+use crate::follower::Follower;
 use crate::http::internal_api::InternalApi;
 use crate::http::readiness::RequestGate;
 use crate::http::routes::layers::RequestLimits;
@@ -84,33 +93,63 @@ pub const SPEC: DaemonSpec = DaemonSpec {
 ///
 /// # Errors
 /// [`Failure`] with the exit code.
-pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
+pub async fn run(context: Context) -> Result<(), Failure> {
+    let metrics = ApiMetrics::new(context.metrics());
+    spawn_isolation_alerts(&context, &metrics);
+    let is_standby = context.check_standby().await.is_some();
+    if context.shutdown_token().is_cancelled() {
+        return Ok(());
+    }
+    let is_follower = is_standby
+        || (context.config().cluster.is_multi_node() && context.wait_until_serving().now_or_never().is_none());
+    let follower = is_follower.then(|| Follower::start(&context, &metrics)).transpose()?;
+    if is_standby && !context.wait_in_standby().await {
+        if let Some(follower) = follower {
+            follower.shut_down().await;
+        }
+        return Ok(());
+    }
+    Box::pin(work(context, metrics, follower)).await
+}
+
+/// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every
+/// node, serving or not.
+fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
+    let Some(config) = Config::new(context.config()).ok().filter(|_| context.config().cluster.is_multi_node()) else {
+        return;
+    };
+    let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
+    if alerts.is_enabled() {
+        let source =
+            ProblemSource::Isolated(Owners::new(context.node_table(), metrics.owner_retries.clone()), config.node);
+        context.tasks().spawn(
+            context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())),
+        );
+    }
+}
+
+/// Runs the daemon after its standby. `follower`: `None` if this node is the serving node already.
+async fn work(context: Context, metrics: ApiMetrics, follower: Option<Follower>) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let components = Components::new(&context, metrics)?;
     // Workers connect as soon as this process appears in the node table.
-    let admin_services = (
-        components.api.webhooks.clone(),
-        AccessService(components.api.authenticator.clone()),
-        components.alerts.clone(),
-        components.imports.clone(),
-    );
-    let link_task = serve_links(
-        &context,
-        (components.link_server.clone(), &components.proxy_server),
-        components.internal_api.clone(),
-        admin_services,
-    );
-    let mut running = RunningTasks::default();
-    // Start the hook before the cluster is available, because messages wait for it, and it does not need the cluster.
+    let link_task = serve_links(&context, &components);
+    let mut running = RunningTasks { follower, ..RunningTasks::default() };
+    // Messages wait for the hook and the datasource, so they start first, and on every node.
     if let Some(hook_dispatcher) = components.hook_dispatcher.lock().take() {
         running.backends_tasks.spawn(hook_dispatcher.run(running.backends_stop.clone()));
+    }
+    if let Some(pull_worker) = components.pull_worker.lock().take() {
+        let (node, stop) = (Arc::clone(&components.api.node), running.backends_stop.clone());
+        running.backends_tasks.spawn(async move { stop.run_until_cancelled(pull_worker.run(node)).await });
     }
     // Cancel-safe: components that were started before the shutdown are stopped below.
     let started = tokio::select! {
         started = start(&context, &components, &mut running) => started,
         () = shutdown.cancelled() => Ok(()),
     };
-    if started.is_ok() {
+    // After a shutdown the start may be incomplete, and this node may not be the serving node.
+    if started.is_ok() && !shutdown.is_cancelled() {
         serve(&context, &components, &mut running).await?;
     }
     stop(&components, running).await;
@@ -131,7 +170,7 @@ pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
     }
 }
 
-/// Components that live as long as the process.
+/// Components that live as long as the process. Creating them opens none of the replicated files.
 struct Components {
     config: Arc<Config>,
     metrics: ApiMetrics,
@@ -162,6 +201,8 @@ struct Components {
     /// Listeners that are served once the node accepts clients.
     public_listeners: Vec<PublicListener>,
     manager_listener: Option<TcpListener>,
+    /// Cancelled when this node is the serving node, and the replicated files may be opened.
+    serving: CancellationToken,
     /// Stops the links, the lease of message ids, and other background tasks. Cancelled last.
     background_stop: CancellationToken,
     tasks: TaskTracker,
@@ -197,6 +238,7 @@ impl Components {
             datasource,
         };
         let link_server = LinkServer::new(context.instance(), context.incarnation(), Arc::new(dispatcher));
+        link_server.follow_table(node_table.clone());
         register_in_flight_source(context, links.clone(), link_server.clone(), request_limits.clone(), &metrics);
         let (owners, id_allocator) = (
             Owners::new(node_table.clone(), metrics.owner_retries.clone()),
@@ -234,7 +276,7 @@ impl Components {
             read_permits: ReadPermits::new(metrics.conversations_truncated.clone()),
             plugins: PluginHost::new(context.node_table()),
             webhooks: EndpointService::default(),
-            authenticator: Arc::new(Authenticator::open(context.config(), action_text::in_english)),
+            authenticator: Arc::new(Authenticator::new(context.config(), action_text::in_english)),
             metrics_history: History::default(),
             erasures: Erasures::open(&context.config().data_path()),
         });
@@ -264,6 +306,7 @@ impl Components {
             notice_queues: Mutex::new(notice_queues),
             public_listeners,
             manager_listener,
+            serving: CancellationToken::new(),
             background_stop,
             tasks,
         })
@@ -358,32 +401,36 @@ fn open_links(
     LinkSet::start(config, context.node_table(), hooks, tasks, background_stop.clone())
 }
 
-/// Serves the socket on which the other processes of the node reach the api.
-fn serve_links(
-    context: &Context,
-    (server, proxy_server): (LinkServer, &ProxyServer),
-    internal_api: InternalApi,
-    (endpoint_service, access_service, alerts, import_service): (EndpointService, AccessService, Alerts, ImportService),
-) -> JoinHandle<()> {
-    let (context, socket_handlers) = (context.clone(), [server.raw_handler(), proxy_server.socket_handler()]);
-    let files = replicated_files(&context);
+/// Serves the socket on which other processes reach the api.
+fn serve_links(context: &Context, components: &Components) -> JoinHandle<()> {
+    let socket_handlers = [components.link_server.raw_handler(), components.proxy_server.socket_handler()];
+    let authenticator = &components.api.authenticator;
+    let routes = Routes::new(components.internal_api.clone().into_service())
+        .add_service(components.api.webhooks.clone().into_service(authenticator.audit_log.clone()))
+        .add_service(AccessService(Arc::clone(authenticator)).into_service())
+        .add_service(components.alerts.clone().into_service())
+        .add_service(components.imports.clone().into_service())
+        .add_service(replicated_files(context).into_service());
+    let routes = routes.into_axum_router().layer(from_fn_with_state(components.serving.clone(), hold_until_serving));
+    let context = context.clone();
     tokio::spawn(async move {
-        let endpoint_service = endpoint_service.into_service(access_service.0.audit_log.clone());
-        let routes = Routes::new(internal_api.into_service()).add_service(endpoint_service);
-        let routes = routes
-            .add_service(access_service.into_service())
-            .add_service(alerts.into_service())
-            .add_service(import_service.into_service());
-        let routes = routes.add_service(files.into_service());
-        if let Err(err) = context.serve_link_with(routes, socket_handlers, std::future::pending()).await {
+        if let Err(err) = context.serve_link_with(Routes::from(routes), socket_handlers, std::future::pending()).await {
             tracing::error!(%err, "link socket failed");
         }
     })
 }
 
+/// Delays a gRPC call until this node is the serving node, because all services use the replicated files.
+async fn hold_until_serving(State(serving): State<CancellationToken>, request: Request, next: Next) -> Response {
+    serving.cancelled().await;
+    next.run(request).await
+}
+
 /// Tasks that were started and have to be stopped.
 #[derive(Default)]
 struct RunningTasks {
+    /// `None`: this node has been the serving node since the start of this process.
+    follower: Option<Follower>,
     ports: Vec<RunningPort>,
     /// The chat demo, once its port is open.
     demo: Option<Demo>,
@@ -396,7 +443,15 @@ struct RunningTasks {
     backends_tasks: TaskTracker,
 }
 
+/// Works as a follower until this node is the serving node, and then starts what exists only once in a cluster.
 async fn start(context: &Context, components: &Components, running: &mut RunningTasks) -> Result<(), Failure> {
+    if let Some(follower) = &mut running.follower {
+        let token = components.config.manager_token.clone();
+        follower.local_routes.init(components.business_router.clone(), components.client_router.clone(), token);
+        follower.run_until_serving(context, &components.request_gate).await;
+    }
+    components.api.authenticator.load_signing_key();
+    components.serving.cancel();
     context.wait_activated().await;
     // Start alerts first: a cluster that does not answer is worth an alert.
     if components.alerts.is_enabled() {
@@ -426,10 +481,6 @@ async fn start(context: &Context, components: &Components, running: &mut Running
             running.backends_stop.clone(),
         );
         running.backends_tasks.spawn(async move { stop.run_until_cancelled(account_sync.run()).await });
-    }
-    if let Some(pull_worker) = components.pull_worker.lock().take() {
-        let (node, stop) = (Arc::clone(&components.api.node), running.backends_stop.clone());
-        running.backends_tasks.spawn(async move { stop.run_until_cancelled(pull_worker.run(node)).await });
     }
     let identity = ProcessIdentity { node: components.config.node, incarnation: context.incarnation() };
     running.webhooks = Some(prepare_webhooks(context, components, running, &endpoints, identity).await);
@@ -468,6 +519,9 @@ async fn start(context: &Context, components: &Components, running: &mut Running
     context.component(MANAGER_COMPONENT).set_serving();
     context.component(HTTP_COMPONENT).set_serving();
     context.set_ready();
+    if let Some(follower) = &running.follower {
+        follower.close_ports();
+    }
     Ok(())
 }
 
@@ -585,6 +639,9 @@ async fn stop_accepting(running: &mut RunningTasks) {
 /// Drains the process, in the order that the module's documentation gives.
 async fn stop(components: &Components, mut running: RunningTasks) {
     stop_accepting(&mut running).await;
+    if let Some(follower) = running.follower.take() {
+        follower.shut_down().await;
+    }
     components.imports.shutdown().await;
     // Every accepted client gets an answer. So wait for their first bytes before new requests are refused.
     for port in &mut running.ports {

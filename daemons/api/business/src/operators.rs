@@ -14,8 +14,8 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -88,7 +88,10 @@ pub struct Authenticator {
     /// `manager.password`. Empty: the password in `password_file` is used.
     admin_password: Secret,
     password_file: PasswordFile,
-    signing_key: Key,
+    /// `jwt.secret`. Empty: the secret in `folder` is used.
+    jwt_secret: Secret,
+    folder: PathBuf,
+    signing_key: OnceLock<Key>,
     issuer: String,
     token_ttl: Duration,
     limiter: Mutex<SignInLimiter>,
@@ -107,9 +110,18 @@ impl std::fmt::Debug for Authenticator {
 }
 
 impl Authenticator {
-    /// Creates the operators of a configuration. `describe` describes an action for the audit log.
+    /// Like [`Self::new`], followed by [`Self::load_signing_key`].
     #[must_use]
     pub fn open(config: &wk_config::Config, describe: DescribeAction) -> Self {
+        let authenticator = Self::new(config, describe);
+        authenticator.load_signing_key();
+        authenticator
+    }
+
+    /// Creates the operators of a configuration, without opening a file. `describe` describes an action for the audit
+    /// log.
+    #[must_use]
+    pub fn new(config: &wk_config::Config, describe: DescribeAction) -> Self {
         let user = |entry: &Secret| {
             let mut parts = entry.expose().splitn(3, ':');
             let name = parts.next()?;
@@ -117,21 +129,14 @@ impl Authenticator {
             let rights = parts.next()?;
             Some(ConfiguredOperator { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
         };
-        let folder = config.data_path().join("api");
-        let secret = match config.jwt.secret.expose() {
-            "" => load_or_create_secret(&folder).unwrap_or_else(|err| {
-                tracing::warn!(%err, folder = %folder.display(),
-                    "operators have to sign in again after each restart of the api");
-                random_secret().unwrap_or_default()
-            }),
-            configured => configured.to_owned(),
-        };
         Self {
             configured: config.auth.users.iter().filter_map(user).collect(),
             admin_password: config.manager.password.clone(),
             password_file: PasswordFile::in_data_dir(&config.data_path()),
             store: OperatorStore::open(&config.data_path()),
-            signing_key: Key::new(HMAC_SHA256, secret.as_bytes()),
+            jwt_secret: config.jwt.secret.clone(),
+            folder: config.data_path().join("api"),
+            signing_key: OnceLock::new(),
             issuer: config.jwt.issuer.clone(),
             token_ttl: config.jwt.expire,
             limiter: Mutex::default(),
@@ -139,6 +144,22 @@ impl Authenticator {
             audit_log: AuditLog::open(&config.data_path(), describe),
             hash_permits: Arc::new(Semaphore::new(1)),
         }
+    }
+
+    /// Returns the key that signs sessions. The first call reads or creates its file, so only the serving node may call
+    /// this. Until then [`Self::verify_token`] accepts no token.
+    pub fn load_signing_key(&self) -> &Key {
+        self.signing_key.get_or_init(|| {
+            let secret = match self.jwt_secret.expose() {
+                "" => load_or_create_secret(&self.folder).unwrap_or_else(|err| {
+                    tracing::warn!(%err, folder = %self.folder.display(),
+                        "operators have to sign in again after each restart of the api");
+                    random_secret().unwrap_or_default()
+                }),
+                configured => configured.to_owned(),
+            };
+            Key::new(HMAC_SHA256, secret.as_bytes())
+        })
     }
 
     /// Signs in the operator with this name and password. A wrong name takes as long as a wrong password.
@@ -265,7 +286,7 @@ impl Authenticator {
             _ if self.admin_password.is_empty() => self.admin_hash(),
             _ => self.admin_password.expose().to_owned(),
         };
-        hex(&hmac::sign(&self.signing_key, format!("{name}\n{password}").as_bytes()).as_ref()[..8])
+        hex(&hmac::sign(self.load_signing_key(), format!("{name}\n{password}").as_bytes()).as_ref()[..8])
     }
 
     /// Returns the fingerprint for tokens of programs.
@@ -284,7 +305,7 @@ impl Authenticator {
         let exp = now_s.saturating_add(ttl.as_secs());
         let claims =
             Claims { iss: self.issuer.clone(), iat: now_s, exp, username: operator.name.to_string(), fingerprint };
-        (sign(&self.signing_key, &claims), exp)
+        (sign(self.load_signing_key(), &claims), exp)
     }
 
     /// Creates a token for programs. Returns it with its expiry time. Unit: seconds since 1970.
@@ -302,7 +323,7 @@ impl Authenticator {
     /// # Errors
     /// [`TokenError`], with the texts of the original.
     pub fn verify_token(&self, token: &str) -> Result<Operator, TokenError> {
-        let claims = verify(&self.signing_key, token, unix_s())?;
+        let claims = verify(self.signing_key.get().ok_or(TokenError::Invalid)?, token, unix_s())?;
         let is_valid = if claims.fingerprint.is_empty() {
             self.allows_external_tokens(&claims.username)
         } else {
@@ -313,7 +334,7 @@ impl Authenticator {
 
     /// Returns the operator of a session. `None`: it is invalid, or the password has changed.
     pub fn verify_session(&self, session: &str) -> Option<Operator> {
-        let claims = verify(&self.signing_key, session, unix_s()).ok()?;
+        let claims = verify(self.load_signing_key(), session, unix_s()).ok()?;
         let is_valid = !claims.fingerprint.is_empty() && claims.fingerprint == self.fingerprint(&claims.username);
         self.operator(&claims.username).filter(|_| is_valid)
     }
@@ -326,19 +347,19 @@ impl Authenticator {
 
     /// Returns the id of a known browser, if its cookie belongs to the operator with this name.
     pub fn browser_id(&self, cookie: &str, name: &str) -> Option<u64> {
-        let claims = verify(&self.signing_key, cookie, unix_s()).ok()?;
+        let claims = verify(self.load_signing_key(), cookie, unix_s()).ok()?;
         (claims.fingerprint == BROWSER_FINGERPRINT && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
     }
 
     /// Returns a node-specific part for the names of cookies. Browsers share cookies between ports, so nodes with the
     /// same host name need different names.
     pub fn cookie_name_suffix(&self) -> String {
-        hex(&hmac::sign(&self.signing_key, b"cookies").as_ref()[..4])
+        hex(&hmac::sign(self.load_signing_key(), b"cookies").as_ref()[..4])
     }
 
     /// Returns the CSRF token that forms of this session must carry, so that no other site can send them.
     pub fn csrf_token(&self, session: &str) -> String {
-        hex(&hmac::sign(&self.signing_key, format!("form\n{session}").as_bytes()).as_ref()[..16])
+        hex(&hmac::sign(self.load_signing_key(), format!("form\n{session}").as_bytes()).as_ref()[..16])
     }
 }
 

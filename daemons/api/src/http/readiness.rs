@@ -5,7 +5,7 @@ use tokio::sync::watch;
 use wk_business::node::diagnostics::ClusterProblem;
 use wk_node::dependencies::is_required;
 use wk_rpc::{RowState, Table};
-use wk_types::Daemon;
+use wk_types::{Bucket, Daemon, ProcessAddr};
 
 /// State of the daemon for new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub struct BlockingComponent {
 pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     let status = match phase {
         Phase::Open if !table.quiescing => {
-            let blocking = unavailable_daemons(table);
+            let blocking = if table.accepts_clients { unavailable_daemons(table) } else { Vec::new() };
             return Readiness { status: if blocking.is_empty() { "ready" } else { "degraded" }, blocking };
         }
         Phase::Starting => "starting",
@@ -97,22 +97,11 @@ pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     Readiness { status, blocking }
 }
 
-/// Like [`readiness`], for a follower. Its gateway uses the workers of the serving node. It does not matter whether the
-/// serving node accepts clients itself. `accepts_clients`: the cluster daemon allows this node to accept clients.
+/// Like [`readiness`], for a follower. It does not matter whether the serving node accepts clients itself.
+/// `accepts_clients`: the cluster daemon allows this node to accept clients.
 #[must_use]
 pub fn follower_readiness(accepts_clients: bool, table: &Table) -> Readiness {
-    let mut blocking: Vec<BlockingComponent> = Vec::new();
-    for daemon in Daemon::ALL.into_iter().filter(|daemon| is_required(*daemon)) {
-        let runs_locally = matches!(daemon, Daemon::Gateway | Daemon::Cluster);
-        let states = table
-            .rows_on_all_nodes(daemon)
-            .filter(|(location, _)| location.is_local() == runs_locally)
-            .map(|(_, row)| row.state);
-        // The processes of an unresponsive node have the state `Suspect`.
-        blocking.extend(blocking_if_all_down(daemon, states, |state| {
-            is_down(state) || (!runs_locally && state == RowState::Suspect)
-        }));
-    }
+    let mut blocking = unavailable_daemons(table);
     if blocking.is_empty() && !accepts_clients {
         blocking.push(BlockingComponent {
             component: Daemon::Gateway.to_string(),
@@ -126,10 +115,20 @@ pub fn follower_readiness(accepts_clients: bool, table: &Table) -> Readiness {
 /// Returns the required daemons that are unavailable: an operator has stopped them, or they will not restart at once. A
 /// daemon that is restarting is not included.
 fn unavailable_daemons(table: &Table) -> Vec<BlockingComponent> {
-    let required_daemons = Daemon::ALL.into_iter().filter(|daemon| table.accepts_clients && is_required(*daemon));
-    required_daemons
-        .filter_map(|daemon| blocking_if_all_down(daemon, table.local_instances(daemon).map(|row| row.state), is_down))
-        .collect()
+    let check = |daemon: Daemon| {
+        let state_at = |addr: ProcessAddr| table.row(daemon, addr).map(|row| (addr.is_local(), row.state));
+        match daemon {
+            // Workers without buckets do not count. One available owner is enough, because the shards of a node
+            // without workers move to the others.
+            Daemon::Worker(_) if table.cluster_node_id().0 != 0 => {
+                let owners = Bucket::all().filter_map(|bucket| table.owner(daemon, bucket));
+                blocking_if_all_down(daemon, owners.filter_map(state_at))
+            }
+            Daemon::Api => blocking_if_all_down(daemon, state_at(table.serving_addr()).into_iter()),
+            _ => blocking_if_all_down(daemon, table.local_instances(daemon).map(|row| (true, row.state))),
+        }
+    };
+    Daemon::ALL.into_iter().filter(|daemon| is_required(*daemon)).filter_map(check).collect()
 }
 
 fn is_down(state: RowState) -> bool {
@@ -139,15 +138,12 @@ fn is_down(state: RowState) -> bool {
     )
 }
 
-/// Reports the daemon as blocking if all its processes are gone.
-fn blocking_if_all_down(
-    daemon: Daemon,
-    states: impl Iterator<Item = RowState>,
-    is_unavailable: impl Fn(RowState) -> bool,
-) -> Option<BlockingComponent> {
+/// Reports the daemon as blocking if all its processes are gone. `states` also tells whether each runs on this node.
+fn blocking_if_all_down(daemon: Daemon, states: impl Iterator<Item = (bool, RowState)>) -> Option<BlockingComponent> {
     let mut first_state = None;
-    for state in states {
-        if !is_unavailable(state) {
+    for (is_local, state) in states {
+        // The processes of an unresponsive node have the state `Suspect`.
+        if !is_down(state) && (is_local || state != RowState::Suspect) {
             return None;
         }
         first_state.get_or_insert(state);
@@ -251,7 +247,7 @@ mod tests {
 
     #[test]
     fn follower_readiness_needs_local_gateway_and_remote_workers() {
-        use wk_proto::cluster::v1::ClusterTable;
+        use wk_proto::cluster::v1::{ClusterTable, Homes};
         let row = |name: &str, state: pb::State| pb::Instance {
             name: name.into(),
             incarnation: 7,
@@ -259,20 +255,26 @@ mod tests {
             ..Default::default()
         };
         let follower = |gateway: pb::State, remote_states: &[(&str, pb::State)], accepts_clients| {
-            let local =
-                vec![row("cluster@0", pb::State::Ready), row("gateway@0", gateway), row("api@0", pb::State::Ready)];
+            // The local worker owns no buckets, so it cannot replace a remote one.
+            let mut local = ["cluster@0", "api@0", "worker.channel@0"].map(|name| row(name, pb::State::Ready)).to_vec();
+            local.push(row("gateway@0", gateway));
             let local = pb::Table { epoch: 1, node_id: 2, admitted: true, instances: local, ..Default::default() };
             let names = ["api@0", "gateway@0", "worker.channel@0", "worker.push@0", "worker.user@0"];
             let state = |name: &str| {
                 remote_states.iter().find(|(other, _)| *other == name).map_or(pb::State::Ready, |(_, state)| *state)
             };
+            let workers = ["worker.channel", "worker.push", "worker.user"];
+            let slots = |daemon: &str| pb::PoolSlots { daemon: daemon.into(), slots: vec![0], ..Default::default() };
+            let homes = |daemon: &str| Homes { daemon: daemon.into(), nodes: vec![1], ..Default::default() };
+            let pools = workers.into_iter().chain(["api"]).map(homes).collect();
             let serving = pb::Table {
+                pools: workers.map(slots).to_vec(),
                 epoch: 1,
                 node_id: 1,
                 instances: names.map(|name| row(name, state(name))).to_vec(),
                 ..Default::default()
             };
-            let cluster = ClusterTable { epoch: 1, nodes: vec![serving], ..Default::default() };
+            let cluster = ClusterTable { epoch: 1, nodes: vec![serving], pools, ..Default::default() };
             let result = follower_readiness(accepts_clients, &Table::merged(local, cluster, &Table::default()));
             (result.status, result.blocking.into_iter().map(|entry| entry.component).collect::<Vec<_>>().join(" "))
         };

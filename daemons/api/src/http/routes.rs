@@ -13,6 +13,7 @@ mod edits;
 mod fallback;
 pub mod follower;
 pub mod layers;
+pub mod local;
 mod manager;
 mod message;
 mod plugins;

@@ -43,7 +43,7 @@ const NO_SERVING_NODE: &str = "暂无节点提供服务，请稍后重试！ No 
     Another one takes over within seconds: send the request again. If none does, `wkctl nodes` says why";
 const OUTCOME_UNKNOWN: &str = "服务节点中断，结果未知！ The node that serves was lost before it answered, so the \
     request may have been carried out or not. Look whether it was, and send it again if it was not";
-const BODY_INCOMPLETE: &str = "the rest of the body did not come";
+pub(crate) const BODY_INCOMPLETE: &str = "the rest of the body did not come";
 
 /// Forwards requests to the serving node. Cheap to clone.
 #[derive(Clone)]

@@ -32,9 +32,9 @@ pub(super) struct Upstream {
 impl Upstream {
     /// Finds the api of the serving node in the node table. The api of this node is ignored.
     pub(super) fn find_in_table(table: &Table) -> Option<(NodeId, &InstanceRow)> {
-        let rows =
-            table.rows_on_all_nodes(Daemon::Api).filter(|(location, row)| !location.is_local() && row.is_dialable());
-        rows.map(|(location, row)| (location.node(), row)).next()
+        let addr = table.serving_addr();
+        let row = table.row(Daemon::Api, addr).filter(|row| !addr.is_local() && row.is_dialable())?;
+        Some((addr.node(), row))
     }
 
     /// Uses this api from now on. True: something has changed.

@@ -1,5 +1,5 @@
-//! Routes of a follower, a node that only keeps a replica of the data. It answers `/route`, probes and `/metrics`
-//! itself, and forwards everything else to the serving node.
+//! Routes of a follower, a node that is not the serving node. It answers `/route`, probes and `/metrics` itself, and
+//! forwards everything else that [`super::local`] does not take.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -113,7 +113,7 @@ async fn forward_probe(port: Port, state: FollowerState, request: Request) -> Re
     }
 }
 
-/// Answers whether this node accepts clients, and whether the node that serves runs the daemons that they need.
+/// Answers whether this node accepts clients, and whether the daemons that they need are running.
 async fn readyz(State(state): State<FollowerState>) -> Response {
     let (table, lease) = (state.table.get(), ServingLease::read(&state.runtime_dir));
     system::readiness_response(follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &table), &table)

@@ -319,7 +319,8 @@ pub(crate) enum Command {
     Import(ImportArgs),
     /// Shows, drains or removes the nodes of the cluster
     ///
-    /// Without a command, shows the nodes, whether their replicas are in sync, and any problems.
+    /// Without a command, shows the nodes, whether their replicas are in sync, and any problems. HOMES is the number of
+    /// shards whose work a node does, and COPIES the number of shards that it stores. A cluster has at most 16 nodes.
     Nodes {
         #[command(subcommand)]
         command: Option<NodesCommand>,
@@ -424,19 +425,19 @@ pub(crate) enum OpCommand {
 pub(crate) enum NodesCommand {
     /// Enables the features that all nodes support; the previous release cannot be used afterwards
     Upgrade,
-    /// Moves the work of a node to another one, for maintenance; the drained node keeps its replicas
+    /// Moves the work of a node to the others and waits for that; the drained node keeps its replicas and its clients
     Drain {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
         id: u16,
     },
-    /// Undoes `drain`, so that the node is available for failover again
+    /// Undoes `drain`, so that the node is available for failover again; its shards return after 30 s
     Resume {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
         id: u16,
     },
-    /// Removes a node permanently; its id cannot be used again
+    /// Moves the shards of a node to the others, and removes it permanently; its id cannot be used again
     Remove {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]

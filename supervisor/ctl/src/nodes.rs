@@ -1,6 +1,7 @@
-//! `wkctl nodes`: shows the nodes of the cluster, how complete each replica is, and why something waits. The cluster
-//! daemon answers.
+//! `wkctl nodes`: shows the nodes of the cluster, their shards, how complete each replica is, and why something waits.
+//! The cluster daemon answers.
 
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{
     DrainRequest, NodeState, NodesReply, NodesRequest, RemoveRequest, Trouble, UpgradeRequest,
 };
+use wk_types::features::LEVEL_DISTRIBUTED;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{NodesCommand, OutputFormat};
@@ -24,7 +26,11 @@ use crate::{daemon_client, json};
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait until another node serves.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(8);
+/// Longest wait until the shards of a node have moved.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(55);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Pause before a removal is requested again. It is longer than a poll, because each request may write to the log.
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A node that was silent for longer counts as unreachable. Unit: ms.
 const UNREACHABLE_AFTER_MS: u64 = 2_000;
 /// A node that lacks fewer entries than this counts as up to date, because these entries are probably in flight.
@@ -39,57 +45,50 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     let mut client =
         NodesClient::new(daemon_client::dial(Daemon::Cluster, node_selector.0, node_selector.1, env).await?);
-    let call = async {
-        match command {
-            None => {
-                let reply = client.list(NodesRequest {}).await?.into_inner();
-                let names: Vec<String> = reply.nodes.iter().map(|node| node.id.to_string()).collect();
-                Ok(json::print(output, &nodes_json(&reply), names.iter().map(String::as_str).collect(), || {
-                    render_table(&reply)
-                }))
+    let text = match command {
+        None => {
+            let reply = call(client.list(NodesRequest {})).await?;
+            let names: Vec<String> = reply.nodes.iter().map(|node| node.id.to_string()).collect();
+            return json::print(output, &nodes_json(&reply), names.iter().map(String::as_str).collect(), || {
+                render_table(&reply)
+            });
+        }
+        Some(NodesCommand::Upgrade) => {
+            let reply = call(client.upgrade(UpgradeRequest {})).await?;
+            match reply.before == reply.now {
+                true => format!("the cluster already uses all available features (level {})", reply.now),
+                false => format!(
+                    "the cluster uses features {} now, {} before: older programs refuse its data",
+                    reply.now, reply.before
+                ),
             }
-            Some(NodesCommand::Upgrade) => {
-                let reply = client.upgrade(UpgradeRequest {}).await?.into_inner();
-                let text = match reply.before == reply.now {
-                    true => format!("the cluster already uses all available features (level {})", reply.now),
-                    false => {
-                        format!(
-                            "the cluster uses features {} now, {} before: older programs refuse its data",
-                            reply.now, reply.before
-                        )
-                    }
-                };
-                Ok(json::print_success(output, &text))
-            }
-            Some(NodesCommand::Drain { id }) => {
-                client.drain(DrainRequest { node: (*id).into(), drained: true }).await?;
-                let serving_node = wait_for_failover(&mut client, (*id).into()).await?;
-                Ok(json::print_success(
-                    output,
-                    &format!(
-                        "node {serving_node} is the serving node; node {id} is drained until `wkctl nodes resume \
-                         {id}`, and keeps its replicas"
-                    ),
-                ))
-            }
-            Some(NodesCommand::Resume { id }) => {
-                client.drain(DrainRequest { node: (*id).into(), drained: false }).await?;
-                Ok(json::print_success(output, &format!("node {id} is available for failover again")))
-            }
-            Some(NodesCommand::Remove { id }) => {
-                client.remove(RemoveRequest { node: (*id).into() }).await?;
-                let remaining = client.list(NodesRequest {}).await.map_or(0, |reply| reply.into_inner().nodes.len());
-                Ok(json::print_success(output, &removed_message(*id, remaining)))
-            }
+        }
+        Some(NodesCommand::Drain { id }) => drain(&mut client, (*id).into(), output).await?,
+        Some(NodesCommand::Resume { id }) => {
+            call(client.drain(DrainRequest { node: (*id).into(), drained: false })).await?;
+            // The second of two nodes gets no shards.
+            let gets_shards =
+                call(client.list(NodesRequest {})).await.is_ok_and(|reply| reply.distributed && reply.nodes.len() > 2);
+            let shards = if gets_shards { "; its shards return after 30 s" } else { "" };
+            format!("node {id} is available for failover again{shards}")
+        }
+        Some(NodesCommand::Remove { id }) => {
+            remove(&mut client, (*id).into(), output).await?;
+            let remaining = call(client.list(NodesRequest {})).await.map_or(0, |reply| reply.nodes.len());
+            removed_message(*id, remaining)
         }
     };
-    match timeout(CALL_TIMEOUT, call).await {
-        Ok(Ok(result)) => result,
-        Ok(Err(status)) => Err(status_failure(&status)),
-        Err(_) => {
-            Err(Failure::new(Exit::Unreachable, "the cluster daemon does not answer: look at `wkctl why cluster`"))
-        }
-    }
+    json::print_success(output, &text)
+}
+
+/// Waits for the reply to a call, for at most [`CALL_TIMEOUT`].
+async fn call<T>(request: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>) -> Result<T, Failure> {
+    let result = timeout(CALL_TIMEOUT, request).await.map_err(|_| no_answer())?;
+    result.map(tonic::Response::into_inner).map_err(|status| status_failure(&status))
+}
+
+fn no_answer() -> Failure {
+    Failure::new(Exit::Unreachable, "the cluster daemon does not answer: look at `wkctl why cluster`")
 }
 
 /// Reason why a backup on this node waits: too few nodes are available to confirm the newest messages. `None`: there
@@ -114,19 +113,85 @@ fn is_reachable(reply: &NodesReply, id: u32) -> bool {
         .any(|node| node.id == id && node.silent_ms.is_some_and(|silent_ms| silent_ms <= UNREACHABLE_AFTER_MS))
 }
 
-/// Waits until another node serves, and returns its id.
-async fn wait_for_failover(client: &mut NodesClient<Channel>, id: u32) -> Result<u32, tonic::Status> {
-    let started_at = Instant::now();
+/// Drains a node, and waits until it neither serves nor has shards that can move. Returns the text for the operator.
+async fn drain(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<String, Failure> {
+    call(client.drain(DrainRequest { node: id, drained: true })).await?;
+    let (started_at, mut progress) = (Instant::now(), MoveProgress { id, output, last_count: 0 });
     loop {
-        if started_at.elapsed() > FAILOVER_TIMEOUT {
+        let reply = call(client.list(NodesRequest {})).await?;
+        let count = movable_shards(&reply, id);
+        if reply.home != id && count == 0 {
+            return Ok(drained_message(&reply, id));
+        }
+        if reply.home == id && started_at.elapsed() > FAILOVER_TIMEOUT {
             let text = format!("node {id} keeps serving until another node has caught up: see `wkctl nodes`");
-            return Err(tonic::Status::deadline_exceeded(text));
+            return Err(Failure::new(Exit::Temporary, text));
         }
-        let serving_node = client.list(NodesRequest {}).await?.into_inner().home;
-        if serving_node != id {
-            return Ok(serving_node);
+        if started_at.elapsed() > MOVE_TIMEOUT {
+            let text = format!("node {id} is drained, but its shards are still moving: see `wkctl nodes`");
+            return Err(Failure::new(Exit::Temporary, text));
         }
+        progress.report(count);
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Removes a node. The cluster daemon first moves its shards, and answers UNAVAILABLE until they have moved.
+async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<(), Failure> {
+    let (started_at, mut progress) = (Instant::now(), MoveProgress { id, output, last_count: 0 });
+    loop {
+        let result = timeout(CALL_TIMEOUT, client.remove(RemoveRequest { node: id })).await.map_err(|_| no_answer())?;
+        let Err(status) = result else { return Ok(()) };
+        if status.code() != tonic::Code::Unavailable || started_at.elapsed() > MOVE_TIMEOUT {
+            return Err(status_failure(&status));
+        }
+        let reply = call(client.list(NodesRequest {})).await?;
+        // The removal may have been stored although its answer was lost.
+        let Some(node) = reply.nodes.iter().find(|node| node.id == id) else { return Ok(()) };
+        if !reply.distributed || movable_shards(&reply, id) < node.homes {
+            return Err(status_failure(&status));
+        }
+        progress.report(node.homes);
+        sleep(REMOVE_RETRY_DELAY).await;
+    }
+}
+
+/// Prints how many shards a node still has, whenever that number changes.
+struct MoveProgress {
+    id: u32,
+    output: OutputFormat,
+    last_count: u32,
+}
+
+impl MoveProgress {
+    fn report(&mut self, count: u32) {
+        if count > 0 && count != self.last_count && matches!(self.output, OutputFormat::Table) {
+            writeln!(io::stderr(), "moving the shards of node {}: {count} left", self.id).ok();
+        }
+        self.last_count = count;
+    }
+}
+
+fn shard_count(reply: &NodesReply, id: u32) -> u32 {
+    reply.nodes.iter().find(|node| node.id == id).map_or(0, |node| node.homes)
+}
+
+/// Number of shards that a drained node has yet to hand over. 0 if no other node can take them.
+fn movable_shards(reply: &NodesReply, id: u32) -> u32 {
+    let can_take_shards = |node: &NodeState| {
+        node.id != id && state_label(node) == "up" && !node.down && !node.drained && node.cannot_store.is_empty()
+    };
+    if reply.distributed && reply.nodes.iter().any(can_take_shards) { shard_count(reply, id) } else { 0 }
+}
+
+fn drained_message(reply: &NodesReply, id: u32) -> String {
+    let text = format!(
+        "node {} is the serving node; node {id} is drained until `wkctl nodes resume {id}`, and keeps its replicas",
+        reply.home
+    );
+    match shard_count(reply, id) {
+        0 => text,
+        _ => format!("{text}. It also keeps its shards until another node can take them: see `wkctl nodes`"),
     }
 }
 
@@ -155,6 +220,8 @@ fn status_failure(status: &tonic::Status) -> Failure {
 
 /// Values for programs.
 fn nodes_json(reply: &NodesReply) -> Value {
+    // UNTIL 0.5: `known`. A cluster daemon of 0.3 does not count shards.
+    let known = |count: u32| (reply.shards > 0).then_some(count);
     let node_json = |node: &NodeState| {
         json!({
             "id": node.id,
@@ -162,6 +229,9 @@ fn nodes_json(reply: &NodesReply) -> Value {
             "state": state_label(node),
             "drained": node.drained,
             "serves": node.id == reply.home,
+            "homes": known(node.homes),
+            "copies": known(node.copies),
+            "down": node.down,
             "silent_ms": node.silent_ms,
             "clock_ms": node.clock_ms,
             "version": node.version,
@@ -181,6 +251,8 @@ fn nodes_json(reply: &NodesReply) -> Value {
         "node": reply.node,
         "features": reply.features,
         "features_known": reply.features_known,
+        "shards": known(reply.shards),
+        "distributed": reply.distributed,
         "votes": reply.votes,
         "taken_out": reply.left,
         "nodes": nodes,
@@ -216,6 +288,16 @@ fn state_label(node: &NodeState) -> &'static str {
     }
 }
 
+fn role_label(node: &NodeState, serving_node: u32) -> &'static str {
+    match (node.homes, node.drained) {
+        _ if node.id == serving_node => "serves",
+        (0, true) => "keeps a copy, is not to serve",
+        (0, false) => "keeps a copy",
+        (_, true) => "has shards, is not to serve",
+        (_, false) => "has shards",
+    }
+}
+
 /// How complete the replicas of a node are.
 fn replica_status(node: &NodeState) -> String {
     match (node.groups_missing, node.behind) {
@@ -235,21 +317,29 @@ fn render_table(reply: &NodesReply) -> String {
             reply.node
         );
     }
-    let mut table = plain_table(&["ID", "ADDRESS", "STATE", "ROLE", "COPY", "CLOCK", "VERSION"], 7);
+    let mut table = plain_table(&["ID", "ADDRESS", "STATE", "ROLE", "HOMES", "COPIES", "COPY", "CLOCK", "VERSION"], 9);
+    // UNTIL 0.5: the dash. A cluster daemon of 0.3 does not count shards.
+    let format_count = |count: u32| if reply.shards == 0 { "-".to_owned() } else { count.to_string() };
     for node in &reply.nodes {
         let state = match node.silent_ms.filter(|silent_ms| *silent_ms > UNREACHABLE_AFTER_MS) {
             Some(silent_ms) => format!("away {}", format_duration(silent_ms)),
+            None if node.down && node.silent_ms.is_some() => "marked down".to_owned(),
             None => state_label(node).to_owned(),
-        };
-        let role = match node.id == reply.home {
-            true => "serves",
-            false if node.drained => "keeps a copy, is not to serve",
-            false => "keeps a copy",
         };
         let clock = if node.clock_ms.abs() < 1_000 { "ok".to_owned() } else { format!("{:+} s", node.clock_ms / 1000) };
         let address = if node.address.is_empty() { "-".to_owned() } else { node.address.clone() };
         let version = if node.version.is_empty() { "-".to_owned() } else { node.version.clone() };
-        table.add_row(vec![node.id.to_string(), address, state, role.to_owned(), replica_status(node), clock, version]);
+        table.add_row(vec![
+            node.id.to_string(),
+            address,
+            state,
+            role_label(node, reply.home).to_owned(),
+            format_count(node.homes),
+            format_count(node.copies),
+            replica_status(node),
+            clock,
+            version,
+        ]);
     }
     let mut text = table_to_string(&table);
     reply.troubles.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
@@ -277,6 +367,13 @@ fn render_table(reply: &NodesReply) -> String {
     if !reply.outlook.is_empty() {
         text.push_str(&format!("\n\n{}", reply.outlook));
     }
+    // UNTIL 0.5: this hint.
+    if reply.features < LEVEL_DISTRIBUTED {
+        text.push_str(
+            "\n\nThe serving node does all the work. When all nodes run release 0.4 or newer, `wkctl nodes upgrade` \
+             distributes the shards over them.",
+        );
+    }
     if reply.features < reply.features_known {
         text.push_str(
             "\n\nAll nodes support newer features: `wkctl nodes upgrade` enables them. The older release cannot be \
@@ -300,6 +397,64 @@ mod tests {
             version: "0.4.0".into(),
             groups: 33,
             ..NodeState::default()
+        }
+    }
+
+    /// A distributed cluster that node 1 serves.
+    fn distributed(nodes: Vec<NodeState>) -> NodesReply {
+        NodesReply {
+            node: 1,
+            home: 1,
+            features: LEVEL_DISTRIBUTED,
+            features_known: LEVEL_DISTRIBUTED,
+            shards: 16,
+            distributed: true,
+            nodes,
+            ..NodesReply::default()
+        }
+    }
+
+    fn with_shards(id: u32, homes: u32) -> NodeState {
+        NodeState { homes, copies: 16, ..node(id) }
+    }
+
+    #[test]
+    fn table_shows_shards_and_nodes_that_are_down() {
+        let down = NodeState { down: true, ..with_shards(3, 0) };
+        let reply = distributed(vec![with_shards(1, 7), with_shards(2, 9), down]);
+        let text = render_table(&reply).split_whitespace().collect::<Vec<_>>().join(" ");
+        for expected in ["up serves 7 16 whole", "up has shards 9 16 whole", "marked down keeps a copy 0 16"] {
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+        assert!(!text.contains("upgrade"), "{text}");
+        let value = nodes_json(&reply);
+        assert_eq!(value["nodes"][1]["homes"], 9);
+        assert_eq!(value["nodes"][1]["copies"], 16);
+        assert_eq!(value["nodes"][2]["state"], "up");
+        assert_eq!(value["nodes"][2]["down"], true);
+    }
+
+    #[test]
+    fn older_daemon_has_no_shard_counts() {
+        let reply = NodesReply { home: 1, features: 7, nodes: vec![node(1), node(2)], ..NodesReply::default() };
+        let text = render_table(&reply).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains("serves - - whole") && text.contains("distributes the shards"), "{text}");
+        assert!(nodes_json(&reply)["nodes"][0]["homes"].is_null());
+    }
+
+    #[test]
+    fn drain_waits_only_for_shards_that_can_move() {
+        let reply = |other: NodeState| distributed(vec![other, NodeState { drained: true, ..with_shards(2, 5) }]);
+        assert_eq!(movable_shards(&reply(node(1)), 2), 5);
+        for unfit in [
+            NodeState { drained: true, ..node(1) },
+            NodeState { down: true, ..node(1) },
+            NodeState { whole: false, ..node(1) },
+            NodeState { cannot_store: "the disk is full".into(), ..node(1) },
+        ] {
+            let reply = reply(unfit);
+            assert_eq!(movable_shards(&reply, 2), 0);
+            assert!(drained_message(&reply, 2).contains("keeps its shards"));
         }
     }
 

@@ -74,6 +74,9 @@ impl StatusExtras {
         };
         if let Some(reply) = self.multi_node_cluster() {
             push_line(&reply.outlook, reply.nothing_stored.is_empty() && reply.may_fail > 0);
+            if let Some(local) = reply.nodes.iter().find(|node| reply.distributed && node.id == reply.node) {
+                push_line(&format!("This node has {} of {} shards.", local.homes, reply.shards), true);
+            }
             reply.troubles.iter().for_each(|problem| push_line(&nodes::format_problem(problem), false));
         }
         if let Some((text, is_healthy)) = self.backup.map(|last_backup| last_backup.status_line(now_ms)) {
@@ -91,9 +94,23 @@ impl StatusExtras {
 
 #[cfg(test)]
 mod tests {
-    use wk_proto::cluster::v1::Trouble;
+    use wk_proto::cluster::v1::{NodeState, Trouble};
 
     use super::*;
+
+    #[test]
+    fn shows_the_shards_of_this_node() {
+        let reply = NodesReply {
+            node: 2,
+            outlook: "All is well.".into(),
+            nodes: vec![NodeState { id: 2, homes: 5, ..NodeState::default() }],
+            shards: 16,
+            distributed: true,
+            ..NodesReply::default()
+        };
+        let extras = StatusExtras { cluster: Some(reply), ..StatusExtras::default() };
+        assert_eq!(extras.render(Paint { enabled: false }, 0), "\n  All is well.\n  This node has 5 of 16 shards.");
+    }
 
     #[test]
     fn shows_lost_node_and_nothing_for_single_node() {

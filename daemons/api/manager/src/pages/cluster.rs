@@ -1,5 +1,5 @@
-//! `/web/cluster`: whether all replicas are complete, and which node leads. The page is read-only; nodes are changed
-//! with `wkctl nodes`.
+//! `/web/cluster`: whether all replicas are complete, and how the shards are distributed. The page is read-only; nodes
+//! are changed with `wkctl nodes`.
 
 mod replication;
 
@@ -60,8 +60,11 @@ texts! {
     cluster_node_behind(entries) = "{entries} entries behind", "落后 {entries} 条";
     cluster_details = "Details", "详细信息";
     cluster_clients = "clients", "客户端";
+    cluster_shards(homes, shards, copies) = "Home of {homes} of {shards} shards, copies of {copies}",
+        "负责 {shards} 个分片中的 {homes} 个，存有 {copies} 个分片的副本";
+    cluster_drained = "drained", "已排空";
     cluster_logs_column = "Logs", "日志";
-    cluster_leader = "Leader", "领导者";
+    cluster_leader = "Leaders", "领导者";
     cluster_replicas = "Replicas", "副本";
     cluster_entries = "Entries", "条目";
     cluster_state = "State", "状态";
@@ -105,6 +108,7 @@ struct ClusterPage<'a> {
     problems: Vec<NodeProblem>,
     /// The serving node.
     serving_node: u32,
+    nodes: &'a pb::NodesReply,
     /// Age of the last backup, in words.
     backup: String,
     rows: Vec<RaftLogsRow>,
@@ -116,6 +120,14 @@ impl ClusterPage<'_> {
     /// Returns the number of clients at a node, or a dash if it is unknown.
     fn clients_on(&self, node: &u32) -> String {
         self.clients.get(node).map_or_else(|| "–".to_owned(), |count| self.ctx.t.count(*count))
+    }
+
+    fn shards_on(&self, node: &u32) -> Option<String> {
+        describe_shards(self.ctx.t, self.nodes, *node)
+    }
+
+    fn is_drained(&self, node: &u32) -> bool {
+        self.nodes.nodes.iter().any(|state| state.id == *node && state.drained)
     }
 
     /// Returns the problems of a node.
@@ -142,6 +154,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         class,
         problems: node_problems::list_problems(t, &nodes),
         serving_node: nodes.home,
+        nodes: &nodes,
         backup: reply.as_ref().map(|reply| describe_last_backup(t, reply.backup_ms, unix_ms())).unwrap_or_default(),
         rows: rows_by_kind(t, replication.as_ref().map_or(&[][..], |replication| &replication.logs)),
         replication,
@@ -166,6 +179,12 @@ async fn count_clients(pages: &Pages) -> BTreeMap<u32, u64> {
     clients
 }
 
+/// Describes the shards and copies of a node. `None`: the cluster daemon has not reported them.
+fn describe_shards(t: Lang, reply: &pb::NodesReply, id: u32) -> Option<String> {
+    let node = reply.nodes.iter().find(|node| node.id == id).filter(|_| reply.shards > 0)?;
+    Some(t.cluster_shards(node.homes, reply.shards, node.copies))
+}
+
 /// Describes the age of the last backup. `backup_ms`: its time; 0: there is none. Unit: ms since 1970.
 pub(super) fn describe_last_backup(t: Lang, backup_ms: u64, now_ms: i64) -> String {
     let age_ms = u64::try_from(now_ms).unwrap_or(0).saturating_sub(backup_ms);
@@ -179,6 +198,7 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
         return (t.cluster_unavailable().into(), t.cluster_unavailable_lead().into(), css_class(Health::Leaderless));
     };
     let problem = node_problems::list_problems(t, nodes).into_iter().next();
+    let joining: Vec<String> = nodes.nodes.iter().filter(|node| !node.whole).map(|node| node.id.to_string()).collect();
     let (title, lead) = match (replication.health, problem) {
         (Health::Leaderless, _) => (
             t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()),
@@ -188,6 +208,9 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
             return (problem.title, problem.text, if nodes.nothing_stored.is_empty() { "warn" } else { "bad" });
         }
         _ if replication.is_single_node() => (t.cluster_single_node().into(), t.cluster_single_node_lead().into()),
+        _ if !joining.is_empty() => {
+            return (t.cluster_behind(joining.join(", ")), t.cluster_behind_lead().into(), css_class(Health::Behind));
+        }
         (Health::Behind, None) => {
             let max_lag = replication.nodes.iter().map(|node| node.lag).max().unwrap_or(0);
             let ids = replication.nodes.iter().filter(|node| node.lag == max_lag).map(|node| node.id.to_string());
@@ -232,8 +255,17 @@ fn content_label(t: Lang, log_kind: RaftLogKind) -> &'static str {
     }
 }
 
-fn leader_label(t: Lang, leader: u64) -> String {
-    if leader == 0 { t.cluster_no_leader().into() } else { t.node(leader) }
+/// Names the leaders of some logs. If there are several, each has the number of its logs.
+fn describe_leaders(t: Lang, logs: &[&RaftLog]) -> String {
+    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+    for log in logs {
+        *counts.entry(log.leader).or_default() += 1;
+    }
+    let label = |(leader, count): (&u64, &usize)| {
+        let name: String = if *leader == 0 { t.cluster_no_leader().into() } else { t.node(leader) };
+        if counts.len() == 1 { name } else { format!("{name} ({count})") }
+    };
+    counts.iter().map(label).collect::<Vec<_>>().join(", ")
 }
 
 /// Creates a row for each kind of log.
@@ -242,13 +274,10 @@ fn rows_by_kind(t: Lang, logs: &[RaftLog]) -> Vec<RaftLogsRow> {
     let summarize = |kind| {
         let group: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
         let worst = group.iter().max_by_key(|log| (log.health, log.lag))?;
-        let mut leaders: Vec<_> = group.iter().map(|log| log.leader).collect();
-        leaders.sort_unstable();
-        leaders.dedup();
         Some(RaftLogsRow {
             count: t.count(group.len() as u64),
             content: content_label(t, kind),
-            leader: leaders.into_iter().map(|node| leader_label(t, node)).collect::<Vec<_>>().join(", "),
+            leader: describe_leaders(t, &group),
             replicas: group.iter().map(|log| log.nodes.len()).min().unwrap_or(0),
             entries: t.count(group.iter().map(|log| log.entries).sum()),
             state: describe_health(t, worst.health, worst.lag),
@@ -273,6 +302,7 @@ mod tests {
         };
         let degraded = pb::NodesReply { node: 1, home: 1, troubles: vec![node_down], ..Default::default() };
         let healthy = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
+        let joining = pb::NodesReply { nodes: vec![pb::NodeState { id: 2, ..Default::default() }], ..healthy.clone() };
         let heading = |entries, nodes| {
             heading(EN, Some(&Replication::from_status(&replication::tests::three_nodes(entries, 10))), nodes)
         };
@@ -281,8 +311,25 @@ mod tests {
             (&*title, &*lead, class),
             ("All replicas are in sync on 3 nodes", "Messaging continues, and can tolerate one node failure.", "")
         );
+        assert_eq!(heading(5_000, &joining).0, "A replica is behind on node 2");
         assert_eq!(heading(10, &healthy).0, "A replica is behind on node 3");
         assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is unreachable", "warn"));
+    }
+
+    #[test]
+    fn shards_are_shown_only_if_reported() {
+        let node = pb::NodeState { id: 2, homes: 5, copies: 16, ..Default::default() };
+        let reply = pb::NodesReply { shards: 16, nodes: vec![node], ..Default::default() };
+        assert_eq!(describe_shards(EN, &reply, 2).as_deref(), Some("Home of 5 of 16 shards, copies of 16"));
+        assert_eq!(describe_shards(EN, &pb::NodesReply { shards: 0, ..reply }, 2), None);
+    }
+
+    #[test]
+    fn several_leaders_have_their_numbers_of_logs() {
+        let replication = Replication::from_status(&replication::tests::three_nodes(10, 10));
+        let logs: Vec<_> = replication.logs.iter().collect();
+        assert_eq!(describe_leaders(EN, &logs), format!("{} (2), {} (1)", EN.node(1), EN.node(2)));
+        assert_eq!(describe_leaders(EN, &logs[..2]), EN.node(1));
     }
 
     #[test]

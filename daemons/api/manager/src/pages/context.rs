@@ -17,6 +17,7 @@ use wk_business::client_info::{ForwardedBy, PeerAddr, TrustedProxies, mark_authe
 use wk_business::infra::text::{fnv1a64, format_minute, has_invalid_utf8, parse_form_time, rfc3339};
 use wk_business::limits::REQUEST_DEADLINE;
 use wk_business::operators::Operator;
+use wk_types::Daemon;
 
 use super::action_text::in_english;
 use super::lang::Lang;
@@ -129,6 +130,8 @@ pub struct PageContext {
     pub serving_node: u16,
     /// The node whose URL the reader has opened.
     pub entry_node: u16,
+    /// Other nodes have workers too, so the metrics and traces of this node show only a part of the work.
+    pub is_distributed: bool,
     /// Audit log in which actions are recorded.
     pub(super) audit_log: AuditLog,
     /// See `Authenticator::cookie_name_suffix`.
@@ -187,6 +190,8 @@ where
         let csrf_token = authenticator.csrf_token(&session);
         let serving_node = pages.config.node.0;
         let entry_node = parts.extensions.get().map_or(serving_node, |ForwardedBy(entry_node)| entry_node.0);
+        // The serving node sees the api of another node only in a distributed cluster.
+        let is_distributed = pages.node_table.get().rows_on_all_nodes(Daemon::Api).any(|(addr, _)| !addr.is_local());
         Ok(Self {
             request,
             t,
@@ -196,6 +201,7 @@ where
             next_step,
             serving_node,
             entry_node,
+            is_distributed,
             audit_log: authenticator.audit_log.clone(),
             cookie_suffix,
             requested_parts: requested,

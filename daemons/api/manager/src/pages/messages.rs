@@ -63,6 +63,9 @@ texts! {
     message_in_flight = "The message is in flight", "正在传输";
     message_connections(received, sent) = "{received} of {sent} connections", "{sent} 个连接中的 {received} 个";
     message_trace_expired = "The trace of this message has expired.", "传输路径已无法得知。";
+    traces_of_serving_node(node) =
+        "Traces and refused messages are those of node {node} only. Steps on other nodes are not shown.",
+        "传输路径和被拒绝的消息仅来自节点 {node}，不包含其他节点上的步骤。";
     message_tracing_off = "To trace messages, set trace.messages to true and restart the node.",
         "要查看消息的传输路径，请将 trace.messages 设为 true 并重启节点。";
     message_no_receivers = "No receiver was connected. Clients get the message when they reconnect.",
@@ -259,9 +262,12 @@ async fn show(
     });
     let refusal_links = refused.map_or_else(Vec::new, |refusal| sender_and_channel_links(t, refusal));
     let advice = refused.and_then(|refusal| advice::advice_for(t, refusal));
+    // Steps on other nodes are missing, so the trace cannot tell whether the message was stored or delivered.
     let outcome = trace_outcome(&entries);
+    let outcome = if ctx.is_distributed { outcome.only_refusal() } else { outcome };
     let outcome = TraceOutcome { refused: outcome.refused.or(refused.map(refusal_reason)), ..outcome };
     let (title, lead, class) = heading(t, search_text, &found, outcome, is_tracing, context);
+    let lead = if ctx.is_distributed && lead == t.message_trace_expired() { String::new() } else { lead };
     let sender = match message.map_or(context.sender, |message| &message.from_uid) {
         "" if message.is_some() => t.message_backend().to_owned(),
         "" => t.unknown_sender().to_owned(),
@@ -270,8 +276,8 @@ async fn show(
     let candidates = if let SearchResult::Ambiguous(candidates) = &found { &candidates[..] } else { &[] };
     let show_search_form = message.is_none()
         && candidates.is_empty()
-        && entries.is_empty()
-        && refused.is_none()
+        && !outcome.is_traced
+        && outcome.refused.is_none()
         && found != SearchResult::Unavailable;
     let continue_href = if let SearchResult::Unfinished(cursor) = &found {
         continue_url(search_text, &params, cursor)

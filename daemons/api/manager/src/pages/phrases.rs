@@ -69,6 +69,15 @@ const PHRASES: &[(&str, &str)] = &[
     ("pages may kill only workers", "页面只能终止 worker 进程"),
     ("too many commands are waiting", "等待中的命令过多"),
     ("the supervisor is ending", "supervisor 正在退出"),
+    // Nodes of a cluster.
+    ("node {}, which serves, says: {}", "服务节点 {} 报告：{}"),
+    ("node {}, which has shards, says: {}", "负责分片的节点 {} 报告：{}"),
+    ("takes no clients, because node {} does not deliver to them", "不接受客户端，因为节点 {} 无法向其投递消息"),
+    (
+        "this node takes no clients, because node {} does not deliver to them",
+        "本节点不接受客户端，因为节点 {} 无法向其投递消息",
+    ),
+    ("is marked as down until all other nodes reach it", "已被标记为下线，直到其他所有节点都能与其通信"),
     // Disks and certificates.
     (
         "the disk of {} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until \
@@ -207,6 +216,8 @@ mod tests {
                 translated.starts_with("/srv/im 所在磁盘即将写满：剩余 5 MB") && !translated.contains("disk has"),
                 "{translated}"
             );
+            let remote = format!("node 2, which has shards, says: {}", disk_space.full_message(1 << 30));
+            assert_eq!(Lang::Chinese.translate(&remote), format!("负责分片的节点 2 报告：{translated}"));
         }
     }
 

@@ -1,5 +1,5 @@
-//! State of the replicated logs: whether all replicas are complete, and which node leads. Read from the answer of the
-//! cluster daemon.
+//! State of the replicated logs: whether all replicas are complete, and which nodes lead. Read from the answer of the
+//! cluster daemon, which knows the lag of replicas only for the logs that it leads.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const UNREACHABLE_AFTER_MS: u64 = 3_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     InSync,
-    /// Replicas lack entries, or are still being made.
+    /// Replicas lack entries.
     Behind,
     /// Replicas are on nodes that do not answer.
     Unreachable,
@@ -125,7 +125,6 @@ fn replica_health(group: &pb::Group, replica: &pb::Copy) -> Health {
     match (replica.silent_ms, replica.has) {
         (Some(silent_ms), _) if silent_ms >= UNREACHABLE_AFTER_MS => Health::Unreachable,
         (_, Some(entries)) if group.last_log.saturating_sub(entries) > IN_FLIGHT_ENTRIES_MAX => Health::Behind,
-        _ if !replica.votes => Health::Behind,
         _ => Health::InSync,
     }
 }
@@ -192,9 +191,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn non_voting_replica_counts_as_behind() {
+    fn non_voting_replica_counts_as_in_sync() {
         let mut reply = three_nodes(5_000, 0);
         reply.groups[1].copies[2].votes = false;
-        assert_eq!(Replication::from_status(&reply).health, Health::Behind);
+        assert_eq!(Replication::from_status(&reply).health, Health::InSync);
     }
 }

@@ -49,6 +49,13 @@ pub(super) struct TraceOutcome {
     pub(super) distributed: bool,
 }
 
+impl TraceOutcome {
+    /// Keeps only the refusal, which is certain even if the steps on other nodes are missing.
+    pub(super) fn only_refusal(self) -> Self {
+        Self { refused: self.refused, ..Self::default() }
+    }
+}
+
 /// Returns the possible previous steps. The first one that was recorded counts as the previous step.
 fn previous_steps(step: Step) -> &'static [Step] {
     match step {
@@ -203,6 +210,7 @@ pub(super) mod tests {
             (Some(3_100), Some(10_000), Some(3), 2)
         );
         assert_eq!(outcome.refused, None);
+        assert_eq!(outcome.only_refusal(), TraceOutcome::default());
         assert_eq!(trace_outcome(&[]), TraceOutcome::default());
     }
 

@@ -376,7 +376,7 @@ fn local_sample(pages: &Pages, now_ms: i64, had_clients_before: bool) -> HealthS
     let latest = history.latest(now_ms);
     let has_had_clients = had_clients_before || {
         let week = history.window(now_ms, EVENT_RETENTION_MS, 168);
-        [Series::Clients, Series::AcceptedConns, Series::StoredMessages]
+        [Series::Clients, Series::AcceptedConns, Series::StoredMessages, Series::ClusterClients, Series::ClusterSends]
             .into_iter()
             .any(|series| hour.sum(series) + week.sum(series) > 0.0)
     };

@@ -11,7 +11,8 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: "The node, its machine or only its api is down. Clients may still be connected: `wkctl status` on the machine says more."
 
-      # A process is missed when its metrics are, while the node answers. On a node that leads no group, workers and plugins stand by: it is a follower.
+      # A process is missed when its metrics are, while the node answers. A node that leads no group has no shards, so its workers may stand by.
+      # The plugin host works only on the serving node, which leads the group of the kind `node`.
       - alert: WuKongIMProcessAway
         expr: |
           label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_gateway_sessions, "process", "gateway", "", "")
@@ -20,8 +21,9 @@ groups:
             label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_worker_user_rows, "process", "worker.user", "", "")
             or label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_worker_channel_channels, "process", "worker.channel", "", "")
             or label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_worker_push_connections, "process", "worker.push", "", "")
-            or label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_plugin_host_plugins, "process", "plugin-host", "", "")
           ) unless on (job, instance) (sum by (job, instance) (wk_cluster_group_leaders) == 0)
+          or label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_plugin_host_plugins, "process", "plugin-host", "", "")
+            unless on (job, instance) (wk_cluster_group_leaders{kind="node"} == 0)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -34,18 +36,29 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nothing is stored on {{ $labels.instance }}"
-          description: "Its cluster has no majority, or the disk of the serving node is full. `wkctl nodes` says which."
+          description: "Its cluster has no majority, or the disk of a node with shards is full. `wkctl nodes` says which."
 
       # Reported by the serving node. A node that does not answer Prometheus either is reported by WuKongIMNodeDown.
       - alert: WuKongIMNodeInTrouble
         expr: |
           (wk_cluster_troubles{job="wukongim", kind!="away"} > 0 or (wk_cluster_troubles{job="wukongim", kind="away"} > 0 unless on (job) up{job="wukongim"} == 0))
-            and on (job, instance) (sum by (job, instance) (wk_cluster_group_leaders) > 0)
+            and on (job, instance) (wk_cluster_group_leaders{kind="node"} > 0)
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "A node of the cluster of {{ $labels.instance }} has a problem: {{ $labels.kind }}"
           description: "`wkctl nodes` names it, and says what is wrong."
+
+      # Nodes without shards do not count, because they may be drained or the second of two. The job must be a single cluster.
+      - alert: WuKongIMShardsUneven
+        expr: |
+          max by (job) (wk_cluster_home_shards{job="wukongim"}) - min by (job) (wk_cluster_home_shards{job="wukongim"} > 0) > 1
+            and on (job) count by (job) (wk_cluster_group_leaders{kind="node"} > 0) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "One node has {{ $value }} shards more than another"
+          description: "Shards do not move, or a node has other settings than the serving node. `wkctl nodes` shows the shards and the problems of each node."
 
       - alert: WuKongIMRestartsInARow
         expr: changes(process_start_time_seconds{job="wukongim"}[10m]) >= 3
@@ -140,10 +153,10 @@ groups:
       - alert: WuKongIMBackupOld
         expr: |
           time() - wk_cluster_backup_seconds{job="wukongim"} > 2 * 86400
-            unless on (job, instance) (sum by (job, instance) (wk_cluster_group_leaders) == 0)
+            unless on (job, instance) (wk_cluster_group_leaders{kind="node"} == 0)
             unless on (job) (
               time() - max by (job) (wk_cluster_backup_seconds) <= 2 * 86400
-              and on (job) count by (job) (sum by (job, instance) (wk_cluster_group_leaders) > 0) == 1
+              and on (job) count by (job) (wk_cluster_group_leaders{kind="node"} > 0) == 1
             )
         for: 1h
         labels: {severity: warning}

@@ -236,7 +236,9 @@ tests:
       - {series: 'wk_gateway_sessions{job="wukongim", instance="b:5300", id="1002", daemon="gateway", slot="0"}', values: "5x8 stale _x10"}
       - {series: 'wk_cluster_disk_free_bytes{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0"}', values: "9e9x20"}
       - {series: 'wk_cluster_disk_free_bytes{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0"}', values: "9e9x20"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="node"}', values: "1x20"}
       - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="slot"}', values: "16x20"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="node"}', values: "0x20"}
       - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="slot"}', values: "0x20"}
       - {series: 'wk_worker_user_rows{job="wukongim", instance="a:5300", id="1001", daemon="worker.user", slot="0"}', values: "5x20"}
       - {series: 'wk_worker_channel_channels{job="wukongim", instance="a:5300", id="1001", daemon="worker.channel", slot="0"}', values: "5x20"}
@@ -256,8 +258,10 @@ tests:
   - name: of three nodes one has made backups, until it stops to
     interval: 5m
     input_series:
-      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="slot"}', values: "16x40"}
-      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="slot"}', values: "0x40"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="node"}', values: "1x40"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="slot"}', values: "8x40"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="node"}', values: "0x40"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="slot"}', values: "8x40"}
       - {series: 'wk_cluster_backup_seconds{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0"}', values: "-180000x40"}
       - {series: 'wk_cluster_backup_seconds{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0"}', values: "0x20 -180000x20"}
     alert_rule_test:
@@ -274,8 +278,10 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="wukongim", instance="a:5300", id="1001"}', values: "1x9"}
-      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="slot"}', values: "16x9"}
-      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="slot"}', values: "0x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="node"}', values: "1x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="slot"}', values: "8x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="node"}', values: "0x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="slot"}', values: "8x9"}
       - {series: 'wk_cluster_troubles{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="lacks"}', values: "0 1 1 1 1 0 0 0"}
       - {series: 'wk_cluster_troubles{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="lacks"}', values: "0 1 1 1 1 0 0 0"}
       - {series: 'wk_cluster_spare_nodes{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0"}', values: "1 0 0 0 0 1 1 1"}
@@ -294,7 +300,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "c:5300", id: "1003", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: Nothing is stored on c:5300
-              description: "Its cluster has no majority, or the disk of the serving node is full. `wkctl nodes` says which."
+              description: "Its cluster has no majority, or the disk of a node with shards is full. `wkctl nodes` says which."
       - {eval_time: 6m, alertname: WuKongIMNodeInTrouble}
       - {eval_time: 6m, alertname: WuKongIMNothingStored}
 
@@ -303,6 +309,7 @@ tests:
     input_series:
       - {series: 'up{job="wukongim", instance="a:5300", id="1001"}', values: "1x12"}
       - {series: 'up{job="wukongim", instance="b:5300", id="1002"}', values: "1 0 0 0 1x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="node"}', values: "1x12"}
       - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="slot"}', values: "16x12"}
       - {series: 'wk_cluster_troubles{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="away"}', values: "0 1 1 1 0 0 1 1 1 0 0"}
     alert_rule_test:
@@ -315,3 +322,63 @@ tests:
               summary: "A node of the cluster of a:5300 has a problem: away"
               description: "`wkctl nodes` names it, and says what is wrong."
       - {eval_time: 10m, alertname: WuKongIMNodeInTrouble}
+
+  - name: a node with shards that does not serve needs its workers, but no plugin host
+    interval: 1m
+    input_series:
+      - {series: 'up{job="wukongim", instance="b:5300", id="1002"}', values: "1x9"}
+      - {series: 'wk_gateway_sessions{job="wukongim", instance="b:5300", id="1002", daemon="gateway", slot="0"}', values: "5x9"}
+      - {series: 'wk_cluster_disk_free_bytes{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0"}', values: "9e9x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="node"}', values: "0x5 1x4"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="slot"}', values: "5x9"}
+      - {series: 'wk_worker_user_rows{job="wukongim", instance="b:5300", id="1002", daemon="worker.user", slot="0"}', values: "5x9"}
+      - {series: 'wk_worker_channel_channels{job="wukongim", instance="b:5300", id="1002", daemon="worker.channel", slot="0"}', values: "5x9"}
+      - {series: 'wk_worker_push_connections{job="wukongim", instance="b:5300", id="1002", daemon="worker.push", slot="0"}', values: "5 5 5 stale _ 5x5"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: WuKongIMProcessAway}
+      - eval_time: 4m
+        alertname: WuKongIMProcessAway
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "b:5300", id: "1002", process: worker.push}
+            exp_annotations:
+              summary: worker.push of b:5300 does not run
+              description: "`wkctl why worker.push` says why. Without gateway clients are not connected, without cluster or workers messages wait."
+      # Now it serves.
+      - eval_time: 8m
+        alertname: WuKongIMProcessAway
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "b:5300", id: "1002", process: plugin-host}
+            exp_annotations:
+              summary: plugin-host of b:5300 does not run
+              description: "`wkctl why plugin-host` says why. Without gateway clients are not connected, without cluster or workers messages wait."
+
+  - name: shards are even, then a node is drained, then they stay uneven for a while
+    interval: 1m
+    input_series:
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="node"}', values: "1x70"}
+      - {series: 'wk_cluster_home_shards{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0"}', values: "5x19 8x19 7x19 5x9"}
+      - {series: 'wk_cluster_home_shards{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0"}', values: "6x19 8x19 7x19 6x9"}
+      - {series: 'wk_cluster_home_shards{job="wukongim", instance="c:5300", id="1003", daemon="cluster", slot="0"}', values: "5x19 0x19 2x19 5x9"}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: WuKongIMShardsUneven}
+      - {eval_time: 39m, alertname: WuKongIMShardsUneven}
+      - {eval_time: 50m, alertname: WuKongIMShardsUneven}
+      - eval_time: 59m
+        alertname: WuKongIMShardsUneven
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim}
+            exp_annotations:
+              summary: One node has 5 shards more than another
+              description: "Shards do not move, or a node has other settings than the serving node. `wkctl nodes` shows the shards and the problems of each node."
+      - {eval_time: 61m, alertname: WuKongIMShardsUneven}
+
+  - name: the second of two nodes has no shards, and later the job has two separate nodes
+    interval: 1m
+    input_series:
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0", kind="node"}', values: "1x40"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0", kind="node"}', values: "0x19 1x20"}
+      - {series: 'wk_cluster_home_shards{job="wukongim", instance="a:5300", id="1001", daemon="cluster", slot="0"}', values: "16x40"}
+      - {series: 'wk_cluster_home_shards{job="wukongim", instance="b:5300", id="1002", daemon="cluster", slot="0"}', values: "0x19 48x20"}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: WuKongIMShardsUneven}
+      - {eval_time: 39m, alertname: WuKongIMShardsUneven}

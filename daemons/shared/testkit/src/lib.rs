@@ -21,6 +21,7 @@ pub mod phone;
 pub mod plugin;
 pub mod reserved_port;
 pub mod sdk;
+pub mod shards;
 pub mod systemd;
 pub mod webhook_sink;
 

@@ -30,6 +30,8 @@ pub fn bin_dir() -> anyhow::Result<PathBuf> {
 
 /// Default id of a node.
 const NODE_ID: u16 = 1001;
+/// In mode `test`, a node of a cluster gets shards when it has been fit for this long. Unit: ms.
+const STABLE_AFTER_MS: &str = "1000";
 
 /// Options of a node.
 #[derive(Debug, Clone, Default)]
@@ -499,7 +501,8 @@ fn spawn_supervisor<'a>(
         None => Command::new(program),
         Some(machine) => Command::from(machine.command(&program)),
     };
-    command.arg("run").arg("--config").arg(dir.join("wukongim.yaml")).envs(env);
+    command.arg("run").arg("--config").arg(dir.join("wukongim.yaml"));
+    command.env("WK_FAULT_STABLE_AFTER_MS", STABLE_AFTER_MS).envs(env);
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file).spawn().context("spawn wksupervisor")
 }
 

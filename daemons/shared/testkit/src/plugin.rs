@@ -25,6 +25,15 @@ pub struct PluginProcess {
     child: Child,
 }
 
+/// Returns the program of the plugin `name` of `daemons/shared/testkit/plugins`.
+///
+/// # Errors
+/// `WK_PLUGINS_DIR` is not set (run `scripts/plugins`).
+pub fn program(name: &str) -> anyhow::Result<PathBuf> {
+    let dir = Env::from_process().get("WK_PLUGINS_DIR").map(PathBuf::from);
+    Ok(dir.context("WK_PLUGINS_DIR is not set: eval \"$(scripts/plugins)\" first")?.join(name))
+}
+
 /// Connects to the plugin host of a node.
 ///
 /// # Errors
@@ -70,10 +79,9 @@ impl PluginProcess {
     /// # Errors
     /// `WK_PLUGINS_DIR` is not set (run `scripts/plugins`), or the plugin does not register.
     pub async fn start(node: &Node, name: &str) -> anyhow::Result<Self> {
-        let dir = Env::from_process().get("WK_PLUGINS_DIR").map(PathBuf::from);
-        let dir = dir.context("WK_PLUGINS_DIR is not set: eval \"$(scripts/plugins)\" first")?;
+        let program = program(name)?;
         let socket = connect_host(node).await?.list(ListRequest::default()).await?.into_inner().socket;
-        let child = Command::new(dir.join(name))
+        let child = Command::new(program)
             .args(["--socket", &socket, "--sandbox"])
             .arg(node.dir().join("sandbox"))
             // The plugin kit writes a log into the current folder.

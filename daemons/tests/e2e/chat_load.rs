@@ -80,6 +80,12 @@ impl ChatLoad {
         Self::start_with(api, async |login: &Login| Client::connect(tcp, login).await).await
     }
 
+    /// Divides the users among the nodes with these addresses.
+    pub(crate) async fn start_on_nodes(api: Api, addrs: &[SocketAddr]) -> anyhow::Result<Self> {
+        let addr_for = |uid: &str| addrs[uid.bytes().map(usize::from).sum::<usize>() % addrs.len()];
+        Self::start_with(api, async |login: &Login| Client::connect(addr_for(&login.uid), login).await).await
+    }
+
     /// Uses TLS. `ca_pem`: certificate of the authority (PEM).
     pub(crate) async fn start_tls(api: Api, tls: SocketAddr, ca_pem: &str) -> anyhow::Result<Self> {
         Self::start_with(api, async |login: &Login| Client::connect_tls(tls, login, ca_pem).await).await

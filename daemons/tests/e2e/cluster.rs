@@ -1,5 +1,5 @@
-//! Three whole nodes, set up as in `docs/cluster.md`. One node serves requests, and the others keep replicas of its
-//! data.
+//! Several whole nodes, set up as in `docs/cluster.md`. Each is the home of some shards, and keeps replicas of all. One
+//! of them is the serving node.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -11,7 +11,9 @@ use tokio::sync::Mutex;
 use wk_lifecycle::ServingLease;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::shards::wait_spread;
 
+mod spread;
 mod stress;
 
 /// Longer than usual, because all three nodes start on one machine, next to other tests.
@@ -22,7 +24,7 @@ const TOKEN_CONFIG: &str = "token: sixteen letters.";
 /// Raft timeouts so long that a busy machine does not lose its leader.
 const SLOW_RAFT_CONFIG: &str = "raft:\n  heartbeat: 500ms\n  electionMin: 2s\n  electionMax: 5s\n";
 /// Few groups, because the programs of the development profile need much time for each.
-const FEW_GROUPS_CONFIG: &str = "slotGroupCount: 4";
+const SHARD_COUNT: u64 = 4;
 
 /// Returns ports for other nodes. The kernel does not use this range for outgoing connections.
 fn free_ports() -> impl Iterator<Item = u16> {
@@ -33,8 +35,8 @@ fn free_ports() -> impl Iterator<Item = u16> {
 fn node_options(id: u16, port: u16, extra_yaml: &str) -> NodeOptions {
     NodeOptions {
         extra_yaml: format!(
-            "{SLOW_RAFT_CONFIG}cluster:\n  nodeId: {id}\n  {FEW_GROUPS_CONFIG}\n  addr: tcp://127.0.0.1:{port}\n\
-             {extra_yaml}"
+            "mode: test\n{SLOW_RAFT_CONFIG}cluster:\n  nodeId: {id}\n  slotGroupCount: {SHARD_COUNT}\n  \
+             addr: tcp://127.0.0.1:{port}\n{extra_yaml}"
         ),
     }
 }
@@ -61,6 +63,16 @@ async fn send(node: &Node, payload_base64: &str) -> anyhow::Result<()> {
     node.api().await?.post_ok("/message/send", &message).await.map(drop)
 }
 
+/// Like [`send`], and repeats the request while the shards of a lost node get other homes.
+async fn send_during_failover(node: &Node, payload_base64: &str) -> anyhow::Result<()> {
+    let message = json!({
+        "channel_id": "g", "channel_type": 2, "from_uid": "ann", "payload": payload_base64,
+        "client_msg_no": payload_base64,
+    });
+    let api = node.api().await?;
+    poll_until("a stored message", async || Ok(api.post("/message/send", &message).await?.0 == 200)).await
+}
+
 /// Returns the nodes in the output of `wkctl nodes`.
 async fn list_nodes(node: &Node) -> anyhow::Result<Vec<Value>> {
     let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
@@ -72,7 +84,7 @@ fn is_serving(node: &Node, id: u16) -> bool {
     ServingLease::read(&node.runtime_dir()).is_some_and(|lease| lease.is_held_by(id))
 }
 
-/// Starts the nodes 1001 to 1003, and waits until each has all data. The first one serves.
+/// Starts the nodes 1001 to 1003, and waits until each has all data and some shards. The first one serves.
 pub(crate) async fn start_three_nodes() -> anyhow::Result<[Node; 3]> {
     start_three_nodes_with("").await
 }
@@ -96,6 +108,7 @@ async fn start_three_nodes_with(extra_yaml: &str) -> anyhow::Result<[Node; 3]> {
         Ok(nodes.len() == 3 && nodes.iter().all(is_in_sync))
     });
     polling.await.with_context(|| all[0].log_tail())?;
+    wait_spread(&all[0], &[1001, 1002, 1003], SHARD_COUNT).await.with_context(|| all[0].log_tail())?;
     Ok(all)
 }
 
@@ -158,6 +171,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
             }))
     });
     polling.await.with_context(|| format!("{}{}{}", first.log_tail(), second.log_tail(), third.log_tail()))?;
+    wait_spread(&first, &[1001, 1002, 1003], SHARD_COUNT).await.with_context(|| first.log_tail())?;
 
     for follower in [&second, &third] {
         let api = follower.api().await?;
@@ -165,9 +179,11 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
         ensure!(code == 200 && route.contains("copy.example.com:5100"), "each node names itself: {code} {route}");
         ensure!(
             api.get("/health").await?.0 == 200 && api.history("ann", "g", 2).await?.len() == 2,
-            "a copy forwards requests"
+            "a follower answers requests"
         );
-        ensure!(follower.wkctl_ok(&["nodes"]).await?.contains("keeps a copy"));
+        let nodes = list_nodes(follower).await?;
+        let is_expected = |node: &Value| node["serves"] == (node["id"] == 1001) && node["copies"] == SHARD_COUNT;
+        ensure!(nodes.len() == 3 && nodes.iter().all(is_expected), "{nodes:?}");
         for list in ["webhooks", "plugins"] {
             follower.wkctl_ok(&[list]).await.context("the node that serves answers")?;
         }
@@ -198,7 +214,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
         successor.api().await?.get("/user/erase?uid=cat").await? == erasure_report,
         "an erasure has its proof on each node"
     );
-    send(successor, "dHJl").await?;
+    send_during_failover(successor, "dHJl").await?;
     // The lost node comes back as a follower.
     first.restart().await?;
     poll_until("the one that is back rests", async || {
@@ -211,7 +227,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     drop((first, second));
     let restored = Node::start_restored(
         &[&last_backup],
-        &NodeOptions { extra_yaml: format!("cluster:\n  {FEW_GROUPS_CONFIG}\n") },
+        &NodeOptions { extra_yaml: format!("cluster:\n  slotGroupCount: {SHARD_COUNT}\n") },
     )
     .await?;
     ensure!(restored.api().await?.history("ann", "g", 2).await?.len() == 3, "{}", restored.log_tail());
@@ -276,12 +292,14 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     wait_settings_diff(json!([])).await?;
     let upgraded = first.wkctl_ok(&["nodes", "upgrade"]).await?;
     ensure!(upgraded.contains("already uses all available features"), "{upgraded}");
+    // The second of two members does not vote, so it gets no shards.
+    wait_spread(&first, &[1001], SHARD_COUNT).await?;
     ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
     Ok(())
 }
 
-/// Two of five nodes may die at once, even the one that serves. An operator then removes the lost nodes, and the others
-/// continue as three.
+/// The fourth and the fifth node get shards too. Two of five nodes may die at once, even the one that serves. An
+/// operator then removes the lost nodes, and the others continue as three.
 #[tokio::test]
 async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
@@ -313,6 +331,8 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let fifth = Node::start(&node_options(1005, next_port()?, &join_config)).await?;
     send(&fourth, "dHdv").await?;
     wait_in_sync(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
+    // There are fewer shards than nodes, and the serving node gets the smaller number.
+    wait_spread(&first, &[1002, 1003, 1004, 1005], SHARD_COUNT).await.with_context(|| first.log_tail())?;
     ensure!(
         fifth.instance("gateway@0").await?.generation == 1,
         "a joining node must not restart its gateway: {}",
@@ -323,7 +343,8 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let successor = wait_serving_node([(&second, 1002), (&third, 1003), (&fifth, 1005)])
         .await
         .with_context(|| second.log_tail())?;
-    send(&second, "dHJl").await?;
+    send_during_failover(&second, "dHJl").await?;
+    wait_spread(successor, &[1002, 1003, 1005], SHARD_COUNT).await.with_context(|| successor.log_tail())?;
     let live_id = if is_serving(&fifth, 1005) { "1002" } else { "1005" };
     let refused = successor.wkctl(&["nodes", "remove", live_id]).await?;
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();

@@ -44,7 +44,7 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn follower_forwards_3000_concurrent_syncs() -> anyhow::Result<()> {
+async fn follower_handles_3000_concurrent_syncs() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
@@ -52,14 +52,22 @@ async fn follower_forwards_3000_concurrent_syncs() -> anyhow::Result<()> {
         start_three_nodes_with(&format!("tokenAuthOn: true\nclients: {{addr: '127.0.0.1:0', secret: {SECRET}}}\n"))
             .await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    sync_concurrently(&follower, r#"{"msg_count":1}"#).await?;
+    // A request for a page is forwarded to the serving node.
+    sync_concurrently(&follower, r#"{"msg_count":1,"page":1}"#).await
+}
+
+/// 3,000 apps ask for their conversations at once, while a backend sends a message.
+async fn sync_concurrently(follower: &Node, body: &str) -> anyhow::Result<()> {
     let (address, mut connections) = (follower.listener_addr("clients").await?, Vec::new());
     for index in 0..3_000 {
         let credentials = STANDARD.encode(format!("u{index}:{}", signed_token(&format!("u{index}"), &json!({}))));
         let head = format!(
             "POST /conversation/sync HTTP/1.1\r\nHost: im\r\nAuthorization: Basic {credentials}\r\n\
-             Content-Length: 15\r\n\r\n"
+             Content-Length: {}\r\n\r\n",
+            body.len()
         );
-        connections.push((TcpStream::connect(&address).await?, head + r#"{"msg_count":1}"#));
+        connections.push((TcpStream::connect(&address).await?, head + body));
     }
     let sync_conversations = async |(mut stream, request): (TcpStream, String)| {
         let mut status = [0; 12];
@@ -68,16 +76,16 @@ async fn follower_forwards_3000_concurrent_syncs() -> anyhow::Result<()> {
         std::io::Result::Ok(&status == b"HTTP/1.1 200")
     };
     let (results, send_result) =
-        tokio::join!(join_all(connections.into_iter().map(sync_conversations)), send(&follower, "b25l"));
+        tokio::join!(join_all(connections.into_iter().map(sync_conversations)), send(follower, "b25l"));
     let succeeded = results.iter().filter(|result| matches!(result, Ok(true))).count();
-    ensure!(succeeded == 3_000, "only {succeeded} apps got their list: {}", follower.log_tail());
+    ensure!(succeeded == 3_000, "only {succeeded} apps got their list for {body}: {}", follower.log_tail());
     send_result.context("a backend at the same node")
 }
 
 #[tokio::test]
 async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
-    let [first, _second, mut slow] = start_three_nodes_with("mode: test\n").await?;
+    let [first, _second, mut slow] = start_three_nodes().await?;
     slow.stop().await?;
     slow.set_env("WK_FAULT_WRITE_DELAY_MS", "2100");
     slow.respawn()?;
@@ -87,6 +95,7 @@ async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<(
     poll_until("a report", async || Ok(list_nodes(&first).await?.iter().any(is_reported)))
         .await
         .with_context(|| slow.log_tail())?;
+    wait_spread(&first, &[1001, 1002], SHARD_COUNT).await.with_context(|| first.log_tail())?;
     slow.wait_state("ready").await?;
     let api = slow.api().await?;
     for path in ["/readyz", "/route"] {

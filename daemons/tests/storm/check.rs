@@ -59,6 +59,10 @@ pub(crate) enum Violation {
     WebhookMismatch { id: i64, seq: u64 },
     /// An answer about conversations or commands is wrong.
     ConversationMismatch { reason: String },
+    /// A node has answered a read without a message that was acknowledged before. `at_us`: start of the read.
+    StaleRead { node: u16, channel: usize, seq: u64, at_us: u64 },
+    /// A stored message of a client has not passed the required plugin exactly once.
+    PluginBypassed { key: MessageKey, channel: usize, seq: u64 },
 }
 
 impl Violation {
@@ -88,6 +92,8 @@ impl Violation {
             Self::WebhookMissing { .. } => "not in the sink",
             Self::WebhookMismatch { .. } => "in the sink but differs from the log",
             Self::ConversationMismatch { .. } => "conversations",
+            Self::StaleRead { .. } => "acknowledged but not read",
+            Self::PluginBypassed { .. } => "not checked by the plugin",
         }
     }
 }

@@ -1,21 +1,28 @@
 //! Runs three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps:
 //! they ask any known node for an address, repeat messages that were not acknowledged, and read missed ones. Clients of
-//! the other nodes stay connected.
+//! the other nodes stay connected. Each node is the home of some shards, so each fault hits workers and leaders.
 
 mod compose_setup;
 mod faults;
+pub(crate) mod growth;
 mod harness;
+mod reader;
+mod send_plugin;
 mod stall_monitor;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use tokio::task::JoinHandle;
 use wk_config::Env;
 use wk_testkit::network::Network;
+use wk_testkit::webhook_sink::WebhookSink;
 
 use crate::check::Violation;
 use crate::cluster::faults::Fault;
 use crate::cluster::harness::{ConfigStyle, NODE_COUNT, TestCluster, machine_number, node_id};
+use crate::cluster::reader::ReadFindings;
 use crate::cluster::stall_monitor::StallMonitor;
 use crate::faults::RecoveryTimes;
 use crate::load::{Load, start_sink, webhook_config};
@@ -26,13 +33,15 @@ use crate::scenarios::ScenarioRun;
 use crate::single_node::IDLE_TIMEOUT;
 
 /// Faults in their order. The first ones, one of each kind, are part of every run.
-const FAULTS: [Fault; 22] = [
+const FAULTS: [Fault; 24] = [
     Fault::KillServingNode,
     Fault::HangServingNode,
     Fault::Partition(8),
     Fault::DiskRollback,
     Fault::ChangeAddress,
     Fault::Drain,
+    Fault::HangFollower,
+    Fault::CutFollowerLink,
     Fault::Partition(4),
     Fault::Partition(40),
     Fault::OneWayPartition(4),
@@ -76,26 +85,65 @@ pub(crate) async fn run_with_original_config(run: &ScenarioRun) -> anyhow::Resul
     run_faults(run, ConfigStyle::OriginalCompose, &NODE_KILLS).await
 }
 
-async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Fault]) -> anyhow::Result<()> {
-    if !nix::unistd::geteuid().is_root() {
-        wk_testkit::skip("simulating three machines needs root");
-        return Ok(());
+/// A cluster under load.
+struct ClusterStorm {
+    recorder: Arc<Recorder>,
+    load: Load,
+    reader: JoinHandle<anyhow::Result<ReadFindings>>,
+    _sink: Arc<WebhookSink>,
+    cluster: TestCluster,
+}
+
+impl ClusterStorm {
+    /// Starts three nodes and the load. `None`: the test cannot run on this machine.
+    async fn start(
+        run: &ScenarioRun,
+        config_style: ConfigStyle,
+        plan: LoadPlan,
+        with_disks: bool,
+    ) -> anyhow::Result<Option<Self>> {
+        if !nix::unistd::geteuid().is_root() {
+            wk_testkit::skip("simulating several machines needs root");
+            return Ok(None);
+        }
+        let network = Network::new(machine_number(config_style.machine_count() - 1))?;
+        let recorder = Recorder::new(plan);
+        let sink = start_sink(&recorder, network.host_ip()).await?;
+        let cluster = TestCluster::start(network, config_style, with_disks, &webhook_config(&sink)).await?;
+        let load = Load::spawn(&recorder, cluster.backend_api()?, &cluster.resolver()?, run.seed).await;
+        let load = load.map_err(|err| err.context(cluster.log_tail()))?;
+        let reader = tokio::spawn(reader::run(Arc::clone(&recorder), cluster.reader_apis()?));
+        Ok(Some(Self { recorder, load, reader, _sink: sink, cluster }))
     }
-    let network = Network::new(machine_number(NODE_COUNT - 1))?;
-    let recorder = Recorder::new(LoadPlan { retry_timeout: RETRY_TIMEOUT, ..LoadPlan::small(run.seed) });
-    let sink = start_sink(&recorder, network.host_ip()).await?;
+
+    /// Ends the load. Fails with the details if there was a `failure`, or if a guarantee was broken.
+    async fn finish(
+        &mut self,
+        run: &ScenarioRun,
+        recoveries: &[RecoveryTimes],
+        failure: Option<anyhow::Error>,
+    ) -> anyhow::Result<()> {
+        let check_result = Box::pin(check_results(self, run, recoveries)).await;
+        let problems: Vec<String> =
+            failure.into_iter().chain(check_result.err()).map(|err| format!("{err:#}")).collect();
+        let problems = problems.join("\n");
+        ensure!(
+            problems.is_empty(),
+            "{problems}\nrepeat with: {}\nthe nodes' story:{}\n{problems}",
+            run.repro_command(),
+            self.cluster.log_tail()
+        );
+        Ok(())
+    }
+}
+
+async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Fault]) -> anyhow::Result<()> {
     let fault_filter = Env::from_process().get("WK_STORM_FAULT").unwrap_or_default().to_owned();
     let faults = faults.iter().copied().filter(|fault| fault.name().contains(&fault_filter)).collect::<Vec<_>>();
     let faults: Vec<Fault> = faults.into_iter().cycle().take(run.rounds).collect();
-    let mut cluster = TestCluster::start(
-        network,
-        config_style,
-        faults.iter().any(|fault| fault.needs_disks()),
-        &webhook_config(&sink),
-    )
-    .await?;
-    let load = Load::spawn(&recorder, cluster.backend_api()?, &cluster.resolver()?, run.seed).await;
-    let mut load = load.map_err(|err| err.context(cluster.log_tail()))?;
+    let plan = LoadPlan { retry_timeout: RETRY_TIMEOUT, ..LoadPlan::small(run.seed) };
+    let with_disks = faults.iter().any(|fault| fault.needs_disks());
+    let Some(mut storm) = ClusterStorm::start(run, config_style, plan, with_disks).await? else { return Ok(()) };
     let gap_max = Duration::from_millis(crate::env_u64(
         "WK_STORM_LIMIT_MS",
         if ScenarioRun::is_release_build() { ACK_GAP_MS_MAX } else { ACK_GAP_DEV_MS_MAX },
@@ -103,27 +151,18 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
     let mut recoveries = Vec::new();
     let mut failure = None;
     let stall_monitor = StallMonitor::start();
-    cluster.sync_disks()?;
+    storm.cluster.sync_disks()?;
     for fault in faults {
-        match run_round_with_retry(&mut cluster, &recorder, fault, gap_max, &stall_monitor).await {
+        match run_round_with_retry(&mut storm.cluster, &storm.recorder, fault, gap_max, &stall_monitor).await {
             Ok(recovery) => recoveries.push(recovery),
             Err(err) => {
                 failure = Some(err.context(fault.name()));
-                cluster.undo_all_faults()?;
+                storm.cluster.undo_all_faults()?;
                 break;
             }
         }
     }
-    let check_result = check_results(&cluster, &recorder, &mut load, &recoveries).await;
-    let problems: Vec<String> = failure.into_iter().chain(check_result.err()).map(|err| format!("{err:#}")).collect();
-    let problems = problems.join("\n");
-    ensure!(
-        problems.is_empty(),
-        "{problems}\nrepeat with: {}\nthe nodes' story:{}\n{problems}",
-        run.repro_command(),
-        cluster.log_tail()
-    );
-    Ok(())
+    storm.finish(run, &recoveries, failure).await
 }
 
 /// Runs a fault, and checks that the pause of the server is within `gap_max`. If it is longer, but the machine itself
@@ -155,14 +194,21 @@ async fn run_round_with_retry(
     unreachable!("the loop ends by itself")
 }
 
-/// Runs one fault. Before and after it, three nodes have complete replicas.
+/// Runs one fault. Before and after it, three nodes have complete replicas. Before it, each of them has shards.
 async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<RecoveryTimes> {
-    let serving = cluster.wait_in_sync().await?;
+    // The original's settings have the mode `release`, in which a node that is back waits 30 s for shards. But each
+    // node is killed only once there, and has its shards until then.
+    let serving = match cluster.config_style {
+        ConfigStyle::OriginalCompose => cluster.wait_in_sync().await?,
+        ConfigStyle::Documented | ConfigStyle::NineNodes => cluster.wait_shards_spread().await?,
+    };
     let injected_us = recorder.now_us();
     let injected_at = Instant::now();
     let connections_before = recorder.nodes_and_reconnects();
     cluster.inject(fault, serving, recorder).await?;
     let successor = if fault.causes_failover(serving) { cluster.wait_failover(serving).await? } else { serving };
+    let marked_down = cluster.wait_follower_down(fault, serving).await?;
+    let may_disconnect = |node: usize| fault.disconnects(node, serving) || marked_down == Some(node);
     let ready_us = recorder.now_us();
     let wait_acks = async { (recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await, recorder.now_us()) };
     let ((acks, recovered_us), heal_result) =
@@ -175,7 +221,7 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
     cluster.undo(fault, serving, injected_at).await?;
     let serving_now = cluster.wait_in_sync().await?;
     if !cluster.has_shared_proxy() {
-        for node in (0..NODE_COUNT).filter(|node| fault.disconnects(*node, serving)) {
+        for node in (0..NODE_COUNT).filter(|node| may_disconnect(*node)) {
             cluster.wait_accepts_clients(node).await?;
         }
     }
@@ -190,9 +236,10 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
         "node {} serves now, although the fault did not affect the node that served before",
         node_id(serving_now)
     );
-    let reconnected = connections_before.iter().zip(recorder.nodes_and_reconnects()).filter(
-        |((node, reconnects), (_, reconnects_now))| reconnects_now > reconnects && !fault.disconnects(*node, serving),
-    );
+    let reconnected = connections_before
+        .iter()
+        .zip(recorder.nodes_and_reconnects())
+        .filter(|((node, reconnects), (_, reconnects_now))| reconnects_now > reconnects && !may_disconnect(*node));
     let reconnected: Vec<usize> = reconnected.map(|((node, _), _)| *node).collect();
     ensure!(
         reconnected.is_empty() || cluster.has_shared_proxy(),
@@ -205,12 +252,19 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
 
 /// Checks that the data of clients, backends and nodes agree.
 async fn check_results(
-    cluster: &TestCluster,
-    recorder: &Recorder,
-    load: &mut Load,
+    storm: &mut ClusterStorm,
+    run: &ScenarioRun,
     recoveries: &[RecoveryTimes],
 ) -> anyhow::Result<()> {
+    let ClusterStorm { cluster, recorder, load, reader, .. } = storm;
     let mut findings = load.drain_and_check(IDLE_TIMEOUT).await?;
+    let reads = reader.await??;
+    print_report(&format!(
+        "{} messages were read through another node at once; {} more reads failed",
+        reads.answered, reads.failed
+    ));
+    findings.violations.extend(reads.violations);
+    findings.violations.extend(send_plugin::check_stamps(&cluster.backend_api()?, &recorder.plan).await?);
     let rebuild = async {
         let serving = cluster.wait_in_sync().await?;
         cluster.nodes[serving].wkctl_ok(&["conversations", "rebuild"]).await.map(drop)
@@ -219,7 +273,8 @@ async fn check_results(
         findings.violations.push(Violation::ConversationMismatch { reason: format!("{err:#}") });
     }
     print_report(&format!(
-        "storm nodes: {:?}\n{}",
+        "storm {}: {:?}\n{}",
+        run.scenario,
         findings.counts,
         report::impact_table(recoveries, &recorder.records().0)
     ));
@@ -231,5 +286,6 @@ async fn check_results(
     );
     let violations = report::format_violations(&findings);
     ensure!(violations.is_empty(), "{violations}");
+    ensure!(reads.answered > 0, "no read through another node was answered");
     comparison.map(drop)
 }

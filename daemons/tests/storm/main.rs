@@ -4,7 +4,8 @@
 //! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets
 //! `WK_BIN_DIR`, `WK_STORM_SEED`, `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its
 //! default number of rounds with seed 1. A scenario whose faults are also part of another scenario runs only when it is
-//! named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
+//! named, and so does `growth`. `nodes`, `original` and `growth` need root. The first two take `--fault NAME` and
+//! `--limit MS`.
 //!
 //! Modules: `plan` generates all participants from the seed. `load_sources` has the connections and backends that
 //! record what they see. `model_workload` has users whose conversations are checked against a model. `load` runs all of
@@ -52,7 +53,7 @@ fn env_u64(name: &str, default: u64) -> anyhow::Result<u64> {
 }
 
 /// Returns the run of a scenario. Returns `None` if another scenario was requested. If none was requested, also returns
-/// `None` for a scenario that is part of the larger scenario `part_of`.
+/// `None` for a scenario that is part of the larger scenario or set `part_of`.
 fn select_run(scenario: &'static str, rounds: usize, part_of: Option<&str>) -> anyhow::Result<Option<ScenarioRun>> {
     let env = Env::from_process();
     let requested = env.get("WK_STORM_SCENARIO").filter(|requested| !requested.is_empty());
@@ -92,5 +93,7 @@ scenario!(hanging_sink, 4);
 scenario!(streams, 5);
 scenario!(hook_and_plugin, 5);
 scenario!(reexec, 5);
-scenario!(nodes, 6);
+scenario!(nodes, 8);
 scenario!(original, 3, Some("nodes"));
+// Nine nodes are too heavy for every run.
+scenario!(growth, 1, Some("long-storms"));

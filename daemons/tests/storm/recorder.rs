@@ -6,11 +6,14 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use wk_base::clock::micros;
 
 use crate::plan::LoadPlan;
-use crate::records::{Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
+use crate::records::{AckedMessage, Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
+
+/// A subscriber that lags by more acknowledgements than this misses the oldest ones.
+const ACK_BACKLOG_MAX: usize = 256;
 
 /// Phase of a storm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +39,7 @@ pub(crate) struct Recorder {
     last_acked_us: Vec<AtomicU64>,
     /// Number of answers. Wakes tasks that wait for progress.
     response_count: watch::Sender<u64>,
+    acks: broadcast::Sender<AckedMessage>,
 }
 
 impl Recorder {
@@ -49,6 +53,7 @@ impl Recorder {
             webhooks: Mutex::default(),
             last_acked_us: (0..count).map(|_| AtomicU64::new(0)).collect(),
             response_count: watch::Sender::new(0),
+            acks: broadcast::Sender::new(ACK_BACKLOG_MAX),
         })
     }
 
@@ -90,6 +95,7 @@ impl Recorder {
     pub(crate) fn record_response(&self, source: usize, message_index: Option<u32>, reason: u8, id: i64, seq: u64) {
         let at_us = self.now_us();
         let mut record = self.sources[source].lock();
+        let node = record.node;
         let sent = message_index.and_then(|n| record.sent.get_mut(usize::try_from(n).ok()?));
         let Some(sent) = sent else {
             record.unmatched_responses += 1;
@@ -100,8 +106,17 @@ impl Recorder {
         if response.is_success() {
             self.last_acked_us[source].fetch_max(sent.at_us, Ordering::Relaxed);
         }
+        if response.is_success() && seq != 0 {
+            // An error means that there is no subscriber.
+            self.acks.send(AckedMessage { node, channel: sent.channel, id, seq }).ok();
+        }
         drop(record);
         self.response_count.send_modify(|n| *n += 1);
+    }
+
+    /// Subscribes to the acknowledgements that connections get from now on.
+    pub(crate) fn subscribe_acks(&self) -> broadcast::Receiver<AckedMessage> {
+        self.acks.subscribe()
     }
 
     pub(crate) fn record_delivery(&self, source: usize, delivery: Delivery) {

@@ -59,6 +59,16 @@ pub(crate) struct SentMessage {
     pub responses: Vec<SendResponse>,
 }
 
+/// A message that was acknowledged to a connection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AckedMessage {
+    /// Node of the connection.
+    pub node: usize,
+    pub channel: usize,
+    pub id: i64,
+    pub seq: u64,
+}
+
 /// A message as a connection received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Delivery {

@@ -182,7 +182,7 @@ impl ScenarioRun {
         crate::reexec_faults::run(self).await
     }
 
-    /// Runs three nodes. The one that serves dies, hangs or loses its network.
+    /// Runs three nodes. One of them dies, hangs or loses its network.
     pub(crate) async fn nodes(&self) -> anyhow::Result<()> {
         crate::cluster::run(self).await
     }
@@ -190,6 +190,11 @@ impl ScenarioRun {
     /// Runs three nodes with the settings of the original. Each of them dies once.
     pub(crate) async fn original(&self) -> anyhow::Result<()> {
         crate::cluster::run_with_original_config(self).await
+    }
+
+    /// Adds six nodes to three, and removes them again. It always has one round.
+    pub(crate) async fn growth(&self) -> anyhow::Result<()> {
+        crate::cluster::growth::run(self).await
     }
 
     /// Sends texts word by word while processes die. At the end each text must be complete.

@@ -5,12 +5,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use wk_testkit::node::Node;
+use wk_testkit::shards::{HomeCounts, wait_home_counts};
 
 use crate::cluster::harness::{NODE_COUNT, TestCluster, machine_number, node_id};
 use crate::recorder::Recorder;
 
 /// Shortest time for which a node hangs, even if another one serves sooner.
 const HANG_DURATION: Duration = Duration::from_secs(8);
+/// Shortest time for which the followers do not reach each other.
+const LINK_CUT_DURATION: Duration = Duration::from_secs(6);
 /// Time for which both followers are down.
 const NO_QUORUM_DURATION: Duration = Duration::from_secs(6);
 /// Time between the snapshot of a disk and the rollback to this snapshot. Messages are sent meanwhile.
@@ -25,6 +28,11 @@ pub(super) enum Fault {
     RestartServingNode,
     /// Stops all processes of the node that serves with SIGSTOP.
     HangServingNode,
+    /// Stops all processes of another node with SIGSTOP. When it wakes up, its shards have other homes, so its workers
+    /// must store nothing.
+    HangFollower,
+    /// Drops all packets between the two followers. Both still reach the node that serves.
+    CutFollowerLink,
     /// Kills the cluster daemon of the node that serves with SIGKILL.
     KillClusterDaemon,
     /// Stops the cluster daemon of the node that serves with SIGSTOP.
@@ -62,24 +70,26 @@ pub(super) enum Fault {
 impl Fault {
     pub(super) fn name(self) -> String {
         match self {
-            Self::KillServingNode => "kill the home".into(),
-            Self::RestartServingNode => "kill and start the home".into(),
-            Self::HangServingNode => "hang the home".into(),
-            Self::KillClusterDaemon => "kill the home's cluster daemon".into(),
-            Self::HangClusterDaemon => "hang the home's cluster daemon".into(),
-            Self::KillFollowerClusterDaemon => "kill a copy's cluster daemon".into(),
-            Self::Partition(seconds) => format!("cut the home off for {seconds} s"),
-            Self::PartitionFollower(seconds) => format!("cut a copy off for {seconds} s"),
-            Self::OneWayPartition(seconds) => format!("home unheard for {seconds} s"),
-            Self::Drain => "drain the home".into(),
-            Self::Scale => "scale the home's pools".into(),
-            Self::PowerCut => "power cut of the home".into(),
+            Self::KillServingNode => "kill the serving node".into(),
+            Self::RestartServingNode => "kill and start the serving node".into(),
+            Self::HangServingNode => "hang the serving node".into(),
+            Self::HangFollower => "hang a follower".into(),
+            Self::CutFollowerLink => "cut the link between followers".into(),
+            Self::KillClusterDaemon => "kill the serving cluster daemon".into(),
+            Self::HangClusterDaemon => "hang the serving cluster daemon".into(),
+            Self::KillFollowerClusterDaemon => "kill a follower's cluster daemon".into(),
+            Self::Partition(seconds) => format!("cut the serving node off for {seconds} s"),
+            Self::PartitionFollower(seconds) => format!("cut a follower off for {seconds} s"),
+            Self::OneWayPartition(seconds) => format!("serving node unheard for {seconds} s"),
+            Self::Drain => "drain the serving node".into(),
+            Self::Scale => "scale the serving node's pools".into(),
+            Self::PowerCut => "power cut of the serving node".into(),
             Self::PowerCutAll => "power cut of all nodes".into(),
-            Self::DiskRollback => "old disk in the home".into(),
-            Self::ChangeAddress => "another address for a copy".into(),
+            Self::DiskRollback => "old disk in the serving node".into(),
+            Self::ChangeAddress => "another address for a follower".into(),
             Self::KillNode(node) => format!("kill node {}", node_id(node)),
-            Self::KillFollower => "kill a copy".into(),
-            Self::KillBothFollowers => "kill both copies".into(),
+            Self::KillFollower => "kill a follower".into(),
+            Self::KillBothFollowers => "kill both followers".into(),
         }
     }
 
@@ -98,6 +108,8 @@ impl Fault {
             | Self::KillFollowerClusterDaemon
             | Self::KillFollower
             | Self::KillBothFollowers
+            | Self::HangFollower
+            | Self::CutFollowerLink
             | Self::PartitionFollower(_)
             | Self::ChangeAddress
             | Self::Scale => false,
@@ -118,11 +130,15 @@ impl Fault {
     pub(super) fn disconnects(self, node: usize, serving: usize) -> bool {
         match self {
             Self::KillNode(killed) => node == killed,
-            Self::KillFollower | Self::KillFollowerClusterDaemon | Self::PartitionFollower(_) | Self::ChangeAddress => {
-                node == (serving + 1) % NODE_COUNT
-            }
+            Self::KillFollower
+            | Self::HangFollower
+            | Self::KillFollowerClusterDaemon
+            | Self::PartitionFollower(_)
+            | Self::ChangeAddress => node == (serving + 1) % NODE_COUNT,
             // The node hands its work over, and keeps its clients.
             Self::Drain | Self::Scale => false,
+            // The cluster chooses the node that loses its clients: see `wait_follower_down`.
+            Self::CutFollowerLink => false,
             _ => node == serving || !self.keeps_quorum(),
         }
     }
@@ -140,6 +156,8 @@ impl TestCluster {
                 self.nodes[serving].respawn()
             }
             Fault::HangServingNode => self.nodes[serving].signal_all(Signal::SIGSTOP),
+            Fault::HangFollower => self.nodes[followers[0]].signal_all(Signal::SIGSTOP),
+            Fault::CutFollowerLink => self.set_link_between(followers, false),
             Fault::KillClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGKILL).await,
             Fault::HangClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGSTOP).await,
             Fault::KillFollowerClusterDaemon => self.nodes[followers[0]].signal("cluster@0", Signal::SIGKILL).await,
@@ -184,6 +202,29 @@ impl TestCluster {
         }
     }
 
+    /// Cuts or repairs the link between two nodes, in both directions.
+    fn set_link_between(&self, nodes: [usize; 2], is_up: bool) -> anyhow::Result<()> {
+        let [first, second] = nodes.map(machine_number);
+        self.network.set_reachable(first, second, is_up)?;
+        self.network.set_reachable(second, first, is_up)
+    }
+
+    /// If the fault lasts until a follower is marked as down, waits until that follower has lost its shards, and
+    /// returns it.
+    pub(super) async fn wait_follower_down(&self, fault: Fault, serving: usize) -> anyhow::Result<Option<usize>> {
+        let followers = [(serving + 1) % NODE_COUNT, (serving + 2) % NODE_COUNT];
+        let candidates = match fault {
+            Fault::HangFollower | Fault::KillFollower => &followers[..1],
+            Fault::CutFollowerLink => &followers[..],
+            _ => return Ok(None),
+        };
+        let find_down =
+            |counts: &HomeCounts| candidates.iter().copied().find(|node| counts.get(&node_id(*node)) == Some(&0));
+        let description = "a follower without shards";
+        let counts = wait_home_counts(&self.nodes[serving], description, |counts| find_down(counts).is_some()).await?;
+        Ok(find_down(&counts))
+    }
+
     /// Repairs the network when the duration of the fault is over.
     pub(super) async fn heal_network(&self, fault: Fault, serving: usize, injected_at: Instant) -> anyhow::Result<()> {
         if let Fault::Partition(seconds) | Fault::PartitionFollower(seconds) | Fault::OneWayPartition(seconds) = fault {
@@ -204,6 +245,14 @@ impl TestCluster {
             Fault::HangServingNode => {
                 tokio::time::sleep(HANG_DURATION.saturating_sub(injected_at.elapsed())).await;
                 self.nodes[serving].signal_all(Signal::SIGCONT)
+            }
+            Fault::HangFollower => {
+                tokio::time::sleep(HANG_DURATION.saturating_sub(injected_at.elapsed())).await;
+                self.nodes[followers[0]].signal_all(Signal::SIGCONT)
+            }
+            Fault::CutFollowerLink => {
+                tokio::time::sleep(LINK_CUT_DURATION.saturating_sub(injected_at.elapsed())).await;
+                self.set_link_between(followers, true)
             }
             // The node is already back, or its supervisor restarts the process.
             Fault::RestartServingNode

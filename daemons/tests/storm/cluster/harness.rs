@@ -1,7 +1,6 @@
-//! Three nodes, each on its own simulated machine, set up as in `docs/cluster.md`.
+//! Three or more nodes, each on its own simulated machine, set up as in `docs/cluster.md`.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
@@ -18,13 +17,15 @@ use wk_testkit::disk::SimulatedDisk;
 use wk_testkit::http::Api;
 use wk_testkit::network::{Machine, Network};
 use wk_testkit::node::{MACHINE_PORTS, Node, NodeOptions};
+use wk_testkit::shards::{wait_home_counts, wait_spread};
 use wk_types::channel::person_channel_id;
 
 use crate::cluster::compose_setup::{self, Proxy};
+use crate::cluster::send_plugin;
 use crate::endpoint::EndpointResolver;
 use crate::plan::{ChannelSpec, LoadPlan};
 
-/// Number of nodes.
+/// Number of nodes at the start. Clients and backends use only these.
 pub(super) const NODE_COUNT: usize = 3;
 /// Timeout for the start of three nodes on one machine, and for a node to catch up.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
@@ -45,16 +46,23 @@ const LAG_ENTRIES_MAX: u64 = 200;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Messages of a channel in one answer.
 const READ_LIMIT: u32 = 10_000;
+/// Name of the file that replaces `/etc/hosts` with the settings of the original.
+const HOSTS_FILE: &str = "hosts";
 /// Port for other nodes.
 const PEER_PORT: u16 = 11_110;
 /// Port for other nodes after a move.
 const ALT_PEER_PORT: u16 = 11_111;
+/// Raft timeouts with which nine nodes on one machine keep their leaders.
+const SLOW_RAFT_CONFIG: &str = "raft:\n  heartbeat: 500ms\n  electionMin: 2s\n  electionMax: 5s\n";
 
-/// Three running nodes.
+/// Running nodes.
 pub(super) struct TestCluster {
     pub(super) nodes: Vec<Node>,
     /// API of each node.
-    apis: Arc<[Api]>,
+    apis: Vec<Api>,
+    pub(super) config_style: ConfigStyle,
+    /// Top-level keys in the configuration of every node.
+    extra_yaml: String,
     /// Disks with the folders of the nodes, if their power can be cut.
     disks: Vec<SimulatedDisk>,
     /// Other parts that must live as long as the nodes.
@@ -70,14 +78,27 @@ pub(super) enum ConfigStyle {
     Documented,
     /// Settings of the original's compose file.
     OriginalCompose,
+    /// Settings of `docs/cluster.md`, for a cluster that grows to nine nodes.
+    NineNodes,
+}
+
+impl ConfigStyle {
+    /// Largest number of nodes.
+    pub(super) fn machine_count(self) -> usize {
+        if self == Self::NineNodes { 9 } else { NODE_COUNT }
+    }
+
+    fn shard_count(self) -> u64 {
+        if self == Self::Documented { 4 } else { 16 }
+    }
 }
 
 /// Raw messages of one node, for each channel of a plan.
 type ChannelRecords = Vec<Vec<u8>>;
 
 impl TestCluster {
-    /// Starts all nodes at once and waits until each has a complete replica. `extra_yaml`: top-level keys for every
-    /// node. `with_disks`: use disks whose power can be cut.
+    /// Starts three nodes at once and waits until each has a complete replica and shards. `extra_yaml`: top-level keys
+    /// for every node. `with_disks`: use disks whose power can be cut.
     pub(super) async fn start(
         network: Network,
         config_style: ConfigStyle,
@@ -87,56 +108,83 @@ impl TestCluster {
         let (folder, addresses) =
             (Node::create_dir()?, (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
         let proxy = match config_style {
-            ConfigStyle::Documented => None,
+            ConfigStyle::Documented | ConfigStyle::NineNodes => None,
             ConfigStyle::OriginalCompose => Some(Proxy::start(network.host_ip(), &addresses).await?),
         };
-        let hosts_file = folder.path().join("hosts");
         let host_lines = (0..NODE_COUNT)
             .map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n))))
             .collect::<String>();
-        std::fs::write(&hosts_file, format!("127.0.0.1 localhost\n{host_lines}"))?;
+        std::fs::write(folder.path().join(HOSTS_FILE), format!("127.0.0.1 localhost\n{host_lines}"))?;
         let disk = |n: usize| SimulatedDisk::new(&folder.path().join(n.to_string()));
         let disks = if with_disks { (0..NODE_COUNT).map(disk).collect::<anyhow::Result<_>>()? } else { Vec::new() };
-        let mut nodes = Vec::new();
-        for n in 0..NODE_COUNT {
-            let (machine, options) = (
-                network.machine(machine_number(n)),
-                NodeOptions { extra_yaml: format!("{extra_yaml}\n{}", cluster_config(config_style, n, &addresses)) },
-            );
-            let (machine, env) = match config_style {
-                ConfigStyle::Documented => (machine, Vec::new()),
-                ConfigStyle::OriginalCompose => (
-                    Machine { hosts_file: Some(hosts_file.clone()), ..machine },
-                    compose_setup::node_env(machine_number(n), network.host_ip()),
-                ),
-            };
-            let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-            let folder = disks
-                .get(n)
-                .map_or_else(Node::create_dir, |disk: &SimulatedDisk| Node::create_dir_in(disk.mount_point()))?;
-            nodes.push(Node::spawn_in(folder, Some(machine), &options, &env)?);
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            apis: Vec::new(),
+            config_style,
+            extra_yaml: format!("{extra_yaml}\n{}", send_plugin::CONFIG),
+            disks,
+            proxy_and_dir: (proxy, folder),
+            network,
+        };
+        for _ in 0..NODE_COUNT {
+            cluster.spawn_node()?;
         }
-        let apis = addresses
-            .iter()
-            .map(|ip| Api::with_failover([api_url(*ip)], PROBE_TIMEOUT))
-            .collect::<anyhow::Result<_>>()?;
-        let cluster = Self { nodes, apis, disks, proxy_and_dir: (proxy, folder), network };
         cluster.wait_in_sync().await.map_err(|err| err.context(cluster.log_tail()))?;
         let lacks_warning =
             |key: &&str| !cluster.nodes.iter().all(|node| node.log_tail().contains(&format!("no effect: {key}")));
         let unreported: Vec<&str> = compose_setup::IGNORED_SETTINGS.into_iter().filter(lacks_warning).collect();
         ensure!(
-            config_style == ConfigStyle::Documented || unreported.is_empty(),
+            config_style != ConfigStyle::OriginalCompose || unreported.is_empty(),
             "no node says that {unreported:?} have no effect: {}",
             cluster.log_tail()
         );
+        cluster.wait_shards_spread().await.map_err(|err| err.context(cluster.log_tail()))?;
         Ok(cluster)
+    }
+
+    /// Starts a node on the next machine, without waiting for it.
+    pub(super) fn spawn_node(&mut self) -> anyhow::Result<()> {
+        let n = self.nodes.len();
+        let machine = self.network.machine(machine_number(n));
+        let (machine, env) = match self.config_style {
+            ConfigStyle::Documented | ConfigStyle::NineNodes => (machine, Vec::new()),
+            ConfigStyle::OriginalCompose => (
+                Machine { hosts_file: Some(self.proxy_and_dir.1.path().join(HOSTS_FILE)), ..machine },
+                compose_setup::node_env(machine_number(n), self.network.host_ip()),
+            ),
+        };
+        let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let folder = self
+            .disks
+            .get(n)
+            .map_or_else(Node::create_dir, |disk: &SimulatedDisk| Node::create_dir_in(disk.mount_point()))?;
+        send_plugin::install(folder.path())?;
+        let extra_yaml = format!("{}\n{}", self.extra_yaml, cluster_config(self.config_style, n, &self.network));
+        self.apis.push(Api::with_failover([api_url(machine.ip)], PROBE_TIMEOUT)?);
+        self.nodes.push(Node::spawn_in(folder, Some(machine), &NodeOptions { extra_yaml }, &env)?);
+        Ok(())
+    }
+
+    /// Removes the node that was started last, like an operator, and then kills it.
+    pub(super) async fn remove_last_node(&mut self) -> anyhow::Result<()> {
+        let (last, mut serving) = (self.nodes.len() - 1, self.wait_in_sync().await?);
+        let id = node_id(last);
+        if serving == last {
+            self.nodes[last].wkctl_ok(&["nodes", "drain", &id.to_string()]).await?;
+            serving = self.wait_failover(last).await?;
+        }
+        self.nodes[serving].wkctl_ok(&["nodes", "remove", &id.to_string()]).await?;
+        wait_home_counts(&self.nodes[serving], "a removal", |counts| !counts.contains_key(&id)).await?;
+        self.nodes[last].kill_all().await?;
+        self.nodes.truncate(last);
+        self.apis.truncate(last);
+        Ok(())
     }
 
     /// Returns the addresses for clients.
     pub(super) fn resolver(&self) -> anyhow::Result<EndpointResolver> {
         Ok(EndpointResolver::Routed {
-            nodes: Arc::clone(&self.apis),
+            nodes: self.apis[..NODE_COUNT].into(),
             history_api: self.backend_api()?,
             has_shared_proxy: self.has_shared_proxy(),
         })
@@ -152,6 +200,13 @@ impl TestCluster {
         Api::with_failover((0..NODE_COUNT).map(|n| api_url(node_ip(&self.network, n))), BACKEND_TIMEOUT)
     }
 
+    /// Returns the API of each machine, whether its node runs or not.
+    pub(super) fn reader_apis(&self) -> anyhow::Result<Vec<Api>> {
+        (0..self.config_style.machine_count())
+            .map(|n| Api::with_failover([api_url(node_ip(&self.network, n))], BACKEND_TIMEOUT))
+            .collect()
+    }
+
     /// Returns the nodes that serve according to their cluster daemons, and that answer.
     async fn serving_nodes(&self) -> Vec<usize> {
         let is_healthy = async |api: &Api| api.get("/health").await.is_ok_and(|(code, _)| code == 200);
@@ -159,7 +214,7 @@ impl TestCluster {
         let is_serving = |n: usize| {
             ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|lease| lease.is_held_by(node_id(n)))
         };
-        (0..NODE_COUNT).filter(|n| healthy[*n] && is_serving(*n)).collect()
+        (0..self.nodes.len()).filter(|n| healthy[*n] && is_serving(*n)).collect()
     }
 
     /// Syncs all disks, so that everything written until now survives.
@@ -207,7 +262,7 @@ impl TestCluster {
         Ok(std::fs::write(file, text.replace(&peer_addr(ports[0]), &peer_addr(ports[1])))?)
     }
 
-    /// Checks that a new client can log in at this node. The login is handled by the workers of the node that serves.
+    /// Checks that a new client can log in at this node.
     pub(super) async fn wait_accepts_clients(&self, node: usize) -> anyhow::Result<()> {
         let [tcp, ..] = MACHINE_PORTS;
         let (addr, started_at) = (SocketAddr::from((node_ip(&self.network, node), tcp)), Instant::now());
@@ -254,7 +309,14 @@ impl TestCluster {
         }
     }
 
-    /// Waits until one node serves and all three have complete replicas. Returns the one that serves.
+    /// Like [`Self::wait_in_sync`], and waits until all nodes have equal shares of the shards.
+    pub(super) async fn wait_shards_spread(&self) -> anyhow::Result<usize> {
+        let ids: Vec<u16> = (0..self.nodes.len()).map(node_id).collect();
+        wait_spread(&self.nodes[0], &ids, self.config_style.shard_count()).await?;
+        self.wait_in_sync().await
+    }
+
+    /// Waits until one node serves and all have complete replicas. Returns the one that serves.
     pub(super) async fn wait_in_sync(&self) -> anyhow::Result<usize> {
         let started_at = Instant::now();
         loop {
@@ -267,7 +329,7 @@ impl TestCluster {
                 },
                 _ => format!("nodes that serve: {candidates:?}"),
             };
-            ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "three whole copies: not in time: {problem}");
+            ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "whole copies: not in time: {problem}");
             tokio::time::sleep(SLOW_POLL_INTERVAL).await;
         }
     }
@@ -281,7 +343,7 @@ impl TestCluster {
                 && node["groups_missing"] == 0
                 && node["entries_behind"].as_u64().is_some_and(|behind| behind <= LAG_ENTRIES_MAX)
         };
-        Ok((nodes.len() != NODE_COUNT || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
+        Ok((nodes.len() != self.nodes.len() || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
     }
 
     /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of
@@ -307,7 +369,7 @@ impl TestCluster {
 
     /// Returns the last log lines of all nodes.
     pub(super) fn log_tail(&self) -> String {
-        (0..NODE_COUNT).map(|n| format!("\n===== node {}{}", node_id(n), self.nodes[n].log_tail())).collect()
+        (0..self.nodes.len()).map(|n| format!("\n===== node {}{}", node_id(n), self.nodes[n].log_tail())).collect()
     }
 }
 
@@ -341,19 +403,25 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
     Ok((records, total))
 }
 
-/// Returns the section `cluster` of the configuration. The original's settings are environment variables.
-fn cluster_config(config_style: ConfigStyle, n: usize, addresses: &[Ipv4Addr]) -> String {
-    if config_style == ConfigStyle::OriginalCompose {
-        return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}");
-    }
-    let init_nodes: Vec<String> =
-        addresses.iter().enumerate().map(|(n, ip)| format!("{}@{ip}:{PEER_PORT}", node_id(n))).collect();
+/// Returns the part of the configuration that concerns the cluster. The original's settings are environment variables.
+fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> String {
+    let raft = match config_style {
+        ConfigStyle::OriginalCompose => return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}"),
+        ConfigStyle::Documented => "",
+        ConfigStyle::NineNodes => SLOW_RAFT_CONFIG,
+    };
+    let peer = |n: usize| format!("{}@{}:{PEER_PORT}", node_id(n), node_ip(network, n));
+    let peers = if n < NODE_COUNT {
+        format!("initNodes: [{}]", (0..NODE_COUNT).map(peer).collect::<Vec<_>>().join(", "))
+    } else {
+        format!("seed: {}", peer(0))
+    };
     format!(
-        "cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  slotGroupCount: 4\n  \
-         initNodes: [{}]",
+        "mode: test\n{raft}cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  \
+         slotGroupCount: {}\n  {peers}",
         node_id(n),
-        addresses[n],
-        init_nodes.join(", ")
+        node_ip(network, n),
+        config_style.shard_count()
     )
 }
 

@@ -148,7 +148,7 @@ impl Hub {
             Kind::Kick => item::Kick::decode(body).map(|decoded| self.on_kick(from, &decoded)),
             Kind::Sendack => item::Sendack::decode(body).map(|decoded| self.on_sendack(&decoded)),
             Kind::LongSendack => item::LongSendack::decode(body).map(|decoded| self.on_sendack(&decoded.ack)),
-            // UNTIL 0.4: only push workers of an earlier release send this kind.
+            // UNTIL 0.5: only push workers of an earlier release send this kind.
             Kind::RecvOut => item::RecvOut::decode(body).map(|decoded| self.on_recv_out(&decoded, body)),
             other => {
                 self.metrics.item_errors.inc();
@@ -328,7 +328,7 @@ impl Hub {
                     let body = self.encoder.copy(&self.scratch);
                     self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
                 }
-                // UNTIL 0.4: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It
+                // UNTIL 0.5: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It
                 // also runs if the bucket has no push worker, but then no worker needs the RECVACKs.
                 _ => {
                     for (_, bucket, Receipt { conn, message_id, message_seq }) in group {

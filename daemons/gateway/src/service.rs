@@ -244,6 +244,7 @@ impl Gateway {
         let peers = self.handover.lock().take().unwrap_or_default().peers;
         let server = LinkServer::new(self.context.instance(), self.context.incarnation(), handler).with_peers(peers);
         let server = self.link_server.get_or_init(|| server).clone();
+        server.follow_table(self.node_table.clone());
         let connections_service = ConnectionsService {
             hubs: Arc::clone(&self.hubs),
             shared: Arc::clone(&self.shared),
@@ -513,7 +514,7 @@ fn count_in_flight(hubs: &Hubs, context: &Context, open_sockets: u64) -> InFligh
 }
 
 fn any_alive(table: &Table, daemon: Daemon) -> bool {
-    table.local_instances(daemon).any(|row| row.is_dialable())
+    table.rows_on_all_nodes(daemon).any(|(_, row)| row.is_dialable())
 }
 
 /// Updates the set of buckets without an available worker whenever the node table changes.

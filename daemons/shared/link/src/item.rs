@@ -74,7 +74,7 @@ kinds! {
     Connack = 8,
     /// [`Kick`], user → gateway.
     Kick = 9,
-    /// UNTIL 0.4: [`LongSendack`], user and channel → gateway.
+    /// UNTIL 0.5: [`LongSendack`], user and channel → gateway.
     LongSendack = 10,
     /// [`ChannelSend`], user and api → channel.
     ChannelSend = 11,
@@ -82,9 +82,9 @@ kinds! {
     PersonRulesChanged = 12,
     /// [`Deliver`], channel → push.
     Deliver = 13,
-    /// UNTIL 0.4: [`RecvOut`], push → gateway.
+    /// UNTIL 0.5: [`RecvOut`], push → gateway.
     RecvOut = 14,
-    /// UNTIL 0.4: [`Recvack`], gateway → push.
+    /// UNTIL 0.5: [`Recvack`], gateway → push.
     Recvack = 15,
     /// [`OfflineNotice`], push → api.
     Offline = 16,

@@ -92,6 +92,12 @@ impl<T> Routes<T> {
         for ((owner, moving), [current, next]) in self.owners.iter_mut().zip(&mut moving).zip(table.owners(pool)) {
             (*owner, *moving) = (current, !self.has_table || current != next);
         }
+        if pool == Daemon::PluginHost {
+            // The plugin host of the serving node owns all buckets, so its successor gets the items that it has left.
+            let is_listed =
+                |addr: &ProcessAddr| table.row(pool, *addr).is_some() && table.is_expected_active(pool, *addr);
+            self.owners.fill(Some(table.serving_addr()).filter(is_listed));
+        }
         self.migrating = BucketSet::from_fn(|bucket| moving.get(usize::from(bucket.index())) == Some(&true));
         let (mut released, mut still_waiting) = (Vec::new(), Vec::new());
         for (bucket, item) in std::mem::take(&mut self.waiting) {

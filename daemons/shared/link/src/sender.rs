@@ -142,13 +142,9 @@ impl LinkSetConfig {
         }
     }
 
-    /// Returns the addresses of the receivers in a table that this process connects to. Plugin hosts connect only to
-    /// workers on their own node.
+    /// Returns the addresses of the receivers in a table that this process connects to.
     fn reachable_addrs(&self, table: &Table) -> BTreeSet<ProcessAddr> {
-        let local_only = [self.instance.daemon, self.target].contains(&Daemon::PluginHost);
-        let is_reachable =
-            |addr: &ProcessAddr| table.is_active_on(self.target, addr.node()) && (addr.is_local() || !local_only);
-        table.addrs(self.target).into_iter().filter(is_reachable).collect()
+        table.addrs(self.target).into_iter().filter(|addr| table.is_active_on(self.target, addr.node())).collect()
     }
 }
 
@@ -169,7 +165,7 @@ struct Shared {
     buckets_moving: AtomicBool,
     /// Notified when an item is done while buckets move.
     item_done: Notify,
-    /// Kinds that all receivers support, as [`Kinds::bits`]. 0 until each has announced its kinds.
+    /// Kinds that all receivers support, as [`Kinds::bits`]. 0 until one has announced its kinds.
     common_kinds: AtomicU64,
     /// Cached result of [`wk_rpc::Table::cluster_node_id`], as a number.
     cluster_node_id: AtomicU16,
@@ -311,9 +307,9 @@ impl LinkSet {
         None
     }
 
-    /// Sends an item to a slot of this node.
-    pub fn push_to_slot(&self, slot: u16, item: Outgoing, token: u64) -> Ticket {
-        self.push_to(ProcessAddr::local(slot), item, token)
+    /// Returns the address of the api or the plugin host of the serving node.
+    pub fn serving_addr(&self) -> ProcessAddr {
+        self.shared.table.get().serving_addr()
     }
 
     /// Sends an item to the gateway of a connection.
@@ -339,7 +335,8 @@ impl LinkSet {
     fn push_with_completion(&self, addr: ProcessAddr, item: Outgoing, completion: Completion) -> Ticket {
         let link = self.shared.get_or_open_link(addr);
         let ticket = link.push(item, completion);
-        if link.is_receiver_gone.load(Ordering::Relaxed) {
+        // The caller may know a newer table than the links, in which the receiver has returned.
+        if link.is_receiver_gone.load(Ordering::Relaxed) && self.shared.is_gone(&self.shared.table.get(), addr) {
             // The receiver is gone, for example a gateway whose node is down. Remove the item now, because no later
             // table would.
             let removed = link.clear_if_gone();
@@ -373,11 +370,6 @@ impl LinkSet {
         self.shared.config.reachable_addrs(&self.shared.table.get())
     }
 
-    /// Returns the slots of the target on **this node**, including planned ones.
-    pub fn slots(&self) -> Vec<u16> {
-        self.addrs().into_iter().filter(|addr| addr.is_local()).map(ProcessAddr::slot).collect()
-    }
-
     /// Returns the process to which items of a bucket are sent now. `None`: there is none, it is not known yet, or the
     /// bucket moves.
     #[must_use]
@@ -390,8 +382,8 @@ impl LinkSet {
         self.shared.routing.read().routes.response_validity(from, bucket)
     }
 
-    /// True when every process of the target has announced this kind. An item of a kind that its receiver does not
-    /// support is lost.
+    /// True when every process of the target that has announced its kinds supports this one. False until the first
+    /// announcement. An item of a kind that its receiver does not support is lost.
     pub fn supports(&self, kind: Kind) -> bool {
         Kinds::from_bits(self.shared.common_kinds.load(Ordering::Relaxed)).contains(kind)
     }
@@ -492,9 +484,6 @@ impl Shared {
     fn open_link(self: &Arc<Self>, addr: ProcessAddr, last_receiver: LastReceiver, outbox: Outbox) -> Arc<Link> {
         // A link to a node that is down is created only to report its items as lost.
         let is_receiver_gone = !addr.is_local() && self.is_gone(&self.table.get(), addr);
-        if !is_receiver_gone {
-            self.common_kinds.store(0, Ordering::Relaxed);
-        }
         let (is_receiver_gone, supported_kinds) = (AtomicBool::new(is_receiver_gone), AtomicU64::new(0));
         let link = Arc::new(Link {
             addr,
@@ -527,11 +516,14 @@ impl Shared {
         self.update_common_kinds(&routing);
     }
 
-    /// Computes the kinds that all receivers support. Receivers that will not return are ignored.
+    /// Computes the kinds that all receivers support. Receivers that will not return are ignored. So are those that
+    /// were never connected, so that a node that comes up or a process that cannot start does not affect the others.
     fn update_common_kinds(&self, routing: &Routing) {
         let live_links = routing.links.values().filter(|link| !link.is_receiver_gone.load(Ordering::Relaxed));
         let kinds = live_links.map(|link| Kinds::from_bits(link.supported_kinds.load(Ordering::Relaxed)));
-        self.common_kinds.store(kinds.reduce(Kinds::intersection).map_or(0, Kinds::bits), Ordering::Relaxed);
+        if let Some(common) = kinds.filter(|kinds| kinds.bits() != 0).reduce(Kinds::intersection) {
+            self.common_kinds.store(common.bits(), Ordering::Relaxed);
+        }
     }
 
     fn notify_lost(&self, lost_items: Vec<(ProcessAddr, Outgoing, Completion)>) {

@@ -4,12 +4,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::Kind;
 
-/// Offset of the acceptance time in a body, for kinds that have one.
-const fn accepted_ms_offset(kind: Kind) -> Option<usize> {
+/// Offset of the monotonic time in a body, for kinds that have one: the time of acceptance, or a deadline.
+const fn time_offset(kind: Kind) -> Option<usize> {
     match kind {
-        Kind::Connect => Some(8),
-        Kind::Send => Some(16),
-        // No other kind that is sent between nodes has a time.
+        Kind::Connect | Kind::ChannelSend | Kind::Ask => Some(8),
+        Kind::Send | Kind::Event => Some(16),
         _ => None,
     }
 }
@@ -17,7 +16,7 @@ const fn accepted_ms_offset(kind: Kind) -> Option<usize> {
 /// Converts the time in a body to the clock of this node. `clock_offset_ms` is the clock of the other node minus that
 /// of this node.
 pub fn to_local_clock(kind: Kind, body: Bytes, clock_offset_ms: i64) -> Bytes {
-    let Some(offset) = accepted_ms_offset(kind) else { return body };
+    let Some(offset) = time_offset(kind) else { return body };
     let mut body = BytesMut::from(body);
     if let Some(field) = body.get_mut(offset..).and_then(|rest| rest.first_chunk_mut::<8>()) {
         *field = u64::from_le_bytes(*field).saturating_add_signed(clock_offset_ms.saturating_neg()).to_le_bytes();
@@ -29,8 +28,9 @@ pub fn to_local_clock(kind: Kind, body: Bytes, clock_offset_ms: i64) -> Bytes {
 mod tests {
     use wk_types::{ChannelType, ConnId, DeviceFlag};
 
-    use super::super::{Body, Connect, Send};
+    use super::super::{Body, ChannelSend, Connect, Device, HookRequest, Receivers, Send};
     use super::*;
+    use crate::record::Message;
 
     fn encode_and_convert(kind: Kind, item: &impl Encode) -> Bytes {
         let mut out = BytesMut::new();
@@ -86,5 +86,38 @@ mod tests {
         };
         assert_eq!(Send::decode(&encode_and_convert(Kind::Send, &send)), Ok(Send { accepted_ms: 60, ..send }));
         assert_eq!(to_local_clock(Kind::Send, Bytes::from_static(b"short"), 40), "short");
+    }
+
+    #[test]
+    fn times_of_items_between_workers_are_converted() {
+        let (conn, channel_type, channel_id) = (ConnId(u64::MAX), ChannelType(2), "c");
+        let message = Message {
+            message_id: 1,
+            flags: 0,
+            setting: 0,
+            expire: 0,
+            client_seq: 3,
+            from_uid: "u",
+            client_msg_no: "",
+            topic: "",
+            stream_no: "",
+            payload: b"p",
+        };
+        let send = ChannelSend {
+            conn,
+            accepted_ms: 100,
+            system_device: false,
+            channel_type,
+            channel_id,
+            sender_channel_id: "",
+            receivers: Receivers::NONE,
+            message,
+        };
+        let body = encode_and_convert(Kind::ChannelSend, &send);
+        assert_eq!(ChannelSend::decode(&body), Ok(ChannelSend { accepted_ms: 60, ..send }));
+        let device = Device::default();
+        let request = HookRequest { request_id: 1, deadline_ms: 100, conn, device, channel_type, channel_id, message };
+        let body = encode_and_convert(Kind::Ask, &request);
+        assert_eq!(HookRequest::decode(&body), Ok(HookRequest { deadline_ms: 60, ..request }));
     }
 }

@@ -52,7 +52,7 @@ pub struct Session<'a> {
     pub encrypted: bool,
     /// True for a JSON-RPC client that uses keys in `snake_case`.
     pub snake_case: bool,
-    /// True when the user logged in with a valid token. UNTIL 0.4: always false from a gateway that does not know this
+    /// True when the user logged in with a valid token. UNTIL 0.5: always false from a gateway that does not know this
     /// field.
     pub has_valid_token: bool,
     /// Device class.
@@ -169,7 +169,7 @@ pub struct Connack<'a> {
     pub server_key: &'a str,
     /// Salt of 16 characters, or empty.
     pub salt: &'a str,
-    /// True when the user logged in with a valid token. UNTIL 0.4: a worker of an earlier release omits this field,
+    /// True when the user logged in with a valid token. UNTIL 0.5: a worker of an earlier release omits this field,
     /// which then reads as false.
     pub has_valid_token: bool,
 }

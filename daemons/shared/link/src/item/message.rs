@@ -73,7 +73,7 @@ impl_body!(Sendack: message_id, stored_id, message_seq, reason);
 pub struct ApiSendack {
     /// The response.
     pub ack: Sendack,
-    /// Error of the cluster; `Unspecified`: there was none. UNTIL 0.4: `None` from a worker of an earlier release.
+    /// Error of the cluster; `Unspecified`: there was none. UNTIL 0.5: `None` from a worker of an earlier release.
     pub code: Option<Code>,
 }
 
@@ -92,7 +92,7 @@ impl<'a> Body<'a> for ApiSendack {
     }
 }
 
-/// Earlier form of [`Sendack`]. UNTIL 0.4: remove it with its kind.
+/// Earlier form of [`Sendack`]. UNTIL 0.5: remove it with its kind.
 /// A worker of an earlier release sends it until all gateways have announced which kinds of items they support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LongSendack<'a> {
@@ -301,7 +301,7 @@ impl<'a> TailField<'a> for Receivers<'a> {
 impl_body!(Deliver<'a>: sender_conn, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message,
     ..receivers);
 
-/// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.4: remove it with its kind. Push workers
+/// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.5: remove it with its kind. Push workers
 /// of an earlier release send it with an encrypted payload instead of a [`super::FrameOut`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecvOut<'a> {
@@ -313,7 +313,7 @@ pub struct RecvOut<'a> {
 
 impl_body!(RecvOut<'a>: conn, ..frame);
 
-/// RECVACK of a client. UNTIL 0.4: remove it with its kind. Earlier releases use it instead of [`super::Receipt`].
+/// RECVACK of a client. UNTIL 0.5: remove it with its kind. Earlier releases use it instead of [`super::Receipt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recvack<'a> {
     /// Connection id.

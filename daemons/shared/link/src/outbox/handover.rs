@@ -74,7 +74,7 @@ impl Outbox {
     }
 }
 
-/// UNTIL 0.4: packs each RECVACK as an item of its own.
+/// UNTIL 0.5: packs each RECVACK as an item of its own.
 /// After a downgrade, the next program does not know [`Kind::Receipts`], and would refuse the whole state.
 fn split_receipts(mut items: Vec<pb::ItemState>) -> Vec<pb::ItemState> {
     let (mut encoder, mut extra_items) = (Encoder::default(), Vec::new());

@@ -90,9 +90,6 @@ async fn run_stream(
         receiver: name.to_string(),
         receiver_incarnation: row.incarnation,
         first_position: link.outbox.lock().first_position(),
-        // UNTIL 0.4: remove both fields. Only a receiver of an earlier release reads them.
-        asks: true,
-        kinds: Kinds::SUPPORTED.bits(),
         node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
     };
     let OpenStream { tx, mut reader, welcome } = dial::open(&row.link_socket, hello).await?;

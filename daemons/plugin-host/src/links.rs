@@ -101,7 +101,7 @@ impl Preamble for BoundUsersPreamble {
     }
 }
 
-/// Links to all workers.
+/// Links to the workers of all nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct WorkerLinks {
     user_links: LinkSet,
@@ -144,6 +144,7 @@ impl WorkerLinks {
             context.incarnation(),
             Arc::new(ItemHandler { send_hook, receive_hook: ReceiveHookHandler::new(host.clone()) }),
         );
+        server.follow_table(context.node_table());
         (links, server)
     }
 
@@ -167,14 +168,14 @@ impl WorkerLinks {
         }
         let body = self.send_hook_flag.encode_item();
         for links in [&self.user_links, &self.channel_links] {
-            for slot in links.slots() {
+            for worker in links.addrs() {
                 let item = Outgoing {
                     bucket: Bucket::default(),
                     kind: Kind::SendHook,
                     body: body.clone(),
                     retain_until: RetainUntil::Received,
                 };
-                links.push_to_slot(slot, item, 0);
+                links.push_to(worker, item, 0);
             }
         }
     }
@@ -190,19 +191,16 @@ impl WorkerLinks {
         loop {
             let version = bindings.borrow_and_update().0;
             let mut sends = Vec::new();
-            for (slot, body) in self
-                .push_links
-                .slots()
-                .into_iter()
-                .flat_map(|slot| self.bound_users.encode_items().into_iter().map(move |body| (slot, body)))
-            {
+            let bodies = self.bound_users.encode_items();
+            let workers = self.push_links.addrs();
+            for (worker, body) in workers.iter().flat_map(|worker| bodies.iter().map(move |body| (*worker, body))) {
                 let item = Outgoing {
                     bucket: Bucket::default(),
                     kind: Kind::Bound,
-                    body,
+                    body: body.clone(),
                     retain_until: RetainUntil::Received,
                 };
-                sends.push(self.push_links.push_to_acked(ProcessAddr::local(slot), item));
+                sends.push(self.push_links.push_to_acked(worker, item));
             }
             // Cancel-safe: the sends are cancelled only when there is a newer version, which is sent next.
             tokio::select! {

@@ -7,7 +7,8 @@
 //! 4. Open the socket for plugins, start to deliver stored messages, and report that the host is ready.
 //!
 //! Stop:
-//! 1. Tell the workers to stop asking about messages, unless a plugin is required.
+//! 1. Tell the workers to stop asking about messages, unless a plugin is required. In a cluster, stop accepting their
+//!    requests instead, so that the messages wait for the next plugin host.
 //! 2. Stop the plugin programs, while their connections still work.
 //! 3. Stop delivering stored messages, and close the connections of plugins.
 //! 4. Close the links.
@@ -107,7 +108,11 @@ pub async fn run(context: Context) -> Result<(), Failure> {
         result = serve_plugins(&context, &host, &links, &manager) => result,
         () = shutdown.cancelled() => Ok(()),
     };
-    links.set_send_hook(!host.config().required.is_empty());
+    if context.node_table().get().cluster_node_id().0 == 0 {
+        links.set_send_hook(!host.config().required.is_empty());
+    } else {
+        link_server.close(LINK_CLOSE_TIMEOUT).await;
+    }
     context.component(REGISTRY_COMPONENT).set_not_serving();
     manager.stop_all().await;
     link_server.close(LINK_CLOSE_TIMEOUT).await;

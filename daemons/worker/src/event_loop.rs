@@ -17,7 +17,7 @@ use wk_telemetry::IntCounter;
 
 use crate::clock::now;
 use crate::inbox::{Event, Inbox};
-use crate::limits::{DRAIN_TIMEOUT, TICK_INTERVAL};
+use crate::limits::{DRAIN_TIMEOUT, LEADER_RETRY_DELAY, TICK_INTERVAL};
 use crate::peers::Peers;
 use crate::state::PoolState;
 use crate::types::{Now, SenderInfo, SettleToken};
@@ -59,6 +59,12 @@ pub trait PoolHandler: Send + 'static {
     fn on_reply(&mut self, reply: Self::Reply, now: Now);
     /// Runs every [`TICK_INTERVAL`].
     fn on_tick(&mut self, now: Now);
+    /// True while there are retries for which [`TICK_INTERVAL`] is too coarse.
+    fn has_retries(&self) -> bool {
+        false
+    }
+    /// Runs every [`LEADER_RETRY_DELAY`] while [`PoolHandler::has_retries`] is true.
+    fn on_retry_tick(&mut self, _now: Now) {}
     /// Saves batched state at once, because a sender is lost or this process is about to end.
     fn save_now(&mut self) {}
     /// Sends the output of all events that were handled in this round.
@@ -103,6 +109,8 @@ impl<P: PoolHandler> EventLoop<P> {
         let mut events = Vec::new();
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut retry_tick = tokio::time::interval(LEADER_RETRY_DELAY);
+        retry_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut drain_deadline = None;
         let (mut table, mut acked_epoch) = (self.apply_table(&Table::default()), 0);
         loop {
@@ -113,6 +121,7 @@ impl<P: PoolHandler> EventLoop<P> {
                 () = yield_now(), if self.pool.has_more_work() => {}
                 Some(reply) = calls.next(), if !calls.is_empty() => self.pool.on_reply(reply, now()),
                 _ = tick.tick() => self.pool.on_tick(now()),
+                _ = retry_tick.tick(), if self.pool.has_retries() => self.pool.on_retry_tick(now()),
                 _ = self.table.changed() => table = self.apply_table(&table),
                 () = stop.cancelled(), if drain_deadline.is_none() => {
                     drain_deadline = Some(Instant::now() + DRAIN_TIMEOUT);

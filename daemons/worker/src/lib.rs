@@ -31,6 +31,7 @@ pub mod lazy_links;
 pub mod limits;
 pub mod lookups;
 pub mod metrics;
+mod moves;
 pub mod notices;
 pub mod peers;
 pub mod plugin_host;

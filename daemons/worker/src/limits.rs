@@ -60,6 +60,14 @@ pub const MOVE_HOOK_TIMEOUT_MIN_MS: u64 = 300;
 /// Time that a new worker waits for the plugin host. The host reports as soon as it has reached the worker: after some
 /// ms, later on a busy machine. A host of the first release never reports. Unit: ms.
 pub const PLUGIN_HOST_TIMEOUT_MS: u64 = 2_000;
+/// Time that messages in a cluster wait for a plugin to register at the next plugin host, if the previous host had one
+/// that checks messages. Unit: ms.
+pub const PLUGIN_FAILOVER_TIMEOUT_MS: u64 = 5_000;
+/// Plugin hosts whose last report a channel worker remembers.
+pub const PLUGIN_HOST_REPORTS_MAX: usize = 64;
+/// Time after a step of a move in which a user worker reports the end of unknown connections in the moving buckets.
+/// The gateways send these ends as soon as the buckets have their new owner. Unit: ms.
+pub const INHERITED_CLOSES_MS: u64 = 10_000;
 /// A message from a backend may overtake messages that wait for a hook, if it is among this many messages at the front
 /// of the channel's queue.
 pub const OVERTAKE_DEPTH_MAX: usize = 1_024;
@@ -81,6 +89,9 @@ pub const APPEND_BYTES_MAX: usize = 4 << 20;
 pub const APPEND_MESSAGES_MAX: usize = 8192;
 /// Backoff before an append with an unknown outcome is retried.
 pub const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+/// Delay before a request is repeated because this node does not lead its group yet. It does not grow, because the
+/// refusal is cheap and messages are waiting.
+pub const LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time limit for one attempt of an append. After it, the outcome counts as unknown.
 pub const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the response to a first message between two users waits for their conversations. After it, the
@@ -192,8 +203,7 @@ pub const NOTICE_SPOOL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time that a stopping pool waits for work in progress.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time that a stopping worker gives senders to read the outcome of their last items. They run on the same node and
-/// normally need far less.
+/// Time that a stopping worker gives senders to read the outcome of their last items. They normally need far less.
 pub const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const _: () =

@@ -1,8 +1,9 @@
-//! Sends webhook events (*notices*) to the api of this node, which passes them on to the backend.
+//! Sends webhook events (*notices*) to the api of the serving node, which passes them on to the backend.
 //!
 //! The api settles a notice when the backend has it, or when it is stored. If the api is down or stuck and has not
-//! settled a notice after one second, the worker stores it itself. If the event type must stay in order, later notices
-//! are stored too, until all earlier ones are stored.
+//! settled a notice after one second, the worker stores it itself. It does so at once when the node of the api is down
+//! or no longer serves. If the event type must stay in order, later notices are stored too, until all earlier ones are
+//! stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,12 +11,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::{Instant, sleep};
 use wk_config::events::USER_ONLINE_STATUS;
 use wk_journal::spool::{ROW_BYTES_MAX, Spool, SpoolItem, split_into_rows};
-use wk_link::sender::{OnDone, Ticket};
+use wk_link::sender::{LostItem, OnDone, OnLost, Ticket};
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_rpc::CallError;
 use wk_telemetry::LogRateLimiter;
@@ -25,6 +27,10 @@ use crate::limits::{NOTICE_SETTLE_TIMEOUT_MS, NOTICE_SPOOL_QUEUE_MAX, NOTICE_SPO
 
 /// Delay before a retry of a failed store.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Token of a notice for which nothing waits. It is not 0, because a link returns only lost items that have a token.
+/// The pools ignore it like any token that they do not know.
+const UNUSED_TOKEN: u64 = u64::MAX;
 
 static FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
 
@@ -52,89 +58,114 @@ struct SpoolState {
     newest_ms: AtomicU64,
 }
 
+/// Queue of the task that stores notices.
+#[derive(Clone)]
+struct SpoolQueue {
+    state: Arc<SpoolState>,
+    tx: mpsc::Sender<Notice>,
+    on_done: OnDone,
+}
+
+impl SpoolQueue {
+    /// Number of notices that are not stored yet.
+    fn queued(&self) -> usize {
+        self.state.queued.load(Ordering::Acquire)
+    }
+
+    fn push(&self, notice: Notice) {
+        self.state.queued.fetch_add(1, Ordering::AcqRel);
+        if let Err(TrySendError::Full(notice) | TrySendError::Closed(notice)) = self.tx.try_send(notice) {
+            self.state.queued.fetch_sub(1, Ordering::AcqRel);
+            log_lost(1, "too many wait");
+            (self.on_done)(&[notice.token]);
+        }
+    }
+}
+
 /// Notices of one event type.
 pub struct NoticeSender {
     api_links: LinkSet,
     ordered: bool,
     in_flight: VecDeque<InFlightNotice>,
-    spool_state: Arc<SpoolState>,
-    spool_tx: mpsc::Sender<Notice>,
-    on_done: OnDone,
+    spool_queue: SpoolQueue,
 }
 
 impl std::fmt::Debug for NoticeSender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("NoticeSender")
             .field("in_flight", &self.in_flight.len())
-            .field("spool_state", &self.spool_state)
+            .field("spool_state", &self.spool_queue.state)
             .finish_non_exhaustive()
     }
 }
 
 impl NoticeSender {
     /// Returns the sender for notices of `event`, and a task that stores notices in the `spools`, one for each webhook
-    /// endpoint. The task ends when the sender is dropped. `api_links` must be started already. `on_done` is called
-    /// with the tokens of the notices that this task has finished.
-    pub fn new(
-        api_links: LinkSet,
+    /// endpoint. The task ends when the sender is dropped and its links have ended. `start_links` starts the links to
+    /// the apis, with the given callback for lost items. `on_done` is called with the tokens of the notices that the
+    /// task has finished.
+    pub fn new<F: FnOnce(OnLost) -> LinkSet>(
+        start_links: F,
         event: &str,
         spools: Vec<Spool>,
         on_done: OnDone,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
+    ) -> (Self, BoxFuture<'static, ()>) {
         let (spool_tx, spool_rx) = mpsc::channel(NOTICE_SPOOL_QUEUE_MAX);
         let spool_state = Arc::new(SpoolState::default());
         let ordered = event == USER_ONLINE_STATUS;
         let task = run_spooler(spools, spool_rx, Arc::clone(&spool_state), Arc::clone(&on_done));
-        (Self { api_links, ordered, in_flight: VecDeque::new(), spool_state, spool_tx, on_done }, task)
+        let spool_queue = SpoolQueue { state: spool_state, tx: spool_tx, on_done };
+        let lost_queue = spool_queue.clone();
+        let api_links = start_links(Arc::new(move |lost_items: Vec<LostItem>| {
+            for LostItem { kind, body, token, .. } in lost_items {
+                lost_queue.push(Notice { item: (kind, body), token });
+            }
+        }));
+        (Self { api_links, ordered, in_flight: VecDeque::new(), spool_queue }, Box::pin(task))
     }
 
     /// Time of the newest notice in the spool, to be reported with the next notice; 0: nothing to report.
     #[must_use]
     pub fn take_last_spooled_ms(&self) -> u64 {
-        if self.spool_state.queued.load(Ordering::Acquire) > 0 {
-            0
-        } else {
-            self.spool_state.newest_ms.swap(0, Ordering::AcqRel)
-        }
+        if self.spool_queue.queued() > 0 { 0 } else { self.spool_queue.state.newest_ms.swap(0, Ordering::AcqRel) }
     }
 
     /// Sends a notice. `token` is returned when the notice would survive a crash of every process; 0 if nothing waits
     /// for it.
     pub fn send(&mut self, kind: Kind, body: Bytes, token: u64, now_ms: u64) {
+        let api = self.api_links.serving_addr();
+        if self.in_flight.back().is_some_and(|entry| entry.ticket.raw_addr != api.to_raw()) {
+            // Another node serves now. This notice must not overtake those that were sent to the previous one.
+            self.tick(now_ms);
+        }
         let notice = Notice { item: (kind, body.clone()), token };
-        if self.ordered && self.spool_state.queued.load(Ordering::Acquire) > 0 {
-            return self.spool(notice);
+        if self.ordered && self.spool_queue.queued() > 0 {
+            return self.spool_queue.push(notice);
         }
         let item = Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Settled };
-        let ticket = self.api_links.push_to_slot(0, item, token);
+        let ticket = self.api_links.push_to(api, item, if token == 0 { UNUSED_TOKEN } else { token });
         self.in_flight.push_back(InFlightNotice { ticket, sent_ms: now_ms, notice });
     }
 
-    /// Stores notices that the api has not settled in time.
+    /// Stores notices that the api has not settled in time, or before another node began to serve.
     pub fn tick(&mut self, now_ms: u64) {
-        let is_overdue = |entry: &InFlightNotice| entry.sent_ms.saturating_add(NOTICE_SETTLE_TIMEOUT_MS) <= now_ms;
+        let api = self.api_links.serving_addr().to_raw();
+        let is_overdue = |entry: &InFlightNotice| {
+            entry.ticket.raw_addr != api || entry.sent_ms.saturating_add(NOTICE_SETTLE_TIMEOUT_MS) <= now_ms
+        };
         let mut spooled_any = false;
         while self.in_flight.front().is_some_and(|entry| is_overdue(entry) || spooled_any && self.ordered) {
             let Some(entry) = self.in_flight.pop_front() else { return };
             if self.api_links.settle(entry.ticket) {
                 spooled_any = true;
-                self.spool(entry.notice);
+                self.spool_queue.push(entry.notice);
             }
         }
     }
 
     /// Notices that are neither delivered to the backend nor stored.
     pub fn pending_count(&self) -> usize {
-        self.api_links.pending_count() + self.spool_state.queued.load(Ordering::Acquire)
-    }
-
-    fn spool(&self, notice: Notice) {
-        self.spool_state.queued.fetch_add(1, Ordering::AcqRel);
-        if let Err(TrySendError::Full(notice) | TrySendError::Closed(notice)) = self.spool_tx.try_send(notice) {
-            self.spool_state.queued.fetch_sub(1, Ordering::AcqRel);
-            log_lost(1, "too many wait");
-            (self.on_done)(&[notice.token]);
-        }
+        self.api_links.pending_count() + self.spool_queue.queued()
     }
 }
 

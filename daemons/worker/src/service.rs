@@ -181,16 +181,26 @@ impl WorkerContext {
 
     /// Starts links of one pool to a kind of daemon. Settled, lost and poisoned items are reported to the pool's inbox.
     fn start_links<C: Send + 'static>(&self, instance: InstanceName, target: Daemon, inbox: &Arc<Inbox<C>>) -> LinkSet {
+        let lost_inbox = Arc::clone(inbox);
+        self.start_links_with(instance, target, inbox, Arc::new(move |items| lost_inbox.push(Event::Lost(items))))
+    }
+
+    /// Like [`Self::start_links`], but lost items go to `on_lost`.
+    fn start_links_with<C: Send + 'static>(
+        &self,
+        instance: InstanceName,
+        target: Daemon,
+        inbox: &Arc<Inbox<C>>,
+        on_lost: OnLost,
+    ) -> LinkSet {
         let mut config =
             LinkSetConfig { window: self.window, ..LinkSetConfig::new(target, instance, self.incarnation) };
         if target == Daemon::Gateway {
             config.outbox_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
         }
         let done_inbox = Arc::clone(inbox);
-        let lost_inbox = Arc::clone(inbox);
         let poison_inbox = Arc::clone(inbox);
         let on_done: OnDone = Arc::new(move |tokens| done_inbox.push_settled(tokens));
-        let on_lost: OnLost = Arc::new(move |items| lost_inbox.push(Event::Lost(items)));
         let on_poison: OnPoison = Arc::new(move |item| poison_inbox.push(Event::Poisoned(item)));
         let quarantine = Some(Quarantine::new(&self.config.data_path(), instance));
         let hooks = LinkHooks { preamble: None, on_done, on_lost: Some(on_lost), quarantine, on_poison };
@@ -211,7 +221,7 @@ impl WorkerContext {
             let spools = endpoints.iter().map(spool).collect();
             let done_inbox = Arc::clone(inbox);
             let (notice_sender, spooler) = NoticeSender::new(
-                self.start_links(instance, Daemon::Api, inbox),
+                |on_lost| self.start_links_with(instance, Daemon::Api, inbox, on_lost),
                 event,
                 spools,
                 Arc::new(move |tokens| done_inbox.push_settled(tokens)),

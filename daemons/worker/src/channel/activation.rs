@@ -23,7 +23,7 @@ use wk_types::{Bucket, InstanceName};
 use super::executor::Control;
 use crate::fault::InjectedBug;
 use crate::inbox::{Event, Inbox};
-use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT};
+use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT, LEADER_RETRY_DELAY};
 
 /// Consumer name of the dispatch cursors.
 pub const CURSOR_CONSUMER: &str = "dispatch";
@@ -77,6 +77,11 @@ impl Activation {
             let owner = pb::Owner { epoch: self.owner.epoch.max(table.owner_epoch()), ..self.owner };
             match self.try_activate(&buckets, owner).await {
                 Ok(()) | Err(ActivateError::PoolClosed) => return,
+                Err(ActivateError::Call(err)) if matches!(err.code(), Code::NotLeader | Code::NoLeader) => {
+                    tracing::debug!(%err, "buckets wait until this node leads their groups");
+                    tokio::time::sleep(LEADER_RETRY_DELAY).await;
+                    continue;
+                }
                 Err(ActivateError::Call(err)) if err.code() == Code::Fenced => {
                     tracing::error!(
                         ?owner,

@@ -18,7 +18,7 @@ use wk_types::limits::APPEND_CHANNELS_MAX;
 use super::buckets::Buckets;
 use super::handler::{ChannelWorker, Output, Rules};
 use super::state::{Channel, DecidedMessage, IncomingMessage, PendingAppend, Verdict};
-use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT};
+use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, LEADER_RETRY_DELAY};
 use crate::types::Now;
 
 /// Channels that have messages to append.
@@ -33,6 +33,11 @@ pub struct AppendQueue {
 }
 
 impl AppendQueue {
+    /// True while a failed append waits for its retry.
+    pub(super) fn has_retries(&self) -> bool {
+        !self.retries.is_empty()
+    }
+
     /// Queues a channel for the next request, unless it is queued already.
     pub(super) fn enqueue(&mut self, channel_index: usize, channel: &mut Channel) {
         if !channel.in_append_queue {
@@ -243,7 +248,10 @@ impl ChannelWorker {
         append.outcome_unknown |= code == Code::UnknownOutcome;
         if should_retry {
             self.counts.append_retries += 1;
-            let backoff_ms = millis(APPEND_BACKOFF.delay_after(append.attempts));
+            let backoff_ms = millis(match code {
+                Code::NotLeader | Code::NoLeader => LEADER_RETRY_DELAY,
+                _ => APPEND_BACKOFF.delay_after(append.attempts),
+            });
             self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms), channel_index));
             return;
         }

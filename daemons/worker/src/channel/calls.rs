@@ -88,7 +88,7 @@ impl ClusterCaller {
         let cluster = self.cluster.clone();
         match call {
             Call::Lookup(request_id, queries) => Box::pin(async move {
-                let responses = cluster.lookup(queries).await;
+                let responses = cluster.lookup_partial(queries).await;
                 Reply::Lookup(
                     request_id,
                     responses.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok(),

@@ -21,6 +21,7 @@ use super::state::{Channel, DeferredAck, IncomingMessage, MemberDelta, OutgoingM
 use super::stream::completion::is_streaming_message;
 use crate::fault::InjectedBug;
 use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, UNDISTRIBUTED_BYTES_MAX};
+use crate::moves::is_planned_move;
 use crate::types::{Now, SettleToken};
 
 /// Delivers of one message that are in flight.
@@ -51,6 +52,8 @@ pub struct Distribution {
     owners: PushOwners,
     /// Receivers are moving between push workers, so distribution is paused.
     receivers_moving: bool,
+    /// The move takes receivers from push workers that are still running, so it has to wait for their Delivers.
+    is_planned_move: bool,
     /// Channels that wait until distribution continues, in order.
     blocked: VecDeque<usize>,
     /// Messages with Delivers in flight.
@@ -69,12 +72,11 @@ impl Distribution {
     pub(super) fn on_table(&mut self, table: &Table) -> VecDeque<usize> {
         let push = Daemon::Worker(Pool::Push);
         self.receivers_moving = table.is_moving(push);
-        self.missing_workers = table
-            .owners(push)
-            .filter_map(|[owner, _]| owner)
-            .filter(|owner| table.row(push, *owner).is_none())
-            .collect();
-        if self.owners.update(table) { std::mem::take(&mut self.blocked) } else { VecDeque::new() }
+        self.is_planned_move = is_planned_move(table, push);
+        let has_changed = self.owners.update(table);
+        self.missing_workers =
+            self.owners.workers.iter().copied().filter(|owner| table.row(push, *owner).is_none()).collect();
+        if has_changed { std::mem::take(&mut self.blocked) } else { VecDeque::new() }
     }
 
     fn is_paused(&self, output: &impl Output) -> bool {
@@ -98,7 +100,7 @@ impl Distribution {
     /// True while Delivers in flight block a move of receivers to other push workers. `unsettled` is the number of
     /// Delivers that no push worker has settled. Returned Delivers do not count, because they wait for the move itself.
     pub(super) fn blocks_receiver_move(&self, unsettled: usize) -> bool {
-        self.receivers_moving
+        self.is_planned_move
             && (unsettled > 0 || self.in_flight.iter().any(|(_, message)| message.unsettled > message.lost))
     }
 

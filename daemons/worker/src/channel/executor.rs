@@ -10,7 +10,7 @@ use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{TagsReply, TagsRequest};
-use wk_rpc::{InstanceRow, Table};
+use wk_rpc::Table;
 use wk_types::{ChannelType, Daemon, Incarnation, Pool, features};
 
 use super::calls::{Call, ClusterCaller, Reply};
@@ -22,6 +22,7 @@ use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::fault::FaultInjector;
 use crate::limits::{CURSOR_SAVE_INTERVAL, SYSTEM_UIDS_TTL};
 use crate::metrics::ChannelMetrics;
+use crate::moves::recovered_buckets;
 use crate::peers::Peers;
 use crate::rpc::change_tracker::ChangeTracker;
 use crate::state::PoolState;
@@ -100,9 +101,8 @@ pub struct BackgroundState {
     save_waiters: Vec<oneshot::Sender<()>>,
     /// Epoch of the first node table.
     first_epoch: Option<u64>,
-    /// Epoch at which this worker last gained buckets. When the number of workers changes, a slot either gains or loses
-    /// buckets, never both (rendezvous hashing). So requests for lost buckets carry a lower epoch than those of the new
-    /// owner.
+    /// Epoch at which this worker last gained buckets. It may lose others in the same epoch, but a move drains those
+    /// first, so no request for them carries this epoch.
     last_gain_epoch: u64,
     /// Buckets are leaving this worker, so cursors are saved as soon as they change.
     is_releasing_buckets: bool,
@@ -116,11 +116,19 @@ impl PoolHandler for ChannelPool {
         &mut self.links.peers
     }
 
-    fn on_table(&mut self, table: &Table, _: &Table, now: Now) {
+    fn on_table(&mut self, table: &Table, previous: &Table, now: Now) {
         if table.epoch > 0 {
             self.background.first_epoch.get_or_insert(table.owner_epoch());
-            self.worker
-                .set_plugin_host_running(table.local_instances(Daemon::PluginHost).any(InstanceRow::is_dialable), now);
+            let host = table.serving_row(Daemon::PluginHost).filter(|row| row.is_dialable());
+            if table.cluster_node_id().0 == 0 {
+                self.worker.set_plugin_host_running(host.is_some(), now);
+            } else {
+                self.worker.set_serving_plugin_host(host.map_or(0, |row| row.incarnation), now, &mut self.links);
+            }
+        }
+        if !recovered_buckets(table, previous, Daemon::Worker(Pool::User)).is_empty() {
+            // A user worker on the lost node may have changed rules of users without telling this worker.
+            self.worker.row_versions.bump_all();
         }
         self.background.is_releasing_buckets = table.is_pool_draining(self.caller.instance.daemon);
         self.update_stream_ownership(table);
@@ -257,6 +265,14 @@ impl PoolHandler for ChannelPool {
         let unsettled = self.links.peers.unsettled();
         self.state.unsettled.store(u64::try_from(self.worker.in_flight()).unwrap_or(0), Ordering::Relaxed);
         self.metrics.update(&self.worker, &self.streams, unsettled);
+    }
+
+    fn has_retries(&self) -> bool {
+        self.worker.appends.has_retries()
+    }
+
+    fn on_retry_tick(&mut self, now: Now) {
+        self.worker.retry_appends(now, &mut self.links);
     }
 
     fn save_now(&mut self) {

@@ -253,7 +253,8 @@ impl ChannelWorker {
                     Kind::Verdict => {
                         item::Verdict::decode(&delivery.body).map(|item| self.on_hook_response(&item, output))
                     }
-                    _ => item::SendHook::decode(&delivery.body).map(|item| self.set_plugins_enabled(item.enabled)),
+                    _ => item::SendHook::decode(&delivery.body)
+                        .map(|item| self.on_plugin_report(sender.incarnation, item.enabled)),
                 };
                 self.counts.malformed +=
                     u64::from(decoded.ok_or_report(Damaged::LinkItem, "item of the api or plugin host").is_none());

@@ -16,11 +16,13 @@ use wk_telemetry::LogRateLimiter;
 use wk_types::channel::external_id;
 use wk_types::hash::hash_payload;
 use wk_types::limits::PAYLOAD_BYTES_MAX;
-use wk_types::{ChannelType, ConnId, Reason};
+use wk_types::{ChannelType, ConnId, Incarnation, Reason};
 
 use super::handler::{ChannelWorker, Output};
 use super::state::{Channel, DecidedMessage, IncomingMessage, Verdict};
-use crate::limits::{HOOK_REQUESTS_MAX, OVERTAKE_DEPTH_MAX, PLUGIN_TIMEOUT_MS};
+use crate::limits::{
+    HOOK_REQUESTS_MAX, OVERTAKE_DEPTH_MAX, PLUGIN_FAILOVER_TIMEOUT_MS, PLUGIN_HOST_REPORTS_MAX, PLUGIN_TIMEOUT_MS,
+};
 use crate::lookups::DedupState;
 use crate::plugin_host::PluginHostState;
 use crate::types::Now;
@@ -85,6 +87,12 @@ pub struct Hooks {
     backend: Option<BeforeSendConfig>,
     plugins_enabled: bool,
     plugin_host: PluginHostState,
+    /// Plugin host of the serving node; 0: none runs. `None`: this node is alone, or there is no node table yet.
+    serving_host: Option<Incarnation>,
+    /// Last report of each plugin host. It can arrive before the node table names that host.
+    host_reports: BTreeMap<Incarnation, bool>,
+    /// Messages wait until a plugin has registered at the next host. A new host first reports that it has none.
+    awaits_plugin: bool,
     /// The log accepts the hash of the original payload.
     stores_payload_hash: bool,
     /// Id of the last request.
@@ -210,7 +218,8 @@ fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
 
 impl ChannelWorker {
     /// Sets whether a plugin wants to see messages.
-    pub(super) fn set_plugins_enabled(&mut self, enabled: bool) {
+    fn set_plugins_enabled(&mut self, enabled: bool) {
+        self.hooks.awaits_plugin = false;
         self.hooks.plugin_host = PluginHostState::Ready;
         self.hooks.plugins_enabled = enabled || self.rules.plugins_required;
         self.channels.mark_dirty_where(|channel| !channel.incoming.is_empty());
@@ -226,6 +235,56 @@ impl ChannelWorker {
         } else if !is_running && self.hooks.plugins_enabled {
             self.set_plugins_enabled(false);
         }
+    }
+
+    /// Handles the report of a plugin host: whether a plugin wants to see messages.
+    pub(super) fn on_plugin_report(&mut self, host: Incarnation, enabled: bool) {
+        if self.hooks.host_reports.len() >= PLUGIN_HOST_REPORTS_MAX {
+            self.hooks.host_reports.clear();
+        }
+        self.hooks.host_reports.insert(host, enabled);
+        if self.hooks.serving_host.is_none_or(|serving| serving == host) && (enabled || !self.hooks.awaits_plugin) {
+            self.set_plugins_enabled(enabled);
+        }
+    }
+
+    /// Like [`Self::set_plugin_host_running`], in a cluster. `host` is the plugin host of the serving node; 0: none
+    /// runs. If a host with a plugin that checks messages ends, they wait for the next one. Without such a plugin
+    /// nothing waits.
+    pub fn set_serving_plugin_host(&mut self, host: Incarnation, now: Now, output: &mut impl Output) {
+        match self.hooks.serving_host.replace(host) {
+            None => return self.set_plugin_host_running(host != 0, now),
+            Some(previous) if previous == host => return,
+            Some(_) => {}
+        }
+        if self.hooks.plugins_enabled {
+            if !self.hooks.plugin_host.is_waiting(now) {
+                self.hooks.plugin_host =
+                    PluginHostState::Waiting(now.mono_ms.saturating_add(PLUGIN_FAILOVER_TIMEOUT_MS));
+            }
+            self.hooks.awaits_plugin = true;
+            self.withdraw_plugin_requests(output);
+        }
+        if let Some(enabled) = self.hooks.host_reports.get(&host).copied() {
+            self.on_plugin_report(host, enabled);
+        }
+    }
+
+    /// Withdraws the requests to the previous plugin host, so that the next one is asked about their messages.
+    fn withdraw_plugin_requests(&mut self, output: &mut impl Output) {
+        let Self { hooks, channels, .. } = self;
+        hooks.in_flight.retain(|request_id, request| {
+            if request.hook != Hook::Plugins {
+                return true;
+            }
+            output.settle_request(request.hook, request.ticket);
+            if let Some(channel) = channels.mark_dirty(request.channel_index) {
+                for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(*request_id)) {
+                    incoming.hook_state_mut().progress = HookProgress::Next(Hook::Plugins);
+                }
+            }
+            false
+        });
     }
 
     /// Sets whether the log accepts changed messages with the hash of the original payload.

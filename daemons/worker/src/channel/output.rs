@@ -15,6 +15,9 @@ use crate::lazy_links::LazyLinks;
 use crate::peers::Peers;
 use crate::types::SettleToken;
 
+/// The api of this node. It asks the backend for this worker.
+const LOCAL_API: ProcessAddr = ProcessAddr::local(0);
+
 #[derive(Debug)]
 pub struct Links {
     /// To the gateways: SENDACKs.
@@ -23,7 +26,7 @@ pub struct Links {
     pub push_workers: LinkSet,
     /// To the apis: responses to their messages, and requests to the backend.
     pub apis: LinkSet,
-    /// To the plugin host: messages that plugins check before they are stored.
+    /// To the plugin host of the serving node: messages that plugins check before they are stored.
     pub plugins: LazyLinks,
     /// Processes that send items to this worker.
     pub peers: Peers,
@@ -138,8 +141,9 @@ impl Output for Links {
 
     fn send_hook_request(&mut self, hook: Hook, request: &item::HookRequest<'_>) -> Ticket {
         let body = self.encoder.encode(request);
-        self.hook_links(hook).push_to_slot(
-            0,
+        let links = self.hook_links(hook);
+        links.push_to(
+            if hook == Hook::Plugins { links.serving_addr() } else { LOCAL_API },
             Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, retain_until: RetainUntil::Settled },
             0,
         )
@@ -147,8 +151,8 @@ impl Output for Links {
 
     fn send_datasource_request(&mut self, request: &item::DatasourceRequest<'_>) -> Ticket {
         let body = self.encoder.encode(request);
-        self.apis.push_to_slot(
-            0,
+        self.apis.push_to(
+            LOCAL_API,
             Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, retain_until: RetainUntil::Settled },
             0,
         )

@@ -20,7 +20,7 @@ pub struct PushOwners {
     /// Incremented with each change; 0: no table yet.
     pub version: u32,
     /// All push workers, on all nodes.
-    workers: BTreeSet<ProcessAddr>,
+    pub(super) workers: BTreeSet<ProcessAddr>,
     by_bucket: Box<[ProcessAddr]>,
 }
 
@@ -35,12 +35,12 @@ impl Default for PushOwners {
 }
 
 impl PushOwners {
-    /// Applies a node table. Returns true when owners have changed. Ignores a table in which a bucket has no owner.
+    /// Applies a node table. Returns true when owners have changed. A bucket whose node is down keeps its last owner.
+    /// The table is ignored if there is none.
     pub fn update(&mut self, table: &Table) -> bool {
-        let Some(by_bucket) = table.owners(PUSH_POOL).map(|[owner, _]| owner).collect::<Option<Box<[ProcessAddr]>>>()
-        else {
-            return false;
-        };
+        let owners = table.owners(PUSH_POOL).zip(&self.by_bucket);
+        let owners = owners.map(|([owner, _], last)| owner.or((self.version > 0).then_some(*last)));
+        let Some(by_bucket) = owners.collect::<Option<Box<[ProcessAddr]>>>() else { return false };
         if self.version > 0 && self.by_bucket == by_bucket {
             return false;
         }

@@ -24,6 +24,7 @@ use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::fault::{FaultInjector, InjectedBug};
 use crate::limits::{DRAIN_TIMEOUT, PROPOSE_COMMANDS_MAX, TICK_INTERVAL};
 use crate::metrics::PushMetrics;
+use crate::moves::is_planned_move;
 use crate::peers::Peers;
 use crate::state::PoolState;
 use crate::types::{Now, SenderInfo, SettleToken};
@@ -73,8 +74,10 @@ impl PoolHandler for PushPool {
 
     fn on_table(&mut self, table: &Table, previous: &Table, now: Now) {
         if table.epoch > 0 {
-            self.worker
-                .set_plugin_host_running(table.local_instances(Daemon::PluginHost).any(InstanceRow::is_dialable), now);
+            self.worker.set_plugin_host_running(
+                table.serving_row(Daemon::PluginHost).is_some_and(InstanceRow::is_dialable),
+                now,
+            );
         }
         let daemon = self.instance.daemon;
         self.worker.on_table(table);
@@ -104,7 +107,7 @@ impl PoolHandler for PushPool {
         self.worker.on_settled(tokens, &mut self.links);
     }
 
-    /// UNTIL 0.4: remove this method. A gateway whose upgrade was rolled back does not support one frame for many
+    /// UNTIL 0.5: remove this method. A gateway whose upgrade was rolled back does not support one frame for many
     /// connections. So send the frame again, once for each connection.
     fn on_lost(&mut self, lost_items: Vec<LostItem>) {
         for LostItem { kind, body, token, .. } in lost_items {
@@ -181,9 +184,12 @@ impl PoolHandler for PushPool {
         self.worker.knows_all_sessions()
     }
 
-    /// At the end of a move, nothing is being delivered, and the sessions of the receivers are known.
+    /// At the end of a move, nothing is being delivered, and the sessions of the receivers are known. If only buckets
+    /// of a node that is down move, no delivery of this worker concerns them.
     fn can_ack_epoch(&self, table: &Table) -> bool {
-        !table.is_pool_draining(self.instance.daemon) || (self.worker.knows_all_sessions() && self.worker.is_idle())
+        let daemon = self.instance.daemon;
+        !table.is_pool_draining(daemon)
+            || (self.worker.knows_all_sessions() && (self.worker.is_idle() || !is_planned_move(table, daemon)))
     }
 
     fn is_idle(&self) -> bool {

@@ -37,7 +37,7 @@ pub struct FrameTarget {
     /// Index in [`FrameBatch::frames`].
     frame_index: usize,
     pub conn: ConnId,
-    /// UNTIL 0.4: only `output::encrypt_recv` needs `version` and `keys`.
+    /// UNTIL 0.5: only `output::encrypt_recv` needs `version` and `keys`.
     pub version: Version,
     pub keys: Option<SessionKeys>,
 }

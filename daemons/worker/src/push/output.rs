@@ -24,7 +24,7 @@ pub struct Links {
     pub peers: Peers,
     /// Notices to the backend; `None` if it does not want to know which users were offline.
     pub notices: Option<NoticeSender>,
-    /// To the plugin host: messages for users that are bound to a plugin.
+    /// To the plugin host of the serving node: messages for users that are bound to a plugin.
     pub plugins: LazyLinks,
     encoder: Encoder,
     /// Connections of the frame that is being sent.
@@ -61,7 +61,7 @@ impl Output for Links {
 
     fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64) {
         let Some((last, others)) = targets.split_last() else { return };
-        // UNTIL 0.4: remove this branch. A gateway of an earlier release gets a frame for each connection, with an
+        // UNTIL 0.5: remove this branch. A gateway of an earlier release gets a frame for each connection, with an
         // encrypted payload.
         if !self.gateways.supports(Kind::FrameOut) {
             // A gateway receives items in order, so only the last item needs the token.
@@ -93,11 +93,7 @@ impl Output for Links {
         // A congested plugin host must not delay messages.
         let has_capacity = !plugins.is_congested();
         if has_capacity {
-            plugins.push_to_slot(
-                0,
-                Outgoing { bucket: Bucket::default(), kind: Kind::Receive, body, retain_until: RetainUntil::Received },
-                0,
-            );
+            plugins.push(Bucket::default(), Kind::Receive, body, RetainUntil::Received, 0);
         }
         has_capacity
     }
@@ -111,7 +107,7 @@ fn outgoing(kind: Kind, body: Bytes) -> Outgoing {
     Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Received }
 }
 
-/// UNTIL 0.4: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it
+/// UNTIL 0.5: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it
 /// themselves.
 fn encrypt_recv<'a>(target: &FrameTarget, frame: &'a [u8]) -> Cow<'a, [u8]> {
     let mut encrypted = Vec::new();

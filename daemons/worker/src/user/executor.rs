@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
+use wk_link::routes::BucketSet;
 use wk_link::sender::PoisonedItem;
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
@@ -82,6 +83,9 @@ impl PoolHandler for UserPool {
             table.owner(daemon, Bucket::for_key(uid)).is_none_or(|owner| owner == self.instance.process_addr())
         };
         self.worker.drop_unowned_restored_conns(is_owned, &mut self.links);
+        // The first items of a moving bucket can arrive before the table that ends the move.
+        let is_moving = |bucket| table.is_bucket_moving(daemon, bucket) || previous.is_bucket_moving(daemon, bucket);
+        self.worker.inherit_buckets(BucketSet::from_fn(is_moving), now);
         self.worker.on_table(table, owners_changed, now, &mut self.links);
         if !table.is_moving(daemon) && (owners_changed || previous.is_moving(daemon)) {
             // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
@@ -226,7 +230,7 @@ async fn run_write(file_write: FileWrite) -> io::Result<()> {
 async fn lookup(cluster: &ClusterDataClient, queries: &[pb::Query]) -> Option<Vec<pb::Answer>> {
     let mut responses = Vec::with_capacity(queries.len());
     for chunk in queries.chunks(LOOKUP_QUERIES_MAX) {
-        let result = cluster.lookup(chunk.to_vec()).await;
+        let result = cluster.lookup_partial(chunk.to_vec()).await;
         responses.extend(result.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok()?);
     }
     Some(responses)

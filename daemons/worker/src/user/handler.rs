@@ -15,7 +15,7 @@ use wk_proto::worker::v1::LogoutCause;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::visitors::can_write;
-use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, MessageId, MessageSeq, Reason};
+use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, Incarnation, MessageId, MessageSeq, Reason};
 use wk_wire::Flags;
 
 use super::cache::{Presence, RowCache, RowKind, Session, parse_session};
@@ -172,8 +172,8 @@ pub struct UserWorker {
     pub(super) rate_limiter: RateLimiter,
     pub(super) refused_logins: RefusedLogins,
     pub(super) logouts: LogoutLog,
-    /// Plugins want to see messages, and the devices of their senders.
-    include_device: bool,
+    /// Plugin host whose plugins want to see messages, and the devices of their senders.
+    send_hook_host: Option<Incarnation>,
     pub(super) counts: Counts,
 }
 
@@ -297,7 +297,9 @@ impl UserWorker {
             }
             Kind::SendHook => {
                 match item::SendHook::decode(&delivery.body) {
-                    Ok(hook) => self.include_device = hook.enabled,
+                    Ok(hook) if hook.enabled => self.send_hook_host = Some(sender.incarnation),
+                    // A new host has no plugins at first. Meanwhile messages may wait for them at the channel workers.
+                    Ok(_) => self.send_hook_host = self.send_hook_host.filter(|host| *host != sender.incarnation),
                     Err(err) => self.counts.record_malformed("state of the hook", &err),
                 }
                 output.settle(settle_token);
@@ -398,9 +400,10 @@ impl UserWorker {
             DecodedItem::Send(send) => self.handle_send(work_item, send, now, output),
             DecodedItem::Closed(c) => {
                 let removed = self.presence.remove(c.conn);
+                let was_maybe_reported = work_item.replay || self.recovery.is_inherited(c.uid, now);
                 let from_recovery = || {
                     self.recovery
-                        .should_report_close(c.conn, work_item.replay)
+                        .should_report_close(c.conn, was_maybe_reported)
                         .then(|| Session::from_closed(c, work_item.sender.gateway_incarnation()))
                 };
                 if let Some(session) = removed.or_else(from_recovery) {
@@ -497,7 +500,7 @@ impl UserWorker {
             message,
         };
         let device = || item::Device { flag: session.device_flag, level: session.device_level, id: &session.device_id };
-        output.forward_to_channel(bucket, &forward, self.include_device.then(device), work_item.settle_token);
+        output.forward_to_channel(bucket, &forward, self.send_hook_host.is_some().then(device), work_item.settle_token);
         HandleOutcome::Done
     }
 

@@ -4,12 +4,14 @@
 
 use hashbrown::HashSet;
 use wk_link::item::ConnClosed;
-use wk_types::ConnId;
+use wk_link::routes::BucketSet;
+use wk_types::{Bucket, ConnId};
 
 use super::cache::Session;
 use super::handler::{Output, UserWorker};
 use super::online_file::OnlineEntry;
 use crate::gateways::GatewayIncarnation;
+use crate::limits::INHERITED_CLOSES_MS;
 use crate::types::Now;
 
 /// State of these connections.
@@ -19,9 +21,20 @@ pub struct Recovery {
     unconfirmed: Vec<OnlineEntry>,
     /// Connections whose end was reported. Their gateway may report it once more.
     reported_closed: HashSet<ConnId>,
+    /// Buckets of the last move, and the time until which [`Recovery::is_inherited`] is true for them. Unit:
+    /// monotonic ms.
+    inherited: Option<(BucketSet, u64)>,
 }
 
 impl Recovery {
+    /// True when the previous owner may have reported connections of this user that ended before this worker got the
+    /// sessions.
+    pub(super) fn is_inherited(&self, uid: &str, now: Now) -> bool {
+        self.inherited
+            .as_ref()
+            .is_some_and(|(buckets, until_ms)| now.mono_ms < *until_ms && buckets.contains(Bucket::for_key(uid)))
+    }
+
     /// Handles the end of a connection that is not known. Returns true if it has to be reported to the backend.
     /// `replay`: before a restart, this worker may have forgotten the connection without reporting its end.
     pub(super) fn should_report_close(&mut self, conn: ConnId, replay: bool) -> bool {
@@ -37,6 +50,13 @@ impl UserWorker {
     /// Sets the connections that were reported to the backend before the restart.
     pub fn restore_online_conns(&mut self, conns: Vec<OnlineEntry>) {
         self.recovery.unconfirmed = conns;
+    }
+
+    /// Records the buckets that are moving, or have just moved.
+    pub fn inherit_buckets(&mut self, buckets: BucketSet, now: Now) {
+        if !buckets.is_empty() {
+            self.recovery.inherited = Some((buckets, now.mono_ms.saturating_add(INHERITED_CLOSES_MS)));
+        }
     }
 
     /// Drops connections of users that other workers own.

@@ -214,3 +214,18 @@ fn disk_full_fails_at_once_unless_outcome_is_unknown() {
         "it had been stored before the disk was full"
     );
 }
+
+#[test]
+fn append_without_leader_is_retried_without_backoff() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.send(1, "u2@u1", ChannelType::PERSON, "u1").flush().respond_lookups();
+    for _ in 0..10 {
+        let (request_id, ..) = fixture.out.appends.remove(0);
+        fixture.worker.on_append_reply(request_id, Err(Code::NotLeader), fixture.now, &mut fixture.out);
+        assert!(fixture.worker.appends.has_retries());
+        fixture.now.mono_ms += millis(crate::limits::LEADER_RETRY_DELAY);
+        fixture.worker.retry_appends(fixture.now, &mut fixture.out);
+        fixture.flush();
+    }
+    assert_eq!(fixture.run_until_idle().out.acks, [success_ack(1, 1)]);
+}

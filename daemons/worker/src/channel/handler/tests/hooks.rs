@@ -260,3 +260,34 @@ fn api_messages_overtake_messages_waiting_for_hook() {
     fixture.respond_hook(5, HookDecision::Allow).respond_hook(6, HookDecision::Allow).run_until_idle();
     assert_eq!(stored(&fixture), [3, 4, 1, 2]);
 }
+
+#[test]
+fn messages_wait_for_the_plugin_of_the_next_serving_node() {
+    let setup = |has_plugin| {
+        let mut fixture = Fixture::new(Rules { incarnation: 7, ..Rules::default() });
+        fixture.worker.set_serving_plugin_host(10, fixture.now, &mut fixture.out);
+        fixture.worker.on_plugin_report(10, has_plugin);
+        fixture.send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
+        fixture.worker.set_serving_plugin_host(0, fixture.now, &mut fixture.out);
+        fixture.send(2, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
+        fixture
+    };
+    assert_eq!(setup(false).out.acks.len(), 2, "nothing waits without a plugin");
+
+    let mut fixture = setup(true);
+    fixture.worker.set_serving_plugin_host(11, fixture.now, &mut fixture.out);
+    // The plugin has not registered at the new host yet, and the previous host responds late.
+    fixture.worker.on_plugin_report(11, false);
+    fixture.worker.on_plugin_report(10, true);
+    fixture.respond_hook(1, HookDecision::Allow).run_until_idle();
+    assert_eq!((fixture.hook_request_ids(), fixture.out.acks.len()), (vec![1], 0));
+    fixture.worker.on_plugin_report(11, true);
+    fixture.run_until_idle().respond_hook(2, HookDecision::Allow).respond_hook(3, HookDecision::Allow).run_until_idle();
+    assert_eq!(fixture.out.acks, [success_ack(1, 1), success_ack(2, 2)]);
+
+    // The report arrives before the node table.
+    let mut fixture = setup(true);
+    fixture.worker.on_plugin_report(11, true);
+    fixture.worker.set_serving_plugin_host(11, fixture.now, &mut fixture.out);
+    assert_eq!(fixture.run_until_idle().hook_request_ids(), [1, 2, 3]);
+}

@@ -3,10 +3,11 @@
 use std::error::Error;
 use std::path::Path;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "wk/api/v1/api.proto",
     "wk/cluster/v1/cluster.proto",
     "wk/cluster/v1/homes.proto",
+    "wk/cluster/v1/locks.proto",
     "wk/gateway/v1/gateway.proto",
     "wk/gateway/v1/handover.proto",
     "wk/lifecycle/v1/lifecycle.proto",

@@ -101,6 +101,7 @@ pub mod wkplugin {
 mod bindings;
 mod error;
 pub mod events;
+mod locks;
 mod restrictions;
 
 pub use bindings::Binding;

@@ -38,6 +38,7 @@ use crate::peer::{LinkSettings, PeerLinks};
 use crate::read_pool::{Priority, ReadPool};
 use crate::retention::{Remover, Sweeper};
 use crate::rpc::admin::AdminService;
+use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
 use crate::rpc::{DataService, Dispatcher};
 
@@ -81,6 +82,7 @@ pub struct Engine {
     tasks: TaskTracker,
     stop: CancellationToken,
     nodes: NodesService,
+    locks: LocksService,
     failover: Option<Failover>,
     _lock: DataLock,
 }
@@ -192,7 +194,8 @@ impl Engine {
             cluster_state: cluster_state.clone(),
             write_gate,
         };
-        let nodes = NodesService::start(local_node, links, &config.peers, &tasks, &stop);
+        let nodes = NodesService::start(local_node.clone(), links, &config.peers, &tasks, &stop);
+        let locks = LocksService::start(local_node, nodes.reconciler().cloned(), &tasks, &stop);
         let clock_suspect_gauge = metrics.retention.clock_suspect.clone();
         tasks.spawn(
             Sweeper::new(
@@ -232,6 +235,7 @@ impl Engine {
             tasks,
             stop,
             nodes,
+            locks,
             failover,
             _lock: storage.lock,
         })
@@ -281,6 +285,7 @@ impl Engine {
         );
         Routes::new(data)
             .add_service(NodesServer::new(self.nodes.clone()))
+            .add_service(self.locks.clone().into_server())
             .add_service(AdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 

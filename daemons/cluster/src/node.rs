@@ -13,6 +13,8 @@ pub mod state_machine;
 mod client_admission;
 pub mod clocks;
 pub mod failover;
+pub mod lock_expiry;
+pub mod locks;
 pub mod members;
 pub(crate) mod process_problems;
 pub mod reconciler;

@@ -5,6 +5,7 @@ pub mod data;
 mod edit;
 mod health;
 mod import;
+pub mod locks;
 pub mod nodes;
 mod propose;
 mod raft_log;

@@ -17,6 +17,7 @@ use wk_store::keys::{self, SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Options, RaftDb, StoreError};
 use wk_types::{NodeId, features};
 
+use super::locks::LockTable;
 use super::state_machine::{ClusterLayout, FEATURE_LEVEL_MAX};
 use super::{Identity, NODE_GROUP, channel_group_id};
 use crate::channel::cursors::{Cursors, DISPATCH_CONSUMER};
@@ -177,6 +178,9 @@ fn adopt_database(
     let layout = ClusterLayout { cluster_id: identity.cluster_id.as_str().into(), features, ..layout };
     batch.delete(Cf::Sys, sys(SysKind::Members, NODE_GROUP));
     batch.put(Cf::Sys, sys(SysKind::Identity, NODE_GROUP), layout.encode_row());
+    let mut locks = LockTable::load(&db).map_err(OpenError::Read)?;
+    locks.reset_after_restore();
+    batch.put(Cf::Sys, sys(SysKind::Locks, NODE_GROUP), locks.encode_row());
     let groups = reset_memberships(&db, &mut batch, config.node).map_err(OpenError::Read)?;
     for group in (0..layout.shard_count).map(channel_group_id) {
         let applied_index = groups

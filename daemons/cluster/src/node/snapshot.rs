@@ -53,11 +53,11 @@ impl GroupKind {
     }
 }
 
-/// Returns all rows of the node group: layout and members.
+/// Returns all rows of the node group: layout, members and locks.
 pub fn node_group_rows(db: &DataDb) -> GroupRows {
     let key_range = |kind| {
         let key = keys::sys(kind, NODE_GROUP);
         (Cf::Sys, key.to_vec(), keys::prefix_end(&key))
     };
-    GroupRows::new(db, NODE_GROUP, [SysKind::Identity, SysKind::Members].map(key_range), Vec::new())
+    GroupRows::new(db, NODE_GROUP, [SysKind::Identity, SysKind::Members, SysKind::Locks].map(key_range), Vec::new())
 }

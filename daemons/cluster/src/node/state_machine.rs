@@ -1,7 +1,7 @@
 //! State machine of the node group: the facts that all nodes of the cluster agree on.
 //!
 //! It is small and rarely written: the cluster id, the number of slot groups, the enabled features, the epoch of the
-//! bucket table, and the members of the cluster ([`super::members`]).
+//! bucket table, the members of the cluster ([`super::members`]), and the named locks ([`super::locks`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,6 +17,7 @@ use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{BUCKETS, NodeId, features};
 
 use super::NODE_GROUP;
+use super::locks::{self, LockTable};
 use super::members::{self, MemberChange, Members};
 
 const VERSION: u8 = 1;
@@ -131,6 +132,9 @@ pub fn describe_command(command: &[u8]) -> String {
         (Ok(members::VERSION), _) => MemberChange::decode(&mut Reader::new(command.get(1..).unwrap_or_default()))
             .map(|change| change.describe())
             .unwrap_or_default(),
+        (Ok(locks::VERSION), _) => locks::decode_command(command.get(1..).unwrap_or_default())
+            .map(|action| locks::describe(&action))
+            .unwrap_or_default(),
         _ => String::new(),
     }
 }
@@ -148,6 +152,7 @@ struct Inner {
     feature_level: AtomicU32,
     /// Notifies when the members or the layout change.
     members: watch::Sender<Arc<Members>>,
+    locks: watch::Sender<LockTable>,
 }
 
 impl ClusterState {
@@ -170,6 +175,12 @@ impl ClusterState {
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<Members>> {
         self.inner.members.subscribe()
+    }
+
+    /// Returns a receiver of the table of locks.
+    #[must_use]
+    pub fn subscribe_locks(&self) -> watch::Receiver<LockTable> {
+        self.inner.locks.subscribe()
     }
 
     /// Waits until `node` is a member.
@@ -225,7 +236,24 @@ impl NodeStateMachine {
             self.cluster_state.set_layout(layout);
         }
         self.cluster_state.set_members(Members::load(&self.db).map_err(read_error)?);
+        self.cluster_state.inner.locks.send_replace(LockTable::load(&self.db).map_err(read_error)?);
         Ok(())
+    }
+
+    /// Applies a command about locks, without its version. Returns the response.
+    fn apply_lock_command(&self, body: &[u8], batch: &mut Batch) -> Result<Bytes, MachineError> {
+        let action = locks::decode_command(body).ok_or_else(newer_version_error)?;
+        let members = self.cluster_state.members();
+        let mut response = Bytes::new();
+        self.cluster_state.inner.locks.send_if_modified(|table| {
+            let outcome = table.apply(action, &members);
+            if outcome.changed {
+                batch.put(Cf::Sys, sys(SysKind::Locks, NODE_GROUP), table.encode_row());
+            }
+            response = outcome.response;
+            outcome.changed
+        });
+        Ok(response)
     }
 
     fn apply_command(&self, command: &[u8], batch: &mut Batch) -> Result<bool, MachineError> {
@@ -273,6 +301,10 @@ impl StateMachine for NodeStateMachine {
         let mut batch = Batch::new();
         let mut responses = Vec::with_capacity(entries.len());
         for entry in &entries {
+            if let Some(body) = entry.command.strip_prefix(&[locks::VERSION]) {
+                responses.push(self.apply_lock_command(body, &mut batch)?);
+                continue;
+            }
             let accepted = self.apply_command(&entry.command, &mut batch)?;
             responses.push(Bytes::from_static(if accepted { b"1" } else { b"0" }));
         }
@@ -328,7 +360,7 @@ mod tests {
         );
         assert_eq!(state.feature_level(), features::LEVEL_SINGLE_NODE_AUTO);
         assert!(
-            apply(Bytes::from_static(&[4, 1])).is_err() && apply(Bytes::from_static(&[3, 99])).is_err(),
+            apply(Bytes::from_static(&[99, 1])).is_err() && apply(Bytes::from_static(&[3, 99])).is_err(),
             "a newer command stops the machine"
         );
         let reloaded = ClusterState::default();

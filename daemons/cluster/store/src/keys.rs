@@ -72,6 +72,8 @@ pub enum SysKind {
     RemovedSeqMax = 8,
     /// Restores of a channel group.
     Restores = 9,
+    /// Table of named locks (group 0).
+    Locks = 10,
 }
 
 impl SysKind {
@@ -86,7 +88,7 @@ impl SysKind {
         ];
         group_kinds
             .into_iter()
-            .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members])
+            .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members, Self::Locks])
             .find(|kind| *kind as u8 == byte)
     }
 }

@@ -34,6 +34,7 @@ pub mod history;
 pub mod history_start;
 pub mod infra;
 pub mod limits;
+pub mod locks;
 pub mod message_ids;
 pub mod message_lookup;
 pub mod metrics;

@@ -14,6 +14,7 @@ mod fallback;
 pub mod follower;
 pub mod layers;
 pub mod local;
+mod locks;
 mod manager;
 mod message;
 mod plugins;
@@ -248,6 +249,9 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(retention::delete))
         .routes(routes!(retention::clear))
         .routes(routes!(retention::set, retention::limits))
+        .routes(routes!(locks::acquire))
+        .routes(routes!(locks::release))
+        .routes(routes!(locks::list))
         .routes(routes!(system::migrate_result))
         .merge(conversation_routes())
         .routes(routes!(manager::login))

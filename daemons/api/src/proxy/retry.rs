@@ -7,7 +7,7 @@ use axum::http::Method;
 /// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge
 /// newer commands), `/channel/messages/clear` (would delete messages that have arrived since), and actions on the
 /// manager's pages (the operator repeats them).
-pub(crate) const IDEMPOTENT_PATHS: [&str; 50] = [
+pub(crate) const IDEMPOTENT_PATHS: [&str; 52] = [
     "/channel",
     "/channel/blacklist_add",
     "/channel/blacklist_remove",
@@ -34,6 +34,8 @@ pub(crate) const IDEMPOTENT_PATHS: [&str; 50] = [
     "/conversations/clearUnread",
     "/conversations/delete",
     "/conversations/setUnread",
+    "/lock/acquire",
+    "/lock/release",
     "/manager/login",
     "/message",
     "/message/eventsync",

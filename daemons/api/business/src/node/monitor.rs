@@ -9,6 +9,7 @@ use wk_rpc::ClusterDataClient;
 use wk_telemetry::{IntCounter, Metrics};
 use wk_types::{Daemon, InstanceName, MessageId};
 
+use crate::locks::LockClient;
 use crate::node::owners::Owners;
 use crate::node::{NodeError, diagnostics};
 
@@ -40,6 +41,8 @@ pub trait Monitor: Send + Sync + 'static {
     async fn drop_tag(&self, channel: cluster::ChannelRef) -> Result<(), NodeError>;
     /// Nodes of the cluster, and the state of the cluster.
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError>;
+    /// Named locks of the cluster.
+    fn locks(&self) -> &dyn LockClient;
     /// The replicated logs of the cluster daemon.
     async fn raft_groups(&self) -> Result<cluster::StatusReply, NodeError>;
     /// Entries of one of these logs.
@@ -124,6 +127,10 @@ impl Monitor for LiveMonitor {
 
     async fn drop_tag(&self, channel: cluster::ChannelRef) -> Result<(), NodeError> {
         Ok(self.owners.drop_tag(channel).await?)
+    }
+
+    fn locks(&self) -> &dyn LockClient {
+        &self.owners
     }
 
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError> {

@@ -4,6 +4,8 @@
 //! call is retried after the next change of the table (or a short delay) until the deadline. All calls here are
 //! idempotent: they overwrite values, and never increment or append.
 
+mod locks;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
 use std::sync::Arc;

@@ -38,6 +38,7 @@ mod events;
 mod forwarded;
 mod internal_api;
 mod least_privilege;
+mod locks;
 mod message_pages;
 mod messages;
 mod monitor;

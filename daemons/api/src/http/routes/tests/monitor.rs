@@ -1,5 +1,6 @@
 //! Monitoring routes, on both ports.
 
+use wk_business::locks::LockClient;
 use wk_business::node::monitor::{ProcessMetrics, ProcessTrace};
 use wk_proto::gateway::v1 as gateway;
 use wk_proto::lifecycle::v1::{RefusedMessage, TraceReply};
@@ -28,6 +29,10 @@ impl FakeMonitor {
 
 #[tonic::async_trait]
 impl Monitor for FakeMonitor {
+    fn locks(&self) -> &dyn LockClient {
+        &super::locks::FakeLocks
+    }
+
     async fn connections(
         &self,
         request: gateway::ConnectionsRequest,

@@ -27,31 +27,44 @@ impl NodeApi {
     /// Sends a POST request, which must be idempotent. It is retried if the outcome is unknown, for example because the
     /// api process has ended.
     pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, RequestError> {
-        self.call("POST", path, body.to_string()).await
+        parse_response(&self.call("POST", path, body.to_string()).await?)
+    }
+
+    /// Like [`Self::post`], but returns `None` for the status 409.
+    pub(crate) async fn post_unless_conflict<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> Result<Option<T>, RequestError> {
+        let response = self.call("POST", path, body.to_string()).await?;
+        if response.status == 409 { Ok(None) } else { parse_response(&response).map(Some) }
     }
 
     /// Sends a GET request.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, RequestError> {
-        self.call("GET", path, String::new()).await
+        parse_response(&self.call("GET", path, String::new()).await?)
     }
 
-    async fn call<T: DeserializeOwned>(&self, method: &str, target: &str, body: String) -> Result<T, RequestError> {
+    async fn call(&self, method: &str, target: &str, body: String) -> Result<pb::Response, RequestError> {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let request =
             pb::Request { method: method.into(), target: target.into(), headers: Vec::new(), body: body.into() };
-        let response = loop {
+        loop {
             match self.0.call(request.clone(), deadline.saturating_duration_since(Instant::now())).await {
                 Err(HttpError::UnknownOutcome(reason)) if Instant::now() < deadline => {
                     tracing::debug!(target, reason, "a plugin's request is repeated");
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-                result => break result.map_err(|err| RequestError::new(err.to_string()))?,
+                result => return result.map_err(|err| RequestError::new(err.to_string())),
             }
-        };
-        if response.status != 200 {
-            let text = serde_json::from_slice::<ErrorBody>(&response.body).map(|error_body| error_body.msg);
-            return Err(RequestError::new(text.unwrap_or_else(|_| format!("the API answers {}", response.status))));
         }
-        serde_json::from_slice(&response.body).map_err(|err| RequestError::new(format!("the API's answer: {err}")))
     }
+}
+
+fn parse_response<T: DeserializeOwned>(response: &pb::Response) -> Result<T, RequestError> {
+    if response.status != 200 {
+        let text = serde_json::from_slice::<ErrorBody>(&response.body).map(|error_body| error_body.msg);
+        return Err(RequestError::new(text.unwrap_or_else(|_| format!("the API answers {}", response.status))));
+    }
+    serde_json::from_slice(&response.body).map_err(|err| RequestError::new(format!("the API's answer: {err}")))
 }

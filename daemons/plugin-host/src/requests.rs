@@ -2,6 +2,7 @@
 
 mod cluster;
 mod forward;
+mod locks;
 mod messages;
 mod streams;
 
@@ -45,6 +46,8 @@ pub(crate) async fn dispatch(
         "/stream/open" => encode(streams::open(host, caller, decode(body)?).await?),
         "/stream/write" => encode(streams::write(host, caller, decode(body)?).await?),
         "/stream/close" => streams::close(host, decode(body)?).await.map(|()| Bytes::new()),
+        "/lock/acquire" => encode(locks::acquire(host, decode(body)?).await?),
+        "/lock/release" => locks::release(host, decode(body)?).await.map(|()| Bytes::new()),
         "/close" => {
             host.unregister(caller, conn);
             Ok(Bytes::new())

@@ -14,7 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::frame;
-use crate::messages::{MessageIdResponse, RecvPacket, Sending, StreamRef, StreamWriteRequest};
+use crate::messages::{
+    LockRequest, LockResponse, MessageIdResponse, RecvPacket, Sending, StreamRef, StreamWriteRequest, UnlockRequest,
+};
 
 /// Timeout of a request to the server.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -131,6 +133,28 @@ impl Host {
             payload: Vec::new(),
         };
         Ok(Stream { host: self.clone(), template, is_open: true })
+    }
+
+    /// Acquires a lock of the cluster, or renews it if `holder` has it. Returns its fencing number. `None`: the lock
+    /// has another holder.
+    ///
+    /// `holder` is a text that nobody else uses, such as a random one. `duration` is from 5 s to 24 hours, and is
+    /// rounded up to whole seconds. Count it from before this call.
+    ///
+    /// # Errors
+    /// [`Error`]. The lock may have been granted, so repeat the call with the same holder.
+    pub async fn lock(&self, name: &str, holder: &str, duration: Duration) -> Result<Option<u64>, Error> {
+        let seconds = duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0));
+        let request = LockRequest { name: name.to_owned(), holder: holder.to_owned(), seconds };
+        Ok(self.call::<LockResponse>("/lock/acquire", &request).await?.number)
+    }
+
+    /// Releases a lock if it still has the `number` that [`Host::lock`] has returned. Use another holder afterwards.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn unlock(&self, name: &str, number: u64) -> Result<(), Error> {
+        self.call::<()>("/lock/release", &UnlockRequest { name: name.to_owned(), number }).await
     }
 
     /// Returns the current configuration. `None`: it cannot be deserialized as `T`, which should be the type that was

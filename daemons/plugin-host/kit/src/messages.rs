@@ -291,3 +291,28 @@ pub(crate) struct StreamRef {
     #[prost(string, tag = "1")]
     pub(crate) stream_no: String,
 }
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LockRequest {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(string, tag = "2")]
+    pub(crate) holder: String,
+    #[prost(uint64, tag = "3")]
+    pub(crate) seconds: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LockResponse {
+    /// `None`: the lock has another holder.
+    #[prost(uint64, optional, tag = "1")]
+    pub(crate) number: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct UnlockRequest {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) number: u64,
+}

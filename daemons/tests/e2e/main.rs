@@ -23,6 +23,7 @@ mod http_send;
 mod import;
 mod limits;
 mod load;
+mod locks;
 mod message_ids;
 mod mobile_sync;
 mod openapi;

@@ -153,7 +153,7 @@ pub enum LoadError {
 }
 
 /// Variables that every daemon inherits; all others are cleared.
-const INHERITED_ENV_VARS: [&str; 18] = [
+const INHERITED_ENV_VARS: [&str; 19] = [
     "PATH",
     "HOME",
     "LANG",
@@ -172,6 +172,7 @@ const INHERITED_ENV_VARS: [&str; 18] = [
     "WK_FAULT_WRITE_DELAY_MS",
     "WK_FAULT_RAISE_AFTER_MS",
     "WK_FAULT_RETENTION_HOUR_MS",
+    "WK_FAULT_STABLE_AFTER_MS",
     "WK_FAULT_REEXEC",
 ];
 

@@ -51,6 +51,8 @@ pub struct Config {
     pub peers: PeerConfig,
     /// Delay after an upgrade before new features are enabled. Until then, the older release can still read the data.
     pub feature_raise_delay: Duration,
+    /// Time for which a node without shards must be fit before it gets some.
+    pub stable_after: Duration,
     /// Test switch: delay of each synced write of the log.
     pub write_delay: Duration,
 }
@@ -153,6 +155,7 @@ impl Config {
             raft,
             peers: PeerConfig::from_file(file),
             feature_raise_delay: FEATURE_RAISE_DELAY,
+            stable_after: wk_node::planner::STABLE_AFTER,
             write_delay: Duration::ZERO,
         }
     }

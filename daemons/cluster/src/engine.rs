@@ -30,13 +30,14 @@ use crate::metrics::Metrics;
 use crate::node::reconciler::LocalNode;
 use crate::node::shards::{GroupContext, OpenGroupError, open_group};
 use crate::node::{
-    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Reconciler,
+    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Placement, Reconciler,
     Shards, channel_group_id, empty_folder, reconciler, restore,
 };
 use crate::peer::join::{self, JoinError};
-use crate::peer::{LinkSettings, PeerLinks};
+use crate::peer::{LinkSettings, PeerCalls, PeerLinks};
 use crate::read_pool::{Priority, ReadPool};
 use crate::retention::{Remover, Sweeper};
+use crate::routing::{Barrier, Forwarder};
 use crate::rpc::admin::AdminService;
 use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
@@ -100,16 +101,20 @@ struct OpenedStorage {
     log_lost: bool,
 }
 
-/// Builds the parts that carry out requests, with their threads.
-fn build_dispatcher(
+/// Builds the parts that carry out requests, with their threads. `peers`: `None` if this node is alone.
+fn start_dispatcher(
     config: &Config,
-    metrics: &Metrics,
-    shards: Shards,
-    id_service: IdService,
+    context: &GroupContext,
+    (shards, id_service): (Shards, IdService),
     write_gate: &Arc<WriteGate>,
-) -> io::Result<Dispatcher> {
+    peers: Option<PeerCalls>,
+) -> io::Result<Arc<Dispatcher>> {
+    let GroupContext { metrics, tasks, stop, .. } = context;
     let slow_read_pool = ReadPool::start(SLOW_READER_THREADS, Priority::Low)?;
-    Ok(Dispatcher {
+    let forwarder = Forwarder::new(shards.clone(), peers.clone(), metrics.cluster.forwarded_requests.clone());
+    let remover =
+        Remover::new(shards.clone(), slow_read_pool.clone(), forwarder.clone(), &config.retention, &metrics.retention);
+    let dispatcher = Arc::new(Dispatcher {
         appender: Appender::new(shards.clone(), Arc::clone(write_gate), metrics.clone()),
         id_service,
         read_pool: ReadPool::start(READER_THREADS, Priority::Normal)?,
@@ -118,11 +123,43 @@ fn build_dispatcher(
         age_cache: Arc::default(),
         read_positions: Arc::default(),
         last_seq_cache: Arc::default(),
-        remover: Remover::new(&shards, &slow_read_pool, &config.retention, &metrics.retention),
+        remover,
+        barrier: peers.clone().map(|peers| Arc::new(Barrier::new(shards.clone(), peers, metrics.cluster.clone()))),
+        forwarder,
         slow_read_pool,
         metrics: metrics.clone(),
         shards,
-    })
+    });
+    tasks.spawn(dispatcher.shards.reclaimer().clone().run(context.db.clone(), stop.clone()));
+    if let (Some(peers), Some(barrier)) = (peers, dispatcher.barrier.clone()) {
+        peers.set_handler(Arc::<Dispatcher>::downgrade(&dispatcher));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(async move { barrier.run().await }));
+    }
+    Ok(dispatcher)
+}
+
+/// Opens the node group, and then the groups of all shards.
+async fn open_groups(
+    config: &Config,
+    context: &GroupContext,
+    storage: &OpenedStorage,
+    on_stage: &impl Fn(StartupStage),
+) -> Result<(Shards, Group), OpenError> {
+    let on_waiting = |reason: String| on_stage(StartupStage::Waiting(reason));
+    let node_group = open_node_group(config, context, storage.identity.joined, &on_waiting).await?;
+    let layout = agree_on_layout(config, context, &node_group, &storage.identity).await?;
+    on_stage(StartupStage::NodeRaft);
+    let is_multi_node = storage.identity.joined || context.cluster_state.members().serving_node().is_some();
+    let channel_groups =
+        if is_multi_node { (0..layout.shard_count).map(channel_group_id).collect() } else { storage.groups.clone() };
+    let shards = Shards::new(context.clone(), layout);
+    // Slot and channel groups are independent, so they open concurrently and share their log syncs.
+    let slots = async { shards.open_slot_groups().await.map(|()| on_stage(StartupStage::SlotRaft)) };
+    let channels =
+        async { shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(StartupStage::ChannelRaft)) };
+    tokio::try_join!(slots, channels)?;
+    shards.refresh_content_epoch().map_err(OpenError::Read)?;
+    Ok((shards, node_group))
 }
 
 impl Engine {
@@ -131,7 +168,6 @@ impl Engine {
     /// # Errors
     /// [`OpenError`]. No part of the node keeps running then.
     pub async fn open(config: &Config, metrics: &Metrics, on_stage: impl Fn(StartupStage)) -> Result<Self, OpenError> {
-        let on_waiting = |reason: String| on_stage(StartupStage::Waiting(reason));
         let (storage, links) = open_storage_and_links(config, &on_stage).await?;
         let log_writer = LogWriter::start(Arc::new(storage.raft_db.clone()), WriterOptions::default())
             .map_err(OpenError::SpawnThreads)?;
@@ -140,6 +176,7 @@ impl Engine {
         let groups = start_consensus(config, &storage, &log_writer, links.as_ref())?;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let cluster_state = ClusterState::default();
+        links.iter().for_each(|links| links.set_cluster_state(cluster_state.clone()));
         let group_context = GroupContext {
             groups: groups.clone(),
             db: storage.db.clone(),
@@ -151,33 +188,14 @@ impl Engine {
             stop: stop.clone(),
         };
         let ids = IdService::open(config.node, log_writer.clone(), &storage.raft_db).map_err(OpenError::Read)?;
-        let open_groups = async {
-            let node_group = open_node_group(config, &group_context, storage.identity.joined, &on_waiting).await?;
-            let layout = agree_on_layout(config, &group_context, &node_group, &storage.identity).await?;
-            on_stage(StartupStage::NodeRaft);
-            let is_multi_node = storage.identity.joined || cluster_state.members().serving_node().is_some();
-            let channel_groups = if is_multi_node {
-                (0..layout.shard_count).map(channel_group_id).collect()
-            } else {
-                storage.groups.clone()
-            };
-            let shards = Shards::new(group_context, layout);
-            // Slot and channel groups are independent, so they open concurrently and share their log syncs.
-            let slots = async { shards.open_slot_groups().await.map(|()| on_stage(StartupStage::SlotRaft)) };
-            let channels = async {
-                shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(StartupStage::ChannelRaft))
-            };
-            tokio::try_join!(slots, channels)?;
-            shards.refresh_content_epoch().map_err(OpenError::Read)?;
-            Ok::<_, OpenError>((shards, node_group))
-        };
-        let (shards, node_group) = open_groups.await.map_err(|error| explain_log_loss(error, &config.raft_folder))?;
+        let opened = open_groups(config, &group_context, &storage, &on_stage).await;
+        let (shards, node_group) = opened.map_err(|error| explain_log_loss(error, &config.raft_folder))?;
         on_stage(StartupStage::MessageIds);
 
         let write_gate = Arc::new(WriteGate::default());
-        let dispatcher =
-            Arc::new(build_dispatcher(config, metrics, shards, ids, &write_gate).map_err(OpenError::SpawnThreads)?);
-        tasks.spawn(dispatcher.shards.reclaimer().clone().run(storage.db.clone(), stop.clone()));
+        let peers = links.as_ref().map(PeerLinks::calls);
+        let dispatcher = start_dispatcher(config, &group_context, (shards, ids), &write_gate, peers)
+            .map_err(OpenError::SpawnThreads)?;
         let maintenance = Maintenance {
             dispatcher: Arc::clone(&dispatcher),
             log_writer: log_writer.clone(),
@@ -206,7 +224,7 @@ impl Engine {
             )
             .run(stop.clone()),
         );
-        let failover = start_failover(&nodes, &dispatcher.id_service, &tasks, &stop);
+        let failover = start_failover(config, &nodes, &dispatcher.id_service, &tasks, &stop);
         tasks.spawn(maintenance::raise_features(
             node_group,
             cluster_state,
@@ -276,13 +294,8 @@ impl Engine {
         let data = DataServer::new(data)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let stream_tasks = (self.stream_tasks.clone(), self.streams_stop.clone());
-        let admin = AdminService::new(
-            Arc::clone(&self.dispatcher),
-            Arc::clone(&self.backups),
-            self.reconciler().cloned(),
-            stream_tasks,
-        );
+        let (tasks, stop) = (self.stream_tasks.clone(), self.streams_stop.clone());
+        let admin = AdminService::new(Arc::clone(&self.dispatcher), Arc::clone(&self.backups), tasks, stop);
         Routes::new(data)
             .add_service(NodesServer::new(self.nodes.clone()))
             .add_service(self.locks.clone().into_server())
@@ -322,8 +335,9 @@ impl Engine {
     }
 }
 
-/// Starts the failover task, which chooses a new serving node when the current one fails. `None`: this node is alone.
+/// Starts the tasks that choose the serving node, the leaders and the homes of the shards. `None`: this node is alone.
 fn start_failover(
+    config: &Config,
     nodes: &NodesService,
     ids: &IdService,
     tasks: &TaskTracker,
@@ -331,7 +345,9 @@ fn start_failover(
 ) -> Option<Failover> {
     let failover = Failover::new(nodes.reconciler()?.clone(), ids.clone());
     tasks.spawn(failover.clone().run(stop.clone()));
-    tasks.spawn(failover.clone().prefetch_newest_id(stop.clone()));
+    tasks.spawn(failover.clone().track_newest_id(stop.clone()));
+    let placement = Placement::new(failover.reconciler().clone(), config.stable_after);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(placement.run()));
     Some(failover)
 }
 

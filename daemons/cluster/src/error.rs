@@ -56,6 +56,11 @@ impl Refusal {
         Self { code: Code::NotReady, detail: detail.into(), retry_after_ms: RETRY_NO_LEADER_MS }
     }
 
+    /// No leader of the group is available. Nothing was written.
+    pub fn no_leader() -> Self {
+        ProposeError::NoLeader.into()
+    }
+
     /// The sender does not own the bucket any more.
     pub fn fenced(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Fenced, detail: detail.into(), retry_after_ms: 0 }
@@ -78,6 +83,12 @@ impl Refusal {
     /// Converts the refusal to the status of a unary call.
     pub fn to_status(&self) -> tonic::Status {
         wk_rpc::status::with_code(self.code, self.detail.clone().into_owned())
+    }
+}
+
+impl From<pb::Error> for Refusal {
+    fn from(error: pb::Error) -> Self {
+        Self { code: error.code(), detail: error.detail.into(), retry_after_ms: error.retry_after_ms }
     }
 }
 

@@ -15,6 +15,8 @@ pub const FEATURE_RAISE_DELAY_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
 /// Environment variable: replaces the one hour during which new messages are safe from retention limits. The interval
 /// between retention runs changes in proportion. Unit: ms.
 pub const RETENTION_MIN_AGE_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
+/// Environment variable: replaces the time for which a node must be fit before it gets shards. Unit: ms.
+pub const STABLE_AFTER_ENV: &str = "WK_FAULT_STABLE_AFTER_MS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
 
@@ -24,20 +26,9 @@ pub fn write_delay(mode: Mode, env: &Env) -> Duration {
     Duration::from_millis(DELAY_MS_MAX.min(ms))
 }
 
-/// The value of [`FEATURE_RAISE_DELAY_ENV`]. `None` outside of mode `test`.
-pub fn feature_raise_delay(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(FEATURE_RAISE_DELAY_ENV)
-        .filter(|_| mode == Mode::Test)
-        .and_then(|text| text.parse().ok())
-        .map(Duration::from_millis)
-}
-
-/// The value of [`RETENTION_MIN_AGE_ENV`]. `None` outside of mode `test`.
-pub fn retention_min_age(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(RETENTION_MIN_AGE_ENV)
-        .filter(|_| mode == Mode::Test)
-        .and_then(|text| text.parse().ok())
-        .map(Duration::from_millis)
+/// The time in the environment variable `name`. `None` outside of mode `test`.
+pub fn duration(mode: Mode, env: &Env, name: &str) -> Option<Duration> {
+    env.get(name).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
 }
 
 /// Faults with which the databases are opened.
@@ -74,12 +65,12 @@ mod tests {
         assert_eq!(write_delay(Mode::Test, &Env::from_pairs::<&str, &str>([])), Duration::ZERO);
         let env = Env::from_pairs([(FEATURE_RAISE_DELAY_ENV, "0")]);
         assert_eq!(
-            (feature_raise_delay(Mode::Test, &env), feature_raise_delay(Mode::Release, &env)),
+            (duration(Mode::Test, &env, FEATURE_RAISE_DELAY_ENV), duration(Mode::Release, &env, FEATURE_RAISE_DELAY_ENV)),
             (Some(Duration::ZERO), None)
         );
         let env = Env::from_pairs([(RETENTION_MIN_AGE_ENV, "600")]);
         assert_eq!(
-            (retention_min_age(Mode::Test, &env), retention_min_age(Mode::Release, &env)),
+            (duration(Mode::Test, &env, RETENTION_MIN_AGE_ENV), duration(Mode::Release, &env, RETENTION_MIN_AGE_ENV)),
             (Some(Duration::from_millis(600)), None)
         );
     }

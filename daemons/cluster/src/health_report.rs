@@ -49,13 +49,18 @@ pub(crate) async fn report_loop(
 }
 
 /// Whether messages can be stored. `disk_full`: reason why this node has no space. A full local disk is not a failure
-/// while another node serves.
+/// while other nodes do the work.
 fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> ComponentHealth {
-    let remote_problem = Some(&reply.nothing_stored)
-        .filter(|reason| !reason.is_empty() && !reply.no_majority && reply.home != reply.node);
+    let has_work = match reply.distributed {
+        true => reply.nodes.iter().any(|node| node.id == reply.node && node.homes > 0),
+        false => reply.home == reply.node,
+    };
+    let is_local_problem = has_work && (disk_full.is_some() || !reply.distributed);
+    let remote_problem =
+        Some(&reply.nothing_stored).filter(|reason| !reason.is_empty() && !reply.no_majority && !is_local_problem);
     match remote_problem {
         Some(reason) => ComponentHealth { is_healthy: false, text: Some(format!("nothing is stored: {reason}")) },
-        None => ComponentHealth { is_healthy: disk_full.is_none() || reply.home != reply.node, text: disk_full },
+        None => ComponentHealth { is_healthy: disk_full.is_none() || !has_work, text: disk_full },
     }
 }
 

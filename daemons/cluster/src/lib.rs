@@ -1,7 +1,8 @@
 //! Cluster daemon: message log, metadata, message ids.
 //!
 //! Parts:
-//! - requests: `rpc` (streams of requests), `append` (messages into the log), `ids` (message ids);
+//! - requests: `rpc` (streams of requests), `append` (messages into the log), `ids` (message ids), `routing` (read
+//!   barriers, and the way of writes to their leaders);
 //! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and
 //!   lists);
 //! - maintenance: `retention` (removes messages over a limit, and frees their disk space), `backup`;
@@ -14,13 +15,14 @@
 //!
 //! Invariants:
 //! - an acknowledged write is in the synced log of a quorum, and applied here;
+//! - a read sees everything that any node had acknowledged when the read arrived;
 //! - applying an entry does not depend on a clock, on randomness, on the order of a hash map, or on how entries are
 //!   batched;
 //! - the channels of one request are independent of each other;
 //! - no task is started per message. Every queue has a bound, a defined behaviour at the bound, and a counter;
 //! - a failed write or sync ends the process.
 //!
-//! Absent on purpose: forwarding to other leaders, permission rules (channel workers have them), retries (only callers
+//! Absent on purpose: permission rules (channel workers have them), and retries after an unknown outcome (only callers
 //! know whether a repetition is safe).
 
 pub mod append;
@@ -42,6 +44,7 @@ pub mod peer;
 pub mod read_pool;
 pub mod response;
 pub mod retention;
+pub mod routing;
 pub mod rpc;
 pub mod service;
 pub mod serving_node;

@@ -217,13 +217,13 @@ pub const SNAPSHOT_CONCURRENCY: usize = 2;
 pub const SNAPSHOT_BYTES_PER_S: u64 = 50 << 20;
 /// A snapshot that makes no progress for this time is given up, and a new one begins.
 pub const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval at which the groups are checked while the serving node is lost. Elections take only a few ms.
-pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the groups are checked while a node is silent or leaders change. Elections take only a few ms.
+pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in
 /// flight.
 pub const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// After this time without a leader in a group, another node becomes a candidate, even if the serving node is
-/// reachable. The serving node may lack the last entries, and then cannot win the election.
+/// After this time without a leader in a group, another node becomes a candidate, even if the preferred leader is
+/// reachable. That node may lack the last entries, and then cannot win the election.
 pub const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A serving node that is reachable but cannot lead is replaced after this time: its disk may hang.
 pub const CANNOT_LEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -252,13 +252,37 @@ pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// new voter has died within this time.
 pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of nodes in a cluster: larger ones were not tested.
-pub const CLUSTER_NODES_MAX: usize = 5;
+pub const CLUSTER_NODES_MAX: usize = 16;
+/// Maximum number of nodes below feature level 8. UNTIL 0.5: remove it.
+pub const UNDISTRIBUTED_NODES_MAX: usize = 5;
+/// A node whose replica of any group lacks more entries than this forwards HTTP requests, and gets no first shard.
+pub const FOLLOWER_LAG_ENTRIES_MAX: u64 = 2_000;
+/// A node loses its shards when one of its pools has had no ready worker for this time.
+pub const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Like [`NO_WORKERS_TIMEOUT`], for a node whose workers have not been ready yet.
+pub const WORKERS_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest time for which a stopping node waits until its shards have moved.
+pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a node reports that its network to another node is too slow.
+pub const SLOW_LINK_REPORT_TTL: Duration = Duration::from_secs(5);
+/// Longest time that a read waits for its barrier. It then fails with NO_LEADER.
+pub const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Like [`BARRIER_TIMEOUT`], for the queries of a partial lookup.
+pub const PARTIAL_BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Timeout of one step of a barrier: the request to a leader, or applying the entries that it names.
+pub const BARRIER_STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a waiting request checks whether its group has a leader.
+pub const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time for which a write is retried while its group has no leader.
+pub const FORWARD_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for which the new owner of a bucket waits until its node leads the group.
+pub const CLAIM_LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between two forced reconnects of the clients of a node whose network is too slow.
 pub const FORCED_RECONNECT_COOLDOWN: Duration = Duration::from_secs(60);
 /// A node that was silent for longer counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
-/// Logins are not passed on to a serving node that was silent for longer, because a failover may soon follow.
-pub const SERVING_NODE_SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// Logins and writes are not passed on to a node that was silent for longer, because a failover may soon follow.
+pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.
 pub const CLOCK_SKEW_MS_MAX: i64 = 2_000;
 /// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this.
@@ -283,7 +307,7 @@ pub const PEER_HANDSHAKES_MAX: usize = 256;
 pub const TUNNELS_MAX: usize = 4_096;
 /// Maximum number of handshakes in progress for the connections to one process of another node. Further connections
 /// wait.
-pub const TUNNEL_HANDSHAKES_MAX: usize = 32;
+pub const TUNNEL_HANDSHAKES_MAX: usize = 16;
 /// Size of the copy buffer of one connection between processes of different nodes. Unit: bytes.
 pub const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
 /// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A failover takes
@@ -300,7 +324,7 @@ pub const PEER_FRAME_BYTES_MAX: usize = 64 << 20;
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
 const _: () = assert!(
-    TUNNEL_HANDSHAKES_MAX * CLUSTER_NODES_MAX < PEER_HANDSHAKES_MAX,
+    TUNNEL_HANDSHAKES_MAX * (CLUSTER_NODES_MAX - 1) < PEER_HANDSHAKES_MAX,
     "handshakes of members do not abort each other"
 );
 const _: () = assert!(

@@ -8,6 +8,8 @@ use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, Metric
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
 const LATENCY_BUCKETS_MS: &[f64] =
     &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
+/// Upper bounds of the wait for a read barrier. Unit: s.
+const BARRIER_BUCKETS_S: &[f64] = &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0];
 /// Upper bounds of batch sizes.
 const SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
 /// Latency that separates the counters of slow and fast proposals. Source: `docs/protocol/metrics.md` §3.
@@ -161,6 +163,14 @@ pub struct ClusterMetrics {
     spare_nodes: IntGauge,
     /// Problems in the cluster, by [`PROBLEM_LABELS`].
     problems: GaugeVec,
+    home_shards: IntGauge,
+    replica_shards: IntGauge,
+    /// Requests for a read barrier that were sent to other nodes.
+    pub barrier_requests: IntCounter,
+    /// Time that reads have waited for their barrier. Unit: s.
+    pub barrier_wait: Histogram,
+    /// Writes that were sent to the leader on another node.
+    pub forwarded_requests: IntCounter,
 }
 
 /// Kinds of problems, in the order of `TroubleKind`.
@@ -179,12 +189,26 @@ impl ClusterMetrics {
                 "kind",
                 &PROBLEM_LABELS,
             ),
+            home_shards: registry.gauge("wk_cluster_home_shards", "Shards whose workers and leaders are on this node."),
+            replica_shards: registry.gauge("wk_cluster_replica_shards", "Shards of which this node has a replica."),
+            barrier_requests: registry
+                .counter("wk_cluster_barrier_requests_total", "Requests for a read barrier sent to other nodes."),
+            barrier_wait: registry.histogram(
+                "wk_cluster_barrier_wait_seconds",
+                "Time that a read waited until the local replica was current.",
+                BARRIER_BUCKETS_S,
+            ),
+            forwarded_requests: registry
+                .counter("wk_cluster_forwarded_requests_total", "Writes forwarded to a leader on another node."),
         }
     }
 
     /// Publishes the state of the cluster.
     pub fn update(&self, reply: &NodesReply) {
         self.spare_nodes.set(if reply.nothing_stored.is_empty() { reply.may_fail.into() } else { -1 });
+        let local = reply.nodes.iter().find(|node| node.id == reply.node);
+        self.home_shards.set(local.map_or(0, |node| node.homes.into()));
+        self.replica_shards.set(local.map_or(0, |node| node.copies.into()));
         for (index, _) in PROBLEM_LABELS.iter().enumerate() {
             let matching = reply
                 .troubles

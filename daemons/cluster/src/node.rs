@@ -5,6 +5,7 @@ pub mod empty_folder;
 pub mod identity;
 mod lost_entries;
 pub mod restore;
+mod shard_map_codec;
 pub mod shards;
 pub mod snapshot;
 pub(crate) mod startup;
@@ -16,6 +17,9 @@ pub mod failover;
 pub mod lock_expiry;
 pub mod locks;
 pub mod members;
+mod membership;
+mod node_report;
+mod placement;
 pub(crate) mod process_problems;
 pub mod reconciler;
 pub mod remote_processes;
@@ -23,6 +27,7 @@ pub mod remote_processes;
 pub use failover::Failover;
 pub use identity::{DataLock, Identity, IdentityError};
 pub use members::{Member, Members};
+pub use placement::Placement;
 pub use reconciler::Reconciler;
 pub use shards::Shards;
 pub use state_machine::{ClusterLayout, ClusterState, NodeStateMachine, describe_command};
@@ -57,4 +62,9 @@ pub fn slot_group_id(shard: u16) -> GroupId {
 /// Channel group of a shard. Source: `docs/cluster-internals.md` §2.
 pub fn channel_group_id(shard: u16) -> GroupId {
     GroupId(2 + 2 * u32::from(shard))
+}
+
+/// Shard of a slot or channel group. `None` for the node group.
+pub fn shard_of_group(group: GroupId) -> Option<u16> {
+    u16::try_from(group.0.checked_sub(1)? / 2).ok()
 }

@@ -3,6 +3,7 @@
 //! Parts:
 //! - [`frame`]: frames as bytes; [`tls`]: encryption; [`handshake`]: accepts only nodes of this cluster;
 //! - [`client`]: client side of consensus; [`server`]: server side; [`snapshot`]: snapshots of groups;
+//! - [`forwarding`]: read barriers and forwarded writes;
 //! - [`tunnel`]: connections to processes on other nodes; [`processes`]: lists of these processes;
 //! - [`links`]: the thread and the shared state; [`dialer`]: outgoing connections; [`acceptor`]: incoming connections;
 //!   [`join`]: joining a cluster;
@@ -16,7 +17,8 @@
 //! Invariants:
 //! - nothing but the handshake is read from a connection before its other side has authenticated itself;
 //! - a new connection from a node first closes the older connection from that node;
-//! - each snapshot has its own connection, so it never delays a heartbeat.
+//! - each snapshot has its own connection, so it never delays a heartbeat;
+//! - a node that is marked as down can write to no shard: its appends, vote requests and forwarded writes are refused.
 
 mod acceptor;
 mod address_book;
@@ -25,6 +27,7 @@ mod client;
 mod compat_tests;
 mod dialer;
 mod duplicate_node;
+mod forwarding;
 mod frame;
 pub mod handshake;
 pub mod join;
@@ -37,6 +40,7 @@ mod tls;
 pub mod tracker;
 pub mod tunnel;
 
+pub use forwarding::{ForwardHandler, PeerCalls};
 pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
 pub use processes::ProcessDirectory;
 pub use shared_settings::ReportedMismatches;

@@ -91,3 +91,11 @@ impl Drop for PendingResponse {
         }
     }
 }
+
+/// Result or refusal in a reply.
+pub fn into_outcome(reply: pb::Reply) -> Result<ReplyResult, Refusal> {
+    match (reply.error, reply.result) {
+        (Some(error), _) => Err(error.into()),
+        (None, result) => result.ok_or_else(|| Refusal::unknown_outcome("reply is empty")),
+    }
+}

@@ -10,5 +10,6 @@ pub mod nodes;
 mod propose;
 mod raft_log;
 mod reads;
+mod routed;
 
 pub use data::{DataService, Dispatcher};

@@ -13,6 +13,7 @@ use wk_types::Daemon;
 
 use crate::config::Config;
 use crate::engine::{Engine, OpenError, StartupStage};
+use crate::fault;
 use crate::health_report::report_loop;
 use crate::limits::{DIVERGENCE_RESET_DELAY, PEER_STATE_INTERVAL};
 use crate::metrics::Metrics;
@@ -60,10 +61,15 @@ pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::Cluster, components: &
 pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), Failure> {
     let (mode, env) = (context.config().mode, wk_config::Env::from_process());
     let config = Config::from_file(context.config());
-    let feature_raise_delay = crate::fault::feature_raise_delay(mode, &env).unwrap_or(config.feature_raise_delay);
-    let min_age = crate::fault::retention_min_age(mode, &env).unwrap_or(config.retention.min_age);
-    let config = Config { retention: RetentionSettings { min_age, ..config.retention }, ..config };
-    let mut config = Config { write_delay: crate::fault::write_delay(mode, &env), feature_raise_delay, ..config };
+    let test_duration = |name, default| fault::duration(mode, &env, name).unwrap_or(default);
+    let min_age = test_duration(fault::RETENTION_MIN_AGE_ENV, config.retention.min_age);
+    let mut config = Config {
+        write_delay: fault::write_delay(mode, &env),
+        feature_raise_delay: test_duration(fault::FEATURE_RAISE_DELAY_ENV, config.feature_raise_delay),
+        stable_after: test_duration(fault::STABLE_AFTER_ENV, config.stable_after),
+        retention: RetentionSettings { min_age, ..config.retention },
+        ..config
+    };
     config.backup_files.config_file = config_file.or_else(|| env.get(CONFIG_FILE_ENV).map(PathBuf::from));
     if let Err(problems) = config.validate(context.config()) {
         let text: Vec<String> = problems.iter().map(ToString::to_string).collect();
@@ -123,14 +129,20 @@ async fn serve(
     wait_status: &startup::WaitStatus,
 ) -> Result<(), Failure> {
     register_liveness_probe(context, &engine);
-    let writes_in_flight = metrics.writes_in_flight().clone();
+    let (writes_in_flight, weak_engine) = (metrics.writes_in_flight().clone(), Arc::downgrade(&engine));
+    // A stop of the node waits for unsettled work, and so for the shards that are moving to other nodes.
+    let leaving_shards = move || weak_engine.upgrade().and_then(|engine| engine.failover().map(Failover::leaving_shards));
     context.set_in_flight_source(move || InFlight {
-        unsettled: u64::try_from(writes_in_flight.get()).unwrap_or(0),
+        unsettled: u64::try_from(writes_in_flight.get()).unwrap_or(0) + leaving_shards().unwrap_or(0) as u64,
         ..InFlight::default()
     });
 
     let shutdown = context.shutdown_token();
     let node_table = wk_rpc::table::watch(context.runtime_dir().join(NODE_SOCKET), &context.instance().to_string(), 0);
+    if let Some(reconciler) = engine.reconciler().filter(|_| !context.is_supervised() && !context.is_systemd_native()) {
+        // This daemon was started alone, so nobody sends a table of processes.
+        reconciler.links().processes().set_table(wk_proto::node::v1::Table::default());
+    }
     engine.connect_processes(context.runtime_dir().to_owned());
     serving_node::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason))
         .await

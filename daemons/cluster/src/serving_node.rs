@@ -1,9 +1,9 @@
-//! Writes the file from which the other daemons of this node learn which node is the *serving node*: the one that does
-//! the work for the whole cluster.
+//! Writes the file from which the other daemons of this node learn whether they may work, and which node is the
+//! *serving node*.
 
 use std::io;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::{millis, monotonic_ms};
 use wk_lifecycle::{Context, ServingLease};
 use wk_types::{Incarnation, NodeId};
@@ -22,7 +22,7 @@ struct LeaseWriter {
     failover: Failover,
     last_written: ServingLease,
     started: Instant,
-    /// Gateway of this node to which the serving node delivers messages, and the last time when this was known.
+    /// Gateway of this node to which the workers of all nodes deliver messages, and the last time when this was known.
     served_gateway: Option<(Incarnation, Instant)>,
 }
 
@@ -61,9 +61,11 @@ pub async fn maintain_lease_file(
         }
     }
     on_waiting(String::new());
+    let mut members_rx = writer.failover.reconciler().subscribe_members();
     context.tasks().spawn(stop.run_until_cancelled_owned(async move {
         loop {
-            sleep(PEER_STATE_INTERVAL).await;
+            // The result is ignored: the lease is renewed after a change of the members, and after each interval.
+            drop(timeout(PEER_STATE_INTERVAL, members_rx.changed()).await);
             if let Err(err) = writer.renew().await {
                 tracing::warn!(%err, "the file that names the serving node cannot be written");
             }
@@ -96,8 +98,8 @@ fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
 }
 
 impl LeaseWriter {
-    /// Whether the serving node delivers messages to the local gateway. A short interruption is ignored, because the
-    /// cluster daemon of the serving node may be restarting.
+    /// Whether the workers of all nodes deliver messages to the local gateway. A short interruption is ignored, because
+    /// the cluster daemon of another node may be restarting.
     fn is_gateway_served(&mut self, reconciler: &Reconciler) -> bool {
         if let Some(gateway) = reconciler.served_gateway() {
             self.served_gateway = Some((gateway, Instant::now()));
@@ -112,15 +114,21 @@ impl LeaseWriter {
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let reconciler = self.failover.reconciler().clone();
         let (local_id, raft_lease) = (NodeId(self.context.config().cluster.node_id), reconciler.links().raft_lease());
+        let confirmed_term = self.failover.confirm_serving().await;
+        let (lease, is_down) = (reconciler.serving_lease(), reconciler.is_down());
         let lease = ServingLease {
             can_deliver: self.is_gateway_served(&reconciler) && !reconciler.is_raft_log_slow(),
-            ..reconciler.serving_lease()
+            can_answer: reconciler.can_answer_requests(),
+            ..lease
         };
-        let lease = match self.failover.confirm_serving().await {
-            Ok(serving_term) => ServingLease {
-                serving_term,
+        let lease = match confirmed_term {
+            // The other nodes have taken over its work and dropped its sessions.
+            _ if is_down => ServingLease { expires_at_ms: 0, ..lease },
+            // A failover has happened since the confirmation.
+            Ok(serving_term) if serving_term != lease.serving_term => return Ok(Err("has lost its term".to_owned())),
+            Ok(_) => ServingLease {
                 expires_at_ms: self.failover.serving_lease_duration().map_or(u64::MAX, monotonic_ms_after),
-                can_deliver: true,
+                can_deliver: lease.can_deliver || !lease.is_distributed,
                 ..lease
             },
             // The time limit in the file stays as it was, and expires if this node does not serve again.
@@ -131,7 +139,7 @@ impl LeaseWriter {
             Err(_) if !reconciler.reaches_majority(raft_lease * NO_QUORUM_GRACE_LEASES, self.started.elapsed()) => {
                 ServingLease { expires_at_ms: 0, ..lease }
             }
-            // The local gateway keeps its clients and works for the serving node.
+            // The local daemons keep their clients and their work.
             Err(_) if reconciler.is_serving_node_ready() => {
                 ServingLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_GRACE_LEASES), ..lease }
             }

@@ -5,7 +5,7 @@ mod membership;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -96,6 +96,8 @@ pub(crate) struct Inner {
     pub(crate) in_flight: Arc<InFlight>,
     /// Whether this node is the only member. Then there are no timer ticks, and reads need no quorum.
     pub(crate) is_sole_member: AtomicBool,
+    /// Term in which this node has begun to transfer the leadership. The followers then ignore its lease.
+    pub(crate) transfer_term: AtomicU64,
     pub(crate) closed: AtomicBool,
     /// Time at which the group was opened. Set only if an earlier process may have promised a leader not to vote for
     /// others. Then this node does not vote until that promise has expired.
@@ -305,6 +307,37 @@ impl Group {
                 Err(RaftError::Fatal(_)) => Err(ReadError::Fatal),
             };
         }
+    }
+
+    /// Like [`Group::read_barrier`], but never waits. Returns the applied index if this node leads the group with a
+    /// valid lease. Everything that was acknowledged before the call is at or below that index.
+    pub fn lease_read_index(&self) -> Option<u64> {
+        let metrics_rx = self.inner.raft.metrics();
+        let metrics = metrics_rx.borrow_watched();
+        let is_sole_voter = || metrics.membership_config.membership().voter_ids().eq([to_raw_node_id(self.inner.node)]);
+        let has_quorum = |acked: &_| openraft::Instant::elapsed(acked) < self.inner.options.election_timeout_max;
+        let has_lease = metrics.state.is_leader()
+            && metrics.current_term != self.inner.transfer_term.load(Ordering::Acquire)
+            && (metrics.last_quorum_acked.as_deref().is_some_and(has_quorum) || is_sole_voter());
+        let applied = self.inner.progress.applied.lock().log_id?;
+        (has_lease && applied.leader_id.term == metrics.current_term).then_some(applied.index)
+    }
+
+    /// Index of the last applied entry. 0: there is none.
+    pub fn applied_index(&self) -> u64 {
+        self.inner.progress.applied.lock().log_id.map_or(0, |id| id.index)
+    }
+
+    /// Waits until the entry at `index` is applied here.
+    ///
+    /// # Errors
+    /// [`GroupError::Timeout`], [`GroupError::Fatal`].
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn wait_applied(&self, index: u64, timeout: Duration) -> Result<(), GroupError> {
+        let wait = self.inner.raft.wait(Some(timeout));
+        wait.applied_index_at_least(Some(index), "read barrier").await.map(drop).map_err(|_| GroupError::Timeout)
     }
 
     /// Reads a log entry. `None`: it does not exist, or was purged.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -272,6 +272,7 @@ impl Groups {
             options: Arc::clone(&shared.options),
             in_flight: Arc::default(),
             is_sole_member: AtomicBool::new(false),
+            transfer_term: AtomicU64::new(u64::MAX),
             closed: AtomicBool::new(false),
             restarted_at,
         };

@@ -51,7 +51,7 @@ impl<'a> ChangeRow<'a> {
     }
 }
 
-/// Time at which this process last edited or removed messages, see `Reply.changed_ms`. Clones share it. Unit: ms
+/// Time at which this process last applied an edit or removal, see `Reply.changed_ms`. Clones share it. Unit: ms
 /// since 1970.
 #[derive(Debug, Clone, Default)]
 pub struct LastChangeTime(Arc<AtomicI64>);

@@ -76,6 +76,13 @@ pub enum Command<'a> {
     },
 }
 
+impl Command<'_> {
+    /// Whether the command may edit or remove stored messages.
+    pub fn changes_messages(&self) -> bool {
+        matches!(self, Self::Trim(_) | Self::Delete(..) | Self::RemoveChannel(_) | Self::Edit(_) | Self::StreamEnd(_))
+    }
+}
+
 /// Replaces the row of a message, if the message still has the expected version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edit<'a> {

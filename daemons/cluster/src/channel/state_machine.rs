@@ -2,12 +2,14 @@
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::watch;
+use wk_base::clock::unix_ms;
 use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
 use wk_store::keys::{self, SysKind};
 use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
 use wk_telemetry::Damaged;
 use wk_types::{Bucket, MessageId};
 
+use super::changes::LastChangeTime;
 use super::cache::ChannelCache;
 use super::command::{self, ChannelResult, Command, CommandError, CursorChange, refusal_response};
 use super::cursors::Cursors;
@@ -44,6 +46,7 @@ pub struct ChannelStateMachine {
     /// Size in files of the messages that the current batch removes. Unit: bytes.
     freed_bytes: Vec<(Bucket, u64)>,
     reclaimer: Option<Reclaimer>,
+    last_change: LastChangeTime,
     /// Newest journal index that readers can see.
     journal_head: watch::Sender<u64>,
     newest_id: NewestIdTracker,
@@ -88,17 +91,18 @@ impl ChannelStateMachine {
             trimmed_channels: Vec::new(),
             freed_bytes: Vec::new(),
             reclaimer: None,
+            last_change: LastChangeTime::default(),
             journal_head,
             newest_id,
             metrics,
         }
     }
 
-    /// Reports the size of removed messages to `reclaimer`. Every node applies the removal, so every node frees the
-    /// space.
+    /// Reports the size of removed messages to `reclaimer`, and edits and removals to `last_change`. Every node applies
+    /// them, so every node frees the space and notices the change.
     #[must_use]
-    pub fn with_reclaimer(self, reclaimer: Reclaimer) -> Self {
-        Self { reclaimer: Some(reclaimer), ..self }
+    pub fn with_observers(self, reclaimer: Reclaimer, last_change: LastChangeTime) -> Self {
+        Self { reclaimer: Some(reclaimer), last_change, ..self }
     }
 
     /// Returns the state, which is read from its rows at first use.
@@ -134,10 +138,13 @@ impl ChannelStateMachine {
         self.batch.clear();
         self.overlay.clear();
         let mut responses = Vec::with_capacity(entries.len());
-        let previous_head = state.cursors.newest_index();
+        let (previous_head, mut has_changes) = (state.cursors.newest_index(), false);
         for entry in entries {
             responses.push(match command::decode(&entry.command) {
-                Ok(command) => self.execute(&mut state, entry, command)?,
+                Ok(command) => {
+                    has_changes |= command.changes_messages();
+                    self.execute(&mut state, entry, command)?
+                }
                 Err(CommandError::Malformed) => {
                     Damaged::Row.report("entry of the raft log", "malformed command");
                     refusal_response(Refusal::rejected("command is broken"))
@@ -158,6 +165,9 @@ impl ChannelStateMachine {
         self.db.write(&self.batch).map_err(to_error("write the batch of a channel group"))?;
         self.metrics.record(entries.len(), self.batch.bytes());
         self.newest_id.record(state.newest_id);
+        if has_changes {
+            self.last_change.record(unix_ms());
+        }
         for trimmed in self.trimmed_channels.drain(..) {
             self.db.record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
         }
@@ -346,6 +356,7 @@ impl StateMachine for ChannelStateMachine {
     fn on_snapshot_installed(&mut self) -> Result<(), MachineError> {
         self.state = None;
         self.cache.clear();
+        self.last_change.record(unix_ms());
         // Notifies readers of the new end of the journal.
         let state = self
             .take_state()

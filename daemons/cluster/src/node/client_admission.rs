@@ -1,15 +1,16 @@
-//! Decides whether the gateway of this node may have clients while another node is the *serving node*, which does the
-//! work for the whole cluster. Clients are allowed while this node is connected to the serving node, or while the nodes
-//! choose a new serving node.
+//! Decides whether this node may have clients, and whether its api may answer requests. Clients are allowed while this
+//! node is connected to the serving node, or while the nodes choose a new one.
 
 use std::time::Duration;
 
 use wk_proto::peer::v1::State;
+use wk_raft::Group;
 use wk_types::{Incarnation, NodeId};
 
 use super::clocks::ClockOffsets;
 use super::members::Members;
-use super::reconciler::Reconciler;
+use super::node_report::is_lagging;
+use super::reconciler::{Reconciler, applied_indexes};
 use crate::limits::UNREACHABLE_AFTER;
 use crate::peer::PeerStatus;
 
@@ -41,10 +42,9 @@ fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerSta
     silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_ref().is_some_and(is_ready)
 }
 
-/// Whether the serving node reports that it delivers to this gateway of node `local_id`.
-fn delivers_to(serving_state: &State, local_id: NodeId, gateway: Incarnation) -> bool {
-    // UNTIL 0.4: a node of an earlier release reports neither `life` nor `gateways`.
-    serving_state.life == 0 || serving_state.gateways.get(&local_id.0.into()) == Some(&gateway)
+/// Whether a node reports that it delivers to this gateway of node `local_id`.
+fn delivers_to(state: &State, local_id: NodeId, gateway: Incarnation) -> bool {
+    state.gateways.get(&local_id.0.into()) == Some(&gateway)
 }
 
 impl Reconciler {
@@ -78,14 +78,25 @@ impl Reconciler {
         ClockOffsets::new(links.node(), links.peers().into_iter().map(|peer| (peer.node, links.peer_status(peer.node))))
     }
 
-    /// Gateway of this node, if the serving node delivers to it.
+    /// Gateway of this node, if all other nodes with shards deliver to it.
     pub fn served_gateway(&self) -> Option<Incarnation> {
-        let local = self.local();
-        let serving_state = self.links().peer_status(local.cluster_state.members().serving_node()?).last_state?;
-        self.links()
-            .processes()
-            .gateway_incarnation()
-            .filter(|gateway| delivers_to(&serving_state, local.node, *gateway))
+        let (local_id, members) = (self.local().node, self.local().cluster_state.members());
+        let gateway = self.links().processes().gateway_incarnation()?;
+        let others = members.list().iter().map(|member| member.id).filter(|id| *id != local_id);
+        let delivers = |id| self.links().peer_status(id).last_state.is_some_and(|state| delivers_to(&state, local_id, gateway));
+        others.filter(|id| members.has_shards(*id) && !members.is_down(*id)).all(delivers).then_some(gateway)
+    }
+
+    /// Whether the api of this node may answer requests from the local replicas, instead of forwarding them.
+    pub fn can_answer_requests(&self) -> bool {
+        let (local, members) = (self.local(), self.local().cluster_state.members());
+        let Some(serving_node) = members.serving_node() else { return true };
+        let (groups, serving_state) = (local.shards.groups().list(), self.links().peer_status(serving_node).last_state);
+        members.get(local.node).is_some_and(|member| member.is_synced)
+            && groups.iter().all(Group::is_replica_intact)
+            && serving_state.is_none_or(|state| !is_lagging(&applied_indexes(&groups), &state.applied))
+            && local.write_gate.outage_reason().is_none()
+            && self.links().differing_settings(local.node, serving_node).is_empty()
     }
 }
 
@@ -147,6 +158,5 @@ mod tests {
                 && !delivers_to(&serving_state(3), LOCAL_ID, 8)
                 && !delivers_to(&serving_state(3), NodeId(2), 7)
         );
-        assert!(delivers_to(&serving_state(0), LOCAL_ID, 8), "an earlier release");
     }
 }

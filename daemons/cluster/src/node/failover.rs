@@ -1,8 +1,8 @@
-//! Chooses the *serving node*, which does the work for the whole cluster, and replaces it when it is lost.
+//! Chooses the *serving node*, replaces it when it is lost, and keeps a leader in every raft group.
 //!
-//! The serving node leads all raft groups. When it is silent, the others elect new leaders. The leader of the node
-//! group then proposes the next serving node. The proposal is an entry of the raft log, so all nodes agree on it. Such
-//! an entry also moves the work away from a node that is alive but was drained by an operator.
+//! The serving node leads the node group, and the home of a shard leads its two groups. When a leader is silent, the
+//! others elect a new one. The leader of the node group then proposes the next serving node, and the next homes
+//! ([`super::placement`]). Proposals are entries of the raft log, so all nodes agree on them.
 //!
 //! No acknowledged message is lost, because each new leader has it in its log. The old node can store nothing more,
 //! because it no longer leads any group.
@@ -11,9 +11,11 @@
 //! next step.
 
 mod candidates;
+mod leaders;
+mod liveness;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
@@ -24,17 +26,23 @@ use tokio_util::sync::CancellationToken;
 use wk_raft::{Group, GroupId, ReadError, Status};
 use wk_types::NodeId;
 
+use super::NODE_GROUP;
 use super::members::{Member, MemberChange, Members};
-use super::reconciler::{LocalNode, Reconciler, can_lead_now, is_caught_up};
+use super::membership::can_lead_now;
+use super::reconciler::{LocalNode, Reconciler};
 use crate::ids::IdService;
 use crate::limits::{
-    ANNOUNCE_STOP_TIMEOUT, CAMPAIGN_RETRY_DELAY, CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT, FAILOVER_POLL_INTERVAL,
-    LEADERLESS_TIMEOUT, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, NO_QUORUM_GRACE_LEASES, PEER_STATE_INTERVAL,
-    PROCESS_STALL_THRESHOLD, RESTART_GRACE,
+    ANNOUNCE_STOP_TIMEOUT, CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT, FAILOVER_POLL_INTERVAL, LEAVE_TIMEOUT,
+    MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, NO_QUORUM_GRACE_LEASES, PEER_STATE_INTERVAL,
+    PROCESS_STALL_THRESHOLD, RESTART_GRACE, UNREACHABLE_AFTER,
 };
-use candidates::{CampaignScope, Defects, campaign_scope, is_lost, is_restart_overdue, leader_timeout, successors};
+use crate::peer::PeerStatus;
 
-pub(crate) use candidates::session_loss_change;
+use candidates::{Defects, is_lost, successors};
+use leaders::{Leaders, leader_silence};
+
+pub(crate) use candidates::{is_restart_overdue, session_loss_change};
+pub(crate) use liveness::Liveness;
 
 /// Ensures that one node is always serving. Clones share their state.
 #[derive(Debug, Clone)]
@@ -45,8 +53,8 @@ pub struct Failover {
     raft_lease: Duration,
     /// Progress of this node in its current serving term.
     term_progress: Arc<Mutex<TermProgress>>,
-    /// Cancelled when this node is about to stop.
-    leave_token: CancellationToken,
+    /// Time at which this node began to stop.
+    leaving_since: Arc<OnceLock<Instant>>,
 }
 
 /// Progress of a node that starts to serve.
@@ -59,29 +67,33 @@ struct TermProgress {
     confirmed_groups: HashSet<GroupId>,
 }
 
-/// A group without a leader.
-#[derive(Debug)]
-struct LeaderlessGroup {
-    since: Instant,
-    /// When this node last campaigned. A new election too early would invalidate votes that are on their way.
-    campaigned_at: Option<Instant>,
+/// What one round knows about the members.
+struct Round<'a> {
+    local_id: NodeId,
+    members: &'a Members,
+    liveness: &'a Liveness,
+    raft_lease: Duration,
+    defects: HashMap<NodeId, Defects>,
+    /// The serving node, if it has restarted and cannot win the election in the node group.
+    overdue_serving_node: Option<NodeId>,
+}
+
+impl Round<'_> {
+    fn is_lost(&self, id: NodeId) -> bool {
+        self.liveness.is_lost(id) || self.overdue_serving_node == Some(id)
+    }
+
+    fn defects_of(&self, id: NodeId) -> Defects {
+        self.defects.get(&id).copied().unwrap_or_default()
+    }
 }
 
 /// State kept between two rounds.
 #[derive(Debug, Default)]
 struct MonitorState {
-    /// When the serving node was lost, or its restart became overdue.
-    lost_since: Option<Instant>,
-    /// Groups without a living leader.
-    leaderless: HashMap<GroupId, LeaderlessGroup>,
-    /// Groups whose leadership this node has begun to transfer. They accept no more writes here, so the transfer must
-    /// be completed.
-    transferring: HashSet<GroupId>,
+    leaders: Leaders,
     /// Time since which this node has led the node group while another node is the serving node.
     leading_since: Option<Instant>,
-    /// When this process first saw each member. Silence is counted from then on, so that a new member does not count as
-    /// lost at once.
-    first_seen: HashMap<NodeId, Instant>,
     /// Lost nodes whose clients were already declared lost.
     declared_lost: HashSet<NodeId>,
     /// Lost nodes, each with the time from which its clients may be declared lost.
@@ -101,7 +113,7 @@ impl Failover {
             id_service,
             raft_lease,
             term_progress: Arc::default(),
-            leave_token: CancellationToken::new(),
+            leaving_since: Arc::default(),
         }
     }
 
@@ -118,41 +130,49 @@ impl Failover {
         self.reconciler.local()
     }
 
-    /// Reasons why a node should not serve next.
-    fn defects_of(&self, members: &Members, id: NodeId) -> Defects {
-        let LocalNode { node: local_id, write_gate, .. } = self.local();
-        let cannot_store = match id == *local_id {
-            true => write_gate.outage_reason().is_some(),
-            false => {
-                self.reconciler.links().peer_status(id).last_state.is_some_and(|state| !state.cannot_store.is_empty())
+    /// Reasons why each member should not serve next.
+    fn defects(&self, members: &Members, liveness: &Liveness) -> HashMap<NodeId, Defects> {
+        let (LocalNode { node: local_id, write_gate, .. }, clocks) = (self.local(), self.reconciler.clock_offsets());
+        let defects_of = |Member { id, drained, .. }: &Member| {
+            let peer = liveness.peer(*id);
+            let (cannot_store, is_leaving) = match id == local_id {
+                true => (write_gate.outage_reason().is_some(), self.is_leaving()),
+                false => (peer.last_state.as_ref().is_some_and(|state| !state.cannot_store.is_empty()), is_stopping(peer)),
+            };
+            Defects {
+                is_down: members.is_down(*id),
+                cannot_store: cannot_store || is_leaving,
+                is_drained: *drained || is_leaving,
+                has_wrong_clock: clocks.is_outlier(*id),
             }
         };
-        let is_drained = members.get(id).is_some_and(|member| member.drained);
-        Defects { cannot_store, is_drained, has_wrong_clock: self.reconciler.clock_offsets().is_outlier(id) }
+        members.list().iter().map(|member| (member.id, defects_of(member))).collect()
     }
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let (mut monitor, started) = (MonitorState::default(), Instant::now());
-        loop {
-            let round_start = Instant::now();
-            // Cancel-safe: an interrupted step is repeated in the next round.
-            tokio::select! {
-                () = self.run_round(&mut monitor, started) => {}
-                () = stop.cancelled() => return,
+        let (mut monitor, mut liveness) = (MonitorState::default(), Liveness::default());
+        let mut members_rx = self.reconciler.subscribe_members();
+        let rounds = async {
+            loop {
+                let (round_start, members) = (Instant::now(), Arc::clone(&members_rx.borrow_and_update()));
+                liveness.update(&members, self.reconciler.links());
+                let is_changing = self.run_round(&members, &liveness, &mut monitor).await;
+                monitor.previous_round = Some(round_start);
+                let is_urgent = is_changing || liveness.has_suspects();
+                let delay = if is_urgent { FAILOVER_POLL_INTERVAL } else { PEER_STATE_INTERVAL };
+                // The result is ignored: the next round begins after the delay, or when the members change.
+                drop(timeout(delay, members_rx.changed()).await);
             }
-            monitor.previous_round = Some(round_start);
-            let delay = if monitor.lost_since.is_some() { FAILOVER_POLL_INTERVAL } else { PEER_STATE_INTERVAL };
-            tokio::select! {
-                () = sleep(delay) => {}
-                () = stop.cancelled() => return,
-            }
-        }
+        };
+        stop.run_until_cancelled(rounds).await;
     }
 
-    /// Reads the newest message ids in advance, which makes a failover faster. Runs until `stop`.
-    pub async fn prefetch_newest_id(self, stop: CancellationToken) {
-        let LocalNode { shards, cluster_state, .. } = self.local();
+    /// Reads the newest message ids in advance, which makes a failover faster. When this node gains shards, its ids
+    /// continue above them. Runs until `stop`.
+    pub async fn track_newest_id(self, stop: CancellationToken) {
+        let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
+        let mut home_count = 0;
         while stop.run_until_cancelled(sleep(PEER_STATE_INTERVAL)).await.is_some() {
             while shards.newest_id().has_unscanned()
                 && cluster_state.members().serving_node().is_some()
@@ -164,93 +184,60 @@ impl Failover {
                     return;
                 }
             }
+            let current_count = cluster_state.members().shard_map().map_or(0, |map| map.home_count(*local_id));
+            if std::mem::replace(&mut home_count, current_count) < current_count {
+                stop.run_until_cancelled(self.advance_message_ids()).await;
+            }
         }
     }
 
-    async fn run_round(&self, monitor: &mut MonitorState, started: Instant) {
-        let LocalNode { node: local_id, shards, node_group, cluster_state, write_gate } = self.local();
-        let (members, groups) = (cluster_state.members(), shards.groups().list());
+    /// Returns whether leaders are changing.
+    async fn run_round(&self, members: &Members, liveness: &Liveness, monitor: &mut MonitorState) -> bool {
+        let LocalNode { node: local_id, shards, node_group, write_gate, .. } = self.local();
         write_gate.set_clocks_differ(self.reconciler.clock_offsets().has_large_skew());
-        let Some(serving_node) = members.serving_node() else { return };
+        let Some(serving_node) = members.serving_node() else { return false };
+        let mut groups = shards.groups().list();
         // Disable elections by raft timers, because several candidates would split the votes.
         groups.iter().for_each(|group| group.set_auto_election(false));
-        monitor.first_seen.retain(|id, _| members.get(*id).is_some());
-        for member in members.list() {
-            monitor.first_seen.entry(member.id).or_insert_with(Instant::now);
-        }
-        let first_seen = monitor.first_seen.clone();
-        let known_for = |id: NodeId| first_seen.get(&id).unwrap_or(&started).elapsed();
-        let is_serving_overdue = serving_node != *local_id
-            && is_restart_overdue(&self.reconciler.links().peer_status(serving_node), self.raft_lease);
         // An overdue node that leads the node group keeps its serving term. The others only campaign in the groups that
         // it could not win, and hand them back.
-        let has_missed_election = is_serving_overdue && !self.is_led_by(node_group, serving_node).await;
-        let is_node_lost = |id: NodeId| {
-            id != *local_id
-                && (is_lost(&self.reconciler.links().peer_status(id), self.raft_lease, known_for(id))
-                    || (has_missed_election && id == serving_node))
+        let has_missed_election = is_restart_overdue(liveness.peer(serving_node), self.raft_lease)
+            && !self.is_led_by(node_group, serving_node).await;
+        let round = Round {
+            local_id: *local_id,
+            members,
+            liveness,
+            raft_lease: self.raft_lease,
+            defects: self.defects(members, liveness),
+            overdue_serving_node: has_missed_election.then_some(serving_node),
         };
-        monitor.transferring.retain(|id| groups.iter().any(|group| group.id() == *id && group.is_leader()));
-        let is_serving_lost = is_node_lost(serving_node);
-        monitor.lost_since =
-            (is_serving_lost || is_serving_overdue).then(|| monitor.lost_since.unwrap_or_else(Instant::now));
-        let defects_of = |id: NodeId| self.defects_of(&members, id);
-        monitor.clock_wrong_since =
-            defects_of(*local_id).has_wrong_clock.then(|| monitor.clock_wrong_since.unwrap_or_else(Instant::now));
-        let successors = successors(&members, |id| !is_node_lost(id), defects_of);
-        let scope = if serving_node == *local_id {
-            CampaignScope::All
-        } else {
-            campaign_scope(&successors, *local_id, monitor.lost_since.map(|since| since.elapsed()))
-        };
-        let mut leaderless = Vec::new();
-        for group in &groups {
-            let leader = group.leader();
-            if leader.is_none_or(is_node_lost)
-                || (leader != Some(*local_id) && self.has_stopped_leading(group, leader).await)
-            {
-                leaderless.push(group.clone());
-            }
-        }
-        campaign(leaderless, scope, monitor).await;
-        if serving_node == *local_id {
-            monitor.leading_since = None;
-            if let Some(successor) = successors.first() {
-                // This node has begun to transfer these groups, so they accept no writes here. Complete the transfer
-                // first. The other node then hands the groups back.
-                let half_transferred: Vec<Group> =
-                    groups.iter().filter(|group| monitor.transferring.contains(&group.id())).cloned().collect();
-                transfer_leadership(half_transferred, *successor, monitor).await;
-            }
-            self.declare_sessions_lost(&members, is_node_lost, monitor).await;
-            return self.step_down_if_unfit(&members, &groups, monitor).await;
-        }
-
-        monitor.leading_since = node_group.is_leader().then(|| monitor.leading_since.unwrap_or_else(Instant::now));
+        let since = |previous: Option<Instant>| previous.unwrap_or_else(Instant::now);
+        monitor.clock_wrong_since = round.defects_of(*local_id).has_wrong_clock.then(|| since(monitor.clock_wrong_since));
+        let leads_for_other = serving_node != *local_id && node_group.is_leader();
+        monitor.leading_since = leads_for_other.then(|| since(monitor.leading_since));
         let cannot_lead = monitor.leading_since.is_some_and(|since| since.elapsed() > CANNOT_LEAD_TIMEOUT);
-        let fixes_storage_outage =
-            |next: NodeId| defects_of(serving_node).cannot_store && !defects_of(next).cannot_store;
-        match successors.first() {
-            Some(next) if node_group.is_leader() && (is_serving_lost || cannot_lead || fixes_storage_outage(*next)) => {
-                self.propose_serving_node(*next, &members, false).await
-            }
-            _ => {
-                let can_transfer = |group: &&Group| {
-                    let status = group.status();
-                    status.voters.contains(&serving_node) && is_caught_up(&status, serving_node, *local_id)
-                };
-                transfer_leadership(
-                    groups.iter().filter(|group| group.is_leader()).filter(can_transfer).cloned().collect(),
-                    serving_node,
-                    monitor,
-                )
-                .await;
-            }
+        let must_replace = |next: &NodeId| {
+            let fixes_storage_outage = round.defects_of(serving_node).cannot_store && !round.defects_of(*next).cannot_store;
+            leads_for_other && (round.is_lost(serving_node) || cannot_lead || fixes_storage_outage)
+        };
+        let successors = successors(members, |id| !round.is_lost(id), |id| round.defects_of(id));
+        let replacement = successors.first().copied().filter(must_replace);
+        if replacement.is_some() {
+            // Nothing is handed back to the node that is about to be replaced.
+            groups.retain(|group| !group.is_leader() || !follows_serving_node(members, group));
         }
+        let is_changing = monitor.leaders.step(&round, &groups).await;
+        if let Some(next) = replacement {
+            self.propose_serving_node(next, members, false).await;
+        } else if serving_node == *local_id {
+            self.declare_sessions_lost(members, |id| round.is_lost(id) && members.shard_map().is_none(), monitor).await;
+            self.step_down_if_unfit(&round, &groups, monitor).await;
+        }
+        is_changing || replacement.is_some()
     }
 
     /// Declares the clients of a silent node lost, so that the cluster no longer waits for them. The node learns of it
-    /// when it is back.
+    /// when it is back. UNTIL 0.5: remove it. With a shard map, such a node is marked as down.
     async fn declare_sessions_lost(
         &self,
         members: &Members,
@@ -283,37 +270,26 @@ impl Failover {
         monitor.declared_lost.insert(*id);
     }
 
-    /// Whether the last known leader of a group is alive, but no longer leads. This happens if it lacks entries after a
-    /// restart, because the other nodes then do not elect it.
-    async fn has_stopped_leading(&self, group: &Group, leader: Option<NodeId>) -> bool {
-        let Some(limit) =
-            leader.and_then(|leader| leader_timeout(&self.reconciler.links().peer_status(leader), self.raft_lease))
-        else {
-            return false;
-        };
-        leader_silence(group).await.is_some_and(|silence| silence > limit)
-    }
-
     async fn is_led_by(&self, group: &Group, node: NodeId) -> bool {
         group.leader() == Some(node) && leader_silence(group).await.is_some_and(|silence| silence <= self.raft_lease)
     }
 
     /// Lets another node with all data serve, if this node stops, was drained, cannot store, or has a wrong clock.
-    async fn step_down_if_unfit(&self, members: &Members, groups: &[Group], monitor: &MonitorState) {
-        let LocalNode { node: local_id, write_gate, .. } = self.local();
-        let (is_leaving, is_drained) = (self.is_leaving(), members.get(*local_id).is_some_and(|member| member.drained));
+    async fn step_down_if_unfit(&self, round: &Round<'_>, groups: &[Group], monitor: &MonitorState) {
+        let (LocalNode { node: local_id, write_gate, .. }, members) = (self.local(), round.members);
         let has_wrong_clock = monitor.clock_wrong_since.is_some_and(|since| since.elapsed() > CLOCK_SKEW_TIMEOUT);
         let local_defects = Defects {
-            cannot_store: is_leaving || write_gate.should_fail_over(),
-            is_drained: is_leaving || is_drained,
+            cannot_store: self.is_leaving() || write_gate.should_fail_over(),
             has_wrong_clock,
+            ..round.defects_of(*local_id)
         };
         if local_defects == Defects::default() {
             return;
         }
         let is_ready = |status: &Status, id| status.voters.contains(&id) && can_lead_now(status, id, *local_id);
-        let can_serve = |id: NodeId| groups.iter().all(|group| !group.is_leader() || is_ready(&group.status(), id));
-        let defects_of = |id: NodeId| self.defects_of(members, id);
+        let handed_over = || groups.iter().filter(|group| group.is_leader() && follows_serving_node(members, group));
+        let can_serve = |id: NodeId| !round.is_lost(id) && handed_over().all(|group| is_ready(&group.status(), id));
+        let defects_of = |id: NodeId| round.defects_of(id);
         if let Some(next) =
             successors(members, can_serve, defects_of).first().filter(|next| defects_of(**next) < local_defects)
         {
@@ -352,8 +328,10 @@ impl Failover {
             super::reconciler::explain_no_quorum(&members, *local_id, |node| self.reconciler.links().peer_status(node))
         };
         if self.term_progress.lock().serving_term != Some(serving_term) {
-            let groups = shards.groups().list();
-            let leads_all = groups.len() > usize::from(shards.shard_count()) && groups.iter().all(Group::is_leader);
+            let mut groups = shards.groups().list();
+            let are_open = groups.len() > usize::from(shards.shard_count());
+            groups.retain(|group| follows_serving_node(&members, group));
+            let leads_all = are_open && groups.iter().all(Group::is_leader);
             if !leads_all || !self.confirm_all_groups(groups).await {
                 return Err(no_quorum());
             }
@@ -361,7 +339,7 @@ impl Failover {
                 self.advance_message_ids().await;
             }
             self.term_progress.lock().serving_term = Some(serving_term);
-            tracing::info!(serving_term, "this node is the serving node and leads all groups");
+            tracing::info!(serving_term, "this node is the serving node");
         }
         let is_confirmed = match timeout(2 * self.raft_lease, node_group.read_barrier()).await {
             Ok(Ok(())) => true,
@@ -381,7 +359,7 @@ impl Failover {
         }
     }
 
-    /// Whether this node is confirmed to lead all groups, with everything applied that was acknowledged before.
+    /// Whether this node is confirmed to lead all these groups, with everything applied that was acknowledged before.
     async fn confirm_all_groups(&self, groups: Vec<Group>) -> bool {
         let unconfirmed: Vec<Group> = {
             let progress = self.term_progress.lock();
@@ -400,7 +378,7 @@ impl Failover {
         all_confirmed
     }
 
-    /// Makes new message ids larger than those of the previous serving node, even if the clocks differ.
+    /// Makes new message ids larger than those of all stored messages, even if the clocks differ.
     async fn advance_message_ids(&self) {
         let shards = self.local().shards.clone();
         match spawn_blocking(move || shards.newest_id().get(shards.db())).await {
@@ -412,12 +390,28 @@ impl Failover {
 
     /// Announces that this node is about to stop, so that another one takes over as soon as possible.
     pub fn begin_leaving(&self) {
-        self.leave_token.cancel();
+        self.leaving_since.get_or_init(Instant::now);
     }
 
     /// Whether this node is about to stop.
     pub fn is_leaving(&self) -> bool {
-        self.leave_token.is_cancelled()
+        self.leaving_since.get().is_some()
+    }
+
+    /// Number of shards for whose move a stop of this node should still wait.
+    pub fn leaving_shards(&self) -> usize {
+        let (members, links) = (self.local().cluster_state.members(), self.reconciler.links());
+        let is_in_time = self.leaving_since.get().is_some_and(|since| since.elapsed() < LEAVE_TIMEOUT);
+        let can_move = is_in_time && self.has_successor(&members, true);
+        let is_possible = can_move && self.reconciler.reaches_majority(UNREACHABLE_AFTER, Duration::MAX);
+        members.shard_map().filter(|_| is_possible).map_or(0, |map| map.home_count(links.node()))
+    }
+
+    /// Whether another voter is alive. `must_stay`: it must not be stopping either.
+    fn has_successor(&self, members: &Members, must_stay: bool) -> bool {
+        let links = self.reconciler.links();
+        let is_alive = |peer: PeerStatus| !is_lost(&peer, self.raft_lease, Duration::MAX) && !(must_stay && is_stopping(&peer));
+        members.voters().into_iter().any(|id| id != links.node() && is_alive(links.peer_status(id)))
     }
 
     /// Prepares the end of this process: the other nodes take over, or wait for its restart. Returns when they are
@@ -425,21 +419,20 @@ impl Failover {
     pub async fn announce_stop(&self) {
         let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
         let (members, links) = (cluster_state.members(), self.reconciler.links());
-        let leads_any =
-            members.serving_node() == Some(*local_id) || shards.groups().list().iter().any(Group::is_leader);
-        if !leads_any
-            || successors(
-                &members,
-                |id| !is_lost(&links.peer_status(id), self.raft_lease, Duration::MAX),
-                |_| Defects::default(),
-            )
-            .is_empty()
-        {
+        let groups = shards.groups().list();
+        let has_work = members.shard_map().is_some() || members.has_shards(*local_id) || groups.iter().any(Group::is_leader);
+        if !has_work || !self.has_successor(&members, self.is_leaving()) {
             return;
         }
         let acknowledged = async {
-            if self.leave_token.is_cancelled() {
-                while shards.groups().list().iter().any(Group::is_leader) {
+            if self.is_leaving() {
+                // Shards that have not left by now cannot be moved any more, because their workers have ended.
+                let is_handed_over = |group: &Group| {
+                    let members = cluster_state.members();
+                    !group.is_leader()
+                        || (!follows_serving_node(&members, group) && members.preferred_leader(group.id()) == Some(*local_id))
+                };
+                while !groups.iter().all(is_handed_over) {
                     sleep(FAILOVER_POLL_INTERVAL).await;
                 }
             } else {
@@ -456,43 +449,14 @@ impl Failover {
     }
 }
 
-/// Time since a group last heard from its leader. `None`: the group does not answer, because it waits for a disk.
-async fn leader_silence(group: &Group) -> Option<Duration> {
-    timeout(PEER_STATE_INTERVAL, group.since_leader_contact()).await.ok()?.ok()
+/// Whether the serving node should lead a group.
+fn follows_serving_node(members: &Members, group: &Group) -> bool {
+    group.id() == NODE_GROUP || members.shard_map().is_none()
 }
 
-/// Campaigns in groups without a leader.
-async fn campaign(leaderless: Vec<Group>, scope: CampaignScope, monitor: &mut MonitorState) {
-    monitor.leaderless.retain(|id, _| leaderless.iter().any(|group| group.id() == *id));
-    let mut due_groups = Vec::new();
-    for group in leaderless {
-        let entry = monitor
-            .leaderless
-            .entry(group.id())
-            .or_insert_with(|| LeaderlessGroup { since: Instant::now(), campaigned_at: None });
-        let is_due = scope == CampaignScope::All
-            || (scope == CampaignScope::LongLeaderless && entry.since.elapsed() > LEADERLESS_TIMEOUT);
-        if is_due && entry.campaigned_at.is_none_or(|campaigned_at| campaigned_at.elapsed() > CAMPAIGN_RETRY_DELAY) {
-            entry.campaigned_at = Some(Instant::now());
-            due_groups.push(group);
-        }
-    }
-    // The error is ignored: a failed group ends the process soon.
-    stream::iter(due_groups)
-        .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |group| async move { drop(group.campaign().await) })
-        .await;
-}
-
-/// Asks another node to lead these groups. Each round repeats the request, because a request may be lost, or arrive
-/// before the last entries.
-async fn transfer_leadership(groups: Vec<Group>, target: NodeId, monitor: &mut MonitorState) {
-    monitor.transferring.extend(groups.iter().map(Group::id));
-    stream::iter(groups)
-        .for_each_concurrent(
-            MEMBER_CHANGE_CONCURRENCY,
-            |group| async move { drop(group.transfer_leader(target).await) },
-        )
-        .await;
+/// Whether a whole node is stopping.
+fn is_stopping(peer: &PeerStatus) -> bool {
+    peer.last_state.as_ref().and_then(|state| state.table.as_ref()).is_some_and(|table| table.quiescing)
 }
 
 /// Returns the id of the group if this node is confirmed to lead it.

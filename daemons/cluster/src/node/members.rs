@@ -1,18 +1,21 @@
 //! Members of the cluster, stored in the node group since the first join.
 //!
 //! While there is only one node, the list is empty. The first member has created the cluster. It is the *serving node*,
-//! which does the work for the whole cluster, until another node takes over ([`super::failover`]). The other members
-//! keep replicas.
+//! which runs webhooks and plugins for the whole cluster, until another node takes over ([`super::failover`]). The
+//! shard map says on which members the workers and leaders are.
 //!
 //! Commands about members have version 3 and enable a feature. So a release without cluster support refuses such data.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{DecodeError, Reader, put_text};
+use wk_node::shard_map::{MapChange, ShardMap};
 use wk_store::keys::{SysKind, sys};
-use wk_store::{Cf, DataDb, StoreError};
+use wk_store::{Cf, DataDb, GroupId, StoreError};
 use wk_types::{NodeId, features};
 
-use super::NODE_GROUP;
+use super::{NODE_GROUP, shard_map_codec, shard_of_group};
 
 /// Version of commands about members.
 pub(super) const VERSION: u8 = 3;
@@ -22,9 +25,13 @@ const KIND_SET_SERVING: u8 = 5;
 const KIND_LOSE_SESSIONS: u8 = 6;
 const KIND_DRAIN: u8 = 8;
 const KIND_LEAVE: u8 = 9;
+const KIND_DISTRIBUTE: u8 = 10;
+const KIND_SHARD_MAP: u8 = 11;
 /// Row version of an earlier release, in which the first member always served.
 const ROW_VERSION_V1: u8 = 1;
 const ROW_VERSION: u8 = 2;
+/// Version of a row that begins with the shard map.
+const ROW_VERSION_SHARD_MAP: u8 = 3;
 
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +43,7 @@ pub struct Member {
     pub join_nonce: u64,
     /// The node has finished copying all groups after it joined.
     pub is_synced: bool,
-    /// An operator does not want this node to serve.
+    /// An operator does not want this node to serve or to have shards.
     pub drained: bool,
     /// How often the clients of this node were declared lost. Clients that connected before have missed messages, and
     /// must reconnect.
@@ -54,6 +61,8 @@ pub struct Members {
     /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes
     /// and entries the old one had confirmed.
     removed_ids: Vec<NodeId>,
+    /// `None`: the serving node is the home of all shards. UNTIL 0.5: that is only so below feature level 8.
+    shard_map: Option<ShardMap>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,6 +98,18 @@ pub enum MemberChange {
     },
     /// An operator removes the node.
     Leave(NodeId),
+    /// Creates the shard map, in which the serving node is the home of all shards.
+    Distribute {
+        /// Number of shards.
+        shard_count: u16,
+    },
+    /// Changes the shard map, if it still has this epoch.
+    ShardMap {
+        /// Epoch of the map for which the change was planned.
+        epoch: u64,
+        /// The change.
+        change: MapChange,
+    },
 }
 
 /// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the
@@ -137,7 +158,7 @@ impl Members {
         self.serving_term
     }
 
-    /// Members that vote in each group, ascending. Only members with full replicas vote, and the serving node always
+    /// Members that vote in the node group, ascending. Only members with full replicas vote, and the serving node always
     /// does.
     pub fn voters(&self) -> Vec<NodeId> {
         let mut voters: Vec<NodeId> =
@@ -146,6 +167,50 @@ impl Members {
         voters.truncate(voter_count(voters.len()));
         voters.sort_unstable();
         voters
+    }
+
+    /// The homes of the shards. `None`: the serving node does all the work.
+    pub fn shard_map(&self) -> Option<&ShardMap> {
+        self.shard_map.as_ref()
+    }
+
+    /// Whether the cluster has marked a node as down.
+    pub fn is_down(&self, id: NodeId) -> bool {
+        self.shard_map.as_ref().is_some_and(|map| map.is_down(id))
+    }
+
+    /// Whether a node has workers that own buckets.
+    pub fn has_shards(&self, id: NodeId) -> bool {
+        self.shard_map.as_ref().map_or(self.serving_node == Some(id), |map| map.home_count(id) > 0)
+    }
+
+    /// Epoch of the table that the processes get. It increases with each failover and each change of the shard map.
+    pub fn table_epoch(&self) -> u64 {
+        self.serving_term + 1 + self.shard_map.as_ref().map_or(0, |map| map.epoch)
+    }
+
+    /// Node that should lead a group. `None`: there are no other nodes.
+    pub fn preferred_leader(&self, group: GroupId) -> Option<NodeId> {
+        match (&self.shard_map, shard_of_group(group)) {
+            (Some(map), Some(shard)) => map.preferred_leader(shard.into()),
+            _ => self.serving_node,
+        }
+    }
+
+    /// Members that should vote in a group, ascending. For a shard these are its home and its next home, which have to
+    /// lead it, and as many voters of the node group as make up the usual number. Every member has all data, so the
+    /// votes can follow the shards at once.
+    pub fn group_voters(&self, group: GroupId) -> Vec<NodeId> {
+        let node_voters = self.voters();
+        let (Some(map), Some(shard)) = (&self.shard_map, shard_of_group(group)) else { return node_voters };
+        let homes = [&map.channel_pool().nodes, &map.channel_pool().next_nodes, &map.targets];
+        let mut voters: BTreeSet<NodeId> = homes.iter().filter_map(|nodes| nodes.get(usize::from(shard))).copied().collect();
+        for id in &node_voters {
+            if voters.len() < node_voters.len() || node_voters.len() == 1 {
+                voters.insert(*id);
+            }
+        }
+        voters.into_iter().collect()
     }
 
     /// Whether a node was removed from the cluster.
@@ -192,14 +257,17 @@ impl Members {
                     && self.serving_node != Some(node)
                     && self.get(node).is_some_and(|member| member.is_synced);
                 if is_valid {
-                    // Clients of the previous node may have missed messages.
-                    let previous =
-                        self.list.iter_mut().filter(|member| Some(member.id) == self.serving_node && !graceful);
+                    // Clients of the previous node may have missed messages. With a shard map, that node is marked as
+                    // down instead.
+                    let lost_node = self.serving_node.filter(|_| !graceful && self.shard_map.is_none());
+                    let previous = self.list.iter_mut().filter(|member| Some(member.id) == lost_node);
                     previous.for_each(|member| member.session_losses += 1);
                     (self.serving_node, self.serving_term) = (Some(node), serving_term);
                 }
                 is_valid
             }
+            // Proposed before the shard map was created. With a map, only a node that is down may lose its sessions.
+            MemberChange::LoseSessions { .. } if self.shard_map.is_some() => false,
             MemberChange::LoseSessions { node, session_losses } => {
                 let mut others = self.list.iter_mut().filter(|member| Some(member.id) != self.serving_node);
                 let member = others.find(|member| member.id == node && member.session_losses + 1 == session_losses);
@@ -210,19 +278,49 @@ impl Members {
                 member.map(|member| member.drained = drained).is_some()
             }
             MemberChange::Leave(id) => {
-                let can_leave = self.get(id).is_some() && self.serving_node() != Some(id);
+                let can_leave = self.get(id).is_some() && self.serving_node() != Some(id) && !self.has_shards(id);
                 if can_leave {
                     self.list.retain(|member| member.id != id);
                     self.removed_ids.push(id);
+                    if let Some(map) = &mut self.shard_map {
+                        map.down.remove(&id);
+                        if map.targets.contains(&id) {
+                            let targets = map.channel_pool().nodes.clone();
+                            map.apply(map.epoch, &MapChange::Plan(targets));
+                        }
+                    }
                 }
                 can_leave
             }
+            MemberChange::Distribute { shard_count } => {
+                let serving_node = self.serving_node.filter(|_| self.shard_map.is_none());
+                serving_node.map(|node| self.shard_map = Some(ShardMap::new(node, shard_count.into()))).is_some()
+            }
+            MemberChange::ShardMap { epoch, change } => self.change_shard_map(epoch, &change),
         }
+    }
+
+    fn change_shard_map(&mut self, epoch: u64, change: &MapChange) -> bool {
+        let (named_nodes, failed_node) = match change {
+            MapChange::Plan(targets) => (targets.as_slice(), None),
+            MapChange::Down { node, successors } => (successors.as_slice(), Some(*node)),
+            _ => (&[][..], None),
+        };
+        let are_members = named_nodes.iter().chain(&failed_node).all(|id| self.get(*id).is_some());
+        let newly_down = failed_node.filter(|node| !self.is_down(*node));
+        let is_applied = are_members && self.shard_map.as_mut().is_some_and(|map| map.apply(epoch, change));
+        for member in self.list.iter_mut().filter(|member| is_applied && Some(member.id) == newly_down) {
+            member.session_losses += 1;
+        }
+        is_applied
     }
 
     pub fn encode_row(&self) -> BytesMut {
         let mut out = BytesMut::new();
-        out.put_u8(ROW_VERSION);
+        out.put_u8(if self.shard_map.is_some() { ROW_VERSION_SHARD_MAP } else { ROW_VERSION });
+        if let Some(map) = &self.shard_map {
+            shard_map_codec::put_map(&mut out, map);
+        }
         out.put_u16_le(self.serving_node.map_or(0, |serving_node| serving_node.0));
         out.put_u64_le(self.serving_term);
         // The length fits: there are at most 1,023 node ids.
@@ -242,12 +340,13 @@ impl Members {
     /// Decodes the database row.
     pub fn decode(row: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader::new(row);
-        let has_terms = match r.u8("version")? {
-            ROW_VERSION_V1 => false,
-            ROW_VERSION => true,
+        let (has_terms, shard_map) = match r.u8("version")? {
+            ROW_VERSION_V1 => (false, None),
+            ROW_VERSION => (true, None),
+            ROW_VERSION_SHARD_MAP => (true, Some(shard_map_codec::read_map(&mut r)?)),
             _ => return Err(DecodeError::OutOfRange("version")),
         };
-        let mut members = Self::default();
+        let mut members = Self { shard_map, ..Self::default() };
         if has_terms {
             members.serving_node = Some(NodeId(r.u16("node that serves")?)).filter(|serving_node| serving_node.0 != 0);
             members.serving_term = r.u64("turn")?;
@@ -322,6 +421,15 @@ impl MemberChange {
                 out.put_u8(KIND_LEAVE);
                 out.put_u16_le(id.0);
             }
+            Self::Distribute { shard_count } => {
+                out.put_u8(KIND_DISTRIBUTE);
+                out.put_u16_le(*shard_count);
+            }
+            Self::ShardMap { epoch, change } => {
+                out.put_u8(KIND_SHARD_MAP);
+                out.put_u64_le(*epoch);
+                shard_map_codec::put_change(&mut out, change);
+            }
         }
         out.freeze()
     }
@@ -340,6 +448,10 @@ impl MemberChange {
             KIND_LOSE_SESSIONS => Some(Self::LoseSessions { node: read_id(r)?, session_losses: r.u32("losses").ok()? }),
             KIND_DRAIN => Some(Self::Drain { node: read_id(r)?, drained: r.u8("drained").ok()? != 0 }),
             KIND_LEAVE => read_id(r).map(Self::Leave),
+            KIND_DISTRIBUTE => Some(Self::Distribute { shard_count: r.u16("shards").ok()? }),
+            KIND_SHARD_MAP => {
+                Some(Self::ShardMap { epoch: r.u64("epoch").ok()?, change: shard_map_codec::read_change(r)? })
+            }
             _ => None,
         }
     }
@@ -354,6 +466,8 @@ impl MemberChange {
             Self::Drain { node, drained: true } => format!("node {node} is not to serve"),
             Self::Drain { node, drained: false } => format!("node {node} may serve again"),
             Self::Leave(id) => format!("node {id} leaves"),
+            Self::Distribute { shard_count } => format!("{shard_count} shards are distributed over the nodes"),
+            Self::ShardMap { change, .. } => shard_map_codec::describe_change(change),
         }
     }
 }
@@ -381,6 +495,22 @@ impl Members {
             );
         }
         members
+    }
+
+    /// Like [`Members::for_test`], with one shard on each of `homes`.
+    pub(crate) fn distributed_for_test(count: u16, homes: &[u16]) -> Self {
+        let mut members = Self::for_test(count);
+        assert!(members.apply(MemberChange::Distribute { shard_count: u16::try_from(homes.len()).unwrap() }));
+        assert!(members.change_map_for_test(MapChange::Plan(homes.iter().copied().map(NodeId).collect())));
+        for pool in wk_types::Pool::ALL {
+            assert!(members.change_map_for_test(MapChange::Hold(pool)) && members.change_map_for_test(MapChange::Switch));
+        }
+        members
+    }
+
+    pub(crate) fn change_map_for_test(&mut self, change: MapChange) -> bool {
+        let epoch = self.shard_map.as_ref().unwrap().epoch;
+        self.apply(MemberChange::ShardMap { epoch, change })
     }
 }
 
@@ -508,5 +638,33 @@ mod tests {
             assert_eq!(change.describe(), description);
         }
         assert_eq!(MemberChange::decode(&mut Reader::new(&[99])), None);
+    }
+
+    #[test]
+    fn votes_of_a_shard_follow_its_home() {
+        let voters = |members: &Members, shard| -> Vec<u16> {
+            members.group_voters(crate::node::channel_group_id(shard)).iter().map(|id| id.0).collect()
+        };
+        let mut members = Members::distributed_for_test(4, &[2, 4]);
+        assert_eq!((voters(&members, 0), voters(&members, 1)), (vec![1, 2, 3], vec![1, 2, 4]));
+        assert!(members.change_map_for_test(MapChange::Plan([2, 3].map(NodeId).to_vec())));
+        assert_eq!(voters(&members, 1), [1, 3, 4], "the next home votes before the move begins");
+        assert_eq!(voters(&Members::distributed_for_test(9, &[9]), 0), [1, 2, 3, 4, 9]);
+        assert_eq!(voters(&Members::distributed_for_test(2, &[1]), 0), [1]);
+    }
+
+    #[test]
+    fn node_loses_its_sessions_once_and_leaves_only_without_shards() {
+        let [one, two, three] = [1, 2, 3].map(NodeId);
+        let mut members = Members::distributed_for_test(3, &[1, 2]);
+        assert!(!members.apply(MemberChange::Leave(two)));
+        for successor in [two, three] {
+            assert!(members.change_map_for_test(MapChange::Down { node: two, successors: vec![one, successor] }));
+            assert_eq!(members.get(two).unwrap().session_losses, 1);
+        }
+        assert_eq!(members.preferred_leader(crate::node::slot_group_id(1)), Some(three));
+        assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
+        assert!(members.change_map_for_test(MapChange::Switch) && members.apply(MemberChange::Leave(two)));
+        assert!(!members.is_down(two) && !members.change_map_for_test(MapChange::Plan(vec![one, two])));
     }
 }

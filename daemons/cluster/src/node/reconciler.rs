@@ -2,24 +2,29 @@
 //!
 //! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the
 //! members of the cluster, and makes the next step. So no step can hang, and a new leader continues where the old one
-//! stopped. The serving node leads all groups ([`super::failover`]).
+//! stopped.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::unix_ms;
 use wk_lifecycle::ServingLease;
 use wk_proto::peer::v1 as pb;
-use wk_raft::{Follower, Group, GroupError, Status};
+use wk_raft::Group;
 use wk_store::abort_process;
 use wk_types::{NodeId, features};
 
 use super::lost_entries;
 use super::members::{Member, MemberChange, Members};
+use super::membership::{execute_step, next_step};
 use super::shards::Shards;
 use super::state_machine::ClusterState;
 use crate::append::WriteGate;
@@ -27,9 +32,8 @@ use crate::channel::command::encode_record_loss;
 use crate::channel::restore_gap::RestoreHistory;
 use crate::config::PeerConfig;
 use crate::limits::{
-    CATCH_UP_TIMEOUT, CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT,
-    PEER_STATE_INTERVAL, RECONCILE_INTERVAL, REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, UNREACHABLE_AFTER,
-    VOTER_SILENCE_MAX,
+    CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT,
+    RECONCILE_INTERVAL, REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL, UNDISTRIBUTED_NODES_MAX,
 };
 use crate::maintenance::blocking_flush;
 use crate::peer::{PeerAddress, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
@@ -51,6 +55,8 @@ struct Inner {
     local: LocalNode,
     links: PeerLinks,
     peer_config: PeerConfig,
+    /// Nodes to which the network was too slow, with the time of the report and their `session_losses` at that time.
+    slow_links: Mutex<HashMap<NodeId, (Instant, u32)>>,
 }
 
 /// Clones share their state.
@@ -83,60 +89,10 @@ pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl 
     )
 }
 
-/// Next change that a group needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum MembershipStep {
-    /// Add a member as a learner, which then gets all data.
-    AddLearner(NodeId),
-    /// Make these nodes the voters.
-    SetVoters(Vec<NodeId>),
-    /// Remove a learner that has left the cluster.
-    RemoveLearner(NodeId),
-}
-
-/// Returns the next step for a group that node `local_id` leads. Only the serving node changes groups.
-fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
-    if members.serving_node()? != local_id {
-        return None;
-    }
-    let is_in_group = |id: &NodeId| status.voters.contains(id) || status.learners.contains(id);
-    if let Some(joiner) = members.list().iter().find(|member| !is_in_group(&member.id)) {
-        return Some(MembershipStep::AddLearner(joiner.id));
-    }
-    let voters = members.voters();
-    if status.voters != voters && voters.iter().all(|id| is_responsive(status, *id, local_id, VOTER_SILENCE_MAX)) {
-        return Some(MembershipStep::SetVoters(voters));
-    }
-    status.learners.iter().find(|id| members.get(**id).is_none()).map(|id| MembershipStep::RemoveLearner(*id))
-}
-
-/// Whether a node has nearly all log entries of a group that `local_id` leads.
-pub(super) fn is_caught_up(status: &Status, node: NodeId, local_id: NodeId) -> bool {
-    let last_index = status.last_index.unwrap_or(0);
-    let is_recent = |matched: u64| last_index.saturating_sub(matched) < REPLICA_LAG_ENTRIES_MAX;
-    node == local_id
-        || status
-            .followers
-            .iter()
-            .any(|follower| follower.node == node && follower.matched_index.is_some_and(is_recent))
-}
-
-/// Whether a node has nearly all log entries and answers, so that it could lead at once.
-pub(super) fn can_lead_now(status: &Status, node: NodeId, local_id: NodeId) -> bool {
-    is_responsive(status, node, local_id, REPLICA_SILENCE_MAX)
-}
-
-fn is_responsive(status: &Status, node: NodeId, local_id: NodeId, silence_max: Duration) -> bool {
-    let has_responded = |follower: &Follower| {
-        follower.node == node && follower.since_last_ack.is_some_and(|silence| silence < silence_max)
-    };
-    is_caught_up(status, node, local_id) && (node == local_id || status.followers.iter().any(has_responded))
-}
-
 impl Reconciler {
     /// Creates the reconciler. It also answers requests of other nodes.
     pub fn new(local: LocalNode, links: PeerLinks, peer_config: PeerConfig) -> Self {
-        let reconciler = Self { inner: Arc::new(Inner { local, links, peer_config }) };
+        let reconciler = Self { inner: Arc::new(Inner { local, links, peer_config, slow_links: Mutex::default() }) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
         reconciler.inner.links.set_handler(Arc::new(RequestHandler(Arc::downgrade(&reconciler.inner))));
         reconciler
@@ -163,6 +119,8 @@ impl Reconciler {
             client_addrs: peer_config.client_addrs(),
             session_losses,
             can_deliver: false,
+            is_distributed: members.shard_map().is_some(),
+            can_answer: false,
         }
     }
 
@@ -172,31 +130,32 @@ impl Reconciler {
         local.cluster_state.members().is_removed(local.node)
     }
 
-    /// Waits until this node has applied everything that was acknowledged, including entries acknowledged by a leader
-    /// that has since failed. If no other replica is left to confirm this, it continues after [`CATCH_UP_TIMEOUT`].
-    pub async fn wait_until_applied(&self) {
-        let Inner { local: LocalNode { node, shards, cluster_state, .. }, links, .. } = &*self.inner;
-        let is_alive = |leader: NodeId| {
-            leader == *node || links.peer_status(leader).silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
-        };
-        let is_applied = |group: &Group| group.leader().is_some_and(is_alive) && group.has_applied_current_term();
-        let all_applied = async {
-            while cluster_state.members().serving_node().is_some() && !shards.groups().list().iter().all(is_applied) {
-                tokio::time::sleep(PEER_STATE_INTERVAL).await;
-            }
-        };
-        if tokio::time::timeout(CATCH_UP_TIMEOUT, all_applied).await.is_err() {
-            tracing::warn!(
-                "no other replica confirms what was acknowledged last: the newest messages may be missing here"
-            );
+    /// Whether the cluster has marked this node as down.
+    pub fn is_down(&self) -> bool {
+        let local = &self.inner.local;
+        local.cluster_state.members().is_down(local.node)
+    }
+
+    /// Returns a receiver that is notified when the members change.
+    pub fn subscribe_members(&self) -> watch::Receiver<Arc<Members>> {
+        self.inner.local.cluster_state.subscribe()
+    }
+
+    /// Reports to the planner that the network to a node is too slow. Returns false if that was done recently.
+    pub fn report_slow_link(&self, member: &Member) -> bool {
+        let mut slow_links = self.inner.slow_links.lock();
+        let is_new = slow_links.get(&member.id).is_none_or(|(at, _)| at.elapsed() > FORCED_RECONNECT_COOLDOWN);
+        if is_new {
+            slow_links.insert(member.id, (Instant::now(), member.session_losses));
         }
+        is_new
     }
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
         let (mut members_rx, mut reported) =
             (self.inner.local.cluster_state.subscribe(), ReportedMismatches::default());
-        let mut ticks = tokio::time::interval(RECONCILE_INTERVAL);
+        let (mut ticks, mut earlier_applied) = (tokio::time::interval(RECONCILE_INTERVAL), Vec::new());
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let members = Arc::clone(&members_rx.borrow_and_update());
@@ -204,7 +163,7 @@ impl Reconciler {
             self.compare_settings(&members, &mut reported);
             // Cancel-safe: an interrupted step is repeated in the next round.
             tokio::select! {
-                () = self.reconcile(&members) => {}
+                () = self.reconcile(&members, &mut earlier_applied) => {}
                 () = stop.cancelled() => return,
             }
             tokio::select! {
@@ -246,44 +205,43 @@ impl Reconciler {
         }
     }
 
-    async fn reconcile(&self, members: &Members) {
+    /// `earlier_applied`: applied indexes of the local replicas in the previous round.
+    async fn reconcile(&self, members: &Members, earlier_applied: &mut Vec<u64>) {
         let LocalNode { node, shards, node_group, .. } = &self.inner.local;
-        let Some(serving_node) = members.serving_node() else { return };
+        if members.serving_node().is_none() {
+            return;
+        }
         // Open all channel groups now. A group opened by its first message would store this message on one disk only.
         shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
-        let groups = shards.groups();
-        let led_groups: Vec<(Group, Status)> = groups
-            .list()
-            .into_iter()
-            .map(|group| (group.clone(), group.status()))
-            .filter(|(group, _)| group.is_leader())
-            .collect();
-        let steps: Vec<(Group, MembershipStep)> = led_groups
-            .iter()
-            .filter_map(|(group, status)| Some((group.clone(), next_step(status, members, *node)?)))
-            .collect();
+        let groups = shards.groups().list();
+        let led_groups = groups.iter().filter(|group| group.is_leader());
+        let steps: Vec<_> =
+            led_groups.filter_map(|group| Some((group.clone(), next_step(&group.status(), members, *node)?))).collect();
         stream::iter(steps)
             .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |(group, step)| execute_step(group, step))
             .await;
-        // Check only the copied entries, not the time of the last contact. On a busy machine there may never be a
-        // moment at which all groups have had recent contact with the node.
-        let group_count = 1 + 2 * usize::from(shards.shard_count());
-        let is_synced = |id: NodeId| {
-            led_groups.len() == group_count && led_groups.iter().all(|(_, status)| is_caught_up(status, id, *node))
+        // The state of another node is a little old, so it is compared with indexes that are old too.
+        let reference = std::mem::replace(earlier_applied, applied_indexes(&groups));
+        let has_reached = |state: pb::State| {
+            let is_close = |(theirs, ours): (&u64, &u64)| *theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > *ours;
+            state.applied.iter().zip(&reference).filter(|indexes| is_close(*indexes)).count()
+                == 1 + 2 * usize::from(shards.shard_count())
         };
-        let synced = members.list().iter().find(|member| !member.is_synced && is_synced(member.id));
-        if let Some(synced) = synced.filter(|_| serving_node == *node) {
-            match node_group.propose(MemberChange::Synced(synced.id).encode()).await {
-                Ok(_) => tracing::info!(node = %synced.id, "the replicas of a node are in sync"),
-                Err(err) => tracing::debug!(%err, "proposal failed, will retry"),
+        let is_synced = |id: NodeId| self.links().peer_status(id).last_state.is_some_and(has_reached);
+        for member in members.list().iter().filter(|member| !member.is_synced && node_group.is_leader()) {
+            if is_synced(member.id) {
+                match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await {
+                    Ok(Ok(_)) => tracing::info!(node = %member.id, "the replicas of a node are in sync"),
+                    failure => tracing::debug!(?failure, "proposal failed, will retry"),
+                }
             }
         }
-        if serving_node == *node && shards.feature_level() >= features::LEVEL_EDITS {
+        if shards.feature_level() >= features::LEVEL_EDITS {
             self.record_message_loss(members).await;
         }
     }
 
-    /// Records in each channel group that messages were lost because a majority of the nodes restarted with outdated
+    /// Records in each channel group that this node leads that messages were lost because a majority of the nodes restarted with outdated
     /// disks. Clients then read all messages again.
     async fn record_message_loss(&self, members: &Members) {
         let Inner { local: LocalNode { shards, .. }, links, .. } = &*self.inner;
@@ -294,11 +252,11 @@ impl Reconciler {
         if at_ms == 0 {
             return;
         }
-        for channel_group in shards.channel_groups() {
+        for channel_group in shards.channel_groups().iter().filter(|group| group.raft_group().is_some_and(Group::is_leader)) {
             let is_recorded = RestoreHistory::load(shards.db(), channel_group.placement().group)
                 .is_ok_and(|mut restores| !restores.record_loss(at_ms));
             if !is_recorded
-                && tokio::time::timeout(
+                && timeout(
                     MEMBER_CHANGE_TIMEOUT,
                     channel_group.propose_in_order(encode_record_loss(at_ms), 0),
                 )
@@ -339,6 +297,9 @@ impl Reconciler {
                 "another node has or had the id {id}, and a node cannot rejoin with an empty folder: set \
                  cluster.nodeId to {free_id}"
             ));
+        }
+        if members.list().len() >= UNDISTRIBUTED_NODES_MAX && layout.features < features::LEVEL_DISTRIBUTED {
+            return Err(format!("more than {UNDISTRIBUTED_NODES_MAX} nodes need new features: run `wkctl nodes upgrade`"));
         }
         if members.list().len() >= CLUSTER_NODES_MAX {
             return Err(format!("the cluster has {CLUSTER_NODES_MAX} nodes already, and more are not supported"));
@@ -399,16 +360,22 @@ impl Reconciler {
     }
 }
 
+/// Applied index of each group, by group number. `groups` must be sorted.
+pub(super) fn applied_indexes(groups: &[Group]) -> Vec<u64> {
+    let mut applied = Vec::with_capacity(groups.len());
+    for group in groups {
+        applied.resize(usize::try_from(group.id().0).unwrap_or(0), 0);
+        applied.push(group.applied_index());
+    }
+    applied
+}
+
 impl LocalNode {
     /// State of this node, as the others receive it.
     #[must_use]
     pub fn local_state(&self) -> pb::State {
-        let (mut applied, groups) = (Vec::new(), self.shards.groups().list());
-        for group in &groups {
-            // The list is indexed by group number.
-            applied.resize(usize::try_from(group.id().0).unwrap_or(0), 0);
-            applied.push(group.status().applied.unwrap_or(0));
-        }
+        let groups = self.shards.groups().list();
+        let applied = applied_indexes(&groups);
         let version = env!("CARGO_PKG_VERSION").into();
         let state_bytes = self.shards.db().stored_and_staged_bytes();
         let snapshot_refusal = self.shards.db().snapshot_refusal().unwrap_or_default();
@@ -428,22 +395,6 @@ impl LocalNode {
             lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
             ..pb::State::default()
         }
-    }
-}
-
-/// Makes one step. If it fails, the next round repeats it.
-async fn execute_step(group: Group, step: MembershipStep) {
-    let id = group.id().0;
-    let change = async {
-        match &step {
-            MembershipStep::AddLearner(node) => group.add_learner(*node).await,
-            MembershipStep::SetVoters(voters) => group.change_voters(voters).await,
-            MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
-        }
-    };
-    match tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, change).await.unwrap_or(Err(GroupError::Timeout)) {
-        Ok(()) => tracing::debug!(group = id, ?step, "membership change applied"),
-        Err(err) => tracing::debug!(group = id, ?step, %err, "membership change not applied yet"),
     }
 }
 
@@ -477,109 +428,15 @@ impl PeerHandler for RequestHandler {
 
     fn local_state(&self) -> pb::State {
         let Some(inner) = self.0.upgrade() else { return pb::State::default() };
-        pb::State { clients: inner.peer_config.client_addrs().tcp, ..inner.local.local_state() }
+        let members = inner.local.cluster_state.members();
+        let is_current = |node: NodeId, (at, losses): (Instant, u32)| {
+            at.elapsed() < SLOW_LINK_REPORT_TTL && members.get(node).is_some_and(|member| member.session_losses == losses)
+        };
+        let slow_links = inner.slow_links.lock().clone().into_iter();
+        let slow = slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
+        pb::State { clients: inner.peer_config.client_addrs().tcp, slow, ..inner.local.local_state() }
     }
 }
 
 const _: () =
     assert!(RECONCILE_INTERVAL.as_millis() <= Duration::from_secs(1).as_millis(), "a new node gets its copies soon");
-
-#[cfg(test)]
-mod tests {
-    use wk_raft::{Follower, GroupId, Role};
-
-    use super::*;
-
-    fn status(voters: &[u16], learners: &[u16], followers: &[(u16, u64)]) -> Status {
-        let follower = |(node, matched): &(u16, u64)| Follower {
-            node: NodeId(*node),
-            matched_index: Some(*matched),
-            since_last_ack: Some(Duration::from_millis(200)),
-        };
-        Status {
-            group: GroupId(1),
-            role: Role::Leader,
-            term: 1,
-            leader: None,
-            last_index: Some(1_000),
-            applied: Some(1_000),
-            flushed: None,
-            purged: None,
-            voters: voters.iter().copied().map(NodeId).collect(),
-            learners: learners.iter().copied().map(NodeId).collect(),
-            in_flight: 0,
-            followers: followers.iter().map(follower).collect(),
-        }
-    }
-
-    fn members_with(synced: &[u16], joining: &[u16]) -> Members {
-        let mut members = Members::default();
-        let member = |id: u16| Member {
-            id: NodeId(id),
-            address: "a:1".into(),
-            join_nonce: 5,
-            is_synced: false,
-            drained: false,
-            session_losses: 0,
-        };
-        for id in synced.iter().skip(1).chain(joining) {
-            assert!(members.apply(MemberChange::Join { founder: member(synced[0]), joiner: member(*id) }));
-        }
-        for id in synced.iter().skip(1) {
-            assert!(members.apply(MemberChange::Synced(NodeId(*id))));
-        }
-        members
-    }
-
-    #[test]
-    fn group_grows_and_shrinks_one_step_at_a_time() {
-        let local_id = NodeId(1);
-        let next = |status: &Status, members: &Members| next_step(status, members, local_id);
-        assert_eq!(next(&status(&[1], &[], &[]), &Members::default()), None, "a node alone");
-        assert_eq!(
-            next(&status(&[1], &[], &[]), &members_with(&[1], &[2, 3])),
-            Some(MembershipStep::AddLearner(NodeId(2)))
-        );
-        assert_eq!(
-            next(&status(&[1], &[2], &[(2, 0)]), &members_with(&[1], &[2, 3])),
-            Some(MembershipStep::AddLearner(NodeId(3)))
-        );
-        assert_eq!(
-            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members_with(&[1, 2], &[3])),
-            None,
-            "node 3 has no full copy yet"
-        );
-        let all = members_with(&[1, 2, 3], &[]);
-        assert_eq!(
-            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &all),
-            None,
-            "a lagging voter would delay the others"
-        );
-        let voters = [1, 2, 3].map(NodeId).to_vec();
-        assert_eq!(
-            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 990)]), &all),
-            Some(MembershipStep::SetVoters(voters))
-        );
-        let three = status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]);
-        assert_eq!(next(&three, &all), None);
-        assert_eq!(next(&three, &members_with(&[1, 2], &[])), Some(MembershipStep::SetVoters(vec![local_id])));
-        assert_eq!(
-            next(&status(&[1], &[2, 3], &[]), &members_with(&[1, 2], &[])),
-            Some(MembershipStep::RemoveLearner(NodeId(3)))
-        );
-    }
-
-    #[test]
-    fn only_caught_up_responsive_nodes_can_lead() {
-        let with_matched = |matched| status(&[1, 2, 3], &[], &[(1, matched), (3, 1_000)]);
-        assert!(
-            can_lead_now(&with_matched(1_000), NodeId(1), NodeId(2))
-                && !can_lead_now(&with_matched(10), NodeId(1), NodeId(2))
-        );
-        assert_eq!(
-            next_step(&with_matched(1_000), &members_with(&[1, 2, 3], &[]), NodeId(2)),
-            None,
-            "only the serving node changes groups"
-        );
-    }
-}

@@ -1,8 +1,6 @@
 //! Table of the processes on other nodes, as the daemons of this node need it. Pure functions.
 //!
-//! One node of the cluster serves: its workers and its api process handle all requests. The other nodes run gateways
-//! for clients, and forward HTTP requests. So these nodes need the processes of the serving node, and the serving node
-//! needs all gateways. Each such process is reached through a local socket.
+//! It lists the working processes of every node that is up. Each such process is reached through a local socket.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -10,10 +8,10 @@ use std::path::{Path, PathBuf};
 use wk_proto::cluster::v1::{ClusterTable, Homes};
 use wk_proto::node::v1::{Instance, State as InstanceState, Table};
 use wk_proto::peer::v1::State;
-use wk_types::{Daemon, Incarnation, InstanceName, NodeId};
+use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
 
 use super::members::{Member, Members};
-use crate::limits::SERVING_NODE_SUSPECT_AFTER;
+use crate::limits::SUSPECT_AFTER;
 use crate::peer::processes::is_gateway;
 use crate::peer::{PeerStatus, RemoteProcessId};
 
@@ -24,7 +22,7 @@ pub struct RemoteProcesses {
     pub table: ClusterTable,
     /// Paths of the local sockets, by remote process.
     pub sockets: HashMap<RemoteProcessId, PathBuf>,
-    /// Number of members that have sent no state since this process started. Their processes may still run.
+    /// Number of members that are up, but have sent no state since this process started. Their processes may still run.
     pub unreported_nodes: usize,
 }
 
@@ -44,49 +42,55 @@ impl RemoteProcesses {
         peer_status: impl Fn(NodeId) -> PeerStatus,
     ) -> Self {
         let Some(serving_node) = members.serving_node() else { return Self::default() };
-        let pooled_daemons =
-            Daemon::ALL.into_iter().filter(|daemon| !matches!(daemon, Daemon::Gateway | Daemon::Cluster));
-        let pools =
-            pooled_daemons.map(|daemon| Homes { daemon: daemon.to_string(), nodes: vec![serving_node.0.into()] });
+        let on_serving_node = |daemon: Daemon| Homes {
+            daemon: daemon.to_string(),
+            nodes: vec![serving_node.0.into()],
+            ..Homes::default()
+        };
+        let pools: Vec<Homes> = match members.shard_map() {
+            Some(map) => map.to_proto().collect(),
+            None => Pool::ALL.map(Daemon::Worker).map(on_serving_node).into(),
+        };
+        let distributed = members.shard_map().is_some();
         let table = ClusterTable {
-            epoch: members.serving_term() + 1,
-            pools: pools.collect(),
+            epoch: members.table_epoch(),
+            pools: pools.into_iter().chain([Daemon::Api, Daemon::PluginHost].map(on_serving_node)).collect(),
             nodes: Vec::new(),
             met: u64::MAX,
+            distributed,
         };
         let mut remote = Self { table, ..Self::default() };
-        let others = members
-            .list()
-            .iter()
-            .filter(|member| member.id != local_id && (serving_node == local_id || member.id == serving_node));
-        for Member { id, session_losses, .. } in others {
-            let PeerStatus {
-                last_state:
-                    Some(State {
-                        table: Some(mut table), losses: reported_losses, met: applied_epochs, begins: false, ..
-                    }),
-                silence,
-                ..
-            } = peer_status(*id)
+        // UNTIL 0.5: without a shard map, followers see only the serving node, and that sees only their gateways.
+        let is_visible = |id: NodeId| distributed || serving_node == local_id || serving_node == id;
+        let others = members.list().iter().filter(|member| member.id != local_id && is_visible(member.id));
+        for Member { id, session_losses, is_synced, .. } in others.filter(|member| !members.is_down(member.id)) {
+            let PeerStatus { last_state, silence, .. } = peer_status(*id);
+            let Some(State { table: Some(mut table), losses: reported_losses, met, begins: false, .. }) = last_state
             else {
-                remote.unreported_nodes += 1;
+                remote.unreported_nodes += usize::from(*is_synced || !distributed);
                 continue;
             };
-            if *id == serving_node {
-                if silence.is_none_or(|silence| silence > SERVING_NODE_SUSPECT_AFTER) {
-                    // New logins wait until a node serves again.
-                    table.instances.iter_mut().for_each(|instance| instance.set_state(InstanceState::Suspect));
-                }
-                remote.add_node(*id, table, socket_dir, |instance| connectable_name(instance).is_some());
-            } else if reported_losses == u64::from(*session_losses) {
-                // The counters differ if the clients of the node were declared lost and the node does not know this
-                // yet. Its gateway is not listed then: it will restart, and get new clients.
-                if table.instances.iter().any(is_gateway) {
-                    remote.table.met =
-                        remote.table.met.min(applied_epochs.get(&local_id.0.into()).copied().unwrap_or(0));
-                }
-                remote.add_node(*id, Table { pools: Vec::new(), ..table }, socket_dir, is_gateway);
+            // The counters differ if the sessions of the node were dropped and the node does not know this yet. Its
+            // processes are not listed then: they will restart, and get new clients.
+            let is_legacy_serving_node = !distributed && *id == serving_node;
+            if reported_losses != u64::from(*session_losses) && !is_legacy_serving_node {
+                continue;
             }
+            let has_workers = distributed || *id == serving_node;
+            table.instances.retain(|row| connectable_name(row).is_some() && (has_workers || is_gateway(row)));
+            if !has_workers {
+                table.pools.clear();
+            } else if silence.is_none_or(|silence| silence > SUSPECT_AFTER) {
+                // New logins wait until the node answers again or is replaced.
+                let workers = table.instances.iter_mut().filter(|row| !is_gateway(row));
+                workers.for_each(|row| row.set_state(InstanceState::Suspect));
+            }
+            if !met.is_empty() || table.instances.iter().any(is_gateway) {
+                let waits_for_it = !is_legacy_serving_node && !members.is_down(local_id);
+                let applied_epoch = met.get(&local_id.0.into()).copied().unwrap_or(0);
+                remote.table.met = remote.table.met.min(if waits_for_it { applied_epoch } else { u64::MAX });
+            }
+            remote.add_node(*id, table, socket_dir);
         }
         remote
     }
@@ -101,8 +105,7 @@ impl RemoteProcesses {
             .collect()
     }
 
-    fn add_node(&mut self, node: NodeId, mut table: Table, socket_dir: &Path, filter: impl Fn(&Instance) -> bool) {
-        table.instances.retain(filter);
+    fn add_node(&mut self, node: NodeId, mut table: Table, socket_dir: &Path) {
         table.settings.clear();
         for instance in &mut table.instances {
             instance.health_socket.clear();
@@ -205,7 +208,7 @@ mod tests {
             remote.table.nodes[0].instances.iter().map(Instance::state).collect::<Vec<_>>()
         };
         assert_eq!(states(Duration::ZERO), [InstanceState::Unspecified; 2]);
-        assert_eq!(states(Duration::from_secs(2)), [InstanceState::Suspect; 2]);
+        assert_eq!(states(Duration::from_secs(2)), [InstanceState::Unspecified, InstanceState::Suspect]);
     }
 
     #[test]
@@ -222,5 +225,24 @@ mod tests {
             "node 1 served before, so its clients are lost; node 2 has sent no state"
         );
         assert_eq!(listed_sockets(&build(1)), [(1, vec!["/run/1.gateway@0.sock".to_owned()])]);
+    }
+
+    #[test]
+    fn distributed_table_lists_all_nodes_that_are_up() {
+        let mut members = Members::distributed_for_test(3, &[1, 2, 3]);
+        let build = |members: &Members| {
+            RemoteProcesses::build(members, NodeId(1), Path::new("/run"), |id| peer_status(id, 0, u64::from(id.0)))
+        };
+        let listed = |remote: &RemoteProcesses| -> Vec<(u32, usize)> {
+            remote.table.nodes.iter().map(|node| (node.node_id, node.instances.len())).collect()
+        };
+        let before = build(&members);
+        assert_eq!((listed(&before), before.table.met), (vec![(2, 2), (3, 2)], 2));
+        let successors = [1, 3, 3].map(NodeId).to_vec();
+        assert!(members.change_map_for_test(wk_node::shard_map::MapChange::Down { node: NodeId(2), successors }));
+        let after = build(&members);
+        assert_eq!((listed(&after), after.table.met, after.table.epoch), (vec![(3, 2)], 3, before.table.epoch + 1));
+        let users = &after.table.pools[0];
+        assert_eq!((&users.nodes[..], &users.next[..], users.held), (&[1, 2, 3][..], &[1, 3, 3][..], true));
     }
 }

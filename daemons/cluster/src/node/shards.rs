@@ -12,7 +12,7 @@ use wk_store::{DataDb, GroupId, StoreError};
 use wk_types::{Bucket, NodeId};
 
 use super::state_machine::{ClusterLayout, ClusterState};
-use super::{channel_group_id, slot_group_id};
+use super::{channel_group_id, shard_of_group, slot_group_id};
 use crate::append::ChannelGroup;
 use crate::channel::ChannelStateMachine;
 use crate::channel::changes::LastChangeTime;
@@ -151,6 +151,11 @@ impl Shards {
         self.inner.context.cluster_state.feature_level()
     }
 
+    /// Layout and members of the cluster.
+    pub fn cluster_state(&self) -> &ClusterState {
+        &self.inner.context.cluster_state
+    }
+
     pub fn shard_count(&self) -> u16 {
         self.inner.layout.shard_count
     }
@@ -254,9 +259,19 @@ impl Shards {
             newest_id,
             metrics,
         )
-        .with_reclaimer(self.reclaimer().clone());
+        .with_observers(self.reclaimer().clone(), self.last_change().clone());
         let group = open_group(context, placement.group, Box::new(machine)).await?;
         Ok((channel_group, group))
+    }
+
+    /// A slot or channel group, without the lock that [`Groups::get`] takes. `None`: it is not open.
+    pub fn shard_group(&self, id: GroupId) -> Option<&Group> {
+        let shard = shard_of_group(id)?;
+        if id == slot_group_id(shard) {
+            self.inner.slot_groups.get(usize::from(shard))?.get()
+        } else {
+            self.channel_group_at(shard.into())?.raft_group()
+        }
     }
 
     /// Slot group of a bucket.

@@ -27,7 +27,6 @@ use super::handshake::HandshakeError;
 use super::links::SharedLinkState;
 use super::snapshot;
 use super::tls::PeerStream;
-use super::tracker::PeerStatus;
 use crate::limits::{
     APPENDS_IN_FLIGHT_MAX, JOIN_TIMEOUT, PEER_FRAME_BYTES_MAX, PEER_QUEUE_FRAMES_MAX, PEER_STATE_INTERVAL,
     UNREACHABLE_AFTER,
@@ -229,9 +228,8 @@ impl Network for PeerNetwork {
         let members = self.0.members();
         let (tracker, now) = (self.0.tracker.lock(), Instant::now());
         let progress_of = |node: NodeId| {
-            let PeerStatus { last_state: state, silence, .. } = tracker.peer_status(now, node);
-            let matched_index = state?.applied.get(usize::try_from(group.0).ok()?).copied()?;
-            Some(PeerProgress { node, matched_index, is_reachable: silence? < UNREACHABLE_AFTER })
+            let matched_index = tracker.last_state(node)?.applied.get(usize::try_from(group.0).ok()?).copied()?;
+            Some(PeerProgress { node, matched_index, is_reachable: tracker.silence(now, node)? < UNREACHABLE_AFTER })
         };
         members.into_iter().filter_map(progress_of).collect()
     }
@@ -240,9 +238,15 @@ impl Network for PeerNetwork {
 /// Asks a node to propose a command of the node group. Returns the response. `None`: the node does not lead the group,
 /// or does not answer.
 pub(super) async fn forward_proposal(shared: &SharedLinkState, node: NodeId, command: Bytes) -> Option<Bytes> {
-    let mut call = shared.clients.lock().get(&node).cloned()?.start_call(KIND_PROPOSE, GroupId(0), 1);
-    call.send(command).await.ok()?;
-    tokio::time::timeout(JOIN_TIMEOUT, call.next_response()).await.ok()?.ok()
+    tokio::time::timeout(JOIN_TIMEOUT, call(shared, node, KIND_PROPOSE, command)).await.ok()?.ok()
+}
+
+/// Sends one request to a node, and waits for its response or for the end of the connection.
+pub(super) async fn call(shared: &SharedLinkState, node: NodeId, kind: u8, body: Bytes) -> CallResult {
+    let client = shared.clients.lock().get(&node).cloned().ok_or(NetworkError::Unreachable)?;
+    let mut call = client.start_call(kind, GroupId(0), 1);
+    call.send(body).await.map_err(|_| NetworkError::Unreachable)?;
+    call.next_response().await
 }
 
 /// Asks the node at an address to let this node join. Adds the address of this node to the request.

@@ -10,6 +10,8 @@ use wk_raft::GroupId;
 
 /// Frame of an append stream. An empty body ends the stream. Kinds 1 to 4 are defined by [`wk_raft::RpcKind`].
 pub(crate) const KIND_APPEND: u8 = 5;
+/// Request for a read barrier, without a body. The answer is a `wk.peer.v1.BarrierReply`.
+pub(crate) const KIND_BARRIER: u8 = 7;
 /// `wk.peer.v1.State`, which has no answer.
 pub(crate) const KIND_STATE: u8 = 8;
 /// `wk.peer.v1.JoinRequest`. The answer is a `JoinReply`.
@@ -18,6 +20,8 @@ pub(crate) const KIND_JOIN: u8 = 9;
 pub(crate) const KIND_PROPOSE: u8 = 10;
 /// Frame of a snapshot. An empty body ends the snapshot, which has one answer.
 pub(crate) const KIND_SNAPSHOT: u8 = 11;
+/// `wk.cluster.v1.Request`, sent to the leader of its group. The answer is a `Reply`.
+pub(crate) const KIND_FORWARD: u8 = 12;
 /// Bit that is set in the kind of an answer. The other bits are the kind of the request.
 pub(crate) const RESPONSE_BIT: u8 = 0x80;
 /// Bits that are set in the kind of a refusal.

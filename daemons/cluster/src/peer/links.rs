@@ -29,6 +29,7 @@ use super::client;
 use super::client::{PeerNetwork, RpcClient};
 use super::dialer;
 use super::duplicate_node::Incarnations;
+use super::forwarding::{ForwardServer, PeerCalls};
 use super::handshake::{self, Handshake, HandshakeError};
 use super::processes::ProcessDirectory;
 use super::snapshot::SnapshotLimiter;
@@ -36,6 +37,7 @@ use super::tls::{ChannelBinding, PeerStream, TlsContext};
 use super::tracker::{PeerStatus, PeerTracker};
 use super::tunnel::{self, RemoteProcessId, Tunnels};
 use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_TCP_USER_TIMEOUT, UNREACHABLE_AFTER};
+use crate::node::ClusterState;
 
 /// Configuration of the connections to other nodes.
 #[derive(Debug, Clone)]
@@ -104,6 +106,8 @@ pub(super) struct SharedLinkState {
     pub(super) processes: ProcessDirectory,
     pub(super) tunnels: Tunnels,
     pub(super) incarnations: Incarnations,
+    pub(super) forward_server: ForwardServer,
+    cluster_state: OnceLock<ClusterState>,
     /// See [`PeerLinks::shift_clock`].
     clock_shift_ms: AtomicI64,
     /// Removed when the links close. Otherwise the groups and this value would keep each other alive.
@@ -155,6 +159,8 @@ impl PeerLinks {
             processes: ProcessDirectory::default(),
             tunnels: Tunnels::open()?,
             incarnations,
+            forward_server: ForwardServer::default(),
+            cluster_state: OnceLock::new(),
             clock_shift_ms: AtomicI64::new(0),
             groups: Mutex::default(),
             handler: OnceLock::new(),
@@ -197,6 +203,16 @@ impl PeerLinks {
         Arc::new(PeerNetwork(Arc::clone(&self.shared)))
     }
 
+    /// Client for read barriers and forwarded writes.
+    pub fn calls(&self) -> PeerCalls {
+        PeerCalls(Arc::clone(&self.shared))
+    }
+
+    /// Sets the state that says which nodes are marked as down. Call it once, before the groups open.
+    pub fn set_cluster_state(&self, cluster_state: ClusterState) {
+        drop(self.shared.cluster_state.set(cluster_state));
+    }
+
     /// Lets other nodes reach these groups.
     pub fn set_groups(&self, groups: Groups) {
         *self.shared.groups.lock() = Some(groups);
@@ -224,6 +240,8 @@ impl PeerLinks {
                     // The removed node will dial again, and then learn why it is refused.
                     shared.close_inbound(removed.node);
                 }
+                let now = std::time::Instant::now();
+                peers.iter().for_each(|peer| shared.tracker.lock().add(now, peer.node));
                 *current = Some(peers);
             }
             is_changed
@@ -265,12 +283,11 @@ impl PeerLinks {
     /// Configuration keys whose values differ between two nodes. Only keys that both nodes report are compared.
     pub fn differing_settings(&self, node: NodeId, other: NodeId) -> Vec<&'static str> {
         let fingerprints = |node: NodeId| {
-            let state = if node == self.shared.settings.node {
-                Some(self.shared.processes.add_processes_to(pb::State::default()))
-            } else {
-                self.peer_status(node).last_state
-            };
-            state.and_then(|state| state.table).map(|table| table.settings).unwrap_or_default()
+            if node == self.shared.settings.node {
+                return self.shared.processes.settings_fingerprint();
+            }
+            let tracker = self.shared.tracker.lock();
+            tracker.last_state(node).and_then(|state| Some(state.table.as_ref()?.settings.clone())).unwrap_or_default()
         };
         wk_config::differing_settings(&fingerprints(node), &fingerprints(other))
     }
@@ -385,12 +402,25 @@ impl SharedLinkState {
         let address_entry =
             |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
         let last_good = connected.into_iter().filter_map(address_entry).collect();
-        self.processes.add_processes_to(pb::State {
+        let silent = self.tracker.lock().silent_nodes(std::time::Instant::now(), self.settings.raft_lease);
+        let state = self.processes.add_processes_to(pb::State {
             life: self.incarnations.local,
             reached: last_good,
             unix_ms: self.unix_ms(),
+            silent,
             ..state
-        })
+        });
+        // The next owner of a row must not read it before the last writes of the previous one are applied.
+        let has_late_writes =
+            self.members().into_iter().any(|node| self.is_down(node) && self.forward_server.has_writes_of(node));
+        // A node without processes has nothing to apply but the map itself.
+        let table_epoch = self.cluster_state.get().map_or(0, |cluster_state| cluster_state.members().table_epoch());
+        pb::State { epoch: if has_late_writes { 0 } else { state.epoch.min(table_epoch) }, ..state }
+    }
+
+    /// Whether the cluster has marked a node as down.
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.cluster_state.get().is_some_and(|cluster_state| cluster_state.members().is_down(node))
     }
 
     /// Proposes a command of the node group for another node.

@@ -11,6 +11,7 @@ use wk_lifecycle::ServingLease;
 use wk_proto::cluster::v1::MetRequest;
 use wk_proto::node::v1::{Instance, Table};
 use wk_proto::peer::v1::State;
+use wk_types::features::LEVEL_DISTRIBUTED;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId};
 
 use crate::node::process_problems::process_problems;
@@ -28,6 +29,10 @@ pub struct ProcessDirectory {
 #[derive(Debug, Default)]
 struct LocalProcesses {
     table: Option<Table>,
+    /// The running processes of `table`, except the cluster daemon.
+    running: Vec<Incarnation>,
+    /// Every running process has reported to this cluster daemon once. Processes without a report are then new.
+    has_all_reports: bool,
     /// State that was last written to the file for the other local daemons, see [`crate::serving_node`]. `None`: none
     /// yet.
     lease_info: Option<LeaseInfo>,
@@ -39,8 +44,8 @@ struct LocalProcesses {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LeaseInfo {
-    /// This node serves, so no other node delivers to its gateway.
     is_serving: bool,
+    is_distributed: bool,
     /// How often the clients of this node were declared lost.
     session_losses: u64,
 }
@@ -56,12 +61,72 @@ impl LocalProcesses {
         let mut instances = self.table.iter().flat_map(|table| &table.instances);
         instances.find(|instance| is_gateway(instance) && instance.pid != 0).map(|instance| instance.incarnation)
     }
+
+    /// Report of each running process. `None`: it has not reported yet.
+    fn running_reports(&self) -> impl Iterator<Item = Option<&MetRequest>> {
+        self.running.iter().map(|incarnation| self.epoch_reports.get(incarnation))
+    }
+
+    fn update_has_all_reports(&mut self) {
+        let is_complete = self.running_reports().all(|report| report.is_some());
+        self.has_all_reports |= is_complete;
+    }
+
+    /// Describes the processes of a distributed cluster, in which all of them work for the other nodes too.
+    fn describe_distributed(&mut self, mut table: Table, session_losses: u64, state: State) -> State {
+        self.update_has_all_reports();
+        let is_working = |report: &MetRequest| report.losses == Some(session_losses) && report.features >= LEVEL_DISTRIBUTED;
+        let is_listed = |instance: &Instance| {
+            self.epoch_reports.get(&instance.incarnation).map_or(!self.has_all_reports, is_working)
+        };
+        table.instances.retain(|instance| is_listed(instance) || !is_gateway(instance));
+        table.instances.iter_mut().filter(|instance| !is_listed(instance)).for_each(|row| row.link_socket.clear());
+        let working = self.running_reports().flatten().filter(|report| is_working(report));
+        let met = working.map(|report| report.tables.clone()).reduce(|mut lowest, tables| {
+            lowest.iter_mut().for_each(|(node, epoch)| *epoch = tables.get(node).map_or(0, |other| *other.min(epoch)));
+            lowest
+        });
+        let epoch = self.running_reports().map(|report| report.map_or(0, |report| report.epoch)).min();
+        let oldest_losses = self.running_reports().filter_map(|report| report.map_or(Some(0), |report| report.losses));
+        State {
+            table: Some(table),
+            losses: session_losses,
+            oldest_losses: oldest_losses.fold(session_losses, u64::min),
+            met: met.unwrap_or_default(),
+            epoch: epoch.unwrap_or(u64::MAX),
+            begins: !self.has_all_reports,
+            ..state
+        }
+    }
+
+    /// Describes the processes while the serving node does all the work, so that only the gateway matters to it.
+    /// UNTIL 0.5: remove this function.
+    fn describe_undistributed(&mut self, mut table: Table, lease_info: LeaseInfo, state: State) -> State {
+        let LeaseInfo { is_serving, session_losses, .. } = lease_info;
+        self.update_has_all_reports();
+        // The shards may only be distributed when every process can work with that.
+        let is_upgraded = self.running_reports().all(|report| report.is_some_and(|r| r.features >= LEVEL_DISTRIBUTED));
+        let features = if is_upgraded { state.features } else { state.features.min(LEVEL_DISTRIBUTED - 1) };
+        // After a restart of this daemon the gateway has to report `session_losses` again. Until then it is unknown
+        // whether its clients were declared lost.
+        let gateway = self.gateway_incarnation();
+        let gateway_report = gateway.and_then(|incarnation| self.epoch_reports.get(&incarnation));
+        let starting = !is_serving && gateway.is_some() && gateway_report.is_none();
+        let is_listed =
+            starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
+        table.instances.retain(|instance| is_listed || !is_gateway(instance));
+        let met = gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
+        State { table: Some(table), losses: session_losses, met, begins: starting, features, ..state }
+    }
 }
 
 impl ProcessDirectory {
     /// Sets the table of processes of this node.
     pub fn set_table(&self, table: Table) {
         let mut local = self.local.lock();
+        let rows = wk_rpc::Table::from(table.clone());
+        let running = rows.instances().filter(|row| row.is_dialable() && row.name.daemon != Daemon::Cluster);
+        local.running = running.map(|row| row.incarnation).collect();
         let contains = |table: &Table, incarnation: Incarnation| {
             table.instances.iter().any(|instance| instance.incarnation == incarnation)
         };
@@ -79,6 +144,7 @@ impl ProcessDirectory {
     pub fn record_lease(&self, lease: &ServingLease, local_id: NodeId) {
         let lease_info = Some(LeaseInfo {
             is_serving: lease.serving_node == local_id.0,
+            is_distributed: lease.is_distributed,
             session_losses: lease.session_losses.into(),
         });
         if std::mem::replace(&mut self.local.lock().lease_info, lease_info) != lease_info {
@@ -89,9 +155,8 @@ impl ProcessDirectory {
     /// Records which tables of other nodes a process has applied.
     pub fn record_epoch_report(&self, mut report: MetRequest) {
         let mut local = self.local.lock();
-        let previous = local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses);
-        // UNTIL 0.4: a gateway of an earlier release does not report `losses`.
-        report.losses = report.losses.or(previous).or(local.lease_info.map(|lease_info| lease_info.session_losses));
+        // A process never returns to its standby, but after a reexec its first report may look like that.
+        report.losses = report.losses.or(local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses));
         local.epoch_reports.insert(report.incarnation, report);
         drop(local);
         self.local_changed.send_replace(());
@@ -99,28 +164,30 @@ impl ProcessDirectory {
 
     /// Adds the processes of this node to its state.
     ///
-    /// A gateway is listed only if it started after the clients of this node were last declared lost. An older gateway
-    /// is about to end. Until then it must get no new messages: its clients will later fetch only messages after their
-    /// newest one, so they would never get the messages that they missed.
+    /// A process is listed only if it began to work after the clients of this node were last declared lost. An older
+    /// one is about to end. Until then its gateway must get no new messages: its clients will later fetch only messages
+    /// after their newest one, so they would never get the messages that they missed.
     pub(super) fn add_processes_to(&self, state: State) -> State {
-        let local = self.local.lock();
-        let (mut table, gateways) = (local.table.clone(), local.remote_gateways.clone());
+        let mut local = self.local.lock();
         let (troubled_processes, troubles) = local.table.iter().flat_map(process_problems).unzip();
-        let state = State { troubles, troubled_processes, ..state };
-        let (Some(LeaseInfo { is_serving, session_losses }), Some(local_table)) = (local.lease_info, &mut table) else {
-            return State { table, gateways, begins: true, ..state };
-        };
-        // After a restart of this daemon the gateway has to report `session_losses` again. Until then it is unknown
-        // whether its clients were declared lost.
-        let gateway = local.gateway_incarnation();
-        let gateway_report = gateway.and_then(|incarnation| local.epoch_reports.get(&incarnation));
-        let starting = !is_serving && gateway.is_some() && gateway_report.is_none();
-        let is_listed =
-            starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
-        local_table.instances.retain(|instance| is_listed || !is_gateway(instance));
-        let applied_epochs =
-            gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
-        State { table, losses: session_losses, met: applied_epochs, begins: starting, gateways, ..state }
+        let state = State { troubles, troubled_processes, gateways: local.remote_gateways.clone(), ..state };
+        match (local.table.clone(), local.lease_info) {
+            (Some(table), Some(lease)) if lease.is_distributed => {
+                local.describe_distributed(table, lease.session_losses, state)
+            }
+            (Some(table), Some(lease)) => local.describe_undistributed(table, lease, state),
+            (table, _) => State { table, begins: true, ..state },
+        }
+    }
+
+    /// Fingerprint of the settings that should be equal on all nodes. Empty: it is not known yet.
+    pub(super) fn settings_fingerprint(&self) -> Vec<u8> {
+        self.local.lock().table.as_ref().map(|table| table.settings.clone()).unwrap_or_default()
+    }
+
+    /// Lets the other nodes get our state at once.
+    pub fn notify_local_change(&self) {
+        self.local_changed.send_replace(());
     }
 
     /// Records the gateways on other nodes to which this node now delivers.
@@ -154,7 +221,8 @@ impl ProcessDirectory {
     }
 
     /// Signals when the other nodes should get our state at once.
-    pub(super) fn subscribe_local(&self) -> watch::Receiver<()> {
+    #[must_use]
+    pub fn subscribe_local(&self) -> watch::Receiver<()> {
         self.local_changed.subscribe()
     }
 
@@ -234,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn serving_node_and_legacy_gateways_are_listed() {
+    fn gateway_of_serving_node_is_listed_and_standby_gateway_is_not() {
         let processes = ProcessDirectory::default();
         set_gateway(&processes, 7);
         set_lease(&processes, LOCAL_ID.0, 0);
@@ -242,9 +310,45 @@ mod tests {
         set_lease(&processes, 1, 0);
         assert!(summary(&processes).2, "now another node serves");
         send_report(&processes, 7, None);
-        assert_eq!(summary(&processes), (0, Some(7), false));
-        set_lease(&processes, 1, 1);
-        send_report(&processes, 7, None);
-        assert_eq!(summary(&processes).1, None);
+        assert_eq!(summary(&processes), (0, None, false));
+    }
+
+    #[test]
+    fn distributed_node_reports_its_slowest_and_oldest_process() {
+        let processes = ProcessDirectory::default();
+        let row = |name: &str, incarnation| Instance {
+            name: name.into(),
+            incarnation,
+            state: wk_rpc::RowState::Ready.into(),
+            link_socket: "socket".into(),
+            ..Instance::default()
+        };
+        let set_rows = |instances| processes.set_table(Table { instances, ..Table::default() });
+        let set_losses = |session_losses| {
+            let lease = ServingLease { is_distributed: true, session_losses, ..ServingLease::default() };
+            processes.record_lease(&lease, LOCAL_ID);
+        };
+        let report = |incarnation, losses, epoch| {
+            let (tables, features) = ([(1, epoch)].into(), LEVEL_DISTRIBUTED);
+            processes.record_epoch_report(MetRequest { incarnation, losses, epoch, tables, features, instance: String::new() });
+        };
+        let describe = || {
+            let state = processes.add_processes_to(State::default());
+            let instances = state.table.unwrap().instances.into_iter().filter(|row| !row.link_socket.is_empty());
+            let listed: Vec<u64> = instances.map(|row| row.incarnation).collect();
+            (listed, state.epoch, state.met.get(&1).copied(), state.oldest_losses, state.begins)
+        };
+        set_rows(vec![row("gateway@0", 1), row("worker.user@0", 2)]);
+        set_losses(1);
+        report(1, Some(1), 9);
+        assert_eq!(describe(), (vec![1, 2], 0, Some(9), 0, true), "the worker may be older than this process");
+        report(2, Some(1), 8);
+        assert_eq!(describe(), (vec![1, 2], 8, Some(8), 1, false));
+        set_losses(2);
+        assert_eq!(describe(), (vec![], 8, None, 1, false), "the node was marked as down");
+        set_rows(vec![row("gateway@0", 3), row("worker.user@0", 4)]);
+        report(3, None, 10);
+        report(4, Some(2), 11);
+        assert_eq!(describe(), (vec![4], 10, Some(11), 2, false), "the gateway stands by");
     }
 }

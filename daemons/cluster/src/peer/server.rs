@@ -17,10 +17,14 @@ use wk_raft::{Groups, NetworkError, Replies, RpcKind};
 use wk_types::NodeId;
 
 use super::address_book::observed_address;
-use super::frame::{self, Frame, KIND_APPEND, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS, RESPONSE_BIT};
+use super::forwarding;
+use super::frame::{
+    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS, RESPONSE_BIT,
+};
 use super::links::SharedLinkState;
 use super::tls::PeerStream;
 use crate::limits::{APPENDS_IN_FLIGHT_MAX, PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, PEER_QUEUE_FRAMES_MAX};
+use crate::node::NODE_GROUP;
 
 /// Answers a node until its connection ends. Requests in flight are then dropped.
 pub(super) async fn run(
@@ -72,10 +76,19 @@ impl ServerConn<'_> {
                 (KIND_APPEND, _) => self.on_append(frame).await,
                 (KIND_JOIN, _) => self.on_join(frame),
                 (KIND_PROPOSE, _) => self.on_propose(frame),
+                (KIND_BARRIER, _) => self.on_barrier(&frame).await,
+                (KIND_FORWARD, _) => self.on_forward(frame),
+                (_, Some(RpcKind::Vote | RpcKind::PreVote)) if self.is_fenced(&frame) => self.refuse(frame).await,
                 (_, Some(kind)) => self.on_raft_rpc(kind, frame),
                 (_, None) => self.refuse(frame).await,
             }
         }
+    }
+
+    /// Whether the other node may not lead the group of a frame, because it is marked as down. Its workers may not know
+    /// yet that they have lost their buckets.
+    fn is_fenced(&self, frame: &Frame) -> bool {
+        frame.group != NODE_GROUP && self.shared.is_down(self.node)
     }
 
     fn on_state(&self, body: &Bytes) {
@@ -122,6 +135,13 @@ impl ServerConn<'_> {
         }
         // This node is still starting. Answer each frame, because the leader waits for answers before it sends more.
         let Some(groups) = self.shared.groups() else { return self.refuse(frame).await };
+        if self.is_fenced(&frame) {
+            // Responses are matched to frames by their order, so an open stream sends its refusal after its responses.
+            if self.append_streams.remove(&frame.stream_id).is_none() {
+                self.refuse(frame).await;
+            }
+            return;
+        }
         let stream_id = frame.stream_id;
         let sender = self.append_streams.entry(stream_id).or_insert_with(|| {
             let (sender, frames) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
@@ -143,6 +163,20 @@ impl ServerConn<'_> {
         self.tasks.spawn(async move {
             let response = serve_raft_rpc(groups, kind, &frame).await;
             // The error is ignored: it means that the connection has ended.
+            drop(frame_tx.send(response_frame(&frame, response)).await);
+        });
+    }
+
+    async fn on_barrier(&self, frame: &Frame) {
+        let response = self.shared.groups().map(|groups| forwarding::serve_barrier(&groups)).ok_or(NetworkError::Refused);
+        // The error is ignored: it means that the connection has ended.
+        drop(self.frame_tx.send(response_frame(frame, response)).await);
+    }
+
+    fn on_forward(&mut self, frame: Frame) {
+        let (shared, node, frame_tx) = (Arc::clone(self.shared), self.node, self.frame_tx.clone());
+        self.tasks.spawn(async move {
+            let response = forwarding::serve_forwarded(&shared, node, frame.body.clone()).await;
             drop(frame_tx.send(response_frame(&frame, response)).await);
         });
     }

@@ -14,8 +14,14 @@ use wk_types::NodeId;
 use super::processes::is_gateway;
 use crate::limits::FIRST_PEER_STATE_TIMEOUT;
 
-/// Number of sent messages whose send time is remembered. This covers the last few seconds.
-const SENT_HISTORY_MAX: usize = 64;
+/// Number of sent messages whose send time is remembered. This covers several seconds in the largest cluster.
+const SENT_HISTORY_MAX: usize = 2_048;
+
+/// Time that a node may be silent before it counts as lost. `lease`: `raft.electionMax`; `absence`: length of an
+/// absence that the node has announced.
+pub fn silence_timeout(lease: Duration, absence: Duration) -> Duration {
+    (lease * 8 / 5).max(absence)
+}
 
 /// Last known state of another node.
 #[derive(Debug, Clone)]
@@ -50,9 +56,7 @@ impl PeerRecord {
     /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
     /// yet.
     fn detect_restart(&self, next: &pb::State) -> Option<Restart> {
-        // UNTIL 0.4: a cluster daemon of an earlier release does not send `life`, and starts its message numbers at 1.
-        let is_restarted =
-            next.life != self.last_state.life || (next.life == 0 && next.number < self.last_state.number);
+        let is_restarted = next.life != self.last_state.life;
         let detect = || {
             is_restarted
                 .then(|| Restart { last_contact: self.silent_since(), absence_ms: self.last_state.back_within_ms })
@@ -108,6 +112,8 @@ pub struct PeerTracker {
     /// Numbers of our newest messages, with the times when they were sent.
     send_times: VecDeque<(u64, Instant)>,
     peers: BTreeMap<NodeId, PeerRecord>,
+    /// Time at which this process learned of each other member.
+    known_since: BTreeMap<NodeId, Instant>,
     connect_errors: BTreeMap<NodeId, String>,
     /// Length of the absence that this node announces. 0: none. Unit: ms.
     absence_ms: u64,
@@ -150,7 +156,7 @@ impl PeerTracker {
         message: pb::State,
     ) -> bool {
         let acked_seq = message.heard.get(&u32::from(local_id.0)).copied().unwrap_or(0);
-        let acked_at = self.send_times.iter().find(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
+        let acked_at = self.send_times.iter().rfind(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
         let restart = previous.and_then(|peer| peer.detect_restart(&message));
         // Keep the newest confirmation.
@@ -159,7 +165,9 @@ impl PeerTracker {
             Some(PeerRecord { last_state: previous, .. }) if message.begins => merge_after_restart(previous, message),
             _ => message,
         };
-        let process_state = |message: &pb::State| (message.losses, message.met.clone());
+        let process_state = |message: &pb::State| {
+            (message.losses, message.oldest_losses, message.epoch, message.begins, message.met.clone())
+        };
         let changed = previous.is_none_or(|peer| {
             peer.last_state.table != message.table || process_state(&peer.last_state) != process_state(&message)
         });
@@ -198,6 +206,33 @@ impl PeerTracker {
         }
     }
 
+    /// Last message of a node.
+    pub fn last_state(&self, node: NodeId) -> Option<&pb::State> {
+        self.peers.get(&node).map(|peer| &peer.last_state)
+    }
+
+    /// See [`PeerStatus::silence`].
+    pub fn silence(&self, now: Instant, node: NodeId) -> Option<Duration> {
+        self.peers.get(&node).map(|peer| now.duration_since(peer.silent_since()))
+    }
+
+    /// Members that have been silent for too long. `lease`: `raft.electionMax`.
+    pub fn silent_nodes(&self, now: Instant, lease: Duration) -> Vec<u32> {
+        let is_silent = |node: NodeId, known_since: Instant| match self.peers.get(&node) {
+            Some(peer) => {
+                let absence = Duration::from_millis(peer.last_state.back_within_ms);
+                now.duration_since(peer.silent_since()) > silence_timeout(lease, absence)
+            }
+            None => now.duration_since(known_since) > silence_timeout(lease, FIRST_PEER_STATE_TIMEOUT),
+        };
+        self.known_since.iter().filter(|(node, since)| is_silent(**node, **since)).map(|(node, _)| node.0.into()).collect()
+    }
+
+    /// Adds a member, unless it is known.
+    pub fn add(&mut self, now: Instant, node: NodeId) {
+        self.known_since.entry(node).or_insert(now);
+    }
+
     /// Announces in all further messages that this node will soon be away for this time.
     pub fn announce_absence(&mut self, duration: Duration) {
         self.absence_ms = millis(duration);
@@ -213,6 +248,7 @@ impl PeerTracker {
     /// Removes a node that has left.
     pub fn remove(&mut self, node: NodeId) {
         self.peers.remove(&node);
+        self.known_since.remove(&node);
         self.connect_errors.remove(&node);
     }
 }

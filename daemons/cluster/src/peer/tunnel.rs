@@ -37,6 +37,8 @@ pub(super) struct Tunnels {
     stop: CancellationToken,
     thread: Mutex<Option<JoinHandle<()>>>,
     sockets: Mutex<HashMap<RemoteProcessId, LocalSocket>>,
+    /// For each node that has sockets, the token that ends its tunnels. A lost node would keep them open for long.
+    node_tokens: Mutex<HashMap<NodeId, CancellationToken>>,
     permits: Arc<Semaphore>,
 }
 
@@ -61,7 +63,8 @@ impl Tunnels {
             .name("wk-tunnels".into())
             .spawn(move || runtime.block_on(stopped.cancelled()))?;
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
-        Ok(Self { runtime: handle, stop, thread: Mutex::new(Some(thread)), sockets: Mutex::default(), permits })
+        let (thread, sockets, node_tokens) = (Mutex::new(Some(thread)), Mutex::default(), Mutex::default());
+        Ok(Self { runtime: handle, stop, thread, sockets, node_tokens, permits })
     }
 
     /// Runtime of the thread. It also does the handshakes of new connections.
@@ -79,7 +82,7 @@ impl Tunnels {
     }
 }
 
-/// Opens all wanted sockets that are missing, and closes the others.
+/// Opens all wanted sockets that are missing, and closes the others. Ends the tunnels to nodes without sockets.
 pub(super) fn sync_sockets(
     shared: &Arc<SharedLinkState>,
     desired: HashMap<RemoteProcessId, PathBuf>,
@@ -87,6 +90,10 @@ pub(super) fn sync_sockets(
     let tunnels = &shared.tunnels;
     let mut sockets = tunnels.sockets.lock();
     sockets.retain(|target, socket| desired.get(target) == Some(&socket.path));
+    let mut node_tokens = tunnels.node_tokens.lock();
+    for (_, token) in node_tokens.extract_if(|node, _| !desired.keys().any(|(target_node, _)| target_node == node)) {
+        token.cancel();
+    }
     for (target, path) in desired {
         if sockets.contains_key(&target) {
             continue;
@@ -97,13 +104,14 @@ pub(super) fn sync_sockets(
         }
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
-        let accept_task = tunnels.runtime.spawn(accept_loop(Arc::clone(shared), target, listener));
+        let node_left = node_tokens.entry(target.0).or_default().clone();
+        let accept_task = tunnels.runtime.spawn(accept_loop(Arc::clone(shared), target, listener, node_left));
         sockets.insert(target, LocalSocket { path, _accept_task: AbortOnDropHandle::new(accept_task) });
     }
     Ok(())
 }
 
-async fn accept_loop(shared: Arc<SharedLinkState>, target: RemoteProcessId, listener: UnixListener) {
+async fn accept_loop(shared: Arc<SharedLinkState>, target: RemoteProcessId, listener: UnixListener, node_left: CancellationToken) {
     let listener = match tokio::net::UnixListener::from_std(listener) {
         Ok(listener) => listener,
         Err(err) => return tracing::error!(%err, "a tunnel cannot be used"),
@@ -116,9 +124,10 @@ async fn accept_loop(shared: Arc<SharedLinkState>, target: RemoteProcessId, list
     {
         // If there are too many tunnels, the connection is dropped, and the client dials again.
         let Ok(permit) = Arc::clone(&shared.tunnels.permits).try_acquire_owned() else { continue };
-        let shared = Arc::clone(&shared);
+        let (shared, node_left) = (Arc::clone(&shared), node_left.child_token());
         tokio::spawn(async move {
-            let result = forward_outbound(&shared, target, local_conn, handshake_permit).await;
+            let result =
+                node_left.run_until_cancelled(forward_outbound(&shared, target, local_conn, handshake_permit)).await;
             tracing::debug!(node = %target.0, process = %target.1, outcome = ?result, "a tunnel has ended");
             drop(permit);
         });

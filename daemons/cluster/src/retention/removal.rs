@@ -9,6 +9,8 @@ use futures_util::future::try_join_all;
 use wk_base::clock::unix_ms;
 use wk_link::record::{EditInfo, Message, StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_proto::cluster::v1::request::Op;
 use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
 use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION};
@@ -27,8 +29,9 @@ use crate::channel::read::{channel_type, read_channel};
 use crate::error::Refusal;
 use crate::limits::{COMMANDS_PER_REQUEST_MAX, TRIMS_PER_ENTRY_MAX};
 use crate::metrics::RetentionMetrics;
-use crate::node::Shards;
+use crate::node::{Shards, slot_group_id};
 use crate::read_pool::ReadPool;
+use crate::routing::Forwarder;
 use crate::shard::command::{SlotCommand, check_propose, decode_response};
 
 /// Reason for a removal, in the order of the metric's labels.
@@ -48,6 +51,7 @@ const STREAM_FLAG: u8 = 2;
 pub struct Remover {
     pub shards: Shards,
     pub read_pool: ReadPool,
+    pub forwarder: Forwarder,
     /// Counts removed messages, by `RemovalReason`.
     pub removed_counter: CounterVec,
     /// Configured limits.
@@ -55,9 +59,15 @@ pub struct Remover {
 }
 
 impl Remover {
-    pub fn new(shards: &Shards, readers: &ReadPool, settings: &RetentionSettings, metrics: &RetentionMetrics) -> Self {
+    pub fn new(
+        shards: Shards,
+        read_pool: ReadPool,
+        forwarder: Forwarder,
+        settings: &RetentionSettings,
+        metrics: &RetentionMetrics,
+    ) -> Self {
         let settings = Arc::new(settings.clone());
-        Self { shards: shards.clone(), read_pool: readers.clone(), removed_counter: metrics.removed.clone(), settings }
+        Self { shards, read_pool, forwarder, removed_counter: metrics.removed.clone(), settings }
     }
 
     /// Removes the oldest messages of channels in one group. Their events are removed first, so that no event outlives
@@ -116,9 +126,8 @@ impl Remover {
         command: bytes::Bytes,
         reason: RemovalReason,
     ) -> Result<u64, Refusal> {
-        let proposed = self.shards.wait_until_open(group).await?.propose(command).await;
-        self.shards.last_change().record(unix_ms());
-        let removed = decode_removed(&proposed?.response)?;
+        let proposed = self.shards.wait_until_open(group).await?.propose(command).await?;
+        let removed = decode_removed(&proposed.response)?;
         self.removed_counter.at(reason as usize).inc_by(removed);
         Ok(removed)
     }
@@ -138,11 +147,14 @@ impl Remover {
                 let shard = self.shards.layout().shard_of(bucket.index());
                 by_shard.entry(shard).or_insert_with(|| (bucket, Vec::new())).1.push(command.clone());
             }
-            let now_ms = unix_ms();
-            try_join_all(by_shard.into_values().map(async |(bucket, commands)| {
-                let command = SlotCommand { now_ms, request: pb::ProposeRequest { commands } };
-                let proposed = self.shards.slot_group(bucket)?.propose(command.encode()).await?;
-                decode_response(&proposed.response).map(drop)
+            try_join_all(by_shard.into_iter().map(|(shard, (bucket, commands))| async move {
+                let request = pb::ProposeRequest { commands };
+                let command = SlotCommand { now_ms: unix_ms(), request: request.clone() }.encode();
+                let propose_locally = || async {
+                    let proposed = self.shards.slot_group(bucket)?.propose(command.clone()).await?;
+                    decode_response(&proposed.response).map(|_| ReplyResult::Propose(pb::ProposeReply::default()))
+                };
+                self.forwarder.run_on_leader(slot_group_id(shard), &Op::Propose(request), propose_locally).await
             }))
             .await?;
         }

@@ -16,27 +16,21 @@ use wk_types::NodeId;
 
 use super::{Dispatcher, raft_log};
 use crate::backup::{Backups, PartResult};
-use crate::node::{Reconciler, Shards};
+use crate::limits::CATCH_UP_TIMEOUT;
+use crate::node::Shards;
 
 #[derive(Debug, Clone)]
 pub struct AdminService {
     dispatcher: Arc<Dispatcher>,
     backups: Arc<Backups>,
-    reconciler: Option<Reconciler>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl AdminService {
-    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them. `reconciler`: `None` for a single
-    /// node.
-    pub fn new(
-        dispatcher: Arc<Dispatcher>,
-        backups: Arc<Backups>,
-        reconciler: Option<Reconciler>,
-        (tasks, stop): (TaskTracker, CancellationToken),
-    ) -> Self {
-        Self { dispatcher, backups, reconciler, tasks, stop }
+    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them.
+    pub fn new(dispatcher: Arc<Dispatcher>, backups: Arc<Backups>, tasks: TaskTracker, stop: CancellationToken) -> Self {
+        Self { dispatcher, backups, tasks, stop }
     }
 }
 
@@ -61,8 +55,13 @@ impl Admin for AdminService {
     type BackupStream = ReceiverStream<PartResult>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Self::BackupStream>, tonic::Status> {
-        if let Some(reconciler) = &self.reconciler {
-            reconciler.wait_until_applied().await;
+        if let Some(barrier) = self.dispatcher.barrier_if_needed() {
+            let shards: Vec<u16> = (0..self.dispatcher.shards.shard_count()).collect();
+            if !barrier.wait(barrier.unleased_groups(&shards), CATCH_UP_TIMEOUT).await.is_empty() {
+                tracing::warn!(
+                    "no other replica confirms what was acknowledged last: the newest messages may be missing here"
+                );
+            }
         }
         let (part_rx, task) = self.backups.start(&self.dispatcher, request.into_inner(), self.stop.clone())?;
         self.tasks.spawn(task);

@@ -41,6 +41,7 @@ use crate::node::Shards;
 use crate::read_pool::ReadPool;
 use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};
+use crate::routing::{Barrier, Forwarder};
 use crate::shard::conversation_sync::sync_conversations;
 use crate::shard::read_receipts::ReadPositionCache;
 use crate::shard::{read as shard_read, stream_events};
@@ -66,11 +67,14 @@ pub struct Dispatcher {
     /// Cached last sequence numbers of channels.
     pub last_seq_cache: Arc<LastSeqCache>,
     pub remover: Remover,
+    /// `None`: this node is alone.
+    pub barrier: Option<Arc<Barrier>>,
+    pub forwarder: Forwarder,
     pub metrics: Metrics,
 }
 
 /// Work that continues after the request was read.
-type PendingWork = BoxFuture<'static, ()>;
+pub(super) type PendingWork = BoxFuture<'static, ()>;
 
 #[derive(Debug, Clone)]
 pub struct DataService {
@@ -136,16 +140,36 @@ async fn serve_stream(
 
 impl Dispatcher {
     /// Starts a request. Returns the future that finishes it, if there is one.
-    ///
-    /// Small reads of messages and conversations run on this thread, unless `is_backlogged`. Otherwise appends would
-    /// wait behind the reads of all clients that come back at once.
     fn dispatch(
         self: &Arc<Self>,
         request: pb::Request,
         permit: mpsc::OwnedPermit<StreamItem>,
         is_backlogged: bool,
     ) -> Option<PendingWork> {
-        let in_flight = match &request.op {
+        let responder = self.new_responder(request.id, request.op.as_ref(), permit);
+        let Some(op) = request.op else {
+            responder.refuse(&Refusal::rejected("request is empty"));
+            return None;
+        };
+        self.metrics.requests.at(request_kind_index(&op)).inc();
+        match self.barrier_if_needed() {
+            Some(barrier) => self.route(barrier, op, responder, is_backlogged),
+            None => self.execute(op, responder, is_backlogged),
+        }
+    }
+
+    /// The read barrier. `None`: no other node has joined.
+    pub fn barrier_if_needed(&self) -> Option<&Arc<Barrier>> {
+        self.barrier.as_ref().filter(|_| self.shards.cluster_state().members().serving_node().is_some())
+    }
+
+    pub(super) fn new_responder(
+        &self,
+        id: u64,
+        op: Option<&Op>,
+        permit: mpsc::OwnedPermit<StreamItem>,
+    ) -> PendingResponse {
+        let in_flight = match op {
             Some(Op::Append(_) | Op::Propose(_) | Op::Clear(_) | Op::Delete(_) | Op::Import(_) | Op::Edit(_)) => {
                 self.metrics.writes_in_flight()
             }
@@ -157,12 +181,14 @@ impl Dispatcher {
             content_epoch: self.shards.content_epoch(),
             last_change: self.shards.last_change().clone(),
         };
-        let responder = PendingResponse::new(request.id, permit, in_flight.clone(), node_status);
-        let Some(op) = request.op else {
-            responder.refuse(&Refusal::rejected("request is empty"));
-            return None;
-        };
-        self.metrics.requests.at(request_kind_index(&op)).inc();
+        PendingResponse::new(id, permit, in_flight.clone(), node_status)
+    }
+
+    /// Carries out a request with the replicas of this node. Returns the future that finishes it, if there is one.
+    ///
+    /// Small reads of messages and conversations run on this thread, unless `is_backlogged`. Otherwise appends would
+    /// wait behind the reads of all clients that come back at once.
+    pub(super) fn execute(self: &Arc<Self>, op: Op, responder: PendingResponse, is_backlogged: bool) -> Option<PendingWork> {
         match op {
             Op::Append(request) => self.appender.append(&request, responder),
             Op::Lookup(request) if request.queries.len() <= INLINE_QUERIES_MAX => {
@@ -263,7 +289,7 @@ impl Dispatcher {
     }
 
     /// Runs a read on a reader thread, and answers with its result.
-    fn submit_read(
+    pub(super) fn submit_read(
         &self,
         pool: &ReadPool,
         responder: PendingResponse,

@@ -61,9 +61,7 @@ impl Dispatcher {
         };
         let group = self.shards.channel_group(check_channel_id(id)?);
         self.shards.wait_until_open(group).await?;
-        let proposed = group.propose_in_order(command, 1).await;
-        self.shards.last_change().record(unix_ms());
-        EditResult::decode(&proposed?.response).map(to_edit_reply)
+        EditResult::decode(&group.propose_in_order(command, 1).await?.response).map(to_edit_reply)
     }
 }
 

@@ -9,10 +9,11 @@ fn is_reachable(node: &NodeState) -> bool {
     node.silent_ms.is_some_and(|silence| u128::from(silence) <= UNREACHABLE_AFTER.as_millis())
 }
 
-/// Problems of a node, the worst first. `link_problems`: its missing connections; `other_problems`: other problems.
+/// Problems of a node, the worst first. `link_problems`: its missing connections; `other_problems`: other problems;
+/// `sender`: a node that does not deliver to it, if it has `no_clients`.
 pub(super) fn node_problems(
     node: &NodeState,
-    serving_node: u32,
+    sender: u32,
     link_problems: &[String],
     other_problems: &[String],
 ) -> Vec<Trouble> {
@@ -30,10 +31,12 @@ pub(super) fn node_problems(
         process: node.troubled_processes.get(index).cloned().unwrap_or_default(),
         ..problem(TroubleKind::Process, text.clone())
     }));
-    if node.no_clients && node.troubles.is_empty() {
+    if node.down {
+        problems.push(problem(TroubleKind::Cut, "is marked as down until all other nodes reach it".to_owned()));
+    } else if node.no_clients && node.troubles.is_empty() {
         problems.push(problem(
             TroubleKind::NoClients,
-            format!("takes no clients, because node {serving_node} does not deliver to them"),
+            format!("takes no clients, because node {sender} does not deliver to them"),
         ));
     }
     problems.extend(link_problems.iter().map(|text| problem(TroubleKind::Cut, text.clone())));
@@ -41,29 +44,41 @@ pub(super) fn node_problems(
     problems
 }
 
-/// Adds to a reply whether messages can be stored, and how many nodes may fail.
-pub(super) fn assess_availability(mut reply: NodesReply) -> NodesReply {
+/// Adds to a reply whether messages can be stored, and how many nodes may fail. `voter_sets`: the voters of each
+/// group, of which the worst counts.
+pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]) -> NodesReply {
     if reply.left || reply.nodes.len() < 2 {
         return reply;
     }
     reply.troubles.sort_by_key(|problem| problem.kind);
     let node = |id: u32| reply.nodes.iter().find(|node| node.id == id);
     let is_intact = |id: u32| node(id).is_some_and(|node| is_reachable(node) && node.lacks.is_empty());
-    let quorum = reply.votes.len() / 2 + 1;
-    let (intact, missing): (Vec<u32>, Vec<u32>) = reply.votes.iter().partition(|id| is_intact(**id));
-    let unwritable_serving_node =
-        node(reply.home).filter(|serving_node| is_reachable(serving_node) && !serving_node.cannot_store.is_empty());
-    reply.no_majority = intact.len() < quorum;
+    // A node with a full disk cannot store further messages, so it does not count.
+    let is_writable = |id: u32| is_intact(id) && node(id).is_some_and(|node| node.cannot_store.is_empty());
+    let quorum_of = |voters: &[u32]| voters.len() / 2 + 1;
+    let margin = |voters: &[u32]| {
+        let count = |counts: &dyn Fn(u32) -> bool| voters.iter().filter(|id| counts(**id)).count();
+        (count(&is_intact) >= quorum_of(voters), count(&is_writable).saturating_sub(quorum_of(voters)))
+    };
+    // A new replica does not know its voters yet.
+    let known_sets = voter_sets.iter().map(Vec::as_slice).filter(|voters| !voters.is_empty());
+    let voters = known_sets.min_by_key(|voters| margin(voters)).unwrap_or(&reply.votes);
+    let (has_majority, spare_voters) = margin(voters);
+    let missing: Vec<u32> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
+    let has_work = |node: &&NodeState| node.homes > 0 || (node.id == reply.home && !reply.distributed);
+    let unwritable_home = reply.nodes.iter().filter(has_work).find(|node| is_reachable(node) && !node.cannot_store.is_empty());
+    reply.no_majority = !has_majority;
     if reply.no_majority {
         let all_unreachable = missing.iter().all(|id| node(*id).is_none_or(|node| !is_reachable(node)));
         let (names, verb) = format_node_list(&missing);
         reply.nothing_stored = format!("{names} {verb} {}", if all_unreachable { "away" } else { "away or not whole" });
-    } else if let Some(serving_node) = unwritable_serving_node {
-        reply.nothing_stored = format!("node {}, which serves, says: {}", serving_node.id, serving_node.cannot_store);
+    } else if let Some(home) = unwritable_home {
+        reply.nothing_stored = match home.id == reply.home {
+            true => format!("node {}, which serves, says: {}", home.id, home.cannot_store),
+            false => format!("node {}, which has shards, says: {}", home.id, home.cannot_store),
+        };
     }
-    // A node with a full disk cannot store further messages, so it does not count.
-    let writable_count = intact.iter().filter(|id| node(**id).is_some_and(|node| node.cannot_store.is_empty())).count();
-    let failures_tolerated = if reply.nothing_stored.is_empty() { writable_count.saturating_sub(quorum) } else { 0 };
+    let failures_tolerated = if reply.nothing_stored.is_empty() { spare_voters } else { 0 };
     reply.may_fail = u32::try_from(failures_tolerated).unwrap_or(u32::MAX);
     reply.outlook = summary_text(&reply);
     reply
@@ -101,14 +116,9 @@ mod tests {
     /// Builds the reply for a cluster in which node 1 serves and the first `voter_count` nodes vote.
     fn assess_cluster(nodes: Vec<NodeState>, voter_count: u32) -> NodesReply {
         let problems = nodes.iter().flat_map(|node| node_problems(node, 1, &[], &[])).collect();
-        assess_availability(NodesReply {
-            node: 1,
-            home: 1,
-            nodes,
-            votes: (1..=voter_count).collect(),
-            troubles: problems,
-            ..NodesReply::default()
-        })
+        let votes: Vec<u32> = (1..=voter_count).collect();
+        let reply = NodesReply { node: 1, home: 1, nodes, votes: votes.clone(), troubles: problems, ..NodesReply::default() };
+        assess_availability(reply, &[votes])
     }
 
     fn unreachable(id: u32) -> NodeState {
@@ -203,5 +213,18 @@ mod tests {
             [3, 2],
             "the worst comes first"
         );
+    }
+
+    #[test]
+    fn worst_shard_and_every_home_count() {
+        let assess = |nodes| {
+            let reply = NodesReply { node: 1, home: 1, nodes, distributed: true, ..NodesReply::default() };
+            assess_availability(reply, &[vec![1, 2, 3], vec![], vec![1, 2, 4]])
+        };
+        assert_eq!(assess((1..=4).map(node).collect()).may_fail, 1);
+        assert_eq!(assess(vec![node(1), node(2), node(3), unreachable(4)]).may_fail, 0);
+        assert_eq!(assess(vec![node(1), unreachable(2), node(3), unreachable(4)]).nothing_stored, "nodes 2 and 4 are away");
+        let full_home = NodeState { homes: 1, cannot_store: "full".into(), ..node(4) };
+        assert_eq!(assess(vec![node(1), node(2), node(3), full_home]).nothing_stored, "node 4, which has shards, says: full");
     }
 }

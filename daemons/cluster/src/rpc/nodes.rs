@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
-use wk_raft::ProposeError;
+use wk_raft::{Group, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::{NodeId, features};
 
@@ -114,10 +114,12 @@ impl NodesService {
                 // a moment, messages in flight to it would be lost.
                 let is_connecting =
                     |peer: PeerAddress| reconciler.links().peer_status(peer.node).is_connecting(started.elapsed());
-                if remote.unreported_nodes == 0
-                    || started.elapsed() > UNREACHABLE_AFTER
-                        && !reconciler.links().peers().into_iter().any(is_connecting)
-                {
+                let has_waited = match remote.table.distributed {
+                    // A node that stays silent is marked as down. Nodes that join later have no clients yet.
+                    true => self.remote_table.borrow().is_some() || reconciler.is_down(),
+                    false => started.elapsed() > UNREACHABLE_AFTER && !reconciler.links().peers().into_iter().any(is_connecting),
+                };
+                if remote.unreported_nodes == 0 || has_waited {
                     processes.set_remote_gateways(remote.gateways());
                     self.remote_table
                         .send_if_modified(|current| current.replace(remote.table.clone()) != Some(remote.table));
@@ -169,34 +171,44 @@ impl NodesService {
 
     /// Voters of each group.
     fn group_voters(&self) -> Vec<Vec<NodeId>> {
-        self.local.shards.groups().list().iter().map(|group| group.status().voters).collect()
+        self.local.shards.groups().list().iter().map(Group::voters).collect()
     }
 
     /// All nodes, and the state of the cluster.
     pub(crate) fn cluster_status(&self) -> pb::NodesReply {
         let (local_id, members) = (self.local.node, self.local.cluster_state.members());
         let (local_state, active_level) = (self.local.local_state(), self.local.cluster_state.feature_level());
-        let (voters, voter_sets) = (members.voters(), self.group_voters());
+        let (groups, voter_sets) = (self.local.shards.groups().list(), self.group_voters());
+        let wanted_voters: Vec<Vec<NodeId>> = groups.iter().map(|group| members.group_voters(group.id())).collect();
+        let (voters, shard_count) = (members.voters(), u32::from(self.local.shards.shard_count()));
+        let peers: HashMap<NodeId, PeerStatus> =
+            members.list().iter().map(|member| (member.id, self.peer_status(member.id))).collect();
         let mut problems = Vec::new();
         let states: Vec<(pb::NodeState, u32)> = members
             .list()
             .iter()
             .map(|member| {
-                let peer = self.peer_status(member.id);
+                let peer = peers.get(&member.id).cloned().unwrap_or_default();
                 let supported_level = peer.last_state.as_ref().map_or(0, |reported| reported.features);
-                let groups_without_vote = voter_sets
-                    .iter()
-                    .filter(|group_voters| voters.contains(&member.id) && !group_voters.contains(&member.id))
-                    .count();
+                let lacks_vote = |(actual, wanted): &(&Vec<NodeId>, &Vec<NodeId>)| {
+                    voters.contains(&member.id) && wanted.contains(&member.id) && !actual.contains(&member.id)
+                };
+                let groups_without_vote = voter_sets.iter().zip(&wanted_voters).filter(lacks_vote).count();
                 let serving_node = members.serving_node().unwrap_or(local_id);
-                let is_unserved =
-                    member.id != serving_node && is_gateway_unserved(member.id, &peer, &self.peer_status(serving_node));
+                let senders = peers.iter().filter(|(id, _)| **id != member.id && members.has_shards(**id) && !members.is_down(**id));
+                let unserved_by =
+                    senders.filter(|(_, sender)| is_gateway_unserved(member.id, &peer, sender)).map(|(id, _)| *id).min();
                 let (link_problems, mut blockers) =
                     (connection_problems(member, &peer, local_id), persistent_problems(&peer));
                 let differing = self.differing_settings(member.id, serving_node);
                 let state = pb::NodeState {
                     unlike: differing,
-                    no_clients: is_unserved,
+                    no_clients: unserved_by.is_some() || members.is_down(member.id),
+                    down: members.is_down(member.id),
+                    homes: match members.shard_map() {
+                        Some(map) => u32::try_from(map.home_count(member.id)).unwrap_or(u32::MAX),
+                        None => shard_count * u32::from(member.id == serving_node),
+                    },
                     ..node_state(
                         member,
                         groups_without_vote,
@@ -206,14 +218,15 @@ impl NodesService {
                     )
                 };
                 // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
-                blockers.extend(foreign_address_problem(member, |id| self.peer_status(id).last_state, members.list()));
+                blockers.extend(foreign_address_problem(member, |id| peers.get(&id)?.last_state.clone(), members.list()));
                 blockers.extend(
                     self.reconciler
                         .as_ref()
                         .and_then(|reconciler| reconciler.links().duplicate_node_ip(member.id))
                         .map(|ip| duplicate_node_problem(&state, ip)),
                 );
-                problems.extend(health::node_problems(&state, serving_node.0.into(), &link_problems, &blockers));
+                let sender = unserved_by.unwrap_or(serving_node).0.into();
+                problems.extend(health::node_problems(&state, sender, &link_problems, &blockers));
                 (state, supported_level)
             })
             .collect();
@@ -226,6 +239,8 @@ impl NodesService {
             id: local_id.0.into(),
             whole: true,
             silent_ms: Some(0),
+            homes: shard_count,
+            copies: shard_count,
             version: env!("CARGO_PKG_VERSION").into(),
             ..Default::default()
         };
@@ -235,7 +250,7 @@ impl NodesService {
             states.into_iter().map(|(state, _)| state).collect()
         };
         let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
-        health::assess_availability(pb::NodesReply {
+        let reply = pb::NodesReply {
             node: local_id.0.into(),
             home: members.serving_node().unwrap_or(local_id).0.into(),
             features: active_level,
@@ -244,13 +259,47 @@ impl NodesService {
             votes: voter_ids.into_iter().collect(),
             left: members.is_removed(local_id),
             troubles: problems,
+            shards: shard_count,
+            distributed: members.shard_map().is_some(),
             ..pb::NodesReply::default()
-        })
+        };
+        let ids = |voters: &Vec<NodeId>| voters.iter().map(|id| u32::from(id.0)).collect();
+        health::assess_availability(reply, &voter_sets.iter().map(ids).collect::<Vec<_>>())
     }
 
     /// Whether a node has been in contact within [`UNREACHABLE_AFTER`].
     fn is_reachable(&self, node: NodeId) -> bool {
         self.peer_status(node).silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
+    }
+
+    /// Makes the clients of a node reconnect. Returns false if that was done recently. UNTIL 0.5: remove it. With a shard
+    /// map, the planner marks the slow node as down.
+    async fn drop_sessions_of_slow_node(&self, members: &Members, member: &Member) -> Result<bool, tonic::Status> {
+        let since_last = self.last_slow_reconnect.lock().get(&member.id).map(Instant::elapsed);
+        let change = slow_node_reconnect(members, self.local.node, member, &self.peer_status(member.id), since_last);
+        let Some(change) = change else { return Ok(false) };
+        // If several processes ask at the same time, only the first proposal succeeds.
+        let is_first = self.propose(change.encode()).await?;
+        if is_first {
+            self.last_slow_reconnect.lock().insert(member.id, Instant::now());
+        }
+        Ok(is_first)
+    }
+
+    /// Drains a node, and waits for a while until it has no shards.
+    async fn move_shards_away(&self, members: &Members, member: &Member) -> Result<(), tonic::Status> {
+        let id = member.id;
+        if !members.is_down(id) && !members.list().iter().any(|other| other.id != id && other.is_synced && !other.drained) {
+            let text = format!("node {id} has shards, and all other nodes are drained: run `wkctl nodes resume` for one");
+            return Err(tonic::Status::failed_precondition(text));
+        }
+        if !member.drained {
+            self.propose(MemberChange::Drain { node: id, drained: true }.encode()).await?;
+        }
+        let mut members_rx = self.local.cluster_state.subscribe();
+        let moved = async { drop(members_rx.wait_for(|members| !members.has_shards(id)).await) };
+        let still_moving = |_| tonic::Status::unavailable(format!("the shards of node {id} are still moving: try again"));
+        tokio::time::timeout(UNREACHABLE_AFTER, moved).await.map_err(still_moving)
     }
 
     /// Proposes a command to the node group. If another node leads the group, that node proposes it.
@@ -338,7 +387,12 @@ impl Nodes for NodesService {
         {
             return Err(tonic::Status::failed_precondition(reason));
         }
-        self.propose(MemberChange::Leave(member.id).encode()).await?;
+        if members.has_shards(member.id) {
+            self.move_shards_away(&members, member).await?;
+        }
+        if !self.propose(MemberChange::Leave(member.id).encode()).await? && self.local.cluster_state.members().get(member.id).is_some() {
+            return Err(tonic::Status::unavailable(format!("node {id} has got work in the meantime: try again")));
+        }
         tracing::info!(node = id, "a node was removed; its id is not used again");
         Ok(Response::new(pb::RemoveReply {}))
     }
@@ -363,13 +417,11 @@ impl Nodes for NodesService {
         let pb::BehindRequest { instance, node: id, behind_ms } = request.into_inner();
         let members = self.local.cluster_state.members();
         let member = find_member(&members, id)?;
-        let since_last = self.last_slow_reconnect.lock().get(&member.id).map(Instant::elapsed);
-        let change = slow_node_reconnect(&members, self.local.node, member, &self.peer_status(member.id), since_last);
-        // If several processes ask at the same time, only the first proposal succeeds.
-        if let Some(change) = change
-            && self.propose(change.encode()).await?
-        {
-            self.last_slow_reconnect.lock().insert(member.id, Instant::now());
+        let is_reported = match self.reconciler.as_ref().filter(|_| members.shard_map().is_some()) {
+            Some(reconciler) => member.id != self.local.node && reconciler.report_slow_link(member),
+            None => self.drop_sessions_of_slow_node(&members, member).await?,
+        };
+        if is_reported {
             tracing::warn!(
                 node = id,
                 seconds = behind_ms / 1000,

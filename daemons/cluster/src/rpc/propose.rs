@@ -8,19 +8,20 @@ use parking_lot::Mutex;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
-use wk_raft::{AppliedProposal, Group, ProposeError};
+use wk_raft::{AppliedProposal, ProposeError};
 
 use super::Dispatcher;
 use crate::error::Refusal;
 use crate::metrics::RefusalReason;
+use crate::node::slot_group_id;
 use crate::response::PendingResponse;
 use crate::shard::command::{
     SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,
 };
 use crate::shard::read::unacked_command_syncs;
 
-/// Commands of one shard, in order, with their group.
-type ShardCommands<'a> = (&'a Group, Vec<pb::Command>);
+/// Commands of each shard, in order.
+type CommandsByShard = BTreeMap<u16, Vec<pb::Command>>;
 
 /// Request that waits for several groups.
 struct PendingRequest {
@@ -58,7 +59,11 @@ impl Dispatcher {
         if self.is_noop_ack(&request) {
             return responder.respond(ReplyResult::Propose(pb::ProposeReply::default()));
         }
-        let (first_shard, by_shard) = match self.split_by_shard(request) {
+        let writable = match self.appender.write_gate().check() {
+            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => Ok(()),
+            checked => checked,
+        };
+        let (first_shard, by_shard) = match self.split_by_shard(request).and_then(|split| writable.map(|()| split)) {
             Ok(split) => split,
             Err(refusal) => {
                 self.metrics.count_refusal(RefusalReason::Invalid);
@@ -68,7 +73,11 @@ impl Dispatcher {
         let now_ms = unix_ms();
         let state = State { remaining: by_shard.len(), outcome: Ok(0), responder: Some(responder) };
         let pending_request = Arc::new(PendingRequest { state: Mutex::new(state) });
-        for (shard, (group, commands)) in by_shard {
+        for (shard, commands) in by_shard {
+            let Some(group) = self.shards.shard_group(slot_group_id(shard)) else {
+                pending_request.on_group_done(false, Err(Refusal::not_ready("slot group is not open")));
+                continue;
+            };
             let command = SlotCommand { now_ms, request: pb::ProposeRequest { commands } }.encode();
             let this = Arc::clone(self);
             let pending_request = Arc::clone(&pending_request);
@@ -86,7 +95,7 @@ impl Dispatcher {
 
     /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at
     /// every start, so it must not cost a log entry.
-    fn is_noop_ack(&self, request: &pb::ProposeRequest) -> bool {
+    pub(super) fn is_noop_ack(&self, request: &pb::ProposeRequest) -> bool {
         let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else {
             return false;
         };
@@ -94,27 +103,15 @@ impl Dispatcher {
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
-    fn split_by_shard(
-        &self,
-        mut request: pb::ProposeRequest,
-    ) -> Result<(u16, BTreeMap<u16, ShardCommands<'_>>), Refusal> {
+    pub(super) fn split_by_shard(&self, mut request: pb::ProposeRequest) -> Result<(u16, CommandsByShard), Refusal> {
         let buckets = check_propose(&request)?;
         check_feature_level(&request, &buckets, self.shards.feature_level())?;
         downgrade_to_level(&mut request, self.shards.feature_level());
-        match self.appender.write_gate().check() {
-            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => {}
-            checked => checked?,
-        }
-        let mut by_shard: BTreeMap<u16, ShardCommands<'_>> = BTreeMap::new();
+        let mut by_shard = CommandsByShard::new();
         let shard = |bucket: &wk_types::Bucket| self.shards.layout().shard_of(bucket.index());
         let first_shard = buckets.first().map_or(0, shard);
         for (bucket, command) in buckets.iter().zip(request.commands) {
-            match by_shard.entry(shard(bucket)) {
-                std::collections::btree_map::Entry::Occupied(mut entry) => entry.get_mut().1.push(command),
-                std::collections::btree_map::Entry::Vacant(entry) => {
-                    entry.insert((self.shards.slot_group(*bucket)?, vec![command]));
-                }
-            }
+            by_shard.entry(shard(bucket)).or_default().push(command);
         }
         Ok((first_shard, by_shard))
     }

@@ -44,6 +44,7 @@ pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
         retention: RetentionSettings::default(),
         raft: RaftOptions { threads: threads::thread_count(), ..RaftOptions::default() },
         feature_raise_delay: Duration::ZERO,
+        stable_after: Duration::from_secs(3_600),
         write_delay: Duration::ZERO,
     }
 }
@@ -53,6 +54,8 @@ pub(crate) struct Node {
     pub(crate) socket: PathBuf,
     stop: CancellationToken,
     server: JoinHandle<()>,
+    /// Ends with `stop`.
+    lease_reporter: JoinHandle<()>,
 }
 
 impl Node {
@@ -70,7 +73,12 @@ impl Node {
         let serving =
             wk_rpc::serve(listener, engine.routes(), wk_rpc::ServeOptions::default(), stop.clone().cancelled_owned());
         let server = tokio::spawn(async move { serving.await.expect("served") });
-        Ok(Self { engine, socket, stop, server })
+        let (reconciler, stopped) = (engine.reconciler().cloned(), stop.clone());
+        let lease_reporter = tokio::spawn(async move {
+            let Some(reconciler) = reconciler else { return };
+            stopped.run_until_cancelled(report_no_processes(reconciler)).await;
+        });
+        Ok(Self { engine, socket, stop, server, lease_reporter })
     }
 
     pub(crate) fn engine(&self) -> &Engine {
@@ -91,7 +99,18 @@ impl Node {
         self.stop.cancel();
         self.server.abort();
         let _aborted = self.server.await;
+        self.lease_reporter.await.expect("it ends with the server");
         self.engine
+    }
+}
+
+/// Tells the other nodes that this one has no other daemons, as a cluster daemon does that was started alone.
+async fn report_no_processes(reconciler: wk_cluster::node::Reconciler) {
+    let (links, mut members_rx) = (reconciler.links(), reconciler.subscribe_members());
+    links.processes().set_table(wk_proto::node::v1::Table::default());
+    loop {
+        links.processes().record_lease(&reconciler.serving_lease(), links.node());
+        members_rx.changed().await.expect("the reconciler has the sender");
     }
 }
 

@@ -12,7 +12,7 @@ use wk_types::NodeId;
 
 use super::Group;
 use crate::error::GroupError;
-use crate::types::{LogId, TypeConfig, to_raw_node_id};
+use crate::types::{LogId, TypeConfig, from_raw_node_id, to_raw_node_id};
 
 impl Group {
     /// Adds a node that does not vote. It gets the log in the background.
@@ -26,14 +26,14 @@ impl Group {
             .map_err(|error| self.map_membership_error(&error))
     }
 
-    /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list leave the
-    /// group.
+    /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list become
+    /// learners.
     pub async fn change_voters(&self, voters: &[NodeId]) -> Result<(), GroupError> {
         self.enable_ticks();
         let voters: BTreeSet<u64> = voters.iter().map(|node| to_raw_node_id(*node)).collect();
         self.inner
             .raft
-            .change_membership(voters, false)
+            .change_membership(voters, true)
             .await
             .map(drop)
             .map_err(|error| self.map_membership_error(&error))
@@ -48,6 +48,13 @@ impl Group {
             .await
             .map(drop)
             .map_err(|error| self.map_membership_error(&error))
+    }
+
+    /// Voters, in ascending order.
+    pub fn voters(&self) -> Vec<NodeId> {
+        let metrics_rx = self.inner.raft.metrics();
+        let metrics = metrics_rx.borrow_watched();
+        metrics.membership_config.membership().voter_ids().filter_map(from_raw_node_id).collect()
     }
 
     /// Whether this node may vote for a new leader. After a restart it must wait for one lease, because an earlier
@@ -121,7 +128,7 @@ impl Group {
     /// Whether this node has applied everything that was acknowledged before the current term.
     #[must_use]
     pub fn has_applied_current_term(&self) -> bool {
-        let term = self.inner.raft.metrics().borrow_watched().current_term;
+        let term = self.current_term();
         self.inner.progress.applied.lock().log_id.is_some_and(|id| id.leader_id.term == term)
     }
 
@@ -134,7 +141,17 @@ impl Group {
         if !self.is_leader() {
             return Err(GroupError::NotLeader { leader_hint: self.leader() });
         }
+        self.inner.transfer_term.store(self.current_term(), Ordering::Release);
         self.inner.raft.trigger().transfer_leader(to_raw_node_id(node)).await.map_err(|_| GroupError::Fatal)
+    }
+
+    /// Whether this node has begun to transfer the leadership. It accepts no proposals until another node leads.
+    pub fn is_transferring(&self) -> bool {
+        self.is_leader() && self.current_term() == self.inner.transfer_term.load(Ordering::Acquire)
+    }
+
+    fn current_term(&self) -> u64 {
+        self.inner.raft.metrics().borrow_watched().current_term
     }
 
     /// Enables the timers, which a group with several members needs.

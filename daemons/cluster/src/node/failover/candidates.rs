@@ -4,25 +4,10 @@ use std::time::Duration;
 
 use wk_types::NodeId;
 
-use crate::limits::PEER_STATE_INTERVAL;
+use crate::limits::{LEADERLESS_TIMEOUT, PEER_STATE_INTERVAL};
 use crate::node::members::{Member, MemberChange, Members};
 use crate::peer::PeerStatus;
-
-/// Groups in which a node campaigns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CampaignScope {
-    /// In no group: this node is not a candidate, or other candidates come first.
-    Nowhere,
-    /// In groups that have had no leader for a while.
-    LongLeaderless,
-    /// In all groups without a leader.
-    All,
-}
-
-/// Time that a node may be silent before it counts as lost. `absence`: length of an absence that it has announced.
-fn silence_timeout(lease: Duration, absence: Duration) -> Duration {
-    (lease * 8 / 5).max(absence)
-}
+use crate::peer::tracker::silence_timeout;
 
 /// Whether a node is lost. A node that has never sent a message counts as silent for `uptime`, the uptime of this
 /// process.
@@ -32,9 +17,8 @@ pub(super) fn is_lost(peer: &PeerStatus, lease: Duration, uptime: Duration) -> b
         && peer.silence.unwrap_or(uptime) > silence_timeout(lease, Duration::from_millis(absence))
 }
 
-/// Whether the cluster daemon of the serving node has restarted, and needs longer to lead its groups than a failover
-/// would take.
-pub(super) fn is_restart_overdue(peer: &PeerStatus, lease: Duration) -> bool {
+/// Whether the cluster daemon of a node has restarted, and needs longer to become ready than a failover would take.
+pub(crate) fn is_restart_overdue(peer: &PeerStatus, lease: Duration) -> bool {
     peer.restart.is_some_and(|(since, absence)| since > silence_timeout(lease, absence))
 }
 
@@ -45,7 +29,7 @@ pub(super) fn leader_timeout(peer: &PeerStatus, lease: Duration) -> Option<Durat
 }
 
 /// The change that declares the clients of a node lost. `None`: this was done before, and the node has no new clients
-/// yet.
+/// yet. UNTIL 0.5: remove it, with `MemberChange::LoseSessions` as a proposal.
 pub(crate) fn session_loss_change(
     Member { id, session_losses, .. }: &Member,
     peer: &PeerStatus,
@@ -55,9 +39,10 @@ pub(crate) fn session_loss_change(
 }
 
 /// Reasons why a node should not serve. The order of the fields matters: a node with a wrong clock is better than a
-/// drained one, which is better than one that cannot store.
+/// drained one, which is better than one that cannot store or is marked as down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Defects {
+    pub(super) is_down: bool,
     pub(super) cannot_store: bool,
     pub(super) is_drained: bool,
     pub(super) has_wrong_clock: bool,
@@ -76,15 +61,15 @@ pub(super) fn successors(
     successors
 }
 
-/// Groups in which node `local_id` campaigns now. Candidates campaign one after another, so that they do not split the
-/// votes. `lost_for`: how long the serving node has been lost.
-pub(super) fn campaign_scope(successors: &[NodeId], local_id: NodeId, lost_for: Option<Duration>) -> CampaignScope {
-    let rank = successors.iter().position(|id| *id == local_id).and_then(|rank| u32::try_from(rank).ok());
-    match (rank, lost_for) {
-        (Some(rank), Some(lost_for)) if lost_for >= PEER_STATE_INTERVAL * rank => CampaignScope::All,
-        (Some(_), None) => CampaignScope::LongLeaderless,
-        _ => CampaignScope::Nowhere,
-    }
+/// Time for which a group must have been without a leader before node `local_id` campaigns. `None`: it does not.
+/// `candidates` campaign one after another, so that they do not split the votes. `after_failure`: the leader has
+/// failed. Otherwise the first candidate may just be starting, and the others give it more time.
+pub(super) fn campaign_delay(candidates: &[NodeId], local_id: NodeId, after_failure: bool) -> Option<Duration> {
+    let rank = u32::try_from(candidates.iter().position(|id| *id == local_id)?).ok()?;
+    Some(match rank.checked_sub(1) {
+        Some(others_before) if !after_failure => LEADERLESS_TIMEOUT + PEER_STATE_INTERVAL * others_before,
+        _ => PEER_STATE_INTERVAL * rank,
+    })
 }
 
 #[cfg(test)]
@@ -189,17 +174,11 @@ mod tests {
 
     #[test]
     fn candidates_campaign_in_staggered_order() {
-        let successors = [2, 3].map(NodeId);
-        let scope = |local_id, since_ms: Option<u64>| {
-            campaign_scope(&successors, NodeId(local_id), since_ms.map(Duration::from_millis))
+        let candidates = [2, 3, 1].map(NodeId);
+        let delays_ms = |after_failure| {
+            [2, 3, 1, 4].map(|id| campaign_delay(&candidates, NodeId(id), after_failure).map(|delay| delay.as_millis()))
         };
-        assert_eq!(
-            [scope(2, Some(0)), scope(3, Some(0)), scope(3, Some(250))],
-            [CampaignScope::All, CampaignScope::Nowhere, CampaignScope::All]
-        );
-        assert_eq!(
-            [scope(2, None), scope(4, Some(9_000)), scope(4, None)],
-            [CampaignScope::LongLeaderless, CampaignScope::Nowhere, CampaignScope::Nowhere]
-        );
+        assert_eq!(delays_ms(true), [Some(0), Some(250), Some(500), None]);
+        assert_eq!(delays_ms(false), [Some(0), Some(1_500), Some(1_750), None]);
     }
 }

@@ -71,9 +71,9 @@ pub(super) fn duplicate_node_problem(member: &pb::NodeState, ip: IpAddr) -> Stri
     )
 }
 
-/// Whether the serving node delivers to other gateways, but not to the gateway of node `id`.
-pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, serving_peer: &PeerStatus) -> bool {
-    let Some(served_gateways) = serving_peer
+/// Whether the node `sender` delivers to other gateways, but not to the gateway of node `id`.
+pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, sender: &PeerStatus) -> bool {
+    let Some(served_gateways) = sender
         .last_state
         .as_ref()
         .map(|reported| &reported.gateways)
@@ -102,6 +102,8 @@ pub(super) fn node_state(
         local_state.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
     let missing_groups = used_groups.iter().filter(|(group, _)| applied(*group) == 0).count();
     let lag_entries = used_groups.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
+    let shard_groups = reported.applied.get(1..).unwrap_or_default();
+    let copies = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
     // Until the node is complete, it cannot replace the serving node.
     let is_synced = member.is_synced && groups_without_vote == 0 && reported.groups_lacking == 0;
     if !is_synced && blockers.is_empty() {
@@ -123,6 +125,7 @@ pub(super) fn node_state(
         groups: u32::try_from(used_groups.len()).unwrap_or(u32::MAX),
         waits_for: blockers,
         drained: member.drained,
+        copies: u32::try_from(copies).unwrap_or(u32::MAX),
         cannot_store: reported.cannot_store,
         lacks: reported.lacks,
         troubles: reported.troubles,

@@ -1,0 +1,22 @@
+//! Lets any node of a cluster answer any request (`docs/cluster-internals.md` §14): reads wait for a [`Barrier`], and
+//! the [`Forwarder`] takes writes to the leaders of their groups. [`Route`] says what a request needs.
+
+mod barrier;
+mod forwarder;
+mod route;
+mod waiters;
+
+pub use barrier::Barrier;
+pub use forwarder::Forwarder;
+pub use route::{Route, shard_of_query};
+
+use wk_raft::Group;
+use wk_types::NodeId;
+
+use crate::node::Members;
+
+/// Leader of a shard's group, if it may be used. A node that is marked as down is never used, although it may still
+/// lead for a moment: its workers could write after the next owners of their buckets have read.
+fn usable_leader(group: &Group, members: &Members) -> Option<NodeId> {
+    group.leader().filter(|leader| !members.is_down(*leader))
+}

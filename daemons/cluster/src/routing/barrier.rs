@@ -1,0 +1,159 @@
+//! Read barrier: waits until the local replicas have everything that was acknowledged before a read arrived.
+//!
+//! For a group that this node leads, its lease proves that at once. For other groups the leader is asked for its
+//! applied index, and the read waits until the local replica has reached it. One request to each node is in flight, and
+//! all reads that arrive meanwhile share the next one.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, sleep_until, timeout};
+use wk_proto::peer::v1::BarrierReply;
+use wk_raft::Group;
+use wk_store::GroupId;
+use wk_types::NodeId;
+
+use super::usable_leader;
+use super::waiters::Waiters;
+use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL};
+use crate::metrics::ClusterMetrics;
+use crate::node::{Shards, channel_group_id, shard_of_group, slot_group_id};
+use crate::peer::PeerCalls;
+
+/// The read barrier of a node that may have other nodes.
+#[derive(Debug)]
+pub struct Barrier {
+    shards: Shards,
+    peers: PeerCalls,
+    metrics: ClusterMetrics,
+    waiters: Mutex<Waiters>,
+    /// Signals a new read.
+    wake: Notify,
+}
+
+impl Barrier {
+    /// Does nothing until [`Barrier::run`] is called.
+    pub fn new(shards: Shards, peers: PeerCalls, metrics: ClusterMetrics) -> Self {
+        Self { shards, peers, metrics, waiters: Mutex::default(), wake: Notify::new() }
+    }
+
+    /// Groups of these shards that this node does not lead with a valid lease. Without any, a read can run at once.
+    pub fn unleased_groups(&self, shards: &[u16]) -> Vec<GroupId> {
+        let groups = shards.iter().flat_map(|shard| [slot_group_id(*shard), channel_group_id(*shard)]);
+        groups.filter(|id| self.shards.shard_group(*id).and_then(Group::lease_read_index).is_none()).collect()
+    }
+
+    /// Waits until the local replicas of these groups have everything that was acknowledged before the call. Returns
+    /// the shards for which that has not happened within `limit`.
+    ///
+    /// # Cancel safety
+    /// Safe.
+    pub async fn wait(&self, groups: Vec<GroupId>, limit: Duration) -> Vec<u16> {
+        let arrived_at = Instant::now();
+        let done = self.waiters.lock().add(arrived_at, groups.clone());
+        self.wake.notify_one();
+        let is_done = matches!(timeout(limit, done).await, Ok(Ok(())));
+        self.metrics.barrier_wait.observe(arrived_at.elapsed().as_secs_f64());
+        if is_done {
+            return Vec::new();
+        }
+        let waiters = self.waiters.lock();
+        groups.into_iter().filter(|id| !waiters.is_confirmed(*id, arrived_at)).filter_map(shard_of_group).collect()
+    }
+
+    /// Serves the waiting reads. Never returns.
+    pub async fn run(&self) {
+        let (mut requests, mut catch_ups) = (FuturesUnordered::new(), FuturesUnordered::new());
+        // Nodes with a request in flight, and the earliest time of the next request to each node.
+        let (mut asked, mut next_request_at) = (HashSet::new(), HashMap::<NodeId, Instant>::new());
+        // Groups that are catching up, with the time of the request that has shown their index.
+        let mut catching_up = HashMap::new();
+        loop {
+            let (leaders, has_waiters) = self.release(&catching_up);
+            for node in leaders.into_iter().filter(|node| asked.insert(*node)) {
+                requests.push(self.ask(node, next_request_at.get(&node).copied()));
+            }
+            // Cancel-safe: the futures stay in their sets, and a notification is kept.
+            tokio::select! {
+                () = self.wake.notified() => {}
+                Some((node, sent_at, reply)) = requests.next() => {
+                    asked.remove(&node);
+                    next_request_at.insert(node, sent_at + self.request_spacing(&reply));
+                    for (group, index) in self.confirm_current(node, sent_at, &reply) {
+                        if let Entry::Vacant(entry) = catching_up.entry(group.id()) {
+                            entry.insert(sent_at);
+                            catch_ups.push(self.catch_up(group, index, sent_at));
+                        }
+                    }
+                }
+                Some(group) = catch_ups.next() => catching_up.retain(|id, _| *id != group),
+                // A group may get a leader, or its lease may be renewed.
+                () = sleep(LEADER_POLL_INTERVAL), if has_waiters => {}
+            }
+        }
+    }
+
+    /// Releases the reads that can run. Returns the leaders that have to be asked, and whether any reads still wait.
+    fn release(&self, catching_up: &HashMap<GroupId, Instant>) -> (BTreeSet<NodeId>, bool) {
+        let (members, local_id) = (self.shards.cluster_state().members(), self.shards.groups().node());
+        let mut waiters = self.waiters.lock();
+        let (awaited, now) = (waiters.release(), Instant::now());
+        let (mut leaders, mut has_new_lease) = (BTreeSet::new(), false);
+        for (id, newest_arrival) in &awaited {
+            let Some(group) = self.shards.shard_group(*id) else { continue };
+            if group.lease_read_index().is_some() {
+                waiters.confirm(*id, now);
+                has_new_lease = true;
+            } else if catching_up.get(id).is_none_or(|asked_at| asked_at <= newest_arrival) {
+                leaders.extend(usable_leader(group, &members).filter(|leader| *leader != local_id));
+            }
+        }
+        let awaited = if has_new_lease { waiters.release() } else { awaited };
+        (leaders, !awaited.is_empty())
+    }
+
+    /// Sends one request, and returns the time at which it was sent. After an error the reply is empty.
+    async fn ask(&self, node: NodeId, not_before: Option<Instant>) -> (NodeId, Instant, BarrierReply) {
+        if let Some(not_before) = not_before.filter(|not_before| *not_before > Instant::now()) {
+            sleep_until(not_before.into()).await;
+        }
+        self.metrics.barrier_requests.inc();
+        let sent_at = Instant::now();
+        let reply = timeout(BARRIER_STEP_TIMEOUT, self.peers.read_barrier(node)).await;
+        (node, sent_at, reply.ok().and_then(Result::ok).unwrap_or_default())
+    }
+
+    /// Shortest time between two requests to one node, so that this node sends at most 1,000 a second in all.
+    fn request_spacing(&self, previous_reply: &BarrierReply) -> Duration {
+        let other_nodes = self.shards.cluster_state().members().list().len().saturating_sub(1);
+        let spacing = Duration::from_millis(other_nodes as u64);
+        if previous_reply.groups.is_empty() { spacing.max(LEADER_POLL_INTERVAL) } else { spacing }
+    }
+
+    /// Confirms the groups of a reply whose local replicas have reached their index. Returns the others.
+    fn confirm_current(&self, node: NodeId, sent_at: Instant, reply: &BarrierReply) -> Vec<(&Group, u64)> {
+        if self.shards.cluster_state().members().is_down(node) {
+            return Vec::new();
+        }
+        let replica = |(id, index): (&u32, &u64)| Some((self.shards.shard_group(GroupId(*id))?, *index));
+        let replicas = reply.groups.iter().zip(&reply.applied).filter_map(replica);
+        let (current, behind): (Vec<_>, Vec<_>) = replicas
+            .filter(|(group, _)| group.is_replica_intact())
+            .partition(|(group, index)| group.applied_index() >= *index);
+        let mut waiters = self.waiters.lock();
+        current.into_iter().for_each(|(group, _)| waiters.confirm(group.id(), sent_at));
+        behind
+    }
+
+    async fn catch_up(&self, group: &Group, index: u64, asked_at: Instant) -> GroupId {
+        if group.wait_applied(index, BARRIER_STEP_TIMEOUT).await.is_ok() && group.is_replica_intact() {
+            self.waiters.lock().confirm(group.id(), asked_at);
+        }
+        group.id()
+    }
+}

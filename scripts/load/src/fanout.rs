@@ -1,6 +1,9 @@
 //! Benchmark of one group. The first member sends, with a few messages in flight. All others receive and acknowledge
 //! them. The result counts deliveries.
 
+use std::time::Duration;
+
+use anyhow::ensure;
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};
 
@@ -9,11 +12,18 @@ use crate::client::{Client, VERSION};
 use crate::report::Report;
 use crate::runner::{self, SharedCounter};
 
+/// Interval at which a sender with `--until-delivered` checks the number of deliveries.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let spawn_tasks = |clients: Vec<Client>, counter: &SharedCounter, tasks: &mut tokio::task::JoinSet<_>| {
         let mut clients = clients.into_iter();
         if let Some(sender) = clients.next() {
-            tasks.spawn_local(send_loop(sender, options.clone(), counter.clone()));
+            if options.until_delivered {
+                tasks.spawn_local(paced_send_loop(sender, options.clone(), counter.clone()));
+            } else {
+                tasks.spawn_local(send_loop(sender, options.clone(), counter.clone()));
+            }
         }
         for client in clients {
             tasks.spawn_local(receive_loop(client, counter.clone()));
@@ -38,6 +48,28 @@ async fn send_loop(mut client: Client, options: Options, counter: SharedCounter)
                 Ok(())
             })
             .await?;
+    }
+    Ok(())
+}
+
+/// Sends only as fast as the members receive, so that no backlog grows in a server whose deliveries are the bottleneck.
+async fn paced_send_loop(mut client: Client, options: Options, counter: SharedCounter) -> anyhow::Result<()> {
+    let payload = vec![b'x'; options.payload];
+    let receivers = options.connections.saturating_sub(1).max(1) as u64;
+    let mut sent = 0_u64;
+    while !counter.is_stopped() {
+        while sent < counter.total() / receivers + options.in_flight as u64 {
+            sent += 1;
+            client.queue_send(&options.group, ChannelType::GROUP, &format!("{}-{sent}", options.prefix), &payload)?;
+        }
+        client.flush().await?;
+        let read_acks = client.read_frames(|frame, _| {
+            if let ServerFrame::Sendack(ack) = frame {
+                ensure!(ack.reason.is_success(), "a message was refused: {}", ack.reason.name());
+            }
+            Ok(())
+        });
+        tokio::time::timeout(POLL_INTERVAL, read_acks).await.unwrap_or(Ok(()))?;
     }
     Ok(())
 }

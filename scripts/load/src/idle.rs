@@ -14,7 +14,7 @@ const LOGINS_IN_FLIGHT: usize = 32;
 
 /// Prints the number of connections, and holds them until standard input ends.
 pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
-    let (clients, refusal) = connect_all(options).await?;
+    let (clients, refusal) = connect_until_refused(options).await?;
     let reason = refusal.map(|err| format!("{err:#}")).unwrap_or_default();
     crate::print_line(format!("{} {reason}", clients.len()).trim());
     let mut input = std::io::stdin();
@@ -25,9 +25,15 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Logs in all clients, and returns them in the order of their users.
+pub(crate) async fn connect_all(options: &Options) -> anyhow::Result<Vec<Client>> {
+    let (clients, refusal) = connect_until_refused(options).await?;
+    refusal.map_or(Ok(clients), Err)
+}
+
 /// Logs in clients until all are connected or one is refused. Returns the clients and the reason of the refusal. The
 /// first login must succeed.
-pub(crate) async fn connect_all(options: &Options) -> anyhow::Result<(Vec<Client>, Option<anyhow::Error>)> {
+async fn connect_until_refused(options: &Options) -> anyhow::Result<(Vec<Client>, Option<anyhow::Error>)> {
     let mut clients = Vec::with_capacity(options.connections);
     let mut logins = futures_util::stream::iter(options.first..options.first + options.connections)
         .map(|index| async move {

@@ -4,11 +4,13 @@
 //! Each run prints one line of JSON. `cargo xtask bench` starts a node, runs this program several times and prints
 //! medians.
 
+mod app_launch;
 mod client;
 mod cpu;
 mod echo;
 mod fanout;
 mod idle;
+mod pauses;
 mod reexec;
 mod report;
 mod runner;
@@ -46,14 +48,25 @@ enum Command {
     /// Connections during a replacement of the gateway's program. `--senders` of them send PINGs.
     #[command(name = "exchange")]
     Reexec(Options),
+    /// Users who open their apps again and again: a login, and then each `--request`.
+    #[command(name = "opening")]
+    AppLaunch(Options),
+    /// Pairs of users who send until standard input ends. Reports the longest wait of each for a SENDACK.
+    Pauses(Options),
 }
 
 /// Options of a run.
 #[derive(Debug, Clone, Args)]
 struct Options {
-    /// TCP address of the gateway.
-    #[arg(long)]
-    addr: SocketAddr,
+    /// TCP addresses of the gateways, separated by commas. The users are spread evenly over them.
+    #[arg(long = "addr", value_name = "ADDR", required = true, value_delimiter = ',')]
+    addrs: Vec<SocketAddr>,
+    /// For `opening`: addresses of the HTTP APIs, in the order of `--addr`.
+    #[arg(long = "api", value_name = "ADDR", value_delimiter = ',')]
+    api_addrs: Vec<SocketAddr>,
+    /// For `opening`: a POST request as `path=body`. `{uid}` in the body stands for the user. May be repeated.
+    #[arg(long = "request", value_name = "REQUEST", value_parser = parse_request)]
+    requests: Vec<(String, String)>,
     /// Number of connections.
     #[arg(long, default_value_t = 1000)]
     connections: usize,
@@ -69,6 +82,9 @@ struct Options {
     /// Messages in flight per sending connection.
     #[arg(long, default_value_t = 1)]
     in_flight: usize,
+    /// For `fanout`: a message is in flight until the members have received it, and not only until its SENDACK.
+    #[arg(long)]
+    until_delivered: bool,
     /// Pause of a sender after each SENDACK. Unit: ms.
     #[arg(long, default_value_t = 0)]
     pause: u64,
@@ -114,6 +130,11 @@ impl Options {
     }
 }
 
+/// Address that user `index` connects to. `None`: there are no addresses.
+fn pick_addr(addrs: &[SocketAddr], index: usize) -> Option<SocketAddr> {
+    addrs.get(index.checked_rem(addrs.len())?).copied()
+}
+
 fn parse_ca_file(file: &str) -> Result<TlsClient, String> {
     let ca_cert = CertificateDer::from_pem_file(file).map_err(|e| format!("{file}: {e}"))?;
     let mut roots = RootCertStore::empty();
@@ -122,6 +143,11 @@ fn parse_ca_file(file: &str) -> Result<TlsClient, String> {
         ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
     let config = builder.map_err(|e| e.to_string())?.with_root_certificates(roots).with_no_client_auth();
     Ok(TlsClient(TlsConnector::from(Arc::new(config))))
+}
+
+fn parse_request(text: &str) -> Result<(String, String), String> {
+    let (path, body) = text.split_once('=').ok_or("expected path=body")?;
+    Ok((path.to_owned(), body.to_owned()))
 }
 
 fn parse_pid(text: &str) -> Result<(String, u32), String> {
@@ -139,6 +165,8 @@ fn main() -> anyhow::Result<()> {
             Command::Fanout(options) => fanout::run(options).await.map(Some),
             Command::Idle(options) => idle::run(options).await.map(|()| None),
             Command::Reexec(options) => reexec::run(options).await.map(|()| None),
+            Command::AppLaunch(options) => app_launch::run(options).await.map(Some),
+            Command::Pauses(options) => pauses::run(options).await.map(|()| None),
         }
     })?;
     if let Some(report) = report {

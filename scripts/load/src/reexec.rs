@@ -38,10 +38,7 @@ struct StallReport {
 /// Prints the number of connections. A line on standard input means that a reexec is over, and is answered with a line.
 /// At the end of the input, prints the report.
 pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
-    let (clients, refusal) = connect_all(options).await?;
-    if let Some(err) = refusal {
-        return Err(err);
-    }
+    let clients = connect_all(options).await?;
     let (line_tx, mut lines) = mpsc::channel(1);
     std::thread::spawn(move || {
         std::io::stdin().lines().map_while(Result::ok).all(|_| line_tx.blocking_send(()).is_ok())

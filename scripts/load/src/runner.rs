@@ -8,6 +8,7 @@ use tokio::task::{JoinSet, LocalSet};
 use crate::Options;
 use crate::client::Client;
 use crate::cpu::available_cpu_share;
+use crate::idle::connect_all;
 use crate::report::{Measurement, Report, RunCounts};
 
 /// State that the clients of a run share.
@@ -21,6 +22,11 @@ impl SharedCounter {
     /// Adds one to the counter.
     pub(crate) fn increment(&self) {
         self.count.set(self.count.get() + 1);
+    }
+
+    /// Count since the start, including the warm-up.
+    pub(crate) fn total(&self) -> u64 {
+        self.count.get()
     }
 
     /// Whether the run is over.
@@ -38,24 +44,24 @@ pub(crate) async fn run(
     spawn_tasks: impl FnOnce(Vec<Client>, &SharedCounter, &mut JoinSet<anyhow::Result<()>>),
 ) -> anyhow::Result<Report> {
     let (cpu_share, counter) = (available_cpu_share(), SharedCounter::default());
-    let mut clients = Vec::with_capacity(options.connections);
-    for index in 0..options.connections {
-        clients.push(Client::connect(options, index, false).await?);
-    }
+    let clients = connect_all(options).await?;
     let local = LocalSet::new();
     let run_clients = local.run_until(async {
         let mut tasks = JoinSet::new();
         spawn_tasks(clients, &counter, &mut tasks);
         tokio::time::sleep(options.duration() / 4).await;
-        counter.count.set(0);
+        let warm_up_count = counter.total();
         let count_messages = async {
             tokio::time::sleep(options.duration()).await;
-            counter.count.get()
+            counter.total() - warm_up_count
         };
         let result = Measurement::run(options, cpu_share, count_messages).await;
         counter.stop.set(true);
-        result
+        while let Some(task) = tasks.try_join_next() {
+            task??;
+        }
+        anyhow::Ok(result)
     });
-    let (measurement, messages) = run_clients.await;
+    let (measurement, messages) = run_clients.await?;
     Ok(Report::new(bench, options.connections, in_flight, RunCounts { messages, ..RunCounts::default() }, &measurement))
 }

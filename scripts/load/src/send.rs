@@ -15,6 +15,7 @@ use wk_wire::{Recvack, ServerFrame, encode};
 use crate::Options;
 use crate::client::{Client, VERSION};
 use crate::cpu::available_cpu_share;
+use crate::idle::connect_all;
 use crate::report::{Measurement, Report, RunCounts};
 
 /// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the
@@ -33,10 +34,7 @@ struct RunState {
 pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let cpu_share = available_cpu_share();
     let state = Rc::new(RunState::default());
-    let mut clients = Vec::with_capacity(options.connections);
-    for index in 0..options.connections {
-        clients.push(Client::connect(options, index, false).await?);
-    }
+    let clients = connect_all(options).await?;
     let local = LocalSet::new();
     let run_clients = local.run_until(async {
         let mut tasks = tokio::task::JoinSet::new();
@@ -150,6 +148,14 @@ mod tests {
     struct Cli {
         #[command(flatten)]
         load: Options,
+    }
+
+    #[test]
+    fn users_are_spread_over_all_addresses() {
+        let options = Cli::parse_from(["x", "--addr", "127.0.0.1:1,127.0.0.1:2"]).load;
+        let ports = [0, 1, 2].map(|index| crate::pick_addr(&options.addrs, index).unwrap().port());
+        assert_eq!(ports, [1, 2, 1]);
+        assert_eq!(crate::pick_addr(&options.api_addrs, 0), None);
     }
 
     #[test]

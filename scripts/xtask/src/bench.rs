@@ -5,6 +5,8 @@
 //! the share of two cores that two busy threads got before the run.
 
 mod app_launch;
+mod cgroup;
+mod cluster;
 mod conversations;
 mod http;
 mod idle;
@@ -12,6 +14,7 @@ mod low_load;
 mod manager_pages;
 mod messages;
 mod node;
+mod nodes;
 mod plugins;
 mod procfs;
 mod reexec;
@@ -101,6 +104,8 @@ enum Benchmark {
         #[arg(long = "many", value_name = "MANY", default_value_t = 100_000)]
         user_count: u32,
     },
+    /// Clusters whose nodes have equal CPU quotas: rates as multiples of one node, and pauses. Needs root
+    Nodes(nodes::NodesOptions),
     /// `send`, `latency`, `fanout`, `echo`, `idle`, `start` and `groups`
     All,
 }
@@ -116,6 +121,9 @@ struct Bench {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    if let Benchmark::Nodes(nodes_options) = &options.benchmark {
+        nodes_options.check()?;
+    }
     let root = root();
     let bin_dir = match &options.benchmark {
         _ if options.no_build => bin_dir(&target_dir(&root), Profile::Dist),
@@ -145,6 +153,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Plugins => bench.plugins(),
         Benchmark::Scaling => bench.scaling(),
         Benchmark::Pages { user_count } => manager_pages::run(&root, &bench.bin_dir, *user_count),
+        Benchmark::Nodes(nodes_options) => bench.nodes(nodes_options),
         Benchmark::All => bench.all(),
     }
 }

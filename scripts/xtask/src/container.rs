@@ -23,6 +23,7 @@ mod network;
 mod node;
 
 pub(crate) use image::Image;
+pub(crate) use network::{Bridge, Network};
 pub(crate) use node::{ContainerNode, RunOptions};
 
 /// Health check in the compose files of the original, whose image contains BusyBox.

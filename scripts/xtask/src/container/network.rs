@@ -17,10 +17,10 @@ pub(crate) struct Bridge {
 
 /// Network namespace of one container. It is removed on drop.
 #[derive(Debug)]
-pub(super) struct Network {
+pub(crate) struct Network {
     name: String,
     /// Address of the container.
-    pub(super) address: Ipv4Addr,
+    pub(crate) address: Ipv4Addr,
     /// Dropped last.
     _bridge: Arc<Bridge>,
 }
@@ -49,7 +49,7 @@ impl Bridge {
 
 impl Network {
     /// Connects container `number` to the bridge.
-    pub(super) fn join(bridge: &Arc<Bridge>, number: u8) -> anyhow::Result<Self> {
+    pub(crate) fn join(bridge: &Arc<Bridge>, number: u8) -> anyhow::Result<Self> {
         let bridge_name = &bridge.name;
         let name = format!("{}n{number}", bridge.name);
         let address = bridge.address(number);
@@ -64,7 +64,7 @@ impl Network {
     }
 
     /// Path of the namespace.
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         format!("/run/netns/{}", self.name)
     }
 }

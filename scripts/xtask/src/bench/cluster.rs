@@ -1,0 +1,291 @@
+//! A cluster for a benchmark. Each node has its own network namespace and control group.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use serde::Deserialize;
+use tempfile::TempDir;
+
+use super::Bench;
+use super::cgroup::Cgroup;
+use super::procfs::Pids;
+use super::startup::sleep;
+use crate::container::{Bridge, Network};
+
+pub(super) const TCP_PORT: u16 = 5100;
+pub(super) const API_PORT: u16 = 5001;
+const PEER_PORT: u16 = 11110;
+/// Longest wait for a condition.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A running cluster. A drop kills its nodes, and removes their data, namespaces and control groups.
+#[derive(Debug)]
+pub(super) struct BenchCluster<'a> {
+    bench: &'a Bench,
+    /// Set by a signal that asks this program to end.
+    interrupted: &'a AtomicBool,
+    pub(super) nodes: Vec<ClusterNode>,
+}
+
+/// A node of the cluster. The fields are dropped in their order, so the processes end before the rest is removed.
+#[derive(Debug)]
+pub(super) struct ClusterNode {
+    pub(super) id: u32,
+    supervisor: Child,
+    cgroup: Cgroup,
+    network: Network,
+    dir: TempDir,
+    runtime_base: TempDir,
+}
+
+/// Output of `wkctl nodes -o json`.
+#[derive(Debug, Deserialize)]
+struct NodeList {
+    nodes: Vec<Member>,
+}
+
+/// A node in the output of `wkctl nodes -o json`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Member {
+    pub(super) id: u32,
+    pub(super) serves: bool,
+    homes: Option<u32>,
+    state: String,
+    groups_missing: u32,
+    takes_clients: bool,
+}
+
+impl Member {
+    /// Number of shards whose home it is. A shard that moves counts on both nodes.
+    pub(super) fn homes(&self) -> u32 {
+        self.homes.unwrap_or(0)
+    }
+}
+
+impl<'a> BenchCluster<'a> {
+    /// Starts the nodes. Returns when all are in sync and have their share of the shards.
+    pub(super) fn start(bench: &'a Bench, node_count: u8, interrupted: &'a AtomicBool) -> anyhow::Result<Self> {
+        let mut cluster = Self { bench, interrupted, nodes: Vec::new() };
+        cluster.check_interrupt()?;
+        let bridge = Bridge::new()?;
+        for number in 1..=node_count {
+            cluster.nodes.push(ClusterNode::spawn(bench, &bridge, number, node_count)?);
+            // The first node creates the cluster. The others join it together.
+            if number == 1 {
+                cluster.wait_ready()?;
+            }
+        }
+        cluster.wait_ready()?;
+        cluster.wait_balanced()?;
+        Ok(cluster)
+    }
+
+    /// Fails after Ctrl-C, so that the callers return and the cluster is dropped.
+    pub(super) fn check_interrupt(&self) -> anyhow::Result<()> {
+        ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
+        Ok(())
+    }
+
+    /// Repeats `check` until it succeeds.
+    pub(super) fn wait_until(&self, mut check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let start = Instant::now();
+        loop {
+            self.check_interrupt()?;
+            let Err(err) = check() else { return Ok(()) };
+            if start.elapsed() > WAIT_TIMEOUT {
+                let outputs: String = self.nodes.iter().map(ClusterNode::output).collect();
+                bail!("after {} s: {err:#}{outputs}", WAIT_TIMEOUT.as_secs());
+            }
+            sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn wait_ready(&mut self) -> anyhow::Result<()> {
+        // A supervisor that refuses its configuration ends at once.
+        sleep(POLL_INTERVAL);
+        for node in &mut self.nodes {
+            if let Some(status) = node.supervisor.try_wait()? {
+                bail!("wksupervisor ended with {status}{}", node.output());
+            }
+        }
+        self.nodes.iter().try_for_each(|node| self.wait_until(|| self.wkctl_on(node, &["status"]).map(drop)))
+    }
+
+    /// Waits until all nodes are in sync and have equal numbers of shards.
+    pub(super) fn wait_balanced(&self) -> anyhow::Result<()> {
+        self.wait_until(|| {
+            let members = self.members()?;
+            ensure!(is_balanced(&members, self.nodes.len()), "the shards are not spread: {members:?}");
+            Ok(())
+        })
+    }
+
+    pub(super) fn members(&self) -> anyhow::Result<Vec<Member>> {
+        let output = self.wkctl(&["nodes", "-o", "json"])?;
+        Ok(serde_json::from_str::<NodeList>(&output).context("read the list of nodes")?.nodes)
+    }
+
+    /// Runs `wkctl` on the first node, and returns its output.
+    pub(super) fn wkctl(&self, args: &[&str]) -> anyhow::Result<String> {
+        self.wkctl_on(self.nodes.first().context("no node")?, args)
+    }
+
+    fn wkctl_on(&self, node: &ClusterNode, args: &[&str]) -> anyhow::Result<String> {
+        let mut command = Command::new(self.bench.bin_dir.join("wkctl"));
+        command.arg("--runtime").arg(node.runtime_base.path().join(node.id.to_string())).args(args);
+        let output = command.stdin(Stdio::null()).output().context("run wkctl")?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "wkctl {} on node {}: {stdout}{stderr}", args.join(" "), node.id);
+        Ok(stdout)
+    }
+
+    /// Sets the CPU quota of every node. `None`: no limit. Unit: µs per period.
+    pub(super) fn set_quota(&self, quota_us: Option<u32>) -> anyhow::Result<()> {
+        self.nodes.iter().try_for_each(|node| node.cgroup.set_quota(quota_us))
+    }
+
+    /// Size of the data of each node. Unit: bytes.
+    pub(super) fn disk_bytes(&self) -> BTreeMap<String, u64> {
+        self.nodes.iter().map(|node| (node.id.to_string(), allocated_bytes(&node.dir.path().join("data")))).collect()
+    }
+}
+
+impl ClusterNode {
+    fn spawn(bench: &Bench, bridge: &Arc<Bridge>, number: u8, node_count: u8) -> anyhow::Result<Self> {
+        let id = node_id(number);
+        let dir = tempfile::Builder::new().prefix("bench-nodes-").tempdir_in(&bench.bin_dir)?;
+        // Socket paths must be short, so the runtime folder is not below the target folder.
+        let runtime_base = tempfile::Builder::new().prefix("wk").tempdir()?;
+        let network = Network::join(bridge, number)?;
+        let cgroup = Cgroup::create(&format!("wk-bench-{}-{id}", std::process::id()))?;
+        let file = dir.path().join("wukongim.yaml");
+        let seed_ip = (node_count > 1).then(|| bridge.address(1));
+        fs::write(&file, render_config(dir.path(), number, network.address, seed_ip) + &bench.config)?;
+        let log = File::create(dir.path().join("supervisor.out"))?;
+        let mut command = cgroup.command("nsenter");
+        command.arg(format!("--net={}", network.path())).arg(bench.bin_dir.join("wksupervisor"));
+        command.args(["run", "--config"]).arg(&file).arg("--runtime").arg(runtime_base.path());
+        command.env("WK_BIN_DIR", &bench.bin_dir).env("WK_FAULT_STABLE_AFTER_MS", "1000");
+        // In its own process group, the supervisor does not get the Ctrl-C of the terminal.
+        command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let supervisor = command.spawn().context("start wksupervisor")?;
+        Ok(Self { id, supervisor, cgroup, network, dir, runtime_base })
+    }
+
+    pub(super) fn address(&self, port: u16) -> String {
+        format!("{}:{port}", self.network.address)
+    }
+
+    /// All processes of the node, by names of the form `node/program/pid`.
+    pub(super) fn pids(&self) -> Pids {
+        let entry = |pid: u32| {
+            let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            (format!("{}/{}/{pid}", self.id, program.trim()), u64::from(pid))
+        };
+        self.cgroup.pids().into_iter().map(entry).collect()
+    }
+
+    /// Kills all processes of the node.
+    pub(super) fn kill(&self) -> anyhow::Result<()> {
+        self.cgroup.kill_all()
+    }
+
+    /// Output of the supervisor, for error messages.
+    fn output(&self) -> String {
+        let text = fs::read_to_string(self.dir.path().join("supervisor.out")).unwrap_or_default();
+        format!("\n--- node {}\n{}", self.id, text.trim_end())
+    }
+}
+
+impl Drop for ClusterNode {
+    fn drop(&mut self) {
+        // The supervisor may not have joined its control group yet. The drop of that group ends the daemons.
+        self.supervisor.kill().ok();
+        self.supervisor.wait().ok();
+    }
+}
+
+fn node_id(number: u8) -> u32 {
+    1000 + u32::from(number)
+}
+
+/// `seed_ip`: address of the first node of the cluster. `None`: the node is alone.
+fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>) -> String {
+    let (dir, id) = (dir.display(), node_id(number));
+    // Only the mode `test` lets new nodes get shards early. Level 2 is the log level of the mode `release`.
+    let mut config = format!(
+        "mode: test\nlogger: {{level: 2}}\ndemo: {{on: false}}\nrootDir: {dir}\ndataDir: {dir}/data\n\
+         addr: tcp://{ip}:{TCP_PORT}\nwsAddr: ws://{ip}:5200\nhttpAddr: {ip}:{API_PORT}\n\
+         cluster:\n  nodeId: {id}\n  addr: tcp://{ip}:{PEER_PORT}\n"
+    );
+    if let Some(seed_ip) = seed_ip {
+        config.push_str("  token: benchmark-in-a-private-network-0\n");
+        if number > 1 {
+            config.push_str(&format!("  seed: {}@{seed_ip}:{PEER_PORT}\n", node_id(1)));
+        }
+    }
+    config
+}
+
+fn is_balanced(members: &[Member], node_count: usize) -> bool {
+    let homes = || members.iter().map(Member::homes);
+    let (fewest, most) = (homes().min().unwrap_or(0), homes().max().unwrap_or(0));
+    let is_ready = |member: &Member| member.state == "up" && member.groups_missing == 0 && member.takes_clients;
+    members.len() == node_count
+        && (node_count == 1 || (members.iter().all(is_ready) && fewest > 0 && most - fewest <= 1))
+}
+
+/// Disk space of all files below a folder.
+fn allocated_bytes(dir: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
+        // The node has just removed the file.
+        Err(_) => 0,
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(homes: &[u32]) -> Vec<Member> {
+        let member = |homes: &u32| Member {
+            id: 1,
+            serves: false,
+            homes: Some(*homes),
+            state: "up".to_owned(),
+            groups_missing: 0,
+            takes_clients: true,
+        };
+        homes.iter().map(member).collect()
+    }
+
+    #[test]
+    fn balanced_means_all_nodes_have_equal_shares() {
+        assert!(is_balanced(&members(&[5, 6, 5]), 3));
+        assert!(!is_balanced(&members(&[16, 6, 5]), 3));
+        assert!(!is_balanced(&members(&[0, 0, 0]), 3));
+        assert!(!is_balanced(&members(&[5, 6, 5]), 5));
+    }
+
+    #[test]
+    fn only_joining_nodes_have_a_seed() {
+        let ip = Ipv4Addr::LOCALHOST;
+        let config = |number, seed_ip| render_config(Path::new("/d"), number, ip, seed_ip);
+        assert!(!config(1, None).contains("token:") && !config(1, Some(ip)).contains("seed:"));
+        assert!(config(2, Some(ip)).ends_with("  seed: 1001@127.0.0.1:11110\n"));
+    }
+}

@@ -30,8 +30,8 @@ use crate::metrics::Metrics;
 use crate::node::reconciler::LocalNode;
 use crate::node::shards::{GroupContext, OpenGroupError, open_group};
 use crate::node::{
-    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Placement, Reconciler,
-    Shards, channel_group_id, empty_folder, reconciler, restore,
+    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Placement,
+    Reconciler, Shards, channel_group_id, empty_folder, reconciler, restore,
 };
 use crate::peer::join::{self, JoinError};
 use crate::peer::{LinkSettings, PeerCalls, PeerLinks};

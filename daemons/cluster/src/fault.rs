@@ -65,7 +65,10 @@ mod tests {
         assert_eq!(write_delay(Mode::Test, &Env::from_pairs::<&str, &str>([])), Duration::ZERO);
         let env = Env::from_pairs([(FEATURE_RAISE_DELAY_ENV, "0")]);
         assert_eq!(
-            (duration(Mode::Test, &env, FEATURE_RAISE_DELAY_ENV), duration(Mode::Release, &env, FEATURE_RAISE_DELAY_ENV)),
+            (
+                duration(Mode::Test, &env, FEATURE_RAISE_DELAY_ENV),
+                duration(Mode::Release, &env, FEATURE_RAISE_DELAY_ENV)
+            ),
             (Some(Duration::ZERO), None)
         );
         let env = Env::from_pairs([(RETENTION_MIN_AGE_ENV, "600")]);

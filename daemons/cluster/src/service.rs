@@ -131,7 +131,8 @@ async fn serve(
     register_liveness_probe(context, &engine);
     let (writes_in_flight, weak_engine) = (metrics.writes_in_flight().clone(), Arc::downgrade(&engine));
     // A stop of the node waits for unsettled work, and so for the shards that are moving to other nodes.
-    let leaving_shards = move || weak_engine.upgrade().and_then(|engine| engine.failover().map(Failover::leaving_shards));
+    let leaving_shards =
+        move || weak_engine.upgrade().and_then(|engine| engine.failover().map(Failover::leaving_shards));
     context.set_in_flight_source(move || InFlight {
         unsettled: u64::try_from(writes_in_flight.get()).unwrap_or(0) + leaving_shards().unwrap_or(0) as u64,
         ..InFlight::default()

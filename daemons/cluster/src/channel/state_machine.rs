@@ -9,8 +9,8 @@ use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
 use wk_telemetry::Damaged;
 use wk_types::{Bucket, MessageId};
 
-use super::changes::LastChangeTime;
 use super::cache::ChannelCache;
+use super::changes::LastChangeTime;
 use super::command::{self, ChannelResult, Command, CommandError, CursorChange, refusal_response};
 use super::cursors::Cursors;
 use super::remove::{MessageRemover, TrimmedChannel};

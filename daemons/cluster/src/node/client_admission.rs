@@ -83,7 +83,8 @@ impl Reconciler {
         let (local_id, members) = (self.local().node, self.local().cluster_state.members());
         let gateway = self.links().processes().gateway_incarnation()?;
         let others = members.list().iter().map(|member| member.id).filter(|id| *id != local_id);
-        let delivers = |id| self.links().peer_status(id).last_state.is_some_and(|state| delivers_to(&state, local_id, gateway));
+        let delivers =
+            |id| self.links().peer_status(id).last_state.is_some_and(|state| delivers_to(&state, local_id, gateway));
         others.filter(|id| members.has_shards(*id) && !members.is_down(*id)).all(delivers).then_some(gateway)
     }
 

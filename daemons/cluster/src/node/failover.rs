@@ -108,13 +108,7 @@ impl Failover {
     /// Does nothing until [`Failover::run`] is called.
     pub fn new(reconciler: Reconciler, id_service: IdService) -> Self {
         let raft_lease = reconciler.links().raft_lease();
-        Self {
-            reconciler,
-            id_service,
-            raft_lease,
-            term_progress: Arc::default(),
-            leaving_since: Arc::default(),
-        }
+        Self { reconciler, id_service, raft_lease, term_progress: Arc::default(), leaving_since: Arc::default() }
     }
 
     pub fn reconciler(&self) -> &Reconciler {
@@ -137,7 +131,9 @@ impl Failover {
             let peer = liveness.peer(*id);
             let (cannot_store, is_leaving) = match id == local_id {
                 true => (write_gate.outage_reason().is_some(), self.is_leaving()),
-                false => (peer.last_state.as_ref().is_some_and(|state| !state.cannot_store.is_empty()), is_stopping(peer)),
+                false => {
+                    (peer.last_state.as_ref().is_some_and(|state| !state.cannot_store.is_empty()), is_stopping(peer))
+                }
             };
             Defects {
                 is_down: members.is_down(*id),
@@ -212,12 +208,14 @@ impl Failover {
             overdue_serving_node: has_missed_election.then_some(serving_node),
         };
         let since = |previous: Option<Instant>| previous.unwrap_or_else(Instant::now);
-        monitor.clock_wrong_since = round.defects_of(*local_id).has_wrong_clock.then(|| since(monitor.clock_wrong_since));
+        monitor.clock_wrong_since =
+            round.defects_of(*local_id).has_wrong_clock.then(|| since(monitor.clock_wrong_since));
         let leads_for_other = serving_node != *local_id && node_group.is_leader();
         monitor.leading_since = leads_for_other.then(|| since(monitor.leading_since));
         let cannot_lead = monitor.leading_since.is_some_and(|since| since.elapsed() > CANNOT_LEAD_TIMEOUT);
         let must_replace = |next: &NodeId| {
-            let fixes_storage_outage = round.defects_of(serving_node).cannot_store && !round.defects_of(*next).cannot_store;
+            let fixes_storage_outage =
+                round.defects_of(serving_node).cannot_store && !round.defects_of(*next).cannot_store;
             leads_for_other && (round.is_lost(serving_node) || cannot_lead || fixes_storage_outage)
         };
         let successors = successors(members, |id| !round.is_lost(id), |id| round.defects_of(id));
@@ -410,7 +408,8 @@ impl Failover {
     /// Whether another voter is alive. `must_stay`: it must not be stopping either.
     fn has_successor(&self, members: &Members, must_stay: bool) -> bool {
         let links = self.reconciler.links();
-        let is_alive = |peer: PeerStatus| !is_lost(&peer, self.raft_lease, Duration::MAX) && !(must_stay && is_stopping(&peer));
+        let is_alive =
+            |peer: PeerStatus| !is_lost(&peer, self.raft_lease, Duration::MAX) && !(must_stay && is_stopping(&peer));
         members.voters().into_iter().any(|id| id != links.node() && is_alive(links.peer_status(id)))
     }
 
@@ -420,7 +419,8 @@ impl Failover {
         let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
         let (members, links) = (cluster_state.members(), self.reconciler.links());
         let groups = shards.groups().list();
-        let has_work = members.shard_map().is_some() || members.has_shards(*local_id) || groups.iter().any(Group::is_leader);
+        let has_work =
+            members.shard_map().is_some() || members.has_shards(*local_id) || groups.iter().any(Group::is_leader);
         if !has_work || !self.has_successor(&members, self.is_leaving()) {
             return;
         }
@@ -430,7 +430,8 @@ impl Failover {
                 let is_handed_over = |group: &Group| {
                     let members = cluster_state.members();
                     !group.is_leader()
-                        || (!follows_serving_node(&members, group) && members.preferred_leader(group.id()) == Some(*local_id))
+                        || (!follows_serving_node(&members, group)
+                            && members.preferred_leader(group.id()) == Some(*local_id))
                 };
                 while !groups.iter().all(is_handed_over) {
                     sleep(FAILOVER_POLL_INTERVAL).await;

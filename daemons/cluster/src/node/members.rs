@@ -158,8 +158,8 @@ impl Members {
         self.serving_term
     }
 
-    /// Members that vote in the node group, ascending. Only members with full replicas vote, and the serving node always
-    /// does.
+    /// Members that vote in the node group, ascending. Only members with full replicas vote, and the serving node
+    /// always does.
     pub fn voters(&self) -> Vec<NodeId> {
         let mut voters: Vec<NodeId> =
             self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
@@ -204,7 +204,8 @@ impl Members {
         let node_voters = self.voters();
         let (Some(map), Some(shard)) = (&self.shard_map, shard_of_group(group)) else { return node_voters };
         let homes = [&map.channel_pool().nodes, &map.channel_pool().next_nodes, &map.targets];
-        let mut voters: BTreeSet<NodeId> = homes.iter().filter_map(|nodes| nodes.get(usize::from(shard))).copied().collect();
+        let mut voters: BTreeSet<NodeId> =
+            homes.iter().filter_map(|nodes| nodes.get(usize::from(shard))).copied().collect();
         for id in &node_voters {
             if voters.len() < node_voters.len() || node_voters.len() == 1 {
                 voters.insert(*id);
@@ -503,7 +504,9 @@ impl Members {
         assert!(members.apply(MemberChange::Distribute { shard_count: u16::try_from(homes.len()).unwrap() }));
         assert!(members.change_map_for_test(MapChange::Plan(homes.iter().copied().map(NodeId).collect())));
         for pool in wk_types::Pool::ALL {
-            assert!(members.change_map_for_test(MapChange::Hold(pool)) && members.change_map_for_test(MapChange::Switch));
+            assert!(
+                members.change_map_for_test(MapChange::Hold(pool)) && members.change_map_for_test(MapChange::Switch)
+            );
         }
         members
     }

@@ -166,7 +166,11 @@ mod tests {
         assert!(two.apply(MemberChange::Leave(NodeId(3))));
         assert_eq!(next(&three, &two), Some(MembershipStep::SetVoters(vec![local_id])));
         assert_eq!(next(&status(&[1], &[2, 3], &[]), &two), Some(MembershipStep::RemoveLearner(NodeId(3))));
-        assert_eq!(next(&status(&[1], &[2, 3, 4], &[]), &members_with(&[1], &[2, 3])), None, "node 4 may just have joined");
+        assert_eq!(
+            next(&status(&[1], &[2, 3, 4], &[]), &members_with(&[1], &[2, 3])),
+            None,
+            "node 4 may just have joined"
+        );
     }
 
     #[test]

@@ -19,7 +19,8 @@ pub(super) fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
 /// Whether each pool has a working worker that is ready. A cluster daemon that runs alone needs none.
 fn has_ready_workers(table: &Table) -> bool {
     let has_worker = |pool: Pool| {
-        let mut ready = table.instances.iter().filter(|row| row.state() == InstanceState::Ready && !row.link_socket.is_empty());
+        let mut ready =
+            table.instances.iter().filter(|row| row.state() == InstanceState::Ready && !row.link_socket.is_empty());
         ready.any(|row| row.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == Daemon::Worker(pool)))
     };
     table.instances.is_empty() || Pool::ALL.into_iter().all(has_worker)
@@ -45,7 +46,13 @@ pub(super) struct NodeReporter {
 }
 
 impl NodeReporter {
-    pub(super) fn report(&mut self, now: Instant, members: &Members, member: &Member, seen: &Observation) -> NodeReport {
+    pub(super) fn report(
+        &mut self,
+        now: Instant,
+        members: &Members,
+        member: &Member,
+        seen: &Observation,
+    ) -> NodeReport {
         let state = &seen.state;
         let faulty_links = state.silent.iter().chain(&state.slow).filter_map(|id| u16::try_from(*id).ok());
         NodeReport {
@@ -116,7 +123,8 @@ mod tests {
 
     #[test]
     fn short_faults_do_not_cost_a_node_its_shards() {
-        let (members, start, mut reporter) = (Members::distributed_for_test(3, &[1, 2]), Instant::now(), NodeReporter::default());
+        let (members, start, mut reporter) =
+            (Members::distributed_for_test(3, &[1, 2]), Instant::now(), NodeReporter::default());
         let mut fitness = |id, at_s, seen: &Observation| {
             reporter.report(start + Duration::from_secs(at_s), &members, members.get(NodeId(id)).unwrap(), seen).fitness
         };

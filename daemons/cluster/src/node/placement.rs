@@ -49,10 +49,12 @@ impl Placement {
             }
             if !reconciler.local().node_group.is_leader() {
                 self.leader_state = None;
-            } else if let Some(change) = (paused_until <= Instant::now()).then(|| self.next_change(&members)).flatten() {
+            } else if let Some(change) = (paused_until <= Instant::now()).then(|| self.next_change(&members)).flatten()
+            {
                 self.propose(change).await;
             }
-            let is_moving = members.shard_map().is_some_and(|map| map.pools.iter().any(|pool| pool.nodes != map.targets));
+            let is_moving =
+                members.shard_map().is_some_and(|map| map.pools.iter().any(|pool| pool.nodes != map.targets));
             let is_urgent = self.liveness.has_suspects() || (is_moving && self.leader_state.is_some());
             // Errors are impossible: the senders live as long as the reconciler.
             tokio::select! {
@@ -102,8 +104,13 @@ impl Placement {
             voters
         };
         let voters: Vec<Vec<NodeId>> = (0..shards.shard_count()).map(shard_voters).collect();
-        let view =
-            ClusterView { now: self.started.elapsed(), local_node: *local_node, serving_node, nodes: &nodes, voters: &voters };
+        let view = ClusterView {
+            now: self.started.elapsed(),
+            local_node: *local_node,
+            serving_node,
+            nodes: &nodes,
+            voters: &voters,
+        };
         planner.next_change(map, &view).map(|change| MemberChange::ShardMap { epoch: map.epoch, change })
     }
 
@@ -115,7 +122,8 @@ impl Placement {
         match (result, &change) {
             (Ok(Ok(proposed)), _) if proposed.response != b"1"[..] => {}
             (Ok(Ok(_)), MemberChange::ShardMap { change: MapChange::Down { node, .. }, .. }) => {
-                tracing::warn!(%node, "a node is marked as down: the others take over its shards, and its clients reconnect");
+                tracing::warn!(%node,
+                    "a node is marked as down: the others take over its shards, and its clients reconnect");
             }
             (Ok(Ok(_)), MemberChange::ShardMap { change, .. }) => {
                 tracing::info!(change = shard_map_codec::describe_change(change), "the shard map has changed");

@@ -230,7 +230,8 @@ impl Reconciler {
         let is_synced = |id: NodeId| self.links().peer_status(id).last_state.is_some_and(has_reached);
         for member in members.list().iter().filter(|member| !member.is_synced && node_group.is_leader()) {
             if is_synced(member.id) {
-                match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await {
+                match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await
+                {
                     Ok(Ok(_)) => tracing::info!(node = %member.id, "the replicas of a node are in sync"),
                     failure => tracing::debug!(?failure, "proposal failed, will retry"),
                 }
@@ -241,8 +242,8 @@ impl Reconciler {
         }
     }
 
-    /// Records in each channel group that this node leads that messages were lost because a majority of the nodes restarted with outdated
-    /// disks. Clients then read all messages again.
+    /// Records in each channel group that this node leads that messages were lost because a majority of the nodes
+    /// restarted with outdated disks. Clients then read all messages again.
     async fn record_message_loss(&self, members: &Members) {
         let Inner { local: LocalNode { shards, .. }, links, .. } = &*self.inner;
         let loss_times =
@@ -252,16 +253,15 @@ impl Reconciler {
         if at_ms == 0 {
             return;
         }
-        for channel_group in shards.channel_groups().iter().filter(|group| group.raft_group().is_some_and(Group::is_leader)) {
+        for channel_group in
+            shards.channel_groups().iter().filter(|group| group.raft_group().is_some_and(Group::is_leader))
+        {
             let is_recorded = RestoreHistory::load(shards.db(), channel_group.placement().group)
                 .is_ok_and(|mut restores| !restores.record_loss(at_ms));
             if !is_recorded
-                && timeout(
-                    MEMBER_CHANGE_TIMEOUT,
-                    channel_group.propose_in_order(encode_record_loss(at_ms), 0),
-                )
-                .await
-                .is_err()
+                && timeout(MEMBER_CHANGE_TIMEOUT, channel_group.propose_in_order(encode_record_loss(at_ms), 0))
+                    .await
+                    .is_err()
             {
                 tracing::debug!(group = channel_group.placement().group.0, "lost entries are not recorded yet");
             }
@@ -299,7 +299,9 @@ impl Reconciler {
             ));
         }
         if members.list().len() >= UNDISTRIBUTED_NODES_MAX && layout.features < features::LEVEL_DISTRIBUTED {
-            return Err(format!("more than {UNDISTRIBUTED_NODES_MAX} nodes need new features: run `wkctl nodes upgrade`"));
+            return Err(format!(
+                "more than {UNDISTRIBUTED_NODES_MAX} nodes need new features: run `wkctl nodes upgrade`"
+            ));
         }
         if members.list().len() >= CLUSTER_NODES_MAX {
             return Err(format!("the cluster has {CLUSTER_NODES_MAX} nodes already, and more are not supported"));
@@ -430,10 +432,12 @@ impl PeerHandler for RequestHandler {
         let Some(inner) = self.0.upgrade() else { return pb::State::default() };
         let members = inner.local.cluster_state.members();
         let is_current = |node: NodeId, (at, losses): (Instant, u32)| {
-            at.elapsed() < SLOW_LINK_REPORT_TTL && members.get(node).is_some_and(|member| member.session_losses == losses)
+            at.elapsed() < SLOW_LINK_REPORT_TTL
+                && members.get(node).is_some_and(|member| member.session_losses == losses)
         };
         let slow_links = inner.slow_links.lock().clone().into_iter();
-        let slow = slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
+        let slow =
+            slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
         pb::State { clients: inner.peer_config.client_addrs().tcp, slow, ..inner.local.local_state() }
     }
 }

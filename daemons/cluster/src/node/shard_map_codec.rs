@@ -119,7 +119,10 @@ mod tests {
             put_change(&mut bytes, &change);
             put_map(&mut bytes, &map);
             let mut r = Reader::new(&bytes);
-            assert_eq!((read_change(&mut r), read_map(&mut r).unwrap(), r.is_empty()), (Some(change), map.clone(), true));
+            assert_eq!(
+                (read_change(&mut r), read_map(&mut r).unwrap(), r.is_empty()),
+                (Some(change), map.clone(), true)
+            );
         }
     }
 }

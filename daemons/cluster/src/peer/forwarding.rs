@@ -40,7 +40,11 @@ impl ForwardServer {
 }
 
 /// Carries out a write of another node, unless that node is marked as down.
-pub(super) async fn serve_forwarded(shared: &SharedLinkState, node: NodeId, body: Bytes) -> Result<Bytes, NetworkError> {
+pub(super) async fn serve_forwarded(
+    shared: &SharedLinkState,
+    node: NodeId,
+    body: Bytes,
+) -> Result<Bytes, NetworkError> {
     // The write is counted before the check. So it is either refused, or completed before this node confirms the map in
     // which the sender is down.
     let _in_flight = Arc::clone(shared.forward_server.in_flight.lock().entry(node).or_default());

@@ -75,7 +75,8 @@ impl LocalProcesses {
     /// Describes the processes of a distributed cluster, in which all of them work for the other nodes too.
     fn describe_distributed(&mut self, mut table: Table, session_losses: u64, state: State) -> State {
         self.update_has_all_reports();
-        let is_working = |report: &MetRequest| report.losses == Some(session_losses) && report.features >= LEVEL_DISTRIBUTED;
+        let is_working =
+            |report: &MetRequest| report.losses == Some(session_losses) && report.features >= LEVEL_DISTRIBUTED;
         let is_listed = |instance: &Instance| {
             self.epoch_reports.get(&instance.incarnation).map_or(!self.has_all_reports, is_working)
         };
@@ -156,7 +157,8 @@ impl ProcessDirectory {
     pub fn record_epoch_report(&self, mut report: MetRequest) {
         let mut local = self.local.lock();
         // A process never returns to its standby, but after a reexec its first report may look like that.
-        report.losses = report.losses.or(local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses));
+        report.losses =
+            report.losses.or(local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses));
         local.epoch_reports.insert(report.incarnation, report);
         drop(local);
         self.local_changed.send_replace(());
@@ -330,7 +332,14 @@ mod tests {
         };
         let report = |incarnation, losses, epoch| {
             let (tables, features) = ([(1, epoch)].into(), LEVEL_DISTRIBUTED);
-            processes.record_epoch_report(MetRequest { incarnation, losses, epoch, tables, features, instance: String::new() });
+            processes.record_epoch_report(MetRequest {
+                incarnation,
+                losses,
+                epoch,
+                tables,
+                features,
+                instance: String::new(),
+            });
         };
         let describe = || {
             let state = processes.add_processes_to(State::default());

@@ -19,7 +19,8 @@ use wk_types::NodeId;
 use super::address_book::observed_address;
 use super::forwarding;
 use super::frame::{
-    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS, RESPONSE_BIT,
+    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS,
+    RESPONSE_BIT,
 };
 use super::links::SharedLinkState;
 use super::tls::PeerStream;
@@ -168,7 +169,8 @@ impl ServerConn<'_> {
     }
 
     async fn on_barrier(&self, frame: &Frame) {
-        let response = self.shared.groups().map(|groups| forwarding::serve_barrier(&groups)).ok_or(NetworkError::Refused);
+        let response =
+            self.shared.groups().map(|groups| forwarding::serve_barrier(&groups)).ok_or(NetworkError::Refused);
         // The error is ignored: it means that the connection has ended.
         drop(self.frame_tx.send(response_frame(frame, response)).await);
     }

@@ -225,7 +225,11 @@ impl PeerTracker {
             }
             None => now.duration_since(known_since) > silence_timeout(lease, FIRST_PEER_STATE_TIMEOUT),
         };
-        self.known_since.iter().filter(|(node, since)| is_silent(**node, **since)).map(|(node, _)| node.0.into()).collect()
+        self.known_since
+            .iter()
+            .filter(|(node, since)| is_silent(**node, **since))
+            .map(|(node, _)| node.0.into())
+            .collect()
     }
 
     /// Adds a member, unless it is known.

@@ -111,7 +111,12 @@ pub(super) fn sync_sockets(
     Ok(())
 }
 
-async fn accept_loop(shared: Arc<SharedLinkState>, target: RemoteProcessId, listener: UnixListener, node_left: CancellationToken) {
+async fn accept_loop(
+    shared: Arc<SharedLinkState>,
+    target: RemoteProcessId,
+    listener: UnixListener,
+    node_left: CancellationToken,
+) {
     let listener = match tokio::net::UnixListener::from_std(listener) {
         Ok(listener) => listener,
         Err(err) => return tracing::error!(%err, "a tunnel cannot be used"),

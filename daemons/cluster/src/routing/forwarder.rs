@@ -73,7 +73,8 @@ impl Forwarder {
 
     async fn forward(&self, peers: &PeerCalls, node: NodeId, op: &Op) -> Result<ReplyResult, Refusal> {
         self.forwarded_counter.inc();
-        let (request, mut members_rx) = (pb::Request { id: 0, op: Some(op.clone()) }, self.shards.cluster_state().subscribe());
+        let (request, mut members_rx) =
+            (pb::Request { id: 0, op: Some(op.clone()) }, self.shards.cluster_state().subscribe());
         let marked_down = async { drop(members_rx.wait_for(|members| members.is_down(node)).await) };
         // Cancel-safe: a late response is ignored.
         let response = tokio::select! {

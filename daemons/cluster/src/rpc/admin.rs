@@ -29,7 +29,12 @@ pub struct AdminService {
 
 impl AdminService {
     /// Creates the service. Its backups end with `stop`, and `tasks` wait for them.
-    pub fn new(dispatcher: Arc<Dispatcher>, backups: Arc<Backups>, tasks: TaskTracker, stop: CancellationToken) -> Self {
+    pub fn new(
+        dispatcher: Arc<Dispatcher>,
+        backups: Arc<Backups>,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
         Self { dispatcher, backups, tasks, stop }
     }
 }

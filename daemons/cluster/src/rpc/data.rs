@@ -188,7 +188,12 @@ impl Dispatcher {
     ///
     /// Small reads of messages and conversations run on this thread, unless `is_backlogged`. Otherwise appends would
     /// wait behind the reads of all clients that come back at once.
-    pub(super) fn execute(self: &Arc<Self>, op: Op, responder: PendingResponse, is_backlogged: bool) -> Option<PendingWork> {
+    pub(super) fn execute(
+        self: &Arc<Self>,
+        op: Op,
+        responder: PendingResponse,
+        is_backlogged: bool,
+    ) -> Option<PendingWork> {
         match op {
             Op::Append(request) => self.appender.append(&request, responder),
             Op::Lookup(request) if request.queries.len() <= INLINE_QUERIES_MAX => {

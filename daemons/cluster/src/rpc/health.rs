@@ -66,7 +66,8 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     let (has_majority, spare_voters) = margin(voters);
     let missing: Vec<u32> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
     let has_work = |node: &&NodeState| node.homes > 0 || (node.id == reply.home && !reply.distributed);
-    let unwritable_home = reply.nodes.iter().filter(has_work).find(|node| is_reachable(node) && !node.cannot_store.is_empty());
+    let unwritable_home =
+        reply.nodes.iter().filter(has_work).find(|node| is_reachable(node) && !node.cannot_store.is_empty());
     reply.no_majority = !has_majority;
     if reply.no_majority {
         let all_unreachable = missing.iter().all(|id| node(*id).is_none_or(|node| !is_reachable(node)));
@@ -117,7 +118,8 @@ mod tests {
     fn assess_cluster(nodes: Vec<NodeState>, voter_count: u32) -> NodesReply {
         let problems = nodes.iter().flat_map(|node| node_problems(node, 1, &[], &[])).collect();
         let votes: Vec<u32> = (1..=voter_count).collect();
-        let reply = NodesReply { node: 1, home: 1, nodes, votes: votes.clone(), troubles: problems, ..NodesReply::default() };
+        let reply =
+            NodesReply { node: 1, home: 1, nodes, votes: votes.clone(), troubles: problems, ..NodesReply::default() };
         assess_availability(reply, &[votes])
     }
 
@@ -223,8 +225,14 @@ mod tests {
         };
         assert_eq!(assess((1..=4).map(node).collect()).may_fail, 1);
         assert_eq!(assess(vec![node(1), node(2), node(3), unreachable(4)]).may_fail, 0);
-        assert_eq!(assess(vec![node(1), unreachable(2), node(3), unreachable(4)]).nothing_stored, "nodes 2 and 4 are away");
+        assert_eq!(
+            assess(vec![node(1), unreachable(2), node(3), unreachable(4)]).nothing_stored,
+            "nodes 2 and 4 are away"
+        );
         let full_home = NodeState { homes: 1, cannot_store: "full".into(), ..node(4) };
-        assert_eq!(assess(vec![node(1), node(2), node(3), full_home]).nothing_stored, "node 4, which has shards, says: full");
+        assert_eq!(
+            assess(vec![node(1), node(2), node(3), full_home]).nothing_stored,
+            "node 4, which has shards, says: full"
+        );
     }
 }

@@ -117,7 +117,10 @@ impl NodesService {
                 let has_waited = match remote.table.distributed {
                     // A node that stays silent is marked as down. Nodes that join later have no clients yet.
                     true => self.remote_table.borrow().is_some() || reconciler.is_down(),
-                    false => started.elapsed() > UNREACHABLE_AFTER && !reconciler.links().peers().into_iter().any(is_connecting),
+                    false => {
+                        started.elapsed() > UNREACHABLE_AFTER
+                            && !reconciler.links().peers().into_iter().any(is_connecting)
+                    }
                 };
                 if remote.unreported_nodes == 0 || has_waited {
                     processes.set_remote_gateways(remote.gateways());
@@ -195,9 +198,13 @@ impl NodesService {
                 };
                 let groups_without_vote = voter_sets.iter().zip(&wanted_voters).filter(lacks_vote).count();
                 let serving_node = members.serving_node().unwrap_or(local_id);
-                let senders = peers.iter().filter(|(id, _)| **id != member.id && members.has_shards(**id) && !members.is_down(**id));
-                let unserved_by =
-                    senders.filter(|(_, sender)| is_gateway_unserved(member.id, &peer, sender)).map(|(id, _)| *id).min();
+                let senders = peers
+                    .iter()
+                    .filter(|(id, _)| **id != member.id && members.has_shards(**id) && !members.is_down(**id));
+                let unserved_by = senders
+                    .filter(|(_, sender)| is_gateway_unserved(member.id, &peer, sender))
+                    .map(|(id, _)| *id)
+                    .min();
                 let (link_problems, mut blockers) =
                     (connection_problems(member, &peer, local_id), persistent_problems(&peer));
                 let differing = self.differing_settings(member.id, serving_node);
@@ -218,7 +225,11 @@ impl NodesService {
                     )
                 };
                 // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
-                blockers.extend(foreign_address_problem(member, |id| peers.get(&id)?.last_state.clone(), members.list()));
+                blockers.extend(foreign_address_problem(
+                    member,
+                    |id| peers.get(&id)?.last_state.clone(),
+                    members.list(),
+                ));
                 blockers.extend(
                     self.reconciler
                         .as_ref()
@@ -272,8 +283,8 @@ impl NodesService {
         self.peer_status(node).silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
     }
 
-    /// Makes the clients of a node reconnect. Returns false if that was done recently. UNTIL 0.5: remove it. With a shard
-    /// map, the planner marks the slow node as down.
+    /// Makes the clients of a node reconnect. Returns false if that was done recently. UNTIL 0.5: remove it. With a
+    /// shard map, the planner marks the slow node as down.
     async fn drop_sessions_of_slow_node(&self, members: &Members, member: &Member) -> Result<bool, tonic::Status> {
         let since_last = self.last_slow_reconnect.lock().get(&member.id).map(Instant::elapsed);
         let change = slow_node_reconnect(members, self.local.node, member, &self.peer_status(member.id), since_last);
@@ -289,8 +300,11 @@ impl NodesService {
     /// Drains a node, and waits for a while until it has no shards.
     async fn move_shards_away(&self, members: &Members, member: &Member) -> Result<(), tonic::Status> {
         let id = member.id;
-        if !members.is_down(id) && !members.list().iter().any(|other| other.id != id && other.is_synced && !other.drained) {
-            let text = format!("node {id} has shards, and all other nodes are drained: run `wkctl nodes resume` for one");
+        if !members.is_down(id)
+            && !members.list().iter().any(|other| other.id != id && other.is_synced && !other.drained)
+        {
+            let text =
+                format!("node {id} has shards, and all other nodes are drained: run `wkctl nodes resume` for one");
             return Err(tonic::Status::failed_precondition(text));
         }
         if !member.drained {
@@ -298,7 +312,8 @@ impl NodesService {
         }
         let mut members_rx = self.local.cluster_state.subscribe();
         let moved = async { drop(members_rx.wait_for(|members| !members.has_shards(id)).await) };
-        let still_moving = |_| tonic::Status::unavailable(format!("the shards of node {id} are still moving: try again"));
+        let still_moving =
+            |_| tonic::Status::unavailable(format!("the shards of node {id} are still moving: try again"));
         tokio::time::timeout(UNREACHABLE_AFTER, moved).await.map_err(still_moving)
     }
 
@@ -390,7 +405,9 @@ impl Nodes for NodesService {
         if members.has_shards(member.id) {
             self.move_shards_away(&members, member).await?;
         }
-        if !self.propose(MemberChange::Leave(member.id).encode()).await? && self.local.cluster_state.members().get(member.id).is_some() {
+        if !self.propose(MemberChange::Leave(member.id).encode()).await?
+            && self.local.cluster_state.members().get(member.id).is_some()
+        {
             return Err(tonic::Status::unavailable(format!("node {id} has got work in the meantime: try again")));
         }
         tracing::info!(node = id, "a node was removed; its id is not used again");

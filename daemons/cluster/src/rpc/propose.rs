@@ -60,7 +60,9 @@ impl Dispatcher {
             return responder.respond(ReplyResult::Propose(pb::ProposeReply::default()));
         }
         let writable = match self.appender.write_gate().check() {
-            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => Ok(()),
+            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => {
+                Ok(())
+            }
             checked => checked,
         };
         let (first_shard, by_shard) = match self.split_by_shard(request).and_then(|split| writable.map(|()| split)) {

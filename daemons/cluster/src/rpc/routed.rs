@@ -67,7 +67,8 @@ impl Dispatcher {
         is_backlogged: bool,
     ) {
         let is_partial = matches!(&op, Op::Lookup(request) if request.partial);
-        let failed_shards = barrier.wait(groups, if is_partial { PARTIAL_BARRIER_TIMEOUT } else { BARRIER_TIMEOUT }).await;
+        let failed_shards =
+            barrier.wait(groups, if is_partial { PARTIAL_BARRIER_TIMEOUT } else { BARRIER_TIMEOUT }).await;
         match op {
             op if failed_shards.is_empty() => self.execute_to_end(op, responder, is_backlogged).await,
             Op::Lookup(request) if is_partial => {
@@ -76,7 +77,8 @@ impl Dispatcher {
                     let mut reply = reads::lookup(db, &request)?;
                     for (query, answer) in request.queries.iter().zip(&mut reply.answers) {
                         if failed_shards.contains(&shard_of_query(query, shard_count)) {
-                            *answer = pb::Answer { error: Some(Refusal::no_leader().to_proto()), ..pb::Answer::default() };
+                            *answer =
+                                pb::Answer { error: Some(Refusal::no_leader().to_proto()), ..pb::Answer::default() };
                         }
                     }
                     Ok(ReplyResult::Lookup(reply))

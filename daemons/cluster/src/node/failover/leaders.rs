@@ -49,7 +49,8 @@ impl Round<'_> {
     fn candidates(&self, group: &Group) -> Vec<NodeId> {
         let preferred = self.members.preferred_leader(group.id());
         // The lost home of a shard keeps its rank. That leaves time to name its successor, which then campaigns first.
-        let keeps_rank = |id: NodeId| Some(id) == preferred && group.id() != NODE_GROUP && self.members.shard_map().is_some();
+        let keeps_rank =
+            |id: NodeId| Some(id) == preferred && group.id() != NODE_GROUP && self.members.shard_map().is_some();
         let mut candidates = group.voters();
         candidates.retain(|id| self.may_lead(*id, group.id()) || (keeps_rank(*id) && *id != self.local_id));
         candidates.sort_by_key(|id| (Some(*id) != preferred, self.defects_of(*id)));
@@ -114,7 +115,8 @@ impl Leaders {
                 continue;
             };
             is_changing = true;
-            let may_retry = entry.campaigned_at.is_none_or(|campaigned_at| campaigned_at.elapsed() > CAMPAIGN_RETRY_DELAY);
+            let may_retry =
+                entry.campaigned_at.is_none_or(|campaigned_at| campaigned_at.elapsed() > CAMPAIGN_RETRY_DELAY);
             if entry.since.elapsed() >= delay && may_retry {
                 entry.campaigned_at = Some(Instant::now());
                 campaigns.push(group.clone());

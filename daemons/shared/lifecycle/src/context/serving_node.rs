@@ -154,8 +154,8 @@ impl ServingLease {
 }
 
 impl Context {
-    /// Returns the lease; `None`: this node is alone. While its file cannot be read, for example because no descriptor is free, the last content
-    /// stays valid until its lease expires.
+    /// Returns the lease; `None`: this node is alone. While its file cannot be read, for example because no descriptor
+    /// is free, the last content stays valid until its lease expires.
     pub fn current_lease(&self) -> Option<ServingLease> {
         let mut last_lease = self.inner.last_lease.lock();
         match ServingLease::try_read(self.runtime_dir()) {
@@ -232,8 +232,8 @@ impl Context {
         }
     }
 
-    /// Waits while this daemon has nothing to do, because this node has no lease or another node serves. True: this daemon may work now. False:
-    /// it must stop.
+    /// Waits while this daemon has nothing to do, because this node has no lease or another node serves. True: this
+    /// daemon may work now. False: it must stop.
     ///
     /// # Cancel safety
     /// Safe.
@@ -322,7 +322,14 @@ mod tests {
     fn new_lease(serving_node: u16, serving_term: u64, expires_at_ms: u64) -> ServingLease {
         let client_addrs =
             Addresses { tcp: "10.0.0.1:5100".into(), ws: "ws://10.0.0.1:5200".into(), ..Addresses::default() };
-        ServingLease { serving_node, serving_term, expires_at_ms, client_addrs, can_deliver: true, ..ServingLease::default() }
+        ServingLease {
+            serving_node,
+            serving_term,
+            expires_at_ms,
+            client_addrs,
+            can_deliver: true,
+            ..ServingLease::default()
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Parts of the node table: which slots of a node own the buckets, and which node is the home of each shard.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::node::v1 as pb;
@@ -13,7 +13,7 @@ use super::{InstanceRow, parse_row};
 pub(super) struct Node {
     pub(super) epoch: u64,
     pub(super) instances: BTreeMap<InstanceName, InstanceRow>,
-    pools: HashMap<Daemon, PoolSlots>,
+    pools: BTreeMap<Daemon, PoolSlots>,
 }
 
 /// Slots of a pool, now and after a move.
@@ -121,7 +121,7 @@ impl Homes {
 pub(super) struct Cluster {
     pub(super) epoch: u64,
     /// Daemons that are missing here, such as gateways, work on every node.
-    homes: HashMap<Daemon, Homes>,
+    homes: BTreeMap<Daemon, Homes>,
     /// The api and the workers are active on every node.
     pub(super) is_distributed: bool,
     /// Other nodes that are up.

@@ -20,6 +20,7 @@ mod tests;
 /// cause a pause each time.
 pub const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// A broken node that still has shards after this time is marked as down, because it cannot complete a planned move.
+/// So is one that has not applied the map in this time, because every move would wait for it.
 const EVICT_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
 /// the planner notices that itself within this time.
@@ -73,7 +74,7 @@ pub struct ClusterView<'a> {
     pub now: Duration,
     /// The node on which the planner runs. It never marks itself as down.
     pub local_node: NodeId,
-    /// It has other work too, so it gets the smaller number of shards.
+    /// It has other work too, so it gets the smaller number of shards when they have to move anyway.
     pub serving_node: NodeId,
     /// All members.
     pub nodes: &'a [NodeReport],
@@ -94,6 +95,8 @@ pub struct Planner {
     fitness: BTreeMap<NodeId, (Fitness, Duration)>,
     /// Time since which two other nodes have had a fault between them.
     link_fault_since: Option<Duration>,
+    /// Epoch of the map, and the time at which the planner first saw it.
+    epoch_since: (u64, Duration),
 }
 
 impl Planner {
@@ -106,6 +109,7 @@ impl Planner {
             retry_backoff: RETRY_BACKOFF,
             fitness: BTreeMap::new(),
             link_fault_since: None,
+            epoch_since: (0, Duration::ZERO),
         }
     }
 
@@ -115,6 +119,9 @@ impl Planner {
         self.fitness.retain(|id, (fitness, _)| up.iter().any(|node| node.id == *id && node.fitness == *fitness));
         for node in &up {
             self.fitness.entry(node.id).or_insert((node.fitness, view.now));
+        }
+        if self.epoch_since.0 != map.epoch {
+            self.epoch_since = (map.epoch, view.now);
         }
         if let Some(node) = self.failed_node(map, view, &up) {
             return Some(MapChange::Down { node, successors: successors(map, view, node) });
@@ -140,11 +147,12 @@ impl Planner {
         }
         if let Some(node) = map.down.iter().copied().find(|node| map.home_count(*node) > 0) {
             // A planned move cannot drain a node that is down.
-            let (change, mut changed) = (MapChange::Down { node, successors: successors(map, view, node) }, map.clone());
+            let (change, mut changed) =
+                (MapChange::Down { node, successors: successors(map, view, node) }, map.clone());
             changed.apply(map.epoch, &change);
             return (changed.pools != map.pools).then_some(change);
         }
-        self.rebalance(map, view, &up).filter(|_| !is_scaling)
+        if is_scaling { None } else { self.rebalance(map, view, &up) }
     }
 
     /// Time for which a node has had its current fitness.
@@ -158,14 +166,20 @@ impl Planner {
         if let Some(lost) = others.iter().find(|node| node.is_lost) {
             return Some(lost.id);
         }
+        // A home that was removed from the cluster cannot take part in a planned move.
+        let mut homes = map.pools.iter().flat_map(|pool| pool.nodes.iter().chain(&pool.next_nodes)).copied();
+        if let Some(removed) = homes.find(|home| !map.is_down(*home) && up.iter().all(|node| node.id != *home)) {
+            return Some(removed);
+        }
         let best_fitness = up.iter().map(|node| node.fitness).min()?;
+        let is_map_overdue = self.epoch_since.1 + EVICT_AFTER <= view.now;
         let must_evict = |node: &&&NodeReport| {
             matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
                 && best_fitness < Fitness::CannotStore
-                && map.home_count(node.id) > 0
+                && (map.home_count(node.id) > 0 || (is_map_overdue && !node.has_applied_map))
                 && self.fitness_age(node.id, view.now) >= EVICT_AFTER
         };
-        let broken = others.iter().find(must_evict).map(|node| node.id);
+        let broken: Vec<NodeId> = others.iter().filter(must_evict).map(|node| node.id).collect();
         // Of the nodes with faulty links, choose the one with most of them, and then the one that more nodes report.
         let fault_counts = |node: &&NodeReport| {
             let reported_by = up.iter().filter(|other| other.faulty_links.contains(&node.id)).count();
@@ -179,21 +193,21 @@ impl Planner {
             let stays_up = |id: &&NodeId| *id != failed && !map.is_down(**id);
             view.voters.iter().all(|voters| voters.iter().filter(stays_up).count() > voters.len() / 2)
         };
-        broken.or(isolated).filter(keeps_majorities)
+        broken.into_iter().chain(isolated).find(keeps_majorities)
     }
 
     /// Returns the next step towards equal numbers of shards.
     fn rebalance(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
         let best_fitness = up.iter().map(|node| node.fitness).min().filter(|best| *best < Fitness::Unavailable)?;
         let fittest: Vec<&NodeReport> = up.iter().copied().filter(|node| node.fitness == best_fitness).collect();
-        let is_proven = |node: &&NodeReport| {
-            let is_stable = map.home_count(node.id) > 0 || self.fitness_age(node.id, view.now) >= self.stable_after;
-            is_stable && !node.has_other_settings
+        // A node with other settings, or one that has only just become fit, gets shards only if there is no better one.
+        let drawbacks = |node: &NodeReport| {
+            let is_new = map.home_count(node.id) == 0 && self.fitness_age(node.id, view.now) < self.stable_after;
+            (node.has_other_settings, is_new)
         };
-        let mut receivers: Vec<NodeId> = fittest.iter().copied().filter(is_proven).map(|node| node.id).collect();
-        if receivers.is_empty() {
-            receivers.extend(fittest.iter().map(|node| node.id));
-        }
+        let least = fittest.iter().map(|node| drawbacks(node)).min()?;
+        let receivers: Vec<NodeId> =
+            fittest.iter().filter(|node| drawbacks(node) == least).map(|node| node.id).collect();
         let is_pinned = |id: NodeId| !receivers.contains(&id) && fittest.iter().any(|node| node.id == id);
         let targets = balance(&map.targets, &receivers, view.serving_node, is_pinned);
         if targets != map.targets {
@@ -220,12 +234,12 @@ fn has_recovered(node: &NodeReport, up: &[&NodeReport]) -> bool {
     !node.is_lost && node.has_restarted && !up.iter().any(|other| has_link_fault(node, other))
 }
 
-/// Returns a home for each shard that is neither `failed` nor down: its current one, or else the fittest voter with
-/// the fewest shards. A shard without such a voter keeps its home.
+/// Returns a home for each shard that is neither `failed` nor down: its preferred leader, or else the fittest voter
+/// with the fewest shards. A shard without such a voter stays on a node that is down.
 fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<NodeId> {
     let is_alive = |node: &&NodeReport| node.id != failed && !map.is_down(node.id) && !node.is_lost;
     let alive: Vec<&NodeReport> = view.nodes.iter().filter(is_alive).collect();
-    let mut homes = map.channel_pool().nodes.clone();
+    let mut homes = map.preferred_leaders();
     for (shard, voters) in view.voters.iter().enumerate() {
         let load = |id: NodeId| homes.iter().filter(|home| **home == id).count();
         let candidates = alive.iter().filter(|node| voters.contains(&node.id));
@@ -247,8 +261,14 @@ fn balance(
 ) -> Vec<NodeId> {
     let movable = homes.iter().filter(|home| !is_pinned(**home)).count();
     let (share, remainder) = (movable / receivers.len().max(1), movable % receivers.len().max(1));
+    let count = |id: &NodeId| homes.iter().filter(|home| *home == id).count();
+    // An even spread stays, so that a change of the serving node moves nothing.
+    let is_even = receivers.iter().all(|id| (share..=share + 1).contains(&count(id)));
+    if is_even && receivers.iter().map(count).sum::<usize>() == movable {
+        return homes.to_vec();
+    }
     let mut by_rank = receivers.to_vec();
-    by_rank.sort_by_key(|id| (*id == serving_node, Reverse(homes.iter().filter(|home| *home == id).count()), *id));
+    by_rank.sort_by_key(|id| (*id == serving_node, Reverse(count(id)), *id));
     let mut quotas: BTreeMap<NodeId, usize> =
         by_rank.into_iter().enumerate().map(|(rank, id)| (id, share + usize::from(rank < remainder))).collect();
     let mut stays = |home: NodeId| {

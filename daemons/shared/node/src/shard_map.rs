@@ -6,8 +6,9 @@
 //!
 //! - A *planned* move takes one pool after the other. A SEND at a user worker is settled by a channel worker, so two
 //!   pools that hold their items at the same time would wait for each other.
-//! - When a node is marked as *down*, its shards enter the second step at once, in all pools. This cancels a planned
-//!   move, and is never cancelled itself.
+//! - When a node is marked as *down*, its shards begin to move at once, in all pools. This cancels a planned move, and
+//!   is never cancelled itself. It cannot skip the first step: a worker that has yet to apply the end of an earlier
+//!   move would then drop the sessions that the gateways have already sent to it.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +52,7 @@ pub enum MapChange {
     Switch,
     /// Cancels a planned move.
     Cancel,
-    /// Marks a node as down. The shards of all nodes that are down enter the second step of a move.
+    /// Marks a node as down. The shards of all nodes that are down enter the first step of a move.
     Down {
         /// The node. It may be down already, if its shards had no successor then.
         node: NodeId,
@@ -91,6 +92,11 @@ impl ShardMap {
         let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
         let home = *nodes.get(shard)?;
         Some(next_nodes.get(shard).copied().filter(|_| self.is_down(home)).unwrap_or(home))
+    }
+
+    /// Preferred leader of each shard.
+    pub(crate) fn preferred_leaders(&self) -> Vec<NodeId> {
+        (0..self.targets.len()).filter_map(|shard| self.preferred_leader(shard)).collect()
     }
 
     /// Number of shards of which a node is the home in any pool, now or after the current move.
@@ -151,9 +157,9 @@ impl ShardMap {
                 if self.down.contains(home) && !self.down.contains(successor) { *successor } else { *home }
             };
             let next_nodes: Vec<NodeId> = pool.nodes.iter().zip(successors).map(replace).collect();
-            pool.draining = next_nodes != pool.nodes;
-            pool.next_nodes = if pool.draining { next_nodes } else { Vec::new() };
+            pool.next_nodes = if next_nodes == pool.nodes { Vec::new() } else { next_nodes };
+            pool.draining = false;
         }
-        self.targets = (0..self.targets.len()).filter_map(|shard| self.preferred_leader(shard)).collect();
+        self.targets = self.preferred_leaders();
     }
 }

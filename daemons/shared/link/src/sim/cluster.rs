@@ -1,41 +1,47 @@
-//! Model of the cluster daemons. They choose the serving node, tell the other nodes about it, and drop the sessions of
-//! unreachable nodes.
+//! Model of the cluster daemons. The leader of the node group runs the planner. All nodes apply its changes, publish
+//! tables to their processes, and report what these have acknowledged.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use wk_node::planner::{ClusterView, Fitness, NodeReport, Planner};
+use wk_node::shard_map::{MapChange, ShardMap};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::node::v1 as pb;
-use wk_types::{Daemon, Pool};
+use wk_types::{Daemon, Incarnation, NodeId, Pool};
 
 use super::Protection;
 use super::process::{Pid, Process};
 use super::simulator::{Action, MS, Simulator, Time, Violation};
 
+pub(super) const SHARDS: usize = 6;
 /// A node is lost when it was silent for this time.
 const SILENCE_TIMEOUT: Time = 2_000 * MS;
+/// Time until the node group has a new leader.
+const ELECTION_TIMEOUT: Time = 1_300 * MS;
+/// It is short, so that the first moves happen under load and meet the faults.
+const STABLE_AFTER: Duration = Duration::from_millis(400);
 
 const WORKERS: [Daemon; 2] = [Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel)];
 
 /// State that the nodes have agreed on through raft.
-#[derive(Debug, Clone, Default)]
-pub(super) struct ClusterState {
-    /// Number of changes.
-    version: u64,
-    serving_node: u16,
-    /// Increases each time the serving node changes.
-    serving_term: u64,
+#[derive(Debug, Clone)]
+struct ClusterState {
+    /// It has epoch 0 on a node that has not yet heard from the leader.
+    map: ShardMap,
     /// For each node, how often the cluster has dropped its sessions.
     session_losses: BTreeMap<u16, u64>,
+}
+
+impl Default for ClusterState {
+    fn default() -> Self {
+        Self { map: ShardMap { epoch: 0, ..ShardMap::new(NodeId(0), SHARDS) }, session_losses: BTreeMap::new() }
+    }
 }
 
 impl ClusterState {
     fn session_losses(&self, node: u16) -> u64 {
         self.session_losses.get(&node).copied().unwrap_or(0)
-    }
-
-    /// Returns the current term if `node` is the serving node.
-    fn term_for(&self, node: u16) -> Option<u64> {
-        (self.serving_node == node).then_some(self.serving_term)
     }
 }
 
@@ -43,8 +49,12 @@ impl ClusterState {
 #[derive(Clone)]
 struct StatusReport {
     table: pb::Table,
-    active_term: Option<u64>,
     session_losses: u64,
+    /// Epoch of the map that all processes of the node have acknowledged.
+    acked_epoch: u64,
+    /// Gateways that all processes of the node know.
+    known_gateways: Vec<Incarnation>,
+    silent_nodes: Vec<NodeId>,
 }
 
 #[derive(Default)]
@@ -53,12 +63,13 @@ pub(super) struct Node {
     pub(super) incarnation: u64,
     pub(super) running: bool,
     pub(super) hangs_until: Time,
+    pub(super) drained_until: Time,
     cluster_state: ClusterState,
-    /// Term in which the workers of this node have begun.
-    active_term: Option<u64>,
-    /// Value of `ClusterState::session_losses` for this node when its gateway started.
-    session_losses: u64,
+    /// Additional time that the node needs to apply the agreed state.
+    pub(super) map_lag: Time,
+    table_epoch: u64,
     peer_reports: BTreeMap<u16, StatusReport>,
+    last_heard: BTreeMap<u16, Time>,
     /// Number of log entries that this node has applied. It does not increase before `lags_until`.
     pub(super) applied_entries: usize,
     pub(super) lags_until: Time,
@@ -67,43 +78,38 @@ pub(super) struct Node {
     pub(super) processes: BTreeMap<Daemon, Process>,
 }
 
-/// Model of the raft group that manages the nodes.
+/// Model of the node group. Its leader is also the serving node.
 pub(super) struct ControlGroup {
     cluster_state: ClusterState,
-    /// Nodes that are silent, and since when. `None`: the sessions of the node have already been dropped.
-    silent: BTreeMap<u16, Option<Time>>,
+    planner: Planner,
+    pub(super) leader: u16,
+    /// Last time at which the leader had a majority.
+    last_quorum: Time,
 }
 
 impl Default for ControlGroup {
     fn default() -> Self {
-        Self {
-            cluster_state: ClusterState {
-                version: 1,
-                serving_node: 1,
-                serving_term: 1,
-                session_losses: BTreeMap::new(),
-            },
-            silent: BTreeMap::new(),
-        }
+        let cluster_state = ClusterState { map: ShardMap::new(NodeId(1), SHARDS), session_losses: BTreeMap::new() };
+        Self { cluster_state, planner: Planner::new(STABLE_AFTER), leader: 1, last_quorum: 0 }
     }
 }
 
 impl ControlGroup {
-    /// Returns the serving node.
-    pub(super) fn serving_node(&self) -> u16 {
-        self.cluster_state.serving_node
+    pub(super) fn is_down(&self, node: u16) -> bool {
+        self.cluster_state.map.is_down(NodeId(node))
     }
 }
 
 impl Simulator {
-    /// Starts a node. Its processes start when it learns which node is the serving node.
+    /// Starts a node. Its processes start when it learns that it is up.
     pub(super) fn boot(&mut self, id: u16) {
         let incarnation = self.nodes.get(&id).map_or(1, |node| node.incarnation + 1);
-        self.nodes.insert(id, Node { incarnation, running: true, ..Node::default() });
+        let last_heard = self.other_nodes(id).into_iter().map(|other| (other, self.now)).collect();
+        self.nodes.insert(id, Node { incarnation, running: true, last_heard, ..Node::default() });
         if incarnation == 1 {
             self.apply_cluster_state(id, self.control_group.cluster_state.clone());
         }
-        self.run_status_loop(id);
+        self.schedule(id, 1, move |sim| sim.run_status_loop(id));
         self.schedule(id, 1, move |sim| sim.run_clients(id));
     }
 
@@ -115,137 +121,140 @@ impl Simulator {
         self.schedule(0, downtime, move |sim| sim.boot(id));
     }
 
-    /// Sends the status report of a node every 250 ms.
+    /// Sends the status report of a node every 250 ms. The leader also repeats the agreed state.
     fn run_status_loop(&mut self, id: u16) {
         self.broadcast_status(id);
+        if id == self.control_group.leader {
+            self.replicate_cluster_state();
+        }
         self.schedule(id, 250 * MS, move |sim| sim.run_status_loop(id));
     }
 
-    fn broadcast_status(&mut self, id: u16) {
-        let Some(node) = self.nodes.get(&id) else { return };
-        let report =
-            StatusReport { table: node.table(id), active_term: node.active_term, session_losses: node.session_losses };
-        let cluster_state = node.cluster_state.clone();
-        let applied_entries = node.applied_entries;
+    pub(super) fn broadcast_status(&mut self, id: u16) {
+        let (report, applied_entries) = (self.nodes[&id].status(id, self.now), self.nodes[&id].applied_entries);
         for other in self.other_nodes(id) {
-            let (report, cluster_state) = (report.clone(), cluster_state.clone());
+            let report = report.clone();
             let receive = move |sim: &mut Self| {
-                if let Some(node) = sim.nodes.get_mut(&other) {
-                    node.peer_reports.insert(id, report);
+                let Some(node) = sim.nodes.get_mut(&other) else { return };
+                node.last_heard.insert(id, sim.now);
+                let table_epoch = report.table.epoch;
+                if node.peer_reports.insert(id, report).is_none_or(|previous| previous.table.epoch != table_epoch) {
+                    sim.publish(other);
                 }
-                sim.apply_cluster_state(other, cluster_state);
-                sim.publish(other);
                 sim.replicate_to(other, applied_entries);
             };
             self.send(id, other, Box::new(receive));
         }
     }
 
-    /// One step of the raft group: drops the sessions of lost nodes, and replaces the serving node if it is lost.
+    /// One step of the raft groups: elects leaders, and proposes the next change of the map.
     pub(super) fn tick(&mut self) {
-        let serving_node = self.control_group.serving_node();
-        let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
-        let is_reachable = |id: &u16| {
-            is_up(id)
-                && if *id == serving_node {
-                    self.has_majority(serving_node)
-                } else {
-                    !is_up(&serving_node) || !self.is_partitioned(*id, serving_node)
-                }
-        };
-        let (reachable, silent): (Vec<u16>, Vec<u16>) = self.nodes.keys().copied().partition(is_reachable);
-        self.control_group.silent.retain(|id, _| !reachable.contains(id));
-        let next = reachable.iter().copied().find(|id| self.has_majority(*id));
-        for id in silent {
-            let since = self.control_group.silent.entry(id).or_insert(Some(self.now));
-            if since.is_none_or(|since| since + SILENCE_TIMEOUT > self.now) || (id == serving_node && next.is_none()) {
-                continue;
-            }
-            *since = None;
-            self.drop_sessions(id);
-            if let Some(next) = next.filter(|_| id == serving_node) {
-                self.fail_over_to(next);
-            }
+        self.elect_shard_leaders();
+        if self.has_majority(self.control_group.leader, |_| true) {
+            self.control_group.last_quorum = self.now;
+            self.run_planner();
+        } else if self.control_group.last_quorum + ELECTION_TIMEOUT <= self.now
+            && let Some(leader) = self.nodes.keys().copied().find(|id| self.has_majority(*id, |_| true))
+        {
+            self.log_event(format!("node {leader} leads the node group"));
+            (self.control_group.leader, self.control_group.planner) = (leader, Planner::new(STABLE_AFTER));
         }
         self.schedule(0, 20 * MS, |sim| sim.tick());
     }
 
-    fn drop_sessions(&mut self, id: u16) {
-        *self.control_group.cluster_state.session_losses.entry(id).or_default() += 1;
-        self.commit_change(format!("the others continue without the clients of node {id}"));
-    }
-
-    /// Makes `next` the serving node.
-    pub(super) fn fail_over_to(&mut self, next: u16) {
-        (self.control_group.cluster_state.serving_node, self.control_group.cluster_state.serving_term) =
-            (next, self.control_group.cluster_state.serving_term + 1);
-        self.commit_change(format!("node {next} serves"));
-        self.client_burst();
-    }
-
-    fn commit_change(&mut self, description: String) {
-        self.log_event(description);
-        self.control_group.cluster_state.version += 1;
-        let (serving_node, cluster_state) =
-            (self.control_group.serving_node(), self.control_group.cluster_state.clone());
-        for id in self.other_nodes(serving_node) {
-            let cluster_state = cluster_state.clone();
-            self.send(serving_node, id, Box::new(move |sim| sim.apply_cluster_state(id, cluster_state)));
+    fn run_planner(&mut self) {
+        let ControlGroup { cluster_state, planner, leader, .. } = &mut self.control_group;
+        let (leader, epoch) = (*leader, cluster_state.map.epoch);
+        let own_status = self.nodes[&leader].status(leader, self.now);
+        let report = |(id, node): (&u16, &Node)| {
+            let status = if *id == leader { Some(&own_status) } else { self.nodes[&leader].peer_reports.get(id) };
+            Some(NodeReport {
+                id: NodeId(*id),
+                is_lost: own_status.silent_nodes.contains(&NodeId(*id)),
+                has_restarted: status?.session_losses == cluster_state.session_losses(*id),
+                has_applied_map: status?.acked_epoch == epoch,
+                fitness: if node.drained_until > self.now { Fitness::Drained } else { Fitness::Fit },
+                faulty_links: status?.silent_nodes.clone(),
+                ..NodeReport::default()
+            })
+        };
+        let Some(nodes) = self.nodes.iter().map(report).collect::<Option<Vec<_>>>() else { return };
+        let voters = vec![nodes.iter().map(|node| node.id).collect(); SHARDS];
+        let (now, local_node) = (Duration::from_micros(self.now), NodeId(leader));
+        let view = ClusterView { now, local_node, serving_node: local_node, nodes: &nodes, voters: &voters };
+        if let Some(change) = planner.next_change(&cluster_state.map, &view) {
+            let delay = self.local_delay();
+            self.schedule(leader, delay, move |sim| sim.commit_change(leader, epoch, &change));
         }
-        self.schedule(serving_node, 100, move |sim| sim.apply_cluster_state(serving_node, cluster_state));
     }
 
-    /// Applies the agreed state at a node. Its workers run only if it is the serving node, and its gateway restarts if
-    /// its sessions were dropped.
+    fn commit_change(&mut self, proposer: u16, epoch: u64, change: &MapChange) {
+        if !self.has_majority(proposer, |_| true) || !self.control_group.cluster_state.map.apply(epoch, change) {
+            return;
+        }
+        self.log_event(format!("epoch {}: {change:?}", epoch + 1));
+        if let MapChange::Down { node, .. } = change {
+            *self.control_group.cluster_state.session_losses.entry(node.0).or_default() += 1;
+        }
+        if matches!(change, MapChange::Down { .. } | MapChange::Up(_) | MapChange::Hold(Pool::User)) {
+            self.client_burst();
+        }
+        // A node that fails now is marked as down at about the time when this move is cancelled.
+        if *change == MapChange::Hold(Pool::User) && self.disabled.is_none() && self.rng.chance(40) {
+            let delay = self.rng.in_range(0..60) * MS;
+            self.schedule(0, delay, Self::inject_fault);
+        }
+        self.replicate_cluster_state();
+    }
+
+    /// Sends the agreed state from the leader to all nodes, each of which takes some time to apply it.
+    fn replicate_cluster_state(&mut self) {
+        let leader = self.control_group.leader;
+        for id in self.other_nodes(0) {
+            let cluster_state = self.control_group.cluster_state.clone();
+            let delay = self.nodes[&id].map_lag + self.local_delay();
+            let apply =
+                move |sim: &mut Self| sim.schedule(id, delay, move |sim| sim.apply_cluster_state(id, cluster_state));
+            if id == leader { apply(self) } else { self.send(leader, id, Box::new(apply)) }
+        }
+    }
+
+    /// Applies the agreed state at a node. Its processes end if its sessions were dropped, and start when it is up.
     fn apply_cluster_state(&mut self, id: u16, cluster_state: ClusterState) {
-        let skip_restart = self.disabled == Some(Protection::GatewayRestart);
         let incarnation = self.next_id();
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.cluster_state.version < cluster_state.version)
-        else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.map().epoch < cluster_state.map.epoch) else {
             return;
         };
-        let start_process = |node: &mut Node, daemon| {
-            drop(node.processes.insert(daemon, Process::new(Pid { node: id, daemon, incarnation })))
-        };
-        if !node.processes.contains_key(&Daemon::Gateway)
-            || (node.session_losses != cluster_state.session_losses(id) && !skip_restart)
-        {
-            start_process(node, Daemon::Gateway);
+        let previous = std::mem::replace(&mut node.cluster_state, cluster_state);
+        if previous.session_losses(id) != node.cluster_state.session_losses(id) {
+            let keeps_gateway = self.disabled == Some(Protection::GatewayRestart);
+            node.processes.retain(|daemon, _| keeps_gateway && *daemon == Daemon::Gateway);
+            node.table_epoch = incarnation;
         }
-        node.session_losses = cluster_state.session_losses(id);
-        if node.active_term != cluster_state.term_for(id) {
-            node.active_term = cluster_state.term_for(id);
-            WORKERS.iter().for_each(|daemon| drop(node.processes.remove(daemon)));
-            if node.active_term.is_some() {
-                WORKERS.into_iter().for_each(|daemon| start_process(node, daemon));
+        for daemon in WORKERS.into_iter().chain([Daemon::Gateway]) {
+            if !node.map().is_down(NodeId(id)) && !node.processes.contains_key(&daemon) {
+                node.processes.insert(daemon, Process::new(Pid { node: id, daemon, incarnation }));
+                node.table_epoch = incarnation;
             }
         }
-        node.cluster_state = cluster_state;
+        let newly_down: Vec<NodeId> = node.map().down.difference(&previous.map.down).copied().collect();
+        newly_down.into_iter().filter(|down| down.0 != id).for_each(|down| self.disconnect(id, down.0));
         self.publish(id);
         self.broadcast_status(id);
     }
 
-    /// Publishes a table to the processes of a node. On the serving node it lists every node whose sessions were not
-    /// dropped. On other nodes it lists the serving node.
+    /// Publishes a table to the processes of a node. It lists all nodes that are up.
     fn publish(&mut self, id: u16) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        let ClusterState { serving_node, serving_term, .. } = node.cluster_state;
-        let is_listed = |other: u16, report: &StatusReport| match serving_node == id {
-            true => report.session_losses == node.cluster_state.session_losses(other),
-            false => other == serving_node && report.active_term == Some(serving_term),
-        };
-        let pools =
-            WORKERS.map(|daemon| cluster::Homes { daemon: daemon.to_string(), nodes: vec![serving_node.into()] });
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.map().is_down(NodeId(id))) else { return };
+        let listed = node.peer_reports.iter().filter(|(other, report)| {
+            !node.map().is_down(NodeId(**other)) && report.session_losses == node.cluster_state.session_losses(**other)
+        });
         let table = cluster::ClusterTable {
-            epoch: serving_term + 1,
-            pools: pools.into(),
-            nodes: node
-                .peer_reports
-                .iter()
-                .filter(|(other, report)| is_listed(**other, report))
-                .map(|(_, report)| report.table.clone())
-                .collect(),
+            epoch: node.map().epoch,
+            pools: node.map().to_proto().collect(),
+            nodes: listed.map(|(_, report)| report.table.clone()).collect(),
             met: u64::MAX,
+            distributed: true,
         };
         let local_table = node.table(id);
         let pids: Vec<Pid> = node
@@ -259,34 +268,81 @@ impl Simulator {
         }
     }
 
-    /// True when a node can reach more than half of all nodes, including itself.
-    pub(super) fn has_majority(&self, id: u16) -> bool {
-        let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
-        is_up(&id)
-            && self.other_nodes(id).iter().filter(|other| is_up(other) && !self.is_partitioned(id, **other)).count() + 1
-                > self.nodes.len() / 2
+    /// True when all nodes that are up have reported that they know this gateway.
+    pub(super) fn admits_clients(&self, gateway: Pid) -> bool {
+        let node = &self.nodes[&gateway.node];
+        let knows_gateway = |other: &u16| {
+            node.map().is_down(NodeId(*other))
+                || node
+                    .peer_reports
+                    .get(other)
+                    .is_some_and(|report| report.known_gateways.contains(&gateway.incarnation))
+        };
+        self.disabled == Some(Protection::ClientAdmission) || self.other_nodes(gateway.node).iter().all(knows_gateway)
+    }
+
+    /// True when node `id` has applied that `peer` is down, or does not know the map yet.
+    pub(super) fn refuses(&self, id: u16, peer: u16) -> bool {
+        let map = self.nodes[&id].map();
+        id != peer && (map.epoch == 0 || map.is_down(NodeId(peer)))
+    }
+
+    /// True when processes of two nodes can connect to each other.
+    pub(super) fn has_tunnel(&self, one: u16, other: u16) -> bool {
+        !self.is_partitioned(one, other) && !self.refuses(one, other) && !self.refuses(other, one)
+    }
+
+    /// True when a node, together with the other nodes that it reaches and that `accept` it, is a majority.
+    pub(super) fn has_majority(&self, id: u16, accept: impl Fn(u16) -> bool) -> bool {
+        let is_alive = |id: u16| self.nodes[&id].running && self.nodes[&id].hangs_until <= self.now;
+        let votes = |other: &&u16| is_alive(**other) && !self.is_partitioned(id, **other) && accept(**other);
+        is_alive(id) && self.nodes.keys().filter(votes).count() > self.nodes.len() / 2
     }
 
     pub(super) fn other_nodes(&self, id: u16) -> Vec<u16> {
         self.nodes.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// Checks that all nodes agree, and that no client waits.
+    /// Checks that all nodes are up and have shards, that no move is left, and that no client waits.
     pub(super) fn check_converged(&self) -> Result<(), Violation> {
-        let version = self.control_group.cluster_state.version;
-        let lagging: Vec<u16> =
-            self.nodes.iter().filter(|(_, node)| node.cluster_state.version < version).map(|(id, _)| *id).collect();
+        let map = &self.control_group.cluster_state.map;
+        let is_done = |id: &u16| self.nodes[id].acked_epoch() == map.epoch && map.home_count(NodeId(*id)) > 0;
+        let lagging: Vec<&u16> = self.nodes.keys().filter(|id| !is_done(id)).collect();
         let waiting: usize =
             self.nodes.values().flat_map(|node| node.processes.values()).map(Process::waiting_count).sum();
-        if lagging.is_empty() && waiting == 0 {
+        if lagging.is_empty() && waiting == 0 && map.pools.iter().all(|pool| pool.nodes == map.targets) {
             Ok(())
         } else {
-            Err(Violation::Stuck(format!("late: {lagging:?}, {waiting} items wait")))
+            Err(Violation::Stuck(format!("late: {lagging:?}, {waiting} items wait, {map:?}")))
         }
     }
 }
 
 impl Node {
+    /// Newest map that this node has applied.
+    pub(super) fn map(&self) -> &ShardMap {
+        &self.cluster_state.map
+    }
+
+    fn acked_epoch(&self) -> u64 {
+        self.processes.values().map(|process| process.acked_epoch).min().unwrap_or(0)
+    }
+
+    fn status(&self, id: u16, now: Time) -> StatusReport {
+        let gateways = self.processes.values().map(|process| {
+            process.io.table.rows_on_all_nodes(Daemon::Gateway).map(|(_, row)| row.incarnation).collect::<Vec<_>>()
+        });
+        let known_gateways = gateways.reduce(|all, known| all.into_iter().filter(|id| known.contains(id)).collect());
+        let silent = self.last_heard.iter().filter(|(_, heard)| **heard + SILENCE_TIMEOUT <= now);
+        StatusReport {
+            table: self.table(id),
+            session_losses: self.cluster_state.session_losses(id),
+            acked_epoch: self.acked_epoch(),
+            known_gateways: known_gateways.unwrap_or_default(),
+            silent_nodes: silent.map(|(other, _)| NodeId(*other)).collect(),
+        }
+    }
+
     /// Returns the table of this node, as its supervisor publishes it.
     fn table(&self, id: u16) -> pb::Table {
         let row = |process: &Process| pb::Instance {
@@ -300,7 +356,7 @@ impl Node {
         let pool =
             |daemon: Daemon| pb::PoolSlots { daemon: daemon.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
         pb::Table {
-            epoch: 1,
+            epoch: self.table_epoch,
             node_id: id.into(),
             admitted: true,
             instances: self.processes.values().map(row).collect(),

@@ -1,9 +1,11 @@
-//! Model of the message log. The serving node is its leader, and each node has a replica.
+//! Model of the message log. Each shard has its own leader, and each node has a replica of all shards.
 
 use std::collections::BTreeMap;
 
-use wk_types::Bucket;
+use wk_types::{Bucket, NodeId};
 
+use super::Protection;
+use super::cluster::SHARDS;
 use super::process::Pid;
 use super::simulator::{Action, Simulator, Violation};
 
@@ -23,9 +25,17 @@ pub(super) struct MessageLog {
     entries: Vec<(Bucket, LogWrite)>,
     /// Entry of each message.
     messages: BTreeMap<u64, usize>,
+    /// Worker that has last taken over each bucket.
+    owners: BTreeMap<Bucket, Pid>,
+    /// Node that leads each shard; 0: none yet.
+    leaders: [u16; SHARDS],
 }
 
 impl MessageLog {
+    fn leader(&self, bucket: Bucket) -> u16 {
+        self.leaders[usize::from(bucket.index()) % SHARDS]
+    }
+
     pub(super) fn contains(&self, id: u64) -> bool {
         self.messages.contains_key(&id)
     }
@@ -66,12 +76,32 @@ impl MessageLog {
 }
 
 impl Simulator {
-    /// Writes an entry. If the node is not the leader or has no majority, there is no response, and the channel worker
-    /// retries.
+    /// True when a majority accepts the appends and vote requests of a node.
+    fn has_log_quorum(&self, id: u16) -> bool {
+        self.has_majority(id, |other| self.disabled == Some(Protection::LogFence) || !self.refuses(other, id))
+    }
+
+    /// Now and then, lets a node lead the shards whose preferred leader it is in its own map, which may be outdated.
+    pub(super) fn elect_shard_leaders(&mut self) {
+        for (id, node) in &self.nodes {
+            for shard in (0..SHARDS).filter(|shard| node.map().preferred_leader(*shard) == Some(NodeId(*id))) {
+                if self.log.leaders[shard] != *id && self.rng.chance(30) && self.has_log_quorum(*id) {
+                    self.log.leaders[shard] = *id;
+                }
+            }
+        }
+    }
+
+    /// Writes an entry. It is never forwarded: if the node is not the leader or has no quorum, there is no response,
+    /// and the channel worker retries.
     pub(super) fn write_log(&mut self, pid: Pid, write_id: u64, bucket: Bucket, log_write: LogWrite) {
-        if self.control_group.serving_node() != pid.node || !self.has_majority(pid.node) || self.process(pid).is_none()
-        {
+        if self.log.leader(bucket) != pid.node || !self.has_log_quorum(pid.node) {
             return;
+        }
+        if log_write == LogWrite::TakeOver {
+            self.log.owners.insert(bucket, pid);
+        } else if self.log.owners.get(&bucket) != Some(&pid) {
+            self.record_violation(Violation::TwoOwners(format!("{log_write:?} in {bucket:?} by {pid:?}")));
         }
         let existing =
             if let LogWrite::Append { id, .. } = log_write { self.log.messages.get(&id).copied() } else { None };
@@ -86,11 +116,44 @@ impl Simulator {
         for node in self.other_nodes(pid.node) {
             self.send(pid.node, node, Box::new(move |sim| sim.replicate_to(node, required_entries)));
         }
-        if let Some(node) = self.nodes.get_mut(&pid.node) {
-            node.pending_responses
-                .push((required_entries, Box::new(move |sim: &mut Self| sim.on_written(pid, write_id, index))));
-        }
+        self.when_applied(pid.node, required_entries, Box::new(move |sim| sim.on_written(pid, write_id, index)));
         self.replicate_to(pid.node, required_entries);
+    }
+
+    /// Reads an acknowledged message on a node. The read is given up if the leader does not answer its barrier.
+    pub(super) fn read_message(&mut self, reader: u16, id: u64) {
+        let Some(index) = self.log.messages.get(&id).copied() else { return };
+        let read = move |sim: &mut Self| {
+            if sim.nodes[&reader].applied_entries <= index {
+                sim.record_violation(Violation::StaleRead(reader, id));
+            }
+        };
+        if self.disabled == Some(Protection::Barrier) {
+            return self.schedule(reader, 0, read);
+        }
+        let bucket = self.log.entries[index].0;
+        let leader = self.log.leader(bucket);
+        let answer = move |sim: &mut Self| {
+            let applied_entries = sim.nodes[&leader].applied_entries;
+            // A new leader answers only when it has applied the entries of its predecessor.
+            let has_settled = sim.log.entries[applied_entries..].iter().all(|(other, _)| *other != bucket);
+            if sim.log.leader(bucket) == leader && has_settled && !sim.refuses(leader, reader) {
+                sim.send(
+                    leader,
+                    reader,
+                    Box::new(move |sim| sim.when_applied(reader, applied_entries, Box::new(read))),
+                );
+            }
+        };
+        self.send(reader, leader, Box::new(answer));
+    }
+
+    /// Runs an action when a node has applied this number of entries.
+    fn when_applied(&mut self, id: u16, entries: usize, action: Action) {
+        match self.nodes.get_mut(&id).filter(|node| node.applied_entries < entries) {
+            Some(node) => node.pending_responses.push((entries, action)),
+            None => action(self),
+        }
     }
 
     /// Advances the log replica of a node to `entries`, and sends the responses that were waiting for it.

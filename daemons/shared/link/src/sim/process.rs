@@ -8,8 +8,8 @@ use wk_proto::node::v1 as pb;
 use wk_rpc::{InstanceRow, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, NodeId, Pool, ProcessAddr};
 
-use super::message_log::LogWrite;
-use super::roles::Role;
+use super::Protection;
+use super::roles::{Role, USER};
 use super::simulator::{MS, Simulator};
 use crate::inbox::{AckUrgency, Acks, Inbox};
 use crate::item::Kind;
@@ -59,7 +59,7 @@ impl ItemBody {
     }
 }
 
-/// Number of channels.
+/// Number of channels. Each node is the home of some.
 pub(super) const CHANNELS: u64 = 10;
 
 pub(super) fn channel_bucket_for(index: u64) -> Bucket {
@@ -71,7 +71,8 @@ pub(super) type PeerId = (ProcessAddr, Daemon, Incarnation);
 
 /// Effect that a process requests from the simulated world, outside the links.
 pub(super) enum Effect {
-    Write(u64, Bucket, LogWrite),
+    /// Send the write with this id to the log.
+    Write(u64),
     /// The message is stored, and its client knows it.
     Acked(u64),
     /// The message has reached its receivers.
@@ -83,8 +84,11 @@ pub(super) enum Effect {
 }
 
 /// Links to one kind of daemon.
+#[derive(Default)]
 struct Links {
     routes: Routes<WaitingItem>,
+    /// Without [`Protection::ReplayOrder`]: items that were taken back, and are sent after the newer ones.
+    replays: Vec<WaitingItem>,
     senders: BTreeMap<ProcessAddr, SenderEnd>,
 }
 
@@ -122,6 +126,8 @@ pub(super) struct Process {
     latest_table: Table,
     pub(super) io: ProcessIo,
     pub(super) role: Role,
+    /// Epoch of the newest map for which the process has done its part of a move.
+    pub(super) acked_epoch: u64,
     redial_scheduled: bool,
 }
 
@@ -185,13 +191,16 @@ impl ProcessIo {
         }
     }
 
-    fn apply_table(&mut self) -> Vec<u64> {
+    fn apply_table(&mut self, disabled: Option<Protection>) -> Vec<u64> {
         let (table, mut lost) = (&self.table, Vec::new());
         for (target, links) in &mut self.links {
             for addr in table.addrs(*target) {
                 links.senders.entry(addr).or_default();
             }
             for (_, sender) in links.senders.iter_mut().filter(|(addr, _)| !table.is_expected_active(*target, **addr)) {
+                if disabled == Some(Protection::ReplayOrder) {
+                    links.replays.extend(sender.outbox.take_routed());
+                }
                 lost.extend(
                     links
                         .routes
@@ -200,9 +209,18 @@ impl ProcessIo {
                         .filter_map(|(_, completion)| completion_token(&completion)),
                 );
             }
+            if *target == Daemon::Gateway {
+                continue;
+            }
             for (owner, (item, completion, is_replay)) in links.routes.apply_table(table, *target) {
                 if let Some(sender) = links.senders.get_mut(&owner) {
                     sender.outbox.push_routed(item, completion, is_replay);
+                }
+            }
+            for (item, completion, is_replay) in std::mem::take(&mut links.replays) {
+                match links.routes.active_owner(item.bucket).and_then(|owner| links.senders.get_mut(&owner)) {
+                    Some(sender) => _ = sender.outbox.push_routed(item, completion, is_replay),
+                    None => links.replays.push((item, completion, is_replay)),
                 }
             }
         }
@@ -221,7 +239,7 @@ impl Process {
             Daemon::Worker(Pool::User) => &[Daemon::Worker(Pool::Channel), Daemon::Gateway],
             _ => &[Daemon::Gateway],
         };
-        let links = |target: &Daemon| (*target, Links { routes: Routes::default(), senders: BTreeMap::new() });
+        let links = |target: &Daemon| (*target, Links::default());
         let io = ProcessIo {
             table: Table::default(),
             links: targets.iter().map(links).collect(),
@@ -230,7 +248,7 @@ impl Process {
             last_token: 0,
             effects: Vec::new(),
         };
-        Self { pid, latest_table: Table::default(), io, role: Role::new(pid), redial_scheduled: false }
+        Self { pid, latest_table: Table::default(), io, role: Role::new(pid), acked_epoch: 0, redial_scheduled: false }
     }
 
     /// Returns true when the table has changed.
@@ -252,14 +270,51 @@ impl Process {
         self.io.links.values().map(|links| links.routes.waiting_count()).sum::<usize>() + self.role.pending_requests()
     }
 
-    /// Preamble for a user worker: all connections.
-    fn preamble(&self) -> Option<Bytes> {
+    /// Acknowledges the current table if no item of a moving bucket is left. Returns true if it was new.
+    fn try_ack_table(&mut self) -> bool {
+        let is_settled = |links: &Links| {
+            links.senders.values().all(|sender| !sender.outbox.has_pending_in(links.routes.migrating()))
+        };
+        let epoch = self.io.table.source_epochs().cluster;
+        let can_ack =
+            epoch > self.acked_epoch && self.io.links.values().all(is_settled) && self.role.has_drained(&self.io.table);
+        if can_ack {
+            self.acked_epoch = epoch;
+        }
+        can_ack
+    }
+
+    /// In the second step of a move, a gateway sends its sessions to their next owners.
+    fn transfer_sessions(&mut self) {
+        let (Role::Gateway(gateway), ProcessIo { table, links, .. }) = (&self.role, &mut self.io) else { return };
+        for body in gateway.sessions() {
+            let bucket = body.user_bucket();
+            let next_owner = table.next_owner(USER, bucket).filter(|_| table.is_bucket_draining(USER, bucket));
+            if let Some(sender) = next_owner.and_then(|addr| links.get_mut(&USER)?.senders.get_mut(&addr)) {
+                let item = Outgoing {
+                    bucket,
+                    kind: Kind::SessionUp,
+                    body: body.encode(),
+                    retain_until: RetainUntil::Received,
+                };
+                sender.outbox.push(item, Completion::Ignore);
+            }
+        }
+    }
+
+    /// Preamble for a user worker: the connections of the buckets that it owns, or gets in the next step.
+    fn preamble(&self, to: ProcessAddr) -> Option<Bytes> {
         let Role::Gateway(gateway) = &self.role else { return None };
+        let table = &self.io.table;
+        let is_wanted = |bucket: Bucket| {
+            table.owner(USER, bucket) == Some(to)
+                || (table.is_bucket_draining(USER, bucket) && table.next_owner(USER, bucket) == Some(to))
+        };
         let mut out = BytesMut::new();
         let mut put =
             |kind: Kind, body: ItemBody| put_item(&mut out, kind as u8, 0, body.user_bucket(), &body.encode());
         put(Kind::SnapshotBegin, ItemBody::default());
-        gateway.sessions().for_each(|body| put(Kind::SessionUp, body));
+        gateway.sessions().filter(|body| is_wanted(body.user_bucket())).for_each(|body| put(Kind::SessionUp, body));
         put(Kind::SnapshotEnd, ItemBody::default());
         Some(out.freeze())
     }
@@ -272,9 +327,12 @@ impl Process {
 impl Simulator {
     /// A process reads its newest table.
     pub(super) fn apply_table(&mut self, pid: Pid) {
-        let Some(process) = self.process(pid) else { return };
-        process.io.table = process.latest_table.clone();
-        let lost = process.io.apply_table();
+        let disabled = self.disabled;
+        let Some(process) = self.process(pid).filter(|process| process.io.table != process.latest_table) else {
+            return;
+        };
+        let previous = std::mem::replace(&mut process.io.table, process.latest_table.clone());
+        let lost = process.io.apply_table(disabled);
         process.settle_all(lost);
         let mut gone = Vec::new();
         if pid.daemon != Daemon::Gateway {
@@ -285,7 +343,10 @@ impl Simulator {
             });
             gone.extend(removed.map(|(_, receiver)| (receiver.from, receiver.stream)));
         }
-        process.role.apply_table(&mut process.io);
+        process.role.apply_table(&mut process.io, &previous);
+        if disabled != Some(Protection::SessionTransfer) {
+            process.transfer_sessions();
+        }
         for (from, stream) in gone {
             self.send_to_process(pid, from, Box::new(move |sim| sim.on_stream_closed(from, pid.daemon, stream)));
         }
@@ -323,7 +384,7 @@ impl Simulator {
 
     /// Connects both ends.
     fn connect(&mut self, pid: Pid, addr: ProcessAddr, to: Pid) -> bool {
-        if self.is_partitioned(pid.node, to.node) || self.process(to).is_none() {
+        if !self.has_tunnel(pid.node, to.node) || self.process(to).is_none() {
             return false;
         }
         let self_peer: PeerId = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
@@ -366,7 +427,7 @@ impl Simulator {
         if let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) {
             sender.outbox.on_stream_open(received, restart);
         }
-        if !has_preamble && let Some(items) = process.preamble() {
+        if !has_preamble && let Some(items) = process.preamble(addr) {
             self.send_to_process(
                 pid,
                 to,
@@ -405,7 +466,7 @@ impl Simulator {
         self.flush(pid);
     }
 
-    /// Sends items as far as possible, and applies the results.
+    /// Sends items as far as possible, applies the results, and acknowledges the table when that is due.
     pub(super) fn flush(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else { return };
         let (mut batches, mut pending_acks) = (Vec::new(), Vec::new());
@@ -427,6 +488,9 @@ impl Simulator {
             pending_acks.extend(receiver.inbox.take_acks().map(|acks| (receiver.from, receiver.stream, acks)));
         }
         let effects = std::mem::take(&mut process.io.effects);
+        if process.try_ack_table() {
+            self.broadcast_status(pid.node);
+        }
         for (to, stream, batch) in batches {
             let from: PeerId = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
             self.send_to_process(pid, to, Box::new(move |sim| sim.on_batch(to, from, stream, batch)));

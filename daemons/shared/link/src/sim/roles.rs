@@ -3,22 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use wk_rpc::Table;
 use wk_types::{Bucket, ConnId, Daemon, NodeId, Pool, ProcessAddr};
 
 use super::Protection;
 use super::message_log::LogWrite;
 use super::process::{CHANNELS, Effect, ItemBody, PeerId, Pid, ProcessIo, channel_bucket_for};
-use super::simulator::{LOAD_DURATION, MS, Simulator, Violation};
+use super::simulator::{LOAD_DURATION, MS, Simulator, Time, Violation};
 use crate::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
 use crate::item::Kind;
 use crate::outbox::Position;
 use crate::routes::ResponseValidity;
 
-const USER: Daemon = Daemon::Worker(Pool::User);
+pub(super) const USER: Daemon = Daemon::Worker(Pool::User);
 const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
 
 /// A write without a response is retried after this time.
-const WRITE_TIMEOUT: u64 = 300 * MS;
+const WRITE_TIMEOUT: u64 = 100 * MS;
 
 pub(super) enum Role {
     Gateway(Gateway),
@@ -35,11 +36,23 @@ impl Role {
         }
     }
 
-    pub(super) fn apply_table(&mut self, io: &mut ProcessIo) {
+    pub(super) fn apply_table(&mut self, io: &mut ProcessIo, previous: &Table) {
         match self {
             Self::Gateway(_) => {}
-            Self::UserWorker(user) => user.apply_table(io),
+            Self::UserWorker(user) => user.apply_table(io, previous),
             Self::ChannelWorker(channel) => channel.apply_table(io),
+        }
+    }
+
+    /// False while a worker has work left in the second step of a move.
+    pub(super) fn has_drained(&self, table: &Table) -> bool {
+        match self {
+            Self::Gateway(_) => true,
+            Self::UserWorker(user) => !table.is_pool_draining(USER) || user.gateways.has_all_snapshots(),
+            Self::ChannelWorker(channel) => channel.buckets.iter().all(|(bucket, state)| {
+                !table.is_bucket_draining(CHANNEL, *bucket)
+                    || (state.is_idle() && channel.writes.values().all(|(other, _)| other != bucket))
+            }),
         }
     }
 
@@ -159,9 +172,14 @@ impl UserWorker {
         self.sessions.retain(|_, (gateway, _)| !filter.matches(*gateway));
     }
 
-    fn apply_table(&mut self, io: &mut ProcessIo) {
-        for filter in self.gateways.apply_table(&io.table) {
+    fn apply_table(&mut self, io: &mut ProcessIo, previous: &Table) {
+        let table = &io.table;
+        for filter in self.gateways.apply_table(table) {
             self.remove_stale(filter);
+        }
+        if !table.is_moving(USER) && previous.is_moving(USER) {
+            self.sessions
+                .retain(|_, (_, body)| table.owner(USER, body.user_bucket()).is_none_or(ProcessAddr::is_local));
         }
         self.unpark(io);
     }
@@ -233,6 +251,8 @@ pub(super) struct ChannelWorker {
 
 #[derive(Default)]
 struct BucketState {
+    /// True when the table names this worker as the owner.
+    is_owned: bool,
     /// True when this worker has completed the takeover of the bucket.
     is_open: bool,
     /// Log entry with which this worker took over the bucket.
@@ -248,12 +268,25 @@ struct BucketState {
     saved_cursor: usize,
 }
 
+impl BucketState {
+    fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.undelivered.is_empty() && self.cursor <= self.saved_cursor
+    }
+}
+
 impl ChannelWorker {
     fn apply_table(&mut self, io: &mut ProcessIo) {
-        if self.last_write_id == 0 {
-            for bucket in (0..CHANNELS).map(channel_bucket_for).collect::<BTreeSet<_>>() {
-                self.buckets.entry(bucket).or_default();
-                self.write(io, bucket, LogWrite::TakeOver);
+        for bucket in (0..CHANNELS).map(channel_bucket_for).collect::<BTreeSet<_>>() {
+            let is_owned = io.table.owner(CHANNEL, bucket).is_some_and(ProcessAddr::is_local);
+            let state = self.buckets.entry(bucket).or_default();
+            match (std::mem::replace(&mut state.is_owned, is_owned), is_owned) {
+                (false, true) => self.write(io, bucket, LogWrite::TakeOver),
+                (true, false) => {
+                    let BucketState { waiting, appending, .. } = std::mem::take(state);
+                    let stranded = waiting.into_iter().chain(appending);
+                    io.effects.extend(stranded.map(|(_, body)| Effect::Refused(body.conn, "bucket has moved")));
+                }
+                _ => {}
             }
         }
     }
@@ -261,7 +294,7 @@ impl ChannelWorker {
     fn write(&mut self, io: &mut ProcessIo, bucket: Bucket, log_write: LogWrite) {
         self.last_write_id += 1;
         self.writes.insert(self.last_write_id, (bucket, log_write));
-        io.effects.push(Effect::Write(self.last_write_id, bucket, log_write));
+        io.effects.push(Effect::Write(self.last_write_id));
     }
 
     fn on_item(&mut self, io: &mut ProcessIo, token: u64, body: ItemBody) {
@@ -329,8 +362,15 @@ impl ChannelWorker {
 impl Simulator {
     pub(super) fn apply_effect(&mut self, pid: Pid, effect: Effect) {
         match effect {
-            Effect::Write(write_id, bucket, write) => self.write_with_retry(pid, write_id, bucket, write),
-            Effect::Acked(id) => drop(self.acked.insert(id)),
+            Effect::Write(write_id) => self.write_with_retry(pid, write_id, 0),
+            Effect::Acked(id) => {
+                self.acked.insert(id);
+                if self.rng.chance(10)
+                    && let Some(reader) = self.rng.choose(&self.other_nodes(0))
+                {
+                    self.read_message(reader, id);
+                }
+            }
             Effect::Delivered(id) => drop(self.delivered.insert(id)),
             Effect::FanOut(bucket) => {
                 let delay =
@@ -338,10 +378,10 @@ impl Simulator {
                 self.schedule(pid.node, delay, move |sim| sim.fan_out(pid, bucket));
             }
             Effect::Refused(conn, reason) => {
-                // A refusal is an error only if it comes from the current serving node and the client is still
-                // connected.
+                // A refusal is an error only if both nodes are up and the client is still connected.
                 let is_connected = |gateway: &mut Gateway| gateway.clients.contains_key(&conn);
-                if self.control_group.serving_node() == pid.node
+                if !self.control_group.is_down(pid.node)
+                    && !self.control_group.is_down(conn.node().0)
                     && self.gateway(conn.node().0).is_some_and(is_connected)
                 {
                     self.record_violation(Violation::CannotSend(format!("{conn}: {reason}")));
@@ -372,7 +412,7 @@ impl Simulator {
     /// sessions are dropped.
     fn fan_out(&mut self, pid: Pid, bucket: Bucket) {
         let Some(gateways) = self.process(pid).map(|process| process.gateways()) else { return };
-        if gateways.keys().any(|node| self.is_partitioned(pid.node, *node)) {
+        if gateways.keys().any(|node| !self.has_tunnel(pid.node, *node)) {
             return self.schedule(pid.node, 20 * MS, move |sim| sim.fan_out(pid, bucket));
         }
         for pid in self.pids(Daemon::Gateway) {
@@ -386,14 +426,16 @@ impl Simulator {
         self.with_channel_worker(pid, |channel, io| channel.fan_out(io, bucket));
     }
 
-    fn write_with_retry(&mut self, pid: Pid, write_id: u64, bucket: Bucket, log_write: LogWrite) {
-        let Some(Role::ChannelWorker(channel)) = self.process(pid).map(|process| &process.role) else { return };
-        if !channel.writes.contains_key(&write_id) {
-            return;
-        }
-        let delay = self.local_delay();
-        self.schedule(pid.node, delay, move |sim| sim.write_log(pid, write_id, bucket, log_write));
-        self.schedule(pid.node, WRITE_TIMEOUT, move |sim| sim.write_with_retry(pid, write_id, bucket, log_write));
+    /// Tries a write until it has a response.
+    fn write_with_retry(&mut self, pid: Pid, write_id: u64, delay: Time) {
+        let delay = delay + self.local_delay();
+        self.schedule(pid.node, delay, move |sim| {
+            let Some(Role::ChannelWorker(channel)) = sim.process(pid).map(|process| &process.role) else { return };
+            if let Some((bucket, log_write)) = channel.writes.get(&write_id).copied() {
+                sim.write_log(pid, write_id, bucket, log_write);
+                sim.write_with_retry(pid, write_id, WRITE_TIMEOUT);
+            }
+        });
     }
 
     pub(super) fn on_written(&mut self, pid: Pid, write_id: u64, index: usize) {
@@ -424,12 +466,15 @@ impl Simulator {
         }
     }
 
-    /// Makes many clients log in and send at once, as they do when the serving node changes.
+    /// Makes many clients log in and send at once, so that a move meets them.
     pub(super) fn client_burst(&mut self) {
-        for pid in self.pids(Daemon::Gateway) {
+        for node in self.other_nodes(0) {
             for round in 0..24 {
                 let delay = self.rng.in_range(0..100) * MS;
-                self.schedule(pid.node, delay, move |sim| {
+                self.schedule(node, delay, move |sim| {
+                    let Some(pid) = sim.nodes[&node].processes.get(&Daemon::Gateway).map(|process| process.pid) else {
+                        return;
+                    };
                     if round % 3 == 0 {
                         sim.login(pid);
                     }
@@ -441,6 +486,9 @@ impl Simulator {
     }
 
     fn login(&mut self, pid: Pid) {
+        if !self.admits_clients(pid) {
+            return;
+        }
         let (counter, uid) = (self.next_id(), self.rng.next_u64() % 24);
         let Some(process) = self.process(pid) else { return };
         let Role::Gateway(gateway) = &mut process.role else { return };

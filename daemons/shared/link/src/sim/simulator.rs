@@ -22,7 +22,7 @@ const NODES: u16 = 3;
 /// Clients send during this time.
 pub(super) const LOAD_DURATION: Time = 5_500 * MS;
 /// Time after the load in which everything must finish.
-const RECOVERY_DURATION: Time = 8_000 * MS;
+const RECOVERY_DURATION: Time = 20_000 * MS;
 
 /// Random numbers that depend only on the seed.
 #[derive(Debug)]
@@ -53,6 +53,10 @@ impl Rng {
 /// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Violation {
+    /// A write of an earlier owner comes after a takeover.
+    TwoOwners(String),
+    /// A read on this node has not seen an acknowledged message.
+    StaleRead(u16, u64),
     /// An acknowledged message is not in the log, or has reached no receiver.
     Lost(u64),
     /// Messages of one client are in the wrong order.
@@ -61,7 +65,7 @@ pub(super) enum Violation {
     Missed(u16),
     /// A client is logged in but cannot send.
     CannotSend(String),
-    /// The nodes do not agree, or a client waits forever.
+    /// A move does not end, or a client waits forever.
     Stuck(String),
 }
 
@@ -96,6 +100,7 @@ pub(super) struct Simulator {
     pub(super) acked: BTreeSet<u64>,
     /// Messages that have reached their receivers.
     pub(super) delivered: BTreeSet<u64>,
+    has_fault: bool,
     violation: Option<Violation>,
     /// Log of events, to explain a violation.
     event_log: Vec<String>,
@@ -117,6 +122,7 @@ impl Simulator {
             log: MessageLog::default(),
             acked: BTreeSet::new(),
             delivered: BTreeSet::new(),
+            has_fault: false,
             violation: None,
             event_log: Vec::new(),
             queue: BTreeMap::new(),
@@ -128,6 +134,10 @@ impl Simulator {
         (1..=NODES).for_each(|id| simulator.boot(id));
         simulator.tick();
         let fault_at = simulator.rng.in_range(400..1_500) * MS;
+        if simulator.rng.chance(50) {
+            let drain_at = fault_at - simulator.rng.in_range(0..300) * MS;
+            simulator.schedule(0, drain_at, |sim| sim.drain_node());
+        }
         simulator.schedule(0, fault_at, |sim| sim.inject_fault());
         simulator.run_until(LOAD_DURATION);
         while simulator.now < LOAD_DURATION + RECOVERY_DURATION
@@ -169,8 +179,10 @@ impl Simulator {
     }
 
     pub(super) fn record_violation(&mut self, violation: Violation) {
-        self.log_event(format!("{violation:?}"));
-        self.violation.get_or_insert(violation);
+        if self.violation.is_none() {
+            self.log_event(format!("{violation:?}"));
+            self.violation = Some(violation);
+        }
     }
 
     /// Returns an acknowledged message that has not reached its receivers.
@@ -208,9 +220,7 @@ impl Simulator {
 
     /// Returns the duration of a step inside a node. It is usually short, but sometimes the processors are busy.
     pub(super) fn local_delay(&mut self) -> Time {
-        // Use busy processors more often here, to provoke the late login responses that this protection is for.
-        let busy_percent = if self.disabled == Some(Protection::LoginForwarding) { 25 } else { 4 };
-        if self.rng.chance(busy_percent) { self.rng.in_range(5..60) * MS } else { self.rng.in_range(20..500) }
+        if self.rng.chance(4) { self.rng.in_range(5..60) * MS } else { self.rng.in_range(20..500) }
     }
 
     /// Sends a message to another node. It is lost if the connection closes.
@@ -238,11 +248,16 @@ impl Simulator {
         if from.node == to.node {
             return self.deliver_local(from, to, action);
         }
-        self.send(from.node, to.node, Box::new(move |sim| sim.deliver_local(from, to, action)));
+        if !self.refuses(from.node, to.node) && !self.refuses(to.node, from.node) {
+            self.send(from.node, to.node, Box::new(move |sim| sim.deliver_local(from, to, action)));
+        }
     }
 
     pub(super) fn deliver_local(&mut self, from: Pid, to: Pid, action: Action) {
-        let arrival = self.now + self.local_delay();
+        // The reactor of a gateway sends to itself. Its stalls cause the late responses that login forwarding is for.
+        let stall_percent = if self.disabled == Some(Protection::LoginForwarding) { 20 } else { 1 };
+        let stalls = from == to && self.rng.chance(stall_percent);
+        let arrival = self.now + if stalls { self.rng.in_range(60..300) * MS } else { self.local_delay() };
         let last = self.last_arrivals.entry((from, to)).or_default();
         *last = arrival.max(*last);
         let delay = *last - self.now;
@@ -301,16 +316,19 @@ impl Simulator {
         });
     }
 
-    /// Injects a fault at one node, or changes the serving node. The other nodes keep a majority.
-    fn inject_fault(&mut self) {
-        let (serving_node, other) = (self.control_group.serving_node(), self.rng.choose(&[2, 3]).unwrap_or(2));
-        let node = if self.rng.chance(60) { serving_node } else { other };
+    /// Injects a fault at one node, once in a run. The other nodes keep a majority.
+    pub(super) fn inject_fault(&mut self) {
+        if std::mem::replace(&mut self.has_fault, true) {
+            return;
+        }
+        let (leader, other) = (self.control_group.leader, self.rng.choose(&[2, 3]).unwrap_or(2));
+        let node = if self.rng.chance(40) { leader } else { other };
         let (long_duration, short_duration) = (self.rng.in_range(2_500..4_000) * MS, self.rng.in_range(50..1_900) * MS);
         let (others, both_directions) = (self.other_nodes(node), self.rng.chance(50));
         let kind = match self.disabled {
-            Some(Protection::GatewayRestart) => 6,
-            Some(Protection::LoginForwarding) => 9,
-            None => self.rng.next_u64() % 10,
+            Some(Protection::ReplayOrder | Protection::ClientAdmission) => 0,
+            Some(Protection::GatewayRestart | Protection::LogFence) => 9,
+            _ => self.rng.next_u64() % 10,
         };
         self.delay_replicas();
         self.log_event(format!("node {node} is in trouble of kind {kind}, for {long_duration} µs if it is long"));
@@ -319,21 +337,30 @@ impl Simulator {
             3 => self.hang(node, long_duration),
             4 => self.hang(node, short_duration),
             5 => self.partition(node, &others, both_directions, short_duration),
-            6 | 7 => self.partition(node, &others, both_directions, long_duration),
-            _ => {
-                self.client_burst();
-                let delay = self.rng.in_range(2..40) * MS;
-                self.schedule(0, delay, move |sim| sim.fail_over_to(other));
-            }
+            6 => self.partition(node, &others, both_directions, long_duration),
+            7 => self.partition(2, &[3], both_directions, long_duration + 1_000 * MS),
+            // The node does not learn that it is down, and still reaches the third node.
+            _ => self.partition(other, &[leader], both_directions, long_duration),
         }
     }
 
-    /// Makes the log replicas of some nodes lag, possibly until after the serving node has changed.
+    /// Moves the shards away from a node for a while.
+    fn drain_node(&mut self) {
+        let (id, until) = (self.rng.choose(&self.other_nodes(0)), self.now + self.rng.in_range(300..3_000) * MS);
+        if let Some(node) = id.and_then(|id| self.nodes.get_mut(&id)) {
+            node.drained_until = until;
+        }
+    }
+
+    /// Makes the log replicas of some nodes lag, possibly until after they have become homes, and delays their maps.
     fn delay_replicas(&mut self) {
         for node in self.nodes.values_mut() {
             let until = self.now + self.rng.in_range(1_500..4_500) * MS;
             if self.rng.chance(20) {
                 node.lags_until = until;
+            }
+            if self.rng.chance(40) {
+                node.map_lag = self.rng.in_range(50..300) * MS;
             }
         }
     }

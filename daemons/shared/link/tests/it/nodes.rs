@@ -9,18 +9,26 @@ use wk_types::NodeId;
 use super::raw_link::RawLink;
 use super::*;
 
-/// Creates the table of node `local_node` in a cluster. The receivers work on node `serving_node`; 0: on every node.
-/// `rows` lists the receivers on the nodes that are up.
-fn table(local_node: u32, epoch: u64, serving_node: u32, rows: &[(u32, &FakeReceiver)]) -> Table {
+/// Creates the table of node `local_node` in a cluster. Node `home` has all shards; 0: the receivers work on every
+/// node. `rows` lists the receivers on the nodes that are up.
+fn table(local_node: u32, epoch: u64, home: u32, rows: &[(u32, &FakeReceiver)]) -> Table {
+    table_with_homes(local_node, epoch, (home != 0).then(|| homes(home, &[], false)), rows)
+}
+
+/// Creates the homes of one shard, which moves to `next` unless that is empty.
+fn homes(home: u32, next: &[u32], is_draining: bool) -> Homes {
+    Homes { daemon: RECEIVER.to_string(), nodes: vec![home], next: next.to_vec(), held: is_draining }
+}
+
+fn table_with_homes(local_node: u32, epoch: u64, homes: Option<Homes>, rows: &[(u32, &FakeReceiver)]) -> Table {
     let pool = pb::PoolSlots { daemon: RECEIVER.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
     let node = |id: u32| {
         let instances = rows.iter().filter(|(node, _)| *node == id).map(|(_, receiver)| receiver.row.clone()).collect();
         pb::Table { epoch: 1, node_id: id, instances, pools: vec![pool.clone()], ..pb::Table::default() }
     };
-    let pool_nodes = Homes { daemon: RECEIVER.to_string(), nodes: vec![serving_node] };
-    let pools = if serving_node == 0 { Vec::new() } else { vec![pool_nodes] };
-    let others = rows.iter().filter(|(id, _)| *id != local_node).map(|(id, _)| node(*id)).collect();
-    Table::merged(node(local_node), ClusterTable { epoch, pools, nodes: others, met: u64::MAX }, &Table::default())
+    let nodes = rows.iter().filter(|(id, _)| *id != local_node).map(|(id, _)| node(*id)).collect();
+    let cluster = ClusterTable { epoch, pools: Vec::from_iter(homes), nodes, met: u64::MAX, distributed: true };
+    Table::merged(node(local_node), cluster, &Table::default())
 }
 
 /// Creates the table of node 1, with this run of the gateway on node 2.
@@ -103,16 +111,40 @@ async fn items_of_a_down_node_reach_the_next_owner_first() {
     assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2, 9]);
     assert_eq!(remote.handler.items.lock()[2].0.addr(), ProcessAddr::new(NodeId(1), 0));
 
-    // Node 2 is unreachable, and no other node has become the serving node yet.
-    sender.table.send_replace(Arc::new(table(1, 2, 2, &[(1, &local)])));
+    // Node 2 is down, and its shard moves to node 1.
+    sender.table.send_replace(Arc::new(table_with_homes(1, 2, Some(homes(2, &[1], true)), &[(1, &local)])));
     sender.wait_until(|s| *s.done.lock() == [9]).await;
     sender.push(3, RetainUntil::Settled);
     assert_eq!(sender.links.unsettled_count(), 3);
+    local.handler.wait_for_items(2).await;
+    assert_eq!(local.handler.bodies(), [b'<', b'>'], "the next owner has not begun");
     sender.table.send_replace(Arc::new(table(1, 3, 1, &[(1, &local)])));
     local.handler.wait_for_items(5).await;
     assert_eq!(local.handler.bodies(), [b'<', b'>', 1, 2, 3]);
     let replays: Vec<bool> = local.handler.items.lock().iter().skip(2).map(|(_, item)| item.replay).collect();
     assert_eq!(replays, [true, true, false]);
+}
+
+#[tokio::test]
+async fn planned_move_holds_new_items_for_the_next_home() {
+    let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
+    let (local, remote) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    let sender = TestSender::start(Window::default());
+    let publish = |epoch, homes| {
+        sender.table.send_replace(Arc::new(table_with_homes(1, epoch, Some(homes), &[(1, &local), (2, &remote)])));
+    };
+    publish(1, homes(1, &[2], false));
+    // The preambles show that the sender has applied the table.
+    local.handler.wait_for_items(2).await;
+    remote.handler.wait_for_items(2).await;
+    sender.push(1, RetainUntil::Settled);
+    publish(2, homes(1, &[2], true));
+    sender.push(2, RetainUntil::Settled);
+    publish(3, homes(2, &[], false));
+    sender.push(3, RetainUntil::Settled);
+    remote.handler.wait_for_items(5).await;
+    assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2, 3]);
+    assert_eq!(local.handler.bodies(), [b'<', b'>']);
 }
 
 #[tokio::test]

@@ -220,6 +220,7 @@ impl Engine {
                 dispatcher.remover.clone(),
                 config.retention.clone(),
                 nodes.reconciler().cloned(),
+                dispatcher.barrier.clone(),
                 clock_suspect_gauge,
             )
             .run(stop.clone()),

@@ -195,7 +195,7 @@ pub const MISSED_BYTES_MAX: usize = 64 << 20;
 pub const NOTICE_SETTLE_TIMEOUT_MS: u64 = 1_000;
 /// Notices that wait to be stored. Above it, new ones are lost.
 pub const NOTICE_SPOOL_QUEUE_MAX: usize = 65_536;
-/// Time limit for storing notices. No delivery waits longer for a backend.
+/// Time limit for storing notices. Only a failover makes a delivery wait longer for a backend.
 pub const NOTICE_SPOOL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Period of the coarse clock of every pool, for deadlines, retries and expiry. It never delays a message that can be

@@ -19,7 +19,9 @@ use wk_config::events::USER_ONLINE_STATUS;
 use wk_journal::spool::{ROW_BYTES_MAX, Spool, SpoolItem, split_into_rows};
 use wk_link::sender::{LostItem, OnDone, OnLost, Ticket};
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
+use wk_proto::cluster::v1::Code;
 use wk_rpc::CallError;
+use wk_rpc::limits::FAILOVER_DEADLINE;
 use wk_telemetry::LogRateLimiter;
 use wk_types::Bucket;
 
@@ -186,6 +188,11 @@ fn is_permanent(err: &CallError) -> bool {
     !err.is_retryable()
 }
 
+/// Time for which a failed store is repeated. A missing leader is back after a failover.
+fn retry_limit(err: &CallError) -> Duration {
+    if matches!(err.code(), Code::NoLeader | Code::NotLeader) { FAILOVER_DEADLINE } else { NOTICE_SPOOL_TIMEOUT }
+}
+
 /// Stores notices for every endpoint and returns the time of the newest row. After an error, some endpoints may have
 /// them already.
 async fn write_spools(spools: &[Spool], items: &[SpoolItem]) -> Result<u64, CallError> {
@@ -214,14 +221,14 @@ async fn run_spooler(
             tokens.push(next.token);
             items.push(next.item);
         }
-        let deadline = Instant::now() + NOTICE_SPOOL_TIMEOUT;
+        let started = Instant::now();
         loop {
             match write_spools(&spools, &items).await {
                 Ok(newest_ms) => {
                     spool_state.newest_ms.store(newest_ms, Ordering::Release);
                     break;
                 }
-                Err(err) if is_permanent(&err) || Instant::now() >= deadline => {
+                Err(err) if is_permanent(&err) || started.elapsed() >= retry_limit(&err) => {
                     log_lost(items.len(), &err.to_string());
                     break;
                 }
@@ -236,7 +243,7 @@ async fn run_spooler(
 
 #[cfg(test)]
 mod tests {
-    use wk_proto::cluster::v1::{Code, Error};
+    use wk_proto::cluster::v1::Error;
 
     use super::*;
 

@@ -11,7 +11,7 @@ pub mod pending_sends;
 pub mod queries;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, MessagesDeleted, Sendack};
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as cluster;
@@ -37,7 +37,7 @@ pub enum NodeError {
     #[error("owner")]
     Owner(#[from] OwnerError),
     /// The message was sent to the channel worker, but its result did not arrive in time. It may still be stored.
-    #[error("message is not settled within {SEND_DEADLINE:?}")]
+    #[error("message is not settled in time")]
     SendDeadline,
     /// A disk of the node is nearly full. Nothing was stored.
     #[error("a disk of the node is nearly full")]
@@ -285,7 +285,7 @@ impl Node for LiveNode {
     }
 
     async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError> {
-        self.pending_events.send(&self.links, event).await
+        self.pending_events.send(&self.links, event, self.owners.deadline(SEND_DEADLINE)).await
     }
 
     fn announce_edit(&self, notice: &EditNotice<'_>) {
@@ -308,7 +308,8 @@ impl Node for LiveNode {
     }
 
     async fn next_message_id(&self) -> Result<MessageId, NodeError> {
-        self.id_allocator.generate_or_wait(SEND_DEADLINE).await.ok_or(NodeError::NoMessageId)
+        let limit = self.owners.deadline(SEND_DEADLINE).saturating_duration_since(Instant::now());
+        self.id_allocator.generate_or_wait(limit).await.ok_or(NodeError::NoMessageId)
     }
 
     async fn send(&self, bucket: Bucket, message_id: MessageId, body: Bytes) -> Result<Sendack, NodeError> {
@@ -323,7 +324,7 @@ impl Node for LiveNode {
             body,
             retain_until: RetainUntil::Settled,
         });
-        match timeout(SEND_DEADLINE, waiter.wait(settled)).await {
+        match timeout_at(self.owners.deadline(SEND_DEADLINE), waiter.wait(settled)).await {
             Ok(Some(ApiSendack { ack, .. })) if ack.reason != Reason::SYSTEM_ERROR => {
                 trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)

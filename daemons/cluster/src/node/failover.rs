@@ -409,7 +409,7 @@ impl Failover {
     fn has_successor(&self, members: &Members, must_stay: bool) -> bool {
         let links = self.reconciler.links();
         let is_alive =
-            |peer: PeerStatus| !is_lost(&peer, self.raft_lease, Duration::MAX) && !(must_stay && is_stopping(&peer));
+            |peer: PeerStatus| !(is_lost(&peer, self.raft_lease, Duration::MAX) || (must_stay && is_stopping(&peer)));
         members.voters().into_iter().any(|id| id != links.node() && is_alive(links.peer_status(id)))
     }
 

@@ -36,6 +36,13 @@ pub(super) fn next_step(status: &Status, members: &Members, local_id: NodeId) ->
         false if can_transfer || voters.is_empty() => status.voters.clone(),
         false => voters.into_iter().chain([local_id]).collect::<BTreeSet<_>>().into_iter().collect(),
     };
+    // A node that does not answer cannot become a voter. A current voter stays in its place, so that others can.
+    let mut substitutes = status.voters.iter().filter(|id| !voters.contains(id) && !members.is_removed(**id));
+    let mut available = |id: &NodeId| match status.voters.contains(id) || responds(&id) {
+        true => *id,
+        false => *substitutes.find(responds).unwrap_or(id),
+    };
+    let voters: Vec<NodeId> = voters.iter().map(&mut available).collect::<BTreeSet<_>>().into_iter().collect();
     let is_safe = voters.iter().filter(responds).count() > voters.len() / 2
         && voters.iter().all(|id| status.voters.contains(id) || responds(&id));
     if status.voters != voters && is_safe {

@@ -243,6 +243,6 @@ mod tests {
         let after = build(&members);
         assert_eq!((listed(&after), after.table.met, after.table.epoch), (vec![(3, 2)], 3, before.table.epoch + 1));
         let users = &after.table.pools[0];
-        assert_eq!((&users.nodes[..], &users.next[..], users.held), (&[1, 2, 3][..], &[1, 3, 3][..], true));
+        assert_eq!((&users.nodes[..], &users.next[..], users.held), (&[1, 2, 3][..], &[1, 3, 3][..], false));
     }
 }

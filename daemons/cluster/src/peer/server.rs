@@ -177,7 +177,8 @@ impl ServerConn<'_> {
 
     fn on_forward(&mut self, frame: Frame) {
         let (shared, node, frame_tx) = (Arc::clone(self.shared), self.node, self.frame_tx.clone());
-        self.tasks.spawn(async move {
+        // The task outlives the connection: the write counts as in flight until it is applied or has failed.
+        tokio::spawn(async move {
             let response = forwarding::serve_forwarded(&shared, node, frame.body.clone()).await;
             drop(frame_tx.send(response_frame(&frame, response)).await);
         });

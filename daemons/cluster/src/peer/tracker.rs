@@ -159,8 +159,9 @@ impl PeerTracker {
         let acked_at = self.send_times.iter().rfind(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
         let restart = previous.and_then(|peer| peer.detect_restart(&message));
-        // Keep the newest confirmation.
-        let acked_at = acked_at.max(previous.and_then(|peer| peer.acked_at));
+        // Keep the newest confirmation. A new process could not confirm anything yet, so its silence begins now.
+        let is_new_process = previous.is_some_and(|peer| peer.last_state.life != message.life);
+        let acked_at = if is_new_process { Some(now) } else { acked_at.max(previous.and_then(|peer| peer.acked_at)) };
         let message = match previous {
             Some(PeerRecord { last_state: previous, .. }) if message.begins => merge_after_restart(previous, message),
             _ => message,

@@ -1,5 +1,6 @@
 //! Periodically checks the channels of the groups that this node leads, and removes messages over a limit.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
@@ -13,7 +14,9 @@ use super::plan::{self, TrimPlanner};
 use super::removal::{RemovalReason, Remover};
 use super::{RetentionSettings, safeguards, temp_channels};
 use crate::error::Refusal;
+use crate::limits::BARRIER_TIMEOUT;
 use crate::node::Reconciler;
+use crate::routing::Barrier;
 
 /// A suspicious system clock is trusted after this time.
 const TRUST_CLOCK_AFTER: Duration = Duration::from_secs(86_400);
@@ -28,6 +31,8 @@ pub struct Sweeper {
     settings: RetentionSettings,
     /// Knows the clocks of the other nodes. `None`: this node is alone.
     reconciler: Option<Reconciler>,
+    /// `None`: this node is alone.
+    barrier: Option<Arc<Barrier>>,
     /// 1 while nothing is removed because the clock may be wrong.
     clock_suspect_gauge: IntGauge,
     /// Time of the last known jump of the clock. Initially the start of this process.
@@ -54,6 +59,7 @@ impl Sweeper {
         remover: Remover,
         settings: RetentionSettings,
         reconciler: Option<Reconciler>,
+        barrier: Option<Arc<Barrier>>,
         clock_suspect_gauge: IntGauge,
     ) -> Self {
         let (last_clock_jump_at, clock_trust) = (Instant::now(), ClockTrust::Unknown);
@@ -61,6 +67,7 @@ impl Sweeper {
             remover,
             settings,
             reconciler,
+            barrier,
             clock_suspect_gauge,
             last_clock_jump_at,
             clock_offset_ms: clock_offset_ms(),
@@ -119,6 +126,7 @@ impl Sweeper {
                 cutoff_s,
             };
             for bucket in Bucket::all().filter(|bucket| bucket.index() % placement.shard_count == placement.shard) {
+                self.catch_up().await?;
                 let (planner, unused_since_s) = (
                     planner.clone(),
                     cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),
@@ -147,6 +155,17 @@ impl Sweeper {
             tracing::info!(messages = removed, "messages over a limit were removed");
         }
         Ok(())
+    }
+
+    /// Waits for the local replicas. The limits of a channel and its streams are in groups that other nodes may lead.
+    async fn catch_up(&self) -> Result<(), Refusal> {
+        let Some(barrier) = &self.barrier else { return Ok(()) };
+        let groups = barrier.all_unleased_groups();
+        if groups.is_empty() || barrier.wait(groups, BARRIER_TIMEOUT).await.is_empty() {
+            Ok(())
+        } else {
+            Err(Refusal::no_leader())
+        }
     }
 
     async fn read<T: Send + 'static>(

@@ -48,6 +48,11 @@ impl Barrier {
         groups.filter(|id| self.shards.shard_group(*id).and_then(Group::lease_read_index).is_none()).collect()
     }
 
+    /// Like [`Barrier::unleased_groups`], for all shards.
+    pub fn all_unleased_groups(&self) -> Vec<GroupId> {
+        self.unleased_groups(&(0..self.shards.shard_count()).collect::<Vec<_>>())
+    }
+
     /// Waits until the local replicas of these groups have everything that was acknowledged before the call. Returns
     /// the shards for which that has not happened within `limit`.
     ///

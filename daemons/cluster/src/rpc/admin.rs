@@ -60,13 +60,12 @@ impl Admin for AdminService {
     type BackupStream = ReceiverStream<PartResult>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Self::BackupStream>, tonic::Status> {
-        if let Some(barrier) = self.dispatcher.barrier_if_needed() {
-            let shards: Vec<u16> = (0..self.dispatcher.shards.shard_count()).collect();
-            if !barrier.wait(barrier.unleased_groups(&shards), CATCH_UP_TIMEOUT).await.is_empty() {
-                tracing::warn!(
-                    "no other replica confirms what was acknowledged last: the newest messages may be missing here"
-                );
-            }
+        if let Some(barrier) = self.dispatcher.barrier_if_needed()
+            && !barrier.wait(barrier.all_unleased_groups(), CATCH_UP_TIMEOUT).await.is_empty()
+        {
+            tracing::warn!(
+                "no other replica confirms what was acknowledged last: the newest messages may be missing here"
+            );
         }
         let (part_rx, task) = self.backups.start(&self.dispatcher, request.into_inner(), self.stop.clone())?;
         self.tasks.spawn(task);

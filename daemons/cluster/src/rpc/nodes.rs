@@ -21,7 +21,7 @@ use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_raft::{Group, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
-use wk_types::{NodeId, features};
+use wk_types::{Daemon, InstanceName, NodeId, Pool, features};
 
 use crate::config::PeerConfig;
 use crate::error::Refusal;
@@ -90,6 +90,7 @@ impl NodesService {
             let started = Instant::now();
             let mut last_error = None;
             loop {
+                let applied_index = self.local.node_group.applied_index();
                 let mut remote =
                     RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &socket_dir, |node| {
                         reconciler.links().peer_status(node)
@@ -100,8 +101,11 @@ impl NodesService {
                     .err()
                     .map(|err| err.to_string());
                 if let Some(err) = &error {
-                    // This node works without the processes of other nodes.
-                    (remote.table.nodes, remote.table.met) = (Vec::new(), u64::MAX);
+                    // Without a shard map, this node works without the processes of other nodes. With one, their users
+                    // would count as offline here, so the links wait until the sockets exist.
+                    if !remote.table.distributed {
+                        (remote.table.nodes, remote.table.met) = (Vec::new(), u64::MAX);
+                    }
                     if error != last_error {
                         tracing::error!(
                             err,
@@ -122,7 +126,14 @@ impl NodesService {
                             && !reconciler.links().peers().into_iter().any(is_connecting)
                     }
                 };
-                if remote.unreported_nodes == 0 || has_waited {
+                // After a crash, the last entries of the node group are applied again. The daemons of this node may
+                // already have the newer shard map.
+                let is_ahead = |peer: PeerAddress| {
+                    let state = reconciler.links().peer_status(peer.node).last_state;
+                    state.is_some_and(|state| state.applied.first().is_some_and(|index| *index > applied_index))
+                };
+                let is_current = || !remote.table.distributed || !reconciler.links().peers().into_iter().any(is_ahead);
+                if has_waited || (remote.unreported_nodes == 0 && is_current()) {
                     processes.set_remote_gateways(remote.gateways());
                     self.remote_table
                         .send_if_modified(|current| current.replace(remote.table.clone()) != Some(remote.table));
@@ -435,7 +446,12 @@ impl Nodes for NodesService {
         let members = self.local.cluster_state.members();
         let member = find_member(&members, id)?;
         let is_reported = match self.reconciler.as_ref().filter(|_| members.shard_map().is_some()) {
-            Some(reconciler) => member.id != self.local.node && reconciler.report_slow_link(member),
+            Some(reconciler) => {
+                // Other processes also send to workers and plugins, which can be slow on a fast network.
+                let sender = instance.parse::<InstanceName>();
+                let is_delivery = sender.is_ok_and(|name| name.daemon == Daemon::Worker(Pool::Push));
+                is_delivery && member.id != self.local.node && reconciler.report_slow_link(member)
+            }
             None => self.drop_sessions_of_slow_node(&members, member).await?,
         };
         if is_reported {

@@ -160,6 +160,8 @@ impl Dispatcher {
         if let (Some(barrier), Ok(permit)) = (&self.barrier, reply_tx.try_reserve_owned()) {
             let responder = self.new_responder(0, Some(&op), permit);
             let groups = match (&op, Route::of(&op, self.shards.shard_count())) {
+                // These also read the state of streams, which is kept in other shards.
+                (Op::Delete(_) | Op::Clear(_), _) => barrier.all_unleased_groups(),
                 (_, Route::ChannelLeader(shard)) => barrier.unleased_groups(&[shard]),
                 (Op::Propose(request), _) if self.is_noop_ack(request) => {
                     let parts = self.split_proposal(request.clone()).unwrap_or_default();

@@ -20,8 +20,10 @@ mod tests;
 /// cause a pause each time.
 pub const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// A broken node that still has shards after this time is marked as down, because it cannot complete a planned move.
-/// So is one that has not applied the map in this time, because every move would wait for it.
+/// So is a broken one that has not applied the map in this time, because every move would wait for it.
 const EVICT_AFTER: Duration = Duration::from_secs(5);
+/// Any other node is marked as down if it has not applied the map in this time. A restart of a process takes less.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
 /// the planner notices that itself within this time.
 const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
@@ -95,8 +97,8 @@ pub struct Planner {
     fitness: BTreeMap<NodeId, (Fitness, Duration)>,
     /// Time since which two other nodes have had a fault between them.
     link_fault_since: Option<Duration>,
-    /// Epoch of the map, and the time at which the planner first saw it.
-    epoch_since: (u64, Duration),
+    /// Nodes that are up and have not applied the map, and the time since which that has been so.
+    unapplied_since: BTreeMap<NodeId, Duration>,
 }
 
 impl Planner {
@@ -109,7 +111,7 @@ impl Planner {
             retry_backoff: RETRY_BACKOFF,
             fitness: BTreeMap::new(),
             link_fault_since: None,
-            epoch_since: (0, Duration::ZERO),
+            unapplied_since: BTreeMap::new(),
         }
     }
 
@@ -120,9 +122,8 @@ impl Planner {
         for node in &up {
             self.fitness.entry(node.id).or_insert((node.fitness, view.now));
         }
-        if self.epoch_since.0 != map.epoch {
-            self.epoch_since = (map.epoch, view.now);
-        }
+        let since = |node: &&NodeReport| (node.id, self.unapplied_since.get(&node.id).copied().unwrap_or(view.now));
+        self.unapplied_since = up.iter().filter(|node| !node.has_applied_map).map(since).collect();
         if let Some(node) = self.failed_node(map, view, &up) {
             return Some(MapChange::Down { node, successors: successors(map, view, node) });
         }
@@ -166,18 +167,13 @@ impl Planner {
         if let Some(lost) = others.iter().find(|node| node.is_lost) {
             return Some(lost.id);
         }
-        // A home that was removed from the cluster cannot take part in a planned move.
-        let mut homes = map.pools.iter().flat_map(|pool| pool.nodes.iter().chain(&pool.next_nodes)).copied();
-        if let Some(removed) = homes.find(|home| !map.is_down(*home) && up.iter().all(|node| node.id != *home)) {
-            return Some(removed);
-        }
         let best_fitness = up.iter().map(|node| node.fitness).min()?;
-        let is_map_overdue = self.epoch_since.1 + EVICT_AFTER <= view.now;
         let must_evict = |node: &&&NodeReport| {
-            matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
-                && best_fitness < Fitness::CannotStore
-                && (map.home_count(node.id) > 0 || (is_map_overdue && !node.has_applied_map))
-                && self.fitness_age(node.id, view.now) >= EVICT_AFTER
+            let is_overdue = |limit| self.unapplied_since.get(&node.id).is_some_and(|at| *at + limit <= view.now);
+            let is_broken = matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
+                && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
+            let blocks_moves = map.home_count(node.id) > 0 || is_overdue(EVICT_AFTER);
+            best_fitness < Fitness::CannotStore && ((is_broken && blocks_moves) || is_overdue(APPLY_TIMEOUT))
         };
         let broken: Vec<NodeId> = others.iter().filter(must_evict).map(|node| node.id).collect();
         // Of the nodes with faulty links, choose the one with most of them, and then the one that more nodes report.

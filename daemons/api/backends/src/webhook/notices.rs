@@ -42,7 +42,7 @@ use store::ClusterStore;
 pub(super) struct UnsettledNotice {
     kind: Kind,
     body: Bytes,
-    /// Worker that sent it.
+    /// Node and name of the worker that sent it.
     worker_name: String,
     received_at: Instant,
     /// Settles the notice, so that the worker can drop it.
@@ -93,7 +93,7 @@ impl NoticeRouter {
             let unsettled = UnsettledNotice {
                 kind: item.kind,
                 body: item.body.clone(),
-                worker_name: peer.name().to_owned(),
+                worker_name: format!("{}/{}", peer.addr().node(), peer.name()),
                 received_at: Instant::now(),
                 settle,
             };

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use wk_link::item::{Body as _, Event, EventDone, EventRefusal};
 use wk_link::{Kind, LinkSet, RetainUntil};
 use wk_types::{ChannelKey, Incarnation};
 
-use crate::limits::SEND_DEADLINE;
 use crate::node::NodeError;
 
 /// Outcome of an event.
@@ -83,11 +82,16 @@ impl PendingEvents {
         }
     }
 
-    /// Sends an event to the owner of its channel, and waits for the outcome.
+    /// Sends an event to the owner of its channel, and waits for the outcome until `deadline`.
     ///
     /// # Errors
     /// [`NodeError`]. As far as is known, the event has changed nothing.
-    pub async fn send(&self, links: &LinkSet, mut event: Event<'_>) -> Result<EventOutcome, NodeError> {
+    pub async fn send(
+        &self,
+        links: &LinkSet,
+        mut event: Event<'_>,
+        deadline: Instant,
+    ) -> Result<EventOutcome, NodeError> {
         if links.is_congested() {
             return Err(NodeError::Congested);
         }
@@ -105,7 +109,7 @@ impl PendingEvents {
             let ticket = links.push(bucket, Kind::Event, body.freeze(), RetainUntil::Settled, 0);
             (WaiterGuard { pending: self, event_number: event.event_number }, ticket)
         };
-        let outcome = timeout(SEND_DEADLINE, rx).await;
+        let outcome = timeout_at(deadline, rx).await;
         drop(guard);
         match outcome {
             Ok(Ok(outcome)) => Ok(outcome),

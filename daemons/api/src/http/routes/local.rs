@@ -34,8 +34,8 @@ const LOCAL_PATHS: [&str; 7] = [
     "/user/token",
 ];
 const LOCAL_PREFIXES: [&str; 3] = ["/conversation/", "/conversations/", "/message/"];
-/// An edit may ask the plugin host.
-const EDIT_PATH: &str = "/message/update";
+/// An edit may ask the plugin host. The events of a stream are numbered, and sent again after a crash, by one process.
+const FORWARDED_PATHS: [&str; 2] = ["/message/update", "/message/event"];
 /// The order of its pages is kept in one process.
 const SYNC_PATH: &str = "/conversation/sync";
 
@@ -82,7 +82,8 @@ impl LocalRoutes {
 }
 
 fn is_local_path(path: &str) -> bool {
-    LOCAL_PATHS.contains(&path) || (path != EDIT_PATH && LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)))
+    LOCAL_PATHS.contains(&path)
+        || (!FORWARDED_PATHS.contains(&path) && LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)))
 }
 
 async fn dispatch(State((local, port)): State<(LocalRoutes, Port)>, mut request: Request, forward: Next) -> Response {

@@ -191,14 +191,6 @@ fn shard_without_a_successor_waits_for_a_voter() {
 }
 
 #[test]
-fn removed_home_is_replaced_like_a_lost_one() {
-    let mut cluster = Cluster::spread(4);
-    cluster.nodes.pop();
-    assert_eq!(cluster.step_down(), 4);
-    assert_eq!(cluster.settle().counts(), [5, 6, 5]);
-}
-
-#[test]
 fn node_is_up_after_its_restart_and_gets_shards_when_it_is_stable() {
     let mut cluster = Cluster::spread(3);
     cluster.node(3).is_lost = true;
@@ -257,6 +249,25 @@ fn broken_node_without_shards_is_evicted_only_if_it_blocks_the_moves() {
     assert_eq!(cluster.step(), None);
     assert_eq!(cluster.wait(EVICT_AFTER).step_down(), 3);
     assert_eq!(cluster.all_apply().step(), Some(MapChange::Drain));
+}
+
+#[test]
+fn starting_process_does_not_get_a_broken_node_evicted() {
+    let mut cluster = Cluster::spread(3);
+    cluster.node(3).fitness = Fitness::NoWorkers;
+    assert_eq!(cluster.settle().wait(STABLE_AFTER).step(), None);
+    cluster.node(3).has_applied_map = false;
+    assert_eq!(cluster.step(), None);
+    assert_eq!(cluster.all_apply().wait(EVICT_AFTER).step(), None);
+}
+
+#[test]
+fn any_node_that_never_applies_the_map_is_evicted() {
+    let mut cluster = Cluster::spread(5);
+    cluster.node(3).has_applied_map = false;
+    assert_eq!(cluster.step(), None);
+    assert_eq!(cluster.wait(EVICT_AFTER).step(), None);
+    assert_eq!(cluster.wait(APPLY_TIMEOUT).step_down(), 3);
 }
 
 #[test]

@@ -20,6 +20,7 @@ jobs:
     env:
       # Other storms every night. A storm that fails prints the command that repeats it.
       WK_STORM_SEED: ${{ github.run_number }}
+      WK_STORM_LOCK_FAULTS: 20
     steps:
       - uses: actions/checkout@v4
       - run: ./scripts/test --all

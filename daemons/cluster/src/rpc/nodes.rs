@@ -21,7 +21,7 @@ use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_raft::{Group, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
-use wk_types::{Daemon, InstanceName, NodeId, Pool, features};
+use wk_types::{NodeId, features};
 
 use crate::config::PeerConfig;
 use crate::error::Refusal;
@@ -446,12 +446,7 @@ impl Nodes for NodesService {
         let members = self.local.cluster_state.members();
         let member = find_member(&members, id)?;
         let is_reported = match self.reconciler.as_ref().filter(|_| members.shard_map().is_some()) {
-            Some(reconciler) => {
-                // Other processes also send to workers and plugins, which can be slow on a fast network.
-                let sender = instance.parse::<InstanceName>();
-                let is_delivery = sender.is_ok_and(|name| name.daemon == Daemon::Worker(Pool::Push));
-                is_delivery && member.id != self.local.node && reconciler.report_slow_link(member)
-            }
+            Some(reconciler) => member.id != self.local.node && reconciler.report_slow_link(member),
             None => self.drop_sessions_of_slow_node(&members, member).await?,
         };
         if is_reported {

@@ -1,4 +1,4 @@
-//! Tests clusters of several nodes, in which one node serves and the others keep replicas.
+//! Tests clusters of several nodes, while they join, fail and leave.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -73,25 +73,27 @@ pub(crate) fn joining_config(folder: &Path, id: u16, seed_port: u16) -> Config {
 }
 
 pub(crate) async fn write_messages(node: &Node, first_id: i64) {
-    write_messages_to(&node.socket, first_id).await;
+    write_messages_to(&[&node.socket], first_id).await;
 }
 
-async fn write_messages_to(socket: &Path, first_id: i64) {
-    let mut client = Client::connect(socket).await;
+/// Stores 40 messages, each on the node that leads its group.
+pub(crate) async fn write_messages_to(sockets: &[&Path], first_id: i64) {
+    let mut clients = join_all(sockets.iter().map(|socket| Client::connect(socket))).await;
     for id in first_id..first_id + 40 {
-        let started = Instant::now();
-        // Retry, because on a busy machine another node may lead for a moment. A repeated message is recognised by its
-        // id.
-        while let Some(error) = client
-            .append(append_request(&[(&format!("h{}", id % 7), vec![TestMessage::new(id, "ann", "", b"text")])]))
-            .await
-            .unwrap()
-            .remove(0)
-            .error
-        {
+        append_on_leader(&mut clients, &format!("h{}", id % 7), id).await;
+    }
+}
+
+/// Tries one node after the other until the message is stored. A repeated message is recognised by its id.
+pub(crate) async fn append_on_leader(clients: &mut [Client], channel: &str, id: i64) {
+    let request = append_request(&[(channel, vec![TestMessage::new(id, "ann", "", b"text")])]);
+    let started = Instant::now();
+    loop {
+        for client in &mut *clients {
+            let Some(error) = client.append(request.clone()).await.unwrap().remove(0).error else { return };
             assert!(error.code().is_retryable() && started.elapsed() < WAIT_TIMEOUT, "message {id}: {error:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -238,9 +240,13 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
             && has_three_voters(&third)
     })
     .await;
-    write_messages_to(&first.socket, 1).await;
-    // On a slow machine one of them may serve by now.
-    let follower = if list_nodes(&second).await.home == 1002 { &third } else { &second };
+    write_messages_to(&[&first.socket, &second.socket, &third.socket], 1).await;
+    // On a slow machine one of them may have shards by now.
+    let leads_g = |node: &Node| {
+        let shard = wk_types::Bucket::for_key("g").index() % SLOT_GROUPS;
+        node.engine().dispatcher().shards.channel_groups()[usize::from(shard)].raft_group().unwrap().is_leader()
+    };
+    let follower = if leads_g(&second) { &third } else { &second };
     let refused = Client::connect(&follower.socket)
         .await
         .append(append_request(&[("g", vec![TestMessage::new(99, "ann", "", b"text")])]))
@@ -250,7 +256,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
 
     // Store messages with ids from a clock that is a day ahead.
     let future_id = first_id(unix_ms() + 86_400_000, NodeId(1001), 0);
-    write_messages_to(&first.socket, future_id).await;
+    write_messages_to(&[&first.socket, &second.socket, &third.socket], future_id).await;
     let knows_newest_id = |node: &Node| !node.engine().dispatcher().shards.newest_id().has_unscanned();
     wait_until("copies that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third)).await;
 
@@ -272,7 +278,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
         Client::connect(&successor.socket).await.alloc_ids(1).await[0] > future_id,
         "ids go on above those of the old node"
     );
-    write_messages(successor, 100).await;
+    write_messages_to(&[&second.socket, &third.socket], 100).await;
     let first = start_daemon(folders[0].path(), &yaml).await;
     wait_until("the node that is back has all", async || {
         let listing = list_nodes(successor).await;
@@ -288,9 +294,9 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     wait_until("a takeover from the drained node", async || list_nodes(successor).await.home != serving_node).await;
     let refusal = nodes_client.remove(pb::RemoveRequest { node: list_nodes(successor).await.home }).await.unwrap_err();
     assert!(refusal.message().contains("wkctl nodes drain"), "{refusal}");
-    wait_until("all groups have one leader", async || {
-        let serving_node = NodeId(u16::try_from(list_nodes(successor).await.home).unwrap());
-        successor.engine().dispatcher().shards.groups().list().iter().all(|group| group.leader() == Some(serving_node))
+    wait_until("the drained node leads no group", async || {
+        let is_other = |leader: NodeId| u32::from(leader.0) != serving_node;
+        successor.engine().dispatcher().shards.groups().list().iter().all(|group| group.leader().is_some_and(is_other))
     })
     .await;
 

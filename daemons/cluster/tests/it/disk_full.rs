@@ -9,7 +9,7 @@ use wk_types::NodeId;
 use crate::client::{Client, TestMessage, append_request};
 use crate::clustering::{
     first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_serving_node,
-    wait_until, write_messages,
+    wait_until, write_messages, write_messages_to,
 };
 use crate::node::Node;
 
@@ -78,7 +78,8 @@ async fn full_disk_triggers_failover() {
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
 
     wait_until("a node that has room serves", async || list_nodes(&third).await.home != 1001).await;
-    write_messages(wait_for_serving_node(&[&second, &third]).await, 1).await;
+    wait_for_serving_node(&[&second, &third]).await;
+    write_messages_to(&[&second.socket, &third.socket], 1).await;
     let peer_state = third.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).last_state.unwrap();
     assert!(peer_state.cannot_store.contains("nearly full"), "{}", peer_state.cannot_store);
 

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use crate::clustering::{
     first_node_config, free_port, joining_config, list_nodes, replicated_rows, wait_for_equal_replicas,
-    wait_for_three_voters, wait_until, write_messages,
+    wait_for_three_voters, wait_until, write_messages, write_messages_to,
 };
 use crate::node::Node;
 use crate::upgrade;
@@ -73,7 +73,7 @@ async fn diverged_node_is_reset_from_snapshots() {
     let (second, third) = tokio::join!(open(1), open(2));
     wait_until("another node that serves", async || list_nodes(&second).await.home != 1001).await;
     let serving_node = if list_nodes(&second).await.home == 1002 { &second } else { &third };
-    write_messages(serving_node, 1_201).await;
+    write_messages_to(&[&second.socket, &third.socket], 1_201).await;
 
     let mut first = open(0).await;
     let has_diverged = |node: &Node| node.engine().dispatcher().shards.groups().any_diverged();

@@ -24,6 +24,7 @@ mod peers;
 mod read_counts;
 mod retention;
 mod rewritten_payloads;
+mod routing;
 mod startup;
 mod threads;
 mod upgrade;

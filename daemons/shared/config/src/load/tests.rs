@@ -586,6 +586,16 @@ fn original_cluster_settings_apply_or_warn() {
 }
 
 #[test]
+fn warns_about_too_many_shards_only_in_a_cluster() {
+    let is_warned = |keys: &str| {
+        let warnings = load_yaml(&format!("cluster: {{{keys}}}")).unwrap().warnings;
+        warnings.iter().any(|warning| warning.contains("a cluster works with up to 128"))
+    };
+    assert!(is_warned("slotGroupCount: 129, token: sixteen letters."));
+    assert!(!is_warned("slotGroupCount: 128, token: sixteen letters.") && !is_warned("slotGroupCount: 1024"));
+}
+
+#[test]
 fn warns_about_external_address_of_another_node() {
     let external_warnings = |external: &str, peers: &str| {
         let text = format!("external: {{{external}}}\ncluster: {{nodeId: 1002, token: sixteen letters., {peers}}}");

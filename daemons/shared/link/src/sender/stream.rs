@@ -10,8 +10,8 @@ use tokio::time::MissedTickBehavior;
 use wk_base::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
 use wk_rpc::InstanceRow;
-use wk_types::Incarnation;
 use wk_types::limits::LINK_STALL_TIMEOUT;
+use wk_types::{Daemon, Incarnation};
 
 use super::dial::{self, OpenStream};
 use super::lag::LagDetector;
@@ -144,8 +144,11 @@ async fn run_stream(
             _ = tick.tick() => {
                 let stall = if link.addr.is_local() {
                     stall_detector.stalled_for(link)
-                } else {
+                } else if shared.config.target == Daemon::Gateway {
                     lag_detector.tick(&link.outbox.lock())
+                } else {
+                    // Workers and plugins can be slow on a fast network too.
+                    None
                 };
                 if let Some(stalled_for) = stall.filter(|_| stall_report.as_ref().is_none_or(JoinHandle::is_finished)) {
                     stall_report = Some(spawn_stall_report(shared, link, row.incarnation, stalled_for));

@@ -92,7 +92,11 @@ struct FakeReceiver {
 
 impl FakeReceiver {
     fn start(dir: &Path, incarnation: u64) -> Self {
-        let name = InstanceName { daemon: RECEIVER, slot: 0 };
+        Self::start_as(RECEIVER, dir, incarnation)
+    }
+
+    fn start_as(daemon: Daemon, dir: &Path, incarnation: u64) -> Self {
+        let name = InstanceName { daemon, slot: 0 };
         let socket = dir.join(format!("s{incarnation}"));
         let listener = std::os::unix::net::UnixListener::bind(&socket).expect("bind");
         let handler = Arc::new(RecordingHandler::default());
@@ -162,11 +166,15 @@ impl TestSender {
 
     /// Starts with the items that the previous program of this process left.
     fn resume(handover: SenderHandover, window: Window) -> Self {
+        Self::connect_to(RECEIVER, handover, window)
+    }
+
+    fn connect_to(target: Daemon, handover: SenderHandover, window: Window) -> Self {
         let (table, rx) = watch::channel(Arc::new(Table::default()));
         let (done, poisoned) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
         let (changed, stop) = (Arc::new(Notify::new()), CancellationToken::new());
         let instance = InstanceName { daemon: Daemon::Gateway, slot: 0 };
-        let config = LinkSetConfig { window, ..LinkSetConfig::new(RECEIVER, instance, 99) };
+        let config = LinkSetConfig { window, ..LinkSetConfig::new(target, instance, 99) };
         let dir = tempfile::tempdir().expect("temporary folder");
         let file = dir.path().join(format!("quarantine/{instance}.jsonl"));
         let done_tokens = Arc::clone(&done);

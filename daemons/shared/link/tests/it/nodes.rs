@@ -274,13 +274,16 @@ async fn hung_node_congests_only_its_own_link() {
 #[tokio::test]
 async fn lagging_node_is_reported_to_the_cluster_daemon() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (slow, mut cluster) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    let slow = FakeReceiver::start_as(Daemon::Gateway, dir.path(), 1);
+    let mut cluster = FakeReceiver::start(dir2.path(), 2);
     let socket = dir.path().join("cluster");
     let listener = tokio::net::UnixListener::bind(&socket).expect("bind");
     (cluster.row.name, cluster.row.link_socket) = ("cluster@0".into(), socket.display().to_string());
-    let sender = TestSender::start(Window::default());
+    let sender = TestSender::connect_to(Daemon::Gateway, SenderHandover::default(), Window::default());
     sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &cluster), (2, &slow)])));
-    sender.push(1, RetainUntil::Settled);
+    let (body, retain_until) = (Bytes::from_static(&[1]), RetainUntil::Settled);
+    let item = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, retain_until };
+    sender.links.push_to(ProcessAddr::new(NodeId(2), 0), item, 1);
     slow.handler.wait_for_items(3).await;
     // From now on time advances as soon as there is nothing else to do.
     tokio::time::pause();

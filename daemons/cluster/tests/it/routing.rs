@@ -1,0 +1,66 @@
+//! Tests that every node of a cluster takes writes, and that its reads see all that was acknowledged before.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tempfile::TempDir;
+use wk_cluster::config::Config;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change;
+use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::request::Op;
+
+use crate::client::{Client, group_channel};
+use crate::clustering::{append_on_leader, first_node_config, free_port, joining_config, list_nodes, wait_until};
+use crate::node::Node;
+use crate::retention::{clear_op, read_seqs};
+
+/// Repeats a write whose group has no leader for a moment.
+async fn write(client: &mut Client, op: Op) {
+    wait_until("a write", async || match client.call(op.clone()).await {
+        Ok(_) => true,
+        Err(error) => {
+            assert!(error.code().is_retryable(), "{error:?}");
+            false
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn write_on_one_node_is_read_at_once_on_the_others() {
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let (first_port, mut nodes) = (free_port(), Vec::new());
+    for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
+        let config =
+            if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
+        nodes.push(Node::open_with(folder, &Config { stable_after: Duration::ZERO, ..config }).await.unwrap());
+    }
+    wait_until("the two shards are on two nodes", async || {
+        list_nodes(&nodes[0]).await.nodes.iter().filter(|node| node.homes == 1).count() == 2
+    })
+    .await;
+    let mut clients = join_all(nodes.iter().map(|node| Client::connect(&node.socket))).await;
+    for round in 0..90_u8 {
+        let (id, writer) = (format!("g{round}"), usize::from(round) % 3);
+        let key = pb::RowKey { table: pb::Table::System.into(), id: id.clone(), sub: 0 };
+        let put = Change::Put(pb::PutRow { key: Some(key.clone()), value: vec![round] });
+        let commands = vec![pb::Command { routing_id: id.clone(), change: Some(put) }];
+        write(&mut clients[writer], Op::Propose(pb::ProposeRequest { commands })).await;
+        for client in &mut clients {
+            assert_eq!(client.lookup(Of::Row(key.clone())).await.value.as_deref(), Some(&[round][..]));
+        }
+        append_on_leader(&mut clients, &id, i64::from(round) + 1).await;
+        for client in &mut clients {
+            assert_eq!(client.lookup(Of::LastSeq(group_channel(&id))).await.number, 1);
+        }
+        write(&mut clients[writer], clear_op(&id, None)).await;
+        for client in &mut clients {
+            assert!(read_seqs(client, &id).await.is_empty());
+        }
+    }
+    drop(clients);
+    for node in nodes.into_iter().rev() {
+        node.close().await;
+    }
+}

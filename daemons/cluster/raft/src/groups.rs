@@ -99,6 +99,7 @@ impl Groups {
         on_fatal: FatalHook,
     ) -> Result<Self, OpenError> {
         let config = openraft_config(options)?;
+        crate::runtime::register_heartbeat_interval(config.heartbeat_interval);
         let shared = Shared {
             node,
             backend,

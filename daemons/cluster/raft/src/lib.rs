@@ -40,6 +40,7 @@ mod options;
 mod peer;
 mod proposal;
 mod purge;
+mod runtime;
 mod snapshot;
 mod state_machine;
 mod types;

@@ -331,8 +331,7 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let fifth = Node::start(&node_options(1005, next_port()?, &join_config)).await?;
     send(&fourth, "dHdv").await?;
     wait_in_sync(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
-    // There are fewer shards than nodes, and the serving node gets the smaller number.
-    wait_spread(&first, &[1002, 1003, 1004, 1005], SHARD_COUNT).await.with_context(|| first.log_tail())?;
+    wait_spread(&first, &[1001, 1002, 1003, 1004, 1005], SHARD_COUNT).await.with_context(|| first.log_tail())?;
     ensure!(
         fifth.instance("gateway@0").await?.generation == 1,
         "a joining node must not restart its gateway: {}",

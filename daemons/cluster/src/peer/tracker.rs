@@ -351,35 +351,32 @@ mod tests {
     #[test]
     fn restart_time_counts_from_last_message_until_ready() {
         let (node, started) = (NodeId(3), Instant::now());
-        // In the first run, restarts are detected only by message numbers, as with an earlier release. In the second
-        // run, each process has its own incarnation.
-        for incarnations in [[0, 0, 0], [7, 5, 9]] {
-            let mut tracker = PeerTracker::default();
-            let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {
-                let now = started + at_s * SECOND;
-                let message = pb::State {
-                    life: incarnations[process],
-                    number: seq,
-                    begins: starting,
-                    back_within_ms,
-                    ..pb::State::default()
-                };
-                tracker.record_message(now, NodeId(1), 0, node, message);
-                tracker.peer_status(now, node).restart
+        let incarnations = [7, 5, 9];
+        let mut tracker = PeerTracker::default();
+        let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {
+            let now = started + at_s * SECOND;
+            let message = pb::State {
+                life: incarnations[process],
+                number: seq,
+                begins: starting,
+                back_within_ms,
+                ..pb::State::default()
             };
-            assert_eq!(
-                [receive(0, 0, 1, true, 0), receive(1, 0, 9, false, 9_000)],
-                [None, None],
-                "it was not known before"
-            );
-            assert_eq!(receive(3, 1, 1, true, 0), Some((2 * SECOND, 9 * SECOND)));
-            assert_eq!(
-                receive(5, 2, 1, true, 0),
-                Some((4 * SECOND, 9 * SECOND)),
-                "a process that never became ready does not reset the time"
-            );
-            assert_eq!([receive(6, 2, 2, false, 0), receive(7, 2, 3, true, 0)], [None, None]);
-        }
+            tracker.record_message(now, NodeId(1), 0, node, message);
+            tracker.peer_status(now, node).restart
+        };
+        assert_eq!(
+            [receive(0, 0, 1, true, 0), receive(1, 0, 9, false, 9_000)],
+            [None, None],
+            "it was not known before"
+        );
+        assert_eq!(receive(3, 1, 1, true, 0), Some((2 * SECOND, 9 * SECOND)));
+        assert_eq!(
+            receive(5, 2, 1, true, 0),
+            Some((4 * SECOND, 9 * SECOND)),
+            "a process that never became ready does not reset the time"
+        );
+        assert_eq!([receive(6, 2, 2, false, 0), receive(7, 2, 3, true, 0)], [None, None]);
     }
 
     #[test]

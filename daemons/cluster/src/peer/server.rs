@@ -27,7 +27,7 @@ use super::tls::PeerStream;
 use crate::limits::{APPENDS_IN_FLIGHT_MAX, PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, PEER_QUEUE_FRAMES_MAX};
 use crate::node::NODE_GROUP;
 
-/// Answers a node until its connection ends. Requests in flight are then dropped.
+/// Answers a node until its connection ends. Requests in flight are then dropped, except for forwarded writes.
 pub(super) async fn run(
     shared: &Arc<SharedLinkState>,
     node: NodeId,

@@ -425,6 +425,18 @@ pub(crate) enum OpCommand {
 pub(crate) enum NodesCommand {
     /// Enables the features that all nodes support; the previous release cannot be used afterwards
     Upgrade,
+    /// Shows or sets the number of nodes that keep the messages of each shard
+    ///
+    /// By default all nodes keep all messages. With 3 or 5, each node needs less disk space, but fewer nodes may fail.
+    /// The replicas move in the background. Users, channels and conversations stay on all nodes.
+    Copies {
+        /// New number of copies; without it, shows the current one
+        #[arg(value_enum, ignore_case = true, allow_negative_numbers = true)]
+        number: Option<Copies>,
+        /// Confirm a lower number, which deletes replicas
+        #[arg(long)]
+        yes: bool,
+    },
     /// Moves the work of a node to the others and waits for that; the drained node keeps its replicas and its clients
     Drain {
         /// Node id
@@ -438,11 +450,27 @@ pub(crate) enum NodesCommand {
         id: u16,
     },
     /// Moves the shards of a node to the others, and removes it permanently; its id cannot be used again
+    ///
+    /// If `wkctl nodes copies` has set a number, this also waits until the replicas of the node have moved, which can
+    /// take hours. To cancel the removal, interrupt this command and run `wkctl nodes resume`.
     Remove {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
         id: u16,
     },
+}
+
+/// Number of nodes that keep the messages of each shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Copies {
+    /// One node may fail
+    #[value(name = "3")]
+    Three,
+    /// Two nodes may fail, if the cluster has at least five
+    #[value(name = "5")]
+    Five,
+    /// Every node keeps all messages
+    All,
 }
 
 /// Commands about conversations.

@@ -1,6 +1,8 @@
 //! `wkctl nodes`: shows the nodes of the cluster, their shards, how complete each replica is, and why something waits.
 //! The cluster daemon answers.
 
+mod copies;
+
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
@@ -28,6 +30,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Longest wait until the shards of a node have moved.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(55);
+/// Longest wait for the next replica to leave a node that is being removed.
+const REPLICA_MOVE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before a removal is requested again. It is longer than a poll, because each request may write to the log.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -63,6 +67,8 @@ pub(crate) async fn run(
                 ),
             }
         }
+        Some(NodesCommand::Copies { number: None, .. }) => return copies::show(&mut client, output).await,
+        Some(NodesCommand::Copies { number: Some(number), yes }) => copies::set(&mut client, *number, *yes).await?,
         Some(NodesCommand::Drain { id }) => drain(&mut client, (*id).into(), output).await?,
         Some(NodesCommand::Resume { id }) => {
             call(client.drain(DrainRequest { node: (*id).into(), drained: false })).await?;
@@ -73,9 +79,10 @@ pub(crate) async fn run(
             format!("node {id} is available for failover again{shards}")
         }
         Some(NodesCommand::Remove { id }) => {
-            remove(&mut client, (*id).into(), output).await?;
-            let remaining = call(client.list(NodesRequest {})).await.map_or(0, |reply| reply.nodes.len());
-            removed_message(*id, remaining)
+            let lost_replicas = remove(&mut client, (*id).into(), output).await?;
+            let reply = call(client.list(NodesRequest {})).await.ok();
+            let is_rebuilding = lost_replicas && reply.as_ref().is_none_or(|reply| reply.shards_moving > 0);
+            removed_message(*id, reply.map_or(0, |reply| reply.nodes.len()), is_rebuilding)
         }
     };
     json::print_success(output, &text)
@@ -98,9 +105,12 @@ pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Opt
     let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
     let unreachable: Vec<String> =
         reply.votes.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
+    let fallback = match reply.copies {
+        0 => "has what is stored here",
+        _ => "has what the reachable nodes store, or fails if they lack a shard",
+    };
     let text = format!(
-        "waits a minute for node {} to confirm the newest messages; without an answer the backup has what is stored \
-         here",
+        "waits a minute for node {} to confirm the newest messages; without an answer the backup {fallback}",
         unreachable.join(" and node ")
     );
     (2 * unreachable.len() >= reply.votes.len()).then_some(text).filter(|_| !unreachable.is_empty())
@@ -116,7 +126,7 @@ fn is_reachable(reply: &NodesReply, id: u32) -> bool {
 /// Drains a node, and waits until it neither serves nor has shards that can move. Returns the text for the operator.
 async fn drain(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<String, Failure> {
     call(client.drain(DrainRequest { node: id, drained: true })).await?;
-    let (started_at, mut progress) = (Instant::now(), MoveProgress { id, output, last_count: 0 });
+    let (started_at, mut progress) = (Instant::now(), MoveProgress::new("shards", id, output));
     loop {
         let reply = call(client.list(NodesRequest {})).await?;
         let count = movable_shards(&reply, id);
@@ -136,37 +146,68 @@ async fn drain(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat)
     }
 }
 
-/// Removes a node. The cluster daemon first moves its shards, and answers UNAVAILABLE until they have moved.
-async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<(), Failure> {
-    let (started_at, mut progress) = (Instant::now(), MoveProgress { id, output, last_count: 0 });
+/// Removes a node. The cluster daemon first moves its shards and, if the number of copies is limited, its replicas. It
+/// answers UNAVAILABLE until they have moved. Returns true if the node was unreachable and could not pass them on.
+async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<bool, Failure> {
+    let (mut shards, mut replicas) =
+        (MoveProgress::new("shards", id, output), MoveProgress::new("replicas", id, output));
+    let mut reply = call(client.list(NodesRequest {})).await?;
+    let mut deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
+        let loses_replicas = reply.copies > 0 && !is_reachable(&reply, id);
         let result = timeout(CALL_TIMEOUT, client.remove(RemoveRequest { node: id })).await.map_err(|_| no_answer())?;
-        let Err(status) = result else { return Ok(()) };
-        if status.code() != tonic::Code::Unavailable || started_at.elapsed() > MOVE_TIMEOUT {
+        let Err(status) = result else { return Ok(loses_replicas) };
+        if status.code() != tonic::Code::Unavailable {
             return Err(status_failure(&status));
         }
-        let reply = call(client.list(NodesRequest {})).await?;
+        reply = call(client.list(NodesRequest {})).await?;
         // The removal may have been stored although its answer was lost.
-        let Some(node) = reply.nodes.iter().find(|node| node.id == id) else { return Ok(()) };
+        let Some(node) = reply.nodes.iter().find(|node| node.id == id) else { return Ok(loses_replicas) };
         if !reply.distributed || movable_shards(&reply, id) < node.homes {
             return Err(status_failure(&status));
         }
-        progress.report(node.homes);
+        let replica_count = replicas_to_move(&reply, node);
+        if replica_count != replicas.last_count {
+            deadline = Instant::now() + if replica_count > 0 { REPLICA_MOVE_TIMEOUT } else { MOVE_TIMEOUT };
+        }
+        if Instant::now() > deadline {
+            return Err(if replica_count > 0 { slow_move_failure(id, replica_count) } else { status_failure(&status) });
+        }
+        shards.report(node.homes);
+        replicas.report(replica_count);
         sleep(REMOVE_RETRY_DELAY).await;
     }
 }
 
-/// Prints how many shards a node still has, whenever that number changes.
+/// Number of replicas that a node must pass on before it is removed.
+fn replicas_to_move(reply: &NodesReply, node: &NodeState) -> u32 {
+    if reply.copies > 0 && is_reachable(reply, node.id) { node.copies } else { 0 }
+}
+
+fn slow_move_failure(id: u32, count: u32) -> Failure {
+    let text = format!(
+        "no replica has left node {id} for an hour, {count} left. The move continues: see `wkctl nodes`, and repeat \
+         this command to finish the removal"
+    );
+    Failure::new(Exit::Temporary, text)
+}
+
+/// Prints how many shards or replicas a node still has, whenever that number changes.
 struct MoveProgress {
+    what: &'static str,
     id: u32,
     output: OutputFormat,
     last_count: u32,
 }
 
 impl MoveProgress {
+    fn new(what: &'static str, id: u32, output: OutputFormat) -> Self {
+        Self { what, id, output, last_count: 0 }
+    }
+
     fn report(&mut self, count: u32) {
         if count > 0 && count != self.last_count && matches!(self.output, OutputFormat::Table) {
-            writeln!(io::stderr(), "moving the shards of node {}: {count} left", self.id).ok();
+            writeln!(io::stderr(), "moving the {} of node {}: {count} left", self.what, self.id).ok();
         }
         self.last_count = count;
     }
@@ -196,10 +237,14 @@ fn drained_message(reply: &NodesReply, id: u32) -> String {
 }
 
 /// Text after a node was removed. `remaining`: number of remaining nodes, 0 if not known.
-fn removed_message(id: u16, remaining: usize) -> String {
-    let text = format!(
+fn removed_message(id: u16, remaining: usize, is_rebuilding: bool) -> String {
+    let mut text = format!(
         "node {id} is removed: stop it there. It can rejoin with an empty data folder and another cluster.nodeId"
     );
+    if is_rebuilding {
+        text += ". Its replicas are being rebuilt from the other nodes: stop no other node until `wkctl nodes` says \
+                 that all replicas are in place";
+    }
     if remaining == 2 {
         format!("{text}. Two nodes are left: there is no failover if the serving node fails")
     } else {
@@ -257,7 +302,7 @@ fn nodes_json(reply: &NodesReply) -> Value {
         "taken_out": reply.left,
         "nodes": nodes,
     });
-    json::merge(&value, cluster_health_json(reply))
+    json::merge(&json::merge(&value, copies::to_json(reply)), cluster_health_json(reply))
 }
 
 /// State of the cluster, for programs.
@@ -288,9 +333,12 @@ fn state_label(node: &NodeState) -> &'static str {
     }
 }
 
-fn role_label(node: &NodeState, serving_node: u32) -> &'static str {
+fn role_label(node: &NodeState, reply: &NodesReply) -> &'static str {
+    let lacks_shards = reply.copies > 0 && node.copies < reply.shards;
     match (node.homes, node.drained) {
-        _ if node.id == serving_node => "serves",
+        _ if node.id == reply.home => "serves",
+        (0, true) if lacks_shards => "keeps a partial copy, is not to serve",
+        (0, false) if lacks_shards => "keeps a partial copy",
         (0, true) => "keeps a copy, is not to serve",
         (0, false) => "keeps a copy",
         (_, true) => "has shards, is not to serve",
@@ -333,7 +381,7 @@ fn render_table(reply: &NodesReply) -> String {
             node.id.to_string(),
             address,
             state,
-            role_label(node, reply.home).to_owned(),
+            role_label(node, reply).to_owned(),
             format_count(node.homes),
             format_count(node.copies),
             replica_status(node),
@@ -363,6 +411,9 @@ fn render_table(reply: &NodesReply) -> String {
     if reply.nodes.len() == 1 {
         text.push_str("\n\nThis node is alone. How others join it: docs/cluster.md");
         return text;
+    }
+    if reply.copies > 0 || reply.shards_moving > 0 {
+        text.push_str(&format!("\n\n{}", copies::describe(reply)));
     }
     if !reply.outlook.is_empty() {
         text.push_str(&format!("\n\n{}", reply.outlook));
@@ -426,12 +477,34 @@ mod tests {
         for expected in ["up serves 7 16 whole", "up has shards 9 16 whole", "marked down keeps a copy 0 16"] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
-        assert!(!text.contains("upgrade"), "{text}");
+        assert!(!text.contains("upgrade") && !text.contains("Copies:"), "{text}");
         let value = nodes_json(&reply);
         assert_eq!(value["nodes"][1]["homes"], 9);
         assert_eq!(value["nodes"][1]["copies"], 16);
         assert_eq!(value["nodes"][2]["state"], "up");
         assert_eq!(value["nodes"][2]["down"], true);
+    }
+
+    #[test]
+    fn table_shows_limited_copies() {
+        let nodes = (1..=5).map(|id| NodeState { copies: 10, ..node(id) }).collect();
+        let reply = NodesReply { copies: 3, shards_moving: 2, ..distributed(nodes) };
+        let text = render_table(&reply);
+        assert!(text.contains("keeps a partial copy") && text.contains("2 shards are moving"), "{text}");
+        let value = nodes_json(&reply);
+        assert_eq!(value["copies"], 3);
+        assert_eq!(value["shards_moving"], 2);
+    }
+
+    #[test]
+    fn removal_waits_only_for_limited_copies_on_a_reachable_node() {
+        let count = |copies, silent_ms| {
+            let leaving = NodeState { silent_ms, ..with_shards(2, 0) };
+            let reply = NodesReply { copies, ..distributed(vec![node(1), leaving]) };
+            replicas_to_move(&reply, &reply.nodes[1])
+        };
+        assert_eq!([count(3, Some(40)), count(0, Some(40)), count(3, Some(9_000))], [16, 0, 0]);
+        assert!(removed_message(5, 4, true).contains("stop no other node"));
     }
 
     #[test]
@@ -461,9 +534,9 @@ mod tests {
     #[test]
     fn removing_third_node_warns_about_failover() {
         assert!(
-            removed_message(3, 2).ends_with("no failover if the serving node fails")
-                && !removed_message(4, 3).contains("left:")
-                && !removed_message(2, 0).contains("left:")
+            removed_message(3, 2, false).ends_with("no failover if the serving node fails")
+                && !removed_message(4, 3, false).contains("left:")
+                && !removed_message(2, 0, false).contains("left:")
         );
     }
 

@@ -1,0 +1,124 @@
+//! `wkctl nodes copies`: shows or sets the number of nodes that keep the messages of each shard.
+
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use wk_proto::cluster::v1::nodes_client::NodesClient;
+use wk_proto::cluster::v1::{NodesReply, NodesRequest, SetCopiesRequest};
+use wk_types::Exit;
+
+use super::{CALL_TIMEOUT, call, no_answer, status_failure};
+use crate::cli::{Copies, OutputFormat};
+use crate::failure::Failure;
+use crate::json;
+
+pub(super) async fn show(client: &mut NodesClient<Channel>, output: OutputFormat) -> Result<Exit, Failure> {
+    let reply = call(client.list(NodesRequest {})).await?;
+    let name = if reply.copies == 0 { "all".to_owned() } else { reply.copies.to_string() };
+    json::print(output, &to_json(&reply), vec![name.as_str()], || describe(&reply))
+}
+
+/// Changes the setting, without waiting for the replicas to move. Returns the text for the operator.
+pub(super) async fn set(client: &mut NodesClient<Channel>, number: Copies, confirmed: bool) -> Result<String, Failure> {
+    let copies = match number {
+        Copies::Three => 3,
+        Copies::Five => 5,
+        Copies::All => 0,
+    };
+    let result = timeout(CALL_TIMEOUT, client.set_copies(SetCopiesRequest { copies, confirmed })).await;
+    let may_fail = match result.map_err(|_| no_answer())? {
+        Ok(response) => response.into_inner().may_fail,
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            return Err(Failure::new(Exit::Usage, "the node runs an older version, which keeps all data on all nodes"));
+        }
+        Err(status) => return Err(status_failure(&status)),
+    };
+    // The setting is stored, so a failure of this call is not a failure of the command.
+    let reply = call(client.list(NodesRequest {})).await.ok();
+    Ok(changed_message(copies, may_fail, reply.as_ref()))
+}
+
+pub(super) fn to_json(reply: &NodesReply) -> Value {
+    json!({ "copies": (reply.copies > 0).then_some(reply.copies), "shards_moving": reply.shards_moving })
+}
+
+/// Describes the setting, and whether replicas are moving.
+pub(super) fn describe(reply: &NodesReply) -> String {
+    let setting = describe_setting(reply.copies, Some(reply.nodes.len()));
+    match reply.shards_moving {
+        0 if reply.copies == 0 => setting,
+        0 => format!("{setting} All replicas are in place."),
+        1 => format!("{setting} The replicas of 1 shard are moving."),
+        count => format!("{setting} The replicas of {count} shards are moving."),
+    }
+}
+
+fn describe_setting(copies: u32, node_count: Option<usize>) -> String {
+    match copies {
+        0 => "Copies: all. Every node keeps all messages.".to_owned(),
+        _ if node_count.is_some_and(|count| count <= copies as usize) => {
+            format!("Copies: {copies}. Every node keeps all messages until the cluster has more than {copies} nodes.")
+        }
+        _ => format!("Copies: {copies}. The messages of each shard are kept on {copies} nodes."),
+    }
+}
+
+/// Text after a change. `reply`: the state after it, if known.
+fn changed_message(copies: u32, may_fail: u32, reply: Option<&NodesReply>) -> String {
+    let setting = describe_setting(copies, reply.map(|reply| reply.nodes.len()));
+    let tolerance = match may_fail {
+        0 => "no node may fail".to_owned(),
+        1 => "1 node may fail".to_owned(),
+        count => format!("{count} nodes may fail"),
+    };
+    if reply.is_some_and(|reply| reply.shards_moving == 0) {
+        format!("{setting}\nNo replica has to move, and {tolerance}.")
+    } else {
+        format!(
+            "{setting}\nThe replicas move in the background, and `wkctl nodes` shows the progress. Afterwards \
+             {tolerance}."
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use wk_proto::cluster::v1::NodeState;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    fn five_nodes(copies: u32, shards_moving: u32) -> NodesReply {
+        NodesReply { copies, shards_moving, nodes: vec![NodeState::default(); 5], ..NodesReply::default() }
+    }
+
+    #[test]
+    fn only_three_values_are_accepted() {
+        let parse = |value: &str| Cli::try_parse_from(["wkctl", "nodes", "copies", value, "--yes"]);
+        for value in ["3", "5", "all", "ALL"] {
+            assert!(parse(value).is_ok(), "{value}");
+        }
+        for value in ["0", "4", "-1", "three"] {
+            let text = parse(value).unwrap_err().to_string();
+            assert!(text.contains("3, 5, all"), "{text}");
+        }
+    }
+
+    #[test]
+    fn description_has_setting_and_progress() {
+        assert_eq!(describe(&five_nodes(0, 0)), "Copies: all. Every node keeps all messages.");
+        assert!(describe(&five_nodes(3, 0)).ends_with("kept on 3 nodes. All replicas are in place."));
+        assert!(describe(&five_nodes(0, 4)).ends_with("The replicas of 4 shards are moving."));
+        assert!(describe(&five_nodes(5, 0)).contains("until the cluster has more than 5 nodes"));
+        assert_eq!(to_json(&five_nodes(0, 4)), json!({ "copies": null, "shards_moving": 4 }));
+        assert_eq!(to_json(&five_nodes(3, 0))["copies"], 3);
+    }
+
+    #[test]
+    fn change_says_what_moves_and_how_many_nodes_may_fail() {
+        assert!(changed_message(3, 1, Some(&five_nodes(3, 16))).ends_with("progress. Afterwards 1 node may fail."));
+        assert!(changed_message(5, 2, Some(&five_nodes(5, 0))).ends_with("has to move, and 2 nodes may fail."));
+        assert!(changed_message(3, 1, None).contains("in the background"));
+    }
+}

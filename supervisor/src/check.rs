@@ -531,6 +531,7 @@ mod tests {
             cluster: "c".into(),
             salvage: false,
             security_settings: vec!["tokenAuthOn: true".into()],
+            parts: Vec::new(),
         };
         marker.write(&dir.path().join("data")).unwrap();
         let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(base), ..ConfigSource::default() };

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 use tokio::task::spawn_blocking;
-use wk_backup::{CheckResult, Damage, FileEntry, Manifest, RestoreMarker};
+use wk_backup::{BackupPart, CheckResult, Damage, FileEntry, Manifest, RestoreMarker};
 use wk_base::clock::unix_ms_u64;
 use wk_config::{DiskSpace, Env};
 use wk_types::{Exit, features};
@@ -95,8 +95,10 @@ fn describe_backup(name: &str, manifest: &Manifest, output: OutputFormat) -> Str
     let since_ms = base.as_ref().map(|base| base.created_at_ms);
     let base_note =
         since_ms.map_or_else(String::new, |ms| format!("; it needs the full backup of {}", format_time(ms)));
+    let content =
+        if manifest.parts.is_empty() { format!("all that node {node} had") } else { "all that the cluster had".into() };
     let text = format!(
-        "{name} is intact: {}, all that node {node} had at {}, release {version}{base_note}",
+        "{name} is intact: {}, {content} at {}, release {version}{base_note}",
         format_bytes(size),
         format_time(*created_at_ms)
     );
@@ -143,16 +145,31 @@ fn check_preconditions(manifest: &Manifest, paths: &TargetPaths, total_bytes: u6
     }
     running_node::ensure_stopped(paths)?;
     paths.ensure_empty()?;
+    let needed_bytes = total_bytes.saturating_add(merge_bytes(manifest));
     match DiskSpace::for_folder(&paths.data) {
-        Ok(disk_space) if disk_space.free_bytes < total_bytes => {
-            let (needed, available) = (format_bytes(total_bytes), format_bytes(disk_space.free_bytes));
+        Ok(disk_space) if disk_space.free_bytes < needed_bytes => {
+            let (needed, available) = (format_bytes(needed_bytes), format_bytes(disk_space.free_bytes));
+            let merge_note = if manifest.parts.is_empty() { "" } else { " while their parts are merged" };
             Err(Failure::new(
                 Exit::Incomplete,
-                format!("the data take {needed}, and the disk of {} has only {available} free", paths.data.display()),
+                format!(
+                    "the data take {needed}{merge_note}, and the disk of {} has only {available} free",
+                    paths.data.display()
+                ),
             ))
         }
         _ => Ok(()),
     }
+}
+
+/// Additional space that the first start needs to merge the databases of other nodes: the size of the largest one.
+fn merge_bytes(manifest: &Manifest) -> u64 {
+    let part_bytes = |part: &BackupPart| {
+        let folder = format!("{}/", part.folder());
+        let files = manifest.files.iter().chain(manifest.base.iter().flat_map(|base| &base.files));
+        files.filter(|file| file.name.starts_with(&folder)).map(|file| file.bytes).sum::<u64>()
+    };
+    manifest.parts.iter().map(part_bytes).max().unwrap_or(0)
 }
 
 /// Options that accept the loss of data or protection.
@@ -245,6 +262,7 @@ fn restore(
         cluster: newest_manifest.cluster.clone(),
         salvage: needs_repair,
         security_settings,
+        parts: newest_manifest.parts.clone(),
     };
     staged_restore.write_marker(&marker)?;
     // Unpacking can take hours, and somebody may have started the node in the meantime.
@@ -280,6 +298,9 @@ fn print_result(
     let mut text = format!("{data_dir} has all data as of {}", format_time(marker.created_at_ms));
     renamed_paths.iter().for_each(|path| text += &format!("\nrestored under another name: {}", path.display()));
     lost_files.iter().for_each(|damage| text += &format!("\nlost: {damage}"));
+    if !marker.parts.is_empty() {
+        text += "\nthe first start merges the data of several nodes, which takes longer the more there is";
+    }
     if marker.salvage {
         text += "\nthe first start repairs the database, which takes as long as reading all of it";
     }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use wk_backup::{BaseBackup, FORMAT_VERSION, Writer};
+use wk_backup::{BaseBackup, FORMAT_VERSION, FORMAT_WITH_PARTS, Writer};
 
 use super::*;
 
@@ -341,6 +341,32 @@ fn check_works_without_target_folder() {
     );
     fs::write(&other, &fs::read(&file).unwrap()[..2_000]).unwrap();
     assert_eq!(run_check(&other).unwrap_err().code, Exit::Incomplete.code());
+}
+
+#[test]
+fn parts_reach_the_marker_and_need_space_for_merging() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, paths) = (dir.path().join("node.tar"), target_paths(dir.path()));
+    let files = [(SST_FILE, "own rows"), ("cluster/parts/2/000007.sst", "ab"), ("cluster/parts/21/000007.sst", "abc")];
+    let manifest = Manifest {
+        format: FORMAT_WITH_PARTS,
+        created_at_ms: BACKUP_TIME_MS,
+        parts: vec![BackupPart { node: 2, shards: vec![0] }, BackupPart { node: 21, shards: vec![1] }],
+        files: files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect(),
+        ..Manifest::default()
+    };
+    let mut writer = Writer::new(fs::File::create(&file).unwrap(), manifest.clone()).unwrap();
+    files.iter().for_each(|(_, text)| writer.write_file(text.as_bytes()).unwrap());
+    writer.finish().unwrap();
+    let inputs = BackupInputs::open(&file, None).unwrap();
+    restore(inputs, &paths, RestoreOptions::default(), OutputFormat::Name, &AtomicBool::new(false)).unwrap();
+    assert_eq!(RestoreMarker::read(&paths.data).unwrap().unwrap().parts, manifest.parts);
+    assert!(paths.data.join("cluster/parts/21/000007.sst").exists());
+    assert!(describe_backup("a", &manifest, OutputFormat::Table).contains("all that the cluster had"));
+
+    assert_eq!(merge_bytes(&manifest), 3);
+    let base = Some(BaseBackup { created_at_ms: 1, files: vec![FileEntry::new("cluster/parts/2/000001.sst", 5)] });
+    assert_eq!(merge_bytes(&Manifest { base, ..manifest }), 7);
 }
 
 #[test]

@@ -62,6 +62,14 @@ texts! {
     cluster_clients = "clients", "客户端";
     cluster_shards(homes, shards, copies) = "Home of {homes} of {shards} shards, copies of {copies}",
         "负责 {shards} 个分片中的 {homes} 个，存有 {copies} 个分片的副本";
+    cluster_copies_all = "Every node keeps all messages.", "每个节点都保存全部消息。";
+    cluster_copies(copies) = "The messages of each shard are kept on up to {copies} nodes.",
+        "每个分片的消息最多保存在 {copies} 个节点上。";
+    cluster_moving = "Replicas are moving between the nodes", "副本正在节点之间迁移";
+    cluster_shards_moving(moving, shards) = "Shards whose replicas are moving: {moving} of {shards}.",
+        "{shards} 个分片中有 {moving} 个正在迁移副本。";
+    cluster_local_logs = "The table shows only the logs that the serving node keeps.",
+        "此表仅列出提供服务的节点所保存的日志。";
     cluster_drained = "drained", "已排空";
     cluster_logs_column = "Logs", "日志";
     cluster_leader = "Leaders", "领导者";
@@ -126,6 +134,10 @@ impl ClusterPage<'_> {
         describe_shards(self.ctx.t, self.nodes, *node)
     }
 
+    fn copies_note(&self) -> Option<String> {
+        describe_copies(self.ctx.t, self.nodes)
+    }
+
     fn is_drained(&self, node: &u32) -> bool {
         self.nodes.nodes.iter().any(|state| state.id == *node && state.drained)
     }
@@ -185,6 +197,15 @@ fn describe_shards(t: Lang, reply: &pb::NodesReply, id: u32) -> Option<String> {
     Some(t.cluster_shards(node.homes, reply.shards, node.copies))
 }
 
+/// Describes the number of copies, and the shards that are moving. `None`: the cluster daemon has not reported them.
+fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
+    let mut text = if reply.copies == 0 { t.cluster_copies_all().to_owned() } else { t.cluster_copies(reply.copies) };
+    if reply.shards_moving > 0 {
+        text = format!("{text} {}", t.cluster_shards_moving(reply.shards_moving, reply.shards));
+    }
+    (reply.shards > 0).then_some(text)
+}
+
 /// Describes the age of the last backup. `backup_ms`: its time; 0: there is none. Unit: ms since 1970.
 pub(super) fn describe_last_backup(t: Lang, backup_ms: u64, now_ms: i64) -> String {
     let age_ms = u64::try_from(now_ms).unwrap_or(0).saturating_sub(backup_ms);
@@ -210,6 +231,10 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
         _ if replication.is_single_node() => (t.cluster_single_node().into(), t.cluster_single_node_lead().into()),
         _ if !joining.is_empty() => {
             return (t.cluster_behind(joining.join(", ")), t.cluster_behind_lead().into(), css_class(Health::Behind));
+        }
+        // A new replica is behind until it has been copied, which is not a fault.
+        (Health::InSync | Health::Behind, None) if nodes.shards_moving > 0 => {
+            return (t.cluster_moving().into(), node_problems::describe_tolerance(t, nodes), css_class(Health::InSync));
         }
         (Health::Behind, None) => {
             let max_lag = replication.nodes.iter().map(|node| node.lag).max().unwrap_or(0);
@@ -303,6 +328,7 @@ mod tests {
         let degraded = pb::NodesReply { node: 1, home: 1, troubles: vec![node_down], ..Default::default() };
         let healthy = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
         let joining = pb::NodesReply { nodes: vec![pb::NodeState { id: 2, ..Default::default() }], ..healthy.clone() };
+        let moving = pb::NodesReply { shards_moving: 2, ..healthy.clone() };
         let heading = |entries, nodes| {
             heading(EN, Some(&Replication::from_status(&replication::tests::three_nodes(entries, 10))), nodes)
         };
@@ -313,6 +339,7 @@ mod tests {
         );
         assert_eq!(heading(5_000, &joining).0, "A replica is behind on node 2");
         assert_eq!(heading(10, &healthy).0, "A replica is behind on node 3");
+        assert_eq!((&*heading(10, &moving).0, heading(10, &moving).2), ("Replicas are moving between the nodes", ""));
         assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is unreachable", "warn"));
     }
 
@@ -322,6 +349,16 @@ mod tests {
         let reply = pb::NodesReply { shards: 16, nodes: vec![node], ..Default::default() };
         assert_eq!(describe_shards(EN, &reply, 2).as_deref(), Some("Home of 5 of 16 shards, copies of 16"));
         assert_eq!(describe_shards(EN, &pb::NodesReply { shards: 0, ..reply }, 2), None);
+    }
+
+    #[test]
+    fn copies_and_moving_shards_are_shown_only_if_reported() {
+        let describe = |shards, copies, shards_moving| {
+            describe_copies(EN, &pb::NodesReply { shards, copies, shards_moving, ..Default::default() })
+        };
+        assert_eq!(describe(16, 0, 0).as_deref(), Some("Every node keeps all messages."));
+        assert!(describe(16, 3, 2).unwrap().ends_with("3 nodes. Shards whose replicas are moving: 2 of 16."));
+        assert_eq!(describe(0, 0, 0), None);
     }
 
     #[test]

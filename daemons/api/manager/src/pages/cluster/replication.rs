@@ -73,7 +73,11 @@ impl Replication {
     pub(super) fn from_status(reply: &pb::StatusReply) -> Self {
         let mut nodes = BTreeMap::from([(reply.node_id, Node { id: reply.node_id, ..Node::default() })]);
         let (mut logs, mut tolerated_failures) = (Vec::new(), usize::MAX);
-        for group in reply.groups.iter().filter(|group| group.open) {
+        // A replica of messages that is just arriving or leaving is open, but may know no leader.
+        let is_kept = |group: &pb::Group| {
+            group.kind != "channel" || group.copies.iter().any(|replica| replica.node == reply.node_id)
+        };
+        for group in reply.groups.iter().filter(|group| group.open && is_kept(group)) {
             let replicas = &group.copies;
             let (mut health, mut lag) = (Health::InSync, 0);
             for replica in replicas {
@@ -188,6 +192,14 @@ pub(super) mod tests {
             Health::Leaderless,
             "no log at all is no cluster"
         );
+    }
+
+    #[test]
+    fn channel_groups_of_other_nodes_are_left_out() {
+        let mut reply = three_nodes(5_000, 0);
+        reply.groups.extend([group(6, 0, Vec::new()), group(8, 0, vec![replica(2, 0, 0)])]);
+        let replication = Replication::from_status(&reply);
+        assert_eq!((replication.health, replication.logs.len()), (Health::InSync, 3));
     }
 
     #[test]

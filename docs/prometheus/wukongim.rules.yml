@@ -50,10 +50,12 @@ groups:
           description: "`wkctl nodes` names it, and says what is wrong."
 
       # Nodes without shards do not count, because they may be drained or the second of two. The job must be a single cluster.
+      # The rule pauses while replicas move, because a node can only become the home of a shard that it keeps.
       - alert: WuKongIMShardsUneven
         expr: |
           max by (job) (wk_cluster_home_shards{job="wukongim"}) - min by (job) (wk_cluster_home_shards{job="wukongim"} > 0) > 1
             and on (job) count by (job) (wk_cluster_group_leaders{kind="node"} > 0) == 1
+            unless on (job) changes(wk_cluster_replica_shards{job="wukongim"}[1h]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

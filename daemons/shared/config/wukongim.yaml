@@ -155,11 +155,11 @@ cluster:
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
   # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one
-  role: replica                   # this and the replica counts have no effect: every node has a replica of everything
+  role: replica                   # no effect: every node keeps replicas
   slotCount: 1024                 # fixed: another number has no effect
   slotGroupCount: 16              # bootstrap only
-  slotReplicaCount: 3
-  channelReplicaCount: 3
+  slotReplicaCount: 3             # no effect: every node has all users, channels and conversations
+  channelReplicaCount: 3          # no effect: `wkctl nodes copies` sets how many nodes keep each message (default: all)
   reqTimeout: 10s                 # this and the next one have no effect
   pongMaxTick: 30
   insecure: false                 # true: nothing is encrypted between nodes

@@ -275,14 +275,14 @@ fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
         (
             "slotReplicaCount",
             cluster.slot_replica_count != defaults.slot_replica_count,
-            "every node has a replica of everything",
+            "every node has a replica of all users, channels and conversations",
         ),
         (
             "channelReplicaCount",
             cluster.channel_replica_count != defaults.channel_replica_count,
-            "every node has a replica of everything",
+            "`wkctl nodes copies` sets how many nodes keep each message; by default all do",
         ),
-        ("role", cluster.role != defaults.role, "every node has a replica of everything"),
+        ("role", cluster.role != defaults.role, "every node keeps replicas"),
         ("reqTimeout", cluster.req_timeout != defaults.req_timeout, "requests between nodes have limits of their own"),
         ("pongMaxTick", cluster.pong_max_tick != defaults.pong_max_tick, "a node counts as away after 2s"),
     ] {

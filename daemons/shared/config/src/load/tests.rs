@@ -582,6 +582,7 @@ fn original_cluster_settings_apply_or_warn() {
     ] {
         assert!(warnings.contains(&format!("no effect: cluster.{key}")), "{key} is missing in\n{warnings}");
     }
+    assert!(warnings.contains("channelReplicaCount: `wkctl nodes copies`"), "{warnings}");
     assert!(warnings.contains("cluster.token is empty"), "{warnings}");
 }
 

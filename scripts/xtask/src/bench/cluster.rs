@@ -26,6 +26,8 @@ pub(super) const API_PORT: u16 = 5001;
 const PEER_PORT: u16 = 11110;
 /// Longest wait for a condition.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Counts the rows that a node has written for messages, before compression.
+const MESSAGE_BYTES_METRIC: &str = "wk_cluster_channel_apply_bytes_total";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running cluster. A drop kills its nodes, and removes their data, namespaces and control groups.
@@ -35,6 +37,8 @@ pub(super) struct BenchCluster<'a> {
     /// Set by a signal that asks this program to end.
     interrupted: &'a AtomicBool,
     pub(super) nodes: Vec<ClusterNode>,
+    /// Number of nodes that keep the messages of each shard.
+    copies: u8,
 }
 
 /// A node of the cluster. The fields are dropped in their order, so the processes end before the rest is removed.
@@ -51,6 +55,8 @@ pub(super) struct ClusterNode {
 /// Output of `wkctl nodes -o json`.
 #[derive(Debug, Deserialize)]
 struct NodeList {
+    #[serde(default)]
+    shards_moving: u32,
     nodes: Vec<Member>,
 }
 
@@ -73,9 +79,15 @@ impl Member {
 }
 
 impl<'a> BenchCluster<'a> {
-    /// Starts the nodes. Returns when all are in sync and have their share of the shards.
-    pub(super) fn start(bench: &'a Bench, node_count: u8, interrupted: &'a AtomicBool) -> anyhow::Result<Self> {
-        let mut cluster = Self { bench, interrupted, nodes: Vec::new() };
+    /// Starts the nodes. Returns when all are in sync and have their share of the shards. `copies`: at most
+    /// `node_count`.
+    pub(super) fn start(
+        bench: &'a Bench,
+        node_count: u8,
+        copies: u8,
+        interrupted: &'a AtomicBool,
+    ) -> anyhow::Result<Self> {
+        let mut cluster = Self { bench, interrupted, nodes: Vec::new(), copies };
         cluster.check_interrupt()?;
         let bridge = Bridge::new()?;
         for number in 1..=node_count {
@@ -87,6 +99,10 @@ impl<'a> BenchCluster<'a> {
         }
         cluster.wait_ready()?;
         cluster.wait_balanced()?;
+        if copies < node_count {
+            cluster.wkctl(&["nodes", "copies", &copies.to_string(), "--yes"])?;
+            cluster.wait_balanced()?;
+        }
         Ok(cluster)
     }
 
@@ -121,18 +137,23 @@ impl<'a> BenchCluster<'a> {
         self.nodes.iter().try_for_each(|node| self.wait_until(|| self.wkctl_on(node, &["status"]).map(drop)))
     }
 
-    /// Waits until all nodes are in sync and have equal numbers of shards.
+    /// Waits until all nodes are in sync and have equal numbers of shards, and no replica moves.
     pub(super) fn wait_balanced(&self) -> anyhow::Result<()> {
         self.wait_until(|| {
-            let members = self.members()?;
+            let NodeList { shards_moving, nodes: members } = self.node_list()?;
+            ensure!(shards_moving == 0, "the replicas of {shards_moving} shards are moving");
             ensure!(is_balanced(&members, self.nodes.len()), "the shards are not spread: {members:?}");
             Ok(())
         })
     }
 
     pub(super) fn members(&self) -> anyhow::Result<Vec<Member>> {
+        Ok(self.node_list()?.nodes)
+    }
+
+    fn node_list(&self) -> anyhow::Result<NodeList> {
         let output = self.wkctl(&["nodes", "-o", "json"])?;
-        Ok(serde_json::from_str::<NodeList>(&output).context("read the list of nodes")?.nodes)
+        serde_json::from_str(&output).context("read the list of nodes")
     }
 
     /// Runs `wkctl` on the first node, and returns its output.
@@ -153,6 +174,14 @@ impl<'a> BenchCluster<'a> {
     /// Sets the CPU quota of every node. `None`: no limit. Unit: µs per period.
     pub(super) fn set_quota(&self, quota_us: Option<u32>) -> anyhow::Result<()> {
         self.nodes.iter().try_for_each(|node| node.cgroup.set_quota(quota_us))
+    }
+
+    /// Largest share of one complete copy of the messages that a node has stored. Sizes of files would not show it,
+    /// because they depend on the raft log, on flushes, and on how far compactions have compressed them.
+    pub(super) fn largest_message_share(&self) -> anyhow::Result<f64> {
+        let message_bytes = |node: &ClusterNode| parse_message_bytes(&self.wkctl_on(node, &["metrics"])?);
+        let bytes = self.nodes.iter().map(message_bytes).collect::<anyhow::Result<Vec<f64>>>()?;
+        Ok(largest_share(&bytes, self.copies))
     }
 
     /// Size of the data of each node. Unit: bytes.
@@ -246,6 +275,17 @@ fn is_balanced(members: &[Member], node_count: usize) -> bool {
         && (node_count == 1 || (members.iter().all(is_ready) && fewest > 0 && most - fewest <= 1))
 }
 
+fn parse_message_bytes(metrics: &str) -> anyhow::Result<f64> {
+    let line = metrics.lines().find(|line| line.starts_with(MESSAGE_BYTES_METRIC));
+    let value = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    value.with_context(|| format!("a node does not report {MESSAGE_BYTES_METRIC}"))
+}
+
+fn largest_share(bytes_by_node: &[f64], copies: u8) -> f64 {
+    let copy_bytes = bytes_by_node.iter().sum::<f64>() / f64::from(copies);
+    bytes_by_node.iter().copied().fold(0.0, f64::max) / copy_bytes
+}
+
 /// Disk space of all files below a folder.
 fn allocated_bytes(dir: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
@@ -279,6 +319,14 @@ mod tests {
         assert!(!is_balanced(&members(&[16, 6, 5]), 3));
         assert!(!is_balanced(&members(&[0, 0, 0]), 3));
         assert!(!is_balanced(&members(&[5, 6, 5]), 5));
+    }
+
+    #[test]
+    fn message_share_is_relative_to_one_copy() {
+        let metrics = format!("# TYPE {MESSAGE_BYTES_METRIC} counter\n{MESSAGE_BYTES_METRIC}{{slot=\"0\"}} 80\n");
+        let bytes = parse_message_bytes(&metrics).unwrap();
+        assert_eq!(largest_share(&[70.0, bytes, 75.0, 75.0], 3).to_string(), "0.8");
+        assert!(parse_message_bytes("").is_err());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Benchmark of clusters of different sizes on one machine. Every node gets the same CPU quota, so that the rates show
 //! what more machines would add.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -45,15 +45,27 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct NodesOptions {
-    /// Sizes of the clusters: 1, 3, 4 or 5. Multiples are printed after a cluster of 1
-    #[arg(long, value_delimiter = ',', default_value = "1,3,5", value_parser = clap::value_parser!(u8).range(1..=5))]
+    /// Sizes of the clusters: 1, or 3 to 9. Multiples are printed after a cluster of 1
+    #[arg(long, value_delimiter = ',', default_value = "1,3,5", value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: Vec<u8>,
+    /// Copies of the messages in clusters with more nodes than this. `all,3` measures such clusters both ways
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "all")]
+    copies: Vec<Copies>,
     /// CPU quota of each node. Unit: percent of a core
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(5..=10_000))]
     cpu_percent: u32,
     /// What to measure
     #[arg(long, value_enum, value_delimiter = ',', default_value = "idle,openings,deliveries,messages,pauses")]
     loads: Vec<Load>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Copies {
+    All,
+    #[value(name = "3")]
+    Three,
+    #[value(name = "5")]
+    Five,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -77,8 +89,22 @@ impl NodesOptions {
             nix::unistd::geteuid().is_root(),
             "this benchmark needs root, because it creates a network namespace and a control group for each node"
         );
-        ensure!(!self.nodes.contains(&2), "the second of two nodes gets no shards: choose 1, 3, 4 or 5 nodes");
+        ensure!(!self.nodes.contains(&2), "the second of two nodes gets no shards: choose 1, or 3 to 9 nodes");
         Ok(())
+    }
+
+    /// Number of nodes and of copies of each cluster to measure.
+    fn clusters(&self) -> Vec<(u8, u8)> {
+        let mut clusters = Vec::new();
+        for &node_count in &self.nodes {
+            let copies = self.copies.iter().map(|copies| match copies {
+                Copies::All => node_count,
+                Copies::Three => node_count.min(3),
+                Copies::Five => node_count.min(5),
+            });
+            clusters.extend(copies.collect::<BTreeSet<u8>>().into_iter().rev().map(|copies| (node_count, copies)));
+        }
+        clusters
     }
 }
 
@@ -92,15 +118,16 @@ impl Bench {
         let mut steps = Steps::default();
         let mut single_node_rates: BTreeMap<Load, f64> = BTreeMap::new();
         let mut summary = Vec::new();
-        for &node_count in &options.nodes {
+        for (node_count, copies) in options.clusters() {
+            let suffix = if copies < node_count { format!("-copies-{copies}") } else { String::new() };
             let mut started = None;
-            steps.run(&format!("start a cluster of {node_count}"), || {
-                started = Some(BenchCluster::start(self, node_count, &interrupted)?);
+            steps.run(&format!("start a cluster of {node_count}{suffix}"), || {
+                started = Some(BenchCluster::start(self, node_count, copies, &interrupted)?);
                 Ok(())
             });
             let Some(cluster) = started else { continue };
             for &load in options.loads.iter().filter(|load| **load != Load::Pauses) {
-                let name = format!("nodes-{node_count}-{load:?}").to_lowercase();
+                let name = format!("nodes-{node_count}{suffix}-{load:?}").to_lowercase();
                 steps.run(&name, || {
                     let baseline = single_node_rates.get(&load).copied();
                     let medians = self.measure_series(&cluster, load, options, Series::new(&name), baseline)?;
@@ -113,7 +140,7 @@ impl Bench {
             }
             if node_count > 1 && options.loads.contains(&Load::Pauses) {
                 for fault in [Fault::Drain, Fault::Kill] {
-                    let name = format!("nodes-{node_count}-{fault:?}").to_lowercase();
+                    let name = format!("nodes-{node_count}{suffix}-{fault:?}").to_lowercase();
                     steps.run(&name, || {
                         let line = self.measure_pauses(&cluster, fault)?;
                         summary.push(summarize(&name, &line));
@@ -150,6 +177,11 @@ impl Bench {
             cluster.set_quota(None)?;
             if let Some((rate, baseline)) = line["rate_per_s"].as_f64().zip(baseline) {
                 line["multiple"] = json!(round(rate / baseline));
+            }
+            if load == Load::Messages {
+                // Followers may still be applying the last entries.
+                sleep(SETTLE_TIME);
+                line["largest_message_share"] = json!(round(cluster.largest_message_share()?));
             }
             // Unequal numbers show that a node was marked as down during the run.
             let homes: BTreeMap<String, u32> =
@@ -309,10 +341,10 @@ fn measure_idle(cluster: &BenchCluster<'_>, duration: Duration) -> Value {
 
 /// One line with the main figures of a measurement.
 fn summarize(name: &str, line: &Value) -> String {
-    let figures = ["rate_per_s", "multiple", "cores", "client_cores", "longest_ms"]
+    let figures = ["rate_per_s", "multiple", "largest_message_share", "cores", "client_cores", "longest_ms"]
         .into_iter()
         .filter_map(|key| Some(format!("{key} {}", line.get(key)?)));
-    format!("{name:<20} {}", figures.collect::<Vec<_>>().join(", "))
+    format!("{name:<28} {}", figures.collect::<Vec<_>>().join(", "))
 }
 
 fn join_addresses(nodes: &[&ClusterNode], port: u16) -> String {
@@ -373,6 +405,13 @@ fn opening_requests() -> Vec<(&'static str, Value)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn copies_are_limited_only_in_larger_clusters() {
+        let copies = vec![Copies::All, Copies::Three];
+        let options = NodesOptions { nodes: vec![1, 3, 5], copies, cpu_percent: 30, loads: Vec::new() };
+        assert_eq!(options.clusters(), [(1, 1), (3, 3), (5, 5), (5, 3)]);
+    }
 
     #[test]
     fn cpu_time_is_summed_by_node_and_program() {

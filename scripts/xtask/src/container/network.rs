@@ -11,7 +11,7 @@ use crate::steps::run_quiet;
 #[derive(Debug)]
 pub(crate) struct Bridge {
     name: String,
-    /// Address of the /29 network.
+    /// Address of the /28 network.
     subnet: u32,
 }
 
@@ -30,18 +30,18 @@ impl Bridge {
     /// conflict.
     pub(crate) fn new() -> anyhow::Result<Arc<Self>> {
         let pid = std::process::id();
-        // Eight addresses from the first half of the block for device tests (RFC 2544): network, containers, this
+        // Sixteen addresses from the first half of the block for device tests (RFC 2544): network, containers, this
         // machine, broadcast.
-        let subnet = u32::from(Ipv4Addr::new(198, 18, 0, 0)) | (pid % (1 << 13) * 8);
+        let subnet = u32::from(Ipv4Addr::new(198, 18, 0, 0)) | (pid % (1 << 12) * 16);
         let bridge = Self { name: format!("wk{pid}"), subnet };
-        let (name, host_address) = (&bridge.name, bridge.address(6));
+        let (name, host_address) = (&bridge.name, bridge.address(14));
         ip(&format!("link add {name} type bridge"))?;
-        ip(&format!("address add {host_address}/29 dev {name}"))?;
+        ip(&format!("address add {host_address}/28 dev {name}"))?;
         ip(&format!("link set {name} up"))?;
         Ok(Arc::new(bridge))
     }
 
-    /// Address of container `number`, from 1 to 5.
+    /// Address of container `number`, from 1 to 13.
     pub(crate) fn address(&self, number: u8) -> Ipv4Addr {
         Ipv4Addr::from(self.subnet | u32::from(number))
     }
@@ -57,7 +57,7 @@ impl Network {
         ip(&format!("netns add {name}"))?;
         ip(&format!("link add {name} type veth peer name eth0 netns {name}"))?;
         ip(&format!("link set {name} master {bridge_name} up"))?;
-        ip(&format!("-n {name} address add {address}/29 dev eth0"))?;
+        ip(&format!("-n {name} address add {address}/28 dev eth0"))?;
         ip(&format!("-n {name} link set eth0 up"))?;
         ip(&format!("-n {name} link set lo up"))?;
         Ok(network)

@@ -85,6 +85,12 @@ pub(crate) async fn run_with_original_config(run: &ScenarioRun) -> anyhow::Resul
     run_faults(run, ConfigStyle::OriginalCompose, &NODE_KILLS).await
 }
 
+/// Three copies survive the loss of only one node, so the faults that hit several nodes are left out.
+pub(crate) async fn run_with_three_copies(run: &ScenarioRun) -> anyhow::Result<()> {
+    let faults: Vec<Fault> = FAULTS.into_iter().filter(|fault| fault.keeps_quorum()).collect();
+    run_faults(run, ConfigStyle::ThreeCopies, &faults).await
+}
+
 /// A cluster under load.
 struct ClusterStorm {
     recorder: Arc<Recorder>,
@@ -95,7 +101,7 @@ struct ClusterStorm {
 }
 
 impl ClusterStorm {
-    /// Starts three nodes and the load. `None`: the test cannot run on this machine.
+    /// Starts the nodes and the load. `None`: the test cannot run on this machine.
     async fn start(
         run: &ScenarioRun,
         config_style: ConfigStyle,
@@ -194,13 +200,15 @@ async fn run_round_with_retry(
     unreachable!("the loop ends by itself")
 }
 
-/// Runs one fault. Before and after it, three nodes have complete replicas. Before it, each of them has shards.
+/// Runs one fault. Before and after it, all nodes have complete replicas. Before it, each of them has shards.
 async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<RecoveryTimes> {
     // The original's settings have the mode `release`, in which a node that is back waits 30 s for shards. But each
     // node is killed only once there, and has its shards until then.
     let serving = match cluster.config_style {
         ConfigStyle::OriginalCompose => cluster.wait_in_sync().await?,
-        ConfigStyle::Documented | ConfigStyle::NineNodes => cluster.wait_shards_spread().await?,
+        ConfigStyle::Documented | ConfigStyle::NineNodes | ConfigStyle::ThreeCopies => {
+            cluster.wait_shards_spread().await?
+        }
     };
     let injected_us = recorder.now_us();
     let injected_at = Instant::now();
@@ -221,7 +229,7 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
     cluster.undo(fault, serving, injected_at).await?;
     let serving_now = cluster.wait_in_sync().await?;
     if !cluster.has_shared_proxy() {
-        for node in (0..NODE_COUNT).filter(|node| may_disconnect(*node)) {
+        for node in (0..cluster.nodes.len()).filter(|node| may_disconnect(*node)) {
             cluster.wait_accepts_clients(node).await?;
         }
     }

@@ -192,6 +192,11 @@ impl ScenarioRun {
         crate::cluster::run_with_original_config(self).await
     }
 
+    /// Runs the faults of `nodes` on five nodes that keep three copies of the messages.
+    pub(crate) async fn copies(&self) -> anyhow::Result<()> {
+        crate::cluster::run_with_three_copies(self).await
+    }
+
     /// Adds six nodes to three, and removes them again. It always has one round.
     pub(crate) async fn growth(&self) -> anyhow::Result<()> {
         crate::cluster::growth::run(self).await

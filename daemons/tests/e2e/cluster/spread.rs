@@ -1,6 +1,8 @@
 //! Every node works: it answers reads, and its workers handle a share of the shards. Planned moves of shards are not
 //! noticed by clients.
 
+mod copies;
+
 use wk_testkit::shards::wait_home_counts;
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;

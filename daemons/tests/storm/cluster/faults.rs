@@ -1,4 +1,5 @@
-//! Faults in a cluster of three nodes, and the recovery from them. One node serves, and the other two are followers.
+//! Faults in a cluster, and the recovery from them. One node serves, and the others are followers. Faults of followers
+//! hit the first three nodes, which have the clients.
 
 use std::time::{Duration, Instant};
 
@@ -163,9 +164,7 @@ impl TestCluster {
             Fault::KillFollowerClusterDaemon => self.nodes[followers[0]].signal("cluster@0", Signal::SIGKILL).await,
             Fault::Partition(_) => self.network.set_link_up(machine_number(serving), false),
             Fault::PartitionFollower(_) => self.network.set_link_up(machine_number(followers[0]), false),
-            Fault::OneWayPartition(_) => followers.into_iter().try_for_each(|follower| {
-                self.network.set_reachable(machine_number(follower), machine_number(serving), false)
-            }),
+            Fault::OneWayPartition(_) => self.set_reaches_others(serving, false),
             Fault::Drain => self.run_nodes_command(serving, "drain", serving).await,
             Fault::Scale => self.scale(serving, 2).await,
             Fault::PowerCut => self.cut_power(&[serving]).await,
@@ -202,6 +201,13 @@ impl TestCluster {
         }
     }
 
+    /// Drops or passes the packets from one node to all others.
+    pub(super) fn set_reaches_others(&self, from: usize, is_reachable: bool) -> anyhow::Result<()> {
+        (0..self.nodes.len())
+            .filter(|to| *to != from)
+            .try_for_each(|to| self.network.set_reachable(machine_number(to), machine_number(from), is_reachable))
+    }
+
     /// Cuts or repairs the link between two nodes, in both directions.
     fn set_link_between(&self, nodes: [usize; 2], is_up: bool) -> anyhow::Result<()> {
         let [first, second] = nodes.map(machine_number);
@@ -229,10 +235,8 @@ impl TestCluster {
     pub(super) async fn heal_network(&self, fault: Fault, serving: usize, injected_at: Instant) -> anyhow::Result<()> {
         if let Fault::Partition(seconds) | Fault::PartitionFollower(seconds) | Fault::OneWayPartition(seconds) = fault {
             tokio::time::sleep(Duration::from_secs(seconds).saturating_sub(injected_at.elapsed())).await;
-            (0..NODE_COUNT).try_for_each(|node| self.network.set_link_up(machine_number(node), true))?;
-            (0..NODE_COUNT).filter(|follower| *follower != serving).try_for_each(|follower| {
-                self.network.set_reachable(machine_number(follower), machine_number(serving), true)
-            })?;
+            (0..self.nodes.len()).try_for_each(|node| self.network.set_link_up(machine_number(node), true))?;
+            self.set_reaches_others(serving, true)?;
         }
         Ok(())
     }

@@ -80,16 +80,26 @@ pub(super) enum ConfigStyle {
     OriginalCompose,
     /// Settings of `docs/cluster.md`, for a cluster that grows to nine nodes.
     NineNodes,
+    /// Settings of `docs/cluster.md`, for five nodes with `wkctl nodes copies 3`.
+    ThreeCopies,
 }
 
 impl ConfigStyle {
     /// Largest number of nodes.
     pub(super) fn machine_count(self) -> usize {
-        if self == Self::NineNodes { 9 } else { NODE_COUNT }
+        match self {
+            Self::Documented | Self::OriginalCompose => NODE_COUNT,
+            Self::ThreeCopies => 5,
+            Self::NineNodes => 9,
+        }
     }
 
     fn shard_count(self) -> u64 {
-        if self == Self::Documented { 4 } else { 16 }
+        match self {
+            Self::Documented => 4,
+            Self::ThreeCopies => 5,
+            Self::OriginalCompose | Self::NineNodes => 16,
+        }
     }
 }
 
@@ -108,7 +118,7 @@ impl TestCluster {
         let (folder, addresses) =
             (Node::create_dir()?, (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
         let proxy = match config_style {
-            ConfigStyle::Documented | ConfigStyle::NineNodes => None,
+            ConfigStyle::Documented | ConfigStyle::NineNodes | ConfigStyle::ThreeCopies => None,
             ConfigStyle::OriginalCompose => Some(Proxy::start(network.host_ip(), &addresses).await?),
         };
         let host_lines = (0..NODE_COUNT)
@@ -116,7 +126,8 @@ impl TestCluster {
             .collect::<String>();
         std::fs::write(folder.path().join(HOSTS_FILE), format!("127.0.0.1 localhost\n{host_lines}"))?;
         let disk = |n: usize| SimulatedDisk::new(&folder.path().join(n.to_string()));
-        let disks = if with_disks { (0..NODE_COUNT).map(disk).collect::<anyhow::Result<_>>()? } else { Vec::new() };
+        let disk_count = if with_disks { config_style.machine_count() } else { 0 };
+        let disks = (0..disk_count).map(disk).collect::<anyhow::Result<_>>()?;
         let mut cluster = Self {
             nodes: Vec::new(),
             apis: Vec::new(),
@@ -138,8 +149,21 @@ impl TestCluster {
             "no node says that {unreported:?} have no effect: {}",
             cluster.log_tail()
         );
+        if config_style == ConfigStyle::ThreeCopies {
+            cluster.grow_and_limit_copies().await.map_err(|err| err.context(cluster.log_tail()))?;
+        }
         cluster.wait_shards_spread().await.map_err(|err| err.context(cluster.log_tail()))?;
         Ok(cluster)
+    }
+
+    /// Starts the remaining nodes, and waits until each shard has only three replicas.
+    async fn grow_and_limit_copies(&mut self) -> anyhow::Result<()> {
+        while self.nodes.len() < self.config_style.machine_count() {
+            self.spawn_node()?;
+        }
+        let serving = self.wait_shards_spread().await?;
+        self.nodes[serving].wkctl_ok(&["nodes", "copies", "3", "--yes"]).await?;
+        self.wait_in_sync().await.map(drop)
     }
 
     /// Starts a node on the next machine, without waiting for it.
@@ -147,7 +171,7 @@ impl TestCluster {
         let n = self.nodes.len();
         let machine = self.network.machine(machine_number(n));
         let (machine, env) = match self.config_style {
-            ConfigStyle::Documented | ConfigStyle::NineNodes => (machine, Vec::new()),
+            ConfigStyle::Documented | ConfigStyle::NineNodes | ConfigStyle::ThreeCopies => (machine, Vec::new()),
             ConfigStyle::OriginalCompose => (
                 Machine { hosts_file: Some(self.proxy_and_dir.1.path().join(HOSTS_FILE)), ..machine },
                 compose_setup::node_env(machine_number(n), self.network.host_ip()),
@@ -284,11 +308,9 @@ impl TestCluster {
 
     /// Undoes all possible faults.
     pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
-        for n in 0..NODE_COUNT {
+        for n in 0..self.nodes.len() {
             self.network.set_link_up(machine_number(n), true)?;
-            (0..NODE_COUNT)
-                .filter(|to| *to != n)
-                .try_for_each(|to| self.network.set_reachable(machine_number(to), machine_number(n), true))?;
+            self.set_reaches_others(n, true)?;
             self.nodes[n].signal_all(Signal::SIGCONT)?;
             if self.nodes[n].running_pids()?.is_empty() {
                 self.nodes[n].respawn()?;
@@ -343,7 +365,8 @@ impl TestCluster {
                 && node["groups_missing"] == 0
                 && node["entries_behind"].as_u64().is_some_and(|behind| behind <= LAG_ENTRIES_MAX)
         };
-        Ok((nodes.len() != self.nodes.len() || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
+        let is_moving = status["shards_moving"].as_u64().is_some_and(|count| count > 0);
+        Ok((is_moving || nodes.len() != self.nodes.len() || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
     }
 
     /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of
@@ -373,7 +396,7 @@ impl TestCluster {
     }
 }
 
-/// Returns the messages in the replica of one node, and their number.
+/// Returns the messages in the replicas of one node, and their number. It reads shards that it lacks from their homes.
 async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRecords, u32)> {
     let client = ClusterDataClient::connect(wk_rpc::table::watch(
         node.runtime_dir().join(wk_rpc::table::NODE_SOCKET),
@@ -407,7 +430,7 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
 fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> String {
     let raft = match config_style {
         ConfigStyle::OriginalCompose => return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}"),
-        ConfigStyle::Documented => "",
+        ConfigStyle::Documented | ConfigStyle::ThreeCopies => "",
         ConfigStyle::NineNodes => SLOW_RAFT_CONFIG,
     };
     let peer = |n: usize| format!("{}@{}:{PEER_PORT}", node_id(n), node_ip(network, n));

@@ -63,8 +63,11 @@ pub const SENDBATCH_CONCURRENCY: usize = 64;
 /// A `/message/sendbatch` starts no message after this time. The response names the remaining users, and is sent before
 /// the request times out.
 pub const SENDBATCH_TIME_LIMIT: Duration = Duration::from_secs(20);
+/// Time after which the messages of a `/message/sendbatch` that still wait, as for a failover, count as failed.
+pub const SENDBATCH_DEADLINE: Duration = Duration::from_secs(28);
 const _: () = assert!(
-    SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(),
+    SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < SENDBATCH_DEADLINE.as_secs()
+        && SENDBATCH_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(),
     "the last messages are settled in time"
 );
 /// Largest `limit` of `/channel/messagesync`. Source: `docs/protocol/semantics.md` §8.

@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use wk_link::item::{Body as _, ChannelSend, Receivers};
 use wk_link::record::Message;
 use wk_types::channel::{
@@ -17,7 +17,7 @@ use crate::error::{ApiError, BUSY, INVALID_CHANNEL_ID, PAYLOAD_TOO_LARGE, intern
 use crate::events::append::register_stream;
 use crate::events::{SETTING_STREAM, idle};
 use crate::infra::text::{fnv1a64, hex};
-use crate::limits::{COMMAND_RECEIVERS_BYTES, SENDBATCH_CONCURRENCY, SENDBATCH_TIME_LIMIT};
+use crate::limits::{COMMAND_RECEIVERS_BYTES, SENDBATCH_CONCURRENCY, SENDBATCH_DEADLINE, SENDBATCH_TIME_LIMIT};
 use crate::node::{Node, NodeError};
 use crate::tags::{self, read_receivers};
 
@@ -194,12 +194,14 @@ pub async fn send_batch(
     };
     // COMPAT: blank uids are skipped, and are not reported as failed.
     let uids: Vec<String> = request.subscribers.iter().filter(|uid| !uid.trim().is_empty()).cloned().collect();
-    let deadline = Instant::now() + SENDBATCH_TIME_LIMIT;
+    let started = Instant::now();
     let sends = uids.into_iter().enumerate().map(|(index, uid)| {
         let (message, client_msg_no) = (request_for(&uid), batch_client_msg_no(base_msg_no, index));
         async move {
-            let sent = if Instant::now() < deadline {
-                send_idempotent(node, message, client_msg_no).await
+            let sent = if started.elapsed() < SENDBATCH_TIME_LIMIT {
+                let sent =
+                    timeout_at(started + SENDBATCH_DEADLINE, send_idempotent(node, message, client_msg_no)).await;
+                sent.unwrap_or_else(|_| Err(ApiError::bad_request(SEND_TIMED_OUT)))
             } else {
                 Err(ApiError::bad_request(BUSY))
             };

@@ -1,47 +1,59 @@
 //! Online backups: a snapshot of the state database and other files of the node, streamed to the caller as one archive.
 //!
-//! [`Backups`] makes one backup at a time, on a thread of low priority. [`files`] lists the files, [`part_writer`]
-//! limits the speed, and [`last_backup`] remembers the last backup. The crate `wk-backup` defines the format.
-//! [`crate::node::restore`] handles the first start after a restore.
+//! [`Backups`] makes one backup at a time, in a [`workspace`]. [`files`] lists the files, [`remote`] adds those of
+//! other nodes, [`part_writer`] limits the speed, and [`last_backup`] remembers the last backup. The crate `wk-backup`
+//! defines the format. [`crate::node::restore`] handles the first start after a restore.
 
 mod files;
 mod last_backup;
 mod part_writer;
+mod remote;
+mod workspace;
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use wk_backup::{BaseBackup, FORMAT_VERSION, Manifest, Writer, total_size};
+use wk_backup::{BackupPart, BaseBackup, FORMAT_VERSION, FORMAT_WITH_PARTS, FileEntry, Manifest, Writer, total_size};
 use wk_base::clock::unix_ms_u64;
 use wk_base::error::error_chain;
 use wk_proto::cluster::v1 as pb;
-use wk_store::{DataDb, StoreError, can_hard_link};
+use wk_store::StoreError;
 use wk_telemetry::IntGauge;
+use wk_types::NodeId;
 
 pub use files::ExtraFiles;
 pub use last_backup::LastBackup;
 pub use part_writer::PartResult;
+pub use workspace::remove_temp_files;
 
 use crate::config::Config;
-use crate::ids::IdService;
-use crate::read_pool::{Priority, ReadPool};
+use crate::limits::CLUSTER_NODES_MAX;
+use crate::node::{Reconciler, channel_group_id};
+use crate::peer::BackupConn;
 use crate::rpc::Dispatcher;
+use files::SourceFile;
 use part_writer::{DiskGuard, PartSink, PartWriter};
+use remote::{RemoteCheckpoint, RemoteFiles};
+use workspace::Workspace;
 
-/// Temporary copy of the state, in the folder of this daemon.
-const TEMP_FOLDER: &str = "backup";
 /// Maximum number of parts that wait for the caller.
 const QUEUED_PARTS_MAX: usize = 8;
 
 /// The backup has failed. The text names the failed step, and its file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
+    #[error("another backup is under way")]
+    Busy,
+    #[error("the full backup is of another cluster: make a full backup of this cluster")]
+    ForeignBase,
     /// The state could not be copied.
     #[error("copy the state")]
     Checkpoint(#[source] StoreError),
@@ -56,17 +68,33 @@ pub enum BackupError {
     /// The disk is too full for a backup.
     #[error("{0}")]
     DiskFull(String),
+    #[error("no node with the messages of shard {0} is reachable: bring one back, see `wkctl nodes`")]
+    ShardUnavailable(u16),
+    #[error("the replicas of shard {0} are moving: try again")]
+    ShardMoving(u16),
+    #[error("get the messages that node {node} keeps")]
+    Remote {
+        node: u16,
+        #[source]
+        source: io::Error,
+    },
     /// The caller is gone, or the node stops.
     #[error("the node is stopping")]
     Cancelled,
 }
 
 impl BackupError {
-    /// Converts the error, with all its causes, for the operator.
-    fn to_status(&self) -> Status {
-        let text = error_chain(self);
+    /// The error with all its causes, for the operator.
+    fn to_text(&self) -> String {
+        error_chain(self)
+    }
+
+    pub fn to_status(&self) -> Status {
+        let text = self.to_text();
         match self {
-            Self::DiskFull(_) => Status::aborted(text),
+            Self::Busy | Self::ShardMoving(_) => Status::resource_exhausted(text),
+            Self::ForeignBase => Status::failed_precondition(text),
+            Self::DiskFull(_) | Self::ShardUnavailable(_) | Self::Remote { .. } => Status::aborted(text),
             Self::Cancelled => Status::unavailable(text),
             Self::Checkpoint(_) | Self::File { .. } => Status::internal(text),
         }
@@ -80,19 +108,7 @@ fn file_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Back
         // `PartWriter` returns this error when the caller has disconnected or the node stops.
         io::ErrorKind::BrokenPipe => BackupError::Cancelled,
         io::ErrorKind::StorageFull => BackupError::DiskFull(source.to_string()),
-        _ => BackupError::File { step, path, source },
-    }
-}
-
-/// Removes the files of an interrupted backup.
-pub fn remove_temp_files(folder: &Path) {
-    let folder = folder.join(TEMP_FOLDER);
-    match fs::remove_dir_all(&folder) {
-        Err(err) if err.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%err, folder = %folder.display(),
-                "temporary files of a backup were not removed and use disk space");
-        }
-        _ => {}
+        _ => source.downcast().unwrap_or_else(|source| BackupError::File { step, path, source }),
     }
 }
 
@@ -124,119 +140,159 @@ impl Backups {
         &self.last_backup
     }
 
-    /// Begins a backup. It ends with its last part, with an error, or when the caller is gone. The returned oneshot
-    /// receiver completes when all temporary files are removed.
+    fn disk_guard(&self) -> DiskGuard {
+        DiskGuard { folder: self.folder.clone(), reserve_bytes: self.reserve_bytes }
+    }
+
+    /// Makes the checkpoints of a backup. Returns the receiver of its bytes, and the future that sends them. That ends
+    /// with the last byte, with an error, or when the caller is gone, and removes all temporary files.
     ///
-    /// # Errors
-    /// Another backup is in progress, or the caller's full backup belongs to another cluster.
-    pub fn start(
+    /// The order matters. Records of erasures are copied first, and the checkpoint of this node, which has the
+    /// metadata, comes last. So no user counts as erased whose data are in the backup, and no message lacks its
+    /// metadata.
+    pub async fn start(
         &self,
         dispatcher: &Dispatcher,
+        reconciler: Option<&Reconciler>,
         request: pb::BackupRequest,
         stop: CancellationToken,
-    ) -> Result<(mpsc::Receiver<PartResult>, oneshot::Receiver<()>), Status> {
-        let permit = Arc::clone(&self.semaphore)
-            .try_acquire_owned()
-            .map_err(|_| Status::resource_exhausted("another backup is under way"))?;
-        let cluster_id = &*dispatcher.shards.layout().cluster_id;
-        if !request.have_cluster.is_empty() && request.have_cluster != cluster_id {
-            return Err(Status::failed_precondition(
-                "the full backup is of another cluster: make a full backup of this cluster",
-            ));
+    ) -> Result<(mpsc::Receiver<PartResult>, impl Future<Output = ()> + use<>), BackupError> {
+        let permit = Arc::clone(&self.semaphore).try_acquire_owned().map_err(|_| BackupError::Busy)?;
+        let (workspace, shards) = (Workspace::for_local_backup(self.disk_guard(), permit)?, &dispatcher.shards);
+        if !request.have_cluster.is_empty() && *request.have_cluster != *shards.layout().cluster_id {
+            return Err(BackupError::ForeignBase);
         }
-        let manifest = Manifest {
-            format: FORMAT_VERSION,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster: cluster_id.to_owned(),
-            node: dispatcher.shards.groups().node().0,
-            features: dispatcher.shards.feature_level(),
-            security_settings: self.extra_files.security_settings.clone(),
-            ..Manifest::default()
+        let data_dir = self.extra_files.data_dir.clone();
+        let audit_files = workspace.run(move |folder| files::copy_audit_files(&data_dir, &folder)).await?;
+        let created_at_ms = unix_ms_u64();
+        let (parts, mut checkpoints) = request_checkpoints(dispatcher, reconciler).await?;
+        let is_local = |shard: &u16| !parts.iter().any(|part| part.shards.contains(shard));
+        let db_files = workspace.checkpoint(dispatcher, (0..shards.shard_count()).filter(is_local).collect()).await?;
+        // Small files come first, so that they are read right after their sizes, and an error is reported early.
+        let (extra_files, with_plugins) = (self.extra_files.clone(), !request.no_plugins);
+        let mut sources = workspace.run(move |_| extra_files.list(with_plugins)).await?;
+        sources.extend(audit_files.into_iter().chain(db_files));
+
+        let base_names: BTreeSet<&str> = request.have.iter().map(String::as_str).collect();
+        let mut base = BaseBackup { created_at_ms: request.since_ms, files: Vec::new() };
+        let mut files = Vec::new();
+        let mut is_needed = |entry: &FileEntry| {
+            let is_in_base = entry.name.starts_with("cluster/") && base_names.contains(entry.name.as_str());
+            if is_in_base { &mut base.files } else { &mut files }.push(entry.clone());
+            !is_in_base
         };
-        let disk_guard = DiskGuard { folder: self.folder.clone(), reserve_bytes: self.reserve_bytes };
-        let (db, id_service) = (dispatcher.shards.db().clone(), dispatcher.id_service.clone());
-        let job = BackupJob {
-            folder: self.folder.clone(),
-            extra_files: self.extra_files.clone(),
-            db,
-            id_service,
-            manifest,
-            request,
-            disk_guard,
-            _permit: permit,
+        sources.retain(|source| is_needed(&source.entry));
+        checkpoints.iter_mut().for_each(|checkpoint| checkpoint.files.retain(|(_, entry)| is_needed(entry)));
+        let id_times = checkpoints.iter().map(|checkpoint| checkpoint.id_time_max_ms);
+        let manifest = Manifest {
+            format: if parts.is_empty() { FORMAT_VERSION } else { FORMAT_WITH_PARTS },
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: shards.layout().cluster_id.to_string(),
+            node: shards.groups().node().0,
+            features: shards.feature_level(),
+            created_at_ms,
+            id_time_max_ms: id_times.fold(dispatcher.id_service.ceiling_ms(), u64::max),
+            base: Some(base).filter(|base| base.created_at_ms > 0),
+            security_settings: self.extra_files.security_settings.clone(),
+            parts,
+            files,
         };
         let (parts_tx, parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
-        let (done_tx, done_rx) = oneshot::channel::<()>();
-        let pool =
-            ReadPool::start(1, Priority::Low).map_err(|err| Status::unavailable(format!("start a thread: {err}")))?;
-        // The job holds the last handle of its thread, so the thread ends with it.
-        let keep_alive = pool.clone();
-        let run = move || {
-            job.run(&PartSink { tx: parts_tx, stop });
-            drop((keep_alive, done_tx));
+        let (remote_files, pull) = RemoteFiles::new(checkpoints);
+        let (sink, disk_guard) = (PartSink { tx: parts_tx, stop }, workspace.disk_guard().clone());
+        let archive = Archive { manifest, sources, remote_files, bytes_per_s: request.bytes_per_s, disk_guard };
+        let send = async move {
+            let job_sink = sink.clone();
+            let (result, _) =
+                tokio::join!(workspace.run(move |_| archive.write(&job_sink)), sink.stop.run_until_cancelled(pull));
+            workspace.close().await;
+            if let Err(error) = result {
+                tracing::warn!(err = error.to_text(), "a backup did not complete");
+                // The caller may be gone.
+                sink.stop.run_until_cancelled(sink.tx.send(Err(error.to_status()))).await;
+            }
         };
-        pool.submit(run).map_err(|refusal| refusal.to_status())?;
-        Ok((parts_rx, done_rx))
+        Ok((parts_rx, send))
+    }
+
+    /// Contributes to the backups that other nodes make. Runs until `stop`.
+    pub async fn serve_other_nodes(
+        self: Arc<Self>,
+        conns: mpsc::Receiver<BackupConn>,
+        dispatcher: Arc<Dispatcher>,
+        stop: CancellationToken,
+    ) {
+        let serve = |(number, mut conn): (usize, BackupConn)| {
+            let (this, dispatcher, stop) = (&self, &dispatcher, &stop);
+            async move {
+                let workspace = Workspace::for_other_node(this.disk_guard(), number);
+                let serving = remote::serve(&mut conn, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
+                if let Some(Err(err)) = stop.run_until_cancelled(serving).await {
+                    tracing::warn!(%err, "the backup of another node did not get the messages of this node");
+                }
+                if let Ok(workspace) = workspace {
+                    workspace.close().await;
+                }
+            }
+        };
+        // The timers of all nodes may start their backups at the same time.
+        let conns = ReceiverStream::new(conns).take_until(stop.cancelled());
+        conns.enumerate().for_each_concurrent(CLUSTER_NODES_MAX, serve).await;
     }
 }
 
-struct BackupJob {
-    folder: PathBuf,
-    extra_files: ExtraFiles,
-    db: DataDb,
-    id_service: IdService,
-    /// Manifest, still without times and files.
+/// Gets checkpoints from other nodes for the shards that this node lacks.
+async fn request_checkpoints(
+    dispatcher: &Dispatcher,
+    reconciler: Option<&Reconciler>,
+) -> Result<(Vec<BackupPart>, Vec<RemoteCheckpoint>), BackupError> {
+    let Some(reconciler) = reconciler else { return Ok(Default::default()) };
+    let (shards, peers) = (&dispatcher.shards, reconciler.links().calls());
+    let members = shards.cluster_state().members();
+    let view = reconciler.replica_view(&members);
+    let sources_of = |shard: u16| {
+        let sources = view.sources(&members, channel_group_id(shard)).into_iter();
+        (shard, sources.filter(|node| *node != shards.groups().node()).collect())
+    };
+    let missing = (0..shards.shard_count()).filter(|shard| !shards.can_read(&members, *shard));
+    let (mut sources, mut last_error): (BTreeMap<u16, Vec<NodeId>>, _) = (missing.map(sources_of).collect(), None);
+    loop {
+        let parts = remote::choose_parts(sources.clone()).map_err(|error| last_error.take().unwrap_or(error))?;
+        match try_join_all(parts.iter().map(|part| RemoteCheckpoint::request(&peers, part))).await {
+            // The node may be behind, or short of disk space, so the other replicas are tried.
+            Err(error @ BackupError::Remote { node, .. }) => {
+                sources.values_mut().for_each(|nodes| nodes.retain(|id| id.0 != node));
+                last_error = Some(error);
+            }
+            checkpoints => return Ok((parts, checkpoints?)),
+        }
+    }
+}
+
+/// Everything that is written into the backup file.
+struct Archive {
     manifest: Manifest,
-    request: pb::BackupRequest,
+    /// The first files of the manifest. The others are in `remote_files`.
+    sources: Vec<SourceFile>,
+    remote_files: RemoteFiles,
+    bytes_per_s: u64,
     disk_guard: DiskGuard,
-    _permit: OwnedSemaphorePermit,
 }
 
-impl BackupJob {
-    fn run(mut self, sink: &PartSink) {
-        let result = self.write_archive(sink);
-        remove_temp_files(&self.folder);
-        if let Err(error) = result {
-            let status = error.to_status();
-            tracing::warn!(err = status.message(), "a backup did not complete");
-            // The caller may be gone.
-            sink.send(Err(status));
-        }
-    }
-
-    fn write_archive(&mut self, sink: &PartSink) -> Result<(), BackupError> {
-        self.disk_guard.check().map_err(file_error("write", &self.folder))?;
-        let folder = self.folder.join(TEMP_FOLDER);
-        fs::create_dir_all(&folder).map_err(file_error("make", &folder))?;
-        if !can_hard_link(self.db.path(), &folder) {
-            // RocksDB has to copy the files in this case, and does not check the free space.
-            self.disk_guard.check_for_copy(self.db.stats().files_bytes).map_err(file_error("write", &folder))?;
-        }
-        let checkpoint = folder.join("data");
-        let audit_files = files::copy_audit_files(&self.extra_files.data_dir, &folder)?;
-        let mut manifest = std::mem::take(&mut self.manifest);
-        manifest.created_at_ms = unix_ms_u64();
-        self.db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
-        manifest.id_time_max_ms = self.id_service.ceiling_ms();
-        let base_names: BTreeSet<&str> = self.request.have.iter().map(String::as_str).collect();
-        let (in_base, db_files) = files::list_db_files(&checkpoint)?
-            .into_iter()
-            .partition::<Vec<_>, _>(|source| base_names.contains(source.entry.name.as_str()));
-        // Small files come first, so that a read error is reported early.
-        let sources: Vec<_> =
-            self.extra_files.list(!self.request.no_plugins)?.into_iter().chain(audit_files).chain(db_files).collect();
-        manifest.files = sources.iter().map(|source| source.entry.clone()).collect();
-        let base = BaseBackup {
-            created_at_ms: self.request.since_ms,
-            files: in_base.into_iter().map(|source| source.entry).collect(),
-        };
-        manifest.base = Some(base).filter(|base| base.created_at_ms > 0);
-        let total_bytes = total_size(&manifest).map_err(file_error("list", &self.folder))?;
-        let part_writer = PartWriter::new(sink, total_bytes, self.request.bytes_per_s, &self.disk_guard);
-        let mut writer = Writer::new(part_writer, manifest).map_err(file_error("list", &self.folder))?;
+impl Archive {
+    /// Blocking.
+    fn write(self, sink: &PartSink) -> Result<(), BackupError> {
+        let Self { manifest, sources, mut remote_files, bytes_per_s, disk_guard } = self;
+        let (folder, entries) = (&disk_guard.folder, manifest.files.clone());
+        let total_bytes = total_size(&manifest).map_err(file_error("list", folder))?;
+        let part_writer = PartWriter::new(sink, total_bytes, bytes_per_s, &disk_guard);
+        let mut writer = Writer::new(part_writer, manifest).map_err(file_error("list", folder))?;
         for source in &sources {
             writer.write_file(source.open()?).map_err(file_error("read", &source.path))?;
         }
-        writer.finish().map_err(file_error("list", &self.folder)).map(drop)
+        for FileEntry { name, bytes, .. } in entries.iter().skip(sources.len()) {
+            writer.write_file(remote_files.by_ref().take(*bytes)).map_err(file_error("read", Path::new(name)))?;
+        }
+        writer.finish().map_err(file_error("list", folder)).map(drop)
     }
 }

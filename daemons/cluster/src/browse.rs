@@ -2,7 +2,8 @@
 //!
 //! [`find_messages()`] finds single messages of one channel, [`list_edited()`] lists edited messages, and
 //! [`search_messages()`] filters the messages of all channels. [`list_channels()`] and [`list_rows()`] list the rows of
-//! a bucket, and [`AgeCache`] lists the newest rows of all buckets.
+//! a bucket, and [`AgeCache`] lists the newest rows of all buckets. If other nodes keep some shards, each node reads
+//! the buckets that its handle of the database covers, and [`merge`] combines the pages.
 
 mod age_cache;
 mod by_activity;
@@ -13,6 +14,7 @@ mod find;
 mod id_lookup;
 mod import_claims;
 mod list;
+mod merge;
 mod message_log;
 mod msg_no_lookup;
 mod revalidate;
@@ -24,7 +26,8 @@ pub use by_activity::list_by_activity;
 pub use edited::list_edited;
 pub use find::{channel_size_bytes, find_messages, try_find_quickly};
 pub use list::{list_channels, list_rows};
+pub use merge::{merge_channels, merge_newest, merge_search};
 pub(crate) use message_log::{MessageLog, decode_message, id_time_s};
 pub use revalidate::revalidate;
 pub(crate) use search::decode_channel;
-pub use search::search_messages;
+pub use search::{SearchMode, estimate_search_key, search_messages, search_timeout};

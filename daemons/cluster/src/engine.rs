@@ -5,25 +5,22 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1::admin_server::AdminServer;
 use wk_proto::cluster::v1::data_server::DataServer;
 use wk_proto::cluster::v1::nodes_server::NodesServer;
 use wk_raft::{Group, Groups, Network, NoNetwork, ProposeError, RaftOptions};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_store::{DataDb, GroupId, LogWriter, Options, RaftDb, StoreError, WriterOptions};
-use wk_types::{Bucket, NodeId};
+use wk_store::{DataDb, GroupId, LogWriter, RaftDb, StoreError, WriterOptions};
 
 use crate::append::{Appender, WriteGate};
-use crate::backup::{self, Backups};
+use crate::backup::Backups;
 use crate::config::Config;
-use crate::ids::{IdService, recovery};
+use crate::ids::IdService;
 use crate::limits::{READER_THREADS, SEARCH_THREADS, SLOW_READER_THREADS, WAIT_REPORT_INTERVAL};
 use crate::maintenance::{self, Maintenance, blocking_flush};
 use crate::metrics::Metrics;
@@ -31,10 +28,9 @@ use crate::node::reconciler::LocalNode;
 use crate::node::shards::{GroupContext, OpenGroupError, open_group};
 use crate::node::{
     ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Placement,
-    Reconciler, Shards, channel_group_id, empty_folder, reconciler, restore,
+    Reconciler, Shards, channel_group_id,
 };
-use crate::peer::join::{self, JoinError};
-use crate::peer::{LinkSettings, PeerCalls, PeerLinks};
+use crate::peer::{PeerCalls, PeerLinks};
 use crate::read_pool::{Priority, ReadPool};
 use crate::retention::{Remover, Sweeper};
 use crate::routing::{Barrier, Forwarder};
@@ -43,9 +39,12 @@ use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
 use crate::rpc::{DataService, Dispatcher};
 
+use storage::{OpenedStorage, open_storage_and_links};
+
 pub use error::OpenError;
 
 mod error;
+mod storage;
 
 /// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for
 /// message ids needs only the store.
@@ -86,19 +85,6 @@ pub struct Engine {
     locks: LocksService,
     failover: Option<Failover>,
     _lock: DataLock,
-}
-
-/// Result of the first steps of a start.
-struct OpenedStorage {
-    lock: DataLock,
-    identity: Identity,
-    db: DataDb,
-    raft_db: RaftDb,
-    /// Groups that have been written to.
-    groups: Vec<GroupId>,
-    loss_accepted: bool,
-    /// A part of the log is lost here, and other nodes still have it.
-    log_lost: bool,
 }
 
 /// Builds the parts that carry out requests, with their threads. `peers`: `None` if this node is alone.
@@ -149,9 +135,10 @@ async fn open_groups(
     let node_group = open_node_group(config, context, storage.identity.joined, &on_waiting).await?;
     let layout = agree_on_layout(config, context, &node_group, &storage.identity).await?;
     on_stage(StartupStage::NodeRaft);
-    let is_multi_node = storage.identity.joined || context.cluster_state.members().serving_node().is_some();
-    let channel_groups =
-        if is_multi_node { (0..layout.shard_count).map(channel_group_id).collect() } else { storage.groups.clone() };
+    let members = context.cluster_state.members();
+    let is_multi_node = storage.identity.joined || members.serving_node().is_some();
+    let is_needed = |id: &GroupId| storage.groups.contains(id) || (is_multi_node && members.keeps(config.node, *id));
+    let channel_groups: Vec<GroupId> = (0..layout.shard_count).map(channel_group_id).filter(is_needed).collect();
     let shards = Shards::new(context.clone(), layout);
     // Slot and channel groups are independent, so they open concurrently and share their log syncs.
     let slots = async { shards.open_slot_groups().await.map(|()| on_stage(StartupStage::SlotRaft)) };
@@ -225,7 +212,8 @@ impl Engine {
             )
             .run(stop.clone()),
         );
-        let failover = start_failover(config, &nodes, &dispatcher.id_service, &tasks, &stop);
+        let backups = Arc::new(Backups::new(config, metrics.last_backup_time.clone()));
+        let failover = start_cluster_tasks(config, &nodes, (&dispatcher, &backups), &tasks, &stop);
         tasks.spawn(maintenance::raise_features(
             node_group,
             cluster_state,
@@ -244,7 +232,7 @@ impl Engine {
             groups = storage.groups.len(), "node is open");
         Ok(Self {
             dispatcher,
-            backups: Arc::new(Backups::new(config, metrics.last_backup_time.clone())),
+            backups,
             groups,
             db: storage.db,
             log_writer,
@@ -296,7 +284,13 @@ impl Engine {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (tasks, stop) = (self.stream_tasks.clone(), self.streams_stop.clone());
-        let admin = AdminService::new(Arc::clone(&self.dispatcher), Arc::clone(&self.backups), tasks, stop);
+        let admin = AdminService::new(
+            Arc::clone(&self.dispatcher),
+            Arc::clone(&self.backups),
+            self.reconciler().cloned(),
+            tasks,
+            stop,
+        );
         Routes::new(data)
             .add_service(NodesServer::new(self.nodes.clone()))
             .add_service(self.locks.clone().into_server())
@@ -336,15 +330,20 @@ impl Engine {
     }
 }
 
-/// Starts the tasks that choose the serving node, the leaders and the homes of the shards. `None`: this node is alone.
-fn start_failover(
+/// Starts the tasks that choose the serving node, the leaders, the homes and the replicas of the shards, and the one
+/// that contributes to the backups of other nodes. `None`: this node is alone.
+fn start_cluster_tasks(
     config: &Config,
     nodes: &NodesService,
-    ids: &IdService,
+    (dispatcher, backups): (&Arc<Dispatcher>, &Arc<Backups>),
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Option<Failover> {
-    let failover = Failover::new(nodes.reconciler()?.clone(), ids.clone());
+    let reconciler = nodes.reconciler()?;
+    tasks.spawn(reconciler.clone().maintain_replicas(stop.clone()));
+    let backup_conns = reconciler.links().calls().accept_backups();
+    tasks.spawn(Arc::clone(backups).serve_other_nodes(backup_conns, Arc::clone(dispatcher), stop.clone()));
+    let failover = Failover::new(reconciler.clone(), dispatcher.id_service.clone());
     tasks.spawn(failover.clone().run(stop.clone()));
     tasks.spawn(failover.clone().track_newest_id(stop.clone()));
     let placement = Placement::new(failover.reconciler().clone(), config.stable_after);
@@ -378,185 +377,6 @@ fn explain_log_loss(error: OpenError, raft_folder: &Path) -> OpenError {
             source: source @ wk_raft::OpenError::LogBehindState { .. }, ..
         }) => OpenError::Store(RaftDb::missing_log_error(raft_folder, source.to_string())),
         other => other,
-    }
-}
-
-/// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
-async fn open_storage_and_links(
-    config: &Config,
-    on_stage: &impl Fn(StartupStage),
-) -> Result<(OpenedStorage, Option<PeerLinks>), OpenError> {
-    let (links, cluster_id) = find_cluster(config, on_stage).await?;
-    let owned_config = config.clone();
-    let storage = spawn_blocking(move || open_databases(&owned_config, cluster_id.as_deref()))
-        .await
-        .map_err(OpenError::BlockingTask)??;
-    let members = Members::load(&storage.db).map_err(OpenError::Read)?;
-    if members.is_removed(config.node) {
-        return Err(OpenError::NodeRemoved { node: config.node });
-    }
-    let (identity, has_peers) = (&storage.identity, members.serving_node().is_some());
-    if (has_peers || identity.joined) && !config.peers.is_multi_node(config.node) {
-        return Err(OpenError::MissingPeerConfig);
-    }
-    let links = match links {
-        Some(links) => links,
-        None if config.peers.is_multi_node(config.node) => open_links(config, &identity.cluster_id, on_stage)?,
-        None => {
-            on_stage(StartupStage::PeerPort);
-            return Ok((storage, None));
-        }
-    };
-    links.set_cluster_id(&identity.cluster_id);
-    if members.voters().iter().all(|voter| *voter == config.node) && !identity.joined {
-        check_seed_clusters(config, &links, &identity.cluster_id).await?;
-    }
-    if has_peers {
-        // The groups need the votes of these nodes to start.
-        links.set_peers(reconciler::peer_addresses(&members, config.node));
-    }
-    Ok((storage, Some(links)))
-}
-
-/// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a
-/// seed belongs to another cluster.
-async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: &str) -> Result<(), OpenError> {
-    let seeds = config.peers.seeds.iter().filter(|seed| seed.id != config.node.0).map(|seed| seed.addr.to_string());
-    let queries = seeds.map(async |seed| (links.cluster_id_at(&seed).await, seed));
-    for (response, seed) in join_all(queries).await {
-        match response {
-            Ok(seed_cluster) if !seed_cluster.is_empty() && seed_cluster != local_cluster => {
-                return Err(OpenError::ForeignSeed { seed, folder: config.backup_files.data_dir.clone() });
-            }
-            Ok(_) => {}
-            Err(err) => {
-                tracing::warn!(seed, %err, "no cluster is found at cluster.seed: this node serves the data that it has")
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Opens the port for other nodes.
-fn open_links(config: &Config, cluster_id: &str, on_stage: &impl Fn(StartupStage)) -> Result<PeerLinks, OpenError> {
-    let peers = &config.peers;
-    let link_settings = LinkSettings {
-        node: config.node,
-        listen: peers.listen.0,
-        token: peers.token.clone(),
-        insecure: peers.insecure,
-        raft_lease: config.raft.election_timeout_max,
-        init_nodes: peers.init_nodes.clone(),
-        seeds: peers.seeds.clone(),
-        server_addr: peers.server_addr.clone(),
-        address_file: Some(config.folder.join("places")),
-    };
-    let links = PeerLinks::open(link_settings, cluster_id)
-        .map_err(|source| OpenError::PeerPort { address: peers.listen.0, source })?;
-    on_stage(StartupStage::PeerPort);
-    Ok(links)
-}
-
-/// If the data folder is empty and other nodes are configured, joins their cluster. Returns the connections to the
-/// other nodes, and the id of the joined cluster, if any.
-async fn find_cluster(
-    config: &Config,
-    on_stage: &impl Fn(StartupStage),
-) -> Result<(Option<PeerLinks>, Option<String>), OpenError> {
-    let is_empty = empty_folder::is_fresh(config);
-    if is_empty {
-        empty_folder::check_no_other_data(&config.backup_files)?;
-    }
-    if !is_empty || config.peers.other_nodes(config.node).next().is_none() {
-        let is_own_seed = is_empty && !config.peers.seeds.is_empty();
-        return if is_own_seed { Err(JoinError::SeedIsSelf { node: config.node }.into()) } else { Ok((None, None)) };
-    }
-    let links = open_links(config, "", on_stage)?;
-    let cluster_id = join::find_cluster(&links, config, &|reason| on_stage(StartupStage::Waiting(reason))).await?;
-    Ok((Some(links), cluster_id))
-}
-
-/// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this
-/// node has just joined. Blocking.
-fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedStorage, OpenError> {
-    let lock = DataLock::acquire(&config.folder)?;
-    let data_folder = config.folder.join("data");
-    let options = Options::new(config.cache_bytes).with_write_buffers(config.write_buffer_bytes);
-    let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay));
-    options.accepted_loss.clone_from(&config.accepted_loss);
-    options.disk_reserve_bytes = config.disk_reserve_bytes;
-    backup::remove_temp_files(&config.folder);
-    restore::finish_restore(config, &options, unix_ms())?;
-    let (has_state, has_log) = (data_folder.join("CURRENT").exists(), RaftDb::exists(&config.raft_folder));
-    let mut identity = match cluster_id {
-        Some(cluster_id) => Identity::create_joined(&config.folder, config.node, cluster_id)?,
-        None => Identity::load_or_create(&config.folder, config.node, has_state || has_log)?,
-    };
-    if !options.accepted_loss.is_empty() {
-        tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: remove it after this start");
-    }
-    let mut log_lost = false;
-    if has_state && !has_log && !RaftDb::is_loss_accepted(&config.raft_folder, &options) {
-        // A single node creates no new log here, because the disk with the old log may not be mounted yet.
-        let db = DataDb::open(&data_folder, &options).map_err(OpenError::Store)?;
-        if !db.applied_groups().map_err(OpenError::Read)?.is_empty() {
-            let what = "there is no log, although the state was written with one: is its disk mounted?".into();
-            accept_loss_if_replicated(&db, config.node, RaftDb::missing_log_error(&config.raft_folder, what))?;
-            log_lost = true;
-        }
-    }
-    let (raft_db, db) = std::thread::scope(|scope| {
-        let raft_db = scope.spawn(|| RaftDb::open(&config.raft_folder, &options));
-        let db = DataDb::open(&data_folder, &options);
-        (raft_db.join(), db)
-    });
-    let raft_db = raft_db
-        .map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
-    let db = db.map_err(OpenError::Store)?;
-    let raft_db = match raft_db {
-        Err(error @ wk_store::OpenError::LogLoss { .. }) => {
-            options.accepted_loss = accept_loss_if_replicated(&db, config.node, error)?;
-            log_lost = true;
-            RaftDb::open(&config.raft_folder, &options)
-        }
-        result => result,
-    };
-    let raft_db = raft_db.map_err(OpenError::Store)?;
-    if !identity.joined && wk_raft::needs_reset(&raft_db, NODE_GROUP).map_err(OpenError::Read)? {
-        // This node has discarded its replica of the node group, including the list of members. Without this step the
-        // node would believe that it is alone.
-        identity = Identity::create_joined(&config.folder, config.node, &identity.cluster_id)?;
-    }
-    let mut groups = raft_db.groups().map_err(OpenError::Read)?;
-    let loss_accepted = !log_lost && RaftDb::is_loss_accepted(&config.raft_folder, &options);
-    if loss_accepted || log_lost {
-        // The groups are taken from the state, because a lost log does not list them.
-        groups.extend(db.applied_groups().map_err(OpenError::Read)?);
-        groups.sort_unstable();
-        groups.dedup();
-        // The lost log also recorded which message ids were in use.
-        recovery::raise_ceiling(
-            &raft_db,
-            0,
-            recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::Read)?,
-            unix_ms(),
-        )
-        .map_err(OpenError::Read)?;
-    }
-    Ok(OpenedStorage { lock, identity, db, raft_db, groups, loss_accepted, log_lost })
-}
-
-/// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If
-/// there are no other voters, returns `error`.
-fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenError) -> Result<String, OpenError> {
-    let has_other_voters = Members::load(db).map_err(OpenError::Read)?.voters().into_iter().any(|voter| voter != node);
-    match error {
-        wk_store::OpenError::LogLoss { folder, what, accept_token } if has_other_voters => {
-            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it \
-                from the others, and does not count as a replica until then");
-            Ok(accept_token)
-        }
-        error => Err(OpenError::Store(error)),
     }
 }
 

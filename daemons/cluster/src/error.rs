@@ -61,6 +61,16 @@ impl Refusal {
         ProposeError::NoLeader.into()
     }
 
+    /// Whether the request was not carried out, and may succeed when its group has a leader.
+    pub fn is_no_leader(&self) -> bool {
+        matches!(self.code, Code::NotLeader | Code::NoLeader)
+    }
+
+    /// Another node has sent a reply that does not fit the request.
+    pub fn mismatched_reply() -> Self {
+        Self::not_ready("the reply of another node does not fit the request")
+    }
+
     /// The sender does not own the bucket any more.
     pub fn fenced(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Fenced, detail: detail.into(), retry_after_ms: 0 }

@@ -269,6 +269,10 @@ pub const SLOW_LINK_REPORT_TTL: Duration = Duration::from_secs(5);
 pub const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Like [`BARRIER_TIMEOUT`], for the queries of a partial lookup.
 pub const PARTIAL_BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Longest time that a partial lookup waits for the answers of another node.
+pub const PARTIAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay before a read is repeated, because the node with its messages is not available.
+pub const REMOTE_READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of one step of a barrier: the request to a leader, or applying the entries that it names.
 pub const BARRIER_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks whether its group has a leader.

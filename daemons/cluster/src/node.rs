@@ -23,6 +23,7 @@ mod placement;
 pub(crate) mod process_problems;
 pub mod reconciler;
 pub mod remote_processes;
+pub mod replicas;
 
 pub use failover::Failover;
 pub use identity::{DataLock, Identity, IdentityError};

@@ -22,6 +22,7 @@
 
 mod acceptor;
 mod address_book;
+mod backup;
 mod client;
 #[cfg(test)]
 mod compat_tests;
@@ -40,6 +41,7 @@ mod tls;
 pub mod tracker;
 pub mod tunnel;
 
+pub use backup::BackupConn;
 pub use forwarding::{ForwardHandler, PeerCalls};
 pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
 pub use processes::ProcessDirectory;

@@ -1,6 +1,7 @@
 //! Response to one request of a data stream.
 
 use tokio::sync::mpsc;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -21,6 +22,8 @@ pub struct PendingResponse {
     permit: Option<mpsc::OwnedPermit<StreamItem>>,
     in_flight: IntGauge,
     node_status: NodeStatus,
+    /// Keeps the replicas that the request reads.
+    pin: Option<TaskTrackerToken>,
 }
 
 /// State of the node that is sent with every response.
@@ -40,7 +43,14 @@ impl PendingResponse {
     /// not sent yet.
     pub fn new(id: u64, permit: mpsc::OwnedPermit<StreamItem>, in_flight: IntGauge, node_status: NodeStatus) -> Self {
         in_flight.inc();
-        Self { id, permit: Some(permit), in_flight, node_status }
+        Self { id, permit: Some(permit), in_flight, node_status, pin: None }
+    }
+
+    /// Holds a result of [`crate::node::Shards::pin_replicas`] until the response is sent.
+    #[must_use]
+    pub fn with_pin(mut self, pin: TaskTrackerToken) -> Self {
+        self.pin = Some(pin);
+        self
     }
 
     pub fn respond(self, result: ReplyResult) {

@@ -21,7 +21,7 @@ use wk_telemetry::OkOrReport as _;
 use wk_types::channel::strip_cmd_suffix;
 
 pub use limits::{RetentionLimits, RetentionSettings};
-pub use reclaim::Reclaimer;
+pub use reclaim::{Reclaimer, stored_bytes};
 pub use removal::Remover;
 pub use sweeper::Sweeper;
 

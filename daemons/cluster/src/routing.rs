@@ -1,14 +1,16 @@
 //! Lets any node of a cluster answer any request (`docs/cluster-internals.md` §14): reads wait for a [`Barrier`], and
-//! the [`Forwarder`] takes writes to the leaders of their groups. [`Route`] says what a request needs.
+//! the [`Forwarder`] takes writes to the leaders of their groups. [`Route`] says what a request needs, and
+//! [`split`] divides a read among several nodes.
 
 mod barrier;
 mod forwarder;
 mod route;
+pub mod split;
 mod waiters;
 
 pub use barrier::Barrier;
 pub use forwarder::Forwarder;
-pub use route::{Route, shard_of_query};
+pub use route::{ReadSet, Route, shard_of_query};
 
 use wk_raft::Group;
 use wk_types::NodeId;

@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod data;
 mod edit;
+mod gather;
 mod health;
 mod import;
 pub mod locks;

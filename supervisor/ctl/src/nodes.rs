@@ -113,7 +113,9 @@ pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Opt
         "waits a minute for node {} to confirm the newest messages; without an answer the backup {fallback}",
         unreachable.join(" and node ")
     );
-    (2 * unreachable.len() >= reply.votes.len()).then_some(text).filter(|_| !unreachable.is_empty())
+    (reply.no_majority || 2 * unreachable.len() >= reply.votes.len())
+        .then_some(text)
+        .filter(|_| !unreachable.is_empty())
 }
 
 fn is_reachable(reply: &NodesReply, id: u32) -> bool {

@@ -30,6 +30,8 @@ use crate::types::{
     to_raw_node_id,
 };
 
+pub use membership::CommittedMembers;
+
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;
 
 /// Role of this node in a group.

@@ -19,7 +19,7 @@ use crate::adapter::{FatalHook, Position, Progress, StateMachineAdapter};
 use crate::append;
 use crate::codec;
 use crate::error::{GroupError, OpenError};
-use crate::group::{Group, Inner, Raft, is_sole_member};
+use crate::group::{CommittedMembers, Group, Inner, Raft, is_sole_member};
 use crate::limits::{API_CHANNEL_HEADROOM, FINAL_PURGE_STEP_ENTRIES, OPEN_CONCURRENCY, SNAPSHOT_TIMEOUT};
 use crate::log_store::GroupLog;
 use crate::log_store::defects::{ReplicaDefects, unknown_log_id};
@@ -426,8 +426,12 @@ impl Groups {
     /// [`GroupError::Fatal`]: the log cannot be written. The next process will find the difference again.
     pub async fn mark_diverged_for_reset(&self, now_ms: i64) -> Result<(), GroupError> {
         for group in self.list().into_iter().filter(Group::has_diverged) {
-            let defects =
-                ReplicaDefects { required_log_id: Some(unknown_log_id()), needs_reset: true, diverged_at_ms: now_ms };
+            let defects = ReplicaDefects {
+                required_log_id: Some(unknown_log_id()),
+                needs_reset: true,
+                diverged_at_ms: now_ms,
+                ..group.inner.log.defects()
+            };
             group.inner.log.set_defects(defects).await.map_err(|_| GroupError::Fatal)?;
         }
         Ok(())
@@ -439,6 +443,28 @@ impl Groups {
         group.shutdown().await;
         let flushed = group.inner.progress.flushed.lock().clone();
         self.shared.states.lock().insert(id, GroupState::Closed(flushed));
+    }
+
+    /// Closes a group of which this node is no longer a member, and deletes its log and its rows. The vote stays,
+    /// because the node may join again. `members`: committed members without this node.
+    ///
+    /// # Errors
+    /// A database cannot be written. The process must then end.
+    ///
+    /// # Cancel safety
+    /// After a cancelled call or a crash, rows without a log may be left. The group can be opened and deleted again.
+    pub async fn delete(&self, id: GroupId, members: &CommittedMembers) -> Result<(), StoreError> {
+        let Some(group) = self.get(id) else { return Ok(()) };
+        self.close(id).await;
+        let (log, rows) = (&group.inner.log, group.inner.rows.clone());
+        let removed_by = Some(codec::log_id(members.term, members.index));
+        // If the node was added again at the last moment, the entries that it has confirmed since then count as lost.
+        let required_log_id = log.last().filter(|_| group.membership_index() > members.index);
+        let defects = ReplicaDefects { required_log_id, needs_reset: false, removed_by, ..log.defects() };
+        log.clear(defects).await.map_err(|error| StoreError::Write(error.into()))?;
+        tokio::task::spawn_blocking(move || rows.remove()).await.unwrap_or(Err(StoreError::Stopped))?;
+        self.shared.states.lock().remove(&id);
+        Ok(())
     }
 
     /// Stops all groups. Proposals in flight are answered, perhaps with an unknown outcome. The caller should flush

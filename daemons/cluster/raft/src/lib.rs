@@ -48,7 +48,7 @@ mod types;
 pub use adapter::FatalHook;
 pub use codec::RestoredGroup;
 pub use error::{GroupError, OpenError, ProposeError, ReadError};
-pub use group::{Follower, Group, LogEntryInfo, Role, Status};
+pub use group::{CommittedMembers, Follower, Group, LogEntryInfo, Role, Status};
 pub use groups::{Groups, ThreadProbe};
 pub use log_store::defects::needs_reset;
 pub use network::{Frames, Network, NetworkError, NoNetwork, Replies, RpcKind};

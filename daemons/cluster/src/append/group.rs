@@ -1,11 +1,11 @@
 //! Channel group of this node: its queue, the task that proposes its entries, and its raft group.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::unix_ms;
@@ -23,7 +23,7 @@ use crate::metrics::{Metrics, RefusalReason};
 use crate::node::{ClusterState, GroupPlacement};
 
 /// A channel group. Every shard has one. If the group has data, its raft group is opened when this process starts.
-/// Otherwise the first request opens it.
+/// Otherwise the first request opens it. On a node that does not keep the shard, it stays closed.
 #[derive(Debug)]
 pub struct ChannelGroup {
     placement: GroupPlacement,
@@ -34,7 +34,9 @@ pub struct ChannelGroup {
     wake: Notify,
     /// Number of proposed entries without a result.
     in_flight: AtomicUsize,
-    raft_group: OnceLock<Group>,
+    raft_group: RwLock<Option<Group>>,
+    /// See [`ChannelGroup::is_in_sync`].
+    in_sync: AtomicBool,
     /// Wakes callers when the raft group is open.
     opened: Notify,
     /// Newest journal index that can be read. Long polls wait for it.
@@ -46,6 +48,8 @@ struct State {
     queue: Queue,
     /// Whether opening the group has begun.
     started: bool,
+    /// Whether the task runs. It stays when the raft group is closed.
+    has_task: bool,
     /// Whether new work is refused.
     closed: bool,
 }
@@ -60,7 +64,8 @@ impl ChannelGroup {
             state: Mutex::default(),
             wake: Notify::new(),
             in_flight: AtomicUsize::new(0),
-            raft_group: OnceLock::new(),
+            raft_group: RwLock::default(),
+            in_sync: AtomicBool::new(false),
             opened: Notify::new(),
             journal_head: watch::channel(0).0,
         }
@@ -75,9 +80,39 @@ impl ChannelGroup {
         &self.journal_head
     }
 
-    /// Raft group. `None`: it is not open yet.
-    pub fn raft_group(&self) -> Option<&Group> {
-        self.raft_group.get()
+    /// Raft group. `None`: it is not open.
+    pub fn raft_group(&self) -> Option<Group> {
+        self.raft_group.read().clone()
+    }
+
+    /// Sets the raft group that has been opened. Returns true the first time: the caller then has to run the task.
+    #[must_use]
+    pub fn attach(&self, raft_group: Group) -> bool {
+        self.set_in_sync(false);
+        *self.raft_group.write() = Some(raft_group);
+        self.metrics.open_channel_groups.inc();
+        self.opened.notify_waiters();
+        self.wake.notify_one();
+        !std::mem::replace(&mut self.state.lock().has_task, true)
+    }
+
+    /// Gives up the raft group, so that its replica can be deleted. Call [`ChannelGroup::reset`] afterwards.
+    pub fn detach(&self) {
+        if self.raft_group.write().take().is_some() {
+            self.metrics.open_channel_groups.dec();
+        }
+        // Long polls have to continue on another node.
+        self.journal_head.send_modify(|_| {});
+    }
+
+    /// Whether the replica is close enough to the others to be read. It is set only if the number of copies has ever
+    /// been limited.
+    pub fn is_in_sync(&self) -> bool {
+        self.in_sync.load(Ordering::Relaxed)
+    }
+
+    pub fn set_in_sync(&self, in_sync: bool) {
+        self.in_sync.store(in_sync, Ordering::Relaxed);
     }
 
     /// Waits until the group is open.
@@ -87,8 +122,8 @@ impl ChannelGroup {
     pub async fn wait_open(&self) -> Group {
         loop {
             let opened = self.opened.notified();
-            if let Some(raft_group) = self.raft_group.get() {
-                return raft_group.clone();
+            if let Some(raft_group) = self.raft_group() {
+                return raft_group;
             }
             opened.await;
         }
@@ -96,7 +131,7 @@ impl ChannelGroup {
 
     /// Last applied index. 0: the group is not open.
     pub fn applied_index(&self) -> u64 {
-        let Some(raft_group) = self.raft_group.get() else { return 0 };
+        let Some(raft_group) = self.raft_group() else { return 0 };
         // The journal may be ahead. Readers are notified as soon as a journal row is written, but the applied index is
         // updated a moment later, perhaps on another thread.
         raft_group.status().applied.unwrap_or(0).max(*self.journal_head.borrow())
@@ -134,6 +169,10 @@ impl ChannelGroup {
             drop(state);
             return refuse_item(item, &Refusal::not_ready("cluster daemon is stopping"));
         }
+        if !state.started {
+            drop(state);
+            return refuse_item(item, &Refusal::no_leader());
+        }
         match state.queue.push(item) {
             Ok(()) => {
                 drop(state);
@@ -149,13 +188,7 @@ impl ChannelGroup {
     }
 
     /// Proposes entries until `stop`, and then until the queue is empty. Must run on the thread of the raft group.
-    pub async fn run(self: Arc<Self>, raft_group: Group, stop: CancellationToken) {
-        if self.raft_group.set(raft_group.clone()).is_err() {
-            return;
-        }
-        self.opened.notify_waiters();
-        self.metrics.open_channel_groups.inc();
-        self.wake.notify_one();
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut closed = false;
         loop {
             // Cancel-safe: a notification between two rounds is kept. If both branches are ready, the one not chosen
@@ -169,17 +202,19 @@ impl ChannelGroup {
             }
             while self.in_flight.load(Ordering::Relaxed) < ENTRIES_IN_FLIGHT_MAX {
                 let Some(entry) = self.next_entry() else { break };
-                self.propose(&raft_group, entry);
+                match self.raft_group() {
+                    Some(raft_group) => self.propose(&raft_group, entry),
+                    None => self.complete_items(entry.items, Err(ProposeError::NoLeader)),
+                }
             }
             if closed && self.in_flight.load(Ordering::Relaxed) == 0 && self.state.lock().queue.is_empty() {
                 break;
             }
         }
-        self.metrics.open_channel_groups.dec();
     }
 
-    /// Refuses all queued work, because the group could not be opened. The next request tries again.
-    pub fn fail_queued(&self, refusal: &Refusal) {
+    /// Refuses all queued work, because the group is not open. It can be opened again afterwards.
+    pub fn reset(&self, refusal: &Refusal) {
         let items: Vec<Item> = {
             let mut state = self.state.lock();
             state.started = false;

@@ -10,7 +10,7 @@ use wk_backup::FileEntry;
 use super::{BackupError, file_error};
 
 /// Prefix of the names of the database files.
-const DB_PREFIX: &str = "cluster/data";
+pub(super) const DB_PREFIX: &str = "cluster/data";
 
 /// Locations of the files outside of the database that belong to a backup. Missing files are left out.
 #[derive(Debug, Clone, Default)]

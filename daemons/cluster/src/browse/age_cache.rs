@@ -207,8 +207,8 @@ fn summarize_restrictions(row: &pb::ChannelInfoRow) -> RowSummary<'static> {
 /// Page of a list: ids with their channel types or device flags, sorted by their distance from the start of the page.
 struct KeyPage {
     keys: Vec<(String, u8)>,
-    /// Position of the last entry.
-    last_sort_key: i64,
+    /// Position of each entry.
+    sort_keys: Vec<i64>,
     /// Number of matching entries on all pages.
     total: u64,
     /// More entries follow.
@@ -238,8 +238,9 @@ impl AgeCache {
             _ => return Err(Refusal::rejected("rows of this table have no age")),
         };
         let table = keys::table_of_list(list_kind);
-        let KeyPage { keys: page_keys, last_sort_key: cursor, total, has_more } =
-            self.select_page(db, list_kind, request)?;
+        let KeyPage { keys: page_keys, mut sort_keys, total, has_more } = self.select_page(db, list_kind, request)?;
+        let beside = sort_keys.last().copied().unwrap_or(0);
+        sort_keys.retain(|_| db.has_scope());
         let to_row_key =
             |(id, sub_id): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() };
         let row_keys: Vec<pb::RowKey> = page_keys.into_iter().map(to_row_key).collect();
@@ -256,8 +257,9 @@ impl AgeCache {
         let mut rows: Vec<pb::PutRow> = row_keys.into_iter().zip(stored).filter_map(to_row).collect();
         if request.page.is_some_and(|page| page.newer) {
             rows.reverse();
+            sort_keys.reverse();
         }
-        Ok(pb::NewestReply { rows, more: has_more, total, beside: cursor })
+        Ok(pb::NewestReply { rows, more: has_more, total, beside, sort_keys })
     }
 
     /// Passes the cached channels with messages, and those with settings, to `read_lists`.
@@ -294,7 +296,7 @@ impl AgeCache {
         // Keeps the entries nearest to the start of the page, as (distance, bucket, index). One entry more than the
         // limit shows that a next page exists.
         let (mut selected, mut total) = (BTreeSet::new(), 0);
-        for (bucket, cached) in cached.iter().enumerate() {
+        for ((bucket, cached), _) in cached.iter().enumerate().zip(Bucket::all()).filter(|(_, id)| db.covers(*id)) {
             for (index, entry) in cached
                 .entries
                 .iter()
@@ -319,14 +321,10 @@ impl AgeCache {
             let cached = cached.get(*bucket)?;
             cached.entries.get(*index).map(|entry| (cached.id(entry).to_owned(), entry.sub_id))
         };
-        let last_key = selected
-            .iter()
-            .take(limit)
-            .next_back()
-            .map_or(0, |(distance, ..)| if page.newer { *distance } else { -distance });
+        let sort_key = |(distance, ..): &(i64, usize, usize)| if page.newer { *distance } else { -distance };
         Ok(KeyPage {
             keys: selected.iter().take(limit).filter_map(to_key).collect(),
-            last_sort_key: last_key,
+            sort_keys: selected.iter().take(limit).map(sort_key).collect(),
             total,
             has_more: selected.len() > limit,
         })

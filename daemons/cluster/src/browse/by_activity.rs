@@ -16,6 +16,7 @@ use wk_types::{BUCKETS, Bucket, demo};
 
 use super::age_cache::{AgeCache, BucketEntries};
 use super::list::{ROW_KIND_LOG, ROW_KIND_SETTINGS, check_bucket_and_limit, row_kind_prefix};
+use super::merge::Page;
 use super::sorted_scan::{BucketRange, KeyLayout, SUB_ID_BYTES};
 use crate::channel::rows::ChannelRow;
 use crate::error::Refusal;
@@ -96,7 +97,9 @@ impl PageBuilder {
         Ok(())
     }
 
-    fn build(self, demo_count: u64) -> pb::ChannelsReply {
+    /// `with_keys`: the page will be merged with others.
+    fn build(self, demo_count: u64, with_keys: bool) -> pb::ChannelsReply {
+        let sort_keys = self.selected.keys().filter(|_| with_keys).map(encode_cursor).collect();
         let next = self
             .selected
             .last_key_value()
@@ -108,8 +111,18 @@ impl PageBuilder {
             .into_keys()
             .map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type })
             .collect();
-        pb::ChannelsReply { channels, next, sorted: true, partial: false, total: None, of_demo: demo_count }
+        pb::ChannelsReply { channels, next, sorted: true, partial: false, total: None, of_demo: demo_count, sort_keys }
     }
+}
+
+/// Merges the pages of several nodes.
+pub(super) fn merge(request: &pb::ChannelsRequest, replies: Vec<pb::ChannelsReply>) -> pb::ChannelsReply {
+    let to_page = |reply: &pb::ChannelsReply| {
+        Page::new(reply.sort_keys.iter().filter_map(|key| Some((decode_cursor(key)?, ()))), !reply.next.is_empty())
+    };
+    let Page { entries, end } = Page::merge(replies.iter().map(to_page), request.limit);
+    let page = PageBuilder { after: None, limit: 0, selected: entries.into_iter().collect(), has_more: end.is_some() };
+    page.build(replies.iter().map(|reply| reply.of_demo).sum(), true)
 }
 
 /// Passes the channels with messages in these buckets to `on_channel`: time of the newest message ([`i64::MIN`] for a
@@ -181,7 +194,7 @@ fn list_with_prefix(
         }
         Ok(true)
     })?;
-    Ok(page.build(0))
+    Ok(page.build(0, db.has_scope()))
 }
 
 /// Channels with messages, and channels with settings, by bucket.
@@ -198,7 +211,8 @@ fn list_all(
     let matches_type = |channel_type: u8| [0, u32::from(channel_type)].contains(&request.r#type);
     let is_excluded = |id: &str| request.without_demo && is_demo_channel(id);
     let cached = (0..BUCKETS).filter_map(Bucket::from_index).zip(channel_lists.0.iter().zip(channel_lists.1));
-    let cached: Vec<_> = cached.filter(|(bucket, _)| buckets.0.contains(&bucket.index())).collect();
+    let cached: Vec<_> =
+        cached.filter(|(bucket, _)| buckets.0.contains(&bucket.index()) && db.covers(*bucket)).collect();
     // Buckets are read in order of their newest message.
     let mut buckets_by_time: Vec<(Reverse<i64>, u16)> = Vec::new();
     for (bucket, (with_messages, _)) in &cached {
@@ -240,7 +254,7 @@ fn list_all(
             }
         }
     }
-    Ok(page.build(demo_count))
+    Ok(page.build(demo_count, db.has_scope()))
 }
 
 fn is_demo_channel(id: &str) -> bool {

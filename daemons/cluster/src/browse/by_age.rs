@@ -66,6 +66,8 @@ pub(super) fn list_channels(
         }
         Ok(true)
     })?;
+    let sort_keys =
+        selected.keys().rev().filter(|_| db.has_scope()).map(|(key, ..)| key.to_be_bytes().to_vec()).collect();
     let channels =
         selected.into_keys().rev().map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type }).collect();
     Ok(pb::ChannelsReply {
@@ -75,6 +77,7 @@ pub(super) fn list_channels(
         partial: false,
         total: Some(total),
         of_demo: 0,
+        sort_keys,
     })
 }
 

@@ -11,6 +11,7 @@ use wk_store::{DataDb, StoreError};
 use wk_types::Bucket;
 
 use super::list::{ROW_KIND_SETTINGS, ROW_KINDS, decode_unique_channel, parse_bucket, row_kind_prefix};
+use super::merge::Page;
 use super::sorted_scan::{BucketRange, IdKey, KeyLayout, PageCollector, SUB_ID_BYTES};
 use crate::error::Refusal;
 use crate::limits::LIST_PAGE_TIMEOUT;
@@ -50,18 +51,57 @@ fn list_with_timeout(
             break;
         }
     }
-    let (last, partial) = (page.selected.last_key_value().map(|(sort_key, _)| sort_key), bucket_range != all_buckets.0);
-    let next = match last.filter(|_| page.first_excluded.is_some()) {
-        Some(sort_key) if partial => encode_range_cursor(*bucket_range.start(), *bucket_range.end(), Some(sort_key)),
+    let end = page.selected.keys().next_back().filter(|_| page.first_excluded.is_some()).cloned();
+    let page = Page { entries: page.selected.into_iter().collect(), end };
+    Ok(build_reply(page, &BucketRange(bucket_range), all_buckets, db.has_scope()))
+}
+
+/// `searched`: the buckets whose channels the page has; `with_keys`: the page will be merged with others.
+fn build_reply(
+    page: Page<IdKey, String>,
+    BucketRange(searched): &BucketRange,
+    BucketRange(all_buckets): &BucketRange,
+    with_keys: bool,
+) -> pb::ChannelsReply {
+    let partial = searched != all_buckets;
+    let next = match &page.end {
+        Some(sort_key) if partial => encode_range_cursor(*searched.start(), *searched.end(), Some(sort_key)),
         Some(sort_key) => encode_cursor(sort_key),
-        None if bucket_range.end() < all_buckets.0.end() => {
-            encode_range_cursor(bucket_range.end() + 1, *all_buckets.0.end(), None)
-        }
+        None if searched.end() < all_buckets.end() => encode_range_cursor(searched.end() + 1, *all_buckets.end(), None),
         None => Vec::new(),
     };
+    let sort_keys = page.entries.iter().filter(|_| with_keys).map(|(sort_key, _)| encode_cursor(sort_key)).collect();
     let channels =
-        page.selected.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
-    Ok(pb::ChannelsReply { channels, next, sorted: true, partial, total: None, of_demo: 0 })
+        page.entries.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
+    pb::ChannelsReply { channels, next, sorted: true, partial, total: None, of_demo: 0, sort_keys }
+}
+
+/// Merges the pages of several nodes. The result covers only the buckets that all of them have reached in time.
+pub(super) fn merge(
+    request: &pb::ChannelsRequest,
+    replies: Vec<pb::ChannelsReply>,
+) -> Result<pb::ChannelsReply, Refusal> {
+    let all_buckets = BucketRange::new(parse_bucket(request.bucket)?, request.through)?;
+    let (BucketRange(requested), _) = decode_cursor(&request.after, &all_buckets)?;
+    let (mut pages, mut last_bucket) = (Vec::new(), *requested.end());
+    for reply in replies {
+        let (BucketRange(next_buckets), end) = decode_cursor(&reply.next, &all_buckets)?;
+        if !reply.next.is_empty() {
+            last_bucket = last_bucket.min(if end.is_some() {
+                *next_buckets.end()
+            } else {
+                next_buckets.start().saturating_sub(1)
+            });
+        }
+        let entries = reply.sort_keys.iter().zip(reply.channels);
+        pages.push(Page {
+            entries: entries.filter_map(|(key, channel)| Some((decode_key(key)?, channel.id))).collect(),
+            end,
+        });
+    }
+    pages.iter_mut().for_each(|page| page.entries.retain(|(_, id)| keys::bucket(id).index() <= last_bucket));
+    let searched = BucketRange(*requested.start()..=last_bucket);
+    Ok(build_reply(Page::merge(pages, request.limit), &searched, &all_buckets, true))
 }
 
 /// Reads the channels of these buckets.
@@ -105,11 +145,6 @@ fn scan_buckets(
 
 /// Decodes a page cursor: the buckets to search, and the name after which the page begins.
 fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRange, Option<IdKey>), Refusal> {
-    let decode_key = |bytes: &[u8]| {
-        bytes
-            .split_first()
-            .map(|(channel_type, id)| (String::from_utf8_lossy(id).into_owned(), u32::from(*channel_type)))
-    };
     let Some(range_bytes) = cursor.strip_prefix(&[RANGE_CURSOR_TAG]) else {
         return Ok((BucketRange(all_buckets.0.clone()), decode_key(cursor)));
     };
@@ -117,6 +152,11 @@ fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRang
         range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
     let decode_bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
     Ok((BucketRange(decode_bucket(a, b)?..=decode_bucket(c, d)?), decode_key(after)))
+}
+
+fn decode_key(bytes: &[u8]) -> Option<IdKey> {
+    let (channel_type, id) = bytes.split_first()?;
+    Some((String::from_utf8_lossy(id).into_owned(), u32::from(*channel_type)))
 }
 
 fn encode_cursor((id, channel_type): &IdKey) -> Vec<u8> {

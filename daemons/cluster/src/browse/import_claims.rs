@@ -25,7 +25,7 @@ pub(super) fn list_claimed_by_import(
     let started = Instant::now();
     db.scan(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
         match decode_channel(key, value) {
-            Ok((_, row, channel)) if row.claimed_by_import => reply.channels.push(channel),
+            Ok((bucket, row, channel)) if row.claimed_by_import && db.covers(bucket) => reply.channels.push(channel),
             Ok(_) => {}
             Err(error) => result = Err(error),
         }

@@ -32,6 +32,54 @@ struct SortKey {
     seq: u64,
 }
 
+impl From<SortKey> for pb::SearchKey {
+    fn from(SortKey { time_s, channel: (bucket, channel_number), seq }: SortKey) -> Self {
+        Self { time_s, bucket: bucket.into(), channel_number, seq }
+    }
+}
+
+impl From<pb::SearchKey> for SortKey {
+    fn from(pb::SearchKey { time_s, bucket, channel_number, seq }: pb::SearchKey) -> Self {
+        Self { time_s, channel: (u16::try_from(bucket).unwrap_or(u16::MAX), channel_number), seq }
+    }
+}
+
+/// How a search finds its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SearchMode {
+    Id,
+    /// Through the index of client numbers.
+    ClientMsgNo,
+    /// By reading the messages in their sort order.
+    Scan,
+    /// Finds only the sort key of the message after which a scan begins. Cluster daemons ask each other for it, with
+    /// the limit 0.
+    Locate,
+}
+
+impl SearchMode {
+    pub fn of(request: &pb::SearchRequest) -> Self {
+        let can_use_index =
+            !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
+        match request.message_id != 0 || request.ids.is_some() {
+            _ if request.limit == 0 => Self::Locate,
+            true => Self::Id,
+            false if can_use_index => Self::ClientMsgNo,
+            false => Self::Scan,
+        }
+    }
+}
+
+pub fn search_timeout(request: &pb::SearchRequest) -> Duration {
+    let timeout = Duration::from_millis(request.within_ms.into());
+    if timeout.is_zero() { SEARCH_TIMEOUT } else { timeout.min(SEARCH_TIMEOUT) }
+}
+
+/// Position of a message that was removed, from the time in its id.
+pub fn estimate_search_key(from: &pb::Place) -> pb::SearchKey {
+    SortKey { time_s: id_time_s(from.message_id), channel: (u16::MAX, 0), seq: 0 }.into()
+}
+
 /// Log that takes part in a search.
 struct MergeSource<'a> {
     log: MessageLog<'a>,
@@ -49,18 +97,22 @@ struct MergeSource<'a> {
 /// # Errors
 /// [`Refusal`], also when there are too many channels to read in [`SEARCH_TIMEOUT`].
 pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::SearchReply, Refusal> {
-    if request.limit == 0 || request.limit > SEARCH_LIMIT_MAX {
+    if (request.limit == 0 && !db.has_scope()) || request.limit > SEARCH_LIMIT_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let timeout = Duration::from_millis(request.within_ms.into());
-    let timeout = if timeout.is_zero() { SEARCH_TIMEOUT } else { timeout.min(SEARCH_TIMEOUT) };
-    let search = Search { db, request, deadline: Instant::now() + timeout };
-    if request.message_id != 0 || request.ids.is_some() {
-        return search.by_id();
-    }
-    let can_use_index =
-        !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
-    if can_use_index { search.by_client_msg_no() } else { search.merge_channels() }
+    let search = Search { db, request, deadline: Instant::now() + search_timeout(request) };
+    let mut reply = match (SearchMode::of(request), request.assume_synced_clocks) {
+        (SearchMode::Id, Some(assume_synced_clocks)) => search.by_id_once(assume_synced_clocks),
+        (SearchMode::Id, None) => search.by_id(),
+        (SearchMode::ClientMsgNo, _) => search.by_client_msg_no(),
+        (SearchMode::Scan, _) => search.merge_channels(),
+        (SearchMode::Locate, _) => search.locate_cursor().map(|key| pb::SearchReply {
+            sort_keys: key.into_iter().map(Into::into).collect(),
+            ..pb::SearchReply::default()
+        }),
+    }?;
+    reply.sort_keys.retain(|_| db.has_scope());
+    Ok(reply)
 }
 
 struct Search<'a> {
@@ -107,6 +159,9 @@ impl<'a> Search<'a> {
             }
             let should_continue =
                 decode_channel(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
+                    if !db.covers(bucket) {
+                        return Ok(true);
+                    }
                     last_searched = Some(channel.clone());
                     on_channel(MessageLog { db, bucket, row }, channel)
                 });
@@ -154,12 +209,8 @@ impl<'a> Search<'a> {
             }
             Ok(found.is_empty() || !is_single_id && found.len() < limit && bytes < RESPONSE_BYTES_MAX)
         })?;
-        let messages =
-            found.into_values().rev().take(limit).map(|(channel, row)| to_search_hit(channel, &row)).collect();
-        Ok(pb::SearchReply {
-            messages,
-            next: resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() }),
-        })
+        let next = resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() });
+        Ok(pb::SearchReply { next, ..newest_hits(found, limit) })
     }
 
     /// Finds messages by client number, at most one in each channel.
@@ -187,23 +238,21 @@ impl<'a> Search<'a> {
             }
             Ok(())
         })?;
-        let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
-        let messages =
-            found.into_values().rev().take(limit).map(|(channel, row)| to_search_hit(channel, &row)).collect();
-        Ok(pb::SearchReply { messages, next: None })
+        Ok(newest_hits(found, usize::try_from(self.request.limit).unwrap_or(usize::MAX)))
     }
 
     /// Reads the messages in their sort order.
     fn merge_channels(&self) -> Result<pb::SearchReply, Refusal> {
         let (newer, (mut sources, is_truncated)) = (self.request.newer, self.open_sources()?);
         let mut reply = pb::SearchReply::default();
-        let mut scanned = 0;
-        let mut bytes = 0;
+        let (mut scanned, mut bytes, mut next_key) = (0, 0, None);
         while let Some((_, mut source)) = if newer { sources.pop_first() } else { sources.pop_last() } {
             let Some(row) = source.pop(newer)? else { continue };
             (scanned, reply.next) = (scanned + 1, Some(to_cursor(&source.channel, &row)));
+            next_key = Some(pb::SearchKey::from(sort_key(&source.log, &row)?));
             if self.matches_filter(&row.1) {
                 bytes += row.1.len();
+                reply.sort_keys.extend(next_key);
                 reply.messages.push(to_search_hit(source.channel.clone(), &row));
             }
             if let Some(row) = source.buffer.front() {
@@ -220,7 +269,9 @@ impl<'a> Search<'a> {
         }
         if newer {
             reply.messages.reverse();
+            reply.sort_keys.reverse();
         }
+        reply.sort_keys.extend(next_key.filter(|_| reply.next.is_some()));
         Ok(reply)
     }
 
@@ -263,6 +314,14 @@ impl<'a> Search<'a> {
 
     /// Position after which the search begins. `None`: it begins with the newest message.
     fn start_key(&self) -> Result<Option<SortKey>, Refusal> {
+        let (None, Some(cursor)) = (self.request.start, &self.request.from) else {
+            return Ok(self.request.start.map(SortKey::from));
+        };
+        Ok(Some(self.locate_cursor()?.unwrap_or_else(|| estimate_search_key(cursor).into())))
+    }
+
+    /// Position of the message that the request names in `from`. `None`: it was removed, or is on another node.
+    fn locate_cursor(&self) -> Result<Option<SortKey>, Refusal> {
         let Some(cursor) = &self.request.from else { return Ok(None) };
         let find_key = |log: MessageLog<'_>| {
             let row = log.get(u64::from(cursor.seq))?;
@@ -287,8 +346,7 @@ impl<'a> Search<'a> {
                 })?;
             }
         }
-        // The message may have been removed. Then the time in its id is used.
-        Ok(Some(found.unwrap_or(SortKey { time_s: id_time_s(cursor.message_id), channel: (u16::MAX, 0), seq: 0 })))
+        Ok(found)
     }
 
     fn matches_filter(&self, row: &[u8]) -> bool {
@@ -357,6 +415,13 @@ fn first_key_after(log: &MessageLog<'_>, from: Option<SortKey>, newer: bool) -> 
 
 fn sort_key(log: &MessageLog<'_>, (seq, row): &SeqRow) -> Result<SortKey, StoreError> {
     Ok(SortKey { time_s: decode_message(row)?.0, channel: (log.bucket.index(), log.row.channel_number), seq: *seq })
+}
+
+fn newest_hits(found: BTreeMap<SortKey, (pb::ChannelRef, SeqRow)>, limit: usize) -> pb::SearchReply {
+    let hits = found.into_iter().rev().take(limit);
+    let (sort_keys, messages) =
+        hits.map(|(key, (channel, row))| (pb::SearchKey::from(key), to_search_hit(channel, &row))).unzip();
+    pb::SearchReply { messages, next: None, sort_keys }
 }
 
 fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::Place {

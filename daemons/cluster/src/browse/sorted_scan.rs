@@ -145,6 +145,9 @@ impl KeyLayout<'_> {
                 current = next;
                 return ScanStep::Seek(first_key(&current.1));
             };
+            if !db.covers(current.0) {
+                return ScanStep::Seek(store_keys::prefix_end(&current.1));
+            }
             let Some((header, id)) = rest
                 .split_at_checked(self.header_bytes)
                 .and_then(|(header, id)| Some((header, id.get(..id.len().checked_sub(self.suffix_bytes)?)?)))

@@ -1,7 +1,7 @@
 //! Changes of stored messages: their journal rows, and the time of the last one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use bytes::{BufMut as _, BytesMut};
 use wk_link::codec::{Body, Reader};
@@ -54,17 +54,34 @@ impl<'a> ChangeRow<'a> {
 /// Time at which this process last applied an edit or removal, see `Reply.changed_ms`. Clones share it. Unit: ms
 /// since 1970.
 #[derive(Debug, Clone, Default)]
-pub struct LastChangeTime(Arc<AtomicI64>);
+pub struct LastChangeTime(Arc<Changes>);
+
+#[derive(Debug, Default)]
+struct Changes {
+    last_ms: AtomicI64,
+    local_count: AtomicU64,
+}
 
 impl LastChangeTime {
     /// Records a change. Call it when readers can see the change, and before it is acknowledged.
     pub fn record(&self, now_ms: i64) {
-        self.0.fetch_add(1, Ordering::AcqRel);
-        self.0.fetch_max(now_ms, Ordering::AcqRel);
+        self.0.local_count.fetch_add(1, Ordering::Relaxed);
+        self.record_remote(now_ms);
+    }
+
+    /// Records a change that another node has applied, perhaps in a shard that this node lacks.
+    pub fn record_remote(&self, now_ms: i64) {
+        self.0.last_ms.fetch_add(1, Ordering::AcqRel);
+        self.0.last_ms.fetch_max(now_ms, Ordering::AcqRel);
+    }
+
+    /// Number of changes that this process has applied itself.
+    pub fn local_count(&self) -> u64 {
+        self.0.local_count.load(Ordering::Relaxed)
     }
 
     pub fn get(&self) -> i64 {
-        self.0.load(Ordering::Acquire)
+        self.0.last_ms.load(Ordering::Acquire)
     }
 }
 

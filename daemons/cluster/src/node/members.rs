@@ -8,30 +8,17 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use wk_link::codec::{DecodeError, Reader, put_text};
-use wk_node::shard_map::{MapChange, ShardMap};
+use wk_node::shard_map::{MapChange, Replication, ShardMap};
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Cf, DataDb, GroupId, StoreError};
 use wk_types::{NodeId, features};
 
-use super::{NODE_GROUP, shard_map_codec, shard_of_group};
+use super::{NODE_GROUP, channel_group_id, shard_of_group};
+
+mod codec;
 
 /// Version of commands about members.
 pub(super) const VERSION: u8 = 3;
-const KIND_JOIN: u8 = 3;
-const KIND_SYNCED: u8 = 4;
-const KIND_SET_SERVING: u8 = 5;
-const KIND_LOSE_SESSIONS: u8 = 6;
-const KIND_DRAIN: u8 = 8;
-const KIND_LEAVE: u8 = 9;
-const KIND_DISTRIBUTE: u8 = 10;
-const KIND_SHARD_MAP: u8 = 11;
-/// Row version of an earlier release, in which the first member always served.
-const ROW_VERSION_V1: u8 = 1;
-const ROW_VERSION: u8 = 2;
-/// Version of a row that begins with the shard map.
-const ROW_VERSION_SHARD_MAP: u8 = 3;
 
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,11 +97,15 @@ pub enum MemberChange {
         /// The change.
         change: MapChange,
     },
+    /// An operator sets [`Replication::copies`].
+    SetCopies(u8),
+    /// Drains a node, and moves its replicas to other nodes. The end of the drain cancels this.
+    Retire(NodeId),
 }
 
 /// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the
 /// cluster would stop when either of them fails.
-const fn voter_count(member_count: usize) -> usize {
+pub const fn voter_count(member_count: usize) -> usize {
     match member_count {
         0..=2 => 1,
         3 | 4 => 3,
@@ -174,6 +165,21 @@ impl Members {
         self.shard_map.as_ref()
     }
 
+    /// `None`: the number of copies has never been limited.
+    pub fn replication(&self) -> Option<&Replication> {
+        self.shard_map.as_ref()?.replication.as_ref()
+    }
+
+    fn replication_mut(&mut self) -> Option<&mut Replication> {
+        self.shard_map.as_mut()?.replication.as_mut()
+    }
+
+    /// Whether a node should have a replica of a group. Only channel groups may be limited to some nodes.
+    pub fn keeps(&self, id: NodeId, group: GroupId) -> bool {
+        let shard = shard_of_group(group).filter(|shard| group == channel_group_id(*shard));
+        self.shard_map.as_ref().zip(shard).is_none_or(|(map, shard)| map.keeps(shard.into(), id))
+    }
+
     /// Whether the cluster has marked a node as down.
     pub fn is_down(&self, id: NodeId) -> bool {
         self.shard_map.as_ref().is_some_and(|map| map.is_down(id))
@@ -198,14 +204,16 @@ impl Members {
     }
 
     /// Members that should vote in a group, ascending. For a shard these are its home and its next home, which have to
-    /// lead it, and as many voters of the node group as make up the usual number. Every member has all data, so the
-    /// votes can follow the shards at once.
+    /// lead it, and the nodes of its replicas. If every member has all data, voters of the node group make up the usual
+    /// number instead, so the votes can follow the shards at once.
     pub fn group_voters(&self, group: GroupId) -> Vec<NodeId> {
         let node_voters = self.voters();
         let (Some(map), Some(shard)) = (&self.shard_map, shard_of_group(group)) else { return node_voters };
-        let homes = [&map.channel_pool().nodes, &map.channel_pool().next_nodes, &map.targets];
-        let mut voters: BTreeSet<NodeId> =
-            homes.iter().filter_map(|nodes| nodes.get(usize::from(shard))).copied().collect();
+        let mut voters: BTreeSet<NodeId> = map.leaders(shard.into()).collect();
+        if let Some(replicas) = map.planned_replicas(shard.into()) {
+            voters.extend(replicas.iter().filter(|id| !self.is_removed(**id)));
+            return voters.into_iter().collect();
+        }
         for id in &node_voters {
             if voters.len() < node_voters.len() || node_voters.len() == 1 {
                 voters.insert(*id);
@@ -275,6 +283,9 @@ impl Members {
                 member.map(|member| member.session_losses = session_losses).is_some()
             }
             MemberChange::Drain { node, drained } => {
+                if let Some(replication) = self.replication_mut().filter(|_| !drained) {
+                    replication.retiring.remove(&node);
+                }
                 let member = self.list.iter_mut().find(|member| member.id == node && member.drained != drained);
                 member.map(|member| member.drained = drained).is_some()
             }
@@ -285,6 +296,7 @@ impl Members {
                     self.removed_ids.push(id);
                     if let Some(map) = &mut self.shard_map {
                         map.down.remove(&id);
+                        map.replication.iter_mut().for_each(|replication| _ = replication.retiring.remove(&id));
                         if map.targets.contains(&id) {
                             let targets = map.channel_pool().nodes.clone();
                             map.apply(map.epoch, &MapChange::Plan(targets));
@@ -298,6 +310,18 @@ impl Members {
                 serving_node.map(|node| self.shard_map = Some(ShardMap::new(node, shard_count.into()))).is_some()
             }
             MemberChange::ShardMap { epoch, change } => self.change_shard_map(epoch, &change),
+            MemberChange::SetCopies(copies) => {
+                self.shard_map.as_mut().map(|map| map.replication.get_or_insert_default().copies = copies).is_some()
+            }
+            MemberChange::Retire(id) => {
+                let is_applied =
+                    self.get(id).is_some() && self.replication_mut().is_some_and(|current| current.retiring.insert(id));
+                self.list
+                    .iter_mut()
+                    .filter(|member| is_applied && member.id == id)
+                    .for_each(|member| member.drained = true);
+                is_applied
+            }
         }
     }
 
@@ -314,162 +338,6 @@ impl Members {
             member.session_losses += 1;
         }
         is_applied
-    }
-
-    pub fn encode_row(&self) -> BytesMut {
-        let mut out = BytesMut::new();
-        out.put_u8(if self.shard_map.is_some() { ROW_VERSION_SHARD_MAP } else { ROW_VERSION });
-        if let Some(map) = &self.shard_map {
-            shard_map_codec::put_map(&mut out, map);
-        }
-        out.put_u16_le(self.serving_node.map_or(0, |serving_node| serving_node.0));
-        out.put_u64_le(self.serving_term);
-        // The length fits: there are at most 1,023 node ids.
-        out.put_u16_le(u16::try_from(self.list.len()).unwrap_or(u16::MAX));
-        for member in &self.list {
-            encode_member(&mut out, member);
-            out.put_u8(u8::from(member.is_synced));
-            out.put_u8(u8::from(member.drained));
-            out.put_u32_le(member.session_losses);
-        }
-        for id in &self.removed_ids {
-            out.put_u16_le(id.0);
-        }
-        out
-    }
-
-    /// Decodes the database row.
-    pub fn decode(row: &[u8]) -> Result<Self, DecodeError> {
-        let mut r = Reader::new(row);
-        let (has_terms, shard_map) = match r.u8("version")? {
-            ROW_VERSION_V1 => (false, None),
-            ROW_VERSION => (true, None),
-            ROW_VERSION_SHARD_MAP => (true, Some(shard_map_codec::read_map(&mut r)?)),
-            _ => return Err(DecodeError::OutOfRange("version")),
-        };
-        let mut members = Self { shard_map, ..Self::default() };
-        if has_terms {
-            members.serving_node = Some(NodeId(r.u16("node that serves")?)).filter(|serving_node| serving_node.0 != 0);
-            members.serving_term = r.u64("turn")?;
-        }
-        for _ in 0..r.u16("members")? {
-            let mut member = decode_member(&mut r)?;
-            member.is_synced = r.u8("whole")? != 0;
-            if has_terms {
-                (member.drained, member.session_losses) = (r.u8("drained")? != 0, r.u32("losses")?);
-            }
-            members.list.push(member);
-        }
-        if !has_terms {
-            members.serving_node = members.list.first().map(|member| member.id);
-        }
-        while !r.is_empty() {
-            members.removed_ids.push(NodeId(r.u16("number that is gone")?));
-        }
-        Ok(members)
-    }
-}
-
-fn encode_member(out: &mut BytesMut, member: &Member) {
-    out.put_u16_le(member.id.0);
-    put_text(out, &member.address);
-    out.put_u64_le(member.join_nonce);
-}
-
-fn decode_member(r: &mut Reader<'_>) -> Result<Member, DecodeError> {
-    Ok(Member {
-        id: NodeId(r.u16("node")?),
-        address: r.text("address")?.into(),
-        join_nonce: r.u64("born")?,
-        is_synced: false,
-        drained: false,
-        session_losses: 0,
-    })
-}
-
-impl MemberChange {
-    /// Encodes the command of the node group.
-    pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_u8(VERSION);
-        match self {
-            Self::Join { founder, joiner } => {
-                out.put_u8(KIND_JOIN);
-                encode_member(&mut out, founder);
-                encode_member(&mut out, joiner);
-            }
-            Self::Synced(id) => {
-                out.put_u8(KIND_SYNCED);
-                out.put_u16_le(id.0);
-            }
-            Self::SetServing { node, serving_term, graceful } => {
-                out.put_u8(KIND_SET_SERVING);
-                out.put_u16_le(node.0);
-                out.put_u64_le(*serving_term);
-                out.put_u8(u8::from(*graceful));
-            }
-            Self::LoseSessions { node, session_losses } => {
-                out.put_u8(KIND_LOSE_SESSIONS);
-                out.put_u16_le(node.0);
-                out.put_u32_le(*session_losses);
-            }
-            Self::Drain { node, drained } => {
-                out.put_u8(KIND_DRAIN);
-                out.put_u16_le(node.0);
-                out.put_u8(u8::from(*drained));
-            }
-            Self::Leave(id) => {
-                out.put_u8(KIND_LEAVE);
-                out.put_u16_le(id.0);
-            }
-            Self::Distribute { shard_count } => {
-                out.put_u8(KIND_DISTRIBUTE);
-                out.put_u16_le(*shard_count);
-            }
-            Self::ShardMap { epoch, change } => {
-                out.put_u8(KIND_SHARD_MAP);
-                out.put_u64_le(*epoch);
-                shard_map_codec::put_change(&mut out, change);
-            }
-        }
-        out.freeze()
-    }
-
-    /// Decodes a command without its version byte. `None`: it comes from a newer program.
-    pub(super) fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        let read_id = |r: &mut Reader<'_>| r.u16("node").ok().map(NodeId);
-        match r.u8("kind").ok()? {
-            KIND_JOIN => Some(Self::Join { founder: decode_member(r).ok()?, joiner: decode_member(r).ok()? }),
-            KIND_SYNCED => read_id(r).map(Self::Synced),
-            KIND_SET_SERVING => Some(Self::SetServing {
-                node: read_id(r)?,
-                serving_term: r.u64("turn").ok()?,
-                graceful: r.u8("handed over").ok()? != 0,
-            }),
-            KIND_LOSE_SESSIONS => Some(Self::LoseSessions { node: read_id(r)?, session_losses: r.u32("losses").ok()? }),
-            KIND_DRAIN => Some(Self::Drain { node: read_id(r)?, drained: r.u8("drained").ok()? != 0 }),
-            KIND_LEAVE => read_id(r).map(Self::Leave),
-            KIND_DISTRIBUTE => Some(Self::Distribute { shard_count: r.u16("shards").ok()? }),
-            KIND_SHARD_MAP => {
-                Some(Self::ShardMap { epoch: r.u64("epoch").ok()?, change: shard_map_codec::read_change(r)? })
-            }
-            _ => None,
-        }
-    }
-
-    /// Describes the change for operators.
-    pub(super) fn describe(&self) -> String {
-        match self {
-            Self::Join { joiner, .. } => format!("node {} joins from {}", joiner.id, joiner.address),
-            Self::Synced(id) => format!("node {id} has a copy of everything"),
-            Self::SetServing { node, .. } => format!("node {node} serves"),
-            Self::LoseSessions { node, .. } => format!("the others go on without the clients of node {node}"),
-            Self::Drain { node, drained: true } => format!("node {node} is not to serve"),
-            Self::Drain { node, drained: false } => format!("node {node} may serve again"),
-            Self::Leave(id) => format!("node {id} leaves"),
-            Self::Distribute { shard_count } => format!("{shard_count} shards are distributed over the nodes"),
-            Self::ShardMap { change, .. } => shard_map_codec::describe_change(change),
-        }
     }
 }
 
@@ -519,6 +387,8 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
+    use wk_link::codec::Reader;
+
     use super::*;
 
     fn member(id: u16) -> Member {

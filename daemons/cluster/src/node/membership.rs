@@ -16,17 +16,20 @@ pub(super) enum MembershipStep {
     AddLearner(NodeId),
     /// Make these nodes the voters.
     SetVoters(Vec<NodeId>),
-    /// Remove a learner that has left the cluster.
+    /// Remove a learner that has left the cluster, or that no longer keeps the group.
     RemoveLearner(NodeId),
 }
 
 /// Returns the next step for a group that node `local_id` leads.
 pub(super) fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
     let is_in_group = |id: &NodeId| status.voters.contains(id) || status.learners.contains(id);
-    if let Some(joiner) = members.list().iter().find(|member| !is_in_group(&member.id)) {
+    let keeps = |id: NodeId| members.keeps(id, status.group);
+    if let Some(joiner) = members.list().iter().find(|member| keeps(member.id) && !is_in_group(&member.id)) {
         return Some(MembershipStep::AddLearner(joiner.id));
     }
     let voters = members.group_voters(status.group);
+    // A surplus replica stays until the planned ones are complete.
+    let is_complete = voters == status.voters;
     let responds = |id: &&NodeId| is_responsive(status, **id, local_id, VOTER_SILENCE_MAX);
     // A leader that should not vote first transfers its leadership. If the preferred leader has no vote yet, it stays a
     // voter until then.
@@ -48,7 +51,8 @@ pub(super) fn next_step(status: &Status, members: &Members, local_id: NodeId) ->
     if status.voters != voters && is_safe {
         return Some(MembershipStep::SetVoters(voters));
     }
-    status.learners.iter().find(|id| members.is_removed(**id)).map(|id| MembershipStep::RemoveLearner(*id))
+    let surplus = status.learners.iter().find(|id| members.is_removed(**id) || (is_complete && !keeps(**id)));
+    surplus.map(|id| MembershipStep::RemoveLearner(*id))
 }
 
 /// Whether a node has nearly all log entries of a group that `local_id` leads.
@@ -178,6 +182,22 @@ mod tests {
             None,
             "node 4 may just have joined"
         );
+    }
+
+    #[test]
+    fn old_replica_stays_until_the_new_one_votes() {
+        let mut members = Members::distributed_for_test(5, &[1]);
+        let replicas = wk_node::shard_map::MapChange::Replicas(vec![[1, 2, 4].map(NodeId).to_vec()]);
+        assert!(members.apply(MemberChange::SetCopies(3)) && members.change_map_for_test(replicas));
+        let next = |group, voters, learners, matched| {
+            let status = status(voters, learners, &[(2, 1_000), (3, 1_000), (4, matched)]);
+            next_step(&Status { group: GroupId(group), ..status }, &members, NodeId(1))
+        };
+        assert_eq!(next(2, &[1, 2, 3], &[], 0), Some(MembershipStep::AddLearner(NodeId(4))));
+        assert_eq!(next(2, &[1, 2, 3], &[4, 5], 5), None);
+        assert_eq!(next(2, &[1, 2, 3], &[4], 1_000), Some(MembershipStep::SetVoters([1, 2, 4].map(NodeId).to_vec())));
+        assert_eq!(next(2, &[1, 2, 4], &[3], 1_000), Some(MembershipStep::RemoveLearner(NodeId(3))));
+        assert_eq!(next(1, &[1, 2, 4], &[3, 5], 1_000), None, "metadata stays on every node");
     }
 
     #[test]

@@ -11,9 +11,10 @@ use wk_types::{Daemon, InstanceName, NodeId, Pool};
 use super::members::{Member, Members};
 use crate::limits::{CLOCK_SKEW_TIMEOUT, FOLLOWER_LAG_ENTRIES_MAX, NO_WORKERS_TIMEOUT, WORKERS_START_TIMEOUT};
 
-/// Whether any replica of a node is far behind `reference`. Both have the applied index of each group.
+/// Whether any replica of a node is far behind `reference`. Both have the applied index of each group, or
+/// 0 if the node has no replica of it.
 pub(super) fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
-    applied.iter().zip(reference).any(|(index, reference)| index + FOLLOWER_LAG_ENTRIES_MAX < *reference)
+    applied.iter().zip(reference).any(|(index, reference)| *index > 0 && index + FOLLOWER_LAG_ENTRIES_MAX < *reference)
 }
 
 /// Whether each pool has a working worker that is ready. A cluster daemon that runs alone needs none.

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use wk_node::planner::{ClusterView, NodeReport, Planner};
 use wk_node::shard_map::MapChange;
-use wk_raft::Group;
 use wk_types::NodeId;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
@@ -97,9 +96,10 @@ impl Placement {
             self.leader_state.get_or_insert_with(|| (Planner::new(self.stable_after), NodeReporter::default()));
         let report = |(member, seen)| reporter.report(Instant::now(), members, member, seen);
         let nodes: Vec<NodeReport> = members.list().iter().zip(&observations).map(report).collect();
+        let replicas = reconciler.replica_view(members);
         let shard_voters = |shard| {
-            let [slot_voters, mut voters]: [Vec<NodeId>; 2] = [slot_group_id(shard), channel_group_id(shard)]
-                .map(|id| shards.shard_group(id).map(Group::voters).unwrap_or_default());
+            let [slot_voters, mut voters]: [Vec<NodeId>; 2] =
+                [slot_group_id(shard), channel_group_id(shard)].map(|id| replicas.voters_of(shards, id));
             voters.retain(|id| slot_voters.contains(id));
             voters
         };

@@ -1,4 +1,4 @@
-//! The reconciler adds every member of the cluster to every raft group, and lets new nodes join.
+//! The reconciler adds the members of the cluster to the raft groups, and lets new nodes join.
 //!
 //! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the
 //! members of the cluster, and makes the next step. So no step can hang, and a new leader continues where the old one
@@ -19,14 +19,14 @@ use wk_base::clock::unix_ms;
 use wk_lifecycle::ServingLease;
 use wk_proto::peer::v1 as pb;
 use wk_raft::Group;
-use wk_store::abort_process;
+use wk_store::{GroupId, abort_process};
 use wk_types::{NodeId, features};
 
-use super::lost_entries;
 use super::members::{Member, MemberChange, Members};
 use super::membership::{execute_step, next_step};
 use super::shards::Shards;
 use super::state_machine::ClusterState;
+use super::{channel_group_id, lost_entries, replicas};
 use crate::append::WriteGate;
 use crate::channel::command::encode_record_loss;
 use crate::channel::restore_gap::RestoreHistory;
@@ -222,12 +222,16 @@ impl Reconciler {
             .await;
         // The state of another node is a little old, so it is compared with indexes that are old too.
         let reference = std::mem::replace(earlier_applied, applied_indexes(&groups));
-        let has_reached = |state: pb::State| {
-            let is_close = |(theirs, ours): (&u64, &u64)| *theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > *ours;
-            state.applied.iter().zip(&reference).filter(|indexes| is_close(*indexes)).count()
-                == 1 + 2 * usize::from(shards.shard_count())
+        let has_reached = |id: NodeId, state: pb::State| {
+            let groups = (0..=2 * u32::from(shards.shard_count())).map(GroupId).enumerate();
+            groups.filter(|(_, group)| members.keeps(id, *group)).all(|(index, _)| {
+                let [theirs, ours] =
+                    [&state.applied, &reference].map(|applied| applied.get(index).copied().unwrap_or(0));
+                !reference.is_empty() && theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > ours
+            })
         };
-        let is_synced = |id: NodeId| self.links().peer_status(id).last_state.is_some_and(has_reached);
+        let is_synced =
+            |id: NodeId| self.links().peer_status(id).last_state.is_some_and(|state| has_reached(id, state));
         for member in members.list().iter().filter(|member| !member.is_synced && node_group.is_leader()) {
             if is_synced(member.id) {
                 match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await
@@ -254,7 +258,7 @@ impl Reconciler {
             return;
         }
         for channel_group in
-            shards.channel_groups().iter().filter(|group| group.raft_group().is_some_and(Group::is_leader))
+            shards.channel_groups().iter().filter(|group| group.raft_group().is_some_and(|group| group.is_leader()))
         {
             let is_recorded = RestoreHistory::load(shards.db(), channel_group.placement().group)
                 .is_ok_and(|mut restores| !restores.record_loss(at_ms));
@@ -384,7 +388,7 @@ impl LocalNode {
         let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
         let unix_ms = unix_ms();
         let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
-        pb::State {
+        let mut state = pb::State {
             features: features::LEVEL_NEWEST,
             version,
             unix_ms,
@@ -396,7 +400,15 @@ impl LocalNode {
             lacks: loss_text,
             lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
             ..pb::State::default()
+        };
+        if self.cluster_state.members().replication().is_some() {
+            let channel_groups =
+                (0..self.shards.shard_count()).filter_map(|shard| self.shards.shard_group(channel_group_id(shard)));
+            state.channel_groups = channel_groups.filter_map(|group| replicas::report_members(&group)).collect();
+            state.message_changes = self.shards.last_change().local_count();
+            state.content_epoch = self.shards.content_epoch();
         }
+        state
     }
 }
 

@@ -5,6 +5,8 @@
 //! Each step can be repeated, and the marker is removed last, so a start may be killed at any time. If the old node
 //! comes back, it does not belong to the new cluster.
 
+mod parts;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -172,6 +174,7 @@ fn adopt_database(
     if layout.features > FEATURE_LEVEL_MAX {
         return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_LEVEL_MAX });
     }
+    parts::merge(&db, layout.shard_count, (&config.backup_files.data_dir, marker), options)?;
     let mut batch = Batch::new();
     // No older program has to read these data, so newer features can be enabled at once.
     let features = layout.features.max(features::LEVEL_SINGLE_NODE_AUTO);

@@ -4,13 +4,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use wk_base::clock::unix_ms;
-use wk_raft::{Group, GroupError, Groups, OpenError, StateMachine};
-use wk_store::{DataDb, GroupId, StoreError};
+use wk_raft::{CommittedMembers, Group, GroupError, Groups, OpenError, StateMachine};
+use wk_store::{DataDb, GroupId, StoreError, abort_process};
 use wk_types::{Bucket, NodeId};
 
+use super::members::Members;
 use super::state_machine::{ClusterLayout, ClusterState};
 use super::{channel_group_id, shard_of_group, slot_group_id};
 use crate::append::ChannelGroup;
@@ -22,7 +25,7 @@ use crate::ids::NewestIdTracker;
 use crate::limits::{OPEN_CONCURRENCY, STARTUP_ELECTION_TIMEOUT};
 use crate::metrics::Metrics;
 use crate::node::GroupPlacement;
-use crate::retention::Reclaimer;
+use crate::retention::{Reclaimer, stored_bytes};
 use crate::shard::SlotStateMachine;
 
 /// The groups of a node could not be opened.
@@ -71,6 +74,8 @@ struct Inner {
     reclaimer: Reclaimer,
     content_epoch: AtomicU64,
     last_change: LastChangeTime,
+    /// Counts the reads that began since the last deletion of a replica.
+    readers: Mutex<TaskTracker>,
 }
 
 /// Groups of this node, by shard. Cheap to clone.
@@ -129,6 +134,7 @@ impl Shards {
                 reclaimer,
                 content_epoch,
                 last_change,
+                readers: Mutex::default(),
             }),
         }
     }
@@ -179,9 +185,13 @@ impl Shards {
     pub fn refresh_content_epoch(&self) -> Result<(), StoreError> {
         for channel_group in self.channel_groups() {
             let epoch = RestoreHistory::load(self.db(), channel_group.placement().group)?.content_epoch();
-            self.inner.content_epoch.fetch_max(epoch, Ordering::Relaxed);
+            self.raise_content_epoch(epoch);
         }
         Ok(())
+    }
+
+    pub fn raise_content_epoch(&self, epoch: u64) {
+        self.inner.content_epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
     pub fn groups(&self) -> &Groups {
@@ -239,7 +249,9 @@ impl Shards {
     fn spawn_queue(&self, channel_group: Arc<ChannelGroup>, group: Group) {
         // Each group has its own token, so that groups on different threads do not compete for one lock.
         let (runtime, stop) = (group.runtime().clone(), self.inner.context.stop.child_token());
-        self.inner.context.tasks.spawn_on(channel_group.run(group, stop), &runtime);
+        if channel_group.attach(group) {
+            self.inner.context.tasks.spawn_on(channel_group.run(stop), &runtime);
+        }
     }
 
     async fn open_channel_group(
@@ -260,18 +272,70 @@ impl Shards {
             metrics,
         )
         .with_observers(self.reclaimer().clone(), self.last_change().clone());
-        let group = open_group(context, placement.group, Box::new(machine)).await?;
+        let group = match context.cluster_state.members().replication() {
+            // The group exists on other nodes, even if the node that created the cluster has no trace of it.
+            Some(_) => {
+                let context = GroupContext { initial_members: Vec::new(), ..context.clone() };
+                open_group(&context, placement.group, Box::new(machine)).await?
+            }
+            None => open_group(context, placement.group, Box::new(machine)).await?,
+        };
         Ok((channel_group, group))
     }
 
+    /// Whether the messages of a shard can be read on this node. Call [`Shards::pin_replicas`] first.
+    pub fn can_read(&self, members: &Members, shard: u16) -> bool {
+        let (local_id, id) = (self.groups().node(), channel_group_id(shard));
+        let is_usable = |channel_group: &Arc<ChannelGroup>| {
+            let is_current = channel_group.is_in_sync() && members.keeps(local_id, id);
+            channel_group.raft_group().is_some() && (is_current || members.preferred_leader(id) == Some(local_id))
+        };
+        members.replication().is_none() || self.channel_group_at(shard.into()).is_some_and(is_usable)
+    }
+
+    /// Keeps the rows of all replicas that are open now, until the result is dropped.
+    pub fn pin_replicas(&self) -> TaskTrackerToken {
+        self.inner.readers.lock().token()
+    }
+
+    /// Deletes the local replica of a channel group, after the reads that may use it, unless this node is needed in the
+    /// group again. `members`: committed members of the group without this node.
+    pub async fn delete_replica(&self, shard: u16, members: &CommittedMembers, stop: &CancellationToken) {
+        let Some(channel_group) = self.channel_group_at(shard.into()) else { return };
+        // A newer entry in the local log may have added this node again.
+        let is_surplus = |group: &Group| !self.keeps(channel_group) && group.membership_index() <= members.index;
+        let Some(group) = channel_group.raft_group().filter(is_surplus) else { return };
+        channel_group.detach();
+        let earlier_readers = std::mem::take(&mut *self.inner.readers.lock());
+        earlier_readers.close();
+        if stop.run_until_cancelled(earlier_readers.wait()).await.is_none() || !is_surplus(&group) {
+            return self.spawn_queue(Arc::clone(channel_group), group);
+        }
+        let buckets = channel_group.placement().buckets();
+        let sizes: Vec<_> = buckets.map(|bucket| (bucket, stored_bytes(self.db(), bucket, bucket))).collect();
+        if let Err(error) = self.groups().delete(group.id(), members).await {
+            // The next start finishes the deletion.
+            abort_process(&error);
+        }
+        let bytes: u64 = sizes.iter().map(|(_, bytes)| bytes).sum();
+        tracing::info!(shard, bytes, "deleted the messages of a shard that other nodes keep");
+        sizes.into_iter().for_each(|(bucket, bytes)| self.reclaimer().add_garbage(bucket, bytes));
+        channel_group.reset(&Refusal::no_leader());
+    }
+
     /// A slot or channel group, without the lock that [`Groups::get`] takes. `None`: it is not open.
-    pub fn shard_group(&self, id: GroupId) -> Option<&Group> {
+    pub fn shard_group(&self, id: GroupId) -> Option<Group> {
         let shard = shard_of_group(id)?;
         if id == slot_group_id(shard) {
-            self.inner.slot_groups.get(usize::from(shard))?.get()
+            self.inner.slot_groups.get(usize::from(shard))?.get().cloned()
         } else {
             self.channel_group_at(shard.into())?.raft_group()
         }
+    }
+
+    /// Whether this node leads a slot or channel group with a valid lease.
+    pub fn has_lease(&self, id: GroupId) -> bool {
+        self.shard_group(id).is_some_and(|group| group.lease_read_index().is_some())
     }
 
     /// Slot group of a bucket.
@@ -310,9 +374,9 @@ impl Shards {
         channel_group
     }
 
-    /// Starts to open a channel group, unless this has already begun.
+    /// Starts to open a channel group, unless this has already begun, or this node does not keep the group.
     pub fn start_opening(&self, channel_group: &Arc<ChannelGroup>) {
-        if channel_group.raft_group().is_some() || !channel_group.try_mark_started() {
+        if channel_group.is_started() || !self.keeps(channel_group) || !channel_group.try_mark_started() {
             return;
         }
         let (this, channel_group) = (self.clone(), Arc::clone(channel_group));
@@ -322,20 +386,28 @@ impl Shards {
                 Err(error) => {
                     tracing::error!(group = channel_group.placement().group.0, err = %error,
                         "channel group cannot be opened");
-                    channel_group.fail_queued(&Refusal::not_ready("channel group cannot be opened"));
+                    channel_group.reset(&Refusal::not_ready("channel group cannot be opened"));
                 }
             }
         });
     }
 
+    /// Whether this node should have a replica of a channel group.
+    pub fn keeps(&self, channel_group: &ChannelGroup) -> bool {
+        self.cluster_state().members().keeps(self.groups().node(), channel_group.placement().group)
+    }
+
     /// Waits until a channel group is open. Starts to open it if necessary.
     ///
     /// # Errors
-    /// The group did not open in time.
+    /// This node does not keep the group, or it did not open in time.
     ///
     /// # Cancel safety
     /// Safe.
     pub async fn wait_until_open(&self, channel_group: &Arc<ChannelGroup>) -> Result<Group, Refusal> {
+        if !self.keeps(channel_group) {
+            return channel_group.raft_group().ok_or_else(Refusal::no_leader);
+        }
         self.start_opening(channel_group);
         match tokio::time::timeout(STARTUP_ELECTION_TIMEOUT, channel_group.wait_open()).await {
             Ok(group) => Ok(group),

@@ -143,6 +143,7 @@ async fn serve_peer(shared: Arc<SharedLinkState>, AuthenticatedConn { hello, mut
             }
         }
         Purpose::Copy => snapshot::receive(&shared, conn).await,
+        Purpose::Backup => return shared.forward_server.accept_backup(conn),
         Purpose::Tunnel => return tunnel::forward_inbound(&shared, &hello.target, conn),
         _ => server::run(&shared, node, remote.ip(), purpose, conn).await,
     };

@@ -22,6 +22,10 @@ pub(crate) const KIND_PROPOSE: u8 = 10;
 pub(crate) const KIND_SNAPSHOT: u8 = 11;
 /// `wk.cluster.v1.Request`, sent to the leader of its group. The answer is a `Reply`.
 pub(crate) const KIND_FORWARD: u8 = 12;
+/// `wk.peer.v1.RemoteRead`. The answer is a `Reply`.
+pub(crate) const KIND_READ: u8 = 13;
+/// Any message on a connection for a backup.
+pub(crate) const KIND_BACKUP: u8 = 14;
 /// Bit that is set in the kind of an answer. The other bits are the kind of the request.
 pub(crate) const RESPONSE_BIT: u8 = 0x80;
 /// Bits that are set in the kind of a refusal.

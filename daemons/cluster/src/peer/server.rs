@@ -19,7 +19,7 @@ use wk_types::NodeId;
 use super::address_book::observed_address;
 use super::forwarding;
 use super::frame::{
-    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS,
+    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_READ, KIND_STATE, REFUSAL_BITS,
     RESPONSE_BIT,
 };
 use super::links::SharedLinkState;
@@ -68,8 +68,8 @@ impl ServerConn<'_> {
             let is_allowed = match purpose {
                 Purpose::Peer => frame.kind != KIND_JOIN,
                 Purpose::Join => frame.kind == KIND_JOIN,
-                // Handled in [`super::snapshot`] and [`super::tunnel`].
-                Purpose::Copy | Purpose::Tunnel | Purpose::Unspecified => false,
+                // These have their own modules.
+                Purpose::Copy | Purpose::Backup | Purpose::Tunnel | Purpose::Unspecified => false,
             };
             match (frame.kind, RpcKind::from_byte(frame.kind)) {
                 _ if !is_allowed => self.refuse(frame).await,
@@ -79,6 +79,7 @@ impl ServerConn<'_> {
                 (KIND_PROPOSE, _) => self.on_propose(frame),
                 (KIND_BARRIER, _) => self.on_barrier(&frame).await,
                 (KIND_FORWARD, _) => self.on_forward(frame),
+                (KIND_READ, _) => self.on_read(frame),
                 (_, Some(RpcKind::Vote | RpcKind::PreVote)) if self.is_fenced(&frame) => self.refuse(frame).await,
                 (_, Some(kind)) => self.on_raft_rpc(kind, frame),
                 (_, None) => self.refuse(frame).await,
@@ -180,6 +181,14 @@ impl ServerConn<'_> {
         // The task outlives the connection: the write counts as in flight until it is applied or has failed.
         tokio::spawn(async move {
             let response = forwarding::serve_forwarded(&shared, node, frame.body.clone()).await;
+            drop(frame_tx.send(response_frame(&frame, response)).await);
+        });
+    }
+
+    fn on_read(&mut self, frame: Frame) {
+        let (shared, frame_tx) = (Arc::clone(self.shared), self.frame_tx.clone());
+        self.tasks.spawn(async move {
+            let response = forwarding::serve_read(&shared, frame.body.clone()).await;
             drop(frame_tx.send(response_frame(&frame, response)).await);
         });
     }

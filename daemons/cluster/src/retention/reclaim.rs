@@ -69,6 +69,11 @@ impl Reclaimer {
         self.0.garbage_bytes.lock().values().sum()
     }
 
+    /// Space that is still to be freed in one bucket. Unit: bytes.
+    pub fn garbage_bytes_in(&self, bucket: Bucket) -> u64 {
+        self.0.garbage_bytes.lock().get(&bucket).copied().unwrap_or(0)
+    }
+
     fn update_gauge(&self) {
         self.0.garbage_gauge.set(i64::try_from(self.garbage_bytes()).unwrap_or(i64::MAX));
     }
@@ -163,7 +168,8 @@ fn key_bounds(first_bucket: Bucket, last_bucket: Bucket) -> (u128, u128) {
     (first_key(first_bucket.index()), first_key(last_bucket.index() + 1))
 }
 
-fn stored_bytes(db: &DataDb, first_bucket: Bucket, last_bucket: Bucket) -> u64 {
+/// Size in files of the messages of some buckets. Unit: bytes.
+pub fn stored_bytes(db: &DataDb, first_bucket: Bucket, last_bucket: Bucket) -> u64 {
     let (from, to) = key_bounds(first_bucket, last_bucket);
     MESSAGE_CFS.iter().map(|cf| db.range_bytes(*cf, &from.to_be_bytes(), &to.to_be_bytes())).sum()
 }

@@ -7,16 +7,16 @@ use tokio_util::sync::CancellationToken;
 use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_store::{Cf, DataDb};
 use wk_telemetry::IntGauge;
-use wk_types::Bucket;
 use wk_types::features::LEVEL_RETENTION;
+use wk_types::{BUCKETS, Bucket};
 
 use super::plan::{self, TrimPlanner};
 use super::removal::{RemovalReason, Remover};
-use super::{RetentionSettings, safeguards, temp_channels};
+use super::{RetentionSettings, safeguards, stored_bytes, temp_channels};
 use crate::error::Refusal;
 use crate::limits::BARRIER_TIMEOUT;
 use crate::node::Reconciler;
-use crate::routing::Barrier;
+use crate::routing::{Barrier, ReadSet};
 
 /// A suspicious system clock is trusted after this time.
 const TRUST_CLOCK_AFTER: Duration = Duration::from_secs(86_400);
@@ -126,7 +126,11 @@ impl Sweeper {
                 cutoff_s,
             };
             for bucket in Bucket::all().filter(|bucket| bucket.index() % placement.shard_count == placement.shard) {
-                self.catch_up().await?;
+                let _pin = self.remover.shards.pin_replicas();
+                if group.raft_group().is_none() {
+                    break;
+                }
+                self.catch_up(placement.shard).await?;
                 let (planner, unused_since_s) = (
                     planner.clone(),
                     cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),
@@ -158,14 +162,9 @@ impl Sweeper {
     }
 
     /// Waits for the local replicas. The limits of a channel and its streams are in groups that other nodes may lead.
-    async fn catch_up(&self) -> Result<(), Refusal> {
+    async fn catch_up(&self, shard: u16) -> Result<(), Refusal> {
         let Some(barrier) = &self.barrier else { return Ok(()) };
-        let groups = barrier.all_unleased_groups();
-        if groups.is_empty() || barrier.wait(groups, BARRIER_TIMEOUT).await.is_empty() {
-            Ok(())
-        } else {
-            Err(Refusal::no_leader())
-        }
+        barrier.pass(&ReadSet::with_all_metadata(self.remover.shards.shard_count(), vec![shard]), BARRIER_TIMEOUT).await
     }
 
     async fn read<T: Send + 'static>(
@@ -194,17 +193,23 @@ impl Sweeper {
     }
 
     /// While the total size of the messages is over its limit, each sweep reduces the age limit by a tenth, so that the
-    /// oldest messages are removed first.
+    /// oldest messages are removed first. A node that keeps only some shards compares them with their share of the
+    /// limit.
     async fn enforce_total_size(&mut self) -> Result<(), Refusal> {
-        let (garbage_bytes, limit_bytes) =
-            (self.remover.shards.reclaimer().garbage_bytes(), self.settings.total_bytes_max);
-        let settings = self.settings.clone();
+        let (shards, settings) = (&self.remover.shards, self.settings.clone());
+        let kept_groups = shards.channel_groups().iter().filter(|group| shards.keeps(group));
+        let buckets: Vec<Bucket> = kept_groups.flat_map(|group| group.placement().buckets()).collect();
+        let has_all = buckets.len() == usize::from(BUCKETS);
+        let garbage_bytes: u64 = buckets.iter().map(|bucket| shards.reclaimer().garbage_bytes_in(*bucket)).sum();
+        let share = u128::from(settings.total_bytes_max) * buckets.len() as u128 / u128::from(BUCKETS);
+        let limit_bytes = u64::try_from(share).unwrap_or(u64::MAX);
         let is_over_limit = move |db: &DataDb| {
-            let used_bytes = [Cf::Msg, Cf::Idx]
-                .iter()
-                .map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3]))
-                .sum::<u64>()
-                .saturating_sub(garbage_bytes);
+            // The files may still have the rows of deleted replicas.
+            let file_bytes: u64 = match has_all {
+                true => [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum(),
+                false => buckets.iter().map(|bucket| stored_bytes(db, *bucket, *bucket)).sum(),
+            };
+            let used_bytes = file_bytes.saturating_sub(garbage_bytes);
             Ok(used_bytes > limit_bytes && used_bytes.saturating_sub(plan::exempt_bytes(db, &settings)?) > limit_bytes)
         };
         if limit_bytes == 0 || !self.read(is_over_limit).await? {

@@ -18,11 +18,12 @@ use wk_raft::Group;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use super::usable_leader;
 use super::waiters::Waiters;
+use super::{ReadSet, usable_leader};
+use crate::error::Refusal;
 use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL};
 use crate::metrics::ClusterMetrics;
-use crate::node::{Shards, channel_group_id, shard_of_group, slot_group_id};
+use crate::node::{Shards, shard_of_group};
 use crate::peer::PeerCalls;
 
 /// The read barrier of a node that may have other nodes.
@@ -42,15 +43,18 @@ impl Barrier {
         Self { shards, peers, metrics, waiters: Mutex::default(), wake: Notify::new() }
     }
 
-    /// Groups of these shards that this node does not lead with a valid lease. Without any, a read can run at once.
-    pub fn unleased_groups(&self, shards: &[u16]) -> Vec<GroupId> {
-        let groups = shards.iter().flat_map(|shard| [slot_group_id(*shard), channel_group_id(*shard)]);
-        groups.filter(|id| self.shards.shard_group(*id).and_then(Group::lease_read_index).is_none()).collect()
+    /// Groups of a read that this node does not lead with a valid lease. Without any, a read can run at once.
+    pub fn unleased_groups(&self, read_set: &ReadSet) -> Vec<GroupId> {
+        read_set.groups().filter(|id| !self.shards.has_lease(*id)).collect()
     }
 
-    /// Like [`Barrier::unleased_groups`], for all shards.
-    pub fn all_unleased_groups(&self) -> Vec<GroupId> {
-        self.unleased_groups(&(0..self.shards.shard_count()).collect::<Vec<_>>())
+    /// Like [`Barrier::wait`], for a read that needs all its groups.
+    ///
+    /// # Errors
+    /// NO_LEADER after `limit`.
+    pub async fn pass(&self, read_set: &ReadSet, limit: Duration) -> Result<(), Refusal> {
+        let groups = self.unleased_groups(read_set);
+        if groups.is_empty() || self.wait(groups, limit).await.is_empty() { Ok(()) } else { Err(Refusal::no_leader()) }
     }
 
     /// Waits until the local replicas of these groups have everything that was acknowledged before the call. Returns
@@ -115,7 +119,7 @@ impl Barrier {
                 waiters.confirm(*id, now);
                 has_new_lease = true;
             } else if catching_up.get(id).is_none_or(|asked_at| asked_at <= newest_arrival) {
-                leaders.extend(usable_leader(group, &members).filter(|leader| *leader != local_id));
+                leaders.extend(usable_leader(&group, &members).filter(|leader| *leader != local_id));
             }
         }
         let awaited = if has_new_lease { waiters.release() } else { awaited };
@@ -141,7 +145,7 @@ impl Barrier {
     }
 
     /// Confirms the groups of a reply whose local replicas have reached their index. Returns the others.
-    fn confirm_current(&self, node: NodeId, sent_at: Instant, reply: &BarrierReply) -> Vec<(&Group, u64)> {
+    fn confirm_current(&self, node: NodeId, sent_at: Instant, reply: &BarrierReply) -> Vec<(Group, u64)> {
         if self.shards.cluster_state().members().is_down(node) {
             return Vec::new();
         }
@@ -155,7 +159,7 @@ impl Barrier {
         behind
     }
 
-    async fn catch_up(&self, group: &Group, index: u64, asked_at: Instant) -> GroupId {
+    async fn catch_up(&self, group: Group, index: u64, asked_at: Instant) -> GroupId {
         if group.wait_applied(index, BARRIER_STEP_TIMEOUT).await.is_ok() && group.is_replica_intact() {
             self.waiters.lock().confirm(group.id(), asked_at);
         }

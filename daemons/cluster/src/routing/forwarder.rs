@@ -1,13 +1,13 @@
-//! Takes a write to the leader of its group, which may be this node.
+//! Takes a write to the leader of its group, which may be this node, and a read to a node that has its messages.
 
 use std::time::Instant;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout_at};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::Code;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-use wk_raft::{Group, NetworkError};
+use wk_proto::peer::v1::RemoteRead;
+use wk_raft::NetworkError;
 use wk_store::GroupId;
 use wk_telemetry::IntCounter;
 use wk_types::NodeId;
@@ -52,39 +52,70 @@ impl Forwarder {
         loop {
             let leader = self.leader_of(group);
             let outcome = match leader {
-                _ if self.shards.shard_group(group).is_some_and(Group::is_leader) => run_locally().await,
+                _ if self.shards.shard_group(group).is_some_and(|group| group.is_leader()) => run_locally().await,
                 // A write to a node that has died would have an unknown outcome.
-                Some(node) if peers.silence(node).is_some_and(|silence| silence < SUSPECT_AFTER) => {
-                    self.forward(peers, node, op).await
-                }
+                Some(node) if is_alive(peers, node) => self.forward(peers, node, op).await,
                 _ => Err(Refusal::no_leader()),
             };
-            let has_no_leader = |refusal: &Refusal| matches!(refusal.code, Code::NotLeader | Code::NoLeader);
-            if !outcome.as_ref().is_err_and(has_no_leader) || Instant::now() >= deadline {
+            if !outcome.as_ref().is_err_and(Refusal::is_no_leader) || Instant::now() >= deadline {
                 return outcome;
             }
             sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
+    /// Leader of a group. Without a replica this node cannot know it, and assumes that it is the preferred one.
     fn leader_of(&self, group: GroupId) -> Option<NodeId> {
-        usable_leader(self.shards.shard_group(group)?, &self.shards.cluster_state().members())
+        let members = self.shards.cluster_state().members();
+        let replica = self.shards.shard_group(group).filter(|_| members.keeps(self.shards.groups().node(), group));
+        match replica.filter(|replica| replica.leader().is_some()) {
+            Some(replica) => usable_leader(&replica, &members),
+            None => members.replication().and(members.preferred_leader(group)).filter(|home| !members.is_down(*home)),
+        }
+    }
+
+    /// Carries out a read on another node. Lists and searches cover only `shards`.
+    ///
+    /// # Errors
+    /// [`Refusal`]. NO_LEADER if the node has not responded by `deadline`, or is not available.
+    pub async fn read_on(
+        &self,
+        node: NodeId,
+        op: &Op,
+        shards: &[u16],
+        deadline: Instant,
+    ) -> Result<ReplyResult, Refusal> {
+        let peers = self.peers.as_ref().filter(|peers| is_alive(peers, node)).ok_or_else(Refusal::no_leader)?;
+        let request = Some(pb::Request { id: 0, op: Some(op.clone()) });
+        let read = RemoteRead { request, shards: shards.iter().copied().map(u32::from).collect() };
+        match self.call(node, deadline, peers.read(node, &read)).await {
+            Some(Ok(reply)) => into_outcome(reply),
+            _ => Err(Refusal::no_leader()),
+        }
+    }
+
+    /// Waits for the response of a node. `None`: the deadline has passed, or the node was marked as down.
+    async fn call<T>(&self, node: NodeId, deadline: Instant, response: impl Future<Output = T>) -> Option<T> {
+        self.forwarded_counter.inc();
+        let mut members_rx = self.shards.cluster_state().subscribe();
+        let marked_down = async { drop(members_rx.wait_for(|members| members.is_down(node)).await) };
+        // Cancel-safe: a late response is ignored.
+        tokio::select! {
+            response = timeout_at(deadline.into(), response) => response.ok(),
+            () = marked_down => None,
+        }
     }
 
     async fn forward(&self, peers: &PeerCalls, node: NodeId, op: &Op) -> Result<ReplyResult, Refusal> {
-        self.forwarded_counter.inc();
-        let (request, mut members_rx) =
-            (pb::Request { id: 0, op: Some(op.clone()) }, self.shards.cluster_state().subscribe());
-        let marked_down = async { drop(members_rx.wait_for(|members| members.is_down(node)).await) };
-        // Cancel-safe: a late response is ignored.
-        let response = tokio::select! {
-            response = timeout(BARRIER_TIMEOUT, peers.forward(node, &request)) => response.ok(),
-            () = marked_down => None,
-        };
-        match response {
+        let request = pb::Request { id: 0, op: Some(op.clone()) };
+        match self.call(node, Instant::now() + BARRIER_TIMEOUT, peers.forward(node, &request)).await {
             Some(Ok(reply)) => into_outcome(reply),
             Some(Err(NetworkError::Unreachable | NetworkError::Refused)) => Err(Refusal::no_leader()),
             Some(Err(NetworkError::Lost)) | None => Err(Refusal::unknown_outcome("the leader has not responded")),
         }
     }
+}
+
+fn is_alive(peers: &PeerCalls, node: NodeId) -> bool {
+    peers.silence(node).is_some_and(|silence| silence < SUSPECT_AFTER)
 }

@@ -3,7 +3,10 @@
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::request::Op;
+use wk_store::GroupId;
+use wk_store::keys::chan_decode;
 
+use crate::node::{channel_group_id, slot_group_id};
 use crate::shard::keys::bucket;
 
 /// How a request is carried out. Lists of shards are sorted, and have no duplicates.
@@ -11,14 +14,42 @@ use crate::shard::keys::bucket;
 pub enum Route {
     /// Here, at once. Appends are never forwarded, so that the owners of a bucket are fenced on one node.
     Local,
-    /// Here, after a barrier for these shards.
-    Read(Vec<u16>),
+    /// On a node with the messages of this shard, without a barrier. A journal that is behind only delays its reader.
+    Journal(u16),
+    /// After a barrier, on nodes that have the data.
+    Read(ReadSet),
     /// Here, when this node leads the channel groups of these shards.
     Claim(Vec<u16>),
     /// On the leader of this shard's channel group.
     ChannelLeader(u16),
     /// Split by shard, and each part on its leader.
     Split,
+}
+
+/// Shards that a read needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReadSet {
+    /// Shards whose slot groups are read. Every node has these.
+    pub metadata: Vec<u16>,
+    /// Shards whose channel groups are read.
+    pub messages: Vec<u16>,
+}
+
+impl ReadSet {
+    /// The metadata of all shards, and the messages of some.
+    pub fn with_all_metadata(shard_count: u16, messages: Vec<u16>) -> Self {
+        Self { metadata: (0..shard_count).collect(), messages }
+    }
+
+    /// Both groups of these shards.
+    pub fn both(shards: Vec<u16>) -> Self {
+        Self { metadata: shards.clone(), messages: shards }
+    }
+
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        let slot_groups = self.metadata.iter().copied().map(slot_group_id);
+        slot_groups.chain(self.messages.iter().copied().map(channel_group_id))
+    }
 }
 
 fn shard_of(routing_id: &str, shard_count: u16) -> u16 {
@@ -31,6 +62,15 @@ fn channel_id(channel: Option<&pb::ChannelRef>) -> &str {
 
 fn list_id(list: Option<&pb::ListKey>) -> &str {
     channel_id(list.and_then(|list| list.channel.as_ref()))
+}
+
+pub(super) fn shard_of_channel(channel: Option<&pb::ChannelRef>, shard_count: u16) -> u16 {
+    shard_of(channel_id(channel), shard_count)
+}
+
+/// Shard of the database key of a channel.
+pub(super) fn shard_of_key(key: &[u8], shard_count: u16) -> u16 {
+    chan_decode(key).map_or(0, |(bucket, ..)| bucket.index() % shard_count)
 }
 
 /// Shard that a query of a lookup reads.
@@ -48,7 +88,14 @@ pub fn shard_of_query(query: &pb::Query, shard_count: u16) -> u16 {
     shard_of(routing_id, shard_count)
 }
 
-fn sorted(shards: impl Iterator<Item = u16>) -> Vec<u16> {
+fn reads_messages(query: &pb::Query) -> bool {
+    match &query.of {
+        Some(Of::LastSeq(_) | Of::Stored(_) | Of::Head(_)) => true,
+        Some(Of::Row(_) | Of::Contains(_) | Of::Count(_) | Of::Conversation(_)) | None => false,
+    }
+}
+
+pub(super) fn sorted(shards: impl Iterator<Item = u16>) -> Vec<u16> {
     let mut shards: Vec<u16> = shards.collect();
     shards.sort_unstable();
     shards.dedup();
@@ -58,11 +105,20 @@ fn sorted(shards: impl Iterator<Item = u16>) -> Vec<u16> {
 impl Route {
     /// Returns the route of a request.
     pub fn of(op: &Op, shard_count: u16) -> Self {
-        let shard = |channel: &Option<pb::ChannelRef>| shard_of(channel_id(channel.as_ref()), shard_count);
+        Self::within(op, shard_count, None)
+    }
+
+    /// Like [`Route::of`]. With a `scope`, lists and searches cover only these shards.
+    pub fn within(op: &Op, shard_count: u16, scope: Option<&[u16]>) -> Self {
+        let shard = |channel: &Option<pb::ChannelRef>| shard_of_channel(channel.as_ref(), shard_count);
         let shard_at = |index: u32| u16::try_from(index % u32::from(shard_count)).unwrap_or(0);
+        let all = || scope.map_or_else(|| (0..shard_count).collect(), <[u16]>::to_vec);
+        let metadata = |metadata| Self::Read(ReadSet { metadata, messages: Vec::new() });
+        let messages = |messages| Self::Read(ReadSet { metadata: Vec::new(), messages });
+        let with_all_metadata = |messages| Self::Read(ReadSet::with_all_metadata(shard_count, messages));
         match op {
-            // A journal that is behind only delays its reader.
-            Op::Append(_) | Op::AllocIds(_) | Op::Journal(_) => Self::Local,
+            Op::Append(_) | Op::AllocIds(_) => Self::Local,
+            Op::Journal(request) => Self::Journal(shard_at(request.group)),
             Op::SaveCursors(request) if request.owner.is_some() => {
                 Self::Claim(sorted(request.cursors.iter().map(|cursor| shard_at(cursor.group))))
             }
@@ -72,28 +128,39 @@ impl Route {
             | Op::Clear(pb::ClearRequest { channel, .. })
             | Op::Import(pb::ImportRequest { channel, .. }) => Self::ChannelLeader(shard(channel)),
             Op::Lookup(request) => {
-                Self::Read(sorted(request.queries.iter().map(|query| shard_of_query(query, shard_count))))
+                let shards = |of_messages: bool| {
+                    let queries = request.queries.iter().filter(|query| reads_messages(query) == of_messages);
+                    sorted(queries.map(|query| shard_of_query(query, shard_count)))
+                };
+                Self::Read(ReadSet { metadata: shards(false), messages: shards(true) })
             }
-            Op::Read(pb::ReadRequest { channel, .. })
-            | Op::Find(pb::FindRequest { channel: channel @ Some(_), .. })
-            | Op::Edited(pb::EditedRequest { channel, .. })
-            | Op::Extent(pb::ExtentRequest { channel }) => Self::Read(vec![shard(channel)]),
-            Op::Scan(request) => Self::Read(vec![shard_of(list_id(request.list.as_ref()), shard_count)]),
-            Op::Conversations(request) => Self::Read(vec![shard_of(&request.uid, shard_count)]),
-            Op::Recent(request) => Self::Read(sorted(request.channels.iter().map(|head| shard(&head.channel)))),
-            Op::Events(request) => Self::Read(sorted(request.of.iter().map(|stream| shard(&stream.channel)))),
-            Op::Owed(request) => Self::Read(sorted(request.buckets.iter().copied().map(shard_at))),
-            Op::ConversationSync(_)
-            | Op::Readers(_)
-            | Op::Current(_)
-            | Op::LoadCursors(_)
-            | Op::Channels(_)
-            | Op::Rows(_)
-            | Op::Newest(_)
-            | Op::Find(_)
-            | Op::Search(_)
-            | Op::Spool(_)
-            | Op::Dead(_) => Self::Read((0..shard_count).collect()),
+            Op::Read(pb::ReadRequest { channel, .. }) | Op::Edited(pb::EditedRequest { channel, .. }) => {
+                messages(vec![shard(channel)])
+            }
+            Op::Find(pb::FindRequest { channel, .. }) | Op::Extent(pb::ExtentRequest { channel }) => {
+                Self::Read(ReadSet::both(vec![shard(channel)]))
+            }
+            Op::Recent(request) => messages(sorted(request.channels.iter().map(|head| shard(&head.channel)))),
+            Op::Changed(request) => messages(sorted(request.keys.iter().map(|key| shard_of_key(key, shard_count)))),
+            Op::LoadCursors(_) => messages(all()),
+            Op::Scan(request) => metadata(vec![shard_of(list_id(request.list.as_ref()), shard_count)]),
+            Op::Conversations(request) => metadata(vec![shard_of(&request.uid, shard_count)]),
+            Op::Events(request) => metadata(sorted(request.of.iter().map(|stream| shard(&stream.channel)))),
+            Op::Owed(request) => metadata(sorted(request.buckets.iter().copied().map(shard_at))),
+            Op::Newest(request) if request.table() == pb::Table::Unspecified => messages(all()),
+            Op::Newest(_) | Op::Rows(_) | Op::Spool(_) | Op::Dead(_) => metadata(all()),
+            Op::ConversationSync(_) => with_all_metadata(all()),
+            Op::Readers(request) => with_all_metadata(vec![shard(&request.channel)]),
+            Op::Current(request) => with_all_metadata(sorted(request.copies.iter().map(|copy| shard(&copy.channel)))),
+            Op::Channels(request) if request.through.is_none() && !request.claimed => {
+                Self::Read(ReadSet::both(vec![shard_at(request.bucket)]))
+            }
+            Op::Search(pb::SearchRequest { channel: channel @ Some(_), from, start, .. }) => {
+                // The message after which the search begins may be in another channel.
+                let from = from.iter().filter(|from| start.is_none() && from.channel.is_some());
+                Self::Read(ReadSet::both(sorted(from.map(|from| shard(&from.channel)).chain([shard(channel)]))))
+            }
+            Op::Channels(_) | Op::Search(_) => Self::Read(ReadSet::both(all())),
         }
     }
 }
@@ -103,23 +170,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_needs_only_the_shards_of_its_keys() {
+    fn read_needs_only_the_groups_of_its_keys() {
         let channel = |id: &str| pb::ChannelRef { id: id.into(), r#type: 2 };
         let shard = |id| wk_types::Bucket::for_key(id).index() % 16;
         let queries = [
             Of::LastSeq(channel("g____cmd")),
-            Of::Row(pb::RowKey { id: "g".into(), ..pb::RowKey::default() }),
-            Of::Conversation(pb::ConversationKey { uid: "ann".into(), channel: Some(channel("h")) }),
+            Of::Row(pb::RowKey { id: "h".into(), ..pb::RowKey::default() }),
+            Of::Conversation(pb::ConversationKey { uid: "ann".into(), channel: Some(channel("i")) }),
         ];
         let queries = queries.into_iter().map(|of| pb::Query { of: Some(of) }).collect();
         let route = |op| Route::of(&op, 16);
         assert_eq!(
             route(Op::Lookup(pb::LookupRequest { queries, partial: false })),
-            Route::Read(sorted([shard("g"), shard("ann")].into_iter()))
+            Route::Read(ReadSet {
+                metadata: sorted([shard("h"), shard("ann")].into_iter()),
+                messages: vec![shard("g")]
+            })
         );
-        let find = |channel| pb::FindRequest { channel, ..pb::FindRequest::default() };
-        assert_eq!(route(Op::Find(find(Some(channel("g"))))), Route::Read(vec![shard("g")]));
-        assert_eq!(route(Op::Find(find(None))), Route::Read((0..16).collect()));
-        assert_eq!(route(Op::Delete(find(Some(channel("g"))))), Route::ChannelLeader(shard("g")));
+        let find = pb::FindRequest { channel: Some(channel("g")), ..pb::FindRequest::default() };
+        assert_eq!(route(Op::Find(find.clone())), Route::Read(ReadSet::both(vec![shard("g")])));
+        assert_eq!(route(Op::Delete(find)), Route::ChannelLeader(shard("g")));
+        let search = Op::Search(pb::SearchRequest::default());
+        assert_eq!(Route::within(&search, 16, Some(&[3, 5])), Route::Read(ReadSet::both(vec![3, 5])));
+        assert_eq!(route(search), Route::Read(ReadSet::both((0..16).collect())));
     }
 }

@@ -16,13 +16,14 @@ use wk_types::NodeId;
 
 use super::{Dispatcher, raft_log};
 use crate::backup::{Backups, PartResult};
-use crate::limits::CATCH_UP_TIMEOUT;
-use crate::node::Shards;
+use crate::node::{Reconciler, Shards};
 
 #[derive(Debug, Clone)]
 pub struct AdminService {
     dispatcher: Arc<Dispatcher>,
     backups: Arc<Backups>,
+    /// `None`: this node is alone.
+    reconciler: Option<Reconciler>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -32,10 +33,11 @@ impl AdminService {
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         backups: Arc<Backups>,
+        reconciler: Option<Reconciler>,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        Self { dispatcher, backups, tasks, stop }
+        Self { dispatcher, backups, reconciler, tasks, stop }
     }
 }
 
@@ -60,14 +62,13 @@ impl Admin for AdminService {
     type BackupStream = ReceiverStream<PartResult>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Self::BackupStream>, tonic::Status> {
-        if let Some(barrier) = self.dispatcher.barrier_if_needed()
-            && !barrier.wait(barrier.all_unleased_groups(), CATCH_UP_TIMEOUT).await.is_empty()
-        {
-            tracing::warn!(
-                "no other replica confirms what was acknowledged last: the newest messages may be missing here"
-            );
-        }
-        let (part_rx, task) = self.backups.start(&self.dispatcher, request.into_inner(), self.stop.clone())?;
+        let started =
+            self.backups.start(&self.dispatcher, self.reconciler.as_ref(), request.into_inner(), self.stop.clone());
+        let (part_rx, task) = started.await.map_err(|error| {
+            let status = error.to_status();
+            tracing::warn!(err = status.message(), "a backup did not begin");
+            status
+        })?;
         self.tasks.spawn(task);
         Ok(Response::new(ReceiverStream::new(part_rx)))
     }

@@ -21,6 +21,7 @@ use wk_proto::cluster::v1::data_server::Data;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_rpc::client::FEATURES_HEADER;
+use wk_store::DataDb;
 use wk_types::Bucket;
 use wk_types::features::{LEVEL_RETENTION, to_wire_level};
 
@@ -37,12 +38,12 @@ use crate::limits::{
     REQUESTS_IN_FLIGHT_MAX,
 };
 use crate::metrics::{Metrics, REQUEST_KINDS, RefusalReason};
-use crate::node::Shards;
+use crate::node::{GroupPlacement, Shards};
 use crate::read_pool::ReadPool;
 use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};
 use crate::routing::{Barrier, Forwarder};
-use crate::shard::conversation_sync::sync_conversations;
+use crate::shard::conversation_sync::{find_changed, sync_conversations};
 use crate::shard::read_receipts::ReadPositionCache;
 use crate::shard::{read as shard_read, stream_events};
 
@@ -212,11 +213,17 @@ impl Dispatcher {
                     }),
                 }
             }
-            Op::ConversationSync(request) => self.sync_conversations(responder, request, is_backlogged),
+            Op::ConversationSync(request) => {
+                self.compare_channels(responder, is_backlogged, move |db, cache, rows_max| {
+                    sync_conversations(db, cache, &request, rows_max).map(ReplyResult::ConversationSync)
+                })
+            }
+            Op::Changed(request) => self.compare_channels(responder, is_backlogged, move |db, cache, rows_max| {
+                find_changed(db, cache, &request, rows_max).map(ReplyResult::Changed)
+            }),
             Op::Scan(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 shard_read::scan_members(db, &request).map(ReplyResult::Scan)
             }),
-            Op::LoadCursors(request) => self.load_cursors(responder, request.consumer),
             Op::Propose(request) => self.propose(responder, request),
             Op::AllocIds(request) => return Some(Arc::clone(self).alloc_ids(responder, request).boxed()),
             Op::Journal(request) => return Some(Arc::clone(self).poll_journal(responder, request).boxed()),
@@ -228,16 +235,14 @@ impl Dispatcher {
             Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 browse::list_edited(db, &request).map(ReplyResult::Edited)
             }),
-            Op::Search(_) => self.submit_search(&self.search_pool, responder, op),
-            Op::Newest(_) => self.submit_search(&self.list_pool, responder, op),
-            Op::Channels(ref request) if request.newest && request.through.is_some() => {
-                self.submit_search(&self.list_pool, responder, op)
+            Op::Search(_) | Op::Newest(_) | Op::Channels(_) | Op::LoadCursors(_) => {
+                self.list(self.shards.db().clone(), op, responder);
             }
             Op::Find(request) => {
                 let this = Arc::clone(self);
                 self.submit(&self.slow_read_pool, responder, move |db, responder| {
                     match browse::try_find_quickly(db, &request) {
-                        Ok(None) => this.submit_search(&this.search_pool, responder, Op::Find(request)),
+                        Ok(None) => this.submit_search(&this.search_pool, db.clone(), responder, Op::Find(request)),
                         found => responder.finish(found.map(|reply| ReplyResult::Find(reply.unwrap_or_default()))),
                     }
                 });
@@ -267,30 +272,41 @@ impl Dispatcher {
         None
     }
 
-    /// Finds conversations with new messages. Answers at once if the rows are in memory and the request has not queued
-    /// up.
-    fn sync_conversations(
+    /// Carries out a read through all shards that `db` covers.
+    pub(super) fn list(&self, db: DataDb, op: Op, responder: PendingResponse) {
+        match op {
+            Op::LoadCursors(request) => self.load_cursors(&db, responder, request.consumer),
+            Op::Search(_) => self.submit_search(&self.search_pool, db, responder, op),
+            Op::Channels(request) if !request.newest || request.through.is_none() => {
+                self.submit_read(&self.slow_read_pool, responder, move |_| {
+                    browse::list_channels(&db, &request).map(ReplyResult::Channels)
+                });
+            }
+            _ => self.submit_search(&self.list_pool, db, responder, op),
+        }
+    }
+
+    /// Finds channels with new messages. Answers at once if the rows are in memory and the request has not queued up.
+    /// `compare` gets the maximum number of rows to read.
+    fn compare_channels(
         &self,
         responder: PendingResponse,
-        request: pb::ConversationSyncRequest,
         is_backlogged: bool,
+        compare: impl Fn(&DataDb, &LastSeqCache, u32) -> Result<ReplyResult, Refusal> + Send + 'static,
     ) {
         if !is_backlogged
-            && let Ok(reply) =
-                sync_conversations(&self.shards.db().memory_only(), &self.last_seq_cache, &request, INLINE_ROWS_MAX)
+            && let Ok(reply) = compare(&self.shards.db().memory_only(), &self.last_seq_cache, INLINE_ROWS_MAX)
         {
-            return responder.respond(ReplyResult::ConversationSync(reply));
+            return responder.respond(reply);
         }
         let last_seq_cache = Arc::clone(&self.last_seq_cache);
-        self.submit_read(&self.slow_read_pool, responder, move |db| {
-            sync_conversations(db, &last_seq_cache, &request, u32::MAX).map(ReplyResult::ConversationSync)
-        });
+        self.submit_read(&self.slow_read_pool, responder, move |db| compare(db, &last_seq_cache, u32::MAX));
     }
 
     /// Runs a search, unless the request has waited for too long.
-    fn submit_search(&self, pool: &ReadPool, responder: PendingResponse, op: Op) {
+    fn submit_search(&self, pool: &ReadPool, db: DataDb, responder: PendingResponse, op: Op) {
         let (age_cache, received_at) = (Arc::clone(&self.age_cache), Instant::now());
-        self.submit_read(pool, responder, move |db| reads::search(db, &age_cache, &op, received_at));
+        self.submit_read(pool, responder, move |_| reads::search(&db, &age_cache, &op, received_at));
     }
 
     /// Runs a read on a reader thread, and answers with its result.
@@ -298,7 +314,7 @@ impl Dispatcher {
         &self,
         pool: &ReadPool,
         responder: PendingResponse,
-        read: impl FnOnce(&wk_store::DataDb) -> Result<ReplyResult, Refusal> + Send + 'static,
+        read: impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> + Send + 'static,
     ) {
         self.submit(pool, responder, move |db, responder| responder.finish(read(db)));
     }
@@ -308,7 +324,7 @@ impl Dispatcher {
         &self,
         pool: &ReadPool,
         responder: PendingResponse,
-        run: impl FnOnce(&wk_store::DataDb, PendingResponse) + Send + 'static,
+        run: impl FnOnce(&DataDb, PendingResponse) + Send + 'static,
     ) {
         let db = self.shards.db().clone();
         // Shared with the job, so that the request can still be refused when the queue is full.
@@ -374,16 +390,24 @@ impl Dispatcher {
             omit_messages: request.bare,
             include_changes: request.changes,
         };
+        let (shard, groups) = (channel_group.placement().shard, u32::from(self.shards.shard_count()));
         loop {
+            let (pin, was_open) = (self.shards.pin_replicas(), channel_group.raft_group().is_some());
+            if !self.can_read(&[shard]) {
+                // The next request goes to a node that has the journal.
+                return Ok(pb::JournalReply { entries: Vec::new(), upto: query.after, groups });
+            }
             // The applied index is read before the rows: all rows up to it are then visible.
             let applied = channel_group.applied_index();
             let (db, page_query) = (self.shards.db().clone(), query.clone());
             let (entries, upto) =
                 self.read_pool.read(move || channel_read::read_journal(&db, &page_query, applied)).await?;
+            drop(pin);
             query.after = upto;
-            let new_rows = journal_head.wait_for(|index| *index > upto);
+            let new_rows =
+                journal_head.wait_for(|index| *index > upto || (was_open && channel_group.raft_group().is_none()));
             if !entries.is_empty() || tokio::time::timeout_at(deadline, new_rows).await.is_err() {
-                return Ok(pb::JournalReply { entries, upto, groups: u32::from(self.shards.shard_count()) });
+                return Ok(pb::JournalReply { entries, upto, groups });
             }
         }
     }
@@ -418,6 +442,9 @@ impl Dispatcher {
         for (shard, changes) in by_group {
             let channel_group =
                 self.shards.channel_group_at(shard).ok_or_else(|| Refusal::rejected("no such group"))?;
+            if channel_group.raft_group().is_none() && self.shards.cluster_state().members().replication().is_some() {
+                return Err(Refusal::no_leader());
+            }
             // A group without data has no appends of an older owner, and a bucket gets its cursor with its first
             // message. So there is nothing to save, and the group need not be opened.
             let is_unused =
@@ -457,11 +484,12 @@ impl Dispatcher {
         Ok(applied)
     }
 
-    fn load_cursors(self: &Arc<Self>, responder: PendingResponse, consumer: String) {
+    fn load_cursors(&self, scope: &DataDb, responder: PendingResponse, consumer: String) {
+        let is_covered = |placement: &GroupPlacement| placement.buckets().take(1).all(|bucket| scope.covers(bucket));
+        let groups = self.shards.channel_groups().iter();
+        let placements: Vec<_> = groups.clone().map(|group| group.placement()).filter(is_covered).collect();
         let applied: Vec<u64> =
-            self.shards.channel_groups().iter().map(|channel_group| channel_group.applied_index()).collect();
-        let placements: Vec<_> =
-            self.shards.channel_groups().iter().map(|channel_group| channel_group.placement()).collect();
+            groups.map(|group| if is_covered(&group.placement()) { group.applied_index() } else { 0 }).collect();
         self.submit_read(&self.read_pool, responder, move |db| {
             let mut cursors = Vec::new();
             for placement in placements {
@@ -502,7 +530,7 @@ fn request_kind_index(op: &Op) -> usize {
         Op::Edit(_) => 24,
         Op::Edited(_) => 25,
         Op::Readers(_) => 26,
-        Op::ConversationSync(_) => 27,
+        Op::ConversationSync(_) | Op::Changed(_) => 27,
         Op::Current(_) => 28,
     };
     debug_assert!(index < REQUEST_KINDS.len(), "every kind has a series");

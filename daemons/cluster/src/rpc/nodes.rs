@@ -1,6 +1,7 @@
 //! `wk.cluster.v1.Nodes`: the nodes of the cluster, the state of their replicas, reasons for delays, and the addresses
 //! of their processes.
 
+mod copies;
 mod describe;
 mod preconditions;
 
@@ -19,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
-use wk_raft::{Group, ProposeError};
+use wk_raft::{GroupId, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::{NodeId, features};
 
@@ -29,12 +30,13 @@ use crate::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use crate::node::members::{Member, MemberChange, Members, removed_message};
 use crate::node::reconciler::LocalNode;
 use crate::node::remote_processes::RemoteProcesses;
-use crate::node::{ClusterLayout, Reconciler};
+use crate::node::replicas::ReplicaView;
+use crate::node::{ClusterLayout, Reconciler, channel_group_id};
 use crate::peer::{PeerAddress, PeerLinks, PeerStatus};
 use crate::rpc::health;
 use describe::{
-    connection_problems, duplicate_node_problem, foreign_address_problem, is_gateway_unserved, node_state,
-    persistent_problems,
+    connection_problems, duplicate_node_problem, expected_state, foreign_address_problem, is_gateway_unserved,
+    node_state, persistent_problems, wanted_voters,
 };
 use preconditions::{failover_blocker, first_unreachable, quorum_blocker, removal_blocker, slow_node_reconnect};
 
@@ -183,17 +185,32 @@ impl NodesService {
             .collect()
     }
 
-    /// Voters of each group.
+    fn replica_view(&self) -> ReplicaView {
+        let members = self.local.cluster_state.members();
+        self.reconciler.as_ref().map(|reconciler| reconciler.replica_view(&members)).unwrap_or_default()
+    }
+
+    /// Voters of each group, by its number. They are empty if they are not known.
     fn group_voters(&self) -> Vec<Vec<NodeId>> {
-        self.local.shards.groups().list().iter().map(Group::voters).collect()
+        let view = self.replica_view();
+        (0..=2 * u32::from(self.local.shards.shard_count()))
+            .map(|id| view.voters_of(&self.local.shards, GroupId(id)))
+            .collect()
+    }
+
+    /// Number of shards whose replicas are not yet where they should be.
+    fn moving_shard_count(&self, members: &Members) -> u32 {
+        let view = self.replica_view();
+        let shards = 0..self.local.shards.shard_count();
+        shards.map(|shard| u32::from(!view.is_settled(members, channel_group_id(shard)))).sum()
     }
 
     /// All nodes, and the state of the cluster.
     pub(crate) fn cluster_status(&self) -> pb::NodesReply {
         let (local_id, members) = (self.local.node, self.local.cluster_state.members());
         let (local_state, active_level) = (self.local.local_state(), self.local.cluster_state.feature_level());
-        let (groups, voter_sets) = (self.local.shards.groups().list(), self.group_voters());
-        let wanted_voters: Vec<Vec<NodeId>> = groups.iter().map(|group| members.group_voters(group.id())).collect();
+        let voter_sets = self.group_voters();
+        let wanted_voters = wanted_voters(&members, &voter_sets);
         let (voters, shard_count) = (members.voters(), u32::from(self.local.shards.shard_count()));
         let peers: HashMap<NodeId, PeerStatus> =
             members.list().iter().map(|member| (member.id, self.peer_status(member.id))).collect();
@@ -232,7 +249,7 @@ impl NodesService {
                         groups_without_vote,
                         &peer,
                         [link_problems.clone(), blockers.clone()].concat(),
-                        &local_state,
+                        &expected_state(&local_state, &members, member.id),
                     )
                 };
                 // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
@@ -283,6 +300,8 @@ impl NodesService {
             troubles: problems,
             shards: shard_count,
             distributed: members.shard_map().is_some(),
+            copies: members.replication().map_or(0, |replication| replication.copies.into()),
+            shards_moving: self.moving_shard_count(&members),
             ..pb::NodesReply::default()
         };
         let ids = |voters: &Vec<NodeId>| voters.iter().map(|id| u32::from(id.0)).collect();
@@ -413,6 +432,7 @@ impl Nodes for NodesService {
         {
             return Err(tonic::Status::failed_precondition(reason));
         }
+        self.move_replicas_away(member.id).await?;
         if members.has_shards(member.id) {
             self.move_shards_away(&members, member).await?;
         }
@@ -421,8 +441,16 @@ impl Nodes for NodesService {
         {
             return Err(tonic::Status::unavailable(format!("node {id} has got work in the meantime: try again")));
         }
+        self.wait_until_applied(|members| member.id == self.local.node || members.is_removed(member.id)).await;
         tracing::info!(node = id, "a node was removed; its id is not used again");
         Ok(Response::new(pb::RemoveReply {}))
+    }
+
+    async fn set_copies(
+        &self,
+        request: Request<pb::SetCopiesRequest>,
+    ) -> Result<Response<pb::SetCopiesReply>, tonic::Status> {
+        self.change_copies(request.into_inner()).await.map(Response::new)
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<ClusterTable, tonic::Status>> + Send>>;

@@ -40,7 +40,6 @@ pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
         Op::Conversations(request) => shard_read::conversations(db, &request).map(ReplyResult::Conversations),
         Op::Owed(request) => shard_read::pending_updates(db, &request).map(ReplyResult::Owed),
         Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
-        Op::Channels(request) => browse::list_channels(db, &request).map(ReplyResult::Channels),
         Op::Rows(request) => browse::list_rows(db, &request).map(ReplyResult::Rows),
         Op::Current(request) => browse::revalidate(db, &request).map(ReplyResult::Current),
         Op::Dead(request) => dead_letters::read(db, &request).map(ReplyResult::Dead),

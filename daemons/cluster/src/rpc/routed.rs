@@ -7,11 +7,11 @@ use std::time::Instant;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-use wk_raft::Group;
-use wk_store::GroupId;
+use wk_store::{DataDb, GroupId};
 
 use super::data::PendingWork;
 use super::{Dispatcher, reads};
@@ -22,7 +22,17 @@ use crate::limits::{
 use crate::node::{channel_group_id, slot_group_id};
 use crate::peer::ForwardHandler;
 use crate::response::{PendingResponse, into_outcome};
-use crate::routing::{Barrier, Route, shard_of_query};
+use crate::routing::{Barrier, ReadSet, Route, shard_of_query};
+
+/// Read for which this node has all replicas.
+struct LocalRead {
+    op: Op,
+    /// Groups that need a barrier.
+    groups: Vec<GroupId>,
+    /// For a part of a list or search: the database, limited to its shards.
+    scope: Option<DataDb>,
+    is_backlogged: bool,
+}
 
 impl Dispatcher {
     /// Starts a request of a local daemon. Returns the future that finishes it, if there is one.
@@ -36,17 +46,22 @@ impl Dispatcher {
         let (this, barrier) = (Arc::clone(self), Arc::clone(barrier));
         let work = match Route::of(&op, self.shards.shard_count()) {
             Route::Local => return self.execute(op, responder, is_backlogged),
-            Route::Read(shards) => {
-                let groups = barrier.unleased_groups(&shards);
+            Route::Journal(shard) if self.can_read(&[shard]) => return self.execute(op, responder, is_backlogged),
+            Route::Read(read_set) => {
+                let pin = self.shards.pin_replicas();
+                if !self.can_read(&read_set.messages) {
+                    return Some(async move { responder.finish(this.gather(&barrier, op).await) }.boxed());
+                }
+                let (groups, responder) = (barrier.unleased_groups(&read_set), responder.with_pin(pin));
                 if groups.is_empty() {
                     return self.execute(op, responder, is_backlogged);
                 }
-                async move { this.read_after_barrier(&barrier, groups, op, responder, is_backlogged).await }.boxed()
+                let read = LocalRead { op, groups, scope: None, is_backlogged };
+                async move { this.read_after_barrier(&barrier, read, responder).await }.boxed()
             }
+            Route::Journal(_) => async move { responder.finish(this.gather(&barrier, op).await) }.boxed(),
             Route::Claim(shards) => this.claim_as_leader(shards, op, responder).boxed(),
-            Route::ChannelLeader(shard) => {
-                async move { responder.finish(this.run_on_leader(channel_group_id(shard), op).await) }.boxed()
-            }
+            Route::ChannelLeader(shard) => this.change_messages(shard, op, responder).boxed(),
             Route::Split => async move { responder.finish(this.run_parts(&barrier, op).await) }.boxed(),
         };
         Some(work)
@@ -58,19 +73,48 @@ impl Dispatcher {
         }
     }
 
-    async fn read_after_barrier(
-        self: &Arc<Self>,
-        barrier: &Barrier,
-        groups: Vec<GroupId>,
-        op: Op,
-        responder: PendingResponse,
-        is_backlogged: bool,
-    ) {
+    /// Whether this node can read the messages of all these shards.
+    pub(super) fn can_read(&self, shards: &[u16]) -> bool {
+        let members = self.shards.cluster_state().members();
+        shards.iter().all(|shard| self.shards.can_read(&members, *shard))
+    }
+
+    /// Carries out a part of a read with the local replicas. Lists and searches cover only `shards`.
+    pub(super) async fn read_here(self: Arc<Self>, op: Op, shards: Vec<u16>) -> pb::Reply {
+        let (reply_tx, mut reply_rx) = mpsc::channel(1);
+        if let (Some(barrier), Ok(permit)) = (&self.barrier, reply_tx.try_reserve_owned()) {
+            let (responder, shard_count) = (self.new_responder(0, Some(&op), permit), self.shards.shard_count());
+            match Route::within(&op, shard_count, Some(&shards)) {
+                Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
+                Route::Read(read_set) => {
+                    let responder = responder.with_pin(self.shards.pin_replicas());
+                    let is_list = matches!(op, Op::Search(_) | Op::Channels(_) | Op::Newest(_) | Op::LoadCursors(_));
+                    let scope = is_list.then(|| {
+                        self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count)))
+                    });
+                    let read =
+                        LocalRead { op, groups: barrier.unleased_groups(&read_set), scope, is_backlogged: false };
+                    match self.can_read(&read_set.messages) {
+                        true => self.read_after_barrier(barrier, read, responder).await,
+                        false => responder.refuse(&Refusal::no_leader()),
+                    }
+                }
+                _ => responder.refuse(&Refusal::no_leader()),
+            }
+        }
+        reply_rx.recv().await.and_then(Result::ok).unwrap_or_default()
+    }
+
+    async fn read_after_barrier(self: &Arc<Self>, barrier: &Barrier, read: LocalRead, responder: PendingResponse) {
+        let LocalRead { op, groups, scope, is_backlogged } = read;
         let is_partial = matches!(&op, Op::Lookup(request) if request.partial);
-        let failed_shards =
-            barrier.wait(groups, if is_partial { PARTIAL_BARRIER_TIMEOUT } else { BARRIER_TIMEOUT }).await;
+        let limit = if is_partial { PARTIAL_BARRIER_TIMEOUT } else { BARRIER_TIMEOUT };
+        let failed_shards = if groups.is_empty() { Vec::new() } else { barrier.wait(groups, limit).await };
         match op {
-            op if failed_shards.is_empty() => self.execute_to_end(op, responder, is_backlogged).await,
+            op if failed_shards.is_empty() => match scope {
+                Some(db) => self.list(db, op, responder),
+                None => self.execute_to_end(op, responder, is_backlogged).await,
+            },
             Op::Lookup(request) if is_partial => {
                 let shard_count = self.shards.shard_count();
                 self.submit_read(&self.read_pool, responder, move |db| {
@@ -89,17 +133,21 @@ impl Dispatcher {
         }
     }
 
-    fn has_lease(&self, group: GroupId) -> bool {
-        self.shards.shard_group(group).and_then(Group::lease_read_index).is_some()
-    }
-
     /// A worker learns of its new buckets a moment before its node leads their groups.
     async fn claim_as_leader(self: Arc<Self>, shards: Vec<u16>, op: Op, responder: PendingResponse) {
         let deadline = Instant::now() + CLAIM_LEADERSHIP_TIMEOUT;
-        while !shards.iter().all(|shard| self.has_lease(channel_group_id(*shard))) && Instant::now() < deadline {
+        while !shards.iter().all(|shard| self.shards.has_lease(channel_group_id(*shard))) && Instant::now() < deadline {
             sleep(LEADER_POLL_INTERVAL).await;
         }
         self.execute_to_end(op, responder, false).await;
+    }
+
+    async fn change_messages(self: Arc<Self>, shard: u16, op: Op, responder: PendingResponse) {
+        let outcome = self.run_on_leader(channel_group_id(shard), op).await;
+        if !self.can_read(&[shard]) {
+            self.shards.last_change().record_remote(unix_ms());
+        }
+        responder.finish(outcome);
     }
 
     async fn run_on_leader(self: &Arc<Self>, group: GroupId, op: Op) -> Result<ReplyResult, Refusal> {
@@ -116,7 +164,7 @@ impl Dispatcher {
                 let parts = self.split_proposal(request)?;
                 if let [(group, request)] = parts.as_slice()
                     && self.is_noop_ack(request)
-                    && (self.has_lease(*group) || barrier.wait(vec![*group], BARRIER_TIMEOUT).await.is_empty())
+                    && (self.shards.has_lease(*group) || barrier.wait(vec![*group], BARRIER_TIMEOUT).await.is_empty())
                     && self.is_noop_ack(request)
                 {
                     return Ok(empty_reply);
@@ -158,14 +206,17 @@ impl Dispatcher {
     async fn run_as_leader(self: Arc<Self>, op: Op) -> pb::Reply {
         let (reply_tx, mut reply_rx) = mpsc::channel(1);
         if let (Some(barrier), Ok(permit)) = (&self.barrier, reply_tx.try_reserve_owned()) {
-            let responder = self.new_responder(0, Some(&op), permit);
-            let groups = match (&op, Route::of(&op, self.shards.shard_count())) {
+            let responder = self.new_responder(0, Some(&op), permit).with_pin(self.shards.pin_replicas());
+            let shard_count = self.shards.shard_count();
+            let groups = match (&op, Route::of(&op, shard_count)) {
                 // These also read the state of streams, which is kept in other shards.
-                (Op::Delete(_) | Op::Clear(_), _) => barrier.all_unleased_groups(),
-                (_, Route::ChannelLeader(shard)) => barrier.unleased_groups(&[shard]),
+                (Op::Delete(_) | Op::Clear(_), Route::ChannelLeader(shard)) => {
+                    barrier.unleased_groups(&ReadSet::with_all_metadata(shard_count, vec![shard]))
+                }
+                (_, Route::ChannelLeader(shard)) => barrier.unleased_groups(&ReadSet::both(vec![shard])),
                 (Op::Propose(request), _) if self.is_noop_ack(request) => {
                     let parts = self.split_proposal(request.clone()).unwrap_or_default();
-                    parts.into_iter().map(|(group, _)| group).filter(|group| !self.has_lease(*group)).collect()
+                    parts.into_iter().map(|(group, _)| group).filter(|group| !self.shards.has_lease(*group)).collect()
                 }
                 _ => Vec::new(),
             };
@@ -187,6 +238,13 @@ impl ForwardHandler for Dispatcher {
                 let error = Some(Refusal::rejected("request cannot be forwarded").to_proto());
                 std::future::ready(pb::Reply { error, ..pb::Reply::default() }).boxed()
             }
+        }
+    }
+
+    fn serve_read(self: Arc<Self>, request: pb::Request, shards: Vec<u16>) -> BoxFuture<'static, pb::Reply> {
+        match request.op {
+            Some(op) => self.read_here(op, shards).boxed(),
+            None => self.serve_forwarded(request),
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Compares the conversations of a user with their channels (`docs/protocol/semantics.md` §7.2). If nothing has
 //! changed, the response is only a few bytes.
 
+mod remote;
+
 use std::cmp::Reverse;
 
 use wk_proto::cluster::v1 as pb;
@@ -21,6 +23,8 @@ use crate::channel::rows::{ChannelRow, len_u32, seq_u32};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
+pub use remote::{SyncCandidates, find_changed};
+
 /// Reading this many conversations costs as much as reading the row of one channel.
 const CONVERSATIONS_PER_CHANNEL_READ: u32 = 4;
 
@@ -34,6 +38,7 @@ enum Selection {
 }
 
 /// Conversation that may belong to the selection.
+#[derive(Debug)]
 struct Candidate {
     /// Key of the row of the channel, or of its command log.
     channel_key: Vec<u8>,
@@ -44,7 +49,17 @@ struct Candidate {
     threshold_seq: u32,
 }
 
-#[derive(Default)]
+impl Candidate {
+    /// Entry of the reply, without messages.
+    fn to_entry(&self, last_seq: u32, last_ms: i64) -> Result<pb::SyncEntry, StoreError> {
+        let (_, channel_type, id) = chan_decode(&self.channel_key).ok_or_else(malformed_key)?;
+        let id = strip_cmd_suffix(std::str::from_utf8(id).map_err(|_| malformed_key())?).to_owned();
+        let conversation = Some(self.row.to_proto(pb::ChannelRef { id, r#type: channel_type.into() }));
+        Ok(pb::SyncEntry { conversation, last_seq, last_ms, after_seq: self.after_seq, recent: None })
+    }
+}
+
+#[derive(Debug, Default)]
 struct CandidatePage {
     candidates: Vec<Candidate>,
     /// Number of conversations of the requested kind, including those that are not candidates.
@@ -56,7 +71,8 @@ struct CandidatePage {
 /// One request, with the data that all its steps need.
 struct SyncQuery<'a> {
     db: &'a DataDb,
-    last_seq_cache: &'a LastSeqCache,
+    /// `None`: the channels are read elsewhere.
+    last_seq_cache: Option<&'a LastSeqCache>,
     request: &'a pb::ConversationSyncRequest,
     filter: SyncFilter<'a>,
     /// The uid belonged to an erased user, whose messages are hidden.
@@ -74,22 +90,8 @@ pub fn sync_conversations(
     request: &pb::ConversationSyncRequest,
     rows_max: u32,
 ) -> Result<pb::ConversationSyncReply, Refusal> {
-    let largest_count = request.message_limit.max(len_u32(request.channels.len()));
-    if largest_count > ROWS_PER_READ_MAX {
-        return Err(Refusal::rejected("number of channels or messages is out of range"));
-    }
-    if largest_count > rows_max {
-        return Err(Refusal::too_large("too many channels or messages"));
-    }
-    let is_chat = request.kinds() != Kinds::Commands;
-    let query = SyncQuery {
-        db,
-        last_seq_cache,
-        request,
-        filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
-        is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some(),
-        rows_max,
-    };
+    let (query, is_chat) =
+        (SyncQuery::new(db, Some(last_seq_cache), request, rows_max)?, request.kinds() != Kinds::Commands);
     if !is_chat || !request.channels.is_empty() {
         let page = query.find_candidates(Selection::Changed)?;
         return query.build_reply(query.read_channels(&page.candidates)?, is_chat, page.next);
@@ -110,7 +112,31 @@ pub fn sync_conversations(
     query.build_reply(query.read_channels(&page.candidates)?, false, page.next)
 }
 
-impl SyncQuery<'_> {
+impl<'a> SyncQuery<'a> {
+    fn new(
+        db: &'a DataDb,
+        last_seq_cache: Option<&'a LastSeqCache>,
+        request: &'a pb::ConversationSyncRequest,
+        rows_max: u32,
+    ) -> Result<Self, Refusal> {
+        let largest_count = request.message_limit.max(len_u32(request.channels.len()));
+        if largest_count > ROWS_PER_READ_MAX {
+            return Err(Refusal::rejected("number of channels or messages is out of range"));
+        }
+        if largest_count > rows_max {
+            return Err(Refusal::too_large("too many channels or messages"));
+        }
+        let is_chat = request.kinds() != Kinds::Commands;
+        Ok(Self {
+            db,
+            last_seq_cache,
+            request,
+            filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
+            is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some(),
+            rows_max,
+        })
+    }
+
     /// Reads conversations, and leaves out those that the cache of last sequences excludes from the selection.
     fn find_candidates(&self, selection: Selection) -> Result<CandidatePage, Refusal> {
         let mut page = CandidatePage::default();
@@ -124,7 +150,7 @@ impl SyncQuery<'_> {
                 self.add_candidate(&mut page, selection, channel_type, &channel.id, ConversationRow::decode(&value)?)?;
             }
         }
-        if len_u32(page.candidates.len()) > self.rows_max {
+        if self.last_seq_cache.is_some() && len_u32(page.candidates.len()) > self.rows_max {
             return Err(Refusal::too_large("too many conversations"));
         }
         Ok(page)
@@ -182,7 +208,8 @@ impl SyncQuery<'_> {
         let threshold_seq = if selection == Selection::Changed { after_seq } else { Some(row.deleted_seq) };
         let Some(threshold_seq) = threshold_seq else { return Ok(()) };
         let channel_key = chan(keys::bucket(channel_id), channel_type, channel_id.as_bytes());
-        if self.last_seq_cache.get(self.db, &channel_key).is_none_or(|last_seq| last_seq > threshold_seq) {
+        let cached_seq = self.last_seq_cache.and_then(|cache| cache.get(self.db, &channel_key));
+        if cached_seq.is_none_or(|last_seq| last_seq > threshold_seq) {
             page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq });
         }
         Ok(())
@@ -202,20 +229,9 @@ impl SyncQuery<'_> {
 
     /// Reads the channels of the candidates, and returns those that belong to the selection.
     fn read_channels<'c>(&self, candidates: &'c [Candidate]) -> Result<Vec<(&'c Candidate, ChannelRow)>, Refusal> {
-        let mut channel_rows = Vec::with_capacity(candidates.len());
-        for chunk in candidates.chunks(READ_BATCH_ROWS) {
-            let keys: Vec<&[u8]> = chunk.iter().map(|candidate| &candidate.channel_key[..]).collect();
-            let versions: Vec<u32> = keys.iter().map(|key| self.db.channel_version(key)).collect();
-            for ((key, version), value) in keys.iter().zip(versions).zip(self.db.multi_get(Cf::Chan, &keys)?) {
-                let channel_row = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
-                self.last_seq_cache.put(key, version, seq_u32(channel_row.last_seq));
-                channel_rows.push(channel_row);
-            }
-        }
-        let is_selected = |(candidate, channel_row): &(&Candidate, ChannelRow)| {
-            channel_row.last_seq > u64::from(candidate.threshold_seq) && channel_row.last_seq >= channel_row.first_seq
-        };
-        Ok(candidates.iter().zip(channel_rows).filter(is_selected).collect())
+        let keys: Vec<&[u8]> = candidates.iter().map(|candidate| &candidate.channel_key[..]).collect();
+        let rows = candidates.iter().zip(read_channel_rows(self.db, self.last_seq_cache, &keys)?);
+        Ok(rows.filter(|(candidate, row)| has_messages_after(row, candidate.threshold_seq)).collect())
     }
 
     /// Reads channels only until one belongs to the selection.
@@ -237,13 +253,11 @@ impl SyncQuery<'_> {
         let mut entries = Vec::with_capacity(selected.len());
         let mut head_query = pb::HeadOf { uid: self.request.uid.clone(), ..pb::HeadOf::default() };
         let (mut bytes, mut message_count) = (0, 0);
-        for (&Candidate { ref channel_key, row, after_seq, threshold_seq }, channel_row) in selected {
-            let malformed = || StoreError::Malformed { what: "channel key" };
-            let (bucket, channel_type, id) = chan_decode(channel_key).ok_or_else(malformed)?;
-            let id = strip_cmd_suffix(std::str::from_utf8(id).map_err(|_| malformed())?).to_owned();
-            let (last_seq, last_ms) = (seq_u32(channel_row.last_seq), channel_row.last_time_ms);
-            let mut recent = None;
+        for (candidate, channel_row) in selected {
+            let Candidate { ref channel_key, row, threshold_seq, .. } = *candidate;
+            let mut entry = candidate.to_entry(seq_u32(channel_row.last_seq), channel_row.last_time_ms)?;
             if with_messages {
+                let (bucket, ..) = chan_decode(channel_key).ok_or_else(malformed_key)?;
                 (head_query.floor, head_query.counted) = (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
                 let newest =
                     recent_for_channel(self.db, &head_query, Some((bucket, channel_row)), self.request.message_limit)?;
@@ -253,13 +267,34 @@ impl SyncQuery<'_> {
                 }
                 bytes += newest.records.len();
                 with_messages = bytes <= RESPONSE_BYTES_MAX;
-                recent = with_messages.then_some(newest);
+                entry.recent = with_messages.then_some(newest);
             }
-            let conversation = Some(row.to_proto(pb::ChannelRef { id, r#type: channel_type.into() }));
-            entries.push(pb::SyncEntry { conversation, last_seq, last_ms, after_seq, recent });
+            entries.push(entry);
         }
         Ok(pb::ConversationSyncReply { entries, next })
     }
+}
+
+/// Reads the rows of channels, and caches their last sequences. A channel without messages gets an empty row.
+fn read_channel_rows(db: &DataDb, cache: Option<&LastSeqCache>, keys: &[&[u8]]) -> Result<Vec<ChannelRow>, Refusal> {
+    let mut channel_rows = Vec::with_capacity(keys.len());
+    for keys in keys.chunks(READ_BATCH_ROWS) {
+        let versions: Vec<u32> = keys.iter().map(|key| db.channel_version(key)).collect();
+        for ((key, version), value) in keys.iter().zip(versions).zip(db.multi_get(Cf::Chan, keys)?) {
+            let channel_row = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
+            cache.iter().for_each(|cache| cache.put(key, version, seq_u32(channel_row.last_seq)));
+            channel_rows.push(channel_row);
+        }
+    }
+    Ok(channel_rows)
+}
+
+fn has_messages_after(row: &ChannelRow, seq: u32) -> bool {
+    row.last_seq > u64::from(seq) && row.last_seq >= row.first_seq
+}
+
+fn malformed_key() -> StoreError {
+    StoreError::Malformed { what: "channel key" }
 }
 
 fn system_row(db: &DataDb, id: &str, subkey: u32) -> Result<Option<bytes::Bytes>, Refusal> {

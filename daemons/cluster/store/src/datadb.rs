@@ -72,6 +72,8 @@ pub struct DataDb {
     inner: Arc<Inner>,
     /// Whether reads fail instead of waiting for the disk.
     is_memory_only: bool,
+    /// For each bucket, whether lists and searches cover it. `None`: they cover all.
+    scope: Option<Arc<[bool]>>,
 }
 
 fn engine_error(path: &Path, error: &StoreError) -> OpenError {
@@ -109,7 +111,7 @@ impl DataDb {
             install_lock: RwLock::new(()),
             flush_lock: Mutex::new(()),
         };
-        let this = Self { inner: Arc::new(inner), is_memory_only: false };
+        let this = Self { inner: Arc::new(inner), is_memory_only: false, scope: None };
         this.check_format()?;
         snapshot::remove_orphan_folders(&this).map_err(|error| engine_error(path, &error))?;
         Ok(this)
@@ -140,6 +142,22 @@ impl DataDb {
     /// [`MEMORY_READ_BYTES_MAX`](crate::limits::MEMORY_READ_BYTES_MAX), fail with [`StoreError::NotInMemory`].
     pub fn memory_only(&self) -> Self {
         Self { is_memory_only: true, ..self.clone() }
+    }
+
+    /// Returns a handle for lists and searches to which other nodes contribute the remaining buckets. It still reads
+    /// all rows: the reader has to ask [`DataDb::covers`].
+    pub fn with_scope(&self, covers: impl Fn(Bucket) -> bool) -> Self {
+        Self { scope: Some(Bucket::all().map(covers).collect()), ..self.clone() }
+    }
+
+    /// Whether this handle was made by [`DataDb::with_scope`].
+    pub fn has_scope(&self) -> bool {
+        self.scope.is_some()
+    }
+
+    /// Whether a list or search has to include the rows of a bucket.
+    pub fn covers(&self, bucket: Bucket) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.get(usize::from(bucket.index())) == Some(&true))
     }
 
     /// Writes all changes of `batch` at once. They are visible when this returns, and durable after the next

@@ -63,6 +63,12 @@ impl IndexGc {
         }
     }
 
+    /// Forgets the trims in these buckets, because their rows are gone. They may be written again from an old log.
+    pub(crate) fn forget(&self, buckets: &[Bucket]) {
+        self.0.pending_trims.lock().retain(|((bucket, _), _)| !buckets.contains(bucket));
+        Arc::make_mut(&mut self.0.durable_trims.lock()).retain(|(bucket, _), _| !buckets.contains(bucket));
+    }
+
     /// Called when the flush has failed. The changes wait for the next one.
     pub(crate) fn abort_flush(&self, mut trims: Vec<((Bucket, ChannelNumber), u64)>) {
         self.0.pending_trims.lock().append(&mut trims);

@@ -64,6 +64,7 @@ fn restore_marker(manifest: &Manifest) -> RestoreMarker {
         created_at_ms: manifest.created_at_ms,
         id_time_max_ms: manifest.id_time_max_ms,
         cluster: manifest.cluster.clone(),
+        parts: manifest.parts.clone(),
         ..RestoreMarker::default()
     }
 }

@@ -11,7 +11,7 @@ use wk_cluster::channel::command::{
 use wk_cluster::channel::last_seq_cache::LastSeqCache;
 use wk_cluster::limits::{INLINE_ROWS_MAX, ROWS_PER_READ_MAX};
 use wk_cluster::shard::command::SlotCommand;
-use wk_cluster::shard::conversation_sync::sync_conversations;
+use wk_cluster::shard::conversation_sync::{SyncCandidates, find_changed, sync_conversations};
 use wk_cluster::shard::read::conversations;
 use wk_link::record::{ChannelBatch, Message, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
@@ -302,7 +302,12 @@ proptest! {
             for request in (0..USERS).flat_map(|user| request_variants(&format!("u{user}"))) {
                 let db = &fixture.machines.db;
                 let entries = sync_conversations(db, &last_seq_cache, &request, u32::MAX).unwrap().entries;
-                prop_assert_eq!(entries, naive_sync(db, &request), "step {}, {:?}: {:?}", step_index, step, request);
+                prop_assert_eq!(&entries, &naive_sync(db, &request), "step {}, {:?}: {:?}", step_index, step, request);
+                // A node that lacks the channels finds the same entries, without their messages.
+                let candidates = SyncCandidates::find(db, &request, u32::MAX).unwrap();
+                let changed = find_changed(db, &last_seq_cache, &candidates.to_request(), u32::MAX).unwrap();
+                let bare = entries.into_iter().map(|entry| pb::SyncEntry { recent: None, ..entry });
+                prop_assert_eq!(candidates.to_reply(&changed).unwrap().entries, bare.collect::<Vec<_>>());
             }
         }
     }

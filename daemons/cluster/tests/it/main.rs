@@ -10,6 +10,7 @@ mod clock_skew_and_clones;
 mod clustering;
 mod conversation_sync;
 mod conversations;
+mod copies;
 mod crash;
 mod determinism;
 mod disk_full;

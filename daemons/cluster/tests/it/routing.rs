@@ -16,7 +16,7 @@ use crate::node::Node;
 use crate::retention::{clear_op, read_seqs};
 
 /// Repeats a write whose group has no leader for a moment.
-async fn write(client: &mut Client, op: Op) {
+pub(crate) async fn write(client: &mut Client, op: Op) {
     wait_until("a write", async || match client.call(op.clone()).await {
         Ok(_) => true,
         Err(error) => {

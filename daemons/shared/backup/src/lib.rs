@@ -25,7 +25,10 @@ mod manifest;
 mod reader;
 mod writer;
 
-pub use manifest::{BaseBackup, FORMAT_VERSION, FileEntry, Manifest, ManifestError, RESTORE_TEMP_DIR, RestoreMarker};
+pub use manifest::{
+    BackupPart, BaseBackup, FORMAT_VERSION, FORMAT_WITH_PARTS, FileEntry, Manifest, ManifestError, RESTORE_TEMP_DIR,
+    RestoreMarker,
+};
 pub use reader::{CheckResult, Damage, DamageKind, ReadError, Reader};
 pub use writer::{Writer, total_size};
 

@@ -9,8 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::framing::{CHECKSUMS_NAME, MANIFEST_NAME};
 
-/// Format that this release writes, and the newest one that it can read.
+/// Format of a backup that has the database of one node.
 pub const FORMAT_VERSION: u32 = 1;
+/// Format of a backup with [`Manifest::parts`], and the newest one that this release can read.
+pub const FORMAT_WITH_PARTS: u32 = 2;
 
 /// Temporary folder of a restore. It is inside the target folder, so that disk and permissions are the same.
 /// At the end of the restore, its files are moved into the target folder.
@@ -19,7 +21,7 @@ pub const RESTORE_TEMP_DIR: &str = "restore.part";
 /// The first member of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Format of the file: [`FORMAT_VERSION`].
+    /// Format of the file: [`FORMAT_VERSION`] or [`FORMAT_WITH_PARTS`].
     pub format: u32,
     /// Release that created the backup.
     pub version: String,
@@ -45,8 +47,30 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "protections")]
     pub security_settings: Vec<String>,
+    /// Databases of other nodes, for the shards whose messages the node did not keep.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<BackupPart>,
     /// Files of the backup, in their order.
     pub files: Vec<FileEntry>,
+}
+
+/// Database of another node in a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPart {
+    /// The node.
+    pub node: u16,
+    /// Shards whose messages a restore takes from this database.
+    pub shards: Vec<u16>,
+}
+
+impl BackupPart {
+    /// Folder of all parts, below the data folder.
+    pub const PARENT: &'static str = "cluster/parts";
+
+    /// Folder of the database, below the data folder.
+    pub fn folder(&self) -> String {
+        format!("{}/{}", Self::PARENT, self.node)
+    }
 }
 
 /// Files that an incremental backup needs from a full backup of the same cluster.
@@ -142,6 +166,9 @@ pub struct RestoreMarker {
     #[serde(default)]
     #[serde(rename = "protections")]
     pub security_settings: Vec<String>,
+    /// Databases that have to be merged into the main one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parts: Vec<BackupPart>,
 }
 
 impl RestoreMarker {

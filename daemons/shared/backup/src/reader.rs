@@ -13,7 +13,7 @@ use crate::framing::{
     self, BLOCK_BYTES, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, FileChecksums,
     MANIFEST_NAME, has_valid_checksum, padding, read_full,
 };
-use crate::manifest::{FORMAT_VERSION, FileEntry, Manifest, ManifestError};
+use crate::manifest::{FORMAT_VERSION, FORMAT_WITH_PARTS, FileEntry, Manifest, ManifestError};
 
 /// Maximum size of the manifest, which is read into memory. It is enough for the names of a million files. Unit: bytes.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
@@ -184,7 +184,7 @@ impl<R: Read> Reader<R> {
         }
         let ManifestHeader { format, version } =
             serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
-        if format != FORMAT_VERSION {
+        if !(FORMAT_VERSION..=FORMAT_WITH_PARTS).contains(&format) {
             return Err(ReadError::UnsupportedFormat { format, version });
         }
         let manifest: Manifest = serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;

@@ -33,6 +33,7 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
         id_time_max_ms: CREATED_AT_MS,
         base: None,
         security_settings: Vec::new(),
+        parts: Vec::new(),
         files,
     }
 }
@@ -132,7 +133,7 @@ fn distinguishes_non_backup_from_newer_format() {
     assert!(matches!(check(b"\x1f\x8b\x08 and more"), Err(ReadError::Encoded("zcat"))));
     assert!(matches!(check(b""), Err(ReadError::DamagedManifest)));
     let newer =
-        Writer::new(Vec::new(), Manifest { format: 2, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
+        Writer::new(Vec::new(), Manifest { format: 3, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
     let error = check(&newer.finish().unwrap()).unwrap_err();
     assert!(error.to_string().contains("9.0.0"), "{error}");
 }
@@ -214,6 +215,7 @@ fn restore_marker_round_trips() {
         cluster: "c1".to_owned(),
         salvage: true,
         security_settings: vec!["tokenAuthOn: true".to_owned()],
+        parts: vec![BackupPart { node: 2, shards: vec![1, 4] }],
     };
     marker.write(data_dir.path()).unwrap();
     assert_eq!(RestoreMarker::read(data_dir.path()).unwrap(), Some(marker));

@@ -1,9 +1,9 @@
 //! Decides the next change of the [`ShardMap`]. It runs on the leader of the node group, and has no I/O and no clock.
 //!
 //! The fittest nodes get equal numbers of shards. Each step of a move begins when all nodes that are up have applied
-//! the previous one.
+//! the previous one. If the number of copies is limited, the nodes also get equal numbers of replicas, and a home is
+//! always one of the nodes that have the data.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -12,7 +12,11 @@ use wk_types::NodeId;
 
 use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
+use homes::Balancer;
+use replicas::ReplicaPlanner;
 
+mod homes;
+mod replicas;
 #[cfg(test)]
 mod tests;
 
@@ -80,7 +84,7 @@ pub struct ClusterView<'a> {
     pub serving_node: NodeId,
     /// All members.
     pub nodes: &'a [NodeReport],
-    /// For each shard, the nodes that vote in both of its groups. Only these can lead them.
+    /// For each shard, the nodes that vote in both of its groups, ascending. Only these can lead them.
     pub voters: &'a [Vec<NodeId>],
 }
 
@@ -153,7 +157,26 @@ impl Planner {
             changed.apply(map.epoch, &change);
             return (changed.pools != map.pools).then_some(change);
         }
-        if is_scaling { None } else { self.rebalance(map, view, &up) }
+        let next_move = if is_scaling { None } else { self.rebalance(map, view, &up) };
+        next_move.or_else(|| self.place_replicas(map, view, &up))
+    }
+
+    /// Returns new nodes for the replicas, if their number is limited. A node that is only down keeps its replicas.
+    fn place_replicas(&self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
+        let replication = map.replication.as_ref()?;
+        let can_store =
+            |node: &&&NodeReport| node.fitness <= Fitness::Drained && !replication.retiring.contains(&node.id);
+        let receivers: Vec<NodeId> = up.iter().filter(can_store).map(|node| node.id).collect();
+        let is_settled = map.down.is_empty() && replication.nodes == view.voters;
+        let is_stable = |id: &NodeId| is_settled && self.fitness_age(*id, view.now) >= self.stable_after;
+        let planner = ReplicaPlanner {
+            replication,
+            homes: &map.targets,
+            members: &view.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
+            receivers: &receivers,
+            balanced: &receivers.iter().copied().filter(is_stable).collect::<Vec<_>>(),
+        };
+        Some(planner.plan()).filter(|nodes| *nodes != replication.nodes).map(MapChange::Replicas)
     }
 
     /// Time for which a node has had its current fitness.
@@ -204,8 +227,21 @@ impl Planner {
         let least = fittest.iter().map(|node| drawbacks(node)).min()?;
         let receivers: Vec<NodeId> =
             fittest.iter().filter(|node| drawbacks(node) == least).map(|node| node.id).collect();
-        let is_pinned = |id: NodeId| !receivers.contains(&id) && fittest.iter().any(|node| node.id == id);
-        let targets = balance(&map.targets, &receivers, view.serving_node, is_pinned);
+        let pinned: Vec<NodeId> = fittest.iter().map(|node| node.id).filter(|id| !receivers.contains(id)).collect();
+        let may_host = |shard: usize, id: NodeId| {
+            let has_data = || {
+                map.targets.get(shard) == Some(&id) || view.voters.get(shard).is_some_and(|voters| voters.contains(&id))
+            };
+            map.planned_replicas(shard).is_none_or(|nodes| nodes.contains(&id) && has_data())
+        };
+        let balancer =
+            Balancer { receivers: &receivers, serving_node: view.serving_node, pinned: &pinned, may_host: &may_host };
+        let mut targets = balancer.balance(&map.targets);
+        // If none of the receivers has the data of a shard, it goes to the fittest node that has them.
+        for (shard, target) in targets.iter_mut().enumerate() {
+            let hosts = up.iter().filter(|node| node.fitness < Fitness::Unavailable && may_host(shard, node.id));
+            *target = hosts.min_by_key(|node| (node.fitness, node.id != *target)).map_or(*target, |node| node.id);
+        }
         if targets != map.targets {
             self.paused_until = view.now;
             self.retry_backoff.reset();
@@ -239,38 +275,12 @@ fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<Nod
     for (shard, voters) in view.voters.iter().enumerate() {
         let load = |id: NodeId| homes.iter().filter(|home| **home == id).count();
         let candidates = alive.iter().filter(|node| voters.contains(&node.id));
-        let best = candidates.min_by_key(|node| (node.fitness, load(node.id), node.id == view.serving_node));
+        let best = candidates
+            .min_by_key(|node| (node.fitness, !map.keeps(shard, node.id), load(node.id), node.id == view.serving_node));
         let orphan = homes.get_mut(shard).filter(|home| **home == failed || map.is_down(**home));
         if let (Some(home), Some(best)) = (orphan, best) {
             *home = best.id;
         }
     }
     homes
-}
-
-/// Gives each of `receivers` an equal number of shards, and moves as few as possible. Shards of pinned nodes stay.
-fn balance(
-    homes: &[NodeId],
-    receivers: &[NodeId],
-    serving_node: NodeId,
-    is_pinned: impl Fn(NodeId) -> bool,
-) -> Vec<NodeId> {
-    let movable = homes.iter().filter(|home| !is_pinned(**home)).count();
-    let (share, remainder) = (movable / receivers.len().max(1), movable % receivers.len().max(1));
-    let count = |id: &NodeId| homes.iter().filter(|home| *home == id).count();
-    // An even spread stays, so that a change of the serving node moves nothing.
-    let is_even = receivers.iter().all(|id| (share..=share + 1).contains(&count(id)));
-    if is_even && receivers.iter().map(count).sum::<usize>() == movable {
-        return homes.to_vec();
-    }
-    let mut by_rank = receivers.to_vec();
-    by_rank.sort_by_key(|id| (*id == serving_node, Reverse(count(id)), *id));
-    let mut quotas: BTreeMap<NodeId, usize> =
-        by_rank.into_iter().enumerate().map(|(rank, id)| (id, share + usize::from(rank < remainder))).collect();
-    let mut stays = |home: NodeId| {
-        is_pinned(home) || quotas.get_mut(&home).filter(|quota| **quota > 0).map(|quota| *quota -= 1).is_some()
-    };
-    let kept: Vec<bool> = homes.iter().map(|home| stays(*home)).collect();
-    let mut free = quotas.into_iter().flat_map(|(id, quota)| std::iter::repeat_n(id, quota));
-    homes.iter().zip(kept).map(|(home, is_kept)| if is_kept { *home } else { free.next().unwrap_or(*home) }).collect()
 }

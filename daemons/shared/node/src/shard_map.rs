@@ -26,6 +26,17 @@ pub struct PoolHomes {
     pub draining: bool,
 }
 
+/// Which nodes keep the messages of each shard. Every node keeps all metadata.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Replication {
+    /// Number of copies that the operator has asked for. 0: one on every node.
+    pub copies: u8,
+    /// Planned nodes of each shard, ascending. They are its voters. Empty: every node keeps every shard.
+    pub nodes: Vec<Vec<NodeId>>,
+    /// Nodes that are about to be removed, so that their replicas move to other nodes.
+    pub retiring: BTreeSet<NodeId>,
+}
+
 /// Homes of all shards, and the nodes that are down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
@@ -37,6 +48,8 @@ pub struct ShardMap {
     pub targets: Vec<NodeId>,
     /// In the order of [`Pool::ALL`].
     pub pools: [PoolHomes; 3],
+    /// `None`: the number of copies has never been limited, so every node has every shard.
+    pub replication: Option<Replication>,
 }
 
 /// Change of the shard map.
@@ -61,13 +74,16 @@ pub enum MapChange {
     },
     /// Marks a node as up again.
     Up(NodeId),
+    /// Sets [`Replication::nodes`]. The leaders of the groups then copy the data.
+    Replicas(Vec<Vec<NodeId>>),
 }
 
 impl ShardMap {
     /// Creates a map in which `node` is the home of all shards.
     pub fn new(node: NodeId, shard_count: usize) -> Self {
         let pool = || PoolHomes { nodes: vec![node; shard_count], ..PoolHomes::default() };
-        Self { epoch: 1, down: BTreeSet::new(), targets: vec![node; shard_count], pools: [pool(), pool(), pool()] }
+        let (targets, pools) = (vec![node; shard_count], [pool(), pool(), pool()]);
+        Self { epoch: 1, down: BTreeSet::new(), targets, pools, replication: None }
     }
 
     /// True for a node that is down.
@@ -92,6 +108,24 @@ impl ShardMap {
         let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
         let home = *nodes.get(shard)?;
         Some(next_nodes.get(shard).copied().filter(|_| self.is_down(home)).unwrap_or(home))
+    }
+
+    /// Nodes that have to be able to lead the groups of a shard: its home, and its next homes.
+    pub fn leaders(&self, shard: usize) -> impl Iterator<Item = NodeId> {
+        let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
+        [nodes, next_nodes, &self.targets].into_iter().filter_map(move |nodes| nodes.get(shard).copied())
+    }
+
+    /// Nodes that are planned to keep the messages of a shard. `None`: all nodes.
+    pub fn planned_replicas(&self, shard: usize) -> Option<&[NodeId]> {
+        self.replication.as_ref()?.nodes.get(shard).map(Vec::as_slice)
+    }
+
+    /// Whether a node should have the messages of a shard now. After a failover, a node whose replica was about to be
+    /// deleted may be the home.
+    pub fn keeps(&self, shard: usize, node: NodeId) -> bool {
+        self.planned_replicas(shard)
+            .is_none_or(|nodes| nodes.contains(&node) || self.leaders(shard).any(|id| id == node))
     }
 
     /// Preferred leader of each shard.
@@ -145,6 +179,12 @@ impl ShardMap {
             }
             MapChange::Down { node, successors } => self.mark_down(*node, successors),
             MapChange::Up(node) => self.down.retain(|down| down != node),
+            MapChange::Replicas(nodes) => match &mut self.replication {
+                Some(replication) if [0, self.targets.len()].contains(&nodes.len()) => {
+                    replication.nodes.clone_from(nodes)
+                }
+                _ => return false,
+            },
         }
         self.epoch += 1;
         true

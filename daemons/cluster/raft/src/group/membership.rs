@@ -14,7 +14,44 @@ use super::Group;
 use crate::error::GroupError;
 use crate::types::{LogId, TypeConfig, from_raw_node_id, to_raw_node_id};
 
+/// Members of a group, as a committed entry has set them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CommittedMembers {
+    /// Term of the entry.
+    pub term: u64,
+    /// Index of the entry.
+    pub index: u64,
+    /// In ascending order. During a change, these are the old and the new voters.
+    pub voters: Vec<NodeId>,
+    /// In ascending order.
+    pub learners: Vec<NodeId>,
+}
+
+impl CommittedMembers {
+    /// Whether a node is a voter or a learner.
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.voters.contains(&node) || self.learners.contains(&node)
+    }
+}
+
 impl Group {
+    /// Members as of the last applied entry. `None`: nothing is applied yet.
+    pub fn committed_members(&self) -> Option<CommittedMembers> {
+        let applied = self.inner.progress.applied.lock();
+        let (log_id, membership) = (applied.membership.log_id().as_ref()?, applied.membership.membership());
+        Some(CommittedMembers {
+            term: log_id.leader_id.term,
+            index: log_id.index,
+            voters: membership.voter_ids().filter_map(from_raw_node_id).collect(),
+            learners: membership.learner_ids().filter_map(from_raw_node_id).collect(),
+        })
+    }
+
+    /// Index of the newest entry in the local log that changes the members. It may not be committed.
+    pub fn membership_index(&self) -> u64 {
+        self.inner.raft.metrics().borrow_watched().membership_config.log_id().map_or(0, |id| id.index)
+    }
+
     /// Adds a node that does not vote. It gets the log in the background.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), GroupError> {
         self.enable_ticks();

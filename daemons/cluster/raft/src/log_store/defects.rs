@@ -20,6 +20,9 @@ pub(crate) struct ReplicaDefects {
     pub(crate) needs_reset: bool,
     /// When such entries were last found. 0: never. Unit: ms since 1970.
     pub(crate) diverged_at_ms: i64,
+    /// Entry by which this node had left the group when it deleted its replica. If it joins again with an empty log, it
+    /// must not vote for an outdated node that still takes it for a voter.
+    pub(crate) removed_by: Option<LogId>,
 }
 
 /// Value of [`ReplicaDefects::required_log_id`] if the last confirmed entry is unknown. This node then votes for nobody
@@ -33,6 +36,9 @@ pub(super) fn encode(defects: &ReplicaDefects) -> Bytes {
     codec::put_log_id(&mut out, defects.required_log_id.as_ref());
     out.put_u8(u8::from(defects.needs_reset));
     out.put_u64(defects.diverged_at_ms.cast_unsigned());
+    if defects.removed_by.is_some() {
+        codec::put_log_id(&mut out, defects.removed_by.as_ref());
+    }
     out.freeze()
 }
 
@@ -43,6 +49,7 @@ pub(super) fn decode(value: Bytes) -> Option<ReplicaDefects> {
         required_log_id: reader.log_id()?,
         needs_reset: reader.flag()?,
         diverged_at_ms: reader.u64()?.cast_signed(),
+        removed_by: if reader.is_empty() { None } else { reader.log_id()? },
     };
     reader.finish(defects)
 }
@@ -68,7 +75,8 @@ impl GroupLog {
 
     /// Whether a log that ends with `last` has all entries that this node had confirmed.
     pub(crate) fn has_required_entries(&self, last: Option<&LogId>) -> bool {
-        self.defects().required_log_id.is_none_or(|required| last >= Some(&required))
+        let ReplicaDefects { required_log_id, removed_by, .. } = self.defects();
+        last >= required_log_id.max(removed_by).as_ref()
     }
 
     /// Whether this node has fewer entries than it had confirmed.
@@ -139,6 +147,7 @@ mod tests {
                 required_log_id: Some(codec::log_id(3, 9)),
                 needs_reset: true,
                 diverged_at_ms: 1_700_000_000_000,
+                removed_by: Some(codec::log_id(2, 5)),
             },
         ] {
             assert_eq!(decode(encode(&defects)), Some(defects));

@@ -6,10 +6,11 @@ use wk_base::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1::{Instance, State as InstanceState};
 use wk_proto::peer::v1::State;
+use wk_store::GroupId;
 use wk_types::NodeId;
 
 use crate::limits::CLOCK_SKEW_MS_MAX;
-use crate::node::members::Member;
+use crate::node::members::{Member, Members};
 use crate::peer::PeerStatus;
 use crate::peer::processes::is_gateway;
 
@@ -85,6 +86,23 @@ pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, sender: &PeerSt
         peer.last_state.iter().filter_map(|reported| reported.table.as_ref()).flat_map(|table| &table.instances);
     let mut gateways = instances.filter(|instance| is_gateway(instance) && instance.state() == InstanceState::Ready);
     gateways.any(|instance| served_gateways.get(&id.0.into()) != Some(&instance.incarnation))
+}
+
+/// Nodes that count as joining until they vote in each group. A node that only gets a further replica does not.
+pub(super) fn wanted_voters(members: &Members, actual_voters: &[Vec<NodeId>]) -> Vec<Vec<NodeId>> {
+    let is_limited = members.replication().is_some_and(|replication| !replication.nodes.is_empty());
+    let wanted = |(id, actual): (u32, &Vec<NodeId>)| match actual.is_empty() || (is_limited && id > 0) {
+        true => Vec::new(),
+        false => members.group_voters(GroupId(id)),
+    };
+    (0..).zip(actual_voters).map(wanted).collect()
+}
+
+/// The state of this node, without the groups that the node `id` does not keep.
+pub(super) fn expected_state(local_state: &State, members: &Members, id: NodeId) -> State {
+    let kept = |(group, index): (u32, &u64)| if members.keeps(id, GroupId(group)) { *index } else { 0 };
+    let applied = (0..).zip(&local_state.applied).map(kept).collect();
+    State { applied, state_bytes: local_state.state_bytes, ..State::default() }
 }
 
 /// Description of a member for operators. `groups_without_vote`: number of groups in which the node should vote but

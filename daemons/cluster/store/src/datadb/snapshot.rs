@@ -285,6 +285,20 @@ impl GroupRows {
         self.ingest_tables(&folder.path, &inline_rows, applied_record)
     }
 
+    /// Removes the rows of the group and its applied record. Blocks until that is durable.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn remove(&self) -> Result<(), StoreError> {
+        let GroupRanges { db, group, buckets, .. } = &*self.inner;
+        let mut batch = self.delete_all_batch()?;
+        batch.delete(Cf::Sys, keys::sys(SysKind::Applied, *group));
+        db.write(&batch)?;
+        db.flush()?;
+        db.inner.index_gc.forget(buckets);
+        Ok(())
+    }
+
     /// Whether an earlier process has begun to replace the rows, but has not finished.
     ///
     /// # Errors

@@ -3,6 +3,8 @@ use wk_types::Pool;
 
 use super::*;
 
+mod copies;
+
 const SHARDS: usize = 16;
 const MS: Duration = Duration::from_millis(1);
 
@@ -325,14 +327,17 @@ proptest! {
         receivers in prop::collection::btree_set((1u16..8).prop_map(NodeId), 1..6),
     ) {
         let receivers = Vec::from_iter(receivers);
-        let next = balance(&homes, &receivers, NodeId(1), |_| false);
+        let balance = |homes: &[NodeId], serving_node| {
+            Balancer { receivers: &receivers, serving_node, pinned: &[], may_host: &|_, _| true }.balance(homes)
+        };
+        let next = balance(&homes, NodeId(1));
         let count = |homes: &[NodeId], id: &NodeId| homes.iter().filter(|home| *home == id).count();
         let even = homes.len() / receivers.len()..=homes.len().div_ceil(receivers.len());
         prop_assert!(next.iter().all(|home| receivers.contains(home)));
         prop_assert!(receivers.iter().all(|id| even.contains(&count(&next, id))));
         let kept = homes.iter().zip(&next).filter(|(old, new)| old == new).count();
         prop_assert_eq!(kept, receivers.iter().map(|id| count(&homes, id).min(count(&next, id))).sum::<usize>());
-        prop_assert_eq!(&balance(&next, &receivers, NodeId(2), |_| false), &next);
+        prop_assert_eq!(&balance(&next, NodeId(2)), &next);
     }
 
     #[test]

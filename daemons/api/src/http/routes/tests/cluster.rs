@@ -98,7 +98,7 @@ pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
     if page.newer {
         rows.reverse();
     }
-    pb::NewestReply { rows, more, total, beside: next_key }
+    pb::NewestReply { rows, more, total, beside: next_key, ..Default::default() }
 }
 
 pub(super) fn fake_channels(request: &pb::ChannelsRequest) -> pb::ChannelsReply {
@@ -117,7 +117,10 @@ pub(super) fn fake_channels(request: &pb::ChannelsRequest) -> pb::ChannelsReply 
 pub(super) fn fake_search(request: &pb::SearchRequest) -> pb::SearchReply {
     if let Some(ids) = request.ids {
         let matching = LARGE_IDS.into_iter().zip(1..).filter(|(id, _)| (ids.first..=ids.last).contains(id));
-        return pb::SearchReply { messages: matching.map(|(id, seq)| found_message(id, seq)).collect(), next: None };
+        return pb::SearchReply {
+            messages: matching.map(|(id, seq)| found_message(id, seq)).collect(),
+            ..Default::default()
+        };
     }
     if request.message_id > 2 || !["", "n"].contains(&request.client_msg_no.as_str()) {
         return pb::SearchReply::default();
@@ -125,7 +128,7 @@ pub(super) fn fake_search(request: &pb::SearchRequest) -> pb::SearchReply {
     let id = request.from.as_ref().map_or(2, |position| position.message_id - 1);
     let message = found_message(id, id.cast_unsigned());
     let next = (id > 1).then(|| pb::Place { message_id: id, seq: 2, channel: message.channel.clone() });
-    pb::SearchReply { messages: vec![message], next }
+    pb::SearchReply { messages: vec![message], next, ..Default::default() }
 }
 
 fn found_message(id: i64, seq: u64) -> pb::Found {

@@ -1,0 +1,136 @@
+//! The thread and the temporary folder of a backup.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
+use wk_store::can_hard_link;
+
+use super::files::{self, SourceFile};
+use super::part_writer::DiskGuard;
+use super::{BackupError, file_error};
+use crate::limits::CATCH_UP_TIMEOUT;
+use crate::read_pool::{Priority, ReadPool};
+use crate::routing::ReadSet;
+use crate::rpc::Dispatcher;
+
+/// Temporary copy of the state, in the folder of this daemon.
+const TEMP_FOLDER: &str = "backup";
+/// Like [`TEMP_FOLDER`], with one subfolder for each backup of another node.
+const OTHER_NODES_FOLDER: &str = "backup-parts";
+
+/// Removes the files of interrupted backups.
+pub fn remove_temp_files(folder: &Path) {
+    [TEMP_FOLDER, OTHER_NODES_FOLDER].into_iter().for_each(|name| remove_folder(&folder.join(name)));
+}
+
+fn remove_folder(folder: &Path) {
+    match fs::remove_dir_all(folder) {
+        Err(err) if err.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(%err, folder = %folder.display(),
+                "temporary files of a backup were not removed and use disk space");
+        }
+        _ => {}
+    }
+}
+
+/// When it is dropped, its thread finishes the current job, removes the files, and then releases the permit.
+#[derive(Debug)]
+pub(super) struct Workspace {
+    pool: ReadPool,
+    disk_guard: DiskGuard,
+    folder: PathBuf,
+    permit: Option<OwnedSemaphorePermit>,
+    is_removed: bool,
+}
+
+impl Workspace {
+    /// `permit` keeps other local backups out of the folder.
+    pub(super) fn for_local_backup(disk_guard: DiskGuard, permit: OwnedSemaphorePermit) -> Result<Self, BackupError> {
+        Self::open(disk_guard.folder.join(TEMP_FOLDER), disk_guard, Some(permit))
+    }
+
+    /// `number` must be unique in this process.
+    pub(super) fn for_other_node(disk_guard: DiskGuard, number: usize) -> Result<Self, BackupError> {
+        Self::open(disk_guard.folder.join(OTHER_NODES_FOLDER).join(number.to_string()), disk_guard, None)
+    }
+
+    fn open(folder: PathBuf, disk_guard: DiskGuard, permit: Option<OwnedSemaphorePermit>) -> Result<Self, BackupError> {
+        disk_guard.check().map_err(file_error("write", &disk_guard.folder))?;
+        let pool = ReadPool::start(1, Priority::Low).map_err(file_error("start a thread for", &folder))?;
+        Ok(Self { pool, disk_guard, folder, permit, is_removed: false })
+    }
+
+    pub(super) fn disk_guard(&self) -> &DiskGuard {
+        &self.disk_guard
+    }
+
+    /// Runs a blocking job at low priority. It gets the temporary folder.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(PathBuf) -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let folder = self.folder.clone();
+        let run = move || fs::create_dir_all(&folder).map_err(file_error("make", &folder)).and_then(|()| job(folder));
+        self.pool.read(move || Ok(run())).await.unwrap_or(Err(BackupError::Cancelled))
+    }
+
+    /// Copies the database when it has all acknowledged metadata, and all acknowledged messages of these shards.
+    pub(super) async fn checkpoint(
+        &self,
+        dispatcher: &Dispatcher,
+        shards: Vec<u16>,
+    ) -> Result<Vec<SourceFile>, BackupError> {
+        let (_pin, members) = (dispatcher.shards.pin_replicas(), dispatcher.shards.cluster_state().members());
+        if let Some(shard) = shards.iter().find(|shard| !dispatcher.shards.can_read(&members, **shard)) {
+            return Err(BackupError::ShardMoving(*shard));
+        }
+        let read_set = ReadSet::with_all_metadata(dispatcher.shards.shard_count(), shards);
+        if let Some(barrier) = dispatcher.barrier_if_needed().map(Arc::as_ref)
+            && barrier.pass(&read_set, CATCH_UP_TIMEOUT).await.is_err()
+        {
+            tracing::warn!(
+                "no other replica confirms what was acknowledged last: the newest messages may be missing here"
+            );
+        }
+        let (db, disk_guard) = (dispatcher.shards.db().clone(), self.disk_guard.clone());
+        self.run(move |folder| {
+            if !can_hard_link(db.path(), &folder) {
+                // RocksDB has to copy the files in this case, and does not check the free space.
+                disk_guard.check_for_copy(db.stats().files_bytes).map_err(file_error("write", &disk_guard.folder))?;
+            }
+            let checkpoint = folder.join("data");
+            db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
+            files::list_db_files(&checkpoint)
+        })
+        .await
+    }
+
+    /// Removes the files, and returns when they are gone.
+    pub(super) async fn close(mut self) {
+        let folder = self.folder.clone();
+        let remove = move || {
+            remove_folder(&folder);
+            Ok(())
+        };
+        self.is_removed = self.pool.read(remove).await.is_ok();
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        if self.is_removed {
+            return;
+        }
+        // The job holds a handle of its thread, so that this call does not wait for the thread to end.
+        let (folder, permit, keep_alive) = (self.folder.clone(), self.permit.take(), self.pool.clone());
+        let remove = move || {
+            remove_folder(&folder);
+            drop((permit, keep_alive));
+        };
+        // The error is ignored: the queue of one job is never full, and the next start removes the files too.
+        drop(self.pool.submit(remove));
+    }
+}

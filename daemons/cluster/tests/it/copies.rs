@@ -1,0 +1,248 @@
+//! Tests a cluster in which only three nodes keep the messages of each shard.
+#![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tempfile::TempDir;
+use wk_base::clock::unix_ms;
+use wk_cluster::config::Config;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change;
+use wk_proto::cluster::v1::nodes_client::NodesClient;
+use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_proto::cluster::v1::request::Op;
+use wk_store::{Cf, Direction, keys};
+use wk_types::NodeId;
+use wk_types::message_ids::first_id;
+
+use crate::backup_restore::{backup, unpack};
+use crate::client::{Client, group_channel};
+use crate::clustering::{
+    append_on_leader, first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_until,
+};
+use crate::node::{Node, node_config};
+use crate::retention::clear_op;
+use crate::routing::write;
+
+const SHARDS: u16 = 5;
+const CHANNELS: usize = 20;
+const ROUNDS: usize = 3;
+
+fn channel(index: usize) -> pb::ChannelRef {
+    group_channel(&format!("g{}", index % CHANNELS))
+}
+
+/// Stores messages in all channels, and gives a user conversations in them. Returns the ids of the messages.
+async fn write_data(nodes: &[Node]) -> Vec<i64> {
+    let mut clients = join_all(nodes.iter().map(|node| Client::connect(&node.socket))).await;
+    let ids: Vec<i64> =
+        (0..CHANNELS * ROUNDS).map(|n| first_id(unix_ms() + i64::try_from(n).unwrap(), NodeId(1001), 0)).collect();
+    for (index, id) in ids.iter().enumerate() {
+        append_on_leader(&mut clients, &channel(index).id, *id).await;
+    }
+    let join = |index| {
+        let (uid, kinds, how) = ("bob".to_owned(), pb::Kinds::Chat.into(), pb::How::Change.into());
+        let change = pb::ConversationChange { uid, channel: Some(channel(index)), kinds, how, ..Default::default() };
+        pb::Command { routing_id: "bob".into(), change: Some(Change::Conversation(change)) }
+    };
+    write(&mut clients[0], Op::Propose(pb::ProposeRequest { commands: (0..CHANNELS + 1).map(join).collect() })).await;
+    ids
+}
+
+/// Requests of every kind that reads messages. Lists have several pages.
+fn read_requests(ids: &[i64]) -> Vec<Op> {
+    let all = || (0..CHANNELS).map(channel);
+    let head_of = |channel| pb::HeadOf { channel: Some(channel), uid: "ann".into(), ..Default::default() };
+    let queries = all().flat_map(|channel| {
+        let conversation = pb::ConversationKey { uid: "bob".into(), channel: Some(channel.clone()) };
+        [Of::LastSeq(channel.clone()), Of::Conversation(conversation), Of::Head(head_of(channel))]
+    });
+    let copy = |channel| pb::MessageCopy { channel: Some(channel), seq: 1, receivers: vec!["ann".into()], version: 0 };
+    let sync = |page_size, last_seq: usize| {
+        let last_msg_seqs = all().map(|channel| format!("{}:2:{last_seq}|", channel.id)).collect();
+        let (uid, kinds) = ("bob".to_owned(), pb::Kinds::Chat.into());
+        Op::ConversationSync(pb::ConversationSyncRequest { uid, kinds, page_size, last_msg_seqs, ..Default::default() })
+    };
+    let channels = pb::ChannelsRequest { through: Some(1023), limit: 3, ..Default::default() };
+    let search = pb::SearchRequest { limit: 7, ..Default::default() };
+    let oldest = Some(pb::Place { message_id: ids[1], seq: 1, channel: None });
+    let mut requests = vec![
+        Op::Lookup(pb::LookupRequest {
+            queries: queries.map(|of| pb::Query { of: Some(of) }).collect(),
+            partial: false,
+        }),
+        Op::Recent(pb::RecentRequest { channels: all().map(head_of).collect(), limit: 2 }),
+        Op::Current(pb::CurrentRequest { copies: all().map(copy).collect() }),
+        Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into() }),
+        Op::Channels(channels.clone()),
+        Op::Channels(pb::ChannelsRequest { newest: true, ..channels.clone() }),
+        Op::Channels(pb::ChannelsRequest { newest: true, prefix: "g1".into(), ..channels.clone() }),
+        Op::Channels(pb::ChannelsRequest { by_age: Some(pb::AgePage::default()), ..channels.clone() }),
+        Op::Channels(pb::ChannelsRequest { claimed: true, ..channels }),
+        Op::Newest(pb::NewestRequest { limit: 3, ..Default::default() }),
+        Op::Newest(pb::NewestRequest {
+            limit: 3,
+            page: Some(pb::AgePage { beside: 1, newer: true }),
+            ..Default::default()
+        }),
+        Op::Search(search.clone()),
+        Op::Search(pb::SearchRequest { payload: b"ex".to_vec(), from: oldest, newer: true, ..search.clone() }),
+        Op::Search(pb::SearchRequest { ids: Some(pb::IdRange { first: ids[2], last: ids[6] }), ..search.clone() }),
+    ];
+    requests.extend([sync(100, 1), sync(100, ROUNDS), sync(5, 1), sync(5, ROUNDS)]);
+    for (channel, message_id) in all().map(Some).zip(ids.iter().copied()) {
+        requests.extend([
+            Op::Read(pb::ReadRequest { channel: channel.clone(), limit: 10, ..Default::default() }),
+            Op::Find(pb::FindRequest { channel: channel.clone(), message_ids: vec![message_id], ..Default::default() }),
+            Op::Readers(pb::ReadersRequest { channel, message_seqs: vec![1], without: String::new() }),
+            Op::Search(pb::SearchRequest { message_id, ..search.clone() }),
+        ]);
+    }
+    requests
+}
+
+/// Removes the fields that depend on the node, and returns the request for the next page.
+fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
+    match (request, reply) {
+        (Op::Search(request), ReplyResult::Search(reply)) => {
+            reply.sort_keys.clear();
+            reply.next.clone().map(|next| Op::Search(pb::SearchRequest { from: Some(next), ..request }))
+        }
+        (Op::Channels(request), ReplyResult::Channels(reply)) => {
+            reply.sort_keys.clear();
+            let has_next = !reply.next.is_empty() && request.by_age.is_none();
+            has_next.then(|| Op::Channels(pb::ChannelsRequest { after: reply.next.clone(), ..request }))
+        }
+        (Op::Newest(request), ReplyResult::Newest(reply)) => {
+            reply.sort_keys.clear();
+            let page = Some(pb::AgePage { beside: reply.beside, ..request.page.unwrap_or_default() });
+            reply.more.then_some(Op::Newest(pb::NewestRequest { page, ..request }))
+        }
+        (_, ReplyResult::ConversationSync(reply)) => {
+            reply.entries.iter_mut().for_each(|entry| entry.recent = None);
+            None
+        }
+        // Changes of the members add entries to the logs.
+        (_, ReplyResult::LoadCursors(reply)) => {
+            reply.applied.iter_mut().for_each(|index| *index = u64::from(*index > 0));
+            None
+        }
+        _ => None,
+    }
+}
+
+/// Carries out all requests with all their pages.
+async fn read_all(node: &Node, requests: &[Op]) -> Vec<(Op, ReplyResult)> {
+    let (mut client, mut replies) = (Client::connect(&node.socket).await, Vec::new());
+    for first in requests {
+        let mut next = Some(first.clone());
+        while let Some(request) = next.take() {
+            let mut reply = client.call_with_retry(request.clone()).await;
+            next = normalise(request.clone(), &mut reply);
+            replies.push((request, reply));
+        }
+    }
+    replies
+}
+
+async fn assert_same_replies(nodes: &[Node], requests: &[Op], expected: &[(Op, ReplyResult)]) {
+    for node in nodes {
+        let actual = read_all(node, requests).await;
+        actual.iter().zip(expected).for_each(|(actual, expected)| assert_eq!(actual, expected));
+        assert_eq!(actual.len(), expected.len());
+    }
+}
+
+async fn set_copies(node: &Node, copies: u32) {
+    let mut client = NodesClient::new(wk_rpc::dial(&node.socket).await.unwrap());
+    wait_until("the number is accepted", async || {
+        client.set_copies(pb::SetCopiesRequest { copies, confirmed: true }).await.is_ok()
+    })
+    .await;
+    wait_until("the replicas have moved", async || list_nodes(node).await.shards_moving == 0).await;
+}
+
+/// Number of shards of which a node has any rows of messages.
+fn stored_shard_count(node: &Node) -> usize {
+    let rows = node.engine().db().range(Cf::Chan, [], [0xff; 3], Direction::Forward, usize::MAX).unwrap();
+    let shards = rows.iter().map(|(key, _)| keys::chan_decode(key).unwrap().0.index() % SHARDS);
+    shards.collect::<std::collections::BTreeSet<_>>().len()
+}
+
+/// Restores a backup of a node into a new single node.
+async fn restore_backup_of(node: &Node, folder: &TempDir) -> Node {
+    let manifest = unpack(&backup(&node.socket, pb::BackupRequest::default()).await.unwrap(), folder.path());
+    assert_eq!((manifest.format, manifest.parts.iter().map(|part| part.shards.len()).sum::<usize>()), (2, 2));
+    let restored = Node::open_with(folder.path(), &node_config(folder.path(), SHARDS)).await.unwrap();
+    assert!(!folder.path().join(wk_backup::BackupPart::PARENT).exists());
+    restored
+}
+
+#[tokio::test]
+async fn every_node_answers_alike_with_three_copies() {
+    let folders: [TempDir; 5] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let (first_port, mut configs, mut nodes) = (free_port(), Vec::new(), Vec::new());
+    for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
+        let config =
+            if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
+        let config = Config { stable_after: Duration::ZERO, slot_groups: SHARDS, ..config };
+        nodes.push(Node::open_with(folder, &config).await.unwrap());
+        configs.push(config);
+    }
+    wait_until("each node has a shard", async || {
+        list_nodes(&nodes[0]).await.nodes.iter().all(|node| node.homes == 1 && node.whole)
+    })
+    .await;
+    let requests = read_requests(&write_data(&nodes).await);
+    let expected = read_all(&nodes[0], &requests).await;
+    assert!(expected.len() > requests.len() + 30, "the lists have several pages");
+
+    set_copies(&nodes[1], 3).await;
+    wait_until("each node keeps three shards", async || nodes.iter().all(|node| stored_shard_count(node) == 3)).await;
+    assert_same_replies(&nodes, &requests, &expected).await;
+    let status = list_nodes(&nodes[2]).await;
+    assert!(
+        status.may_fail == 1 && status.nodes.iter().all(|node| node.whole && node.groups_missing == 0),
+        "{status:?}"
+    );
+
+    // One node is away, and its shard has no home for a moment.
+    nodes.pop().unwrap().close().await;
+    assert_same_replies(&nodes, &requests, &expected).await;
+    let restore_folder = tempfile::tempdir().unwrap();
+    let restored = restore_backup_of(&nodes[3], &restore_folder).await;
+    let mut client = Client::connect(&restored.socket).await;
+    for (request, reply) in expected.iter().filter(|(request, _)| matches!(request, Op::Read(_) | Op::Find(_))) {
+        assert_eq!(client.call(request.clone()).await.as_ref(), Ok(reply));
+    }
+    drop(client);
+    restored.close().await;
+    nodes.push(Node::open_with(folders[4].path(), &configs[4]).await.unwrap());
+
+    // Every node takes writes for every shard, and learns of the changes in the shards that it lacks.
+    for index in 0..CHANNELS {
+        let last_change = |node: &Node| node.engine().dispatcher().shards.last_change().get();
+        let before: Vec<i64> = nodes.iter().map(last_change).collect();
+        write(
+            &mut Client::connect(&nodes[0].socket).await,
+            clear_op(&channel(index).id, Some(pb::clear_request::Before::Seq(2))),
+        )
+        .await;
+        wait_until("all nodes know of the change", async || {
+            nodes.iter().zip(&before).all(|(node, before)| last_change(node) > *before)
+        })
+        .await;
+    }
+    let expected = read_all(&nodes[0], &requests).await;
+
+    // The deleted replicas come back.
+    set_copies(&nodes[4], 0).await;
+    wait_for_equal_replicas(&nodes.iter().collect::<Vec<_>>()).await;
+    assert_same_replies(&nodes, &requests, &expected).await;
+    assert!(list_nodes(&nodes[0]).await.troubles.is_empty());
+    for node in nodes.into_iter().rev() {
+        node.close().await;
+    }
+}

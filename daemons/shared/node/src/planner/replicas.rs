@@ -1,0 +1,94 @@
+//! Chooses the nodes that keep the messages of each shard, when the number of copies is limited.
+
+use wk_types::NodeId;
+
+use crate::shard_map::Replication;
+
+/// What the choice depends on.
+pub(super) struct ReplicaPlanner<'a> {
+    pub(super) replication: &'a Replication,
+    /// Home of each shard. It keeps its replica.
+    pub(super) homes: &'a [NodeId],
+    pub(super) members: &'a [NodeId],
+    /// Nodes that can get further replicas now.
+    pub(super) receivers: &'a [NodeId],
+    /// Nodes among which replicas move only to even out their numbers.
+    pub(super) balanced: &'a [NodeId],
+}
+
+type Table = Vec<Vec<NodeId>>;
+
+fn replica_count(table: &Table, node: NodeId) -> usize {
+    table.iter().filter(|row| row.contains(&node)).count()
+}
+
+impl ReplicaPlanner<'_> {
+    /// Returns the next value of [`Replication::nodes`].
+    pub(super) fn plan(&self) -> Table {
+        let (copies, old_table) = (usize::from(self.replication.copies), &self.replication.nodes);
+        let is_first = old_table.is_empty();
+        let has_enough_members = self.members.iter().filter(|id| self.stays(**id)).count() >= copies;
+        if copies == 0 || !has_enough_members || (is_first && self.receivers.len() < copies) {
+            return Table::new();
+        }
+        let mut table = if is_first { self.homes.iter().map(|home| vec![*home]).collect() } else { old_table.clone() };
+        for (shard, home) in self.homes.iter().enumerate() {
+            let row = self.resized_row(&table, shard, *home);
+            table.get_mut(shard).into_iter().for_each(|old_row| old_row.clone_from(&row));
+        }
+        if is_first {
+            // Every node has all data, so these moves cost nothing.
+            while self.move_one(&mut table, self.receivers, |_, _| true) {}
+        } else if table == *old_table {
+            // One replica of a shard moves at a time, so that the others stay a majority.
+            while self.move_one(&mut table, self.balanced, |shard, row| old_table.get(shard) == Some(row)) {}
+        }
+        table
+    }
+
+    fn stays(&self, node: NodeId) -> bool {
+        self.members.contains(&node) && !self.replication.retiring.contains(&node)
+    }
+
+    /// The nodes of a shard, without removed ones, and filled or cut to the number of copies.
+    fn resized_row(&self, table: &Table, shard: usize, home: NodeId) -> Vec<NodeId> {
+        let copies = usize::from(self.replication.copies);
+        let mut row = table.get(shard).cloned().unwrap_or_default();
+        row.retain(|id| self.members.contains(id));
+        while row.iter().filter(|id| self.stays(**id)).count() < copies {
+            // Nodes that share few shards are preferred, so that the work of a failed node goes to many others.
+            let shared = |id: &NodeId| {
+                let own_rows = table.iter().filter(|other| other.contains(id));
+                own_rows.flatten().filter(|partner| row.contains(partner)).count()
+            };
+            let candidates = self.receivers.iter().filter(|id| !row.contains(id));
+            let Some(best) = candidates.min_by_key(|id| (replica_count(table, **id), shared(id))) else { break };
+            row.push(*best);
+        }
+        row.sort_by_key(|id| (!self.stays(*id), *id != home, replica_count(table, *id)));
+        row.truncate(copies);
+        row.sort_unstable();
+        row
+    }
+
+    /// Moves one replica from a node with many to a node with few. Returns false if there is no such move.
+    fn move_one(&self, table: &mut Table, nodes: &[NodeId], may_change: impl Fn(usize, &Vec<NodeId>) -> bool) -> bool {
+        let mut counts: Vec<(usize, NodeId)> = nodes.iter().map(|id| (replica_count(table, *id), *id)).collect();
+        counts.sort_unstable();
+        for (high, from) in counts.iter().rev() {
+            for (_, to) in counts.iter().filter(|(low, _)| low + 1 < *high) {
+                let mut rows = table.iter_mut().zip(self.homes).enumerate();
+                let found = rows.find(|(shard, (row, home))| {
+                    *home != from && row.contains(from) && !row.contains(to) && may_change(*shard, row)
+                });
+                if let Some((_, (row, _))) = found {
+                    row.retain(|id| id != from);
+                    row.push(*to);
+                    row.sort_unstable();
+                    return true;
+                }
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests of the planner with a limited number of copies.
+
+use super::*;
+
+impl Cluster {
+    fn with_copies(node_count: u16, copies: u8) -> Self {
+        let mut cluster = Self::spread(node_count);
+        cluster.map.replication.get_or_insert_default().copies = copies;
+        cluster.copy_data();
+        cluster
+    }
+
+    fn replicas(&self) -> Vec<Vec<NodeId>> {
+        self.map.replication.clone().unwrap_or_default().nodes
+    }
+
+    /// Lets the voters follow the plan until nothing changes any more. Homes must always have the data.
+    fn copy_data(&mut self) -> &mut Self {
+        for _ in 0..40 {
+            let before = self.map.clone();
+            self.settle().wait(STABLE_AFTER).settle();
+            assert!(self.map.preferred_leaders().iter().zip(&self.voters).all(|(home, voters)| voters.contains(home)));
+            let voters =
+                |shard| self.nodes.iter().map(|node| node.id).filter(|id| self.map.keeps(shard, *id)).collect();
+            let voters: Vec<Vec<NodeId>> = (0..SHARDS).map(voters).collect();
+            if std::mem::replace(&mut self.voters, voters) == self.voters && self.map == before {
+                return self;
+            }
+        }
+        panic!("the replicas keep moving: {:?}", self.map);
+    }
+
+    fn replica_counts(&self) -> Vec<usize> {
+        let replicas = self.replicas();
+        self.nodes.iter().map(|node| replicas.iter().filter(|nodes| nodes.contains(&node.id)).count()).collect()
+    }
+
+    fn assert_even(&self, copies: usize) {
+        let is_even = |counts: Vec<usize>| counts.iter().max() <= counts.iter().min().map(|min| min + 1).as_ref();
+        assert!(self.replicas().iter().all(|nodes| nodes.len() == copies), "{:?}", self.map);
+        assert!(is_even(self.replica_counts()) && is_even(self.counts()), "{:?}", self.map);
+    }
+}
+
+#[test]
+fn replicas_and_homes_are_even_for_any_size() {
+    for (copies, node_count) in [3, 5].into_iter().flat_map(|copies| (copies..=16).map(move |count| (copies, count))) {
+        let homes = Cluster::spread(node_count.into()).map.targets;
+        let cluster = Cluster::with_copies(node_count.into(), copies);
+        cluster.assert_even(copies.into());
+        assert_eq!(cluster.map.targets, homes, "no home has to move");
+    }
+}
+
+#[test]
+fn cluster_grows_and_shrinks_with_one_replica_of_a_shard_at_a_time() {
+    let mut cluster = Cluster::with_copies(3, 3);
+    cluster.nodes.extend((4..=9).map(NodeId).map(healthy));
+    let before = cluster.replicas();
+    assert_eq!(cluster.settle().replicas(), before, "the new nodes have not been fit for long enough");
+    let after = cluster.wait(STABLE_AFTER).settle().replicas();
+    assert!(before.iter().zip(&after).all(|(old, new)| new.iter().filter(|id| !old.contains(id)).count() == 1));
+    cluster.copy_data().assert_even(3);
+    for id in (4..=9).rev() {
+        cluster.node(id).fitness = Fitness::Drained;
+        cluster.map.replication.get_or_insert_default().retiring = [NodeId(id)].into();
+        cluster.copy_data();
+        assert_eq!((cluster.counts().pop(), cluster.replica_counts().pop()), (Some(0), Some(0)));
+        cluster.nodes.pop();
+        cluster.copy_data().assert_even(3);
+    }
+    cluster.map.replication.get_or_insert_default().retiring = [NodeId(3)].into();
+    assert!(cluster.settle().replicas().is_empty(), "two nodes are too few for three copies");
+}
+
+#[test]
+fn lost_node_is_replaced_only_when_it_is_removed() {
+    let mut cluster = Cluster::with_copies(5, 3);
+    let before = cluster.replicas();
+    cluster.node(5).is_lost = true;
+    assert_eq!(cluster.copy_data().replicas(), before);
+    assert_eq!(cluster.counts(), [4, 4, 4, 4, 0]);
+    cluster.nodes.pop();
+    cluster.map.down.clear();
+    cluster.copy_data().assert_even(3);
+}
+
+#[test]
+fn drained_node_keeps_its_replicas_and_its_shards_go_to_nodes_with_the_data() {
+    let mut cluster = Cluster::with_copies(9, 3);
+    let before = cluster.replicas();
+    // A rolling upgrade does not wait until the previous nodes count as stable.
+    for id in 1..=9 {
+        cluster.node(id).fitness = Fitness::Drained;
+        assert_eq!(cluster.settle().map.home_count(NodeId(id)), 0);
+        assert!(cluster.map.targets.iter().zip(&before).all(|(home, nodes)| nodes.contains(home)));
+        cluster.node(id).fitness = Fitness::Fit;
+    }
+    assert_eq!(cluster.copy_data().replicas(), before);
+    cluster.assert_even(3);
+}
+
+#[test]
+fn number_of_copies_can_be_changed_again() {
+    let mut cluster = Cluster::with_copies(7, 3);
+    for copies in [5, 3] {
+        cluster.map.replication.get_or_insert_default().copies = copies;
+        cluster.copy_data().assert_even(copies.into());
+    }
+    cluster.map.replication.get_or_insert_default().copies = 0;
+    assert!(cluster.copy_data().replicas().is_empty());
+}

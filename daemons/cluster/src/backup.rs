@@ -183,6 +183,7 @@ impl Backups {
         };
         sources.retain(|source| is_needed(&source.entry));
         checkpoints.iter_mut().for_each(|checkpoint| checkpoint.files.retain(|(_, entry)| is_needed(entry)));
+        let local_id_time_ms = dispatcher.id_service.ceiling_ms().await;
         let id_times = checkpoints.iter().map(|checkpoint| checkpoint.id_time_max_ms);
         let manifest = Manifest {
             format: if parts.is_empty() { FORMAT_VERSION } else { FORMAT_WITH_PARTS },
@@ -191,7 +192,7 @@ impl Backups {
             node: shards.groups().node().0,
             features: shards.feature_level(),
             created_at_ms,
-            id_time_max_ms: id_times.fold(dispatcher.id_service.ceiling_ms(), u64::max),
+            id_time_max_ms: id_times.fold(local_id_time_ms, u64::max),
             base: Some(base).filter(|base| base.created_at_ms > 0),
             security_settings: self.extra_files.security_settings.clone(),
             parts,

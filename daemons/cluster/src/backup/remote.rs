@@ -139,7 +139,7 @@ pub(super) async fn serve(
         Err(refusal) => return conn.send(&CheckpointReply { refusal, ..Default::default() }).await,
     };
     let (names, sizes) = files.iter().map(|file| (file.entry.name.clone(), file.entry.bytes)).unzip();
-    let id_time_max_ms = dispatcher.id_service.ceiling_ms();
+    let id_time_max_ms = dispatcher.id_service.ceiling_ms().await;
     conn.send(&CheckpointReply { refusal: String::new(), names, sizes, id_time_max_ms }).await?;
     let files = Arc::new(files);
     let send_chunks = async {

@@ -36,10 +36,9 @@ impl IdService {
         Ok(Self { lanes: Arc::new(Mutex::new(lanes)), log_writer })
     }
 
-    /// Returns the time from which on no ids exist. Blocks while a lease is being stored, so it must not be called on
-    /// the runtime thread. Unit: ms since 1970.
-    pub fn ceiling_ms(&self) -> u64 {
-        self.lanes.blocking_lock().ceiling_ms()
+    /// Returns the time from which on no ids exist. Waits while a lease is being stored. Unit: ms since 1970.
+    pub async fn ceiling_ms(&self) -> u64 {
+        self.lanes.lock().await.ceiling_ms()
     }
 
     /// Makes new ids larger than `newest_id`, an id that another node has created.

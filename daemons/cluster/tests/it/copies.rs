@@ -23,7 +23,6 @@ use crate::clustering::{
     append_on_leader, first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_until,
 };
 use crate::node::{Node, node_config};
-use crate::retention::clear_op;
 use crate::routing::write;
 
 const SHARDS: u16 = 5;
@@ -225,11 +224,8 @@ async fn every_node_answers_alike_with_three_copies() {
     for index in 0..CHANNELS {
         let last_change = |node: &Node| node.engine().dispatcher().shards.last_change().get();
         let before: Vec<i64> = nodes.iter().map(last_change).collect();
-        write(
-            &mut Client::connect(&nodes[0].socket).await,
-            clear_op(&channel(index).id, Some(pb::clear_request::Before::Seq(2))),
-        )
-        .await;
+        let delete = pb::FindRequest { channel: Some(channel(index)), seqs: vec![2], ..Default::default() };
+        write(&mut Client::connect(&nodes[0].socket).await, Op::Delete(delete)).await;
         wait_until("all nodes know of the change", async || {
             nodes.iter().zip(&before).all(|(node, before)| last_change(node) > *before)
         })

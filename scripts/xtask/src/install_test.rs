@@ -93,7 +93,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         });
     }
     steps.run("its image, with Docker's restrictions", || {
-        let [_, _, image, _] = release::artifact_names();
+        let [_, _, image, ..] = release::artifact_names();
         let image = Image::load(&files.join(image))?;
         let container_node = ContainerNode::start(
             &image,

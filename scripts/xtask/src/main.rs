@@ -8,6 +8,7 @@ mod bench;
 mod boot;
 mod browser_tests;
 mod build;
+mod chart;
 mod check;
 mod conformance;
 mod container;
@@ -15,6 +16,7 @@ mod deb;
 mod e2e;
 mod failure_summary;
 mod install_test;
+mod kubernetes;
 mod line_count;
 mod metrics_doc;
 mod pgo;
@@ -55,10 +57,14 @@ enum Command {
     Boot(boot::Options),
     /// Builds the Debian package (profile `dist`)
     Deb(deb::Options),
-    /// Makes the files of a release: package, archive, container image, licences, checksums
+    /// Makes the files of a release: package, archive, container image, Helm chart, licences, checksums
     Release(release::Options),
     /// Builds the container image and runs it as Docker would
     Container(container::Options),
+    /// Checks the Helm chart without Kubernetes: lints it, and checks the settings of each pod
+    Chart(chart::Options),
+    /// Tests the Helm chart under load, on a real Kubernetes
+    Kubernetes(kubernetes::Options),
     /// Starts a node from source, package, `cargo install` and image, and chats with each
     #[command(name = "places")]
     InstallTest(install_test::Options),
@@ -82,6 +88,8 @@ fn main() -> ExitCode {
         Command::Deb(options) => deb::run(&options),
         Command::Release(options) => release::run(&options),
         Command::Container(options) => container::run(&options),
+        Command::Chart(options) => chart::run(&options),
+        Command::Kubernetes(options) => kubernetes::run(&options),
         Command::InstallTest(options) => install_test::run(&options),
         Command::Bench(options) => bench::run(&options),
         Command::Lines(options) => line_count::run(&options),

@@ -1,5 +1,5 @@
-//! Creates the files of a release in one folder: Debian package, archive, container image, licences, checksums.
-//! `cargo xtask places` installs from them.
+//! Creates the files of a release in one folder: Debian package, archive, container image, Helm chart, licences,
+//! checksums. `cargo xtask places` installs from them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,12 +13,12 @@ use crate::pgo::PgoTools;
 use crate::rules::{duplicate_crates, ensure_no_problems};
 use crate::steps::{print_status, run_quiet, spinner};
 use crate::workspace::{Metadata, root};
-use crate::{advisories, deb, third_party};
+use crate::{advisories, chart, deb, third_party};
 
 /// Version of the release.
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Name of the container image, as in `compose.yaml`.
-const IMAGE_NAME: &str = "wukongim-rust";
+pub(crate) const IMAGE_NAME: &str = "wukongim-rust";
 /// File with the checksums of the other files.
 const CHECKSUM_FILE: &str = "SHA256SUMS";
 /// End of the archive's file name.
@@ -110,17 +110,18 @@ pub(crate) fn create_artifacts(profile: Profile, target: &Path, out_dir: &Path) 
     // The path must be absolute, because tools run in other folders.
     let out_dir = out_dir.canonicalize()?;
     let names = artifact_names();
-    let [package, archive, image, licences] = names.each_ref().map(|name| out_dir.join(name));
+    let [package, archive, image, chart, licences] = names.each_ref().map(|name| out_dir.join(name));
     deb::pack(profile, target, Some(&package))?;
     step("archive", || repack_as_archive(&package, &archive, &licences))?;
     step("container image, by its Dockerfile", || {
         Image::build(&root(), &bin_dir(target, profile))?.save(&image, &format!("{IMAGE_NAME}:{VERSION}"))
     })?;
+    step("Helm chart", || chart::pack(&chart))?;
     write_checksums(&out_dir, &names)
 }
 
-/// File names of package, archive, container image and licences, for the architecture of this machine.
-pub(crate) fn artifact_names() -> [String; 4] {
+/// File names of package, archive, container image, chart and licences, for the architecture of this machine.
+pub(crate) fn artifact_names() -> [String; 5] {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -131,6 +132,7 @@ pub(crate) fn artifact_names() -> [String; 4] {
         format!("wukongim_{VERSION}_{arch}.deb"),
         format!("{stem}{ARCHIVE_SUFFIX}"),
         format!("{stem}-image.tar"),
+        chart::PACKAGE_NAME.into(),
         third_party::LICENSE_FILE.into(),
     ]
 }

@@ -118,6 +118,16 @@ pub(crate) fn run_quiet(command: &mut Command) -> anyhow::Result<()> {
     bail!("{} ended with {}\n{}", command_line(command), output.status, text.trim_end())
 }
 
+/// Runs a command and returns its standard output. The error has both outputs.
+pub(crate) fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output().with_context(|| format!("run {}", command_line(command)))?;
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    if !output.status.success() {
+        bail!("{} ended with {}\n{stdout}{}", command_line(command), output.status, stderr.trim_end());
+    }
+    Ok(stdout.into_owned())
+}
+
 /// Runs a command and shows its output.
 pub(crate) fn run_verbose(command: &mut Command) -> anyhow::Result<()> {
     print_status(&format!("$ {}", command_line(command)));

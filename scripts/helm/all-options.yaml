@@ -1,0 +1,33 @@
+# Values that turn on every optional object of the chart, for `cargo xtask chart`.
+config:
+  clients: {addr: "0.0.0.0:5400"}
+  conversation: {"on": false}
+  channelRuntime: {cache: 2000000}
+  external: {tcpAddr: "im.example.com:5100"}
+env: {WK_LOG_FORMAT: json, WK_RETENTION_MAXCOUNT: 1000000}
+envFrom: [{secretRef: {name: more-settings}}]
+existingSecret: own-secrets
+tls: {secretName: own-certificate}
+imagePullSecrets: [{name: pull}]
+persistence: {storageClass: fast}
+service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}
+ingress: {enabled: true, host: im.example.com, className: nginx, tlsSecretName: own-certificate, annotations: {example.com/a: b}}
+networkPolicy: {enabled: true}
+metrics: {serviceMonitor: true, labels: {release: prometheus}}
+podAnnotations: {example.com/team: chat}
+podLabels: {team: chat}
+affinity:
+  nodeAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - {weight: 1, preference: {matchExpressions: [{key: disk, operator: Exists}]}}
+topologySpreadConstraints:
+  - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {team: chat}}}
+nodeSelector: {kubernetes.io/os: linux}
+tolerations: [{key: chat, operator: Exists}]
+priorityClassName: high
+extraContainers:
+  - name: sidecar
+    image: sidecar
+    securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+extraVolumes: [{name: scratch, emptyDir: {}}]
+extraVolumeMounts: [{name: scratch, mountPath: /scratch}]

@@ -1,0 +1,169 @@
+{{/* Name of the StatefulSet, and the beginning of all other names. Kubernetes adds up to 11 characters to it. */}}
+{{- define "wukongim.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) (contains .Chart.Name .Release.Name) -}}
+{{- .Values.fullnameOverride | default $name | trunc 52 | trimSuffix "-" -}}
+{{- end }}
+
+{{/* Domain of the pods. The search list of a pod completes it, so the domain of the cluster is not needed. */}}
+{{- define "wukongim.podDomain" -}}
+{{ include "wukongim.name" . }}-headless.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{- define "wukongim.secretName" -}}
+{{ .Values.existingSecret | default (include "wukongim.name" .) }}
+{{- end }}
+
+{{- define "wukongim.releaseLabels" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Selects the nodes, but not the pods for a scale-down or a restore. */}}
+{{- define "wukongim.nodeLabels" -}}
+{{ include "wukongim.releaseLabels" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{- define "wukongim.labels" -}}
+{{ include "wukongim.releaseLabels" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* Ports by name. Those for clients are public. */}}
+{{- define "wukongim.clientPorts" -}}
+tcp: 5100
+ws: 5200
+{{- if .Values.tls.secretName }}
+tls: 5110
+wss: 5210
+{{- end }}
+{{- with dig "clients" "addr" "" .Values.config }}
+client-api: {{ splitList ":" . | last }}
+{{- end }}
+{{- end }}
+
+{{- define "wukongim.apiPorts" -}}
+api: 5001
+manager: 5300
+{{- if .Values.tls.secretName }}
+api-tls: 5443
+{{- end }}
+{{- end }}
+
+{{/* Settings that `config` cannot change. They are the same from 3 to 16 pods, so that scaling restarts no pod. */}}
+{{- define "wukongim.fixedConfig" -}}
+addr: tcp://0.0.0.0:5100
+wsAddr: ws://0.0.0.0:5200
+httpAddr: 0.0.0.0:5001
+manager:
+  addr: 0.0.0.0:5300
+{{- if .Values.tls.secretName }}
+tlsAddr: tcp://0.0.0.0:5110
+wssAddr: wss://0.0.0.0:5210
+httpsAddr: 0.0.0.0:5443
+tls:
+  certFile: /etc/wukongim/tls/tls.crt
+  keyFile: /etc/wukongim/tls/tls.key
+{{- end }}
+cluster:
+  nodeId: auto
+  addr: tcp://0.0.0.0:11110
+  initNodes:
+    {{- range until (min 3 .Values.replicas | int) }}
+    - {{ include "wukongim.name" $ }}-{{ . }}.{{ include "wukongim.podDomain" $ }}:11110
+    {{- end }}
+{{- end }}
+
+{{/* Content of wk.yaml. */}}
+{{- define "wukongim.config" -}}
+{{- $config := dict -}}
+{{- with .Values.ingress -}}
+{{- if and .enabled .tlsSecretName -}}
+{{- $_ := set $config "external" (dict "wssAddr" (printf "wss://%s" .host)) -}}
+{{- else if .enabled -}}
+{{- $_ := set $config "external" (dict "wsAddr" (printf "ws://%s" .host)) -}}
+{{- end -}}
+{{- end -}}
+{{- mergeOverwrite $config (deepCopy .Values.config) (include "wukongim.fixedConfig" . | fromYaml) | toYaml -}}
+{{- end }}
+
+{{/* Fields that all pods share. */}}
+{{- define "wukongim.podFields" -}}
+automountServiceAccountToken: false
+{{- /* The variables of a Service named wk would look like settings. */}}
+enableServiceLinks: false
+securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ dict $key $value | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Fields that all containers share. */}}
+{{- define "wukongim.containerFields" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* Settings and files of a node. The pod for a restore has them too, so that it writes where the node reads. */}}
+{{- define "wukongim.nodeContainerFields" -}}
+{{ include "wukongim.containerFields" . }}
+resources: {{- toYaml .Values.resources | nindent 2 }}
+env:
+  - name: WK_CLUSTER_TOKEN_FILE
+    value: /etc/wukongim/secrets/clusterToken
+  - name: WK_MANAGERTOKEN_FILE
+    value: /etc/wukongim/secrets/managerToken
+  - name: WK_MANAGER_PASSWORD_FILE
+    value: /etc/wukongim/secrets/managerPassword
+  - name: POD_NAME
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - name: WK_CLUSTER_SERVERADDR
+    value: $(POD_NAME).{{ include "wukongim.podDomain" . }}:11110
+  {{- range $name, $value := .Values.env }}
+  - name: {{ $name }}
+    value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+  {{- end }}
+{{- with .Values.envFrom }}
+envFrom: {{- toYaml . | nindent 2 }}
+{{- end }}
+volumeMounts:
+  - {name: data, mountPath: /root/wukongim}
+  - {name: config, mountPath: /etc/wukongim/config, readOnly: true}
+  - {name: secrets, mountPath: /etc/wukongim/secrets, readOnly: true}
+  {{- if .Values.tls.secretName }}
+  - {name: tls, mountPath: /etc/wukongim/tls, readOnly: true}
+  {{- end }}
+  {{- with .Values.extraVolumeMounts }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
+
+{{/* Volumes of a node, except its claim. */}}
+{{- define "wukongim.nodeVolumes" -}}
+- name: config
+  configMap: {name: {{ include "wukongim.name" . }}}
+- name: secrets
+  secret: {secretName: {{ include "wukongim.secretName" . }}, defaultMode: 0440}
+{{- with .Values.tls.secretName }}
+- name: tls
+  secret: {secretName: {{ . }}, defaultMode: 0440}
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{- define "wukongim.claimSpec" -}}
+accessModes: [ReadWriteOnce]
+resources: {requests: {storage: {{ .Values.persistence.size }}}}
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ . }}
+{{- end }}
+{{- end }}

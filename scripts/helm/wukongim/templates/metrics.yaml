@@ -1,0 +1,29 @@
+{{- $labels := merge (include "wukongim.labels" . | fromYaml) .Values.metrics.labels }}
+{{- if .Values.metrics.serviceMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ include "wukongim.name" . }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "wukongim.releaseLabels" . | nindent 6 }}
+      app.kubernetes.io/component: api
+  endpoints:
+    - port: manager
+      # The alert rules and the dashboard expect these labels.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: wukongim}
+        - {action: replace, targetLabel: id, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
+{{- with .Values.metrics.rules }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ include "wukongim.name" $ }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec: {{- nindent 2 . }}
+{{- end }}

@@ -1,0 +1,36 @@
+{{- if .Values.restore }}
+{{- if not .Release.IsInstall }}
+{{- fail "restore is only for an installation. To start the nodes, upgrade with --set restore=false" }}
+{{- end }}
+# Not an init container of the first pod, because that would restore the old backup again after the loss of its volume.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "wukongim.name" . }}-restore
+  labels: {{- include "wukongim.labels" . | nindent 4 }}
+spec:
+  {{- include "wukongim.podFields" . | nindent 2 }}
+  {{- with .Values.affinity }}
+  affinity: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  terminationGracePeriodSeconds: 1
+  containers:
+    - name: restore
+      {{- include "wukongim.nodeContainerFields" . | replace "$(POD_NAME)" (printf "%s-0" (include "wukongim.name" .)) | nindent 6 }}
+      command: [sleep, infinity]
+      workingDir: /root/wukongim
+  volumes:
+    - name: data
+      persistentVolumeClaim: {claimName: data-{{ include "wukongim.name" . }}-0}
+    {{- include "wukongim.nodeVolumes" . | nindent 4 }}
+---
+# The StatefulSet finds this claim by its name.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-{{ include "wukongim.name" . }}-0
+  labels: {{- include "wukongim.nodeLabels" . | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+spec: {{- include "wukongim.claimSpec" . | nindent 2 }}
+{{- end }}

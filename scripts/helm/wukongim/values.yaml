@@ -1,0 +1,81 @@
+# Number of nodes, 1 to 16. One of three may fail, and two of five. With one or two, none may.
+# Change it only with `helm upgrade`: `kubectl scale` leaves members in the cluster that no longer exist.
+replicas: 3
+
+image:
+  repository: wukongim-rust       # set it to the place in your registry
+  tag: ""                         # default: the version of the chart
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Any keys of wukongim.yaml, except the listening addresses and the members of the cluster, which the chart sets.
+# Quote the key "on", because Helm reads it as true.
+config:
+  mode: release
+  tokenAuthOn: true
+  # external:                     # what /route tells clients; not set: the address of the pod
+  #   tcpAddr: im.example.com:5100
+  #   wsAddr: ws://im.example.com:5200
+  # cluster:
+  #   slotGroupCount: 48          # for more than nine nodes; only before the first start
+# false: a change of `config` restarts no pod, and takes effect with `wkctl reload --apply` in each.
+restartOnConfigChange: true
+env: {}                           # for example WK_LOG_FORMAT: json
+envFrom: []
+
+# Secret with the keys clusterToken, managerToken and managerPassword. Not set: the chart generates one.
+# Set it if manifests are rendered without access to the cluster, as by Argo CD or `helm template`.
+existingSecret: ""
+tls:
+  secretName: ""                  # of type kubernetes.io/tls; opens 5110 (TCP), 5210 (WebSocket) and 5443 (API)
+
+persistence:
+  size: 20Gi                      # well above storage.diskReserve, which is 1 GB
+  storageClass: ""                # not set: the default class
+resources:
+  requests: {cpu: 100m, memory: 256Mi}
+  limits: {memory: 2Gi}           # the cache of the database takes a quarter
+
+# Service for clients. Backends and operators use the Service NAME-api, which is always internal.
+service:
+  type: ClusterIP
+  annotations: {}
+# For WebSocket clients. It sets the default of config.external.wsAddr, or of wssAddr with a certificate.
+ingress:
+  enabled: false
+  host: ""
+  className: ""
+  annotations: {}
+  tlsSecretName: ""
+# Only the pods of this release may reach port 11110, and only they and `apiFrom` the API and the manager.
+networkPolicy:
+  enabled: false
+  apiFrom:                        # add the namespace of Prometheus
+    - podSelector: {}             # all pods of this namespace
+# Objects for the Prometheus Operator.
+metrics:
+  serviceMonitor: false
+  rules: ""                       # --set-file metrics.rules=docs/prometheus/wukongim.rules.yml
+  labels: {}
+
+# true, only at an installation: starts no node, but a pod in which `wkctl restore` fills the volume of the first one.
+restore: false
+
+fullnameOverride: ""
+podAnnotations: {}
+podLabels: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 5100
+  runAsGroup: 5100
+  fsGroup: 5100
+  fsGroupChangePolicy: OnRootMismatch   # otherwise each start makes all data writable for the group
+  seccompProfile: {type: RuntimeDefault}
+affinity: {}                      # not set: pods prefer different machines
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+extraContainers: []
+extraVolumes: []
+extraVolumeMounts: []

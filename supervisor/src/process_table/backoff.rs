@@ -78,6 +78,14 @@ impl Backoff {
         jittered(policy, self.last_delay, crash.jitter)
     }
 
+    /// Returns the delay before a restart that is not caused by a crash. It grows as after a crash, but does not count
+    /// towards a crash loop or `maxRestarts`.
+    pub fn delay_restart(&mut self, policy: &BackoffPolicy, jitter: f64) -> Duration {
+        self.weighted_crashes = self.weighted_crashes.saturating_add(1).max(2);
+        self.last_delay = delay(policy, self.weighted_crashes);
+        jittered(policy, self.last_delay, jitter)
+    }
+
     /// Resets the history, when an operator asks for a start or restart.
     pub fn clear(&mut self) {
         *self = Self::default();

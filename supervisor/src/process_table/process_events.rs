@@ -14,6 +14,7 @@ use super::{
 use crate::limits::MIN_READY_TIME;
 use crate::process_table::backoff::{Crash, Time};
 use crate::process_table::cause::{FailureCause, ProcessExit};
+use crate::process_table::phase::Phase;
 
 impl ProcessTable {
     pub(super) fn handle_event(&mut self, now: Time, name: InstanceName, event: ProcessEvent) {
@@ -188,6 +189,12 @@ impl ProcessTable {
             {
                 self.log_instance(name, false, exit.to_string())
             }
+            // On a slow machine this can happen several times during a start, and must not fail it.
+            None if exit == ProcessExit::FAILOVER_RESTART
+                && self.ops.for_instance(name).any(|op| matches!(op.phase, Phase::Start { .. })) =>
+            {
+                self.delay_start(now, name, FailureCause::Exit(exit))
+            }
             termination => {
                 let daemonised = exit == ProcessExit::Code(0) && process.had_leftovers && process.times.ready.is_none();
                 let exit_cause = if daemonised { FailureCause::Daemonised } else { FailureCause::Exit(exit) };
@@ -199,6 +206,17 @@ impl ProcessTable {
         for op in self.ops.for_instance_mut(name) {
             op.record_stop(outcome, row.clone());
         }
+    }
+
+    /// Starts the instance again after a delay, without counting a crash or a failed attempt.
+    fn delay_start(&mut self, now: Time, name: InstanceName, cause: FailureCause) {
+        let (jitter, policy) = (self.restart_limiter.jitter(), self.spec.policy(name.daemon).backoff);
+        let Some(instance) = self.instances.get_mut(&name) else { return };
+        let delay = instance.backoff.delay_restart(&policy, jitter);
+        let text = format!("restarts in {:.1} s, because this node has a new id or role", delay.as_secs_f64());
+        instance.inactive_state = InactiveState::Backoff { until: now + delay, cause };
+        self.log_instance(name, false, text);
+        self.report_transition(now, name);
     }
 
     fn on_crash(&mut self, now: Time, name: InstanceName, cause: FailureCause, ready_for: Option<Duration>) {

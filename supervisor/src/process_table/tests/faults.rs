@@ -114,6 +114,26 @@ fn failover_restart_is_not_a_crash() {
 }
 
 #[test]
+fn failover_restart_delays_a_start_but_never_fails_it() {
+    let mut spec = NodeSpec::standard(Duration::from_secs(60));
+    let policy = &mut spec.daemons.get_mut(&Daemon::Api).unwrap().policy;
+    (policy.max_restarts, policy.escalate_after) = (1, Some(Duration::from_secs(1)));
+    let (mut sim, api) = (Simulation::with_spec(spec), slot0(Daemon::Api));
+    sim.never_ready.push(api);
+    sim.start();
+    for _ in 0..10 {
+        sim.exit_process(Daemon::Api, ProcessExit::FAILOVER_RESTART);
+        assert_eq!(sim.state(api), State::Backoff);
+        sim.advance_ms(40_000);
+        assert!(sim.live.contains_key(&api) && sim.results.is_empty(), "{:?}", sim.results);
+    }
+    assert!(sim.crash_looping.is_empty() && sim.escalated.is_empty());
+    sim.send_event(api, ProcessEvent::Serving(true));
+    sim.advance_ms(3_000);
+    assert_eq!((sim.last_result().code(), sim.state(api)), (0, State::Ready));
+}
+
+#[test]
 fn fault_9_idle_start_gets_no_extension() {
     let mut sim = Simulation::new();
     sim.never_ready.push(slot0(Daemon::Cluster));

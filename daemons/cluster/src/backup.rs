@@ -140,6 +140,12 @@ impl Backups {
         &self.last_backup
     }
 
+    /// Path of the configuration file, if the node was started with one and it is gone.
+    pub async fn missing_config_file(&self) -> Option<PathBuf> {
+        let path = self.extra_files.config_file.clone()?;
+        tokio::task::spawn_blocking(move || (!path.is_file()).then_some(path)).await.ok()?
+    }
+
     fn disk_guard(&self) -> DiskGuard {
         DiskGuard { folder: self.folder.clone(), reserve_bytes: self.reserve_bytes }
     }

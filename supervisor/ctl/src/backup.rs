@@ -111,8 +111,12 @@ pub(crate) async fn run(
             }
         }
     };
-    let parts = parts.map_err(|status| status_failure(&status))?.into_inner();
+    let (headers, parts, _) = parts.map_err(|status| status_failure(&status))?.into_parts();
     let completed = receive(parts, &target, base.as_ref(), output).await?;
+    if let Some(path) = headers.get_bin(wk_backup::MISSING_CONFIG_HEADER).and_then(|path| path.to_bytes().ok()) {
+        let path = String::from_utf8_lossy(&path);
+        warn(&format!("the backup lacks the configuration file, because {path} is missing"));
+    }
     let record_request =
         BackupKeptRequest { moment_ms: completed.created_at_ms, bytes: completed.bytes, full: base.is_none() };
     if let Err(status) = cluster.backup_kept(record_request).await {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response};
 use wk_base::clock::millis;
 use wk_proto::cluster::v1 as pb;
@@ -62,6 +63,7 @@ impl Admin for AdminService {
     type BackupStream = ReceiverStream<PartResult>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> Result<Response<Self::BackupStream>, tonic::Status> {
+        let missing_config = self.backups.missing_config_file().await;
         let started =
             self.backups.start(&self.dispatcher, self.reconciler.as_ref(), request.into_inner(), self.stop.clone());
         let (part_rx, task) = started.await.map_err(|error| {
@@ -70,7 +72,13 @@ impl Admin for AdminService {
             status
         })?;
         self.tasks.spawn(task);
-        Ok(Response::new(ReceiverStream::new(part_rx)))
+        let mut response = Response::new(ReceiverStream::new(part_rx));
+        if let Some(path) = missing_config {
+            tracing::warn!(path = %path.display(), "the backup lacks the configuration file, which is missing");
+            let path = MetadataValue::from_bytes(path.as_os_str().as_encoded_bytes());
+            response.metadata_mut().insert_bin(wk_backup::MISSING_CONFIG_HEADER, path);
+        }
+        Ok(response)
     }
 
     async fn backup_kept(

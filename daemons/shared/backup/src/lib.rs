@@ -32,5 +32,9 @@ pub use manifest::{
 pub use reader::{CheckResult, Damage, DamageKind, ReadError, Reader};
 pub use writer::{Writer, total_size};
 
+/// Header of the response that streams a backup. It is set if the node's configuration file is missing, and has its
+/// path.
+pub const MISSING_CONFIG_HEADER: &str = "wk-missing-config-bin";
+
 #[cfg(test)]
 mod tests;

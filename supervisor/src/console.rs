@@ -1,27 +1,32 @@
 //! Console output of the supervisor. If it runs detached, the process that waits for its start gets a copy.
 
+mod entry;
+mod log_follower;
+mod output;
+
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
+use std::path::Path;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use wk_node::password::PasswordFile;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use crate::output_queue::OutputQueue;
+pub use output::Output;
+
 use crate::process_table::LineKind;
+use wk_ctl::logs::Level;
 use wk_ctl::paint::Paint;
 use wk_ctl::report;
 
-/// Maximum number of lines queued for a slow reader. Further lines are dropped and counted.
-const LINES_MAX: usize = 1_024;
-
-/// Standard output of the supervisor. Writing never blocks. Dropping it waits briefly until the last lines are written.
+/// Messages of the supervisor to its user. Writing never blocks.
 #[derive(Debug)]
 pub struct Console {
     paint: Paint,
     is_terminal: bool,
-    out: OutputQueue<String>,
+    out: Arc<Output>,
     dropped_lines: u64,
     detach_pipe: Option<File>,
     /// Thread that creates the operator's first password.
@@ -30,15 +35,15 @@ pub struct Console {
 
 impl Console {
     /// `detach_pipe` gets a copy of the lines, then `exit <code>`. It is closed when the first start is over.
-    pub fn new(no_color: bool, detach_pipe: Option<File>) -> Self {
+    pub fn new(out: Arc<Output>, no_color: bool, detach_pipe: Option<File>) -> Self {
         let is_terminal = io::stdout().is_terminal();
         if let Some(Err(err)) = detach_pipe.as_ref().map(|w| rustix::io::ioctl_fionbio(w, true)) {
             tracing::debug!(%err, "a caller that does not read can block the supervisor");
         }
         Self {
-            paint: Paint { enabled: is_terminal && !no_color },
+            paint: Paint { enabled: is_terminal && !no_color && !out.is_json() },
             is_terminal,
-            out: line_writer(io::stdout()),
+            out,
             dropped_lines: 0,
             detach_pipe,
             password_thread: None,
@@ -75,14 +80,36 @@ impl Console {
         rustix::termios::tcgetattr(io::stdout()).is_ok()
     }
 
-    /// Prints one line or paragraph.
+    /// Prints the lines that are added to the logs in this folder from now on.
+    pub fn follow_logs(&self, dir: &Path) {
+        self.out.follow_logs(dir);
+    }
+
+    /// Prints one line or paragraph. A prefix `warning: ` or `error: ` sets its level in JSON.
     pub fn print_line(&mut self, text: &str) {
-        if self.dropped_lines > 0
-            && self.out.push(format!("{} lines are missing here: nobody read this output", self.dropped_lines))
-        {
+        let prefix = text.split_once(": ").map(|(prefix, _)| prefix);
+        self.print(prefix.and_then(Level::parse).unwrap_or(Level::Info), text);
+    }
+
+    fn print(&mut self, level: Level, text: &str) {
+        self.enqueue(level, text);
+        self.write_to_detach_pipe(text);
+    }
+
+    fn enqueue(&mut self, level: Level, text: &str) {
+        let gap_notice = || format!("{} lines are missing here: nobody read this output", self.dropped_lines);
+        if self.dropped_lines > 0 && self.out.push(Level::Warn, gap_notice()) {
             self.dropped_lines = 0;
         }
-        self.dropped_lines += u64::from(!self.out.push(text.to_owned()));
+        self.dropped_lines += u64::from(!self.out.push(level, text.to_owned()));
+    }
+
+    /// Prints a line or table that has another form in JSON. An empty form is left out.
+    fn print_either(&mut self, level: Level, text: &str, json_message: &str) {
+        let shown = if self.out.is_json() { json_message } else { text };
+        if !shown.is_empty() {
+            self.enqueue(level, shown);
+        }
         self.write_to_detach_pipe(text);
     }
 
@@ -115,14 +142,17 @@ impl Console {
             LineKind::Ready => self.paint.success("●"),
             LineKind::Info => self.paint.warn("○"),
         };
-        self.print_line(&format!("{symbol} {name} {text}"));
+        let level = if kind == LineKind::Failure { Level::Warn } else { Level::Info };
+        self.print_either(level, &format!("{symbol} {name} {text}"), &format!("{name} {text}"));
     }
 
     /// Prints the end of an operation. With `is_ready`, also says how to reach the node.
     pub fn print_op_end(&mut self, end: &pb::OpEnd, is_ready: bool, addresses: &[String]) {
         let text = report::op_end_details(end);
         if !text.is_empty() {
-            self.print_line(&format!("\n{text}\n"));
+            // JSON has no tables, and does not repeat log lines that were printed already.
+            let log_tail = if self.out.prints_logs() { String::new() } else { end.log_tail.join("\n") };
+            self.print_either(Level::Warn, &format!("\n{text}\n"), &log_tail);
         }
         if end.code == 0 {
             let message = self.paint.success(&end.message);
@@ -140,7 +170,7 @@ impl Console {
 
     pub fn print_error(&mut self, message: &str) {
         let text = self.paint.error(message);
-        self.print_line(&text);
+        self.print(Level::Error, &text);
     }
 
     /// Tells the waiting caller that the first start is over.
@@ -150,13 +180,6 @@ impl Console {
             writeln!(detach_pipe, "exit {code}").ok();
         }
     }
-}
-
-/// Writes lines to `out`. If the reader is gone, lines are discarded, and the node goes on.
-fn line_writer(mut out: impl Write + Send + 'static) -> OutputQueue<String> {
-    OutputQueue::new("console", LINES_MAX, move |text| {
-        writeln!(out, "{text}").and_then(|()| out.flush()).ok();
-    })
 }
 
 #[cfg(test)]
@@ -171,7 +194,7 @@ mod tests {
         let mut console = Console {
             paint: Paint::default(),
             is_terminal: false,
-            out: line_writer(out),
+            out: Arc::new(Output::new(out, wk_telemetry::LogFormat::Text, false)),
             dropped_lines: 0,
             detach_pipe: None,
             password_thread: None,

@@ -1,7 +1,7 @@
 //! Output queue for readers that may be slow: a stopped terminal (Ctrl-S), a full pipe, the journal, systemd. A
 //! separate thread writes, so that a slow reader delays only its own messages.
 
-use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
@@ -24,12 +24,24 @@ impl<T: Send + 'static> OutputQueue<T> {
     /// Starts the thread, which calls `write` for each message and ends when this is dropped. At most `max` messages
     /// wait.
     pub(crate) fn new(name: &str, max: usize, mut write: impl FnMut(T) + Send + 'static) -> Self {
+        Self::with_idle_timeout(name, max, Duration::MAX, move |item| item.into_iter().for_each(&mut write))
+    }
+
+    /// Like [`Self::new`], but also calls `write` with `None` whenever no message has arrived for `idle_timeout`.
+    pub(crate) fn with_idle_timeout(
+        name: &str,
+        max: usize,
+        idle_timeout: Duration,
+        mut write: impl FnMut(Option<T>) + Send + 'static,
+    ) -> Self {
         let (tx, queue) = sync_channel(max);
         let run = move || {
-            for item in queue {
-                match item {
-                    QueueItem::Message(item) => write(item),
-                    QueueItem::Flush(done_tx) => done_tx.try_send(()).unwrap_or_default(),
+            loop {
+                match queue.recv_timeout(idle_timeout) {
+                    Ok(QueueItem::Message(item)) => write(Some(item)),
+                    Ok(QueueItem::Flush(done_tx)) => done_tx.try_send(()).unwrap_or_default(),
+                    Err(RecvTimeoutError::Timeout) => write(None),
+                    Err(RecvTimeoutError::Disconnected) => return,
                 }
             }
         };
@@ -49,7 +61,12 @@ impl<T> OutputQueue<T> {
 
     /// Waits a moment until all messages are written.
     pub(crate) fn flush(&self) {
-        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        self.flush_within(FLUSH_TIMEOUT);
+    }
+
+    /// Waits until all messages are written, at most for `timeout`.
+    pub(crate) fn flush_within(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         let (done_tx, done_rx) = sync_channel(1);
         let mut item = QueueItem::Flush(done_tx);
         // A full queue has capacity as soon as the thread has taken one message.

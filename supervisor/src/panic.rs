@@ -3,12 +3,14 @@
 
 use std::panic;
 
-/// Installs a panic hook that prints the usual text, writes a line to the log, and aborts.
-pub fn abort_on_panic() {
+/// Installs a panic hook that prints the usual text, writes a line to the log, calls `report` with the same text, and
+/// aborts.
+pub fn abort_on_panic(report: impl Fn(String) + Send + Sync + 'static) {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         default_hook(info);
         tracing::error!(%info, "panic");
+        report(info.to_string());
         std::process::abort();
     }));
 }
@@ -26,7 +28,7 @@ mod tests {
     #[test]
     fn fault_33_a_panic_in_any_thread_ends_the_process() {
         if Env::from_process().get(PANIC_ENV_VAR).is_some() {
-            super::abort_on_panic();
+            super::abort_on_panic(drop);
             std::thread::spawn(|| assert!(Env::from_process().get(PANIC_ENV_VAR).is_none(), "as told"));
             loop {
                 std::thread::park();

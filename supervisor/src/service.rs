@@ -2,7 +2,7 @@
 //! supervisor, sockets, control thread, engine.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -22,10 +22,11 @@ use wk_proto::node::v1::node_table_server::NodeTableServer;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::supervisor_server::SupervisorServer;
 use wk_rpc::serve::ServeError;
+use wk_telemetry::LogFormat;
 use wk_types::Exit;
 
 use crate::config::{Config, ConfigSource, LoadError};
-use crate::console::Console;
+use crate::console::{Console, Output};
 use crate::control::{AuthGuard, ControlService, ControlState, NodeService, identify_peers};
 use crate::engine::cgroup::Cgroups;
 use crate::engine::control_sockets::{SocketKind, connections};
@@ -55,6 +56,9 @@ pub struct Options {
     /// Replace a supervisor that still runs this node, if all its daemons are stopped
     #[arg(long)]
     pub replace: bool,
+    /// Also print the new lines of all logs to standard output
+    #[arg(long)]
+    pub print_logs: bool,
     /// Descriptor that gets a copy of the output, then `exit CODE` when the start is over
     #[arg(long, value_name = "N", hide = true)]
     pub detach_notify_fd: Option<i32>,
@@ -134,10 +138,21 @@ pub fn write_man(command: clap::Command, dir: &Path) -> Result<Exit, ServiceErro
 /// Runs the supervisor to its end. Returns the exit code.
 ///
 /// # Errors
-/// The supervisor could not start. No daemon was started.
+/// The supervisor could not start. No daemon was started. If the output is JSON, the error is its last line instead.
 pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
-    crate::panic::abort_on_panic();
-    reexec::block_signals().map_err(io_error("block signals"))?;
+    // Block the signals first, so that the thread of the output inherits the mask.
+    let blocked = reexec::block_signals().map_err(io_error("block signals"));
+    let format = LogFormat::from_name(env.get("WK_LOG_FORMAT"));
+    let output = Arc::new(Output::new(io::stdout(), format, options.print_logs));
+    let panic_output = output.clone();
+    crate::panic::abort_on_panic(move |text| panic_output.finish(None, Some(text)));
+    let result = blocked.and_then(|()| run_node(&options, env, &output));
+    let exit = result.as_ref().map_or_else(ServiceError::exit, |exit| *exit);
+    output.finish(Some(exit), result.as_ref().err().map(|error| error_chain(error)));
+    if output.is_json() { Ok(exit) } else { result }
+}
+
+fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, ServiceError> {
     sys::set_cloexec_on_all().map_err(io_error("close inherited descriptors on exec"))?;
     let mut passed_fds = PassedFds::from_env(env).map_err(io_error("descriptors passed by systemd"))?;
     let invocation = Invocation::current().map_err(io_error("find our own binary"))?;
@@ -145,8 +160,9 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     // After an exec, the caller that waited for the first start is gone.
     let notify_fd = options.detach_notify_fd.filter(|_| handover.is_none());
     let detach_pipe = notify_fd.map(sys::take_inherited_fd).transpose().map_err(io_error("--detach-notify-fd"))?;
-    let mut console = Console::new(env.get("NO_COLOR").is_some_and(|v| !v.is_empty()), detach_pipe.map(File::from));
-    let prepared = prepare(&options, env, handover, &mut passed_fds, &mut console);
+    let no_color = env.get("NO_COLOR").is_some_and(|v| !v.is_empty());
+    let mut console = Console::new(output.clone(), no_color, detach_pipe.map(File::from));
+    let prepared = prepare(options, env, handover, &mut passed_fds, &mut console);
     let (config, (node_dirs, initial_state), sockets, log) = prepared.inspect_err(|error| {
         console.write_to_detach_pipe(&error_chain(error));
         console.close_detach_pipe(error.exit().code());
@@ -161,6 +177,12 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
         console,
         ProcessResources { env, passed_fds, invocation, sockets, log },
     )
+    .inspect_err(|error| {
+        // Standard error is the log by now. In the text format, the caller writes this line.
+        if output.is_json() {
+            writeln!(io::stderr(), "wksupervisor: {}", error_chain(error)).ok();
+        }
+    })
 }
 
 /// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present
@@ -208,6 +230,7 @@ fn prepare(
         }
         None => (open_node_dirs(&config, options.replace, console)?, None),
     };
+    console.follow_logs(&config.logs_dir);
     let log =
         logs::open_supervisor_log(&config).map_err(io_error(config.supervisor_log_path().display().to_string()))?;
     let initial_state = predecessor::recover_state(&config, &node_dirs, passed_fds, sockets.is_some())?;
@@ -266,8 +289,8 @@ fn serve(
     let ProcessResources { env, passed_fds, invocation, sockets: [control, node_socket], log } = resources;
     rustix::stdio::dup2_stderr(log).map_err(|e| io_error("log")(e.into()))?;
     let filter = env.get("WK_LOG").unwrap_or_else(|| config.settings.log_filter());
-    let log_guard = wk_telemetry::init_logging(filter, wk_telemetry::LogFormat::Text)
-        .map_err(|e| io_error("log filter")(io::Error::other(e)))?;
+    let log_guard =
+        wk_telemetry::init_logging(filter, LogFormat::Text).map_err(|e| io_error("log filter")(io::Error::other(e)))?;
     let dup_socket = |socket: &UnixListener| socket.as_fd().try_clone_to_owned().map_err(io_error("copy a socket"));
     let reexec_context =
         ReexecContext { invocation, control: dup_socket(&control)?, node_table: dup_socket(&node_socket)? };

@@ -18,6 +18,7 @@ mod crash;
 mod datasource;
 mod doc_examples;
 mod edits;
+mod entrypoint;
 mod hooks;
 mod http_send;
 mod import;

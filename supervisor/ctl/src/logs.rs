@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::json;
 
 /// Width of the column with names, wide enough for most instances.
-const NAME_WIDTH: usize = "worker.channel@0".len();
+pub const NAME_WIDTH: usize = "worker.channel@0".len();
 
 /// Level of a log line, the least serious first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

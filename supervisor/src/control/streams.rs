@@ -1,8 +1,5 @@
 //! Endless streams for clients: status, events and logs.
 
-use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +14,9 @@ use wk_proto::supervisor::v1 as pb;
 
 use crate::engine::Snapshot;
 use crate::engine::blocking::run_blocking;
-use crate::limits::{LOG_FOLLOW_BYTES, LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
+use crate::limits::{LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
 use crate::observe::events::EventHub;
-use crate::observe::logs;
+use crate::observe::logs::{self, LogTail};
 
 /// Stream of snapshots: one now, one after each change, and at least one every [`STATUS_INTERVAL`].
 pub(super) fn watch_snapshots(snapshot_rx: watch::Receiver<Arc<Snapshot>>) -> impl Stream<Item = Arc<Snapshot>> {
@@ -82,50 +79,6 @@ pub(super) async fn stream_events(
     }
 }
 
-/// A log that is being followed.
-struct LogTail {
-    path: PathBuf,
-    /// `None`: the log did not exist yet.
-    file: Option<File>,
-    partial_line: Vec<u8>,
-}
-
-impl LogTail {
-    fn new(path: PathBuf) -> Self {
-        let end = File::open(&path).and_then(|mut file| file.seek(SeekFrom::End(0)).map(|_| file));
-        Self { path, file: end.ok(), partial_line: Vec::new() }
-    }
-
-    /// Whole lines that were added since the last call. If the log was replaced, the old file is read to its end first.
-    /// If it was emptied, reading starts again at its beginning.
-    fn read_new_lines(&mut self) -> Vec<String> {
-        if self.read() == 0 && self.is_rotated() {
-            self.file = File::open(&self.path).ok();
-            self.read();
-        }
-        let Some(end) = self.partial_line.iter().rposition(|b| *b == b'\n') else { return Vec::new() };
-        let complete_lines: Vec<u8> = self.partial_line.drain(..=end).collect();
-        String::from_utf8_lossy(&complete_lines).lines().map(logs::strip_control_chars).collect()
-    }
-
-    fn read(&mut self) -> usize {
-        let bytes = self.file.as_mut().map(|file| file.take(LOG_FOLLOW_BYTES).read_to_end(&mut self.partial_line));
-        bytes.and_then(Result::ok).unwrap_or(0)
-    }
-
-    /// Whether the open file was replaced or emptied, so that nothing will be added at this position.
-    fn is_rotated(&mut self) -> bool {
-        let Ok(metadata) = fs::metadata(&self.path) else { return false };
-        let inode_and_offset = |file: &mut File| Some((file.metadata().ok()?.ino(), file.stream_position().ok()?));
-        metadata.len() > 0
-            && self
-                .file
-                .as_mut()
-                .and_then(inode_and_offset)
-                .is_none_or(|(inode, offset)| inode != metadata.ino() || offset > metadata.len())
-    }
-}
-
 /// Selects the lines of one log by their level.
 struct LevelFilter {
     instance: String,
@@ -184,40 +137,6 @@ pub(super) async fn stream_logs(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
-
-    #[test]
-    fn tail_yields_complete_lines_across_rotation() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.log");
-        std::fs::write(&path, "old\n").unwrap();
-        let mut tail = LogTail::new(path.clone());
-        let append = |text: &str| {
-            std::fs::OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(&path)
-                .unwrap()
-                .write_all(text.as_bytes())
-                .unwrap()
-        };
-        append("one\ntw");
-        assert_eq!(tail.read_new_lines(), ["one"]);
-        append("o\n");
-        assert_eq!(tail.read_new_lines(), ["two"]);
-        let mut old = File::options().append(true).open(&path).unwrap();
-        std::fs::rename(&path, dir.path().join("a.log.1")).unwrap();
-        old.write_all(b"late\n").unwrap();
-        append("three\n");
-        assert_eq!(
-            [tail.read_new_lines(), tail.read_new_lines()],
-            [["late"], ["three"]],
-            "the writer switched files late"
-        );
-        std::fs::write(&path, "4\n").unwrap();
-        assert_eq!(tail.read_new_lines(), ["4"], "emptied");
-        assert!(tail.read_new_lines().is_empty());
-    }
 
     /// Catalogue row 55: a subscriber that hangs is told how much it missed, and is disconnected.
     #[tokio::test]

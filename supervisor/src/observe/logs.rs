@@ -1,5 +1,6 @@
 //! Reads the last lines of logs, and opens the supervisor's own log.
 
+mod follow;
 mod recreate;
 mod rotate;
 
@@ -8,6 +9,8 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+pub(crate) use follow::LogTail;
+pub use follow::strip_control_chars;
 pub use recreate::{LogWriter, writers};
 pub use rotate::maintain;
 
@@ -48,11 +51,6 @@ pub fn tail(path: &Path, from: Option<LogPosition>) -> Vec<String> {
 /// The last `lines` lines, at most [`LOG_LINES_MAX`]. Empty if the file cannot be read.
 pub fn last_lines(path: &Path, lines: usize) -> Vec<String> {
     read_last(path, LogPosition::default(), lines.min(LOG_LINES_MAX), LOG_READ_BYTES_MAX, |_| true).unwrap_or_default()
-}
-
-/// Removes control characters, so that a daemon cannot send them to the terminal of a reader.
-pub fn strip_control_chars(line: &str) -> String {
-    line.chars().filter(|c| !c.is_control() || *c == '\t').collect()
 }
 
 /// Whether it is a debug line. The level follows the time, in text and in JSON.

@@ -61,7 +61,7 @@ async fn api_is_the_only_daemon_allowed_to_call_supervisor() {
     node.wait_for_daemon_event("gateway@0", "asks refused").await;
 }
 
-/// The entrypoint of the container starts `wkctl logs` in the background, and then executes the supervisor in its own
+/// The entrypoint of a container may start `wkctl` in the background, and then execute the supervisor in its own
 /// process.
 #[tokio::test]
 async fn wkctl_started_by_entrypoint_may_call_supervisor() {

@@ -29,13 +29,12 @@ LABEL org.opencontainers.image.title="WuKongIM in Rust" \
 RUN apt-get update \
  && apt-get install -y --no-install-recommends busybox ca-certificates libstdc++6 \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/log/*.log /var/log/apt \
- && ln -s /bin/busybox /usr/local/bin/wget \
  && ln -s /usr/local/bin/entrypoint /home/app \
  && useradd --uid 5100 --home-dir /root --no-create-home --shell /usr/sbin/nologin wukongim \
  && chmod 0711 /root \
  && echo 'precedence ::ffff:0:0/96 100' >> /etc/gai.conf \
  && install -d -m 1777 /root/wukongim
-COPY scripts/entrypoint /usr/local/bin/
+COPY scripts/entrypoint scripts/wget /usr/local/bin/
 COPY --from=build /out/bin/ /usr/local/bin/
 COPY --from=build /out/doc/ /usr/share/doc/wukongim/
 # HOME also for `user:`; sockets lie in memory, so that the root file system may be read-only; WK_CONTAINER: the published ports say who may ask.

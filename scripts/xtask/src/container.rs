@@ -82,6 +82,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     steps.run("the original's settings file, which only root may read", || {
         test_config_file(&image, &run_options("settings"))
     });
+    steps.run("logs in JSON", || test_json_logs(&image, &run_options("json")));
     steps.run("a profile that allows io_uring", || {
         let node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
         ensure!(!uses_epoll(&node)?, "the gateway does not use it");
@@ -123,6 +124,7 @@ fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Res
     node.wait_until("the health check of the original passes", |node| {
         Ok(node.exec(&["sh", "-c", ORIGINAL_HEALTH_CHECK])?.status.success())
     })?;
+    check_wget_timeout(&node)?;
     let status = node.exec(&["grep", "-E", "^(Uid|CapEff):", "/proc/1/status"])?.stdout;
     let status = String::from_utf8_lossy(&status).split_whitespace().collect::<Vec<_>>().join(" ");
     ensure!(status == "Uid: 5100 5100 5100 5100 CapEff: 0000000000000000", "the node has rights of root: {status}");
@@ -140,6 +142,15 @@ fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Res
     let node = ContainerNode::start(image, &run_options)?;
     let stored_ids = stored_message_ids(&node)?;
     ensure!(stored_ids == [first, second], "stored are {stored_ids:?}, acknowledged were {first} and {second}");
+    Ok(())
+}
+
+/// Checks that `wget` accepts a timeout, with which BusyBox itself crashes.
+fn check_wget_timeout(node: &ContainerNode) -> anyhow::Result<()> {
+    for timeout in ["-T 20", "-qT20", "--timeout=20 --tries=1"] {
+        let output = node.exec(&["sh", "-c", &format!("wget {timeout} -O - http://localhost:5001/health")])?;
+        ensure!(output.status.success() && !output.stdout.is_empty(), "wget {timeout}: {output:?}");
+    }
     Ok(())
 }
 
@@ -195,6 +206,22 @@ fn test_config_file(image: &Image, run_options: &RunOptions) -> anyhow::Result<(
     Ok(())
 }
 
+/// Tests that all output of the container is JSON, including the warning of the entrypoint about a missing file.
+fn test_json_logs(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    fs::create_dir_all(run_options.volume.join("wk.yaml"))?;
+    let run_options = RunOptions { env: vec!["WK_LOG_FORMAT=json".into()], ..run_options.clone() };
+    let mut node = ContainerNode::start(image, &run_options)?;
+    stop_gracefully(&mut node)?;
+    let log = node.log();
+    let parse = |line| serde_json::from_str::<Value>(line).with_context(|| format!("not JSON: {line}"));
+    let lines: Vec<Value> = log.lines().map(parse).collect::<Result<_, _>>()?;
+    for process in ["entrypoint", "supervisor", "cluster@0"] {
+        ensure!(lines.iter().any(|line| line["logger"] == process), "no line of {process}:\n{log}");
+    }
+    ensure!(lines.last().is_some_and(|line| line["exit_code"] == 0), "the end is not last:\n{log}");
+    Ok(())
+}
+
 fn curl(node: &ContainerNode, port_and_path: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("curl");
     command
@@ -224,6 +251,35 @@ mod tests {
         HOME=$PWD/home PATH=$PWD/bin:$PATH XDG_RUNTIME_DIR=$PWD sh "$0" --noStdout
         stat --format '%n %u' home/wukongim/old/file mounted/file image/old/file image/new
     "#;
+
+    /// Runs `scripts/wget` with a shell script in the place of BusyBox. Returns the exit code and the output.
+    fn run_wget(busybox_script: &str, args: &[&str]) -> (Option<i32>, String) {
+        let dir = tempfile::tempdir().unwrap();
+        // The shell writes the file: a program cannot be executed while a fork of this process has it open.
+        let script = r#"printf '#!/bin/sh\n%s\n' "$1" > busybox; chmod +x busybox; shift; PATH=$PWD:$PATH "$0" "$@""#;
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).arg(root().join("scripts/wget")).arg(busybox_script).args(args);
+        let output = command.current_dir(dir.path()).output().unwrap();
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    }
+
+    #[test]
+    fn wget_passes_all_arguments_except_the_timeout() {
+        for (args, expected) in [
+            (&["-q", "-Y", "off", "URL"][..], "-q|-Y|off|URL"),
+            (&["-T", "30", "-qO-", "URL"], "-qO-|URL"),
+            (&["-T30", "URL", "--timeout=30", "--timeout", "30"], "URL"),
+            (&["-qT", "30", "-qST30", "URL"], "-q|-qS|URL"),
+            (&["--post-data", "-T 1", "--header", "a: *", "-T", "30", "URL"], "--post-data|-T 1|--header|a: *|URL"),
+        ] {
+            assert_eq!(run_wget("printf '%s|' \"$@\"; exit 8", args), (Some(8), format!("wget|{expected}|")));
+        }
+    }
+
+    #[test]
+    fn wget_fails_after_its_timeout() {
+        assert_eq!(run_wget("exec sleep 600", &["-T", "1", "URL"]), (Some(1), "wget: download timed out\n".into()));
+    }
 
     #[test]
     fn entrypoint_does_not_chown_image_folders() {

@@ -59,6 +59,18 @@ pub(crate) fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut
     warn_exposed_ports(config, sources, warnings);
 }
 
+/// Warns about an API that is open by default. In Kubernetes no published port restricts the access to it.
+pub(crate) fn warn_open_api_in_pod(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
+    // An explicit address already has a warning.
+    if config.manager_token.is_empty() && !config.http_addr.0.ip().is_loopback() && !sources.contains_key("httpaddr") {
+        warnings.push(
+            "every pod in Kubernetes can use the HTTP API, because managerToken is empty: set it, for example with \
+             WK_MANAGERTOKEN_FILE"
+                .into(),
+        );
+    }
+}
+
 fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
     let is_explicit = |key: &str| sources.contains_key(&key.to_ascii_lowercase());
     let is_exposed = |addr: &ListenAddr| !addr.0.ip().is_loopback();

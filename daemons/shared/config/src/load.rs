@@ -14,11 +14,11 @@ use crate::schema::Config;
 use crate::section::{Constraint, KeyVisitor, Section, item_number};
 use crate::unused::{is_in_new_section, is_original_only, is_unused};
 use crate::value::{ITEM_TERMINATOR, RawValue, Value, format_human};
-use crate::{check, encoding, paths};
+use crate::{access, check, encoding, paths, secret_file};
 use crate::{key_hints, plausibility};
 
 /// Maximum size of the file. Unit: bytes.
-const FILE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const FILE_BYTES_MAX: usize = 1 << 20;
 /// Prefix of environment variables for keys.
 const ENV_PREFIX: &str = "WK_";
 /// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by
@@ -48,7 +48,7 @@ const NON_CONFIG_VARS: &[&str] = &[
 pub struct Inputs<'a> {
     /// Name of the file (for messages) and its text.
     pub file: Option<(&'a str, &'a str)>,
-    /// Environment. Variables `WK_<KEY>` set keys.
+    /// Environment. Variables `WK_<KEY>` set keys, and `WK_<KEY>_FILE` names a file with a secret.
     pub env: Env,
     /// Keys from the command line, which have the highest priority: (key, value, flag as typed).
     pub flags: &'a [(&'a str, String, &'a str)],
@@ -108,7 +108,7 @@ pub fn load_file(path: Option<&Path>, ignore_missing: bool, inputs: &Inputs<'_>)
 }
 
 /// Reads one byte more than allowed, to detect a file that is too large.
-fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -119,7 +119,7 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// [`ConfigError`] with every problem.
 pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
-    let mut loader = Loader::default();
+    let mut loader = Loader { env: inputs.env.clone(), ..Loader::default() };
     if let Some((name, text)) = inputs.file {
         name.clone_into(&mut loader.file_name);
         let parsed = file::parse(name, text);
@@ -145,6 +145,9 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
     check::clear_unused_bad_urls(&mut config, &mut loader.warnings);
     check::check(&config, &loader.sources, &mut loader.problems, &mut loader.warnings);
+    if inputs.env.is_kubernetes() {
+        access::warn_open_api_in_pod(&config, &loader.sources, &mut loader.warnings);
+    }
     // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with
     // other values.
     loader.problems.retain(|problem| !loader.ignored_keys.contains(&problem.key.to_ascii_lowercase()));
@@ -183,6 +186,10 @@ struct Loader {
     typos: BTreeMap<u64, String>,
     /// Environment variables that may be keys: name and value.
     vars: Vec<(String, String)>,
+    /// The whole environment.
+    env: Env,
+    /// Variables `WK_<KEY>_FILE` of all secrets in the schema.
+    secret_file_vars: BTreeSet<String>,
     flags: BTreeMap<String, (String, String)>,
     /// See [`Inputs::ignored_keys`]; lower case.
     ignored_keys: BTreeSet<String>,
@@ -203,6 +210,8 @@ impl KeyVisitor for Loader {
     fn field(&mut self, key: &'static str, target: &mut dyn Value, constraint: Option<&dyn Constraint>) {
         let path = join_key(&self.prefix, key);
         let lower = path.to_ascii_lowercase();
+        let file_var = env_var_name(&path) + secret_file::VAR_SUFFIX;
+        self.secret_file_vars.extend(target.secret_kind().map(|_| file_var.clone()));
         if self.ignored_keys.contains(&lower) {
             // Also ignore typos in the line of this key.
             if let Some(entry) = self.entries.get(&lower) {
@@ -229,6 +238,7 @@ impl KeyVisitor for Loader {
                 self.set(&path, &RawValue::Text(text), source, target, constraint);
             }
         }
+        self.set_from_secret_file(&path, file_var, target);
         if let Some((text, flag)) = self.flags.get(&lower).cloned() {
             self.set(&path, &RawValue::Text(text), Source::Flag(flag), target, constraint);
         }
@@ -280,6 +290,22 @@ impl Loader {
             Err(allowed) => allowed,
         };
         self.problems.push(problem(path, raw, allowed, source));
+    }
+
+    /// Sets a secret from the file that the variable `file_var` names, if it is set.
+    fn set_from_secret_file(&mut self, path: &str, file_var: String, target: &mut dyn Value) {
+        let value_of = |var: &str| self.env.get(var).filter(|value| !value.trim().is_empty());
+        let (Some(kind), Some(file)) = (target.secret_kind(), value_of(&file_var)) else { return };
+        let var = env_var_name(path);
+        let secret = match value_of(&var) {
+            Some(_) => Err(format!("only one of {var} and {file_var}")),
+            None => secret_file::read(&self.env.working_dir().unwrap_or(Path::new("")).join(file), kind),
+        };
+        let source = Source::Env(file_var);
+        match secret {
+            Ok(raw) => self.set(path, &raw, source, target, None),
+            Err(allowed) => self.problems.push(problem(path, &RawValue::Text("***".into()), allowed, source)),
+        }
     }
 
     /// Records the value of a key. It is used unless a later source overrides it.
@@ -339,7 +365,8 @@ impl Loader {
         for (name, _) in
             self.vars.iter().filter(|(name, _)| !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other)))
         {
-            if !self.known_keys.values().any(|key| is_env_var_for(name, key)) {
+            let is_key = self.known_keys.values().any(|key| is_env_var_for(name, key));
+            if !is_key && !self.secret_file_vars.contains(name) && !self.env.is_service_var(name) {
                 self.warnings.push(format!("no effect: environment {name}"));
             }
         }

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::fmt;
 
-use super::{ListItem, RawValue, Value};
+use super::{ListItem, RawValue, SecretKind, Value};
 
 /// Text that `Debug` never shows.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -44,6 +44,9 @@ impl Value for Secret {
     }
     fn is_secret(&self) -> bool {
         !self.0.is_empty()
+    }
+    fn secret_kind(&self) -> Option<SecretKind> {
+        Some(SecretKind::Single)
     }
     fn blank(&self) -> Box<dyn Value> {
         Box::<Self>::default()

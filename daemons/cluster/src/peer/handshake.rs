@@ -2,13 +2,16 @@
 //! `cluster.token`. If this fails, both sides log what to do.
 //!
 //! The dialling side sends its proof first, so an attacker who dials this port learns nothing about the token.
+//!
+//! While the token is being changed, a node has two. It dials with the first, accepts both, and answers with the one
+//! that the dialling side has used. So it also works with a node that knows only the token that is dialled with.
 
 use std::io;
 
 use prost::Message;
 use ring::hmac;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use wk_config::Secret;
+use wk_config::ClusterTokens;
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
@@ -90,7 +93,7 @@ pub struct Handshake<'a> {
     /// Description of this node. The random bytes are added later.
     pub hello: pb::Hello,
     /// `cluster.token`.
-    pub token: &'a Secret,
+    pub token: &'a ClusterTokens,
     /// Key material of the TLS session.
     pub channel_binding: ChannelBinding,
 }
@@ -121,16 +124,20 @@ impl Handshake<'_> {
         transcript
     }
 
-    fn key(&self) -> hmac::Key {
-        hmac::Key::new(hmac::HMAC_SHA256, self.token.expose().as_bytes())
+    /// Key with which this node dials. Without a token, the key is empty.
+    fn first_key(&self) -> hmac::Key {
+        hmac_key(self.token.all().first().map_or("", |token| token.expose()))
     }
 
-    fn prove(&self, label: &[u8], hellos: [&[u8]; 2]) -> pb::Proof {
-        pb::Proof { hmac: hmac::sign(&self.key(), &self.transcript(label, hellos)).as_ref().to_vec() }
+    fn prove(&self, key: &hmac::Key, label: &[u8], hellos: [&[u8]; 2]) -> pb::Proof {
+        pb::Proof { hmac: hmac::sign(key, &self.transcript(label, hellos)).as_ref().to_vec() }
     }
 
-    fn verify(&self, label: &[u8], hellos: [&[u8]; 2], proof: &pb::Proof) -> bool {
-        hmac::verify(&self.key(), &self.transcript(label, hellos), &proof.hmac).is_ok()
+    /// Returns the key with which the proof was made. `None`: it is of no token of this node.
+    fn verify(&self, label: &[u8], hellos: [&[u8]; 2], proof: &pb::Proof) -> Option<hmac::Key> {
+        let transcript = self.transcript(label, hellos);
+        let other_keys = self.token.all().iter().skip(1).map(|token| hmac_key(token.expose()));
+        [self.first_key()].into_iter().chain(other_keys).find(|key| hmac::verify(key, &transcript, &proof.hmac).is_ok())
     }
 
     /// First step of the dialling side: exchanges the descriptions, so that it knows which node answers.
@@ -151,9 +158,9 @@ impl Handshake<'_> {
         hello_pair: HelloPair,
     ) -> Result<pb::Hello, HandshakeError> {
         let HelloPair { ours, theirs, peer_hello } = hello_pair;
-        send(socket, &self.prove(DIALER_LABEL, [&ours, &theirs])).await?;
+        send(socket, &self.prove(&self.first_key(), DIALER_LABEL, [&ours, &theirs])).await?;
         let (verdict, _): (pb::Verdict, _) = receive(socket).await?;
-        let is_authentic = self.verify(ACCEPTOR_LABEL, [&ours, &theirs], &verdict.proof.unwrap_or_default());
+        let is_authentic = self.verify(ACCEPTOR_LABEL, [&ours, &theirs], &verdict.proof.unwrap_or_default()).is_some();
         match verdict.refusal {
             refusal if !refusal.is_empty() => Err(HandshakeError::Refused(refusal)),
             _ if is_authentic => Ok(peer_hello),
@@ -174,15 +181,19 @@ impl Handshake<'_> {
         let (hello, theirs): (pb::Hello, _) = receive(socket).await?;
         let ours = send(socket, &self.hello_with_nonce()?).await?;
         let (proof, _): (pb::Proof, _) = receive(socket).await?;
-        if !self.verify(DIALER_LABEL, [&theirs, &ours], &proof) {
+        let Some(key) = self.verify(DIALER_LABEL, [&theirs, &ours], &proof) else {
             send(socket, &pb::Verdict { refusal: HandshakeError::TokenMismatch.to_string(), proof: None }).await?;
             return Err(HandshakeError::TokenMismatch);
-        }
+        };
         let decision = if hello.protocol == 0 { Err(HandshakeError::Malformed.to_string()) } else { authorize(&hello) };
-        let proof = Some(self.prove(ACCEPTOR_LABEL, [&theirs, &ours]));
+        let proof = Some(self.prove(&key, ACCEPTOR_LABEL, [&theirs, &ours]));
         send(socket, &pb::Verdict { refusal: decision.clone().err().unwrap_or_default(), proof }).await?;
         decision.map(|()| hello).map_err(HandshakeError::Refused)
     }
+}
+
+fn hmac_key(token: &str) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes())
 }
 
 /// Sends a message after its length, and returns the bytes of the message.
@@ -206,10 +217,10 @@ async fn receive<S: AsyncRead + Unpin, M: Message + Default>(reader: &mut S) -> 
 mod tests {
     use super::*;
 
-    /// Results of a handshake on both sides.
+    /// Results of a handshake on both sides. A `+` separates the tokens of a side.
     async fn run_handshake(tokens: [&str; 2], bindings: [u8; 2], allow: bool) -> [Result<u32, String>; 2] {
         let (mut client, mut server) = tokio::io::duplex(4096);
-        let [client_token, server_token] = tokens.map(Secret::new);
+        let [client_token, server_token] = tokens.map(|tokens| ClusterTokens::new(tokens.split('+')));
         let hello_of = |node| pb::Hello { node, ..pb::Hello::default() };
         let client_side = Handshake { hello: hello_of(1), token: &client_token, channel_binding: [bindings[0]; 32] };
         let server_side = Handshake { hello: hello_of(2), token: &server_token, channel_binding: [bindings[1]; 32] };
@@ -235,6 +246,19 @@ mod tests {
         );
         let refused = || Err("not here".to_owned());
         assert_eq!(run_handshake(["a secret", "a secret"], [1, 1], false).await, [refused(), refused()]);
+    }
+
+    #[tokio::test]
+    async fn neighbouring_steps_of_a_token_change_connect_in_both_directions() {
+        for [earlier, later] in [["old", "old+new"], ["old+new", "new+old"], ["new+old", "new"]] {
+            for tokens in [[earlier, later], [later, earlier]] {
+                assert_eq!(run_handshake(tokens, [1, 1], true).await, [Ok(2), Ok(1)], "{tokens:?}");
+            }
+        }
+        for tokens in [["new+old", "old"], ["other", "old+new"], ["", "old+new"]] {
+            let results = run_handshake(tokens, [1, 1], true).await;
+            assert_eq!(results, [(); 2].map(|()| Err(HandshakeError::TokenMismatch.to_string())), "{tokens:?}");
+        }
     }
 
     #[tokio::test]

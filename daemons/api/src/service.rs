@@ -1,9 +1,9 @@
 //! Creates the components of the daemon, and defines the order of start, drain and stop.
 //!
-//! Start on every node: (lease) → descriptors → link socket, links, ids, cluster stream → hook, datasource. A follower
-//! opens its ports before all that, and is ready at once (`crate::follower`). The serving node continues: signing key →
-//! (activated) alerts → cluster answers → webhook cursors → manager port → ready → (clients allowed) business port,
-//! webhooks.
+//! Start on every node: probes → (lease) → descriptors → link socket, links, ids, cluster stream → hook, datasource. A
+//! follower opens its ports after the lease, and is ready at once (`crate::follower`). The serving node continues:
+//! signing key → (activated) alerts → cluster answers → webhook cursors → manager port → ready → (clients allowed)
+//! business port, webhooks.
 //!
 //! Stop: new requests are refused → listeners accept no more connections → requests in flight end → webhooks stop at
 //! their cursors → links.
@@ -68,8 +68,10 @@ use crate::limits::{LINK_CLOSE_TIMEOUT, LINK_OUTBOX_BYTES_MAX, LINK_OUTBOX_ITEMS
 use crate::listen;
 use crate::proxy::{self, ProxyServer};
 
+mod early_probes;
 mod port;
 
+use early_probes::EarlyProbes;
 use port::{PublicListener, RunningPort};
 
 /// Health name of the business port.
@@ -96,6 +98,13 @@ pub const SPEC: DaemonSpec = DaemonSpec {
 pub async fn run(context: Context) -> Result<(), Failure> {
     let metrics = ApiMetrics::new(context.metrics());
     spawn_isolation_alerts(&context, &metrics);
+    let early_probes = EarlyProbes::start(&context, &metrics)?;
+    Box::pin(stand_by_and_work(context, metrics, &early_probes)).await?;
+    early_probes.shut_down().await;
+    Ok(())
+}
+
+async fn stand_by_and_work(context: Context, metrics: ApiMetrics, early_probes: &EarlyProbes) -> Result<(), Failure> {
     let is_standby = context.check_standby().await.is_some();
     if context.shutdown_token().is_cancelled() {
         return Ok(());
@@ -103,13 +112,16 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let is_follower = is_standby
         || (context.config().cluster.is_multi_node() && context.wait_until_serving().now_or_never().is_none());
     let follower = is_follower.then(|| Follower::start(&context, &metrics)).transpose()?;
+    if let Some(follower) = &follower {
+        early_probes.hand_over(follower.manager_router.clone());
+    }
     if is_standby && !context.wait_in_standby().await {
         if let Some(follower) = follower {
             follower.shut_down().await;
         }
         return Ok(());
     }
-    Box::pin(work(context, metrics, follower)).await
+    Box::pin(work(context, metrics, follower, early_probes)).await
 }
 
 /// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every
@@ -129,7 +141,12 @@ fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
 }
 
 /// Runs the daemon after its standby. `follower`: `None` if this node is the serving node already.
-async fn work(context: Context, metrics: ApiMetrics, follower: Option<Follower>) -> Result<(), Failure> {
+async fn work(
+    context: Context,
+    metrics: ApiMetrics,
+    follower: Option<Follower>,
+    early_probes: &EarlyProbes,
+) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let components = Components::new(&context, metrics)?;
     // Workers connect as soon as this process appears in the node table.
@@ -145,7 +162,7 @@ async fn work(context: Context, metrics: ApiMetrics, follower: Option<Follower>)
     }
     // Cancel-safe: components that were started before the shutdown are stopped below.
     let started = tokio::select! {
-        started = start(&context, &components, &mut running) => started,
+        started = start(&context, &components, &mut running, early_probes) => started,
         () = shutdown.cancelled() => Ok(()),
     };
     // After a shutdown the start may be incomplete, and this node may not be the serving node.
@@ -159,7 +176,7 @@ async fn work(context: Context, metrics: ApiMetrics, follower: Option<Follower>)
 
 /// Files that another node needs after a failover: operators, their actions, erasures, an import, charts.
 pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
-    let (folder, node) = (context.config().data_path().join("api"), context.config().cluster.node_id);
+    let (folder, node) = (context.config().data_path().join("api"), context.config().cluster.node_id.id);
     ReplicatedFiles {
         daemon: Daemon::Api,
         folder,
@@ -268,6 +285,7 @@ impl Components {
             config: Arc::clone(&config),
             request_gate: request_gate.clone(),
             node_table,
+            runtime_dir: context.runtime_dir().into(),
             metrics: metrics.clone(),
             registry: context.metrics().clone(),
             instance: context.instance(),
@@ -444,7 +462,12 @@ struct RunningTasks {
 }
 
 /// Works as a follower until this node is the serving node, and then starts what exists only once in a cluster.
-async fn start(context: &Context, components: &Components, running: &mut RunningTasks) -> Result<(), Failure> {
+async fn start(
+    context: &Context,
+    components: &Components,
+    running: &mut RunningTasks,
+    early_probes: &EarlyProbes,
+) -> Result<(), Failure> {
     if let Some(follower) = &mut running.follower {
         let token = components.config.manager_token.clone();
         follower.local_routes.init(components.business_router.clone(), components.client_router.clone(), token);
@@ -497,6 +520,7 @@ async fn start(context: &Context, components: &Components, running: &mut Running
     if let Some(listener) = &components.manager_listener {
         let router = routes::manager_router(components.api.clone(), context.runtime_dir());
         components.proxy_server.set_router(proxy::Port::Manager, router.clone());
+        early_probes.hand_over(router.clone());
         running.ports.push(RunningPort::serve(
             listen::Timeouts::default(),
             listener,

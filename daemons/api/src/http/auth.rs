@@ -19,7 +19,7 @@ use crate::http::cross_origin::is_forbidden_origin;
 use crate::http::routes::Api;
 
 /// Paths of probes, which need no token.
-const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+pub(crate) const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
 /// Whether this is the path of a probe.
 pub fn is_probe(path: &str) -> bool {

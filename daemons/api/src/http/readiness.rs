@@ -152,6 +152,12 @@ fn blocking_if_all_down(daemon: Daemon, states: impl Iterator<Item = (bool, RowS
 }
 
 impl Readiness {
+    /// Returns the answer while the start of the node waits for `daemon`.
+    pub fn starting(daemon: Daemon, state: &str) -> Self {
+        let blocking = vec![BlockingComponent { component: daemon.to_string(), state: state.into() }];
+        Self { status: "starting", blocking }
+    }
+
     /// Returns the answer while the cluster daemon has a problem. When the disk is full, logins, reads and deletions
     /// still work, so the node stays ready.
     pub fn from_problem(problem: ClusterProblem) -> Self {

@@ -62,6 +62,11 @@ impl RunningPort {
         Ok(Self { stop, tasks, shutdown })
     }
 
+    /// Stops accepting connections soon. Those that are open end after their requests.
+    pub(super) fn begin_stop(&self) {
+        self.stop.cancel();
+    }
+
     /// Stops accepting connections. Returns when no further connection can be accepted.
     pub(super) async fn stop_accepting(&mut self) {
         self.stop.cancel();

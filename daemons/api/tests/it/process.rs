@@ -129,7 +129,8 @@ impl ApiProcess {
     }
 
     pub(crate) async fn allow_clients(&mut self) {
-        // The manager port is served once the process is ready. Until then, this request waits in the listener's queue.
+        // This request waits until the process is ready. Only the probes are answered earlier.
+        self.manager.get("/").await.unwrap();
         assert_eq!(self.manager.get("/readyz").await.unwrap().0, 503);
         self.lifecycle.admit(pb::AdmitRequest {}).await.unwrap();
         assert_eq!(self.manager.get("/readyz").await.unwrap().0, 200);

@@ -200,8 +200,9 @@ async fn route(State(api): State<Api>) -> HandlerResult {
     ok(&api.addresses(&RouteQuery::default()))
 }
 
-async fn readyz(State(api): State<Api>) -> Response {
-    system::brief_readiness_response(&readiness(api.request_gate.phase(), &api.node_table.get()))
+async fn readyz(State(api): State<Api>, query: system::ReadyQuery) -> Response {
+    let readiness = readiness(api.request_gate.phase(), &api.node_table.get());
+    system::brief_readiness_response(&query.restrict(readiness, &api.runtime_dir))
 }
 
 /// Calls [`access::authorize_read`], after the backend was asked for the members if `datasource.pull` is set.

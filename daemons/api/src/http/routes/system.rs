@@ -1,5 +1,7 @@
 //! Routes for probes and for the addresses of the node.
 
+use std::path::Path;
+
 use axum::extract::{FromRequestParts, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -9,8 +11,10 @@ use tokio::time::timeout;
 use wk_business::dto::{Addresses, BatchAddresses, MigrationState};
 use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::node::{NodeError, diagnostics};
+use wk_lifecycle::ServingLease;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
+use wk_types::Daemon;
 
 use super::query::Query;
 use super::{Api, HandlerResult, Utf8Body, ok, parse_or_malformed};
@@ -59,11 +63,54 @@ pub(super) async fn healthz() -> Response {
 
 /// Whether this node accepts clients and requests, and which components block it. A nearly full disk is reported, but
 /// the node stays ready, because only writes fail. Problems of other nodes are not reported.
-#[utoipa::path(get, path = "/readyz", tag = "system",
-    responses((status = 200, body = Readiness), (status = 503, body = Readiness)))]
-pub(super) async fn readyz(State(api): State<Api>) -> Response {
+#[utoipa::path(get, path = "/readyz", tag = "system", params(ReadyQuery),
+    responses((status = 200, body = Readiness), (status = 400, body = Problem), (status = 503, body = Readiness)))]
+pub(super) async fn readyz(State(api): State<Api>, query: ReadyQuery) -> Response {
     let table = api.node_table.get();
-    readiness_response(readiness(api.request_gate.phase(), &table), &table).await
+    readiness_response(query.restrict(readiness(api.request_gate.phase(), &table), &api.runtime_dir), &table).await
+}
+
+/// Answers `/readyz` while this process starts. The query is only checked.
+pub(super) async fn readyz_starting(_: ReadyQuery) -> Response {
+    json_response(
+        StatusCode::SERVICE_UNAVAILABLE,
+        &Readiness::starting(Daemon::Api, "waits for other daemons or other nodes: see `wkctl status`"),
+    )
+}
+
+/// Query of `/readyz`.
+#[derive(Debug, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ReadyQuery {
+    /// `whole`: the node is also not ready while it joins the cluster, or catches up after its start.
+    #[param(example = "whole")]
+    copy: Option<String>,
+}
+
+impl<S: Sync> FromRequestParts<S> for ReadyQuery {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let query = Query::parse(parts.uri.query().unwrap_or_default());
+        let copy = query.names().any(|name| name == "copy").then(|| query.first("copy").to_owned());
+        match copy.as_deref() {
+            None | Some("whole") => Ok(Self { copy }),
+            Some(_) => Err(ApiError::bad_request("copy can only be `whole`")),
+        }
+    }
+}
+
+impl ReadyQuery {
+    /// Adds the condition of this query to `readiness`. `runtime_dir`: folder with the lease file.
+    pub(super) fn restrict(&self, readiness: Readiness, runtime_dir: &Path) -> Readiness {
+        // A single node has no lease file. A file that cannot be read proves nothing.
+        let is_whole =
+            || ServingLease::try_read(runtime_dir).is_ok_and(|lease| lease.is_none_or(|lease| !lease.is_catching_up));
+        if self.copy.is_some() && readiness.status == "ready" && !is_whole() {
+            return Readiness::starting(Daemon::Cluster, "joins the cluster, or catches up with it: see `wkctl nodes`");
+        }
+        readiness
+    }
 }
 
 /// Builds the answer, with the problems of this node's cluster daemon.

@@ -362,6 +362,7 @@ fn test_server_with_pool(config: Config, thread_pool: ThreadPool) -> TestServer 
         config: Arc::new(config),
         request_gate: RequestGate::default(),
         node_table: NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1),
+        runtime_dir: Path::new("/nowhere").into(),
         metrics: ApiMetrics::new(&registry),
         registry,
         instance: "api@0".parse().unwrap(),

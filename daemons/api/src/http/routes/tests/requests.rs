@@ -212,6 +212,23 @@ async fn gzip_body_error_names_the_encoding() {
 }
 
 #[tokio::test]
+async fn whole_copy_is_required_only_on_request() {
+    let (mut server, folder) = (test_server(test_config()), tempfile::tempdir().unwrap());
+    server.api.runtime_dir = folder.path().into();
+    server.router = validated_business_router(server.api.clone());
+    let statuses = async || [server.get("/readyz").await.0, server.get("/readyz?copy=whole").await.0];
+    assert_eq!(statuses().await, [200, 200], "a single node");
+    for (is_catching_up, expected) in [(true, [200, 503]), (false, [200, 200])] {
+        let lease = wk_lifecycle::ServingLease { is_catching_up, ..Default::default() };
+        wk_lifecycle::ServingLease::write(Some(&lease), folder.path()).unwrap();
+        assert_eq!(statuses().await, expected);
+    }
+    for unknown in ["/readyz?copy=half", "/readyz?copy=", "/readyz?copy"] {
+        assert_eq!(server.get(unknown).await.0, 400, "{unknown}");
+    }
+}
+
+#[tokio::test]
 async fn requests_are_accepted_only_while_gate_is_open() {
     let mut server = test_server(test_config());
     server.api.request_gate = RequestGate::default();

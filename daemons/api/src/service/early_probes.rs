@@ -1,0 +1,67 @@
+//! Answers the probes on the manager port from the start of the process, also while the node waits for other nodes.
+//! Other requests wait for the real routes, as they would in the queue of the listener.
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{HeaderValue, header};
+use axum::response::{IntoResponse as _, Response};
+use tokio::sync::watch;
+use tower::ServiceExt as _;
+use wk_business::error::ApiError;
+use wk_business::metrics::ApiMetrics;
+use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
+
+use super::port::RunningPort;
+use crate::http::auth::PROBE_PATHS;
+use crate::http::routes::starting_router;
+use crate::listen::Timeouts;
+use crate::proxy::Port;
+
+/// The manager port before its real routes exist.
+pub(super) struct EarlyProbes {
+    routes: watch::Sender<Option<Router>>,
+    /// `None`: the manager is off.
+    port: Option<RunningPort>,
+}
+
+impl EarlyProbes {
+    pub(super) fn start(context: &Context, metrics: &ApiMetrics) -> Result<Self, Failure> {
+        let (routes, routes_rx) = watch::channel(None);
+        let probes = starting_router();
+        let router = Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), request));
+        let listener = context.dup_listener(Port::Manager.name()).or_exit(Exit::Temporary)?;
+        let serve =
+            |listener| RunningPort::serve(Timeouts::default(), &listener, None, router, metrics.connections.clone());
+        Ok(Self { routes, port: listener.map(serve).transpose()? })
+    }
+
+    /// Stops accepting connections, because another server does that now. Its `routes` answer the open ones.
+    pub(super) fn hand_over(&self, routes: Router) {
+        self.routes.send_replace(Some(routes));
+        self.port.iter().for_each(RunningPort::begin_stop);
+    }
+
+    /// Refuses the requests that still wait, and waits for those in flight.
+    pub(super) async fn shut_down(self) {
+        drop(self.routes);
+        if let Some(port) = self.port {
+            port.begin_stop();
+            port.tasks.wait().await;
+        }
+    }
+}
+
+async fn dispatch(probes: Router, mut routes_rx: watch::Receiver<Option<Router>>, request: Request) -> Response {
+    let is_early_probe = routes_rx.borrow().is_none() && PROBE_PATHS.contains(&request.uri().path());
+    let router = match is_early_probe {
+        true => Some(probes),
+        false => routes_rx.wait_for(Option::is_some).await.ok().and_then(|routes| routes.clone()),
+    };
+    let mut response = match router {
+        Some(router) => router.oneshot(request).await.into_response(),
+        None => ApiError::Unavailable("the node stops").into_response(),
+    };
+    // The hand-over closes idle connections, which would race with the next request of a client that keeps them.
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    response
+}

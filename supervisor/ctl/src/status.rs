@@ -137,13 +137,14 @@ pub(crate) fn exit_code(snapshot: &pb::Snapshot, has_names: bool) -> Exit {
 
 /// Health check for a container. The supervisor restarts failed daemons by itself, and restarting the container does
 /// not help against problems of other nodes, a full disk or a wrong setting. So the check only fails if the supervisor
-/// does not answer, or during the first minute of a start.
+/// does not answer, or during the first minute of a start that does not wait for other nodes.
 pub(crate) async fn check_alive(mut client: Client) -> Result<Exit, Failure> {
     Ok(health_exit_code(&client.status(pb::StatusRequest::default()).await?.into_inner()))
 }
 
 fn health_exit_code(snapshot: &pb::Snapshot) -> Exit {
-    if snapshot.admitted || snapshot.up_ms > STARTUP_GRACE_MS { Exit::Success } else { Exit::Failed }
+    let waits_for_nodes = snapshot.instances.iter().any(|instance| instance.waits_for_nodes);
+    if snapshot.admitted || waits_for_nodes || snapshot.up_ms > STARTUP_GRACE_MS { Exit::Success } else { Exit::Failed }
 }
 
 fn render_with_traffic(
@@ -272,8 +273,11 @@ mod tests {
         assert_eq!(
             (health_for(false, 5_000), health_for(false, 90_000)),
             (Exit::Failed, Exit::Success),
-            "it begins, or waits for other nodes"
+            "it begins, or is slow"
         );
+        let mut waiting = pb::Snapshot { admitted: false, up_ms: 500, ..snapshot(&[(State::Starting, 0)]) };
+        waiting.instances[0].waits_for_nodes = true;
+        assert_eq!(health_exit_code(&waiting), Exit::Success);
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
             ("log folder", &config.logs_dir),
             ("runtime folder", runtime_base),
         ];
-        findings.extend(folders.into_iter().map(|(label, path)| check_folder(&run_as, label, path)));
+        findings.extend(folders.into_iter().map(|(label, path)| check_folder(&run_as, &config.env, label, path)));
         findings.extend(check_runtime_owner(&run_as, &config.runtime_dir));
         findings.extend(check_security_settings(config));
         findings.extend(ports::check(config, &run_as));
@@ -156,7 +156,7 @@ fn check_disk_space(config: &Config) -> Option<Finding> {
 }
 
 /// Checks that a folder exists or can be created, and that no other user can replace its content.
-fn check_folder(run_as: &RunAs, label: &'static str, path: &Path) -> Finding {
+fn check_folder(run_as: &RunAs, env: &Env, label: &'static str, path: &Path) -> Finding {
     let existing = existing_ancestor(path);
     let display_path = path.display();
     let name = &run_as.account.name;
@@ -182,7 +182,8 @@ fn check_folder(run_as: &RunAs, label: &'static str, path: &Path) -> Finding {
             advice,
         );
     }
-    match existing.ancestors().find_map(|dir| Some((dir, mode_if_writable_by_others(dir)?))) {
+    let mut dirs = existing.ancestors().filter(|dir| !is_shared_only_with_pod(dir, env));
+    match dirs.find_map(|dir| Some((dir, mode_if_writable_by_others(dir)?))) {
         Some((dir, mode)) => {
             let advice = format!("chmod go-w {}", dir.display());
             warning("folder", format!("{label}: others may write to {} ({mode:o})", dir.display()), advice)
@@ -214,6 +215,17 @@ fn check_security_settings(config: &Config) -> Option<Finding> {
     let text = format!("the restored data were protected by settings that are missing: {}", missing.join(", "));
     let advice = "set them as in wukongim.restored.yaml, or restore with --other-settings";
     (!missing.is_empty()).then(|| error("data", text, advice))
+}
+
+/// Whether `fsGroup` of Kubernetes has made the folder writable for its group. The folder then has the setgid bit and a
+/// group of this process, to which only the containers of this pod belong. Kubernetes restores this mode at each mount.
+fn is_shared_only_with_pod(dir: &Path, env: &Env) -> bool {
+    let is_own_group = |gid: u32| {
+        let groups = rustix::process::getgroups().unwrap_or_default();
+        groups.into_iter().chain([rustix::process::getegid()]).any(|own| own.as_raw() == gid)
+    };
+    env.is_kubernetes()
+        && fs::metadata(dir).is_ok_and(|meta| meta.mode() & 0o2002 == 0o2000 && is_own_group(meta.gid()))
 }
 
 /// Returns the mode of a folder if other users can replace files in it. Folders of root are accepted, because root
@@ -396,7 +408,7 @@ mod tests {
         let (parent, child) = (dir.path().join("open"), dir.path().join("open/below"));
         fs::create_dir_all(&child).unwrap();
         let run_as = RunAs { account: run_as::Account::caller(), unit: None };
-        let check = || check_folder(&run_as, "runtime folder", &child.join("run"));
+        let check = || check_folder(&run_as, &Env::default(), "runtime folder", &child.join("run"));
         let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         set_mode(&parent, 0o755);
         set_mode(&child, 0o755);
@@ -414,6 +426,22 @@ mod tests {
         );
         set_mode(&parent, 0o1775);
         assert_eq!(check().level, Level::Ok, "as /tmp is");
+    }
+
+    #[test]
+    fn folder_of_fs_group_is_accepted_only_in_a_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        let run_as = RunAs { account: run_as::Account::caller(), unit: None };
+        if run_as.account.uid == 0 {
+            std::os::unix::fs::chown(dir.path(), Some(4711), None).unwrap();
+        }
+        let level = |mode, env: &Env| {
+            fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+            check_folder(&run_as, env, "data folder", dir.path()).level
+        };
+        let pod = Env::from_pairs([("KUBERNETES_SERVICE_HOST", "10.96.0.1")]);
+        assert_eq!(level(0o2770, &pod), Level::Ok);
+        assert_eq!([level(0o2770, &Env::default()), level(0o770, &pod), level(0o2777, &pod)], [Level::Warning; 3]);
     }
 
     #[test]

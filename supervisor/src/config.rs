@@ -62,7 +62,6 @@ impl PublicAddr {
 /// Configuration of this node, as the running supervisor uses it.
 #[derive(Debug, Clone)]
 pub struct Config {
-    pub node_id: u16,
     /// All keys, parsed.
     pub settings: wk_config::Config,
     /// All keys as JSON for the daemons, secrets included.
@@ -225,7 +224,6 @@ impl Config {
         };
         let json = config.to_json();
         Ok(Self {
-            node_id: config.cluster.node_id,
             hash: short_hash(&json),
             fingerprints: crate::config_diff::fingerprints(&json),
             shared_settings_hash: config.fingerprints(),
@@ -259,11 +257,20 @@ impl Config {
         })
     }
 
+    /// Id of this node. 0: it is `auto`, and the cluster has not assigned it yet.
+    pub fn node_id(&self) -> u16 {
+        self.settings.current_node_id(&self.runtime_dir).unwrap_or(0)
+    }
+
     /// Reads the configuration again, from the same sources. An invalid value in the file is an error here, because an
     /// operator who changes the file can correct it. Invalid environment variables are still ignored, because those of
     /// a running process cannot be corrected.
     pub fn reload(&self) -> Result<Self, LoadError> {
-        let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?.reject_if_emptied(&self.settings)?;
+        let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?;
+        // A file that had no keys cannot have lost any. The settings differ then because a file with a secret changed.
+        if self.key_sources.is_empty() || self.key_sources.values().any(|source| matches!(source, Source::File(_))) {
+            config = config.reject_if_emptied(&self.settings)?;
+        }
         if config.ignored_problems.iter().any(|problem| !matches!(problem.source, Source::Env(_))) {
             return Err(ConfigError { problems: config.ignored_problems }.into());
         }

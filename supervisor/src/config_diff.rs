@@ -274,7 +274,7 @@ mod tests {
         let old = wk_config::Config::default();
         let mut new = old.clone();
         new.workers.one_process = true;
-        new.cluster.node_id = 7;
+        new.cluster.node_id.id = 7;
         new.data_dir = "/elsewhere".into();
         new.tag.expire = std::time::Duration::from_secs(1);
         let (json, pending_keys) = apply_pinned(&new.to_json(), &pinned_values(&old.to_json()));

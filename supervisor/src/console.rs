@@ -127,7 +127,7 @@ impl Console {
     }
 
     /// Prints the first lines.
-    pub fn print_banner(&mut self, node_id: u16, pid: u32, data: &str) {
+    pub fn print_banner(&mut self, node_id: impl std::fmt::Display, pid: u32, data: &str) {
         let name = self.paint.bold("WuKongIM");
         self.print_line(&format!(
             "{name} {} · node {node_id} · supervisor {pid} · data {data}",

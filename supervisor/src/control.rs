@@ -146,7 +146,7 @@ pub struct ControlService(pub ControlState);
 impl Supervisor for ControlService {
     async fn hello(&self, _: Request<pb::HelloRequest>) -> Result<Response<pb::HelloReply>, Status> {
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        let node_id = self.0.config.node_id.into();
+        let node_id = self.0.config.node_id().into();
         Ok(Response::new(pb::HelloReply { version, pid: std::process::id(), node_id, exec: self.0.exec_id }))
     }
 

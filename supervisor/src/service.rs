@@ -257,7 +257,7 @@ fn open_node_dirs(config: &Config, replace: bool, console: &mut Console) -> Resu
     if let Some(base) = config.runtime_dir.parent() {
         installation::clear_units_marker(base);
     }
-    console.print_banner(config.node_id, std::process::id(), &config.data_dir.display().to_string());
+    console.print_banner(config.settings.cluster.node_id, std::process::id(), &config.data_dir.display().to_string());
     for warning in config
         .ignored_problems
         .iter()

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use axum::Router;
 use rustls::ServerConfig;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -25,6 +26,8 @@ use crate::{demo, service};
 /// The ports and tasks of a follower.
 pub(crate) struct Follower {
     pub(crate) local_routes: LocalRoutes,
+    /// Routes of the manager port.
+    pub(crate) manager_router: Router,
     proxy: Proxy,
     upstream_task: JoinHandle<Infallible>,
     /// `None`: the files are no longer followed.
@@ -43,6 +46,7 @@ impl Follower {
                 token: context.config().manager_token.clone(),
                 allowed_origins: context.config().allowed_origins.clone().into(),
             },
+            config: Arc::clone(context.config()),
             runtime_dir: Arc::new(context.runtime_dir().to_owned()),
             table: table.clone(),
             instance: context.instance(),
@@ -51,7 +55,8 @@ impl Follower {
         };
         let files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
         let (local_routes, stop) = (LocalRoutes::default(), CancellationToken::new());
-        let mut ports = Vec::new();
+        let port_router = |port| local_routes.wrap(port, router(port, state.clone()));
+        let (manager_router, mut ports) = (port_router(Port::Manager), Vec::new());
         let mut shared_tls_config: Option<Arc<ServerConfig>> = None;
         for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
             let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? else { continue };
@@ -59,7 +64,7 @@ impl Follower {
             let tls_config = port
                 .has_tls(context.config())
                 .then(|| Arc::clone(shared_tls_config.get_or_insert_with(new_tls_config)));
-            let router = local_routes.wrap(port, router(port, state.clone()));
+            let router = if port == Port::Manager { manager_router.clone() } else { port_router(port) };
             let (connections, timeouts) = (metrics.connections.clone(), port.timeouts(context.config()));
             let (server, shutdown) = listen::serve(&listener, tls_config, router, connections, timeouts, stop.clone())
                 .or_exit(Exit::Failed)?;
@@ -78,7 +83,7 @@ impl Follower {
         }
         let tracking_proxy = proxy.clone();
         let upstream_task = tokio::spawn(async move { tracking_proxy.track_upstream(table).await });
-        Ok(Self { local_routes, proxy, upstream_task, files: Some(files), stop, ports })
+        Ok(Self { local_routes, manager_router, proxy, upstream_task, files: Some(files), stop, ports })
     }
 
     /// Answers the local routes whenever the lease allows it. Returns when this node has become the serving node, and
@@ -91,7 +96,11 @@ impl Follower {
         let (mut allow_clients, mut quiesce) = (context.on_allow_clients(), context.on_quiesce());
         let mut serving = std::pin::pin!(context.wait_until_serving());
         loop {
-            let can_answer = context.current_lease().is_some_and(|lease| lease.is_distributed && lease.can_answer);
+            let lease = context.current_lease().unwrap_or_default();
+            if lease.is_removed {
+                self.proxy.shut_down();
+            }
+            let can_answer = lease.is_distributed && lease.can_answer;
             self.local_routes.set_enabled(can_answer && request_gate.phase() == Phase::Open);
             // Cancel-safe: all branches only wait.
             tokio::select! {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wk_config::{Config as ConfigFile, HostPort, ListenAddr, PeerNode, Secret};
+use wk_config::{ClusterTokens, Config as ConfigFile, HostPort, ListenAddr, PeerNode};
 use wk_proto::peer::v1::Addresses;
 use wk_raft::RaftOptions;
 use wk_store::limits::WRITE_BUFFERS_BYTES;
@@ -22,6 +22,7 @@ const CACHE_BYTES_FALLBACK: u64 = 256 << 20;
 /// Settings of one node.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// With [`PeerConfig::auto_id`], the id that this node takes if it creates the cluster.
     pub node: NodeId,
     /// Folder with the lock, the identity and the state database.
     pub folder: PathBuf,
@@ -62,10 +63,12 @@ pub struct Config {
 pub struct PeerConfig {
     /// `cluster.addr`.
     pub listen: ListenAddr,
-    /// `cluster.serverAddr`.
+    /// `cluster.nodeId` is `auto`.
+    pub auto_id: bool,
+    /// `cluster.serverAddr`, or this node's entry without an id in `cluster.initNodes`.
     pub server_addr: Option<HostPort>,
     /// `cluster.token`.
-    pub token: Secret,
+    pub token: ClusterTokens,
     /// `cluster.insecure`.
     pub insecure: bool,
     /// `cluster.initNodes`.
@@ -81,7 +84,8 @@ impl PeerConfig {
         let cluster = &config_file.cluster;
         Self {
             listen: cluster.addr,
-            server_addr: cluster.server_addr.clone(),
+            auto_id: cluster.node_id.is_auto,
+            server_addr: cluster.own_addr(),
             token: cluster.token.clone(),
             insecure: cluster.insecure,
             init_nodes: cluster.init_nodes.clone(),
@@ -107,7 +111,19 @@ impl PeerConfig {
 
     /// All nodes in the configuration except `node`.
     pub fn other_nodes(&self, node: NodeId) -> impl Iterator<Item = &PeerNode> {
-        self.seeds.iter().chain(&self.init_nodes).filter(move |other| other.id != node.0)
+        self.seeds.iter().chain(&self.init_nodes).filter(move |entry| !self.is_own_entry(entry, node))
+    }
+
+    /// Whether `cluster.initNodes` chooses this node to create the cluster.
+    #[must_use]
+    pub fn is_founder(&self, node: NodeId) -> bool {
+        self.seeds.is_empty() && PeerNode::founder(&self.init_nodes).is_some_and(|entry| self.is_own_entry(entry, node))
+    }
+
+    /// Whether an entry of the configuration names this node, whose id is `node`.
+    #[must_use]
+    pub fn is_own_entry(&self, entry: &PeerNode, node: NodeId) -> bool {
+        entry.is_node((!self.auto_id).then_some(node.0), self.server_addr.as_ref())
     }
 }
 
@@ -138,7 +154,7 @@ impl Config {
             |size| size.0,
         );
         Self {
-            node: NodeId(file.cluster.node_id),
+            node: NodeId(file.cluster.node_id.id),
             folder: file.data_path().join("cluster"),
             raft_folder: file.raft_path(),
             backup_files: ExtraFiles::from_config(file),
@@ -196,7 +212,7 @@ mod tests {
         file.cluster.addr.0.set_port(0);
         assert_eq!(Config::from_file(&file).validate(&file), Ok(()));
         assert!(Config::from_file(&file).cache_bytes > 0);
-        file.cluster.node_id = 0;
+        file.cluster.node_id.id = 0;
         file.cluster.slot_group_count = 1025;
         file.raft.election_max = Duration::from_millis(1);
         let problems = Config::from_file(&file).validate(&file).unwrap_err();

@@ -39,6 +39,7 @@ use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
 use crate::rpc::{DataService, Dispatcher};
 
+pub(crate) use storage::wait_for_removal;
 use storage::{OpenedStorage, open_storage_and_links};
 
 pub use error::OpenError;
@@ -156,6 +157,7 @@ impl Engine {
     /// [`OpenError`]. No part of the node keeps running then.
     pub async fn open(config: &Config, metrics: &Metrics, on_stage: impl Fn(StartupStage)) -> Result<Self, OpenError> {
         let (storage, links) = open_storage_and_links(config, &on_stage).await?;
+        let config = &Config { node: storage.identity.node, ..config.clone() };
         let log_writer = LogWriter::start(Arc::new(storage.raft_db.clone()), WriterOptions::default())
             .map_err(OpenError::SpawnThreads)?;
         on_stage(StartupStage::Store);

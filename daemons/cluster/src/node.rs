@@ -1,9 +1,11 @@
 //! The node: its identity, the node group, the groups of each bucket, the members of the cluster, and the first start
 //! after a restore.
 
+mod admission;
 pub mod empty_folder;
 pub mod identity;
 mod lost_entries;
+pub(crate) mod rejoin;
 pub mod restore;
 mod shard_map_codec;
 pub mod shards;
@@ -11,6 +13,7 @@ pub mod snapshot;
 pub(crate) mod startup;
 pub mod state_machine;
 
+pub mod catch_up;
 mod client_admission;
 pub mod clocks;
 pub mod failover;

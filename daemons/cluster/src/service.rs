@@ -9,16 +9,16 @@ use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
 use wk_raft::Groups;
 use wk_rpc::NodeTableWatch;
 use wk_rpc::table::{NODE_SOCKET, Table};
-use wk_types::Daemon;
+use wk_types::{Daemon, NodeId};
 
 use crate::config::Config;
-use crate::engine::{Engine, OpenError, StartupStage};
+use crate::engine::{Engine, OpenError, StartupStage, wait_for_removal};
 use crate::fault;
 use crate::health_report::report_loop;
 use crate::limits::{DIVERGENCE_RESET_DELAY, PEER_STATE_INTERVAL};
 use crate::metrics::Metrics;
 use crate::node::restore::RestoreError;
-use crate::node::{Failover, IdentityError, startup};
+use crate::node::{Failover, IdentityError, rejoin, startup};
 use crate::peer::join::JoinError;
 use crate::retention::RetentionSettings;
 use crate::serving_node;
@@ -75,8 +75,28 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
         let text: Vec<String> = problems.iter().map(ToString::to_string).collect();
         return Err(Failure::new(Exit::BadConfig, text.join("; ")));
     }
+    rejoin::archive_removed_data(&config.folder, &config.raft_folder)
+        .map_err(OpenError::Identity)
+        .or_else(map_open_error)?;
+    // Cancel-safe: in both cases the process ends.
+    tokio::select! {
+        biased;
+        node = wait_for_removal(&config) => Err(restart_as_new_node(&config, node)),
+        result = Box::pin(open_and_serve(&context, &config)) => result,
+    }
+}
+
+/// Ends the process of a removed node, so that the next one joins with a new id.
+fn restart_as_new_node(config: &Config, node: NodeId) -> Failure {
+    match rejoin::mark_removed(&config.folder, node) {
+        Ok(()) => Failure::new(Exit::Superseded, format!("node {node} was removed: it restarts, and joins again")),
+        Err(error) => Failure::new(Exit::Failed, error),
+    }
+}
+
+async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failure> {
     let metrics = Metrics::register(context.metrics());
-    let wait_status = startup::WaitStatus::new(&context);
+    let wait_status = startup::WaitStatus::new(context);
     let on_stage = |stage: StartupStage| {
         let name = match stage {
             StartupStage::Waiting(reason) => return wait_status.set_reason(reason),
@@ -90,15 +110,19 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
         wait_status.set_reason(String::new());
         context.component(name).set_serving();
     };
-    let engine =
-        match startup::open(&context, &config, &wait_status, || Engine::open(&config, &metrics, &on_stage)).await {
-            Ok(engine) => Arc::new(engine),
-            Err(error) => return map_open_error(error),
-        };
+    let engine = match startup::open(context, config, &wait_status, || Engine::open(config, &metrics, &on_stage)).await
+    {
+        Ok(engine) => Arc::new(engine),
+        Err(OpenError::NodeRemoved { node }) if config.peers.auto_id => return Err(restart_as_new_node(config, node)),
+        Err(error) => return map_open_error(error),
+    };
+    if config.peers.auto_id {
+        wk_config::publish_node_id(context.runtime_dir(), engine.nodes().local_id().0).or_exit(Exit::Failed)?;
+    }
     let diverged = discard_diverged_replicas(engine.dispatcher().shards.groups().clone());
     // Cancel-safe: in both cases the process ends.
     tokio::select! {
-        result = Box::pin(serve(&context, engine, &metrics, &wait_status)) => result,
+        result = Box::pin(serve(context, engine, &metrics, &wait_status)) => result,
         reason = diverged => Err(Failure::new(Exit::Temporary, reason)),
     }
 }
@@ -233,6 +257,7 @@ fn exit_code_for(error: &OpenError) -> Exit {
         OpenError::Identity(IdentityError::Locked { .. })
         | OpenError::Restore(RestoreError::ClockBehind { .. })
         | OpenError::PeerPort { .. } => Exit::Temporary,
+        OpenError::Join(JoinError::OwnAddressFound(_)) => Exit::Superseded,
         OpenError::Identity(
             IdentityError::WrongNode { .. } | IdentityError::Damaged { .. } | IdentityError::Missing { .. },
         )

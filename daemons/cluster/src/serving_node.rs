@@ -6,12 +6,13 @@ use std::io;
 use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::{millis, monotonic_ms};
 use wk_lifecycle::{Context, ServingLease};
-use wk_types::{Incarnation, NodeId};
+use wk_types::Incarnation;
 
 use crate::limits::{
     NO_QUORUM_GRACE_LEASES, NO_SERVING_NODE_GRACE_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, UNREACHABLE_AFTER,
     WAIT_REPORT_INTERVAL,
 };
+use crate::node::catch_up::CatchUp;
 use crate::node::members::removed_message;
 use crate::node::{Failover, Reconciler};
 use crate::service::NODE_RAFT_COMPONENT;
@@ -24,6 +25,7 @@ struct LeaseWriter {
     started: Instant,
     /// Gateway of this node to which the workers of all nodes deliver messages, and the last time when this was known.
     served_gateway: Option<(Incarnation, Instant)>,
+    catch_up: CatchUp,
 }
 
 /// Writes the file for the other daemons, and keeps it up to date in the background. Returns when it is known which
@@ -49,6 +51,7 @@ pub async fn maintain_lease_file(
         last_written: initial,
         started: Instant::now(),
         served_gateway: None,
+        catch_up: CatchUp::default(),
     };
     let (stop, mut next_report) = (context.shutdown_token(), Instant::now());
     while let Err(reason) = writer.renew().await? {
@@ -81,7 +84,7 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
         failover.begin_leaving();
     }
     let mut lease = ServingLease::read(context.runtime_dir()).unwrap_or_default();
-    if lease.serving_node == context.config().cluster.node_id
+    if lease.serving_node == failover.reconciler().links().node().0
         && lease.expires_at_ms > monotonic_ms()
         && !failover.is_leaving()
     {
@@ -113,12 +116,13 @@ impl LeaseWriter {
     /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let reconciler = self.failover.reconciler().clone();
-        let (local_id, raft_lease) = (NodeId(self.context.config().cluster.node_id), reconciler.links().raft_lease());
+        let (local_id, raft_lease) = (reconciler.links().node(), reconciler.links().raft_lease());
         let confirmed_term = self.failover.confirm_serving().await;
         let (lease, is_down) = (reconciler.serving_lease(), reconciler.is_down());
         let lease = ServingLease {
             can_deliver: self.is_gateway_served(&reconciler) && !reconciler.is_raft_log_slow(),
             can_answer: reconciler.can_answer_requests(),
+            is_catching_up: !self.catch_up.poll(&reconciler),
             ..lease
         };
         let lease = match confirmed_term {

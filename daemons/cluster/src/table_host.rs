@@ -185,8 +185,11 @@ struct TableHost {
 
 impl TableHost {
     fn new(context: &Context, epoch_file: EpochFile, first_epoch: u64) -> Arc<Self> {
-        let mut members =
-            LocalMembers::new(context.config().cluster.node_id.into(), first_epoch, configured_slots(context.config()));
+        let mut members = LocalMembers::new(
+            context.config().current_node_id(context.runtime_dir()).unwrap_or(0).into(),
+            first_epoch,
+            configured_slots(context.config()),
+        );
         let table_file = context.runtime_dir().join(TABLE_FILE);
         let last_table = fs::read(&table_file)
             .ok()

@@ -85,7 +85,7 @@ impl Settings {
             config.proxy_protocol.trusted.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
         Ok(Self {
             driver: config.gateway.reactor,
-            node: NodeId(config.cluster.node_id),
+            node: NodeId(config.cluster.node_id.id),
             instance_slot,
             incarnation,
             proxy_mode: match config.proxy_protocol.mode {

@@ -67,7 +67,7 @@ pub async fn run_when_serving(context: Context) -> Result<(), Failure> {
 
 /// Files that are replicated from the serving node: the records of plugins with their settings.
 fn replicated_files(context: &Context) -> ReplicatedFiles {
-    let (folder, node) = (records_dir(context.config()), context.config().cluster.node_id);
+    let (folder, node) = (records_dir(context.config()), context.config().cluster.node_id.id);
     ReplicatedFiles {
         daemon: Daemon::PluginHost,
         folder,
@@ -128,7 +128,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
 fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host, Failure> {
     let config = context.config();
     let params = HostParams {
-        node: NodeId(config.cluster.node_id),
+        node: NodeId(config.cluster.node_id.id),
         address: socket_address(context),
         config: config.plugin.clone(),
         data_root: config.plugin_data_path(),

@@ -1,5 +1,6 @@
 # WuKongIM, one file for all daemons. Every value below is the default; remove what you do not change.
 # Environment: WK_<KEY>, dots become underscores: cluster.nodeId is WK_CLUSTER_NODEID. It overrides the file; flags override both.
+# A secret can be in a file of its own: WK_<KEY>_FILE, such as WK_MANAGERTOKEN_FILE=/run/secrets/token.
 # Relative folders start at the working directory, ~ is the home folder. The file is UTF-8 or UTF-16; any other encoding is named in its first line: # coding: gbk
 # Times: 500ms, 5s, 3m, 2h, 7d. Sizes: 512KB, 256MB, 1GB. Write the unit. `wksupervisor check` reports every problem at once.
 
@@ -149,12 +150,12 @@ plugin:
   # install: []                   # URLs of plugins to install at the start
 
 cluster:
-  nodeId: 1001                    # 1 to 1023
+  nodeId: 1001                    # 1 to 1023, or auto: the cluster assigns it
   addr: tcp://0.0.0.0:11110
   # serverAddr: 10.0.0.1:11110    # how other nodes reach this one
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
-  # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one
+  # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one; a list of two while it is changed
   role: replica                   # no effect: every node keeps replicas
   slotCount: 1024                 # fixed: another number has no effect
   slotGroupCount: 16              # bootstrap only

@@ -13,6 +13,8 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::shards::wait_spread;
 
+mod auto_ids;
+mod rolling;
 mod spread;
 mod stress;
 

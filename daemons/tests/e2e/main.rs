@@ -36,6 +36,7 @@ mod retention;
 mod roll_connections;
 mod roll_worker;
 mod scale;
+mod secret_files;
 mod start;
 mod stop;
 mod subscriptions;

@@ -14,7 +14,8 @@ use wk_testkit::node::{Node, NodeOptions};
 /// Expected HTTP status for the example request. Some examples need another node, a plugin, or a message that this node
 /// does not have.
 fn expected_status(method: &str, path: &str) -> u16 {
-    let needs_other_node = ["/migrate", "/election", "/start", "/stop"].iter().any(|suffix| path.ends_with(suffix));
+    let needs_other_node =
+        ["/migrate", "/election", "/start", "/stop", "/nodes/remove"].iter().any(|suffix| path.ends_with(suffix));
     if path == "/message/update" {
         404
     } else if needs_other_node || path.starts_with("/plugin") && method == "post" || path == "/plugin/log" {

@@ -214,7 +214,7 @@ impl WorkerContext {
         event: &str,
         inbox: &Arc<Inbox<C>>,
     ) -> Option<NoticeSender> {
-        let node = NodeId(self.config.cluster.node_id);
+        let node = NodeId(self.config.cluster.node_id.id);
         let endpoints = self.config.webhook.subscribers(event);
         (!endpoints.is_empty()).then(|| {
             let spool = |endpoint: &&str| Spool::new(self.cluster.clone(), endpoint, event, node, self.incarnation);

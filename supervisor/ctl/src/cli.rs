@@ -95,7 +95,7 @@ pub(crate) enum Command {
         /// Redraw after each change
         #[arg(short, long)]
         watch: bool,
-        /// For health checks: exit code 0, unless the node is still starting or does not answer
+        /// For health checks: exit code 0, unless the node does not answer, or starts without waiting for others
         #[arg(long, conflicts_with_all = ["names", "watch"])]
         alive: bool,
         /// Also show the components of each daemon
@@ -453,11 +453,27 @@ pub(crate) enum NodesCommand {
     ///
     /// If `wkctl nodes copies` has set a number, this also waits until the replicas of the node have moved, which can
     /// take hours. To cancel the removal, interrupt this command and run `wkctl nodes resume`.
+    ///
+    /// With an address, the command is safe to repeat: it also drains a serving node, waits until the replicas of the
+    /// other nodes are complete, and succeeds if no node has that address.
     Remove {
-        /// Node id
-        #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
-        id: u16,
+        /// Node id, or the address that `wkctl nodes` shows
+        #[arg(value_name = "ID|ADDRESS", value_parser = parse_node)]
+        id: NodeRef,
     },
+}
+
+/// A node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum NodeRef {
+    Id(u16),
+    Address(wk_config::HostPort),
+}
+
+fn parse_node(text: &str) -> Result<NodeRef, &'static str> {
+    let id = text.parse().ok().filter(|id| (1..=1023).contains(id)).map(NodeRef::Id);
+    let address = || wk_config::HostPort::parse_cluster_addr(text).map(NodeRef::Address);
+    id.or_else(address).ok_or("expected an id in 1..=1023, or host:port")
 }
 
 /// Number of nodes that keep the messages of each shard.

@@ -44,7 +44,7 @@ pub(crate) fn find_node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: 
     let bases: Vec<PathBuf> = runtime_dir.map_or_else(default_bases, |dir| vec![dir.to_path_buf()]);
     let (found, denied_dir) = find_nodes(&bases);
     let matches_node = |dir: &&PathBuf| {
-        node.is_none_or(|node| dir.file_name().is_some_and(|n| n.to_string_lossy() == node.to_string()))
+        node.is_none_or(|node| dir.ends_with(node.to_string()) || wk_config::assigned_node_id(dir) == Some(node))
     };
     match found.iter().filter(matches_node).collect::<Vec<_>>().as_slice() {
         [only] => Ok((*only).clone()),

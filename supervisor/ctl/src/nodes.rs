@@ -2,6 +2,7 @@
 //! The cluster daemon answers.
 
 mod copies;
+mod remove_address;
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -18,7 +19,7 @@ use wk_proto::cluster::v1::{
 use wk_types::features::LEVEL_DISTRIBUTED;
 use wk_types::{Daemon, Exit};
 
-use crate::cli::{NodesCommand, OutputFormat};
+use crate::cli::{NodeRef, NodesCommand, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::format_duration;
 use crate::report::{plain_table, table_to_string};
@@ -78,7 +79,10 @@ pub(crate) async fn run(
             let shards = if gets_shards { "; its shards return after 30 s" } else { "" };
             format!("node {id} is available for failover again{shards}")
         }
-        Some(NodesCommand::Remove { id }) => {
+        Some(NodesCommand::Remove { id: NodeRef::Address(address) }) => {
+            remove_address::run(&mut client, address, output).await?
+        }
+        Some(NodesCommand::Remove { id: NodeRef::Id(id) }) => {
             let lost_replicas = remove(&mut client, (*id).into(), output).await?;
             let reply = call(client.list(NodesRequest {})).await.ok();
             let is_rebuilding = lost_replicas && reply.as_ref().is_none_or(|reply| reply.shards_moving > 0);
@@ -157,7 +161,8 @@ async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat
     let mut deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
         let loses_replicas = reply.copies > 0 && !is_reachable(&reply, id);
-        let result = timeout(CALL_TIMEOUT, client.remove(RemoveRequest { node: id })).await.map_err(|_| no_answer())?;
+        let request = RemoveRequest { node: id, address: String::new() };
+        let result = timeout(CALL_TIMEOUT, client.remove(request)).await.map_err(|_| no_answer())?;
         let Err(status) = result else { return Ok(loses_replicas) };
         if status.code() != tonic::Code::Unavailable {
             return Err(status_failure(&status));

@@ -55,7 +55,7 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
     let parts = [
         format!("{}  {overall}", paint.bold("wukongim")),
         format!("{ready}/{} ready", snapshot.instances.len()),
-        format!("node {}", snapshot.node_id),
+        if snapshot.node_id == 0 { "node without an id yet".to_owned() } else { format!("node {}", snapshot.node_id) },
         format!("up {}", format_duration(snapshot.up_ms)),
         format!("supervisor {}{adopted}", snapshot.supervisor_pid),
         format!("config {}{pending}", snapshot.config_hash),

@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether a start with these options is meant for the installed unit, and no supervisor runs.
 pub(crate) fn needs_start(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
-    let is_installed_node = |id: u16| installation::load_config().is_ok_and(|config| config.cluster.node_id == id);
+    let is_installed_node =
+        |id: u16| installation::load_config().is_ok_and(|config| config.cluster.node_id.configured() == Some(id));
     installation::is_installed()
         && runtime_dir.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
         && node.is_none_or(is_installed_node)

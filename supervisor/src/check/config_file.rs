@@ -28,7 +28,10 @@ pub(super) fn load_and_check(
             let ignored = std::mem::take(&mut config.ignored_problems);
             let is_valid = ignored.is_empty();
             let mut findings = match is_valid {
-                true => vec![passed("configuration", format!("valid (node {}, hash {})", config.node_id, config.hash))],
+                true => vec![passed(
+                    "configuration",
+                    format!("valid (node {}, hash {})", config.settings.cluster.node_id, config.hash),
+                )],
                 false => error_findings(&ConfigError { problems: ignored }.into()),
             };
             findings.extend(warning_findings(&config));

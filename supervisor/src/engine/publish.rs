@@ -78,7 +78,7 @@ impl Engine {
         // was published.
         if self.save_epoch() && !is_frozen {
             let path_text = |path: PathBuf| path.display().to_string();
-            let mut table = self.process_table.node_table(now, u32::from(self.config.node_id), |name, generation| {
+            let mut table = self.process_table.node_table(now, u32::from(self.config.node_id()), |name, generation| {
                 let (health, link) = self.config.socket_paths(name, generation);
                 (path_text(link), path_text(health))
             });
@@ -118,7 +118,7 @@ impl Engine {
             configured: config.slots.get(&daemon).copied().unwrap_or(1).into(),
         };
         pb::Snapshot {
-            node_id: config.node_id.into(),
+            node_id: config.node_id().into(),
             supervisor_pid: std::process::id(),
             overall: overall.name().into(),
             admitted: self.process_table.accepts_clients(),

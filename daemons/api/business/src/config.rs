@@ -169,7 +169,7 @@ impl Config {
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
             offline_commands_disabled: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),
-            node: NodeId(config.cluster.node_id),
+            node: NodeId(config.cluster.node_id.id),
             monitoring: MonitoringSettings {
                 manager_addr: config.external_manager_addr(config.manager.addr.connect_ip(machine_ip)),
                 manager_on: config.manager.on,

@@ -17,6 +17,7 @@ pub mod local;
 mod locks;
 mod manager;
 mod message;
+mod nodes;
 mod plugins;
 mod query;
 mod retention;
@@ -77,6 +78,8 @@ pub struct ApiState {
     pub request_gate: RequestGate,
     /// The node table, for `/readyz` and the metrics of other daemons.
     pub node_table: NodeTableWatch,
+    /// Folder with the lease file, for `/readyz`.
+    pub runtime_dir: Arc<Path>,
     /// Metrics of this daemon.
     pub metrics: ApiMetrics,
     /// Registry behind [`ApiState::metrics`].
@@ -252,6 +255,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(locks::acquire))
         .routes(routes!(locks::release))
         .routes(routes!(locks::list))
+        .routes(routes!(nodes::remove))
         .routes(routes!(system::migrate_result))
         .merge(conversation_routes())
         .routes(routes!(manager::login))
@@ -313,6 +317,14 @@ fn operator_routes() -> OpenApiRouter<Api> {
         .routes(routes!(cluster::stop_channel))
         .routes(routes!(cluster::check_logs))
         .merge(plugins::read_routes())
+}
+
+/// The probes of the manager port, before this process can answer anything else.
+pub(crate) fn starting_router() -> Router {
+    Router::new()
+        .route("/healthz", axum::routing::get(system::healthz))
+        .route("/readyz", axum::routing::get(system::readyz_starting))
+        .layer(middleware::from_fn(layers::cors))
 }
 
 /// The manager port. Metrics and probes are open to everybody who can reach it. The pages have their own sign-in. All

@@ -58,7 +58,7 @@ pub struct Proxy {
     /// Permits for the memory of buffered bodies.
     replay_budget_kib: Arc<Semaphore>,
     metrics: ApiMetrics,
-    /// Cancelled when this process ends.
+    /// Cancelled when no request may wait any more.
     shutdown: CancellationToken,
 }
 
@@ -137,7 +137,7 @@ impl Proxy {
         self.upstream.send_if_modified(|upstream| upstream.update(Some((NodeId(0), local_api))));
     }
 
-    /// Answers waiting requests now, because this process ends.
+    /// Answers waiting and future requests at once, because this process ends or its node was removed.
     pub fn shut_down(&self) {
         self.shutdown.cancel();
     }
@@ -176,8 +176,13 @@ impl Proxy {
                 () = self.sleep_or_shutdown(deadline) => break,
             }
         }
-        if retries == 0 { ApiError::Unavailable(NO_SERVING_NODE) } else { ApiError::OutcomeUnknown(OUTCOME_UNKNOWN) }
-            .into_response()
+        let error = if retries == 0 {
+            ApiError::Unavailable(NO_SERVING_NODE)
+        } else {
+            ApiError::OutcomeUnknown(OUTCOME_UNKNOWN)
+        };
+        // A new connection lets a load balancer choose another node.
+        (self.shutdown.is_cancelled().then_some([(axum::http::header::CONNECTION, "close")]), error).into_response()
     }
 
     /// Returns the permit to forward a request. Only requests of clients wait for it.

@@ -7,7 +7,7 @@ use axum::http::Method;
 /// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge
 /// newer commands), `/channel/messages/clear` (would delete messages that have arrived since), and actions on the
 /// manager's pages (the operator repeats them).
-pub(crate) const IDEMPOTENT_PATHS: [&str; 52] = [
+pub(crate) const IDEMPOTENT_PATHS: [&str; 53] = [
     "/channel",
     "/channel/blacklist_add",
     "/channel/blacklist_remove",
@@ -27,6 +27,7 @@ pub(crate) const IDEMPOTENT_PATHS: [&str; 52] = [
     "/channel/whitelist_set",
     "/cluster/channel/status",
     "/cluster/message/eventsync",
+    "/cluster/nodes/remove",
     "/conversation/channels",
     "/conversation/sync",
     "/conversation/syncByChannels",

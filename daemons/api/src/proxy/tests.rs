@@ -141,6 +141,7 @@ impl Follower {
         let state = FollowerState {
             proxy: proxy.clone(),
             auth,
+            config: Arc::default(),
             runtime_dir,
             table,
             instance,

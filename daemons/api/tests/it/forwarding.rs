@@ -40,6 +40,7 @@ impl Follower {
         let state = FollowerState {
             proxy,
             auth: wk_api::http::auth::AuthConfig { token, allowed_origins: [].into() },
+            config: Arc::default(),
             runtime_dir,
             table,
             instance,

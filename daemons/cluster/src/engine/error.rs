@@ -50,8 +50,9 @@ pub enum OpenError {
     MissingPeerConfig,
     /// The data of this node belong to a different cluster than the node at `cluster.seed`.
     #[error(
-        "the node at cluster.seed {seed} belongs to another cluster than the data in {}. To join that cluster, start \
-         with an empty data folder. To serve these data alone, remove cluster.seed",
+        "the node at {seed} belongs to another cluster than the data in {}. To join that cluster, start \
+         with an empty data folder. To serve these data, remove cluster.seed and that entry of \
+         cluster.initNodes, or empty that node",
         folder.display()
     )]
     ForeignSeed {

@@ -1,5 +1,7 @@
 //! First steps of a start: finds the cluster, and opens the databases and the port for other nodes.
 
+use std::net::Ipv4Addr;
+
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use wk_base::clock::unix_ms;
@@ -11,8 +13,11 @@ use crate::backup;
 use crate::config::Config;
 use crate::ids::recovery;
 use crate::node::{DataLock, Identity, Members, NODE_GROUP, empty_folder, reconciler, restore};
-use crate::peer::join::{self, JoinError};
+use crate::peer::join::{self, JoinError, JoinOutcome};
 use crate::peer::{LinkSettings, PeerLinks};
+
+/// Id of a node until the cluster has assigned one.
+const UNASSIGNED: NodeId = NodeId(0);
 
 /// Result of the first steps of a start.
 pub(super) struct OpenedStorage {
@@ -33,6 +38,9 @@ pub(super) async fn open_storage_and_links(
     on_stage: &impl Fn(StartupStage),
 ) -> Result<(OpenedStorage, Option<PeerLinks>), OpenError> {
     let (links, cluster_id) = find_cluster(config, on_stage).await?;
+    let stored_id = || Some(Identity::read(&config.folder).filter(|_| config.peers.auto_id)?.node);
+    let node = links.as_ref().map(PeerLinks::node).or_else(stored_id).unwrap_or(config.node);
+    let config = &Config { node, ..config.clone() };
     let owned_config = config.clone();
     let storage = spawn_blocking(move || open_databases(&owned_config, cluster_id.as_deref()))
         .await
@@ -47,7 +55,7 @@ pub(super) async fn open_storage_and_links(
     }
     let links = match links {
         Some(links) => links,
-        None if config.peers.is_multi_node(config.node) => open_links(config, &identity.cluster_id, on_stage)?,
+        None if config.peers.is_multi_node(config.node) => open_links(config, node, &identity.cluster_id, on_stage)?,
         None => {
             on_stage(StartupStage::PeerPort);
             return Ok((storage, None));
@@ -64,10 +72,12 @@ pub(super) async fn open_storage_and_links(
     Ok((storage, Some(links)))
 }
 
-/// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a
-/// seed belongs to another cluster.
+/// Asks the nodes in `cluster.seed`, and with `auto` those in `cluster.initNodes`, for their cluster id. A node that is
+/// about to serve alone refuses to start if a seed belongs to another cluster.
 async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: &str) -> Result<(), OpenError> {
-    let seeds = config.peers.seeds.iter().filter(|seed| seed.id != config.node.0).map(|seed| seed.addr.to_string());
+    let peers = &config.peers;
+    let seeds = peers.seeds.iter().chain(peers.init_nodes.iter().filter(|_| peers.auto_id));
+    let seeds = seeds.filter(|seed| !peers.is_own_entry(seed, config.node)).map(|seed| seed.addr.to_string());
     let queries = seeds.map(async |seed| (links.cluster_id_at(&seed).await, seed));
     for (response, seed) in join_all(queries).await {
         match response {
@@ -75,6 +85,8 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
                 return Err(OpenError::ForeignSeed { seed, folder: config.backup_files.data_dir.clone() });
             }
             Ok(_) => {}
+            // The nodes of `cluster.initNodes` often start later.
+            Err(_) if peers.seeds.is_empty() => {}
             Err(err) => {
                 tracing::warn!(seed, %err, "no cluster is found at cluster.seed: this node serves the data that it has")
             }
@@ -83,11 +95,25 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
     Ok(())
 }
 
-/// Opens the port for other nodes.
-fn open_links(config: &Config, cluster_id: &str, on_stage: &impl Fn(StartupStage)) -> Result<PeerLinks, OpenError> {
+/// Completes if a node with `cluster.nodeId: auto` was removed from its cluster before this start, and returns its id.
+/// Its own replicas may never show that, because the other nodes no longer send it anything.
+pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
+    if let Some(identity) = Identity::read(&config.folder).filter(|_| config.peers.auto_id) {
+        // These links only dial, so the question does not depend on how far the start gets.
+        let listen = (Ipv4Addr::LOCALHOST, 0).into();
+        match PeerLinks::open(LinkSettings { listen, address_file: None, ..link_settings(config, UNASSIGNED) }, "") {
+            Ok(links) if join::was_removed(&links, &config.peers, &identity).await => return identity.node,
+            Ok(_) => {}
+            Err(err) => tracing::warn!(%err, "cannot ask whether this node is still a member"),
+        }
+    }
+    std::future::pending().await
+}
+
+fn link_settings(config: &Config, node: NodeId) -> LinkSettings {
     let peers = &config.peers;
-    let link_settings = LinkSettings {
-        node: config.node,
+    LinkSettings {
+        node,
         listen: peers.listen.0,
         token: peers.token.clone(),
         insecure: peers.insecure,
@@ -96,9 +122,18 @@ fn open_links(config: &Config, cluster_id: &str, on_stage: &impl Fn(StartupStage
         seeds: peers.seeds.clone(),
         server_addr: peers.server_addr.clone(),
         address_file: Some(config.folder.join("places")),
-    };
-    let links = PeerLinks::open(link_settings, cluster_id)
-        .map_err(|source| OpenError::PeerPort { address: peers.listen.0, source })?;
+    }
+}
+
+/// Opens the port for other nodes.
+fn open_links(
+    config: &Config,
+    node: NodeId,
+    cluster_id: &str,
+    on_stage: &impl Fn(StartupStage),
+) -> Result<PeerLinks, OpenError> {
+    let links = PeerLinks::open(link_settings(config, node), cluster_id)
+        .map_err(|source| OpenError::PeerPort { address: config.peers.listen.0, source })?;
     on_stage(StartupStage::PeerPort);
     Ok(links)
 }
@@ -117,9 +152,16 @@ async fn find_cluster(
         let is_own_seed = is_empty && !config.peers.seeds.is_empty();
         return if is_own_seed { Err(JoinError::SeedIsSelf { node: config.node }.into()) } else { Ok((None, None)) };
     }
-    let links = open_links(config, "", on_stage)?;
-    let cluster_id = join::find_cluster(&links, config, &|reason| on_stage(StartupStage::Waiting(reason))).await?;
-    Ok((Some(links), cluster_id))
+    let mut node = if config.peers.auto_id { UNASSIGNED } else { config.node };
+    loop {
+        // The id is part of every handshake, so the links are opened again when it changes.
+        let links = open_links(config, node, "", on_stage)?;
+        match join::find_cluster(&links, config, &|reason| on_stage(StartupStage::Waiting(reason))).await? {
+            JoinOutcome::Joined(cluster_id) => return Ok((Some(links), Some(cluster_id))),
+            JoinOutcome::Create => return Ok((Some(links).filter(|_| node == config.node), None)),
+            JoinOutcome::Assigned(assigned) => node = assigned,
+        }
+    }
 }
 
 /// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this

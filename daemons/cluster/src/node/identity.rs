@@ -8,7 +8,7 @@ use nix::fcntl::{Flock, FlockArg};
 use wk_base::file::{self, MODE_DEFAULT};
 use wk_types::NodeId;
 
-const LOCK_FILE: &str = "lock";
+pub(super) const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
 const HEADER: &str = "wukongim cluster identity 1";
 /// First line in the file of a node that has joined a cluster. Releases without cluster support refuse such a file,
@@ -58,7 +58,7 @@ pub enum IdentityError {
     },
 }
 
-fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
+pub(super) fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
     move |source| IdentityError::Io { operation, path, source }
 }
@@ -147,6 +147,11 @@ impl Identity {
             }
             Err(error) => Err(io_error("read", &path)(error)),
         }
+    }
+
+    /// Reads the identity of a folder. `None`: it has none, or [`Identity::load_or_create`] will report an error.
+    pub fn read(folder: &Path) -> Option<Self> {
+        Self::parse(&fs::read_to_string(folder.join(IDENTITY_FILE)).ok()?)
     }
 
     /// Whether a folder has an identity file.

@@ -117,7 +117,7 @@ pub const fn voter_count(member_count: usize) -> usize {
 pub fn removed_message(node: NodeId) -> String {
     format!(
         "node {node} is no member any more: stop it, or let it come back with an empty data folder and a new \
-         cluster.nodeId"
+         cluster.nodeId. With `cluster.nodeId: auto`, a restart does that"
     )
 }
 
@@ -233,13 +233,12 @@ impl Members {
             && self.get(id).is_none_or(|member| member.join_nonce == join_nonce && join_nonce != 0)
     }
 
-    /// Next node id that was never used.
+    /// Next node id that was never used, and is not `reserved`.
     #[must_use]
-    pub fn next_free_id(&self) -> Option<NodeId> {
-        let last = self.list.iter().map(|member| member.id).max().unwrap_or(NodeId(1));
-        let candidates = (last.0 + 1..=1023).chain(1..=last.0).map(NodeId);
-        let mut unused = candidates.filter(|id| self.get(*id).is_none() && !self.removed_ids.contains(id));
-        unused.next()
+    pub fn next_free_id(&self, reserved: &[NodeId]) -> Option<NodeId> {
+        let last = self.list.iter().map(|member| member.id).chain(reserved.iter().copied()).max().unwrap_or(NodeId(1));
+        let mut candidates = (last.0 + 1..=1023).chain(1..=last.0).map(NodeId);
+        candidates.find(|id| self.get(*id).is_none() && !self.is_removed(*id) && !reserved.contains(id))
     }
 
     /// Applies a change. Returns false if it is invalid or was applied before; then nothing changes.
@@ -425,7 +424,7 @@ mod tests {
         assert!(members.apply(MemberChange::Leave(NodeId(3))) && !members.apply(MemberChange::Leave(NodeId(3))));
         assert!(!members.can_join(NodeId(3), 300) && !members.apply(join(3)));
         assert!(members.is_removed(NodeId(3)) && !members.is_removed(NodeId(4)), "an unknown node has not left");
-        assert_eq!((members.voters(), members.next_free_id()), (vec![NodeId(1)], Some(NodeId(4))));
+        assert_eq!((members.voters(), members.next_free_id(&[])), (vec![NodeId(1)], Some(NodeId(4))));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(Members::decode(&[9]).is_err());
     }

@@ -1,4 +1,4 @@
-//! The reconciler adds the members of the cluster to the raft groups, and lets new nodes join.
+//! The reconciler adds the members of the cluster to the raft groups.
 //!
 //! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the
 //! members of the cluster, and makes the next step. So no step can hang, and a new leader continues where the old one
@@ -19,9 +19,10 @@ use wk_base::clock::unix_ms;
 use wk_lifecycle::ServingLease;
 use wk_proto::peer::v1 as pb;
 use wk_raft::Group;
-use wk_store::{GroupId, abort_process};
+use wk_store::GroupId;
 use wk_types::{NodeId, features};
 
+use super::admission::Admission;
 use super::members::{Member, MemberChange, Members};
 use super::membership::{execute_step, next_step};
 use super::shards::Shards;
@@ -32,10 +33,9 @@ use crate::channel::command::encode_record_loss;
 use crate::channel::restore_gap::RestoreHistory;
 use crate::config::PeerConfig;
 use crate::limits::{
-    CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT,
-    RECONCILE_INTERVAL, REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL, UNDISTRIBUTED_NODES_MAX,
+    FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, RECONCILE_INTERVAL,
+    REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL,
 };
-use crate::maintenance::blocking_flush;
 use crate::peer::{PeerAddress, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
 
 /// The groups of this node, and the state that all nodes share.
@@ -55,6 +55,7 @@ struct Inner {
     local: LocalNode,
     links: PeerLinks,
     peer_config: PeerConfig,
+    admission: Admission,
     /// Nodes to which the network was too slow, with the time of the report and their `session_losses` at that time.
     slow_links: Mutex<HashMap<NodeId, (Instant, u32)>>,
 }
@@ -92,7 +93,8 @@ pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl 
 impl Reconciler {
     /// Creates the reconciler. It also answers requests of other nodes.
     pub fn new(local: LocalNode, links: PeerLinks, peer_config: PeerConfig) -> Self {
-        let reconciler = Self { inner: Arc::new(Inner { local, links, peer_config, slow_links: Mutex::default() }) };
+        let inner = Inner { local, links, peer_config, admission: Admission::default(), slow_links: Mutex::default() };
+        let reconciler = Self { inner: Arc::new(inner) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
         reconciler.inner.links.set_handler(Arc::new(RequestHandler(Arc::downgrade(&reconciler.inner))));
         reconciler
@@ -121,6 +123,8 @@ impl Reconciler {
             can_deliver: false,
             is_distributed: members.shard_map().is_some(),
             can_answer: false,
+            is_catching_up: true,
+            is_removed: members.is_removed(local.node),
         }
     }
 
@@ -128,6 +132,17 @@ impl Reconciler {
     pub fn is_removed(&self) -> bool {
         let local = &self.inner.local;
         local.cluster_state.members().is_removed(local.node)
+    }
+
+    /// Members that this node replaces, if its id is `auto`: they had its configured address before it joined, and it
+    /// has never reached them. A member that has only moved to another address does not count once it was reached.
+    pub fn predecessors(&self, members: &Members) -> Vec<NodeId> {
+        let Inner { local, links, peer_config, .. } = &*self.inner;
+        let Some(address) = peer_config.server_addr.as_ref().filter(|_| peer_config.auto_id) else { return Vec::new() };
+        let has_joined = members.get(local.node).is_some();
+        let earlier = members.list().iter().take_while(|member| has_joined && member.id != local.node);
+        let replaced = earlier.filter(|member| address.is_same(&member.address) && !links.was_ever_reached(member.id));
+        replaced.map(|member| member.id).collect()
     }
 
     /// Whether the cluster has marked this node as down.
@@ -271,99 +286,6 @@ impl Reconciler {
             }
         }
     }
-
-    /// Lets a node join, or explains why not.
-    async fn handle_join(&self, request: pb::JoinRequest) -> Result<pb::JoinReply, String> {
-        let Inner { local: LocalNode { node, shards, node_group, cluster_state, .. }, links, .. } = &*self.inner;
-        let (Some(layout), members) = (cluster_state.layout(), cluster_state.members()) else {
-            return Ok(pb::JoinReply::default());
-        };
-        if !node_group.is_leader() {
-            let serving_node = members
-                .serving_node()
-                .filter(|serving_node| serving_node != node)
-                .and_then(|serving_node| links.address_of(serving_node));
-            return Ok(pb::JoinReply { ask: serving_node.unwrap_or_default(), ..pb::JoinReply::default() });
-        }
-        let id = u16::try_from(request.node)
-            .ok()
-            .filter(|id| (1..=1023).contains(id))
-            .map(NodeId)
-            .ok_or("cluster.nodeId is not in 1..=1023")?;
-        let accepted = pb::JoinReply { cluster: layout.cluster_id.to_string(), ..pb::JoinReply::default() };
-        if members.get(id).is_some_and(|member| member.join_nonce == request.born && member.id != *node) {
-            return Ok(accepted);
-        }
-        if id == *node || !members.can_join(id, request.born) {
-            let free_id =
-                members.next_free_id().map_or_else(|| "another one".to_owned(), |free_id| free_id.to_string());
-            return Err(format!(
-                "another node has or had the id {id}, and a node cannot rejoin with an empty folder: set \
-                 cluster.nodeId to {free_id}"
-            ));
-        }
-        if members.list().len() >= UNDISTRIBUTED_NODES_MAX && layout.features < features::LEVEL_DISTRIBUTED {
-            return Err(format!(
-                "more than {UNDISTRIBUTED_NODES_MAX} nodes need new features: run `wkctl nodes upgrade`"
-            ));
-        }
-        if members.list().len() >= CLUSTER_NODES_MAX {
-            return Err(format!("the cluster has {CLUSTER_NODES_MAX} nodes already, and more are not supported"));
-        }
-        if request.features < layout.features.max(features::LEVEL_MULTI_NODE) {
-            return Err("its program is older than those of the cluster: upgrade it".to_owned());
-        }
-        if request.slot_groups != u32::from(layout.shard_count) {
-            return Err(format!(
-                "cluster.slotGroupCount is {} there and {} in the cluster: set the same value",
-                request.slot_groups, layout.shard_count
-            ));
-        }
-        let skew_ms = request.unix_ms.saturating_sub(unix_ms());
-        if skew_ms.abs() > CLOCK_SKEW_MS_MAX {
-            let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
-            let seconds = skew_ms.unsigned_abs() / 1000;
-            return Err(format!(
-                "its clock is {seconds} s {direction} that of node {node}: set both by NTP (`timedatectl set-ntp true`)"
-            ));
-        }
-        let (address, local_address) = links.probe_joiner(id, &request.address).await.map_err(|err| {
-            let advice = "open the port of cluster.addr there, or set cluster.serverAddr there to an address that the \
-                others reach";
-            format!("node {node} does not reach it at {} ({err}): {advice}", request.address)
-        })?;
-        let founder = Member {
-            id: *node,
-            address: local_address.into(),
-            join_nonce: 0,
-            is_synced: true,
-            drained: false,
-            session_losses: 0,
-        };
-        let joiner = Member {
-            id,
-            address: address.as_str().into(),
-            join_nonce: request.born,
-            is_synced: false,
-            drained: false,
-            session_losses: 0,
-        };
-        // If the outcome is unknown, the node asks again.
-        let Ok(proposed) = node_group.propose(MemberChange::Join { founder, joiner }.encode()).await else {
-            return Ok(pb::JoinReply::default());
-        };
-        if proposed.response != b"1"[..] {
-            return Ok(pb::JoinReply::default());
-        }
-        tracing::info!(node = %id, address,
-            "a node joins; programs without support for several nodes refuse these data from now on");
-        // Flush now, so that the database contains the new features. An older program then refuses the data with a
-        // clear error, instead of stopping at an unknown command in the log.
-        if let Err(error) = blocking_flush(shards.db()).await {
-            abort_process(&error);
-        }
-        Ok(accepted)
-    }
 }
 
 /// Applied index of each group, by group number. `groups` must be sorted.
@@ -426,8 +348,8 @@ impl PeerHandler for RequestHandler {
         let reconciler = self.reconciler();
         async move {
             let Some(reconciler) = reconciler else { return pb::JoinReply::default() };
-            let node = request.node;
-            reconciler.handle_join(request).await.unwrap_or_else(|refusal| {
+            let (Inner { local, links, admission, .. }, node) = (&*reconciler.inner, request.node);
+            admission.handle(local, links, request).await.unwrap_or_else(|refusal| {
                 tracing::warn!(node, refusal, "a node was refused");
                 pb::JoinReply { refusal, ..pb::JoinReply::default() }
             })
@@ -450,7 +372,8 @@ impl PeerHandler for RequestHandler {
         let slow_links = inner.slow_links.lock().clone().into_iter();
         let slow =
             slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
-        pb::State { clients: inner.peer_config.client_addrs().tcp, slow, ..inner.local.local_state() }
+        let emptied = inner.admission.emptied_members(&members, &inner.links);
+        pb::State { clients: inner.peer_config.client_addrs().tcp, slow, emptied, ..inner.local.local_state() }
     }
 }
 

@@ -176,7 +176,13 @@ impl SharedLinkState {
     /// lists at its address; `None`: there is a token, so the address does not matter.
     fn authorize(&self, hello: &pb::Hello, remote: IpAddr, allowed_ids: Option<&[u16]>) -> Result<(), String> {
         let (settings, node) = (&self.settings, hello.node);
-        if node == u32::from(settings.node.0) {
+        if hello.life == self.incarnations.local {
+            return Err(
+                "this node itself answers there: correct the address, or set it as cluster.serverAddr".to_owned()
+            );
+        }
+        // Nodes that wait for an id all have 0.
+        if node == u32::from(settings.node.0) && node != 0 {
             let advice =
                 "give each its own id (cluster.nodeId); if the address is that of this node itself, correct it";
             return Err(format!("both nodes have the id {node}: {advice}"));
@@ -241,7 +247,7 @@ impl SharedLinkState {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt;
-    use wk_config::Secret;
+    use wk_config::ClusterTokens;
 
     use super::super::{LinkSettings, PeerLinks};
     use super::*;
@@ -250,7 +256,7 @@ mod tests {
         let settings = LinkSettings {
             node: NodeId(node),
             listen: "127.0.0.1:0".parse().unwrap(),
-            token: Secret::new("sixteen letters."),
+            token: ClusterTokens::new(["sixteen letters."]),
             insecure: false,
             raft_lease: Duration::from_secs(3),
             init_nodes: Vec::new(),

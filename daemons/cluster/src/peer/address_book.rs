@@ -135,7 +135,7 @@ pub(super) fn explain_unreachable(
 mod tests {
     use std::time::Duration;
 
-    use wk_config::{HostPort, PeerNode, Secret};
+    use wk_config::{ClusterTokens, HostPort, PeerNode};
 
     use super::*;
 
@@ -175,7 +175,7 @@ mod tests {
         let mut settings = LinkSettings {
             node: NODE,
             listen: wildcard,
-            token: Secret::default(),
+            token: ClusterTokens::default(),
             insecure: false,
             raft_lease: Duration::ZERO,
             init_nodes: Vec::new(),

@@ -4,16 +4,19 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use wk_base::clock::unix_ms;
 use wk_base::file::{self, MODE_DEFAULT};
+use wk_config::HostPort;
 use wk_proto::peer::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
 use wk_types::{NodeId, features};
 
 use super::PeerLinks;
-use crate::config::Config;
-use crate::limits::{JOIN_RETRY_DELAY, WAIT_REPORT_INTERVAL};
+use crate::config::{Config, PeerConfig};
+use crate::limits::{JOIN_RETRY_DELAY, RECONCILE_INTERVAL, WAIT_REPORT_INTERVAL};
+use crate::node::Identity;
 
 /// File with a random number, used until the data folder has an identity. The cluster recognizes a node by this number
 /// when it asks to join again.
@@ -35,96 +38,122 @@ pub enum JoinError {
         /// This node.
         node: NodeId,
     },
+    /// A name in `cluster.initNodes` has only now begun to resolve to this node. A new process uses it.
+    #[error("the entry {0} of cluster.initNodes now leads to this node: it restarts with that address")]
+    OwnAddressFound(HostPort),
     /// A file operation failed, or the system gave no random numbers.
     #[error("prepare the folder of the node")]
     Io(#[from] std::io::Error),
 }
 
-/// Answers of all other nodes in one round of join requests.
-#[derive(Debug, Default)]
-struct JoinRound {
-    /// Number of nodes that have no cluster yet.
-    nodes_without_cluster: usize,
-    /// Each address that was asked, with the reason why it has not let this node in.
-    wait_reasons: String,
+/// Result of [`find_cluster`].
+#[derive(Debug)]
+pub enum JoinOutcome {
+    /// This node is a member of the cluster with this id.
+    Joined(String),
+    /// There is no cluster, and this node has to create it.
+    Create,
+    /// This node must ask again with this id.
+    Assigned(NodeId),
 }
 
-/// Joins a node with an empty folder to its cluster. Returns the id of the cluster. `None`: there is no cluster, and
-/// this node has to create it. Retries until it is let in or refused, because other nodes may start later. `on_wait` is
-/// called with the reason for waiting.
+/// Joins a node with an empty folder to its cluster, with the id of `links`. Retries until it is let in or refused,
+/// because other nodes may start later. `on_wait` is called with the reason for waiting.
 pub async fn find_cluster(
     links: &PeerLinks,
     config: &Config,
     on_wait: impl Fn(String),
-) -> Result<Option<String>, JoinError> {
-    let peer_config = &config.peers;
-    let node = config.node;
+) -> Result<JoinOutcome, JoinError> {
+    let (peers, node) = (&config.peers, links.node());
     let nonce = load_or_create_nonce(&config.folder)?;
-    // Only `cluster.initNodes` decides which node creates the cluster: the node with the lowest id, after all others
-    // have answered that they have no cluster.
-    let is_founder = peer_config.seeds.is_empty() && peer_config.init_nodes.iter().all(|other| other.id >= node.0);
+    let request = || pb::JoinRequest {
+        node: node.0.into(),
+        born: nonce,
+        features: features::LEVEL_NEWEST,
+        unix_ms: unix_ms(),
+        slot_groups: config.slot_groups.into(),
+        auto_id: peers.auto_id,
+        ..pb::JoinRequest::default()
+    };
     let (mut last_reasons, mut next_report_at) = (String::new(), Instant::now());
     loop {
-        let mut round = JoinRound::default();
-        for other in peer_config.other_nodes(node) {
-            if let Some(cluster) = request_join(links, config, nonce, &other.addr.to_string(), &mut round).await? {
-                tracing::info!(cluster, "this node has joined a cluster");
-                return Ok(Some(cluster));
-            }
+        let (mut reasons, mut are_all_empty) = (String::new(), true);
+        for other in peers.other_nodes(node) {
+            let reason = match ask_leader(links, &other.addr.to_string(), request).await {
+                Ok(pb::JoinReply { refusal, .. }) if !refusal.is_empty() => {
+                    return Err(JoinError::Refused { node, reason: refusal });
+                }
+                Ok(pb::JoinReply { cluster, .. }) if !cluster.is_empty() => {
+                    tracing::info!(cluster, %node, "this node has joined a cluster");
+                    return Ok(JoinOutcome::Joined(cluster));
+                }
+                Ok(pb::JoinReply { assigned_id: id @ 1..=1023, .. }) if peers.auto_id => {
+                    return Ok(JoinOutcome::Assigned(NodeId(u16::try_from(id).unwrap_or_default())));
+                }
+                Ok(pb::JoinReply { empty: true, .. }) => {
+                    reasons += &format!(" {}: has no cluster yet;", other.addr);
+                    continue;
+                }
+                Ok(_) => format!("{}: is starting", other.addr),
+                Err(reason) => reason,
+            };
+            are_all_empty = false;
+            reasons += &format!(" {reason};");
         }
-        if is_founder && round.nodes_without_cluster == peer_config.other_nodes(node).count() {
+        // A node that does not answer may have the cluster.
+        if are_all_empty && peers.is_founder(node) {
             tracing::info!("no node of cluster.initNodes has a cluster: this one creates it");
-            return Ok(None);
+            return Ok(JoinOutcome::Create);
         }
-        if round.wait_reasons != last_reasons || Instant::now() >= next_report_at {
-            on_wait(format!("waits for other nodes to let it in:{}", round.wait_reasons));
-            (last_reasons, next_report_at) = (round.wait_reasons, Instant::now() + WAIT_REPORT_INTERVAL);
+        if reasons != last_reasons || Instant::now() >= next_report_at {
+            if let Some(file) = peers.config_file.clone().filter(|_| peers.server_addr.is_none())
+                && let Ok(Some(address)) = spawn_blocking(move || file.cluster.own_addr()).await
+            {
+                return Err(JoinError::OwnAddressFound(address));
+            }
+            on_wait(format!("waits for other nodes to let it in:{reasons}"));
+            (last_reasons, next_report_at) = (reasons, Instant::now() + WAIT_REPORT_INTERVAL);
         }
         sleep(JOIN_RETRY_DELAY).await;
     }
 }
 
-/// Asks one node, and then the leader that this node names.
-async fn request_join(
-    links: &PeerLinks,
-    config: &Config,
-    nonce: u64,
-    address: &str,
-    round: &mut JoinRound,
-) -> Result<Option<String>, JoinError> {
-    let mut address = address.to_owned();
-    for _ in 0..2 {
-        let request = pb::JoinRequest {
-            node: config.node.0.into(),
-            born: nonce,
-            features: features::LEVEL_NEWEST,
-            unix_ms: unix_ms(),
-            slot_groups: config.slot_groups.into(),
-            ..pb::JoinRequest::default()
-        };
-        let reply = match links.request_join(&address, request).await {
-            Ok(reply) => reply,
-            Err(err) => return Ok(record_wait_reason(round, &address, &err.to_string())),
-        };
-        match reply {
-            pb::JoinReply { refusal, .. } if !refusal.is_empty() => {
-                return Err(JoinError::Refused { node: config.node, reason: refusal });
+/// Asks the configured nodes whether the cluster has removed this node, until one of them knows.
+pub async fn was_removed(links: &PeerLinks, peers: &PeerConfig, identity: &Identity) -> bool {
+    let request = || pb::JoinRequest {
+        former_id: identity.node.0.into(),
+        former_cluster: identity.cluster_id.clone(),
+        ..pb::JoinRequest::default()
+    };
+    while peers.other_nodes(identity.node).next().is_some() {
+        for other in peers.other_nodes(identity.node) {
+            let reply = ask_leader(links, &other.addr.to_string(), request).await.unwrap_or_default();
+            // An older release refuses the question.
+            if reply.removed || !reply.cluster.is_empty() || !reply.refusal.is_empty() {
+                return reply.removed;
             }
-            pb::JoinReply { cluster, .. } if !cluster.is_empty() => return Ok(Some(cluster)),
-            pb::JoinReply { empty: true, .. } => {
-                round.nodes_without_cluster += 1;
-                return Ok(record_wait_reason(round, &address, "has no cluster yet"));
-            }
-            pb::JoinReply { ask: redirect, .. } if !redirect.is_empty() => address = redirect,
-            _ => return Ok(record_wait_reason(round, &address, "is starting")),
         }
+        sleep(RECONCILE_INTERVAL).await;
     }
-    Ok(record_wait_reason(round, &address, "does not lead the cluster now"))
+    false
 }
 
-fn record_wait_reason(round: &mut JoinRound, address: &str, reason: &str) -> Option<String> {
-    round.wait_reasons.push_str(&format!(" {address}: {reason};"));
-    None
+/// Asks one node, and then the leader that this node names. The error is an address with the reason for waiting.
+async fn ask_leader(
+    links: &PeerLinks,
+    address: &str,
+    request: impl Fn() -> pb::JoinRequest,
+) -> Result<pb::JoinReply, String> {
+    let reply = links.request_join(address, request()).await.map_err(|err| format!("{address}: {err}"))?;
+    if reply.ask.is_empty() {
+        return Ok(reply);
+    }
+    match links.request_join(&reply.ask, request()).await {
+        // A leader that has lost its disk does not show that there is no cluster: the first node has one.
+        Ok(second) if second.ask.is_empty() && !second.empty => Ok(second),
+        Ok(_) => Err(format!("{}: does not lead the cluster now", reply.ask)),
+        Err(err) => Err(format!("{}: {err}", reply.ask)),
+    }
 }
 
 /// Reads the random number of the data folder, or creates it.

@@ -18,7 +18,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, unix_ms};
-use wk_config::{HostPort, PeerNode, Secret};
+use wk_config::{ClusterTokens, HostPort, PeerNode};
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Groups, Network};
 use wk_types::NodeId;
@@ -46,7 +46,7 @@ pub struct LinkSettings {
     /// `cluster.addr`.
     pub listen: SocketAddr,
     /// `cluster.token`. Empty: only the nodes of `init_nodes` may connect, and only from their addresses.
-    pub token: Secret,
+    pub token: ClusterTokens,
     /// `cluster.insecure`: connections are not encrypted.
     pub insecure: bool,
     /// `raft.electionMax`.
@@ -198,6 +198,11 @@ impl PeerLinks {
         self.shared.address_of(node)
     }
 
+    /// Whether this node, also in an earlier process, has ever had a connection to another member.
+    pub fn was_ever_reached(&self, node: NodeId) -> bool {
+        self.shared.address_book.borrow().last_good(node).is_some()
+    }
+
     /// Network over which raft sends its messages.
     pub fn network(&self) -> Arc<dyn Network> {
         Arc::new(PeerNetwork(Arc::clone(&self.shared)))
@@ -261,9 +266,11 @@ impl PeerLinks {
     pub fn peer_status(&self, node: NodeId) -> PeerStatus {
         let mut status = self.shared.tracker.lock().peer_status(std::time::Instant::now(), node);
         status.is_connected = self.shared.clients.lock().contains_key(&node);
-        // Show the address that has answered, because a node in a container may report a wrong one.
+        // Show the address that has answered, because a node in a container may report a wrong IP address. A host
+        // name is from its configuration.
         if let (Some(state), Some(last_good)) =
             (&mut status.last_state, self.shared.address_book.borrow().last_good(node))
+            && (state.address.is_empty() || state.address.parse::<SocketAddr>().is_ok())
         {
             last_good.clone_into(&mut state.address);
         }

@@ -4,6 +4,7 @@
 mod copies;
 mod describe;
 mod preconditions;
+mod removal;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
+use wk_proto::node::v1::Table;
 use wk_raft::{GroupId, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::{NodeId, features};
@@ -35,10 +37,10 @@ use crate::node::{ClusterLayout, Reconciler, channel_group_id};
 use crate::peer::{PeerAddress, PeerLinks, PeerStatus};
 use crate::rpc::health;
 use describe::{
-    connection_problems, duplicate_node_problem, expected_state, foreign_address_problem, is_gateway_unserved,
-    node_state, persistent_problems, wanted_voters,
+    connection_problems, duplicate_node_problem, emptied_problem, expected_state, foreign_address_problem,
+    is_gateway_unserved, node_state, persistent_problems, wanted_voters,
 };
-use preconditions::{failover_blocker, first_unreachable, quorum_blocker, removal_blocker, slow_node_reconnect};
+use preconditions::{failover_blocker, first_unreachable, quorum_blocker, slow_node_reconnect};
 
 #[derive(Debug, Clone)]
 pub struct NodesService {
@@ -67,13 +69,20 @@ impl NodesService {
             tasks.spawn(reconciler.run(stop.clone()));
         }
         let remote_table = watch::channel(reconciler.is_none().then(ClusterTable::default)).0;
-        Self {
+        let service = Self {
             local,
             reconciler,
             remote_table,
             last_slow_reconnect: Arc::default(),
             stop_streams: CancellationToken::new(),
-        }
+        };
+        tasks.spawn(stop.clone().run_until_cancelled_owned(service.clone().remove_predecessors()));
+        service
+    }
+
+    /// Id of this node.
+    pub fn local_id(&self) -> NodeId {
+        self.local.node
     }
 
     /// Connects the daemons of this node with those of other nodes, in both directions. `runtime_dir`: folder of the
@@ -84,7 +93,10 @@ impl NodesService {
         let node_socket = runtime_dir.join(NODE_SOCKET);
         let socket_dir = runtime_dir.join("s");
         let publish_local = follow_local_table(&node_socket, "cluster@0", |table| {
-            table.into_iter().for_each(|table| processes.set_table(table))
+            // The supervisor may not have seen a new id yet.
+            table
+                .into_iter()
+                .for_each(|table| processes.set_table(Table { node_id: self.local.node.0.into(), ..table }))
         });
         let track_remote = async {
             let mut members = self.local.cluster_state.subscribe();
@@ -233,8 +245,9 @@ impl NodesService {
                     .filter(|(_, sender)| is_gateway_unserved(member.id, &peer, sender))
                     .map(|(id, _)| *id)
                     .min();
-                let (link_problems, mut blockers) =
-                    (connection_problems(member, &peer, local_id), persistent_problems(&peer));
+                let link_problems = emptied_problem(member, peers.values())
+                    .map_or_else(|| connection_problems(member, &peer, local_id), |problem| vec![problem]);
+                let mut blockers = persistent_problems(&peer);
                 let differing = self.differing_settings(member.id, serving_node);
                 let state = pb::NodeState {
                     unlike: differing,
@@ -327,24 +340,16 @@ impl NodesService {
         Ok(is_first)
     }
 
-    /// Drains a node, and waits for a while until it has no shards.
-    async fn move_shards_away(&self, members: &Members, member: &Member) -> Result<(), tonic::Status> {
+    async fn set_drained(&self, members: &Members, member: &Member, drained: bool) -> Result<(), tonic::Status> {
         let id = member.id;
-        if !members.is_down(id)
-            && !members.list().iter().any(|other| other.id != id && other.is_synced && !other.drained)
+        if let Some(reason) = failover_blocker(members, |id| self.is_reachable(id))
+            .filter(|_| drained && members.serving_node() == Some(id))
         {
-            let text =
-                format!("node {id} has shards, and all other nodes are drained: run `wkctl nodes resume` for one");
-            return Err(tonic::Status::failed_precondition(text));
+            return Err(tonic::Status::failed_precondition(format!(
+                "node {id} is the serving node, and no other node can serve now: {reason}"
+            )));
         }
-        if !member.drained {
-            self.propose(MemberChange::Drain { node: id, drained: true }.encode()).await?;
-        }
-        let mut members_rx = self.local.cluster_state.subscribe();
-        let moved = async { drop(members_rx.wait_for(|members| !members.has_shards(id)).await) };
-        let still_moving =
-            |_| tonic::Status::unavailable(format!("the shards of node {id} are still moving: try again"));
-        tokio::time::timeout(UNREACHABLE_AFTER, moved).await.map_err(still_moving)
+        self.propose(MemberChange::Drain { node: id, drained }.encode()).await.map(drop)
     }
 
     /// Proposes a command to the node group. If another node leads the group, that node proposes it.
@@ -407,42 +412,15 @@ impl Nodes for NodesService {
     async fn drain(&self, request: Request<pb::DrainRequest>) -> Result<Response<pb::DrainReply>, tonic::Status> {
         let pb::DrainRequest { node: id, drained } = request.into_inner();
         let members = self.local.cluster_state.members();
-        let member = find_member(&members, id)?;
-        if let Some(reason) = failover_blocker(&members, |id| self.is_reachable(id))
-            .filter(|_| drained && members.serving_node() == Some(member.id))
-        {
-            return Err(tonic::Status::failed_precondition(format!(
-                "node {id} is the serving node, and no other node can serve now: {reason}"
-            )));
-        }
-        self.propose(MemberChange::Drain { node: member.id, drained }.encode()).await?;
+        self.set_drained(&members, find_member(&members, id)?, drained).await?;
         Ok(Response::new(pb::DrainReply {}))
     }
 
     async fn remove(&self, request: Request<pb::RemoveRequest>) -> Result<Response<pb::RemoveReply>, tonic::Status> {
-        let (id, members) = (request.into_inner().node, self.local.cluster_state.members());
-        let member = find_member(&members, id)?;
-        let (group_voters, is_reachable) = (self.group_voters(), |id| self.is_reachable(id));
-        let serving_refusal =
-            || format!("node {id} is the serving node: run `wkctl nodes drain {id}` first, then remove it");
-        let serving_refusal = || (members.serving_node() == Some(member.id)).then(serving_refusal);
-        if let Some(reason) = quorum_blocker(&group_voters, is_reachable)
-            .or_else(serving_refusal)
-            .or_else(|| removal_blocker(&members, member.id, &group_voters, is_reachable))
-        {
-            return Err(tonic::Status::failed_precondition(reason));
+        match request.into_inner() {
+            pb::RemoveRequest { node, address } if address.is_empty() => self.remove_by_id(node).await?,
+            pb::RemoveRequest { address, .. } => self.remove_by_address(&address).await?,
         }
-        self.move_replicas_away(member.id).await?;
-        if members.has_shards(member.id) {
-            self.move_shards_away(&members, member).await?;
-        }
-        if !self.propose(MemberChange::Leave(member.id).encode()).await?
-            && self.local.cluster_state.members().get(member.id).is_some()
-        {
-            return Err(tonic::Status::unavailable(format!("node {id} has got work in the meantime: try again")));
-        }
-        self.wait_until_applied(|members| member.id == self.local.node || members.is_removed(member.id)).await;
-        tracing::info!(node = id, "a node was removed; its id is not used again");
         Ok(Response::new(pb::RemoveReply {}))
     }
 

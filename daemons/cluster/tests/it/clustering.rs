@@ -18,7 +18,7 @@ use wk_cluster::engine::{Engine, StartupStage};
 use wk_cluster::metrics::Metrics;
 use wk_cluster::peer::{LinkSettings, PeerLinks};
 use wk_cluster::retention::RetentionSettings;
-use wk_config::{HostPort, ListenAddr, PeerNode, Secret};
+use wk_config::{ClusterTokens, HostPort, ListenAddr, PeerNode};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1::{self as node, Instance};
@@ -58,7 +58,8 @@ pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
     let config = crate::node::node_config(folder, SLOT_GROUPS);
     let (election_timeout_min, election_timeout_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
     let raft = RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() };
-    let peers = PeerConfig { listen: ListenAddr::local(port), token: Secret::new(TOKEN), ..PeerConfig::default() };
+    let peers =
+        PeerConfig { listen: ListenAddr::local(port), token: ClusterTokens::new([TOKEN]), ..PeerConfig::default() };
     Config { raft, peers, ..config }
 }
 
@@ -290,9 +291,15 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
 
     let mut nodes_client = NodesClient::new(wk_rpc::dial(&successor.socket).await.unwrap());
     let serving_node = list_nodes(successor).await.home;
-    nodes_client.drain(pb::DrainRequest { node: serving_node, drained: true }).await.unwrap();
+    // Node 1001 has no workers, so it could not take the shards if it were the serving node of the last two.
+    for node in [1001, serving_node] {
+        nodes_client.drain(pb::DrainRequest { node, drained: true }).await.unwrap();
+    }
     wait_until("a takeover from the drained node", async || list_nodes(successor).await.home != serving_node).await;
-    let refusal = nodes_client.remove(pb::RemoveRequest { node: list_nodes(successor).await.home }).await.unwrap_err();
+    let refusal = nodes_client
+        .remove(pb::RemoveRequest { node: list_nodes(successor).await.home, ..Default::default() })
+        .await
+        .unwrap_err();
     assert!(refusal.message().contains("wkctl nodes drain"), "{refusal}");
     wait_until("the drained node leads no group", async || {
         let is_other = |leader: NodeId| u32::from(leader.0) != serving_node;
@@ -305,7 +312,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     // The leader of the node group may still be moving, so the response can be "try again".
     let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
     wait_until("a final answer", async || {
-        !nodes_client.remove(pb::RemoveRequest { node: removed_id }).await.is_err_and(must_retry)
+        !nodes_client.remove(pb::RemoveRequest { node: removed_id, ..Default::default() }).await.is_err_and(must_retry)
     })
     .await;
     wait_until("it knows that it was taken out", async || list_nodes(successor).await.left).await;
@@ -422,7 +429,10 @@ async fn join_failure_explains_the_fix() {
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let (join_config, unused_port) = (joining_config(folders[1].path(), 1002, first_port), free_port());
     for (peers, expected_text) in [
-        (PeerConfig { token: Secret::new("another, as long"), ..join_config.peers.clone() }, "cluster.token differs"),
+        (
+            PeerConfig { token: ClusterTokens::new(["another, as long"]), ..join_config.peers.clone() },
+            "cluster.token differs",
+        ),
         (PeerConfig { insecure: true, ..join_config.peers.clone() }, "cluster.insecure differs"),
         (
             PeerConfig { seeds: vec![peer_node(1001, unused_port)], ..join_config.peers.clone() },
@@ -456,7 +466,7 @@ async fn join_failure_explains_the_fix() {
     let link_settings = LinkSettings {
         node: NodeId(1002),
         listen: ListenAddr::local(0).0,
-        token: Secret::new(TOKEN),
+        token: ClusterTokens::new([TOKEN]),
         insecure: false,
         raft_lease: join_config.raft.election_timeout_max,
         init_nodes: Vec::new(),
@@ -467,11 +477,11 @@ async fn join_failure_explains_the_fix() {
     let links = PeerLinks::open(link_settings, "").unwrap();
     let request = JoinRequest {
         node: 1002,
-        address: String::new(),
         born: 1,
         features: features::LEVEL_NEWEST,
         unix_ms: wk_base::clock::unix_ms() - 60_000,
         slot_groups: SLOT_GROUPS.into(),
+        ..JoinRequest::default()
     };
     let reply = links.request_join(&format!("127.0.0.1:{first_port}"), request).await.unwrap();
     assert!(reply.refusal.contains("s behind that of node 1001: set both by NTP"), "{reply:?}");

@@ -97,7 +97,7 @@ async fn lost_node_is_replaced_under_load() {
 
     third.close().await;
     let mut admin = NodesClient::new(wk_rpc::dial(&first.socket).await.unwrap());
-    admin.remove(pb::RemoveRequest { node: 1003 }).await.unwrap();
+    admin.remove(pb::RemoveRequest { node: 1003, ..Default::default() }).await.unwrap();
     let started = Instant::now();
     let fourth = join(3, 1004).await;
     wait_until("a new node in place of the lost one", async || {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use state_machine::{Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership};
 use tempfile::TempDir;
 use wk_cluster::peer::{LinkSettings, PeerAddress, PeerLinks};
-use wk_config::{HostPort, PeerNode, Secret};
+use wk_config::{ClusterTokens, HostPort, PeerNode};
 use wk_raft::{Group, GroupId, RaftOptions};
 use wk_store::{DataDb, Options};
 use wk_types::NodeId;
@@ -43,7 +43,7 @@ fn settings(node: NodeId, listen: SocketAddr) -> LinkSettings {
     LinkSettings {
         node,
         listen,
-        token: Secret::new("sixteen letters."),
+        token: ClusterTokens::new(["sixteen letters."]),
         insecure: false,
         raft_lease: options().election_timeout_max,
         init_nodes: Vec::new(),
@@ -278,7 +278,12 @@ async fn handshake_refusal_states_the_mismatch() {
     local.set_peers(vec![PeerAddress { node: NodeId(2), address: unused_socket.local_addr().unwrap().to_string() }]);
     let node2_settings = || settings(NodeId(2), any_port());
     for (remote_settings, cluster, target, expected_text) in [
-        (LinkSettings { token: Secret::new("another, as long"), ..node2_settings() }, "c", 1, "cluster.token differs"),
+        (
+            LinkSettings { token: ClusterTokens::new(["another, as long"]), ..node2_settings() },
+            "c",
+            1,
+            "cluster.token differs",
+        ),
         (LinkSettings { insecure: true, ..node2_settings() }, "c", 1, "cluster.insecure differs"),
         (
             LinkSettings { raft_lease: Duration::from_secs(9), ..node2_settings() },

@@ -12,7 +12,7 @@ use crate::load::KeySources;
 use crate::problem::{Problem, component_for_key};
 use crate::schema::{CLIENT_PATHS, Cluster, Config};
 use crate::unused::UNUSED_SCHEMA_KEYS;
-use crate::value::PeerNode;
+use crate::value::{PeerNode, Secret};
 
 /// Retention limits never delete messages that are younger than this. Source: `docs/retention.md` §2.
 const RETENTION_MIN: Duration = Duration::from_secs(3600);
@@ -68,13 +68,8 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
         refuse("raft.electionMin", format!("{:?}", config.raft.election_min), "less than raft.electionMax");
     }
     check_certificate(config, &mut refuse);
-    let other_nodes = config.cluster.init_nodes.iter().filter(|n| n.id != config.cluster.node_id).count();
-    if !config.cluster.init_nodes.is_empty() && other_nodes == config.cluster.init_nodes.len() {
-        refuse("cluster.initNodes", "a list without this node".into(), "a list with cluster.nodeId in it");
-    }
-    if !config.cluster.token.is_empty() && config.cluster.token.expose().len() < CLUSTER_TOKEN_BYTES_MIN {
-        refuse("cluster.token", "***".into(), "16 characters or more, as `openssl rand -hex 16` makes them");
-    }
+    check_nodes_without_token(config, &mut refuse);
+    check_cluster_tokens(config.cluster.token.all(), &mut refuse);
     let secrets = &config.clients.secret;
     if secrets.len() > 2 || secrets.iter().any(|secret| secret.expose().len() < CLIENT_SECRET_BYTES_MIN) {
         refuse(
@@ -134,6 +129,15 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
     endpoints::check(config, sources, problems);
     alerts::check(config, sources, problems);
     add_warnings(config, sources, warnings);
+}
+
+fn check_cluster_tokens(tokens: &[Secret], refuse: &mut dyn FnMut(&str, String, &str)) {
+    if tokens.iter().any(|token| token.expose().len() < CLUSTER_TOKEN_BYTES_MIN) {
+        refuse("cluster.token", "***".into(), "16 characters or more, as `openssl rand -hex 16` makes them");
+    }
+    if tokens.len() > 2 {
+        refuse("cluster.token", "***".into(), "one token, or two while it is being changed");
+    }
 }
 
 /// Roughly checks the form of the backend addresses. The api daemon parses them completely.
@@ -306,10 +310,25 @@ fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
     }
 }
 
+/// Without `cluster.token`, nodes accept each other only by the ids and addresses in `cluster.initNodes`.
+fn check_nodes_without_token(config: &Config, refuse: &mut impl FnMut(&str, String, &str)) {
+    let cluster = &config.cluster;
+    if !cluster.token.is_empty() {
+        return;
+    }
+    if cluster.listed_nodes().any(|peer| cluster.lacks_id(peer)) {
+        let allowed = "the same secret on all nodes (`openssl rand -hex 16`), because some have no fixed id";
+        refuse("cluster.token", String::new(), allowed);
+    } else if !cluster.init_nodes.is_empty() && cluster.init_nodes.iter().all(|peer| peer.id != cluster.node_id.id) {
+        let allowed = "a list with cluster.nodeId in it, or any list if cluster.token is set";
+        refuse("cluster.initNodes", "a list without this node".into(), allowed);
+    }
+}
+
 /// Warns if an `external` address belongs to another node. This happens when the file was copied from that node.
 fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
-    let (local_id, external) = (config.cluster.node_id, &config.external);
-    let peers = || config.cluster.seed.iter().chain(&config.cluster.init_nodes);
+    let (local_id, external) = (config.cluster.node_id.id, &config.external);
+    let peers = || config.cluster.listed_nodes().filter(|peer| !config.cluster.lacks_id(peer));
     for (key, address) in [("ip", &external.ip), ("tcpAddr", &external.tcp_addr), ("wsAddr", &external.ws_addr)] {
         let host = address.split_once("://").map_or(address.as_str(), |(_, rest)| rest);
         let host = host.rsplit_once(':').map_or(host, |(host, _)| host);

@@ -4,8 +4,8 @@
 //! (`docs/protocol/configuration.md`), with additional sections. The supervisor loads the configuration once and passes
 //! the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in the same way.
 //!
-//! Only these functions do I/O: [`Env::from_process`], [`load_file`], and those that read the state of the machine,
-//! such as [`DiskSpace::for_folder`], [`memory_limits`] and [`runtime_dir`].
+//! Only these functions do I/O: [`Env::from_process`], [`load_file`], [`load()`] for secrets in files, and those that
+//! read the state of the machine, such as [`DiskSpace::for_folder`], [`memory_limits`] and [`runtime_dir`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -14,12 +14,14 @@ mod section;
 
 mod access;
 mod check;
+mod cluster_nodes;
 mod disk;
 mod encoding;
 mod env;
 pub mod events;
 mod file;
 mod key_hints;
+mod kubernetes;
 mod load;
 mod machine;
 mod memory;
@@ -29,6 +31,7 @@ mod problem;
 mod relocate;
 mod runtime;
 mod schema;
+mod secret_file;
 mod shared_settings;
 pub mod signing;
 mod typos;
@@ -42,9 +45,13 @@ pub use machine::{local_ip_for, machine_ip};
 pub use memory::memory_limits;
 pub use problem::{ConfigError, Problem, Source};
 pub use relocate::relocate;
-pub use runtime::{RUNTIME_BASE_BYTES_MAX, RuntimeError, is_trusted_base, runtime_bases, runtime_dir};
+pub use runtime::{
+    RUNTIME_BASE_BYTES_MAX, RuntimeError, assigned_node_id, is_trusted_base, publish_node_id, runtime_bases,
+    runtime_dir,
+};
 pub use schema::*;
 pub use shared_settings::differing_settings;
 pub use value::{
-    ByteSize, HostPort, KeepZero, ListenAddr, Network, Orphans, ParseNetworkError, PeerNode, Restart, Role, Secret,
+    ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, Network, NodeIdSetting, Orphans, ParseNetworkError,
+    PeerNode, Restart, Role, Secret,
 };

@@ -1,11 +1,9 @@
-//! Addresses of this machine, and whether the node belongs to a cluster.
+//! Addresses of this machine.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
-
-use crate::schema::Cluster;
 
 /// Returns the address that this machine uses to reach `remote`. No packet is sent.
 ///
@@ -51,32 +49,9 @@ fn lan_address(routes: &str, is_physical: impl Fn(&str) -> bool) -> Option<Socke
     networks.iter().find(|(physical, _)| *physical).or(networks.first()).map(|(_, address)| *address)
 }
 
-impl Cluster {
-    /// True when the configuration names other nodes, or allows them to join. Otherwise the node is alone.
-    pub fn is_multi_node(&self) -> bool {
-        !self.token.is_empty() || self.seed.iter().chain(&self.init_nodes).any(|peer| peer.id != self.node_id)
-    }
-
-    /// True when another node creates the cluster: this node has a seed, or another initial node has a lower number.
-    pub fn joins_existing(&self) -> bool {
-        self.seed.iter().any(|peer| peer.id != self.node_id)
-            || self.init_nodes.iter().any(|peer| peer.id < self.node_id)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::PeerNode;
-
-    #[test]
-    fn lowest_node_id_creates_the_cluster() {
-        let peer = |id| PeerNode { id, ..PeerNode::default() };
-        let cluster = |node_id| Cluster { node_id, init_nodes: vec![peer(1001), peer(1002)], ..Cluster::default() };
-        assert_eq!([1001, 1002].map(|id| cluster(id).joins_existing()), [false, true]);
-        assert!(Cluster { seed: vec![peer(1002)], ..cluster(1001) }.joins_existing());
-        assert!(!Cluster::default().joins_existing());
-    }
 
     #[cfg(target_endian = "little")]
     #[test]

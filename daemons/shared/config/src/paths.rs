@@ -64,12 +64,12 @@ pub(crate) fn resolve(
     // The demo gives tokens to anonymous visitors.
     config.demo.on &= is_explicit("demo.on") || config.mode != Mode::Release && !config.token_auth_on;
     // Do not warn in a container whose configuration does not mention the demo, because only published ports can be
-    // reached.
+    // reached. That is not so in Kubernetes.
     let is_demo_explicit = is_explicit("demo.on") || is_explicit("demo.addr");
     if config.demo.on
         && !config.demo.addr.0.ip().is_loopback()
         && !is_explicit("demo.kill")
-        && (is_demo_explicit || !in_container)
+        && (is_demo_explicit || !in_container || env.is_kubernetes())
     {
         warnings.push(format!(
             "whoever reaches {} can use the chat demo, which gives out tokens: set demo.on: false to close it, \

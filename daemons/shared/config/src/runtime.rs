@@ -1,6 +1,7 @@
 //! Folder for the sockets of a node (`docs/protocol/configuration.md` §5).
 
-use std::fs::Metadata;
+use std::fs::{self, Metadata};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +10,9 @@ use crate::schema::Config;
 
 /// Maximum length of the base folder, because socket paths are limited to 107 bytes. Unit: bytes.
 pub const RUNTIME_BASE_BYTES_MAX: usize = 60;
+
+/// File in the runtime folder in which the cluster daemon publishes an id that the cluster has assigned.
+const NODE_ID_FILE: &str = "node-id";
 
 /// There is no usable runtime folder.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,9 +36,9 @@ pub fn runtime_bases(config: &Config, env: &Env, uid: u32) -> Vec<PathBuf> {
     bases
 }
 
-/// Returns the runtime folder of the node: `<base>/<nodeId>`. `is_usable` returns true if a base folder exists or can
-/// be created, and this process can write to it. If none is usable, the last one is returned. The caller must create
-/// the folder with mode 0700 and check its owner.
+/// Returns the runtime folder of the node: `<base>/<nodeId>`, also if that is `auto`. `is_usable` returns true if a
+/// base folder exists or can be created, and this process can write to it. If none is usable, the last one is returned.
+/// The caller must create the folder with mode 0700 and check its owner.
 ///
 /// A base folder that systemd removes when the user logs out ([`is_removed_at_logout`]) is used only if the node's
 /// folder already exists in it.
@@ -57,6 +61,39 @@ pub fn runtime_dir(
         return Err(RuntimeError::TooLong(base));
     }
     Ok(base.join(node))
+}
+
+/// Publishes the id of a node with `cluster.nodeId: auto` for its other processes.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn publish_node_id(runtime_dir: &Path, id: u16) -> io::Result<()> {
+    let temp_path = runtime_dir.join(NODE_ID_FILE).with_extension("new");
+    fs::write(&temp_path, id.to_string())?;
+    fs::rename(temp_path, runtime_dir.join(NODE_ID_FILE))
+}
+
+/// Id that [`publish_node_id`] has written. `None`: the node has none yet, or its id is fixed.
+pub fn assigned_node_id(runtime_dir: &Path) -> Option<u16> {
+    fs::read_to_string(runtime_dir.join(NODE_ID_FILE)).ok()?.parse().ok()
+}
+
+impl Config {
+    /// Id of the node that runs in this runtime folder. `None`: the cluster has not assigned it yet.
+    pub fn current_node_id(&self, runtime_dir: &Path) -> Option<u16> {
+        self.cluster.node_id.configured().or_else(|| assigned_node_id(runtime_dir))
+    }
+
+    /// Takes over the assigned id, if there is one. A process that starts together with the cluster daemon finds it in
+    /// the identity file (`docs/storage.md`).
+    pub fn resolve_node_id(&mut self, runtime_dir: &Path) {
+        let stored_id = || {
+            let identity = fs::read_to_string(self.data_path().join("cluster/identity")).ok()?;
+            identity.lines().find_map(|line| line.strip_prefix("node ")?.parse().ok())
+        };
+        self.cluster.node_id.id =
+            self.current_node_id(runtime_dir).or_else(stored_id).unwrap_or(self.cluster.node_id.id);
+    }
 }
 
 /// True when no other user can have created this base folder. In `/tmp`, every user can create a folder with any name

@@ -5,12 +5,16 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+mod cluster_tokens;
 mod keep_zero;
 mod network;
+mod node_id;
 mod secret;
 
+pub use cluster_tokens::ClusterTokens;
 pub use keep_zero::KeepZero;
 pub use network::{Network, ParseNetworkError};
+pub use node_id::NodeIdSetting;
 pub use secret::Secret;
 
 /// Text of a key: one scalar or a list.
@@ -39,6 +43,13 @@ impl RawValue {
     }
 }
 
+/// Number of entries of a key that is a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SecretKind {
+    Single,
+    List,
+}
+
 /// Value of a key. Where the original treats an empty text or 0 as "not set", `set` returns `Ok(false)`.
 pub(crate) trait Value: fmt::Debug + Any {
     /// Parses the value from text. `Ok(false)`: not set, so the default stays. `Err`: the allowed values.
@@ -48,6 +59,10 @@ pub(crate) trait Value: fmt::Debug + Any {
     /// True when the value must not be shown.
     fn is_secret(&self) -> bool {
         false
+    }
+    /// Set for a type that holds secrets, even while it is empty. Such a key can be read from a file of its own.
+    fn secret_kind(&self) -> Option<SecretKind> {
+        None
     }
     /// True for an optional key, which has no default.
     fn is_optional(&self) -> bool {
@@ -174,6 +189,9 @@ impl<T: ListItem> Value for Vec<T> {
     }
     fn is_secret(&self) -> bool {
         T::SECRET
+    }
+    fn secret_kind(&self) -> Option<SecretKind> {
+        T::SECRET.then_some(SecretKind::List)
     }
     fn blank(&self) -> Box<dyn Value> {
         Box::new(Self::new())
@@ -365,6 +383,12 @@ pub struct HostPort {
 }
 
 impl HostPort {
+    /// Parses the address of a node, whose port may be left out. A plain number is an id, not an address.
+    pub fn parse_cluster_addr(text: &str) -> Option<Self> {
+        let addr = Self::parse(text).or_else(|| Self::parse(&format!("{text}:{CLUSTER_PORT_DEFAULT}")))?;
+        addr.host.parse::<u32>().is_err().then_some(addr)
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let (host, port) = text.rsplit_once(':')?;
@@ -382,10 +406,10 @@ impl fmt::Display for HostPort {
 
 impl_value! { HostPort: "a reachable address such as 10.0.0.1:11110", HostPort::parse, ToString::to_string; }
 
-/// Another member of the cluster. Text: `id@host:port`. Without a port, the default port of the cluster is used.
+/// Another member of the cluster. Text: `[id@]host:port`. Without a port, the default port of the cluster is used.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PeerNode {
-    /// Node id, 1..=1023.
+    /// Node id, 1..=1023. 0: the entry has none.
     pub id: u16,
     /// Cluster address.
     pub addr: HostPort,
@@ -395,15 +419,16 @@ pub struct PeerNode {
 pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 11110;
 
 impl ListItem for PeerNode {
-    const ALLOWED: &'static str = "nodes as id@host:port, id from 1 to 1023";
+    const ALLOWED: &'static str = "nodes as host:port or id@host:port, id from 1 to 1023";
     fn parse(text: &str) -> Option<Self> {
-        let (id, addr) = text.split_once('@')?;
-        let id = id.parse().ok().filter(|id| (1..=1023).contains(id))?;
-        let addr = HostPort::parse(addr).or_else(|| HostPort::parse(&format!("{addr}:{CLUSTER_PORT_DEFAULT}")))?;
-        Some(Self { id, addr })
+        let (id, addr) = match text.split_once('@') {
+            Some((id, addr)) => (id.parse().ok().filter(|id| (1..=1023).contains(id))?, addr),
+            None => (0, text),
+        };
+        Some(Self { id, addr: HostPort::parse_cluster_addr(addr)? })
     }
     fn show(&self) -> String {
-        format!("{}@{}", self.id, self.addr)
+        if self.id == 0 { self.addr.to_string() } else { format!("{}@{}", self.id, self.addr) }
     }
 }
 

@@ -199,12 +199,13 @@ impl Launch {
         };
         let reexec_state = ReexecState::with_rollback(original_fds, handover);
         let config = fds.take("config").ok_or(LaunchError::Missing("descriptor config"))?;
-        let config = Config::from_json(&read_sealed(config, "config")?)?;
+        let mut config = Config::from_json(&read_sealed(config, "config")?)?;
         if !fds.contains("health") {
             return Err(LaunchError::Missing("descriptor health"));
         }
         let slots = parse_slots(env.get("WK_SLOTS").unwrap_or_default(), instance.slot);
         let runtime_dir = PathBuf::from(var("WK_RUNTIME")?);
+        config.resolve_node_id(&runtime_dir);
         let config = Arc::new(config);
         Ok(Self {
             instance,
@@ -229,7 +230,8 @@ impl Launch {
             }
             _ => NamedFds::default(),
         };
-        let (loaded, dir) = load_config_and_dir(args, env)?;
+        let (mut loaded, dir) = load_config_and_dir(args, env)?;
+        loaded.config.resolve_node_id(&dir);
         create_private_dir(&dir)?;
         let mut launch = Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.config), &dir)?;
         launch.is_systemd_native = true;

@@ -44,7 +44,8 @@ pub struct NodeOptions {
 #[derive(Debug)]
 pub struct Node {
     dir: tempfile::TempDir,
-    node_id: u16,
+    /// `cluster.nodeId`: a number, or `auto`.
+    node_id: String,
     /// Machine on which the node runs. `None`: the host.
     machine: Option<Machine>,
     env: Vec<(String, String)>,
@@ -163,7 +164,7 @@ impl Node {
         let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         Ok(Self {
             dir,
-            node_id: configured_id.and_then(|id| id.parse().ok()).unwrap_or(NODE_ID),
+            node_id: configured_id.map_or_else(|| NODE_ID.to_string(), |id| id.trim().to_owned()),
             machine,
             env,
             supervisor,
@@ -177,7 +178,7 @@ impl Node {
 
     /// Returns the runtime folder of this node.
     pub fn runtime_dir(&self) -> PathBuf {
-        self.dir.path().join("r").join(self.node_id.to_string())
+        self.dir.path().join("r").join(&self.node_id)
     }
 
     /// Returns the supervisor's output and the last lines of all logs, for messages of failing tests.

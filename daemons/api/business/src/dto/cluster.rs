@@ -8,6 +8,16 @@ use super::RequestedChannel;
 use super::decode::request;
 
 request! {
+    /// `POST /cluster/nodes/remove`.
+    #[schema(example = json!({"address": "10.0.0.5:11110"}))]
+    RemoveNode as "" {
+        /// Address of the node for other nodes, as `wkctl nodes` shows it.
+        #[schema(min_length = 1)]
+        address: String,
+    }
+}
+
+request! {
     /// `POST /cluster/{slots,channels}/…/migrate`.
     #[schema(example = json!({"migrate_from": 1001, "migrate_to": 1002}))]
     #[schema(as = Migrate)]

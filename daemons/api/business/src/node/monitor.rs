@@ -41,6 +41,8 @@ pub trait Monitor: Send + Sync + 'static {
     async fn drop_tag(&self, channel: cluster::ChannelRef) -> Result<(), NodeError>;
     /// Nodes of the cluster, and the state of the cluster.
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError>;
+    /// Makes the next step of the removal of the node with this address. UNAVAILABLE: it is not complete yet.
+    async fn remove_node(&self, address: String) -> Result<(), tonic::Status>;
     /// Named locks of the cluster.
     fn locks(&self) -> &dyn LockClient;
     /// The replicated logs of the cluster daemon.
@@ -135,6 +137,10 @@ impl Monitor for LiveMonitor {
 
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError> {
         Ok(self.owners.nodes().await?)
+    }
+
+    async fn remove_node(&self, address: String) -> Result<(), tonic::Status> {
+        self.owners.remove_node(address).await
     }
 
     async fn raft_groups(&self) -> Result<cluster::StatusReply, NodeError> {

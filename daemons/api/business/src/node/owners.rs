@@ -225,6 +225,16 @@ impl Owners {
         await_response(instance, NodesClient::new(grpc).list(NodesRequest {})).await
     }
 
+    /// Asks the cluster daemon to remove the node with this address.
+    ///
+    /// # Errors
+    /// UNAVAILABLE until the removal is complete.
+    pub async fn remove_node(&self, address: String) -> Result<(), tonic::Status> {
+        let (_, grpc) = self.cluster_grpc_channel().map_err(|err| tonic::Status::unavailable(err.to_string()))?;
+        let request = wk_proto::cluster::v1::RemoveRequest { node: 0, address };
+        locks::await_reply(NodesClient::new(grpc).remove(request)).await.map(drop)
+    }
+
     /// Reads entries of one of the replicated logs.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ use super::Api;
 use crate::http::auth::{InternalRequest, OperatorName};
 
 /// Routes that are recorded, in addition to those that need a right.
-const AUDITED_PATHS: [&str; 20] = [
+const AUDITED_PATHS: [&str; 21] = [
     "/channel/info",
     "/channel/delete",
     "/channel/blacklist_add",
@@ -28,6 +28,7 @@ const AUDITED_PATHS: [&str; 20] = [
     "/channel/blacklist_remove_all",
     "/channel/messages/clear",
     "/channel/retention",
+    "/cluster/nodes/remove",
     "/messages/delete",
     "/user/ban",
     "/user/device_quit",

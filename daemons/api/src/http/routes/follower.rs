@@ -21,10 +21,10 @@ use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
-use super::system::{self, RouteQuery};
+use super::system::{self, ReadyQuery, RouteQuery};
 use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
 use crate::http::auth::{AuthConfig, require_token};
-use crate::http::readiness::follower_readiness;
+use crate::http::readiness::{Readiness, follower_readiness};
 use crate::limits::{CLIENT_EDIT_BYTES_MAX, PROXY_PROBE_TIMEOUT, PROXY_TIMEOUT};
 use crate::proxy::{NODE_ID_HEADER, Port, Proxy};
 
@@ -35,7 +35,9 @@ pub struct FollowerState {
     pub proxy: Proxy,
     /// Authentication of the requests that are answered here.
     pub auth: AuthConfig,
-    /// Folder with the file that contains this node's addresses for clients.
+    /// Settings with this node's addresses for clients.
+    pub config: Arc<wk_config::Config>,
+    /// Folder with the lease file.
     pub runtime_dir: Arc<PathBuf>,
     /// The node table.
     pub table: NodeTableWatch,
@@ -114,19 +116,18 @@ async fn forward_probe(port: Port, state: FollowerState, request: Request) -> Re
 }
 
 /// Answers whether this node accepts clients, and whether the daemons that they need are running.
-async fn readyz(State(state): State<FollowerState>) -> Response {
-    let (table, lease) = (state.table.get(), ServingLease::read(&state.runtime_dir));
-    system::readiness_response(follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &table), &table)
-        .await
+async fn readyz(State(state): State<FollowerState>, query: ReadyQuery) -> Response {
+    system::readiness_response(readiness(&state, &query), &state.table.get()).await
 }
 
 /// Like [`readyz`], but without details, for unauthenticated callers.
-async fn readyz_brief(State(state): State<FollowerState>) -> Response {
-    let lease = ServingLease::read(&state.runtime_dir);
-    system::brief_readiness_response(&follower_readiness(
-        lease.is_some_and(|lease| lease.accepts_clients()),
-        &state.table.get(),
-    ))
+async fn readyz_brief(State(state): State<FollowerState>, query: ReadyQuery) -> Response {
+    system::brief_readiness_response(&readiness(&state, &query))
+}
+
+fn readiness(state: &FollowerState, query: &ReadyQuery) -> Readiness {
+    let accepts_clients = ServingLease::read(&state.runtime_dir).is_some_and(|lease| lease.accepts_clients());
+    query.restrict(follower_readiness(accepts_clients, &state.table.get()), &state.runtime_dir)
 }
 
 /// Returns the metrics of this node's own daemons.
@@ -139,37 +140,33 @@ async fn metrics(State(state): State<FollowerState>) -> Response {
     diagnostics::metrics_response(&process_metrics)
 }
 
-/// Returns the lease with the client settings of this node, while it accepts clients.
+/// Returns the lease of this node, while it accepts clients.
 fn serving_lease(runtime_dir: &Path) -> Result<ServingLease, ApiError> {
     let lease = ServingLease::read(runtime_dir).filter(ServingLease::accepts_clients);
     lease.ok_or(ApiError::Unavailable("this node takes no clients now: ask another one"))
 }
 
 /// Returns the addresses for clients of this node, while it accepts any.
-fn addresses(runtime_dir: &Path, query: &RouteQuery) -> Result<Addresses, ApiError> {
-    let client_addrs = serving_lease(runtime_dir)?.client_addrs;
-    Ok(match query.wants_intranet() {
-        true => Addresses { tcp_addr: client_addrs.intranet_tcp, ..Addresses::default() },
-        false => Addresses {
-            tcp_addr: client_addrs.tcp,
-            ws_addr: client_addrs.ws,
-            wss_addr: client_addrs.wss,
-            tls_addr: client_addrs.tls,
-        },
-    })
+fn addresses(state: &FollowerState, query: &RouteQuery) -> Result<Addresses, ApiError> {
+    serving_lease(&state.runtime_dir)?;
+    if query.wants_intranet() {
+        return Ok(Addresses { tcp_addr: state.config.intranet.tcp_addr.clone(), ..Addresses::default() });
+    }
+    let [tcp_addr, ws_addr, wss_addr, tls_addr] = state.config.advertised_addrs(wk_config::machine_ip());
+    Ok(Addresses { tcp_addr, ws_addr, wss_addr, tls_addr })
 }
 
 async fn route(State(state): State<FollowerState>, query: RouteQuery) -> HandlerResult {
-    ok(&addresses(&state.runtime_dir, &query)?)
+    ok(&addresses(&state, &query)?)
 }
 
 async fn public_route(State(state): State<FollowerState>) -> HandlerResult {
-    ok(&addresses(&state.runtime_dir, &RouteQuery::default())?)
+    ok(&addresses(&state, &RouteQuery::default())?)
 }
 
 async fn route_batch(State(state): State<FollowerState>, query: RouteQuery, Utf8Body(body): Utf8Body) -> HandlerResult {
     let uids: Vec<String> = parse_or_malformed(&body).await?;
-    let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = addresses(&state.runtime_dir, &query)?;
+    let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = addresses(&state, &query)?;
     ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])
 }
 
@@ -178,22 +175,17 @@ mod tests {
     use axum::body::{Body, to_bytes};
     use tokio::sync::watch;
     use tower::ServiceExt;
-    use wk_proto::peer::v1 as pb;
 
     use super::*;
 
     /// Creates a port of a node that accepts clients.
     fn test_router(port: Port) -> (tempfile::TempDir, Router) {
         let folder = tempfile::tempdir().unwrap();
-        let client_addrs = pb::Addresses {
-            tcp: "10.0.0.1:5100".into(),
-            intranet_tcp: "192.168.0.1:5100".into(),
-            ..pb::Addresses::default()
-        };
+        let mut config = wk_config::Config::default();
+        (config.external.tcp_addr, config.intranet.tcp_addr) = ("10.0.0.1:5100".into(), "192.168.0.1:5100".into());
         ServingLease::write(
             Some(&ServingLease {
                 serving_node: 1001,
-                client_addrs,
                 expires_at_ms: u64::MAX,
                 can_deliver: true,
                 ..ServingLease::default()
@@ -209,7 +201,13 @@ mod tests {
             AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() },
             "api@0".parse().unwrap(),
         );
-        (folder, router(port, FollowerState { proxy, auth, runtime_dir, table, instance, metrics, registry }))
+        (
+            folder,
+            router(
+                port,
+                FollowerState { proxy, auth, config: config.into(), runtime_dir, table, instance, metrics, registry },
+            ),
+        )
     }
 
     /// The port for clients is public: nobody there has the manager token, and addresses of the internal network are

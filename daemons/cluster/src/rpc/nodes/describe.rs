@@ -9,7 +9,7 @@ use wk_proto::peer::v1::State;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use crate::limits::CLOCK_SKEW_MS_MAX;
+use crate::limits::{CLOCK_SKEW_MS_MAX, UNREACHABLE_AFTER};
 use crate::node::members::{Member, Members};
 use crate::peer::PeerStatus;
 use crate::peer::processes::is_gateway;
@@ -26,6 +26,18 @@ pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: 
         .then(|| format!("is unreachable at {}: {}", member.address, peer.connect_error));
     let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreached.get(&u32::from(local_id.0)));
     outbound.into_iter().chain(inbound.map(|reason| format!("cannot reach node {local_id}: {reason}"))).collect()
+}
+
+/// Reports a member that one of the `peers` has refused, because it asked to join again with its old id.
+pub(super) fn emptied_problem<'a>(member: &Member, peers: impl Iterator<Item = &'a PeerStatus>) -> Option<String> {
+    let id = member.id;
+    let current = peers.filter(|peer| peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER));
+    current.filter_map(|peer| peer.last_state.as_ref()).any(|state| state.emptied.contains(&id.0.into())).then(|| {
+        format!(
+            "came back with an empty data folder, and was refused: run `wkctl nodes remove {id}`, and set its \
+             cluster.nodeId to auto or to a new id"
+        )
+    })
 }
 
 /// Other problems of a member that do not go away by themselves.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::clock::millis;
+use wk_proto::cluster::v1 as pb;
 use wk_types::NodeId;
 
 use crate::limits::{FORCED_RECONNECT_COOLDOWN, UNREACHABLE_AFTER};
@@ -67,6 +69,23 @@ pub(super) fn removal_blocker(
     })
 }
 
+/// Explains why an earlier join or removal is not complete yet. The node that is `leaving` need not be complete. While
+/// any node is unreachable there is nothing to wait for, because votes and replicas may only settle after its removal.
+pub(super) fn incomplete_replicas(status: &pb::NodesReply, leaving: Option<NodeId>) -> Option<String> {
+    let is_reachable = |node: &pb::NodeState| node.silent_ms.is_some_and(|ms| ms <= millis(UNREACHABLE_AFTER));
+    let is_leaving = |node: &pb::NodeState| leaving.is_some_and(|id| node.id == u32::from(id.0));
+    if !status.nodes.iter().all(is_reachable) {
+        return None;
+    }
+    if let Some(voter) = status.votes.iter().find(|id| status.nodes.iter().all(|node| node.id != **id)) {
+        return Some(format!("the votes of the removed node {voter} are still moving"));
+    }
+    if let Some(node) = status.nodes.iter().find(|node| !node.whole && !is_leaving(node)) {
+        return Some(format!("the replicas of node {} are not complete yet", node.id));
+    }
+    (status.shards_moving > 0).then(|| format!("the replicas of {} shards are still moving", status.shards_moving))
+}
+
 /// Explains why no other node can serve now. `is_reachable`: whether a node is reachable.
 pub(super) fn failover_blocker(members: &Members, is_reachable: impl Fn(NodeId) -> bool) -> Option<String> {
     let mut reasons = Vec::new();
@@ -100,6 +119,20 @@ mod tests {
     use wk_proto::peer::v1::State;
 
     use super::*;
+
+    #[test]
+    fn removal_waits_for_votes_and_replicas_unless_a_node_is_away() {
+        let node = |id, whole, silent_ms| pb::NodeState { id, whole, silent_ms, ..pb::NodeState::default() };
+        let waits = |third, votes: &[u32], leaving: Option<u16>| {
+            let nodes = vec![node(1, true, Some(0)), node(2, true, Some(0)), third];
+            let status = pb::NodesReply { nodes, votes: votes.to_vec(), ..pb::NodesReply::default() };
+            incomplete_replicas(&status, leaving.map(NodeId)).is_some()
+        };
+        assert!(!waits(node(3, true, Some(0)), &[1, 2, 3], None));
+        assert!(waits(node(3, true, Some(0)), &[1, 2, 4], None), "node 4 still votes");
+        assert!(waits(node(3, false, Some(0)), &[1], Some(2)) && !waits(node(3, false, Some(0)), &[1], Some(3)));
+        assert!(!waits(node(3, false, None), &[1, 2, 4], None), "node 3 cannot take the vote of node 4");
+    }
 
     #[test]
     fn only_serving_node_forces_reconnect_and_is_rate_limited() {

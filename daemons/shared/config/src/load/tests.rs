@@ -61,7 +61,7 @@ fn flag_beats_environment_beats_file() {
         ..Inputs::default()
     };
     let config = load(&inputs).unwrap().config;
-    assert_eq!(config.cluster.node_id, 8);
+    assert_eq!(config.cluster.node_id.id, 8);
     assert_eq!(config.addr, ListenAddr::any(1));
     assert_eq!(config.workers.channel, 3);
     assert!(!config.manager.on);

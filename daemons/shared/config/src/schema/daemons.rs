@@ -3,26 +3,30 @@
 use std::time::Duration;
 
 use super::{SIZE_MAX, TIME_MAX, hours, millis, secs};
-use crate::value::{ByteSize, HostPort, KeepZero, ListenAddr, Orphans, PeerNode, Restart, Role, Secret, named_enum};
+use crate::value::{
+    ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, Restart, Role, Secret,
+    named_enum,
+};
 
 section! {
     /// Cluster.
     Cluster {
-        /// Id of this node. Default 1001.
-        node_id: u16 = 1001, "nodeId", 1..=1023;
+        /// Id of this node, or `auto`: the cluster assigns it. Default 1001.
+        node_id: NodeIdSetting = NodeIdSetting::default(), "nodeId";
         /// Address for connections of other nodes. Default `0.0.0.0:11110`.
         addr: ListenAddr = ListenAddr::any(11110), "addr";
         /// Address at which other nodes reach this one; empty: derived from `addr`.
         server_addr: Option<HostPort> = None, "serverAddr";
         /// No effect. In the original: base URL for HTTP requests that are forwarded between nodes.
         api_url: String = String::new(), "apiUrl";
-        /// Initial members; empty: a cluster of one node. Only read when the cluster is created.
+        /// Initial members; empty: a cluster of one node. Other nodes use them as seeds.
         init_nodes: Vec<PeerNode> = Vec::new(), "initNodes";
         /// Members of an existing cluster through which this node joins.
         seed: Vec<PeerNode> = Vec::new(), "seed";
         /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes.
-        /// Empty: only the nodes of `initNodes` can join.
-        token: Secret = Secret::default(), "token";
+        /// Empty: only the nodes of `initNodes` can join. A list of two changes the token: the first is sent, and both
+        /// are accepted.
+        token: ClusterTokens = ClusterTokens::default(), "token";
         /// No effect: every node has a replica of all data. Default replica.
         role: Role = Role::Replica, "role";
         /// Number of buckets, which is always 1024. COMPAT: files of the original have 64 or another number, which has

@@ -53,7 +53,9 @@ fn empty_text_keeps_the_default() {
     let mut nodes: Vec<PeerNode> = Vec::new();
     assert_eq!(nodes.set(&text("1@a:1 2@b:2")), Ok(true));
     assert_eq!(nodes.len(), 2);
-    assert!(nodes.set(&text("1@a:1 nonsense")).is_err());
+    for nonsense in ["1@a:1 x@b:2", "1001", "0@a:1"] {
+        assert!(nodes.set(&text(nonsense)).is_err(), "{nonsense}");
+    }
 }
 
 #[test]

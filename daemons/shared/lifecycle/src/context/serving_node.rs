@@ -40,7 +40,7 @@ pub struct ServingLease {
     /// End of the lease. Until then this node is guaranteed to be the serving node, or to be connected to it.
     /// The clock is [`monotonic_ms`], which all processes of a machine share.
     pub expires_at_ms: u64,
-    /// Addresses of this node for clients, as its `/route` returns them.
+    /// Addresses of this node for clients. UNTIL 0.5: only the api of 0.3 reads them, for `/route`.
     pub client_addrs: Addresses,
     /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
     pub session_losses: u32,
@@ -52,6 +52,11 @@ pub struct ServingLease {
     /// True when the api of this node may answer requests itself: its replicas are in sync, it can store, and it has
     /// the settings of the serving node.
     pub can_answer: bool,
+    /// True from the start of the cluster daemon until this node first has all its replicas and votes, and has caught
+    /// up with the other nodes.
+    pub is_catching_up: bool,
+    /// True when this node was removed from the cluster, so that no request needs to wait for a serving node.
+    pub is_removed: bool,
 }
 
 impl ServingLease {
@@ -61,7 +66,10 @@ impl ServingLease {
     }
 
     /// Like [`ServingLease::read`], but returns an error when the lease file cannot be read.
-    fn try_read(runtime_dir: &Path) -> io::Result<Option<Self>> {
+    ///
+    /// # Errors
+    /// The lease file exists and cannot be read.
+    pub fn try_read(runtime_dir: &Path) -> io::Result<Option<Self>> {
         match fs::read_to_string(runtime_dir.join(LEASE_FILE)) {
             Ok(text) => Ok(Self::parse(&text)),
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -86,7 +94,8 @@ impl ServingLease {
         let serving_term = next_number();
         let expires_at_ms = next_number();
         let session_losses = u32::try_from(next_number()).unwrap_or(0);
-        let [can_deliver, is_distributed, can_answer] = [(); 3].map(|()| next_number() == 1);
+        let [can_deliver, is_distributed, can_answer, is_catching_up, is_removed] =
+            [(); 5].map(|()| next_number() == 1);
         Some(Self {
             serving_node,
             serving_term,
@@ -96,6 +105,8 @@ impl ServingLease {
             can_deliver,
             is_distributed,
             can_answer,
+            is_catching_up,
+            is_removed,
         })
     }
 
@@ -108,15 +119,16 @@ impl ServingLease {
         let Some(lease) = lease else { return ignore_not_found(fs::remove_file(path)) };
         let Self { serving_node, serving_term, expires_at_ms, session_losses, .. } = lease;
         let Addresses { tcp, ws, wss, tls, intranet_tcp } = &lease.client_addrs;
-        let [can_deliver, is_distributed, can_answer] =
-            [lease.can_deliver, lease.is_distributed, lease.can_answer].map(u8::from);
+        let [can_deliver, is_distributed, can_answer, is_catching_up, is_removed] =
+            [lease.can_deliver, lease.is_distributed, lease.can_answer, lease.is_catching_up, lease.is_removed]
+                .map(u8::from);
         // Not synced: the lease is renewed often, and means nothing after a reboot.
         file::replace_unsynced(
             &path,
             MODE_DEFAULT,
             format!(
                 "{serving_node}\n{tcp}\n{ws}\n{wss}\n{tls}\n{intranet_tcp}\n{serving_term}\n{expires_at_ms}\n\
-                 {session_losses}\n{can_deliver}\n{is_distributed}\n{can_answer}\n"
+                 {session_losses}\n{can_deliver}\n{is_distributed}\n{can_answer}\n{is_catching_up}\n{is_removed}\n"
             ),
         )
     }
@@ -168,8 +180,19 @@ impl Context {
     /// True when this daemon has begun to work, and may not continue.
     fn is_superseded(&self) -> bool {
         let (Some(start), Some(lease)) = (self.inner.start_lease.get(), self.current_lease()) else { return false };
-        !lease.continues(start, self.instance().daemon, self.config().cluster.node_id)
+        !lease.continues(start, self.instance().daemon, self.config().cluster.node_id.id)
             || self.inner.singleton_term.get().is_some_and(|term| *term != lease.serving_term)
+    }
+
+    /// Exits if the node has got another id since this process started. The cluster daemon itself publishes the id.
+    #[expect(clippy::exit, reason = "this process has done no work with the new id, and may do none with the old one")]
+    fn restart_if_node_id_changed(&self) {
+        let current_id =
+            self.config().current_node_id(self.runtime_dir()).filter(|_| self.instance().daemon != Daemon::Cluster);
+        if let Some(node) = current_id.filter(|id| *id != self.config().cluster.node_id.id) {
+            tracing::info!(node, "the cluster has assigned an id to this node: this daemon restarts with it");
+            std::process::exit(Exit::Superseded.code().into());
+        }
     }
 
     /// Waits for the activation, if the configuration names other nodes. Returns the lease if this daemon has to stand
@@ -190,8 +213,9 @@ impl Context {
     /// # Errors
     /// The lease, if this daemon has to stand by.
     pub fn try_begin_work(&self) -> Result<(), Box<ServingLease>> {
+        self.restart_if_node_id_changed();
         let lease = match self.current_lease() {
-            Some(lease) if !lease.permits(self.instance().daemon, self.config().cluster.node_id) => {
+            Some(lease) if !lease.permits(self.instance().daemon, self.config().cluster.node_id.id) => {
                 return Err(Box::new(lease));
             }
             lease => lease.unwrap_or_default(),
@@ -216,7 +240,7 @@ impl Context {
     /// Safe.
     pub async fn wait_until_serving(&self) {
         while let Some(lease) = self.current_lease() {
-            if lease.is_held_by(self.config().cluster.node_id) {
+            if lease.is_held_by(self.config().cluster.node_id.id) {
                 self.inner.singleton_term.get_or_init(|| lease.serving_term);
                 return;
             }
@@ -245,7 +269,7 @@ impl Context {
         while let Err(lease) = self.try_begin_work() {
             if reported_node != Some(lease.serving_node) {
                 let text = match lease.serving_node {
-                    local_id if local_id == self.config().cluster.node_id => {
+                    local_id if local_id == self.config().cluster.node_id.id => {
                         "ready: waits for a majority of the nodes".to_owned()
                     }
                     other if self.instance().daemon == Daemon::Gateway => {
@@ -280,6 +304,7 @@ impl Context {
         }
         loop {
             sleep(POLL_INTERVAL).await;
+            self.restart_if_node_id_changed();
             if self.is_superseded() {
                 return;
             }
@@ -314,7 +339,7 @@ where
 mod tests {
     use std::sync::Arc;
 
-    use wk_config::{Config, Secret};
+    use wk_config::{ClusterTokens, Config};
 
     use super::*;
     use crate::launch::Launch;
@@ -349,7 +374,8 @@ mod tests {
         let earlier_text = "1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n3\n9\n0\n1\n";
         fs::write(folder.path().join(LEASE_FILE), earlier_text).unwrap();
         assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
-        let lease = ServingLease { is_distributed: true, can_answer: true, ..new_lease(1001, 3, 9) };
+        let lease =
+            ServingLease { is_distributed: true, can_answer: true, is_catching_up: true, ..new_lease(1001, 3, 9) };
         ServingLease::write(Some(&lease), folder.path()).unwrap();
         assert_eq!(ServingLease::read(folder.path()), Some(lease));
         let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
@@ -376,7 +402,7 @@ mod tests {
     async fn daemon_works_only_while_its_node_serves() {
         let folder = tempfile::tempdir().unwrap();
         let mut config = Config::default();
-        (config.cluster.node_id, config.cluster.token) = (7, Secret::new("sixteen letters."));
+        (config.cluster.node_id.id, config.cluster.token) = (7, ClusterTokens::new(["sixteen letters."]));
         let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(config), folder.path()).unwrap();
         let context = Context::new(launch, &[], None);
         context.activate_and_allow_clients().await;

@@ -21,7 +21,7 @@ impl Owners {
     }
 }
 
-async fn await_reply<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+pub(super) async fn await_reply<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
     let result = timeout(CALL_DEADLINE, call).await.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
     result.map(Response::into_inner)
 }

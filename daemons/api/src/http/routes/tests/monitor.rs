@@ -96,6 +96,10 @@ impl Monitor for FakeMonitor {
         Ok(())
     }
 
+    async fn remove_node(&self, _: String) -> Result<(), tonic::Status> {
+        Ok(())
+    }
+
     async fn nodes(&self) -> Result<pb::NodesReply, NodeError> {
         Ok(pb::NodesReply {
             node: 1,

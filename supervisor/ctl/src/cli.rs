@@ -458,7 +458,7 @@ pub(crate) enum NodesCommand {
     /// other nodes are complete, and succeeds if no node has that address.
     Remove {
         /// Node id, or the address that `wkctl nodes` shows
-        #[arg(value_name = "ID|ADDRESS", value_parser = parse_node)]
+        #[arg(value_name = "NODE", value_parser = parse_node)]
         id: NodeRef,
     },
 }

@@ -24,17 +24,17 @@ use wk_types::{NodeId, features};
 
 use super::admission::Admission;
 use super::members::{Member, MemberChange, Members};
-use super::membership::{execute_step, next_step};
+use super::membership::{MembershipStep, execute_step, next_step};
 use super::shards::Shards;
 use super::state_machine::ClusterState;
-use super::{channel_group_id, lost_entries, replicas};
+use super::{NODE_GROUP, channel_group_id, lost_entries, replicas};
 use crate::append::WriteGate;
 use crate::channel::command::encode_record_loss;
 use crate::channel::restore_gap::RestoreHistory;
 use crate::config::PeerConfig;
 use crate::limits::{
     FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, RECONCILE_INTERVAL,
-    REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL,
+    REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL, UNREACHABLE_AFTER,
 };
 use crate::peer::{PeerAddress, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
 
@@ -230,8 +230,8 @@ impl Reconciler {
         shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
         let groups = shards.groups().list();
         let led_groups = groups.iter().filter(|group| group.is_leader());
-        let steps: Vec<_> =
-            led_groups.filter_map(|group| Some((group.clone(), next_step(&group.status(), members, *node)?))).collect();
+        let steps = led_groups.filter_map(|group| Some((group.clone(), next_step(&group.status(), members, *node)?)));
+        let steps: Vec<_> = steps.filter(|(group, step)| !self.hides_removal(group, step)).collect();
         stream::iter(steps)
             .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |(group, step)| execute_step(group, step))
             .await;
@@ -259,6 +259,16 @@ impl Reconciler {
         if shards.feature_level() >= features::LEVEL_EDITS {
             self.record_message_loss(members).await;
         }
+    }
+
+    /// Whether a step would disconnect a removed node before it has applied its removal. That node would keep its
+    /// clients for some seconds, although it can do nothing for them.
+    fn hides_removal(&self, group: &Group, step: &MembershipStep) -> bool {
+        let (NODE_GROUP, MembershipStep::RemoveLearner(id)) = (group.id(), step) else { return false };
+        let PeerStatus { silence, last_state, .. } = self.links().peer_status(*id);
+        let applied = last_state.and_then(|state| state.applied.first().copied());
+        silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
+            && applied.is_some_and(|applied| applied < group.applied_index())
     }
 
     /// Records in each channel group that this node leads that messages were lost because a majority of the nodes

@@ -185,7 +185,6 @@ impl Context {
     }
 
     /// Exits if the node has got another id since this process started. The cluster daemon itself publishes the id.
-    #[expect(clippy::exit, reason = "this process has done no work with the new id, and may do none with the old one")]
     fn restart_if_node_id_changed(&self) {
         let current_id =
             self.config().current_node_id(self.runtime_dir()).filter(|_| self.instance().daemon != Daemon::Cluster);

@@ -1,9 +1,10 @@
 //! Searches and lists that read many rows, for operators and backends. They never delay messages.
 //!
 //! [`find_messages()`] finds single messages of one channel, [`list_edited()`] lists edited messages, and
-//! [`search_messages()`] filters the messages of all channels. [`list_channels()`] and [`list_rows()`] list the rows of
-//! a bucket, and [`AgeCache`] lists the newest rows of all buckets. If other nodes keep some shards, each node reads
-//! the buckets that its handle of the database covers, and [`merge`] combines the pages.
+//! [`search_messages()`] filters the messages of all channels. [`TextSearch`] finds words, also for users.
+//! [`list_channels()`] and [`list_rows()`] list the rows of a bucket, and [`AgeCache`] lists the newest rows of all
+//! buckets. If other nodes keep some shards, each node reads the buckets that its handle of the database covers, and
+//! [`merge`] combines the pages.
 
 mod age_cache;
 mod by_activity;
@@ -20,6 +21,8 @@ mod msg_no_lookup;
 mod revalidate;
 mod search;
 mod sorted_scan;
+mod text_filter;
+mod text_search;
 
 pub use age_cache::AgeCache;
 pub use by_activity::list_by_activity;
@@ -31,3 +34,4 @@ pub(crate) use message_log::{MessageLog, decode_message, id_time_s};
 pub use revalidate::revalidate;
 pub(crate) use search::decode_channel;
 pub use search::{SearchMode, estimate_search_key, search_messages, search_timeout};
+pub use text_search::{TextSearch, merge_text_search};

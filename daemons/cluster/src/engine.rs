@@ -37,7 +37,7 @@ use crate::routing::{Barrier, Forwarder};
 use crate::rpc::admin::AdminService;
 use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
-use crate::rpc::{DataService, Dispatcher};
+use crate::rpc::{DataService, Dispatcher, TextSearchPool};
 
 pub(crate) use storage::wait_for_removal;
 use storage::{OpenedStorage, open_storage_and_links};
@@ -106,6 +106,7 @@ fn start_dispatcher(
         id_service,
         read_pool: ReadPool::start(READER_THREADS, Priority::Normal)?,
         search_pool: ReadPool::start(SEARCH_THREADS, Priority::Low)?,
+        text_search_pool: TextSearchPool::start()?,
         list_pool: ReadPool::start(1, Priority::Low)?,
         age_cache: Arc::default(),
         read_positions: Arc::default(),

@@ -109,6 +109,15 @@ pub const SEARCH_LIMIT_MAX: u32 = 1_000;
 pub const SEARCH_ROWS_MAX: usize = 10_000;
 /// Time limit of one search.
 pub const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a text search responds with the hits that it has.
+pub const TEXT_SEARCH_TIME_LIMIT: Duration = Duration::from_secs(1);
+/// Maximum size of the messages in the response to a text search, and of those that it buffers. Unit: bytes.
+pub const TEXT_SEARCH_REPLY_BYTES_MAX: usize = 4 << 20;
+/// A text search skips messages with a larger payload. Unit: bytes.
+pub const SEARCHED_PAYLOAD_BYTES_MAX: usize = 64 << 10;
+const _: () = assert!(2 * SEARCHED_PAYLOAD_BYTES_MAX < TEXT_SEARCH_REPLY_BYTES_MAX, "a page can hold any hit");
+/// Number of cancelled text searches that are remembered. A forgotten one runs until its time limit.
+pub const CANCELLED_SEARCHES_MAX: usize = 256;
 /// Time limit for one page of a list sorted by id. The caller waits for 2 s. Channels that were not reached in time
 /// come on the next page.
 pub const LIST_PAGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -168,6 +177,8 @@ pub const SLOW_READER_THREADS: usize = 2;
 /// Threads for searches through all channels. They are separate, so that reads of conversations do not wait for
 /// searches.
 pub const SEARCH_THREADS: usize = 1;
+/// Text searches get one thread for this many processors, and at least one.
+pub const PROCESSORS_PER_TEXT_SEARCH_THREAD: usize = 4;
 /// Maximum number of reads that wait for a reader thread. Further ones are refused with OVERLOADED.
 pub const READER_QUEUE_MAX: usize = 4_096;
 /// Groups that are opened in parallel at start. Source: `docs/cluster-internals.md` §4.

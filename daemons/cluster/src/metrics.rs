@@ -111,6 +111,28 @@ impl ApplyMetrics {
     }
 }
 
+/// Work of the threads for text searches.
+#[derive(Debug, Clone)]
+pub struct TextSearchMetrics {
+    /// Messages that were compared with a filter.
+    pub messages_read: IntCounter,
+    /// Unit: µs.
+    pub busy_micros: IntCounter,
+}
+
+impl TextSearchMetrics {
+    fn new(registry: &Registry) -> Self {
+        Self {
+            messages_read: registry
+                .counter("wk_cluster_search_messages_read_total", "Messages that text searches have read."),
+            busy_micros: registry.counter(
+                "wk_cluster_search_busy_microseconds_total",
+                "Total time of the threads for text searches. Unit: us.",
+            ),
+        }
+    }
+}
+
 /// Metrics of the log writer and the databases, read once a second.
 #[derive(Debug, Clone)]
 pub struct StoreMetrics {
@@ -256,12 +278,13 @@ pub struct Metrics {
     pub last_backup_time: IntGauge,
     /// Log writer and databases.
     pub store: StoreMetrics,
+    pub text_search: TextSearchMetrics,
     /// State of the cluster.
     pub cluster: ClusterMetrics,
 }
 
 /// Kinds of requests, in the order of `Request.op`.
-pub const REQUEST_KINDS: [&str; 29] = [
+pub const REQUEST_KINDS: [&str; 30] = [
     "append",
     "lookup",
     "read",
@@ -291,6 +314,7 @@ pub const REQUEST_KINDS: [&str; 29] = [
     "readers",
     "news",
     "current",
+    "text_search",
 ];
 
 /// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll
@@ -384,6 +408,7 @@ impl Metrics {
                 "Time of the last completed backup since 1970; 0: there is none. Unit: s.",
             ),
             store: Self::register_store(registry),
+            text_search: TextSearchMetrics::new(registry),
             cluster: ClusterMetrics::new(registry),
         }
     }

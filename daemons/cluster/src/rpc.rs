@@ -12,5 +12,7 @@ mod propose;
 mod raft_log;
 mod reads;
 mod routed;
+mod text_search;
 
 pub use data::{DataService, Dispatcher};
+pub use text_search::TextSearchPool;

@@ -13,7 +13,7 @@ use crate::limits::SAME_MSG_NO_ROWS_MAX;
 
 /// Maximum amount by which the timestamp of a message may be earlier than that of the previous message. This happens
 /// with messages imported from the original server, which assigned timestamps before sequence numbers. Unit: s.
-const TIME_REGRESSION_MAX_S: i64 = 60;
+pub(super) const TIME_REGRESSION_MAX_S: i64 = 60;
 
 /// Number of low bits in a message id that are not part of its time.
 pub(super) const ID_TIME_SHIFT: u32 = 22;

@@ -25,11 +25,11 @@ const READ_AHEAD_ROWS: (usize, usize) = (4, 256);
 
 /// Position of a message in the sort order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct SortKey {
-    time_s: i64,
+pub(super) struct SortKey {
+    pub(super) time_s: i64,
     /// Bucket and number of the channel.
-    channel: (u16, u64),
-    seq: u64,
+    pub(super) channel: (u16, u64),
+    pub(super) seq: u64,
 }
 
 impl From<SortKey> for pb::SearchKey {
@@ -253,7 +253,7 @@ impl<'a> Search<'a> {
             if self.matches_filter(&row.1) {
                 bytes += row.1.len();
                 reply.sort_keys.extend(next_key);
-                reply.messages.push(to_search_hit(source.channel.clone(), &row));
+                reply.messages.push(to_search_hit(source.channel.clone(), row.0, &row.1));
             }
             if let Some(row) = source.buffer.front() {
                 sources.insert(sort_key(&source.log, row)?, source);
@@ -384,7 +384,11 @@ impl MergeSource<'_> {
 }
 
 /// Position of the first message of a log after `from`.
-fn first_key_after(log: &MessageLog<'_>, from: Option<SortKey>, newer: bool) -> Result<Option<SortKey>, StoreError> {
+pub(super) fn first_key_after(
+    log: &MessageLog<'_>,
+    from: Option<SortKey>,
+    newer: bool,
+) -> Result<Option<SortKey>, StoreError> {
     let (channel_key, row) = ((log.bucket.index(), log.row.channel_number), &log.row);
     let seq = match from {
         None if newer => return Ok(None),
@@ -420,7 +424,7 @@ fn sort_key(log: &MessageLog<'_>, (seq, row): &SeqRow) -> Result<SortKey, StoreE
 fn newest_hits(found: BTreeMap<SortKey, (pb::ChannelRef, SeqRow)>, limit: usize) -> pb::SearchReply {
     let hits = found.into_iter().rev().take(limit);
     let (sort_keys, messages) =
-        hits.map(|(key, (channel, row))| (pb::SearchKey::from(key), to_search_hit(channel, &row))).unzip();
+        hits.map(|(key, (channel, (seq, row)))| (pb::SearchKey::from(key), to_search_hit(channel, seq, &row))).unzip();
     pb::SearchReply { messages, next: None, sort_keys }
 }
 
@@ -430,9 +434,9 @@ fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::Place {
     pb::Place { message_id, seq: seq_u32(*seq), channel: Some(channel.clone()) }
 }
 
-fn to_search_hit(channel: pb::ChannelRef, (seq, row): &SeqRow) -> pb::Found {
+pub(super) fn to_search_hit(channel: pb::ChannelRef, seq: u64, row: &[u8]) -> pb::Found {
     let mut record = BytesMut::with_capacity(12 + row.len());
-    StoredMessage::encode_from_row(&mut record, *seq, row);
+    StoredMessage::encode_from_row(&mut record, seq, row);
     pb::Found { channel: Some(channel), record: record.freeze() }
 }
 

@@ -160,6 +160,11 @@ impl Route {
                 let from = from.iter().filter(|from| start.is_none() && from.channel.is_some());
                 Self::Read(ReadSet::both(sorted(from.map(|from| shard(&from.channel)).chain([shard(channel)]))))
             }
+            Op::TextSearch(request) if request.all_channels => messages(all()),
+            Op::TextSearch(request) => {
+                let shards = request.channels.iter().map(|searched| shard(&searched.channel));
+                messages(sorted(shards.filter(|shard| scope.is_none_or(|scope| scope.contains(shard)))))
+            }
             Op::Channels(_) | Op::Search(_) => Self::Read(ReadSet::both(all())),
         }
     }

@@ -117,6 +117,10 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
             request,
             replies!(parts, Search).map(|(_, reply)| reply).collect(),
         )?),
+        Op::TextSearch(request) => ReplyResult::TextSearch(browse::merge_text_search(
+            request,
+            replies!(parts, TextSearch).map(|(_, reply)| reply).collect(),
+        )),
         Op::Channels(request) => {
             let pages = replies!(parts, Channels).map(|(_, reply)| reply).collect();
             ReplyResult::Channels(browse::merge_channels(request, pages)?)

@@ -25,7 +25,7 @@ use wk_store::DataDb;
 use wk_types::Bucket;
 use wk_types::features::{LEVEL_RETENTION, to_wire_level};
 
-use super::reads;
+use super::{TextSearchPool, reads};
 use crate::append::Appender;
 use crate::browse;
 use crate::channel::command::{CursorChange, encode_cursors};
@@ -59,6 +59,7 @@ pub struct Dispatcher {
     pub slow_read_pool: ReadPool,
     /// Threads for searches through all channels.
     pub search_pool: ReadPool,
+    pub text_search_pool: TextSearchPool,
     /// Thread for lists by age, so that a page of them does not wait for a search.
     pub list_pool: ReadPool,
     /// Cached times for lists by age.
@@ -235,7 +236,7 @@ impl Dispatcher {
             Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 browse::list_edited(db, &request).map(ReplyResult::Edited)
             }),
-            Op::Search(_) | Op::Newest(_) | Op::Channels(_) | Op::LoadCursors(_) => {
+            Op::Search(_) | Op::TextSearch(_) | Op::Newest(_) | Op::Channels(_) | Op::LoadCursors(_) => {
                 self.list(self.shards.db().clone(), op, responder);
             }
             Op::Find(request) => {
@@ -277,6 +278,7 @@ impl Dispatcher {
         match op {
             Op::LoadCursors(request) => self.load_cursors(&db, responder, request.consumer),
             Op::Search(_) => self.submit_search(&self.search_pool, db, responder, op),
+            Op::TextSearch(request) => self.search_text(&db, request, responder),
             Op::Channels(request) if !request.newest || request.through.is_none() => {
                 self.submit_read(&self.slow_read_pool, responder, move |_| {
                     browse::list_channels(&db, &request).map(ReplyResult::Channels)
@@ -532,6 +534,7 @@ fn request_kind_index(op: &Op) -> usize {
         Op::Readers(_) => 26,
         Op::ConversationSync(_) | Op::Changed(_) => 27,
         Op::Current(_) => 28,
+        Op::TextSearch(_) => 29,
     };
     debug_assert!(index < REQUEST_KINDS.len(), "every kind has a series");
     index

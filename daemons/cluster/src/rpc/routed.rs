@@ -88,7 +88,10 @@ impl Dispatcher {
                 Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
                 Route::Read(read_set) => {
                     let responder = responder.with_pin(self.shards.pin_replicas());
-                    let is_list = matches!(op, Op::Search(_) | Op::Channels(_) | Op::Newest(_) | Op::LoadCursors(_));
+                    let is_list = matches!(
+                        op,
+                        Op::Search(_) | Op::TextSearch(_) | Op::Channels(_) | Op::Newest(_) | Op::LoadCursors(_)
+                    );
                     let scope = is_list.then(|| {
                         self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count)))
                     });

@@ -72,6 +72,8 @@ pub struct DataDb {
     inner: Arc<Inner>,
     /// Whether reads fail instead of waiting for the disk.
     is_memory_only: bool,
+    /// Whether blocks that are read from files enter the block cache.
+    fills_cache: bool,
     /// For each bucket, whether lists and searches cover it. `None`: they cover all.
     scope: Option<Arc<[bool]>>,
 }
@@ -111,7 +113,7 @@ impl DataDb {
             install_lock: RwLock::new(()),
             flush_lock: Mutex::new(()),
         };
-        let this = Self { inner: Arc::new(inner), is_memory_only: false, scope: None };
+        let this = Self { inner: Arc::new(inner), is_memory_only: false, fills_cache: true, scope: None };
         this.check_format()?;
         snapshot::remove_orphan_folders(&this).map_err(|error| engine_error(path, &error))?;
         Ok(this)
@@ -142,6 +144,12 @@ impl DataDb {
     /// [`MEMORY_READ_BYTES_MAX`](crate::limits::MEMORY_READ_BYTES_MAX), fail with [`StoreError::NotInMemory`].
     pub fn memory_only(&self) -> Self {
         Self { is_memory_only: true, ..self.clone() }
+    }
+
+    /// Returns a handle for reads of very many rows, which would otherwise evict the rows that other requests need from
+    /// the block cache.
+    pub fn without_cache_fill(&self) -> Self {
+        Self { fills_cache: false, ..self.clone() }
     }
 
     /// Returns a handle for lists and searches to which other nodes contribute the remaining buckets. It still reads

@@ -407,3 +407,22 @@ async fn newest_first_lists_reflect_changes_immediately() {
     }
     node.close().await;
 }
+
+#[tokio::test]
+async fn cancellation_ends_only_the_text_search_with_its_id() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    store_sample_messages(&mut client, 6).await;
+    let search = |id, cancel| {
+        let filter = Some(pb::TextFilter::default());
+        Op::TextSearch(pb::TextSearchRequest { id, cancel, all_channels: true, filter, limit: 9, ..Default::default() })
+    };
+    client.call(search(7, true)).await.unwrap();
+    assert_eq!(client.call(search(7, false)).await.unwrap_err().code(), pb::Code::Overloaded);
+    let ReplyResult::TextSearch(reply) = client.call_with_retry(search(8, false)).await else {
+        unreachable!("no answer")
+    };
+    assert_eq!((reply.hits.len(), reply.next), (6, None));
+    node.close().await;
+}

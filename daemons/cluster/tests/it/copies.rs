@@ -66,6 +66,8 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
     };
     let channels = pb::ChannelsRequest { through: Some(1023), limit: 3, ..Default::default() };
     let search = pb::SearchRequest { limit: 7, ..Default::default() };
+    let text_search = pb::TextSearchRequest { filter: Some(Default::default()), limit: 7, ..Default::default() };
+    let searched = |channel| pb::SearchedChannel { channel: Some(channel), hidden_seq: 1 };
     let oldest = Some(pb::Place { message_id: ids[1], seq: 1, channel: None });
     let mut requests = vec![
         Op::Lookup(pb::LookupRequest {
@@ -86,6 +88,8 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
             page: Some(pb::AgePage { beside: 1, newer: true }),
             ..Default::default()
         }),
+        Op::TextSearch(pb::TextSearchRequest { all_channels: true, ..text_search.clone() }),
+        Op::TextSearch(pb::TextSearchRequest { channels: all().map(searched).collect(), ..text_search }),
         Op::Search(search.clone()),
         Op::Search(pb::SearchRequest { payload: b"ex".to_vec(), from: oldest, newer: true, ..search.clone() }),
         Op::Search(pb::SearchRequest { ids: Some(pb::IdRange { first: ids[2], last: ids[6] }), ..search.clone() }),
@@ -108,6 +112,10 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
         (Op::Search(request), ReplyResult::Search(reply)) => {
             reply.sort_keys.clear();
             reply.next.clone().map(|next| Op::Search(pb::SearchRequest { from: Some(next), ..request }))
+        }
+        (Op::TextSearch(request), ReplyResult::TextSearch(reply)) => {
+            reply.busy_us = 0;
+            reply.next.map(|next| Op::TextSearch(pb::TextSearchRequest { cursor: Some(next), ..request }))
         }
         (Op::Channels(request), ReplyResult::Channels(reply)) => {
             reply.sort_keys.clear();

@@ -191,6 +191,13 @@ impl ClusterDataClient {
         }
     }
 
+    /// Sends a request if the stream has capacity, and ignores its response. It does not wait, so a `Drop` can call it.
+    fn send_best_effort(&self, op: Op) {
+        if let SubmitResult::Submitted(id) = self.shared.try_submit(&mut Some((op, oneshot::channel().0))) {
+            drop(CallGuard { shared: &self.shared, id });
+        }
+    }
+
     /// Returns the deadline of a read. `single_node`: its deadline when there are no other nodes.
     fn read_deadline(&self, single_node: Duration) -> Duration {
         if self.table.get().cluster_node_id().0 == 0 { single_node } else { single_node.max(FAILOVER_DEADLINE) }

@@ -39,6 +39,7 @@ fn read_error(error: rocksdb::Error) -> StoreError {
 impl DataDb {
     fn read_options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
+        options.fill_cache(self.fills_cache);
         if self.is_memory_only {
             options.set_read_tier(ReadTier::BlockCache);
         }

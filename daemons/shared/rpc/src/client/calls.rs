@@ -47,6 +47,21 @@ macro_rules! call_with_retry {
     }};
 }
 
+/// Cancels a text search that has not returned a reply.
+struct CancelSearchOnDrop<'a> {
+    client: &'a ClusterDataClient,
+    id: Option<u64>,
+}
+
+impl Drop for CancelSearchOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(id) = self.id else { return };
+        // `all_channels` takes the request to every node that may run a part of the search.
+        let request = pb::TextSearchRequest { id, cancel: true, all_channels: true, ..Default::default() };
+        self.client.send_best_effort(Op::TextSearch(request));
+    }
+}
+
 impl ClusterDataClient {
     /// Appends batches of several channels. The response has one entry for each channel, in order.
     ///
@@ -293,6 +308,21 @@ impl ClusterDataClient {
     /// [`CallError`].
     pub async fn search_messages(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, CallError> {
         call_with_retry!(self, Search(request), SEARCH_DEADLINE)
+    }
+
+    /// Returns messages whose texts match a filter, newest first. It is not retried, so that an overloaded cluster
+    /// daemon gets no additional searches.
+    ///
+    /// # Errors
+    /// [`CallError`]. A cluster daemon without support for the request refuses it.
+    ///
+    /// # Cancel safety
+    /// Cancelling also ends the search in the cluster, if the request has an `id`.
+    pub async fn search_text(&self, request: pb::TextSearchRequest) -> Result<pb::TextSearchReply, CallError> {
+        let mut guard = CancelSearchOnDrop { client: self, id: Some(request.id) };
+        let reply = call!(self, TextSearch(request), SEARCH_DEADLINE);
+        guard.id = None;
+        reply
     }
 
     /// Returns the oldest events that wait for a backend.

@@ -1,0 +1,77 @@
+//! Decides whether a message is a hit of a text search (`docs/protocol/semantics.md` §15).
+
+use std::ops::RangeInclusive;
+
+use wk_link::record::Message;
+use wk_proto::cluster::v1 as pb;
+use wk_types::channel::CMD_SUFFIX;
+use wk_words::{Payload, QueryError, Words, fold_into};
+
+use crate::limits::SEARCHED_PAYLOAD_BYTES_MAX;
+
+/// Payload type of commands.
+const COMMAND_TYPE: i64 = 99;
+/// Payload types of system notices, which include recalled messages.
+const NOTICE_TYPES: RangeInclusive<i64> = 1000..=2000;
+
+#[derive(Debug)]
+pub(super) struct TextFilter<'a> {
+    request: &'a pb::TextFilter,
+    text: Words,
+    content: Words,
+    name: Words,
+    /// Buffer for the folded texts of the current message.
+    folded: String,
+}
+
+impl<'a> TextFilter<'a> {
+    pub(super) fn new(request: &'a pb::TextFilter) -> Result<Self, QueryError> {
+        let (text, content) = (Words::parse(&request.text)?, Words::parse(&request.content)?);
+        Ok(Self { request, text, content, name: Words::parse(&request.name)?, folded: String::new() })
+    }
+
+    /// Times of the messages that can match. Unit: s since 1970.
+    pub(super) fn time_range_s(&self) -> RangeInclusive<i64> {
+        const LATEST_S: i64 = i64::MAX / 1000;
+        let end_s = self.request.end_time_s;
+        self.request.start_time_s..=if end_s == 0 { LATEST_S } else { end_s.min(LATEST_S) }
+    }
+
+    /// Whether a channel can have hits. Command logs are left out unless the request names payload types.
+    pub(super) fn covers(&self, channel: &pb::ChannelRef) -> bool {
+        !channel.id.ends_with(CMD_SUFFIX) || !self.request.payload_types.is_empty()
+    }
+
+    pub(super) fn matches(&mut self, time_s: i64, message: &Message<'_>) -> bool {
+        let request = self.request;
+        let is_unset_or_equal = |wanted: &str, value: &str| wanted.is_empty() || wanted == value;
+        if message.payload.len() > SEARCHED_PAYLOAD_BYTES_MAX
+            || !self.time_range_s().contains(&time_s)
+            || !is_unset_or_equal(&request.from_uid, message.from_uid)
+            || !is_unset_or_equal(&request.topic, message.topic)
+        {
+            return false;
+        }
+        let payload = Payload::parse(message.payload);
+        let is_wanted_type = if request.payload_types.is_empty() {
+            !payload.kind.is_some_and(|kind| kind == COMMAND_TYPE || NOTICE_TYPES.contains(&kind))
+        } else {
+            payload.kind.is_some_and(|kind| request.payload_types.contains(&kind))
+        };
+        is_wanted_type && self.matches_words(&payload)
+    }
+
+    fn matches_words(&mut self, payload: &Payload<'_>) -> bool {
+        self.folded.clear();
+        fold_into(&payload.content, &mut self.folded);
+        let content_bytes = self.folded.len();
+        // No word contains a space, so none can match across both texts.
+        self.folded.push(' ');
+        fold_into(&payload.name, &mut self.folded);
+        let (content, name) = self.folded.split_at(content_bytes);
+        let fields = [(&self.content, content), (&self.name, name)];
+        let mut named_fields = fields.into_iter().filter(|(words, _)| !words.is_empty()).peekable();
+        self.text.all_occur_in(&self.folded)
+            && (named_fields.peek().is_none() || named_fields.any(|(words, text)| words.all_occur_in(text)))
+    }
+}

@@ -1,0 +1,13 @@
+//! Text matching for the search in messages (`docs/protocol/semantics.md` §15): the texts of a [`Payload`], [`fold`]ing,
+//! and the [`Words`] of a query with the positions of their matches.
+//!
+//! There is no I/O, no tokenizer and no dictionary. A word matches at any position, so scripts without spaces work like
+//! all others.
+
+mod folding;
+mod payload;
+mod query;
+
+pub use folding::{fold, fold_into};
+pub use payload::{Payload, json_string};
+pub use query::{QUERY_BYTES_MAX, QueryError, WORDS_MAX, Words};

@@ -42,6 +42,7 @@ use wk_business::node::{LiveNode, Node};
 use wk_business::operators::Authenticator;
 use wk_business::operators::access_service::AccessService;
 use wk_business::plugins::PluginHost;
+use wk_business::search::SearchBudgets;
 use wk_import::{ConversationReader, ImportService};
 use wk_journal::ConsumerRegistry;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _, ReplicatedFiles};
@@ -292,6 +293,7 @@ impl Components {
             request_limits: request_limits.clone(),
             thread_pool: ThreadPool::for_requests()?,
             read_permits: ReadPermits::new(metrics.conversations_truncated.clone()),
+            search_budgets: SearchBudgets::default(),
             plugins: PluginHost::new(context.node_table()),
             webhooks: EndpointService::default(),
             authenticator: Arc::new(Authenticator::new(context.config(), action_text::in_english)),

@@ -18,6 +18,7 @@ pub(crate) mod fixture;
 mod limits;
 mod read_receipts;
 mod recalls;
+mod search;
 mod sign_out;
 mod streams;
 

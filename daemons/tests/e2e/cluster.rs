@@ -207,10 +207,15 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     .await?;
 
     // The machine that served is lost permanently. Another node serves, with all stored data.
+    let newest = first.api().await?.post_ok("/message/search", &json!({"uid": "ann", "limit": 1})).await?;
+    let older = json!({"uid": "ann", "cursor": newest["next_cursor"]});
+    let older_page = first.api().await?.post_ok("/message/search", &older).await?;
+    ensure!(older_page["messages"].as_array().is_some_and(|messages| messages.len() == 1), "{older_page}");
     first.kill_all().await?;
     let successor = wait_serving_node([(&second, 1002), (&third, 1003)])
         .await
         .with_context(|| format!("{}{}", second.log_tail(), third.log_tail()))?;
+    ensure!(successor.api().await?.post_ok("/message/search", &older).await? == older_page);
     ensure!(successor.api().await?.history("ann", "g", 2).await?.len() == 2);
     ensure!(
         successor.api().await?.get("/user/erase?uid=cat").await? == erasure_report,

@@ -207,6 +207,8 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     assert_eq!(imported, BTreeMap::from([("messages".to_owned(), 5)]), "{state}");
     assert!(original.request_count("") < requests_before + 60, "only what is new is asked for");
     assert_eq!(assert_same_history(&original, &node, "user01", "group01", 2).await?, 47);
+    let search = json!({"uid": "user01", "channel_id": "group01", "channel_type": 2, "limit": 100});
+    assert_eq!(api.post_ok("/message/search", &search).await?["messages"].as_array().map(Vec::len), Some(47));
     assert_eq!(api.get("/cluster/channels/group02/2/subscribers").await?.1, r#"["user02"]"#);
     Client::connect(
         node.tcp_addr().await?,

@@ -19,6 +19,7 @@ mod requested_id;
 mod restriction;
 mod retention;
 pub mod scan;
+mod search;
 pub mod strict;
 mod tag;
 
@@ -41,6 +42,7 @@ pub use requested_id::RequestedId;
 pub use restriction::*;
 pub use retention::*;
 pub use scan::ScanError;
+pub use search::*;
 pub use tag::*;
 
 use serde::Serialize;

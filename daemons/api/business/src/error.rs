@@ -41,9 +41,12 @@ pub enum ApiError {
     /// An error with a machine-readable code.
     #[error("{1}")]
     Coded(ErrorCode, Cow<'static, str>),
+    /// Like [`ErrorCode::Unavailable`], when an earlier retry would fail too.
+    #[error("{text}")]
+    Throttled { text: String, retry_after_s: u64 },
 }
 
-/// Codes of errors. Only routes of version 3 of the original and the port for clients have them.
+/// Codes of errors. Only routes of version 3 of the original, searches and the port for clients have them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
     /// 400.
@@ -188,7 +191,7 @@ pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Res
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut code = None;
+        let (mut code, mut retry_after) = (None, RETRY_AFTER_S);
         let (status, body_status, text): (_, u16, Cow<'static, str>) = match self {
             Self::Refused(text) => (StatusCode::BAD_REQUEST, 400, text),
             Self::Forbidden => (StatusCode::BAD_REQUEST, 403, Cow::Borrowed(FORBIDDEN)),
@@ -200,10 +203,15 @@ impl IntoResponse for ApiError {
                 code = Some(name);
                 (status, status.as_u16(), text)
             }
+            Self::Throttled { text, retry_after_s } => {
+                let (status, name) = ErrorCode::Unavailable.status_and_name();
+                (code, retry_after) = (Some(name), retry_after_s);
+                (status, status.as_u16(), text.into())
+            }
         };
         let mut response = json_response(status, &Problem { code, ..Problem::new(&text, body_status) });
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(retry_after));
         }
         response
     }

@@ -44,6 +44,7 @@ pub mod operators;
 pub mod plugins;
 pub mod restrictions;
 pub mod retention;
+pub mod search;
 pub mod sending;
 pub mod system_accounts;
 pub mod tags;

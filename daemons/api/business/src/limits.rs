@@ -76,6 +76,27 @@ pub const SYNC_LIMIT_MAX: u64 = 10_000;
 pub const UPDATES_LIMIT_DEFAULT: u32 = 100;
 /// See [`UPDATES_LIMIT_DEFAULT`].
 pub const UPDATES_LIMIT_MAX: u32 = 200;
+/// Number of messages on a page of a search if the request has no `limit`.
+pub const SEARCH_LIMIT_DEFAULT: u32 = 20;
+/// Largest `limit` of `/message/search`.
+pub const SEARCH_LIMIT_MAX: u32 = 100;
+/// Maximum number of `payload_types` in a search.
+pub const SEARCH_PAYLOAD_TYPES_MAX: usize = 100;
+/// Search time that one user may use within [`SEARCH_BUDGET_WINDOW`].
+pub const SEARCH_BUDGET: Duration = Duration::from_secs(10);
+/// See [`SEARCH_BUDGET`].
+pub const SEARCH_BUDGET_WINDOW: Duration = Duration::from_secs(60);
+/// Time that a search waits for the user's previous one. An app that aborts a request may send the next one before the
+/// node has noticed the disconnect.
+pub const SEARCH_WAIT: Duration = Duration::from_millis(20);
+/// Like [`SEARCH_WAIT`], for the route of the search plugin. Its callers neither abort nor retry requests.
+pub const PLUGIN_SEARCH_WAIT: Duration = Duration::from_secs(2);
+/// Largest `limit` on the route of the search plugin.
+pub const PLUGIN_SEARCH_LIMIT_MAX: usize = 1_000;
+/// Time limit of a search on the route of the search plugin.
+pub const PLUGIN_SEARCH_TIME_LIMIT: Duration = Duration::from_secs(4);
+/// Size of the messages at which a search on the route of the search plugin ends early. Unit: bytes.
+pub const PLUGIN_SEARCH_BYTES_MAX: usize = 4 << 20;
 /// Largest `request_id` of `/message/update`. Unit: bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Messages in one read from the cluster, so that a reply with ordinary messages stays far below

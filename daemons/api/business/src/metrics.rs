@@ -26,6 +26,20 @@ pub enum HookVerdict {
     NoResponse,
 }
 
+/// Outcomes of searches.
+const SEARCH_LABELS: [&str; 3] = ["complete", "partial", "refused"];
+
+/// Outcome of a user's search. The order is that of the labels.
+#[derive(Debug, Clone, Copy)]
+pub enum SearchOutcome {
+    /// The page is full, or all messages were searched.
+    Complete,
+    /// The limit of time or size was reached first.
+    Partial,
+    /// The response is an error.
+    Refused,
+}
+
 /// Class of a response. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
 pub enum ResponseClass {
@@ -109,6 +123,7 @@ impl LastResponse {
 pub struct ApiMetrics {
     requests: CounterVec,
     unavailable: CounterVec,
+    searches: CounterVec,
     /// Time from the request's headers to the response. Unit: s.
     pub request_seconds: Histogram,
     /// Requests in flight.
@@ -197,6 +212,7 @@ impl ApiMetrics {
                 "reason",
                 &UNAVAILABLE_LABELS,
             ),
+            searches: metrics.counter_vec("wk_api_searches_total", "Searches of users.", "outcome", &SEARCH_LABELS),
             request_seconds: metrics.histogram(
                 "wk_api_request_seconds",
                 "Time from request to response. Unit: s.",
@@ -287,6 +303,11 @@ impl ApiMetrics {
     /// Counts a response.
     pub fn count_response(&self, class: ResponseClass) {
         self.requests.at(class as usize).inc();
+    }
+
+    /// Counts a search.
+    pub fn count_search(&self, outcome: SearchOutcome) {
+        self.searches.at(outcome as usize).inc();
     }
 
     /// Counts a 503.

@@ -69,6 +69,10 @@ pub trait Node: Send + Sync + 'static {
     async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
     /// Finds single messages of a channel by sequence, id or client number.
     async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError>;
+    /// Searches the texts of messages. Dropping the future ends the search.
+    async fn search_text(&self, _: cluster::TextSearchRequest) -> Result<cluster::TextSearchReply, NodeError> {
+        Err(NodeError::ClusterOutdated)
+    }
     /// Members of a list.
     async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError>;
     /// Number of members who have read each of these messages.
@@ -181,6 +185,10 @@ impl Node for LiveNode {
 
     async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError> {
         Ok(self.cluster_client.find_messages(request).await?)
+    }
+
+    async fn search_text(&self, request: cluster::TextSearchRequest) -> Result<cluster::TextSearchReply, NodeError> {
+        Ok(self.cluster_client.search_text(request).await?)
     }
 
     async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError> {

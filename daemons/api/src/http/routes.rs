@@ -21,6 +21,7 @@ mod nodes;
 mod plugins;
 mod query;
 mod retention;
+mod search;
 mod system;
 mod tags;
 mod user;
@@ -48,6 +49,7 @@ use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
+use wk_business::search::SearchBudgets;
 use wk_manager::history::History;
 use wk_manager::pages::overview::state_cache::StateCache;
 use wk_manager::pages::supervisor_client::SupervisorConnection;
@@ -94,6 +96,8 @@ pub struct ApiState {
     pub member_puller: Option<Arc<OnReadPuller>>,
     /// Permits for reads of conversations.
     pub read_permits: ReadPermits,
+    /// Limits for each user's searches, shared by all ports.
+    pub search_budgets: SearchBudgets,
     /// Plugins of this node.
     pub plugins: PluginHost,
     /// Webhook endpoints, for operators.
@@ -249,6 +253,8 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(edits::update))
         .routes(routes!(edits::list))
         .routes(routes!(message::readers))
+        .routes(routes!(search::search))
+        .route(search::PLUGIN_PATH, axum::routing::any(search::plugin_search))
         .routes(routes!(retention::delete))
         .routes(routes!(retention::clear))
         .routes(routes!(retention::set, retention::limits))

@@ -7,7 +7,7 @@ use axum::http::Method;
 /// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge
 /// newer commands), `/channel/messages/clear` (would delete messages that have arrived since), and actions on the
 /// manager's pages (the operator repeats them).
-pub(crate) const IDEMPOTENT_PATHS: [&str; 53] = [
+pub(crate) const IDEMPOTENT_PATHS: [&str; 54] = [
     "/channel",
     "/channel/blacklist_add",
     "/channel/blacklist_remove",
@@ -41,6 +41,7 @@ pub(crate) const IDEMPOTENT_PATHS: [&str; 53] = [
     "/message",
     "/message/eventsync",
     "/message/readers",
+    "/message/search",
     "/message/send",
     "/message/sendbatch",
     "/message/sync",

@@ -1,6 +1,7 @@
 //! JSON that the server passes on without reading it, or stores exactly as it was written.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{Deserializer as _, MapAccess, Visitor};
@@ -71,17 +72,17 @@ impl Decode for AnyObject {
     }
 }
 
-/// Object whose members are texts. It is checked, but not used.
+/// Object whose members are texts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StringMap;
+pub struct StringMap(pub BTreeMap<String, String>);
 
 impl Decode for StringMap {
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => Ok(()),
-            Node::Object(members) => {
-                members.into_iter().try_for_each(|(_, value)| String::new().merge(value, field_path))
-            }
+            Node::Object(members) => members
+                .into_iter()
+                .try_for_each(|(name, value)| self.0.entry(name).or_default().merge(value, field_path)),
             other => Err(field_path.mismatch(&other, "map[string]string")),
         }
     }

@@ -35,6 +35,21 @@ pub struct PluginRequest {
 }
 
 pub async fn forward(host: &PluginHost, incoming: PluginRequest) -> Response {
+    call_route(host, incoming).await.map_or_else(|refusal| error_response(&refusal), to_response)
+}
+
+/// Like [`forward`]. `None`: there is no such plugin, or no plugin host that could run it.
+pub async fn forward_if_installed(host: &PluginHost, incoming: PluginRequest) -> Option<Response> {
+    if !host.0.is_running() {
+        return None;
+    }
+    match call_route(host, incoming).await {
+        Ok(reply) => Some(to_response(reply)),
+        Err(refusal) => (refusal.code() != Code::NotFound).then(|| error_response(&refusal)),
+    }
+}
+
+async fn call_route(host: &PluginHost, incoming: PluginRequest) -> Result<pb::RouteReply, GrpcStatus> {
     let header = |(name, value): (&HeaderName, &HeaderValue)| pb::Pair {
         name: name.to_string(),
         // Plugins expect texts in UTF-8.
@@ -48,10 +63,7 @@ pub async fn forward(host: &PluginHost, incoming: PluginRequest) -> Response {
         query: incoming.query.into_iter().map(|(name, value)| pb::Pair { name, value }).collect(),
         body: incoming.body,
     };
-    match host.call(|mut client| async move { client.route(request).await }).await {
-        Ok(reply) => to_response(reply),
-        Err(refusal) => error_response(&refusal),
-    }
+    host.call(|mut client| async move { client.route(request).await }).await
 }
 
 fn to_response(reply: pb::RouteReply) -> Response {

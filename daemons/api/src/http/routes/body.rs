@@ -86,7 +86,7 @@ impl<S: Send + Sync> FromRequest<S> for Utf8Body {
 
 /// Returns the body without a byte-order mark. Other encodings are refused: names would be stored broken, and two of
 /// them could become equal.
-fn validate_utf8(body: Bytes) -> Result<Bytes, ApiError> {
+pub(super) fn validate_utf8(body: Bytes) -> Result<Bytes, ApiError> {
     let body = if body.starts_with(b"\xef\xbb\xbf") { body.slice(3..) } else { body };
     if matches!(&body[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, ..] | [_, 0, ..]) {
         return Err(ApiError::bad_request("请求体是UTF-16编码，请使用UTF-8！ The body is UTF-16: send it as UTF-8"));

@@ -41,7 +41,7 @@ use wk_types::{ChannelKey, ChannelType};
 use super::body::StrictJson;
 use super::query::Query;
 use super::system::{self, RouteQuery};
-use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body};
+use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body, search};
 use crate::http::readiness::readiness;
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
@@ -121,7 +121,7 @@ pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
 }
 
 /// Routes that need a token: those of [`wk_config::CLIENT_PATHS`].
-fn user_routes() -> [(&'static str, MethodRouter<Api>); 10] {
+fn user_routes() -> [(&'static str, MethodRouter<Api>); 11] {
     [
         ("/channel/messagesync", post(sync_messages)),
         ("/channel/messageupdates", post(list_updates)),
@@ -131,6 +131,7 @@ fn user_routes() -> [(&'static str, MethodRouter<Api>); 10] {
         ("/conversations/delete", post(delete_conversation)),
         ("/conversations/setUnread", post(set_unread)),
         ("/message/readers", post(count_readers)),
+        ("/message/search", post(search_messages)),
         ("/message/sync", post(sync_commands)),
         ("/message/syncack", post(acknowledge_commands)),
     ]
@@ -206,7 +207,7 @@ async fn readyz(State(api): State<Api>, query: system::ReadyQuery) -> Response {
 }
 
 /// Calls [`access::authorize_read`], after the backend was asked for the members if `datasource.pull` is set.
-async fn authorize_channel_read(
+pub(super) async fn authorize_channel_read(
     api: &Api,
     uid: &str,
     channel_id: &str,
@@ -308,6 +309,14 @@ async fn count_readers(
 ) -> HandlerResult {
     let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
     ok(&readers::count_readers_for_user(&*api.node, &view.channel, CountReaders { login_uid: uid, ..params }).await?)
+}
+
+async fn search_messages(
+    State(api): State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    body: Result<Utf8Body, ApiError>,
+) -> HandlerResult {
+    search::search_as(&api, Some(uid), body).await
 }
 
 async fn clear_unread(

@@ -28,7 +28,7 @@ section! {
 }
 
 /// Paths of the port for clients that need a token.
-pub const CLIENT_PATHS: [&str; 10] = [
+pub const CLIENT_PATHS: [&str; 11] = [
     "/channel/messagesync",
     "/channel/messageupdates",
     "/channel/readers",
@@ -37,6 +37,7 @@ pub const CLIENT_PATHS: [&str; 10] = [
     "/conversations/delete",
     "/conversations/setUnread",
     "/message/readers",
+    "/message/search",
     "/message/sync",
     "/message/syncack",
 ];

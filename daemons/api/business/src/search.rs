@@ -1,0 +1,236 @@
+//! Search in a user's chats (`docs/protocol/semantics.md` §15). The cluster daemon reads and compares the messages. This
+//! module validates the request, selects the chats that the user may read, and builds the page.
+
+mod budget;
+mod cursor;
+mod highlight;
+pub mod plugin_api;
+
+use std::ops::Range;
+
+use wk_proto::cluster::v1 as pb;
+use wk_rpc::CallError;
+use wk_types::ChannelKey;
+use wk_types::limits::ID_BYTES_MAX;
+use wk_types::sync_filter::user_facing_id;
+use wk_words::Words;
+
+use crate::access::{is_receiver_of, to_unavailable};
+use crate::channel_log::{ChannelView, decode_messages};
+use crate::conversations::{self, ReadPermits};
+use crate::dto::{MessageResp, MessageSearch, SearchPage};
+use crate::error::{ApiError, ErrorCode};
+use crate::events::stream_state::{fill_stream_state, select_stream_messages};
+use crate::history_start;
+use crate::infra::memory_budget;
+use crate::limits::{SEARCH_LIMIT_DEFAULT, SEARCH_LIMIT_MAX, SEARCH_PAYLOAD_TYPES_MAX};
+use crate::node::queries::{channel_ref, to_channel_key};
+use crate::node::{Node, NodeError};
+
+pub use budget::{SearchBudgets, SearchPermit};
+pub use cursor::{decode_cursor, encode_cursor};
+
+const UNAVAILABLE: &str = "the search is not available at the moment: send the request again";
+/// Times in this range are taken for milliseconds: the years 2001 to 2128.
+const MILLISECOND_TIMES: Range<i64> = 1_000_000_000_000..5_000_000_000_000;
+
+fn invalid(text: impl Into<String>) -> ApiError {
+    ApiError::Coded(ErrorCode::InvalidRequest, text.into().into())
+}
+
+/// Validates a request, and converts it into one for the cluster that has no channels yet.
+///
+/// # Errors
+/// [`ErrorCode::InvalidRequest`].
+pub fn validate(request: &MessageSearch) -> Result<pb::TextSearchRequest, ApiError> {
+    if request.uid.trim().is_empty() {
+        return Err(invalid("uid is missing: it names the user whose chats are searched"));
+    }
+    let MessageSearch { uid, channel_id, from_uid, topic, .. } = request;
+    for (name, value) in [("uid", uid), ("channel_id", channel_id), ("from_uid", from_uid), ("topic", topic)] {
+        if value.len() > 2 * ID_BYTES_MAX {
+            return Err(invalid(format!("{name} is longer than {} bytes", 2 * ID_BYTES_MAX)));
+        }
+    }
+    parse_words(&request.text)?;
+    if request.payload_types.len() > SEARCH_PAYLOAD_TYPES_MAX {
+        return Err(invalid(format!("payload_types has more than {SEARCH_PAYLOAD_TYPES_MAX} entries")));
+    }
+    if MILLISECOND_TIMES.contains(&request.start_time) || MILLISECOND_TIMES.contains(&request.end_time) {
+        return Err(invalid("start_time and end_time are seconds since 1970, not milliseconds"));
+    }
+    let cursor = match request.cursor.trim() {
+        "" => None,
+        text => Some(decode_cursor(text).ok_or_else(|| invalid("cursor is not the next_cursor of a response"))?),
+    };
+    let filter = pb::TextFilter {
+        text: request.text.trim().to_owned(),
+        from_uid: from_uid.clone(),
+        payload_types: request.payload_types.clone(),
+        topic: topic.clone(),
+        start_time_s: request.start_time,
+        end_time_s: request.end_time.max(0),
+        ..pb::TextFilter::default()
+    };
+    let limit = u32::try_from(request.limit.min(SEARCH_LIMIT_MAX.into())).ok().filter(|limit| *limit > 0);
+    let limit = limit.unwrap_or(SEARCH_LIMIT_DEFAULT);
+    Ok(pb::TextSearchRequest { filter: Some(filter), cursor, limit, ..pb::TextSearchRequest::default() })
+}
+
+fn parse_words(text: &str) -> Result<Words, ApiError> {
+    Words::parse(text).map_err(|err| invalid(err.to_string()))
+}
+
+/// The newest `count` conversations of the user that have the requested type and id, if the request names any. A
+/// conversation does not prove that the user may read its channel: see [`readable_channels`].
+///
+/// # Errors
+/// [`ErrorCode::Unavailable`].
+pub async fn list_chats(
+    node: &dyn Node,
+    permits: &ReadPermits,
+    request: &MessageSearch,
+    count: usize,
+) -> Result<Vec<ChannelView>, ApiError> {
+    let MessageSearch { uid, channel_id, channel_type, .. } = request;
+    let is_wanted = |channel: &ChannelKey| {
+        [0, channel.kind.0].contains(channel_type)
+            && (channel_id.trim().is_empty() || channel_id == user_facing_id(uid, &channel.id, channel.kind))
+    };
+    let _permit = permits.acquire(uid).await;
+    conversations::newest_views(node, uid, count, is_wanted).await.map_err(to_unavailable(UNAVAILABLE))
+}
+
+/// Selects the chats that the user may read now. Each begins after the messages that the user has deleted, and after
+/// those of an erased user with the same uid.
+///
+/// # Errors
+/// [`ErrorCode::Unavailable`].
+pub async fn readable_channels(
+    node: &dyn Node,
+    uid: &str,
+    chats: &[ChannelView],
+) -> Result<Vec<pb::SearchedChannel>, ApiError> {
+    let channels: Vec<ChannelKey> = chats.iter().map(|chat| chat.channel.clone()).collect();
+    let references: Vec<&ChannelKey> = channels.iter().collect();
+    let (may_read, erased_seqs) = tokio::try_join!(
+        is_receiver_of(node, uid, &channels, true),
+        history_start::hidden_seqs(node, uid, &references)
+    )
+    .map_err(to_unavailable(UNAVAILABLE))?;
+    let readable = chats.iter().zip(erased_seqs).zip(may_read).filter(|(_, may_read)| *may_read);
+    let to_searched = |((chat, erased_seq), _): ((&ChannelView, u32), bool)| pb::SearchedChannel {
+        channel: Some(channel_ref(&chat.channel)),
+        hidden_seq: chat.deleted_seq.max(erased_seq),
+    };
+    Ok(readable.map(to_searched).collect())
+}
+
+/// `POST /message/search`.
+///
+/// # Errors
+/// [`ErrorCode::Unavailable`].
+pub async fn read_page(
+    node: &dyn Node,
+    permit: &mut SearchPermit,
+    uid: &str,
+    request: pb::TextSearchRequest,
+) -> Result<SearchPage, ApiError> {
+    let reply = run_for_user(node, permit, request).await?;
+    let messages = async {
+        let mut hits = decode_hits(uid, &reply.hits).await?;
+        let streams = hits
+            .iter_mut()
+            .flat_map(|(channel, message)| select_stream_messages(channel, std::slice::from_mut(message)))
+            .collect();
+        fill_stream_state(node, streams, "").await?;
+        Ok::<_, NodeError>(hits.into_iter().map(|(_, message)| message).collect())
+    };
+    Ok(SearchPage {
+        messages: messages.await.map_err(to_unavailable(UNAVAILABLE))?,
+        next_cursor: reply.next.as_ref().map(encode_cursor).unwrap_or_default(),
+        searched_until: reply.next.map_or(0, |next| next.time_s),
+    })
+}
+
+/// Sends one search to the cluster, without a check of permissions or budgets.
+///
+/// # Errors
+/// [`NodeError`].
+///
+/// # Cancel safety
+/// Cancelling ends the search in the cluster.
+pub async fn run(node: &dyn Node, request: pb::TextSearchRequest) -> Result<pb::TextSearchReply, NodeError> {
+    // Without an id the search cannot be cancelled, and ends at its time limit.
+    node.search_text(pb::TextSearchRequest { id: getrandom::u64().unwrap_or(0), ..request }).await
+}
+
+/// Like [`run`], and charges the time to the user's budget.
+async fn run_for_user(
+    node: &dyn Node,
+    permit: &mut SearchPermit,
+    request: pb::TextSearchRequest,
+) -> Result<pb::TextSearchReply, ApiError> {
+    if request.channels.is_empty() {
+        return Ok(pb::TextSearchReply::default());
+    }
+    permit.begin_call();
+    let outcome = run(node, request).await;
+    permit.end_call(outcome.as_ref().map_or(0, |reply| reply.busy_us));
+    outcome.map_err(|err| match err {
+        NodeError::Cluster(err) if err.code() == pb::Code::Overloaded => {
+            ApiError::Coded(ErrorCode::Unavailable, "too many searches are waiting: send the request again".into())
+        }
+        err => to_unavailable(UNAVAILABLE)(err),
+    })
+}
+
+fn size_bytes(hits: &[pb::TextHit]) -> usize {
+    hits.iter().filter_map(|hit| hit.message.as_ref()).map(|found| found.record.len()).sum()
+}
+
+/// Decodes hits, with the channel ids by which the user names the chats.
+async fn decode_hits(uid: &str, hits: &[pb::TextHit]) -> Result<Vec<(ChannelKey, MessageResp)>, NodeError> {
+    // The search itself runs outside of this call, because it would hold a permit that reads of histories need.
+    memory_budget::read(|| std::future::ready(Ok::<_, NodeError>(size_bytes(hits))), |bytes| *bytes).await?;
+    let decode = |hit: &pb::TextHit| {
+        let found = hit.message.as_ref().ok_or(CallError::Mismatch)?;
+        let channel = to_channel_key(found.channel.as_ref().ok_or(CallError::Mismatch)?);
+        let mut message = decode_messages(&channel, &found.record)?.pop().ok_or(CallError::Mismatch)?;
+        user_facing_id(uid, &channel.id, channel.kind).clone_into(&mut message.channel_id);
+        Ok((channel, message))
+    };
+    hits.iter().map(decode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dto::decode;
+
+    fn validated(fields: &str) -> Result<pb::TextSearchRequest, String> {
+        validate(&decode(format!(r#"{{"uid":"ann",{fields}}}"#).as_bytes()).unwrap()).map_err(|err| err.to_string())
+    }
+
+    #[test]
+    fn limit_has_a_default_and_a_maximum() {
+        let limits = ["null", "-1", "1", "101", "9999999999"].map(|limit| validated(&format!(r#""limit":{limit}"#)));
+        assert_eq!(limits.map(|request| request.unwrap().limit), [20, 20, 1, 100, 100]);
+    }
+
+    #[test]
+    fn refusals_name_the_field_or_limit() {
+        for (fields, expected) in [
+            (r#""uid":" ""#.to_owned(), "uid is missing"),
+            (r#""text":"1 2 3 4 5 6 7 8 9""#.to_owned(), "more than 8 words"),
+            (format!(r#""text":"{}""#, "字".repeat(86)), "longer than 256 bytes"),
+            (format!(r#""topic":"{}""#, "a".repeat(1025)), "topic is longer"),
+            (format!(r#""payload_types":{:?}"#, [1; 101]), "more than 100 entries"),
+            (r#""end_time":1700000000000"#.to_owned(), "not milliseconds"),
+            (r#""cursor":"20""#.to_owned(), "cursor is not"),
+        ] {
+            let refusal = validated(&fields).unwrap_err();
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+}

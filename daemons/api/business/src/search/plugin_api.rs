@@ -1,0 +1,123 @@
+//! `POST /plugins/wk.plugin.search/usersearch`: the route of the original's search plugin, which has page numbers
+//! instead of a cursor (`docs/protocol/http.md` §7).
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use tokio::time::Instant;
+use wk_proto::cluster::v1 as pb;
+use wk_words::Words;
+
+use super::highlight::highlight_payload;
+use super::{SearchPermit, UNAVAILABLE, decode_hits, invalid, parse_words, run_for_user, size_bytes, validate};
+use crate::access::to_unavailable;
+use crate::dto::{MessageResp, MessageSearch, PluginSearch, PluginSearchHit, PluginSearchPage};
+use crate::error::ApiError;
+use crate::limits::{PLUGIN_SEARCH_BYTES_MAX, PLUGIN_SEARCH_LIMIT_MAX, PLUGIN_SEARCH_TIME_LIMIT, SEARCH_LIMIT_DEFAULT};
+use crate::node::Node;
+
+/// A valid request.
+#[derive(Debug)]
+pub struct PluginQuery<'a> {
+    uid: &'a str,
+    filter: pb::TextFilter,
+    page: usize,
+    limit: usize,
+    /// Fields of the payload that are returned as HTML, with the words to mark.
+    highlights: BTreeMap<&'a str, Words>,
+}
+
+impl<'a> PluginQuery<'a> {
+    /// Validates the two parts of a request.
+    ///
+    /// # Errors
+    /// Status 400.
+    pub fn new(shared: &'a MessageSearch, request: &'a PluginSearch) -> Result<Self, ApiError> {
+        let mut filter = validate(shared)?.filter.unwrap_or_default();
+        let field_name = |name: &'a String| name.strip_prefix("payload.").unwrap_or(name);
+        let mut highlights: BTreeMap<_, _> =
+            request.highlights.iter().map(|name| (field_name(name), Words::default())).collect();
+        for (name, text) in request.payload.0.iter().filter(|(_, text)| !text.trim().is_empty()) {
+            let words = parse_words(text)?;
+            match name.as_str() {
+                "content" => text.trim().clone_into(&mut filter.content),
+                "name" => text.trim().clone_into(&mut filter.name),
+                _ => return Err(invalid("payload: only the fields content and name can be searched")),
+            }
+            if let Some(marked) = highlights.get_mut(name.as_str()) {
+                *marked = words;
+            }
+        }
+        // COMPAT: a limit above the maximum also means the default.
+        let limit = usize::try_from(shared.limit).ok().filter(|limit| (1..=PLUGIN_SEARCH_LIMIT_MAX).contains(limit));
+        let limit = limit.unwrap_or(SEARCH_LIMIT_DEFAULT as usize);
+        Ok(Self {
+            uid: &shared.uid,
+            filter,
+            page: usize::try_from(request.page).unwrap_or(0).max(1),
+            limit,
+            highlights,
+        })
+    }
+
+    /// Searches from the newest message until the requested page is full. The caller cannot continue a search, and takes
+    /// a short page for the last one, so this may send several requests to the cluster.
+    ///
+    /// # Errors
+    /// Status 503.
+    pub async fn read_page(
+        &self,
+        node: &dyn Node,
+        permit: &mut SearchPermit,
+        channels: Vec<pb::SearchedChannel>,
+    ) -> Result<PluginSearchPage, ApiError> {
+        let started = Instant::now();
+        let (page_start, page_end) = ((self.page - 1).saturating_mul(self.limit), self.page.saturating_mul(self.limit));
+        let mut request = pb::TextSearchRequest { channels, filter: Some(self.filter.clone()), ..Default::default() };
+        let (mut hits, mut total) = (Vec::new(), 0);
+        loop {
+            let remaining = PLUGIN_SEARCH_TIME_LIMIT.saturating_sub(started.elapsed());
+            if remaining.is_zero() || total == page_end || size_bytes(&hits) > PLUGIN_SEARCH_BYTES_MAX {
+                break;
+            }
+            request.within_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
+            request.limit = u32::try_from((page_end - total).min(PLUGIN_SEARCH_LIMIT_MAX)).unwrap_or(1);
+            let reply = run_for_user(node, permit, request.clone()).await?;
+            let skipped = page_start.saturating_sub(total);
+            total += reply.hits.len();
+            hits.extend(reply.hits.into_iter().skip(skipped));
+            request.cursor = reply.next;
+            if reply.next.is_none() {
+                break;
+            }
+        }
+        let has_more = request.cursor.is_some();
+        let messages = decode_hits(self.uid, &hits).await.map_err(to_unavailable(UNAVAILABLE))?;
+        Ok(PluginSearchPage {
+            cost: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            total: total + usize::from(has_more),
+            limit: self.limit,
+            page: self.page,
+            messages: messages.into_iter().map(|(_, message)| self.to_hit(message)).collect(),
+            incomplete: has_more && total < page_end,
+        })
+    }
+
+    fn to_hit(&self, message: MessageResp) -> PluginSearchHit {
+        let payload_json = highlight_payload(&message.payload, &self.highlights);
+        PluginSearchHit {
+            message_id: message.message_id,
+            message_idstr: message.message_idstr,
+            message_seq: message.message_seq,
+            client_msg_no: message.client_msg_no,
+            from_uid: message.from_uid,
+            channel_id: message.channel_id,
+            channel_type: message.channel_type,
+            payload: payload_json.as_ref().map(|json| STANDARD.encode(json.get())),
+            payload_json,
+            topic: message.topic,
+            timestamp: message.timestamp,
+        }
+    }
+}

@@ -19,6 +19,7 @@ mod plugins;
 mod procfs;
 mod reexec;
 mod report;
+mod search;
 mod startup;
 
 use std::path::{Path, PathBuf};
@@ -93,6 +94,12 @@ enum Benchmark {
         #[arg(long, value_name = "FILE")]
         original: Option<PathBuf>,
     },
+    /// Searches in 100,000 messages of a user, and their effect on the SENDs of others
+    Search {
+        /// Messages of other users on the node
+        #[arg(long, default_value_t = 10_000_000)]
+        other_messages: u64,
+    },
     /// Cost of a message with 0, 1 and 3 plugins
     Plugins,
     /// CPU time per message for different numbers of connections and channels
@@ -150,6 +157,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Groups => bench.groups(),
         Benchmark::Conversations => bench.conversations(),
         Benchmark::AppLaunch { original } => bench.app_launch(original.as_deref()),
+        Benchmark::Search { other_messages } => bench.search(*other_messages),
         Benchmark::Plugins => bench.plugins(),
         Benchmark::Scaling => bench.scaling(),
         Benchmark::Pages { user_count } => manager_pages::run(&root, &bench.bin_dir, *user_count),

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{CallError, ClusterDataClient};
 
-use crate::limits::BINDINGS_PAGE_SIZE;
+use crate::limits::{BINDINGS_PAGE_SIZE, BINDINGS_SYNC_TIMEOUT};
 
 /// For each uid, the plugins that answer for it (`plugin_no`).
 pub(crate) type PluginsByUser = BTreeMap<String, Vec<String>>;
@@ -48,6 +49,17 @@ impl Bindings {
         Ok(self.current.borrow().0)
     }
 
+    /// Loads the bindings after a change, and waits until the push workers know them.
+    ///
+    /// # Errors
+    /// See [`Self::load`].
+    pub(crate) async fn reload(&self, cluster: &ClusterDataClient) -> Result<(), CallError> {
+        let version = self.load(cluster).await?;
+        // A timeout is ignored: a push worker that is down gets the bindings when it reconnects.
+        timeout(BINDINGS_SYNC_TIMEOUT, self.wait_delivered(version)).await.ok();
+        Ok(())
+    }
+
     pub(crate) fn get(&self) -> Arc<PluginsByUser> {
         Arc::clone(&self.current.borrow().1)
     }
@@ -63,7 +75,7 @@ impl Bindings {
     }
 
     /// Waits until all push workers have this version.
-    pub(crate) async fn wait_delivered(&self, version: u64) {
+    async fn wait_delivered(&self, version: u64) {
         // Never fails, because the sender is in `self`.
         self.delivered_version.subscribe().wait_for(|delivered| *delivered >= version).await.ok();
     }

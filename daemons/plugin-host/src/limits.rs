@@ -92,6 +92,9 @@ pub(crate) const PAGE_MESSAGES_DEFAULT: u32 = 100;
 pub(crate) const PAGE_MESSAGES_MAX: u32 = 10_000;
 /// A reply with messages is cut off at this size. The plugin then asks for the rest. Unit: bytes.
 pub(crate) const PAGE_BYTES_MAX: usize = 8 << 20;
+/// Largest response of the HTTP API that is passed to a plugin. A frame that is too large would end its connection.
+/// Unit: bytes.
+pub(crate) const API_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of open streams for each plugin.
 pub(crate) const STREAMS_MAX: usize = 256;
 /// A stream is ended after this time without new text.

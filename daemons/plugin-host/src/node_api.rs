@@ -45,6 +45,12 @@ impl NodeApi {
         parse_response(&self.call("GET", path, String::new()).await?)
     }
 
+    /// Sends any request, and returns the response whatever its status is. The request may not be idempotent, so it is
+    /// not repeated if the outcome is unknown.
+    pub(crate) async fn call_once(&self, request: pb::Request) -> Result<pb::Response, RequestError> {
+        self.0.call(request, RESPONSE_TIMEOUT).await.map_err(|err| RequestError::new(err.to_string()))
+    }
+
     async fn call(&self, method: &str, target: &str, body: String) -> Result<pb::Response, RequestError> {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let request =

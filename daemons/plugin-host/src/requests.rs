@@ -1,5 +1,6 @@
 //! Requests of plugins to the node (`docs/protocol/plugins.md` §8).
 
+mod api;
 mod cluster;
 mod forward;
 mod locks;
@@ -48,6 +49,7 @@ pub(crate) async fn dispatch(
         "/stream/close" => streams::close(host, decode(body)?).await.map(|()| Bytes::new()),
         "/lock/acquire" => encode(locks::acquire(host, decode(body)?).await?),
         "/lock/release" => locks::release(host, decode(body)?).await.map(|()| Bytes::new()),
+        "/api" => encode(api::call(host, caller, decode(body)?).await?),
         "/close" => {
             host.unregister(caller, conn);
             Ok(Bytes::new())

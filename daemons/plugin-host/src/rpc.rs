@@ -1,6 +1,6 @@
 //! gRPC service `wk.plugin.v1.Host`, for the api, operators and workers.
 
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_server::{Host as HostService, HostServer};
@@ -8,7 +8,7 @@ use wk_rpc::limits::MESSAGE_BYTES_MAX;
 
 use crate::conn::{CallError, Conn};
 use crate::host::{Host, HostError};
-use crate::limits::{BINDINGS_SYNC_TIMEOUT, ROUTE_TIMEOUT};
+use crate::limits::ROUTE_TIMEOUT;
 use crate::plugin_record::Settings;
 use crate::registry::{Method, Plugin, Unavailable};
 use crate::{route, settings};
@@ -103,9 +103,7 @@ impl HostService for Host {
     }
 
     async fn rebound(&self, _: Request<pb::ReboundRequest>) -> RpcResult<pb::ReboundReply> {
-        let version = self.bindings().load(self.cluster()).await.map_err(|err| Status::unavailable(err.to_string()))?;
-        // A timeout is ignored: a push worker that is down gets the bindings when it reconnects.
-        timeout(BINDINGS_SYNC_TIMEOUT, self.bindings().wait_delivered(version)).await.ok();
+        self.bindings().reload(self.cluster()).await.map_err(|err| Status::unavailable(err.to_string()))?;
         Ok(Response::new(pb::ReboundReply {}))
     }
 

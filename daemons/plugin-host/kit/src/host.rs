@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 use crate::frame;
 use crate::messages::{
-    LockRequest, LockResponse, MessageIdResponse, RecvPacket, Sending, StreamRef, StreamWriteRequest, UnlockRequest,
+    Header, LockRequest, LockResponse, MessageIdResponse, RecvPacket, Request, Response, Sending, StreamRef,
+    StreamWriteRequest, UnlockRequest,
 };
 
 /// Timeout of a request to the server.
@@ -94,6 +95,22 @@ impl Host {
         A::decode(body).map_err(|err| Error::Refused(format!("an answer that cannot be read: {err}")))
     }
 
+    /// Calls the HTTP API as a backend does, and returns the JSON of the response. `target` is the path, with a query
+    /// if there is one. A `body` of [`Value::Null`] sends none. The routes of plugins cannot be called in this way, and
+    /// the original server lacks this request.
+    ///
+    /// # Errors
+    /// [`Error`]. A status other than 200 is [`Error::Refused`], with the status and the body as its text.
+    pub async fn api<T: DeserializeOwned>(&self, method: &str, target: &str, body: &Value) -> Result<T, Error> {
+        let body = if body.is_null() { Vec::new() } else { body.to_string().into() };
+        let request = Request { method: method.to_owned(), path: target.to_owned(), body, ..Request::default() };
+        let Response { status, body, .. } = self.call("/api", &request).await?;
+        if status != 200 {
+            return Err(Error::Refused(format!("status {status}: {}", String::from_utf8_lossy(&body).trim())));
+        }
+        serde_json::from_slice(&body).map_err(|err| Error::Refused(format!("an answer that cannot be read: {err}")))
+    }
+
     /// Sends a message; returns its id.
     ///
     /// # Errors
@@ -102,28 +119,20 @@ impl Host {
         Ok(self.call::<MessageIdResponse>("/message/send", message).await?.message_id)
     }
 
-    /// Answers a message with a text. Returns the id of the answer.
+    /// Answers a message with a text, which counts as unread. Returns the id of the answer.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn reply(&self, message: &RecvPacket, text: &str) -> Result<i64, Error> {
-        let from_uid = message.to_uid.clone();
-        let channel_id = message.reply_channel_id();
-        let channel_type = message.channel_type;
-        self.send(&Sending { from_uid, channel_id, channel_type, payload: text_payload(text), ..Sending::default() })
-            .await
+        self.send(&answer(message, text)).await
     }
 
-    /// Answers a message with a text that is sent in pieces.
+    /// Answers a message with a text that is sent in pieces, and counts as unread.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn open_stream(&self, message: &RecvPacket) -> Result<Stream, Error> {
-        let from_uid = message.to_uid.clone();
-        let channel_id = message.reply_channel_id();
-        let channel_type = message.channel_type;
-        let first_message =
-            Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
+        let first_message = answer(message, "");
         let response: StreamRef = self.call("/stream/open", &first_message).await?;
         let template = StreamWriteRequest {
             stream_no: response.stream_no,
@@ -195,6 +204,18 @@ impl Host {
 
     pub(crate) fn set_folder(&self, folder: PathBuf) {
         *lock(&self.0.folder) = folder;
+    }
+}
+
+/// A text from the bound user to the channel of `message`.
+fn answer(message: &RecvPacket, text: &str) -> Sending {
+    Sending {
+        header: Some(Header { red_dot: true, ..Header::default() }),
+        from_uid: message.to_uid.clone(),
+        channel_id: message.reply_channel_id(),
+        channel_type: message.channel_type,
+        payload: text_payload(text),
+        ..Sending::default()
     }
 }
 

@@ -2,7 +2,7 @@
 //! point, because every step is idempotent.
 //!
 //! Messages of other users are kept, but are hidden from a later user with the same uid ([`history_start`]). A chat
-//! with the system account or with an agent has no other human reader, so the replies in it are deleted too.
+//! with the system account, an agent or the assistant has no other human reader, so the replies in it are deleted too.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +38,8 @@ const DELETE_BATCH_SIZE: usize = 100_000;
 const COMMAND_BATCH_SIZE: usize = 1_000;
 /// Lists from which the user is removed. The deny list is not one of them, so that an erasure does not lift a block.
 const ERASED_LISTS: [pb::List; 2] = [pb::List::Subscribers, pb::List::Allow];
+/// Plugin of the assistant that comes with the server. A user who is bound to it is not a human.
+const ASSISTANT_PLUGIN_NO: &str = "wk.plugin.assistant";
 
 /// Reason of the ban that is in force during an erasure.
 pub const ERASURE_BAN_REASON: &str = "is being erased";
@@ -154,9 +156,8 @@ async fn erase_late_messages(
         .await?;
         let mut hide_commands = Vec::new();
         for (channel, heads) in channels.iter().zip(heads.chunks(2)) {
-            for (suffix, response) in
-                ["", CMD_SUFFIX].into_iter().zip(heads).filter(|_| !has_no_other_human(uid, channel))
-            {
+            let is_alone = is_only_human(services.node, uid, channel).await?;
+            for (suffix, response) in ["", CMD_SUFFIX].into_iter().zip(heads).filter(|_| !is_alone) {
                 let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
                 let channel_key = ChannelKey::new(format!("{}{suffix}", channel.id), kind);
                 hide_commands.extend(history_start::hide_command(
@@ -165,8 +166,7 @@ async fn erase_late_messages(
                     response.head.as_ref().map_or(0, |head| head.last),
                 ));
             }
-            let is_late =
-                |head: &pb::Head| head.last_ms >= since_ms && (head.own > 0 || has_no_other_human(uid, channel));
+            let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.own > 0 || is_alone);
             if heads.iter().filter_map(|response| response.head.as_ref()).any(is_late) {
                 deleted.messages += erase_in_channel(services, uid, channel).await?;
             }
@@ -207,9 +207,10 @@ pub(crate) async fn erase_in_bucket(
 /// Deletes the user's messages in a channel and in its command log. Returns their number.
 async fn erase_in_channel(services: Services<'_>, uid: &str, channel: &pb::ChannelRef) -> Result<u64, NodeError> {
     let command_channel = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), r#type: channel.r#type };
+    let is_alone = is_only_human(services.node, uid, channel).await?;
     let mut deleted = 0;
     for target in [channel.clone(), command_channel] {
-        deleted += if has_no_other_human(uid, channel) {
+        deleted += if is_alone {
             services.node.clear_messages(pb::ClearRequest { channel: Some(target), before: None }).await?
         } else {
             erase_authored_messages(services, uid, target).await?
@@ -219,6 +220,16 @@ async fn erase_in_channel(services: Services<'_>, uid: &str, channel: &pb::Chann
 }
 
 /// Whether the user is the only human in this channel.
+async fn is_only_human(node: &dyn Node, uid: &str, channel: &pb::ChannelRef) -> Result<bool, NodeError> {
+    if has_no_other_human(uid, channel) {
+        return Ok(true);
+    }
+    let peer = person_peer(&channel.id, uid).filter(|_| channel.r#type == u32::from(ChannelType::PERSON.0));
+    let Some(peer) = peer else { return Ok(false) };
+    Ok(bindings::for_user(node, peer).await?.iter().any(|binding| binding.plugin_no == ASSISTANT_PLUGIN_NO))
+}
+
+/// Whether the id of the channel shows that the user is the only human in it.
 fn has_no_other_human(uid: &str, channel: &pb::ChannelRef) -> bool {
     let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
     match person_peer(&channel.id, uid) {

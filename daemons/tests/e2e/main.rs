@@ -6,6 +6,7 @@
 //! module `prometheus`.
 
 mod alerts;
+mod assistant;
 mod backup;
 mod bad_input;
 mod chat;

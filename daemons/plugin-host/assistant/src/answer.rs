@@ -1,0 +1,98 @@
+//! Answers one question.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use wk_plugin::Stream;
+
+use crate::failure::{Failure, log};
+use crate::history::History;
+use crate::limits::PIECES_QUEUED_MAX;
+use crate::memory::Text;
+use crate::relay::{Output, relay};
+use crate::state::{Config, State};
+
+/// A question that has been counted.
+#[derive(Debug)]
+pub(crate) struct Question {
+    pub(crate) history: History,
+    pub(crate) text: String,
+}
+
+/// The message with the answer.
+struct Reply<'a> {
+    history: &'a History,
+    /// Opened at the first word, because the node ends a stream that is silent for a minute.
+    stream: Option<Stream>,
+}
+
+impl Question {
+    pub(crate) async fn answer(self, state: Arc<State>) {
+        let (history, config) = (&self.history, state.config());
+        let Some(texts) = history.texts(&self.text, &config.settings.apologies()).await else {
+            return state.refund(&history.host, &history.packet.from_uid).await;
+        };
+        let mut reply = Reply { history, stream: None };
+        if let Err(failure) = reply.generate(&config, &texts).await {
+            state.record_failure(failure);
+            reply.apologize(&config.settings.sorry).await;
+        }
+        if let Some(stream) = reply.stream
+            && let Err(err) = stream.close().await
+        {
+            log(&format!("an answer was not closed: {err}"));
+        }
+    }
+
+    /// Tells the user to ask again.
+    pub(crate) async fn refuse(self, state: Arc<State>) {
+        state.refund(&self.history.host, &self.history.packet.from_uid).await;
+        notify(&self.history, &state.config().settings.sorry_busy).await;
+    }
+}
+
+impl Reply<'_> {
+    async fn generate(&mut self, config: &Config, texts: &[Text]) -> Result<(), Failure> {
+        let endpoint = config.endpoint.as_ref().map_err(Failure::clone)?;
+        let (piece_tx, piece_rx) = mpsc::channel(PIECES_QUEUED_MAX);
+        let ask = async {
+            endpoint.ask(&config.settings, texts, piece_tx).await;
+            std::future::pending().await
+        };
+        // Cancel-safe: the relay decides when the answer ends, and then the request is cancelled.
+        tokio::select! {
+            result = relay(piece_rx, self) => result,
+            never = ask => never,
+        }
+    }
+
+    async fn apologize(&self, apology: &str) {
+        let Some(stream) = &self.stream else { return notify(self.history, apology).await };
+        if let Err(err) = stream.write(&format!("\n\n{apology}")).await {
+            log(&format!("an apology was not sent: {err}"));
+        }
+    }
+}
+
+impl Output for Reply<'_> {
+    async fn write(&mut self, text: &str) -> Result<bool, Failure> {
+        let stream = match &self.stream {
+            Some(stream) => stream,
+            // The model may have taken minutes. An answer after an erasure would stay in the erased chat.
+            None if self.history.is_withdrawn().await => return Ok(false),
+            None => self.stream.insert(self.history.host.open_stream(&self.history.packet).await?),
+        };
+        stream.write(text).await?;
+        Ok(true)
+    }
+}
+
+/// Replies with a text of the settings, unless it is empty or the question has been withdrawn.
+pub(crate) async fn notify(history: &History, text: &str) {
+    if !text.is_empty()
+        && !history.is_withdrawn().await
+        && let Err(err) = history.host.reply(&history.packet, text).await
+    {
+        log(&format!("an apology was not sent: {err}"));
+    }
+}

@@ -1,0 +1,72 @@
+//! Limits of questions and answers.
+
+use anyhow::ensure;
+use serde_json::json;
+
+use super::endpoint::event;
+use super::fixture::{Fixture, PLUGIN_NO};
+
+const LIMIT_REACHED: &str = "Sorry, I cannot answer more questions today.";
+
+#[tokio::test]
+async fn daily_limits_survive_a_restart() -> anyhow::Result<()> {
+    let fixture = Fixture::start(&["daily=1", "dailyAll= 2", "sorryLong=too long"]).await?;
+    let (endpoint, mut ann, mut eve) = (&fixture.endpoint, fixture.phone("ann").await?, fixture.phone("eve").await?);
+    ann.ask("a").await?;
+    endpoint.expect(&["user: a"]).await?.answer("1").await?;
+    ann.expect("1").await?;
+    ann.ask("b").await?;
+    ann.expect(LIMIT_REACHED).await?;
+    fixture.node.wkctl_ok(&["plugin", "restart", PLUGIN_NO]).await?;
+    // She is not told again.
+    ann.ask("c").await?;
+    ann.ask(&"好".repeat(16_001)).await?;
+    ann.expect("too long").await?;
+    fixture.ask("ben", "d").await?;
+    endpoint.expect(&["user: d"]).await?.answer("2").await?;
+    eve.ask("e").await?;
+    eve.expect(LIMIT_REACHED).await?;
+    fixture.wait_status(&json!({"questions_today": 2, "users_today": 2})).await.map(drop)
+}
+
+#[tokio::test]
+async fn long_chats_and_answers_are_cut() -> anyhow::Result<()> {
+    let fixture = Fixture::start(&["answerTokens=3"]).await?;
+    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    ann.ask("a").await?;
+    let mut call = endpoint.next_call().await?;
+    ensure!(call.body["max_tokens"] == 3, "{}", call.body);
+    call.begin("1").await?;
+    call.flood(&event("2")).await?;
+    ann.expect("122").await?;
+
+    let question = "好".repeat(15_999);
+    ann.ask(&question).await?;
+    let mut call = endpoint.expect(&[&format!("user: {question}")]).await?;
+    call.begin(&"x".repeat(40_000)).await?;
+    call.wait_cancelled().await?;
+    ann.expect(&"x".repeat(32 << 10)).await.map(drop)
+}
+
+#[tokio::test]
+async fn questions_wait_up_to_a_limit() -> anyhow::Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let mut calls = Vec::new();
+    for number in 0..32 {
+        fixture.ask(&format!("running{number}"), "a").await?;
+        calls.push(endpoint.next_call().await?);
+    }
+    fixture.ask("ben", "waits").await?;
+    fixture.wait_status(&json!({"running": 32, "waiting": 1})).await?;
+    let uids: Vec<_> = (1..256).map(|number| format!("waiting{number}")).collect();
+    for uids in uids.chunks(32) {
+        futures_util::future::try_join_all(uids.iter().map(|uid| fixture.ask(uid, "b"))).await?;
+    }
+    fixture.wait_status(&json!({"running": 32, "waiting": 256})).await?;
+    ann.ask("c").await?;
+    ann.expect("Sorry, I am busy. Please ask again in a minute.").await?;
+    fixture.wait_status(&json!({"questions_today": 32 + 256})).await?;
+    calls.swap_remove(0).answer("1").await?;
+    endpoint.expect(&["user: waits"]).await.map(drop)
+}

@@ -12,13 +12,14 @@ RUN apt-get update && apt-get install -y --no-install-recommends g++ make libcla
 WORKDIR /src
 COPY --from=manifests /src .
 RUN scripts/rocksdb
-ENV BUILD="cargo build --profile dist --locked --bins -p wk-supervisor -p wk-cluster -p wk-gateway -p wk-api -p wk-worker -p wk-plugin-host"
+ENV BUILD="cargo build --profile dist --locked --bins -p wk-supervisor -p wk-cluster -p wk-gateway -p wk-api -p wk-worker -p wk-plugin-host -p wk-assistant"
 RUN eval "$(scripts/rocksdb)" && $BUILD
 COPY . .
 # Newer than the empty ones, or cargo would take those. What lies in target/ keeps its time, or the dependencies would be compiled again.
 RUN find . -name '*.rs' ! -path './target/*' -exec touch {} + && eval "$(scripts/rocksdb)" && $BUILD \
- && mkdir -p /out/bin /out/doc && cp LICENSE /out/doc && cd target/dist \
- && cp wksupervisor wkctl wk-cluster wk-gateway wk-api wk-worker wk-plugin-host /out/bin && strip /out/bin/*
+ && mkdir -p /out/bin /out/doc /out/plugins && cp LICENSE /out/doc && cd target/dist \
+ && cp wksupervisor wkctl wk-cluster wk-gateway wk-api wk-worker wk-plugin-host /out/bin \
+ && cp wk-assistant /out/plugins/assistant.wkp && strip /out/bin/* /out/plugins/*
 
 FROM debian:bookworm-slim
 LABEL org.opencontainers.image.title="WuKongIM in Rust" \
@@ -36,6 +37,7 @@ RUN apt-get update \
  && install -d -m 1777 /root/wukongim
 COPY scripts/entrypoint scripts/wget /usr/local/bin/
 COPY --from=build /out/bin/ /usr/local/bin/
+COPY --from=build /out/plugins/ /usr/lib/wukongim/plugins/
 COPY --from=build /out/doc/ /usr/share/doc/wukongim/
 # HOME also for `user:`; sockets lie in memory, so that the root file system may be read-only; WK_CONTAINER: the published ports say who may ask.
 ENV HOME=/root XDG_RUNTIME_DIR=/dev/shm WK_CONTAINER=1

@@ -469,6 +469,19 @@ kill $(pgrep -P $follower) $follower
 send 6
 client_alive
 
+step "units: the assistant runs from its link, and can connect to an endpoint"
+ln -s /usr/lib/wukongim/plugins/assistant.wkp /var/lib/wukongim/plugins/ || fail "ln"
+assistant_shows() { http 5001 GET /plugins/wk.plugin.assistant/ 2>/dev/null | grep -q "$1"; }
+until_ok 20 assistant_shows '"name":null'
+# The node's own API stands in for the endpoint.
+wkctl plugin configure wk.plugin.assistant address=http://127.0.0.1:5001/v1 name=helper || fail "wkctl plugin configure"
+until_ok 20 assistant_shows '"name":"helper"'
+question=$(printf '{"type":1,"content":"hi"}' | base64)
+until_ok 20 answers_200 5001 POST /message/send "{\"from_uid\":\"ann\",\"channel_id\":\"helper\",\"channel_type\":1,\"payload\":\"$question\"}"
+until_ok 20 assistant_shows 'the endpoint answered 404'
+wkctl plugin remove --purge wk.plugin.assistant || fail "wkctl plugin remove"
+[ -x /usr/lib/wukongim/plugins/assistant.wkp ] || fail "the program was removed with its link"
+
 step "units: a stopped daemon is not started by new connections"
 client_end
 for name in gateway:5100 api:5001; do

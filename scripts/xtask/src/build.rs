@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use crate::steps::{cargo, run_verbose};
 
-/// Packages that contain the programs of a node.
-pub(crate) const NODE_PACKAGES: [&str; 6] =
-    ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+/// Packages that contain the programs of a release. `scripts/up` builds all but the assistant.
+pub(crate) const NODE_PACKAGES: [&str; 7] =
+    ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host", "wk-assistant"];
 
 /// Profiles of the root `Cargo.toml` with which programs are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

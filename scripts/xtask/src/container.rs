@@ -83,6 +83,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         test_config_file(&image, &run_options("settings"))
     });
     steps.run("logs in JSON", || test_json_logs(&image, &run_options("json")));
+    steps.run("the assistant", || test_assistant(&image, &run_options("assistant")));
     steps.run("a profile that allows io_uring", || {
         let node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
         ensure!(!uses_epoll(&node)?, "the gateway does not use it");
@@ -142,6 +143,20 @@ fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Res
     let node = ContainerNode::start(image, &run_options)?;
     let stored_ids = stored_message_ids(&node)?;
     ensure!(stored_ids == [first, second], "stored are {stored_ids:?}, acknowledged were {first} and {second}");
+    Ok(())
+}
+
+/// Switches the assistant on as `docs/plugins.md` says. For an `https` address it reports a problem if the image has no
+/// CA certificates. It sends no request without a question.
+fn test_assistant(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    let mut node = ContainerNode::start(image, run_options)?;
+    for script in [
+        "ln -s /usr/lib/wukongim/plugins/assistant.wkp /root/wukongim/plugins/",
+        "wkctl plugin configure wk.plugin.assistant address=https://localhost/v1 name=helper",
+        r#"wget -O - http://localhost:5001/plugins/wk.plugin.assistant/ | grep '"name":"helper","problem":null'"#,
+    ] {
+        node.wait_until(script, |node| Ok(node.exec(&["sh", "-c", script])?.status.success()))?;
+    }
     Ok(())
 }
 

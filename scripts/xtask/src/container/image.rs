@@ -42,10 +42,12 @@ impl Image {
     pub(crate) fn build(source: &Path, bin_dir: &Path) -> anyhow::Result<Self> {
         let image = Self::empty()?;
         let stage = image.store.join("stage");
-        let programs = stage.join("out/bin");
+        let (programs, plugins) = (stage.join("out/bin"), stage.join("out/plugins"));
         fs::create_dir_all(&programs)?;
-        for program in PROGRAMS {
-            run_quiet(Command::new("strip").arg("-o").arg(programs.join(program)).arg(bin_dir.join(program)))?;
+        fs::create_dir_all(&plugins)?;
+        let copies = PROGRAMS.map(|program| (program, programs.join(program)));
+        for (program, copy) in copies.into_iter().chain([("wk-assistant", plugins.join("assistant.wkp"))]) {
+            run_quiet(Command::new("strip").arg("-o").arg(copy).arg(bin_dir.join(program)))?;
         }
         third_party::write(source, &stage.join("out/doc"))?;
         let base = image.buildah(["from", "scratch"])?;

@@ -48,6 +48,7 @@ actions! {
     DeleteMessages { channel: Channel, with: Details },
     DeleteOldMessages { channel: Channel, days: Text },
     ReadTexts { channel: Channel },
+    SearchTexts { search: TextSearch },
 
     SignIn { address: Text },
     TrySignIn { name: Text, address: Text },
@@ -91,6 +92,15 @@ actions! {
 
     Plain { text: Text },
     Request { path: Text, with: Details },
+}
+
+impl Action {
+    /// Returns a search without its words, which may quote a message. `None`: the action is not a search.
+    #[must_use]
+    pub fn without_search_words(&self) -> Option<Self> {
+        let Self::SearchTexts { search } = self else { return None };
+        Some(Self::SearchTexts { search: TextSearch { words: String::new(), ..search.clone() } })
+    }
 }
 
 /// Defines wrapper types around a string.
@@ -155,6 +165,16 @@ impl Users {
 pub struct Channel {
     pub id: String,
     pub r#type: u8,
+}
+
+/// A search in message texts, as the operator has typed it. Empty fields were not filled in.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TextSearch {
+    /// Only operators who may read message texts may see them.
+    pub words: String,
+    pub sender: String,
+    pub channel: String,
 }
 
 /// A device type. -1: all types.

@@ -24,7 +24,8 @@ pub struct Entry {
     pub at_ms: i64,
     /// Name of an operator, or [`BACKEND_AUTHOR`].
     pub who: String,
-    /// Description in English.
+    /// Description in English. It never has the words of a search: it may be logged, and earlier releases show it to
+    /// every operator.
     pub what: String,
     /// Response that the author got.
     pub result: String,
@@ -111,7 +112,7 @@ impl AuditLog {
 
     /// Records a change with its author and result.
     pub fn record(&self, who: &str, action: &Action, result: &str) {
-        let what = (self.describe)(action);
+        let what = (self.describe)(action.without_search_words().as_ref().unwrap_or(action));
         let entry = Entry {
             at_ms: unix_ms(),
             who: who.to_owned(),

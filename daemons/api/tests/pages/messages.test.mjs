@@ -1,6 +1,8 @@
-// The page of one message: its trace, and how it is found.
+// The page of one message with its trace, and the searches for messages.
 import assert from 'node:assert/strict';
+import { readFileSync, readdirSync } from 'node:fs';
 import { connect } from 'node:net';
+import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { HOSTILE_NAMES, Node, closeBrowser, checkAccessibility, checkAllLayouts, reloadUntilVisible, until, visit } from './browser.mjs';
 
@@ -148,4 +150,62 @@ test('messages with hostile names are found and escaped', async (t) => {
   }
   await page.goto(`http://${node.manager}/web/messages/12345`);
   await reloadUntilVisible(page, page.getByRole('heading', { name: 'There is no message 12345' }));
+});
+
+test('a text is found with any filter, highlighted as text, and continued', async (t) => {
+  for (let n = 0; n < 20; n += 1) await node.sendText('ann', 'team', 2, `cafe 发票 ${n}`);
+  const hostile = `${HOSTILE_NAMES[1]} Café 的发票 ${'long'.repeat(40)}`;
+  await node.sendText('ben', 'carla', 1, hostile);
+  const page = await visit(t, node, '/web/messages', { width: 390, expectedErrors: /400/ }), hits = page.locator('.excerpt');
+  const search = async (fields) => {
+    await page.goto(`http://${node.manager}/web/messages`);
+    for (const [name, value] of Object.entries({ text: 'CAFE 发票', ...fields })) await page.fill(`main [name="${name}"]`, value);
+    await page.getByRole('button', { name: 'Find', exact: true }).click();
+    await page.waitForURL(/text=/);
+    return hits.allTextContents();
+  };
+  const first = await search({});
+  await page.getByText('Searched back to').waitFor();
+  await page.getByRole('link', { name: 'Continue searching' }).click();
+  await page.waitForURL(/cursor=/);
+  assert.deepEqual([first.length, new Set([...first, ...await hits.allTextContents()]).size], [20, 21]);
+
+  assert.deepEqual(await search({ until: '2020-01-01T00:00' }), []);
+  assert.deepEqual(await search({ channel: 'nowhere' }), []);
+  assert.deepEqual(await search({ number: 'none' }), []);
+  assert.deepEqual(await search({ channel: 'team', text: 'cafe 17' }), ['cafe 发票 17']);
+  await search({ text: '1 2 3 4 5 6 7 8 9' });
+  await page.getByText('Enter 1 to 8 words').waitFor();
+  for (const fields of [{ from: 'ben' }, { channel: 'carla ben' }]) assert.deepEqual(await search(fields), [hostile]);
+  assert.deepEqual(await page.locator('mark').allTextContents(), ['Café', '发票']);
+  await checkAccessibility(page);
+  await page.getByRole('link', { name: 'message 1 of the channel' }).click();
+  await page.locator('dd').getByRole('link', { name: 'ben', exact: true }).waitFor();
+});
+
+test('the words of a search are in the audit log, but only for operators who may read texts', async (t) => {
+  await node.sendText('ann', 'team', 2, 'the <u>zebra</u> escaped');
+  const path = '/web/messages?text=<u>zebra&from=ann', ann = await visit(t, node, '/web/messages');
+  const get = async (page, url, headers = {}) => (await page.request.get(`http://${node.manager}${url}`, { headers })).text();
+  const searches = async (page, filter) => (await get(page, `/web/ledger.csv?q=${filter}`)).split('\r\n').filter((line) => line.includes('searched'));
+  assert.match(await get(ann, path), /escaped/);
+  // Neither the polling script nor a link on another site searches.
+  await get(ann, `${path}&parts=where`);
+  assert.doesNotMatch(await get(ann, path, { 'Sec-Fetch-Site': 'cross-site' }), /escaped/);
+  assert.equal((await searches(ann, 'zebra')).length, 1);
+
+  const clerk = await visit(t, node, '/web/messages', { as: 'clerk', zh: true, expectedErrors: /403/ });
+  assert.equal(await clerk.locator('[name="text"]').count(), 0);
+  const refusal = await clerk.goto(`http://${node.manager}${path}`);
+  await clerk.getByText('您的账号无权搜索消息内容').waitFor();
+  assert.deepEqual([refusal.status(), (await refusal.text()).includes('escaped')], [403, false]);
+  assert.deepEqual(await searches(clerk, 'zebra'), []);
+  assert.match((await searches(clerk, 'clerk')).join(), /"searched message texts, sender: ann"/);
+  for (const url of ['/web/ledger', '/web/ledger.csv']) assert.doesNotMatch(await get(clerk, url), /zebra/);
+
+  await ann.goto(`http://${node.manager}/web/ledger?q=zebra`);
+  assert.equal(await ann.getByRole('row', { name: 'searched message texts for “<u>zebra”, sender: ann' }).count(), 2);
+  const logs = readdirSync(node.folder, { recursive: true, encoding: 'utf8' }).filter((name) => /^out$|^logs\/.*\.log$/.test(name));
+  assert.ok(logs.some((name) => name.includes('api')), logs.join());
+  for (const name of logs) assert.ok(!readFileSync(join(node.folder, name)).includes('zebra'), name);
 });

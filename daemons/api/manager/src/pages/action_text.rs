@@ -3,7 +3,7 @@
 use askama::filters::{Escaper as _, Html};
 use wk_business::audit_actions::{
     Action, Channel, Details, Device, ListName, MessageRef, OperatorRights, Plugin, Process, RestrictionTerms, Text,
-    User, Users, Webhook,
+    TextSearch, User, Users, Webhook,
 };
 use wk_business::operators::Rights;
 use wk_types::ChannelType;
@@ -66,6 +66,7 @@ sentences! {
     DeleteOldMessages { channel, days } = "deleted messages of {channel} that were older than {days} days",
         "删除 {channel} 中早于 {days} 天的消息";
     ReadTexts { channel } = "viewed the message texts of {channel}", "查看 {channel} 的消息内容";
+    SearchTexts { search } = "searched message texts{search}", "搜索消息内容{search}";
 
     SignIn { address } = "signed in from {address}", "登录，来自 {address}";
     TrySignIn { name, address } = "tried to sign in as {name} from {address}", "尝试以 {name} 登录，来自 {address}";
@@ -118,6 +119,9 @@ texts! {
     action_more(count) = " and {count} more", "以及另外 {count} 个";
     action_comma = ", ", "、";
     action_details(details) = ": {details}", "：{details}";
+    action_words(words) = " for “{words}”", "“{words}”";
+    action_sender(name) = ", sender: {name}", "，发送者：{name}";
+    action_channel(name) = ", channel: {name}", "，频道：{name}";
     action_members = "members", "成员名单";
     action_allowed = "allow list", "白名单";
     action_denied = "deny list", "黑名单";
@@ -205,6 +209,17 @@ impl Render for Channel {
             // A group may have the same id, so add the type.
             (other, _) => style.link(&format!("{}/{}", other.0, self.id), &href),
         }
+    }
+}
+
+impl Render for TextSearch {
+    fn render(&self, style: Style) -> String {
+        let Self { words, sender, channel } = self;
+        let mut text = String::new();
+        text.extend((!words.is_empty()).then(|| style.t.action_words(style.escape(words))));
+        text.extend((!sender.is_empty()).then(|| style.t.action_sender(style.link(sender, &user_url(sender)))));
+        text.extend((!channel.is_empty()).then(|| style.t.action_channel(style.escape(channel))));
+        text
     }
 }
 

@@ -1,6 +1,7 @@
 //! `/web/ledger`: the audit log. Shows all changes by operators and backends, and the `wkctl` commands of the last
 //! week.
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use askama::Template;
@@ -149,7 +150,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
 /// Reads the audit log entries and the `wkctl` commands, newest first.
 async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: usize) -> Vec<Entry> {
     let audit_log = pages.authenticator.audit_log.clone();
-    let t = ctx.t;
+    let (t, can_read_messages) = (ctx.t, ctx.can_read_messages());
     let search = ctx.query_param("q").to_lowercase();
     let state = pages.state_cache.get(pages, ctx).await;
     let (before_ms, read_limit) = (cursor.at_ms.saturating_add(1), limit.saturating_add(cursor.skip));
@@ -162,12 +163,25 @@ async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: u
     let mut entries: Vec<Entry> = commands.collect();
     entries.extend(
         tokio::task::spawn_blocking(move || {
-            audit_log.read(|entry| entry_matches(t, entry, &search), before_ms, read_limit)
+            // Filter what the reader sees. Otherwise the filter could be used to guess hidden words.
+            let matches = |entry: &Entry| entry_matches(t, &for_reader(entry, can_read_messages), &search);
+            let found = audit_log.read(matches, before_ms, read_limit);
+            found.into_iter().map(|entry| for_reader(&entry, can_read_messages).into_owned()).collect::<Vec<_>>()
         })
         .await
         .unwrap_or_default(),
     );
     cursor.take_page(entries, limit)
+}
+
+/// Returns an entry as this reader sees it. Only operators who may read message texts see the words of a search.
+fn for_reader(entry: &Entry, can_read_messages: bool) -> Cow<'_, Entry> {
+    let Some(action @ Action::SearchTexts { .. }) = &entry.action else { return Cow::Borrowed(entry) };
+    Cow::Owned(if can_read_messages {
+        Entry { what: action_text::in_english(action), ..entry.clone() }
+    } else {
+        Entry { action: action.without_search_words(), ..entry.clone() }
+    })
 }
 
 /// Describes the change in this language, or in English if the action is not known.

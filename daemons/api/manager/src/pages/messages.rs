@@ -1,7 +1,7 @@
 //! Pages about messages. One page shows a single message: its path through the node, its receivers, and why it was
 //! refused. Another lists the messages of a sender.
 //!
-//! - [`lookup`] finds one message, and [`list`] finds several.
+//! - [`lookup`] finds one message, and [`list`] finds several. [`text_search`] finds words and shows an [`excerpt`].
 //! - [`channel_names`] finds the channels that a typed name can mean, and [`multi_channel`] searches several channels.
 //! - [`trace`] and [`delivery`] show what happened to a message.
 //! - [`advice`] suggests what to do about a refused message.
@@ -10,10 +10,12 @@ mod advice;
 mod channel_names;
 mod delivery;
 pub(super) mod edit_mark;
+mod excerpt;
 mod forms;
 mod list;
 mod lookup;
 mod multi_channel;
+mod text_search;
 mod trace;
 
 use askama::Template;

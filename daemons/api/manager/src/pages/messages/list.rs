@@ -1,10 +1,11 @@
 //! `/web/messages`: searches messages by sender, `client_msg_no`, channel and time. The results include refused
-//! messages.
+//! messages. A search with words is passed to [`text_search`].
 
 use std::cmp::Reverse;
 
 use askama::Template;
 use axum::extract::{Query, State};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use tokio::time::Instant;
 use wk_business::infra::text::parse_form_time;
@@ -17,9 +18,9 @@ use wk_types::{ChannelType, NodeId};
 
 use super::channel_names::{candidate_channels, resolve_channels};
 use super::lookup::{MessageInfo, SearchResult, result_from_error, search};
-use super::{MessageQuery, append_cursor, multi_channel, refusal_reason};
+use super::{MessageQuery, append_cursor, multi_channel, refusal_reason, text_search};
 use crate::limits::ID_SEARCH_TIMEOUT;
-use crate::pages::context::PageContext;
+use crate::pages::context::{PageContext, is_cross_site};
 use crate::pages::lang::{Lang, texts};
 use crate::pages::refusals::{RefusalContext, describe_refusal};
 use crate::pages::{Pages, names, path};
@@ -132,7 +133,12 @@ struct MessageListPage<'a> {
     older_href: String,
 }
 
-pub(super) async fn show(State(pages): State<Pages>, Query(params): Query<MessageQuery>, ctx: PageContext) -> Response {
+pub(super) async fn show(
+    State(pages): State<Pages>,
+    Query(params): Query<MessageQuery>,
+    headers: HeaderMap,
+    ctx: PageContext,
+) -> Response {
     let t = ctx.t;
     let empty_page = |heading: String| {
         ctx.render(
@@ -148,6 +154,12 @@ pub(super) async fn show(State(pages): State<Pages>, Query(params): Query<Messag
             &[],
         )
     };
+    let has_words = !ctx.query_param("text").is_empty();
+    // The script polls this URL only for the name of the node. A link on another site only fills in the form, because
+    // a search for words is recorded under the operator's name.
+    if !ctx.is_full_page() || has_words && is_cross_site(&headers) {
+        return empty_page(t.messages_title().to_owned());
+    }
     let end_ms = parse_form_time(params.until.trim());
     if end_ms.is_none() && !params.until.trim().is_empty() {
         return empty_page(t.messages_invalid_time(names::inline_name(params.until.trim())));
@@ -155,6 +167,9 @@ pub(super) async fn show(State(pages): State<Pages>, Query(params): Query<Messag
     let before_ms = end_ms.map_or(i64::MAX, |ms| {
         ms.saturating_add(params.utc_offset_minutes.saturating_add(1).saturating_mul(MINUTE_MS))
     });
+    if has_words {
+        return text_search::show(&pages, &ctx, &params, before_ms).await;
+    }
     let kind = params.channel().map(|channel| channel.r#type);
     let filter = Filter {
         from: params.from.trim(),

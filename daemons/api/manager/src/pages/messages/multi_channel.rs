@@ -24,17 +24,15 @@ pub(super) async fn search_conversations(
     request: &pb::SearchRequest,
     deadline: Instant,
 ) -> Result<(Vec<MessageInfo>, Option<pb::Place>), NodeError> {
-    let entries = {
-        let _permit = pages.read_permits.acquire(&request.from_uid).await;
-        conversations::list_newest(&*pages.node, &pages.read_permits, &request.from_uid).await?
-    };
-    search_channels(
-        pages,
-        request,
-        entries.iter().take(CONVERSATIONS_MAX).map(|entry| channel_ref(&entry.channel)),
-        deadline,
-    )
-    .await
+    let channels = conversation_channels(pages, &request.from_uid).await?;
+    search_channels(pages, request, channels.into_iter().take(CONVERSATIONS_MAX), deadline).await
+}
+
+/// Returns the channels of a user's conversations, newest first.
+pub(super) async fn conversation_channels(pages: &Pages, uid: &str) -> Result<Vec<pb::ChannelRef>, NodeError> {
+    let _permit = pages.read_permits.acquire(uid).await;
+    let entries = conversations::list_newest(&*pages.node, &pages.read_permits, uid).await?;
+    Ok(entries.iter().map(|entry| channel_ref(&entry.channel)).collect())
 }
 
 /// Returns the newest matching messages of these channels, and the position where the search can continue.

@@ -41,8 +41,9 @@ texts! {
     retained_restriction = "The ban or mute, with the name.", "封禁或禁言记录及用户名。";
     retained_deny_lists = "The name on deny lists, so that an erasure does not lift a block.",
         "黑名单中的用户名，以免借此解除屏蔽。";
-    retained_audit_log = "The name in this report, in logs and in the audit log.",
-        "本证明、日志和“操作记录”中的用户名。";
+    retained_audit_log =
+        "The name in this report, in logs and in the audit log, which also keeps the words that operators searched for.",
+        "本证明、日志和“操作记录”中的用户名，以及“操作记录”中操作员搜索过的词。";
     retained_backups(time) = "Every backup from before {time} UTC.", "{time} UTC 之前的所有备份。";
     retained_last_backup(time) =
         "The newest known backup is from {time} UTC. If you restore a backup, erase this user again.",

@@ -126,6 +126,7 @@ impl Demo {
             .route("/chatdemo/message/update", post(routes::update_message))
             .route("/chatdemo/channel/messageupdates", post(routes::list_updates))
             .route("/chatdemo/message/readers", post(routes::count_readers))
+            .route("/chatdemo/message/search", post(routes::search_messages))
             .route("/chatdemo/ask", post(routes::ask_assistant))
             .route("/chatdemo/assistant/read", post(routes::mark_read_by_assistant))
             .route("/chatdemo/kill", post(daemons::kill))

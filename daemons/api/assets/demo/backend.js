@@ -24,9 +24,9 @@ export class Backend {
 
   url(path, query = {}) { return `${path}?${new URLSearchParams(query)}`; }
 
-  /** Retries until there is a response, unless `retry` is false: the api may be restarting. A refusal is final. */
-  async #request(method, path, query, { body = undefined, retry = true } = {}) {
-    const signal = retry ? undefined : AbortSignal.timeout(COMMAND_TIMEOUT_MS);
+  /** Retries until there is a response or `signal` aborts: the api may be restarting or busy. A refusal is final. */
+  async #request(method, path, query, { body = undefined, retry = true, signal = undefined, onRetry = () => {} } = {}) {
+    if (!retry) signal = AbortSignal.timeout(COMMAND_TIMEOUT_MS);
     for (let backoff = 200; ; backoff = Math.min(backoff * 2, 3000)) {
       const headers = { Authorization: `Bearer ${this.key}` };
       const response = await fetch(this.url(path, query), { method, signal, headers, body: JSON.stringify(body) }).catch(() => null);
@@ -34,18 +34,20 @@ export class Backend {
       // The page reloads, so the promise never has to settle.
       if (response?.status === 401) { this.sessionEnded(); return new Promise(() => {}); }
       const code = (await response?.json().catch(() => null))?.code;
-      if (response?.status === 403 || (code && response.status < 500) || !retry) throw Object.assign(new Error(path), { code });
-      await sleep(backoff);
+      if (response?.status === 403 || (code && response.status < 500) || !retry || signal?.aborted) throw Object.assign(new Error(path), { code });
+      onRetry();
+      await sleep(1000 * Number(response?.headers.get('Retry-After')) || backoff);
     }
   }
 
   conversations(who) { return this.#request('GET', 'conversations', { who }); }
   history(who, conversation, from) { return this.#request('GET', 'history', { who, with: conversation, from }); }
   read(who, conversation, to) { return this.#request('POST', 'read', { who, with: conversation, to }); }
-  // These three take the bodies of the HTTP API. The backend adds the user and the channel.
+  // These four take the bodies of the HTTP API. The backend adds the user and the channel.
   update(who, conversation, body) { return this.#request('POST', 'message/update', { who, with: conversation }, { body }); }
   updates(who, conversation, body) { return this.#request('POST', 'channel/messageupdates', { who, with: conversation }, { body }); }
   readers(who, conversation, body) { return this.#request('POST', 'message/readers', { who, with: conversation }, { body }); }
+  search(who, body, options) { return this.#request('POST', 'message/search', { who }, { body, ...options }); }
   markReadByAssistant(to) { return this.#request('POST', 'assistant/read', { to }); }
   askAssistant(who) { return this.#request('POST', 'ask', { who, lang: document.documentElement.lang }); }
   /** `seconds`: downtime. */

@@ -56,6 +56,12 @@ export class Conversation {
   /** Newest sequence that is here. */
   get lastSeq() { return Math.max(this.completeSeq, ...this.#log.keys()); }
 
+  /** Oldest sequence that is here. */
+  get firstSeq() { return Math.min(this.lastSeq + 1, ...this.#log.keys()); }
+
+  /** Whether a message is too old to be kept on the page. */
+  isTooOld(seq) { return seq <= this.lastSeq - MESSAGES_MAX; }
+
   /** Whether a message is missing. */
   get hasGap() { return this.lastSeq > this.completeSeq; }
 

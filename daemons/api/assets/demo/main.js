@@ -4,6 +4,7 @@
 //   payloads.js      the content of messages
 //   conversation.js  the messages of one conversation, in order
 //   user.js          combines these three, and has the outbox
+//   search.js        the search field and its results; highlight.js marks the words
 //   backend.js       what an application's backend does for its clients
 //   dialogs.js       sample code for your own app, and the QR code for a phone
 
@@ -142,7 +143,10 @@ async function main() {
   initDialogs({ address: gateways[0], session: id, key }, backend);
 
   const scenarios = createScenarios(...users, server);
-  for (const button of $$('[data-try]')) button.onclick = async () => { if (await scenarios[button.dataset.try]() !== false) button.classList.add('done'); };
+  for (const button of $$('[data-try]')) button.onclick = async () => {
+    for (const view of views) view.closeSearch();
+    if (await scenarios[button.dataset.try]() !== false) button.classList.add('done');
+  };
   // A phone shows one panel at a time.
   for (const button of $$('.who button')) button.onclick = () => {
     for (const other of $$('.who button')) other.setAttribute('aria-pressed', other === button);

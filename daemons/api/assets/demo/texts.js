@@ -17,3 +17,13 @@ export const hints = {
   team: localize('A group of Ann, Ben and the assistant.', 'Ann、Ben 和助手的群聊。'),
   assistant: localize('Ask something: the answer comes word by word.', '提个问题：回答会逐词出现。'),
 };
+
+export const searchTexts = {
+  searching: localize('Searching …', '正在搜索……'),
+  busy: localize('The server is busy. Trying again …', '服务器繁忙，正在重试……'),
+  limits: localize('Enter at most 8 words and 256 bytes.', '最多输入 8 个词、256 字节（约 85 个汉字）。'),
+  failed: localize('The search failed. Please try again.', '搜索失败，请重试。'),
+  from: (name) => localize(`from ${name}`, `来自 ${name}`),
+  until: (time) => localize(`Searched back to ${time}`, `已搜索至 ${time}`),
+  found: (count) => count ? localize(`${count} found`, `找到 ${count} 条`) : localize('No messages found', '没有找到消息'),
+};

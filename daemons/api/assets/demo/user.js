@@ -19,7 +19,7 @@ export class User {
   typing = null;
   /** Error code of the last edit, if it was refused. */
   refusedEdit = null;
-  /** Whether this user's panel is visible; a phone shows only one. */
+  /** Whether the open chat is visible. A phone shows only one user, and search results cover the chat. */
   isVisible = () => true;
 
   /**
@@ -188,6 +188,27 @@ export class User {
     }
     this.#filling.delete(key);
     this.#on.changed();
+  }
+
+  /** Returns one page of matching messages from all chats, newest first. */
+  async search(body, options) {
+    const page = await this.#backend.search(this.who, body, options);
+    const hits = page.messages.map((message) => {
+      const { seq, from, time, payload } = fromHistory(message);
+      const text = [payload.content, payload.name].filter((field) => typeof field === 'string').join(' ');
+      return { key: this.#conversationKey(message.channel_id), sender: this.#conversationKey(from) ?? from, seq, time, text };
+    });
+    return { hits: hits.filter(({ key }) => this.conversations[key]), nextCursor: page.next_cursor, searchedUntil: page.searched_until };
+  }
+
+  /** Loads older messages, back to one that a search has found. */
+  async loadBackTo(key, seq) {
+    const conversation = this.conversations[key], { firstSeq } = conversation;
+    for (let from = seq; from < firstSeq && !conversation.isTooOld(seq);) {
+      const { messages } = await this.#backend.history(this.who, key, from);
+      for (const message of messages) conversation.add(fromHistory(message));
+      from = (messages.at(-1)?.message_seq ?? firstSeq) + 1;
+    }
   }
 
   show(key) {

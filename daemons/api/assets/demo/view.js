@@ -1,18 +1,14 @@
 // Draws one user. Everything that users write is set as text, never as HTML.
 
+import { createElement } from './dom.js';
 import * as payloads from './payloads.js';
+import { Search } from './search.js';
 import { hints, names, localize, statusTexts } from './texts.js';
 
 /** Messages on the screen; older ones are in the history. */
 const LINES_MAX = 200;
 const LIKE = '♥';
 const clock = new Intl.DateTimeFormat(document.documentElement.lang, { timeStyle: 'short', hourCycle: 'h23' });
-
-const createElement = (tag, props = {}, ...children) => {
-  const element = Object.assign(document.createElement(tag), props);
-  element.append(...children);
-  return element;
-};
 
 function setBadge(badge, unread) {
   badge.hidden = unread === 0;
@@ -21,12 +17,15 @@ function setBadge(badge, unread) {
 }
 
 export class View {
-  #panel; #user; #lines = new Map(); #shownConversation; #editing = null;
+  #panel; #user; #lines = new Map(); #shownConversation; #editing = null; #search;
+  /** Message that a search has opened: `{key, seq}`. */
+  #found = null;
 
   constructor(panel, user, template) {
     this.#panel = panel; this.#user = user;
     panel.append(template.content.cloneNode(true));
-    user.isVisible = () => panel.checkVisibility();
+    user.isVisible = () => this.#query('.talk').checkVisibility();
+    this.#search = new Search(panel, user, (hit) => this.#openHit(hit));
     this.#query('.face').textContent = names[user.who][0];
     this.#query('h2').textContent = names[user.who];
     this.#input.setAttribute('aria-label', `${names[user.who]}: ${localize('message', '消息')}`);
@@ -35,13 +34,26 @@ export class View {
     this.#input.oninput = () => { if (this.#input.value) user.notifyTyping(); };
     this.#input.onkeydown = (event) => { if (event.key === 'Escape') this.#setEditing(null); };
     for (const key of Object.keys(user.conversations)) {
-      const open = () => { this.#setEditing(null); user.show(key); };
-      this.#query('.convs').append(createElement('button', { onclick: open }, createElement('span', { textContent: names[key] }), createElement('span', { className: 'count' })));
+      this.#query('.convs').append(createElement('button', { onclick: () => this.#open(key) }, createElement('span', { textContent: names[key] }), createElement('span', { className: 'count' })));
     }
   }
 
   #query(selector) { return this.#panel.querySelector(selector); }
-  get #input() { return this.#query('input'); }
+  get #input() { return this.#query('form input'); }
+
+  closeSearch() { this.#found = null; this.#search.close(); }
+
+  #open(key) { this.closeSearch(); this.#setEditing(null); this.#user.show(key); }
+
+  async #openHit({ key, seq }) {
+    this.#open(key);
+    await this.#user.loadBackTo(key, seq);
+    if (this.#user.open !== key) return;
+    this.#found = { key, seq };
+    this.draw();
+    this.#query('.talk').focus();
+    this.#query('.say.hit')?.scrollIntoView({ block: 'center' });
+  }
 
   #submit() {
     const text = this.#input.value.trim(), { open } = this.#user;
@@ -84,12 +96,15 @@ export class View {
     const atEnd = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
     if (switched) { this.#lines.clear(); list.replaceChildren(); this.#shownConversation = conversation; }
     list.dataset.hint = hints[user.open] ?? '';
-    const lines = conversation.lines.slice(-LINES_MAX), lastOwn = lines.findLast((line) => line.from === conversation.me)?.no, visible = new Set();
+    const all = conversation.lines, found = this.#found?.key === user.open && all.find(({ seq }) => seq === this.#found.seq);
+    const lines = all.slice(-Math.max(LINES_MAX, found ? all.length - all.indexOf(found) : 0));
+    const lastOwn = lines.findLast((line) => line.from === conversation.me)?.no, visible = new Set();
     let previous = null;
     for (const line of lines) {
       const state = line.from === conversation.me && (line.no === lastOwn || line.refused) ? this.#statusText(conversation, line) : '';
       const signature = JSON.stringify([line, state]), old = this.#lines.get(line.no);
       const element = old?.signature === signature ? old.element : this.#renderLine(line, state);
+      element.classList.toggle('hit', line === found);
       if (old && old.element !== element) old.element.replaceWith(element);
       if (element.previousSibling !== previous || !element.parentNode) previous ? previous.after(element) : list.prepend(element);
       this.#lines.set(line.no, { signature, element });

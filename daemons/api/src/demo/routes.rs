@@ -1,5 +1,5 @@
 //! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits, read
-//! positions.
+//! positions, search.
 //!
 //! User and channel always come from the session of the key, never from the body of a request.
 
@@ -14,14 +14,14 @@ use serde::Serialize;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
 use wk_business::dto::{
-    CountReaders, Decode, ListUpdatesRequest, MessageSync, MessageUpdate, RequestedChannel, SetUnread,
+    CountReaders, Decode, ListUpdatesRequest, MessageSearch, MessageSync, MessageUpdate, RequestedChannel, SetUnread,
     SyncByChannelsRequest, decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::infra::text::hex;
-use wk_business::limits::REQUEST_DEADLINE;
-use wk_business::{conversations, history};
+use wk_business::limits::{REQUEST_DEADLINE, SEARCH_WAIT};
+use wk_business::{conversations, history, search};
 use wk_manager::pages::context::RequestInfo;
 use wk_manager::pages::lang::Lang;
 use wk_types::ChannelType;
@@ -181,6 +181,17 @@ pub(super) async fn count_readers(State(demo): State<Demo>, user: DemoUser, body
     let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
     let request = CountReaders { login_uid: user.uid(), channel_id, channel_type, ..decode_body(body).await? };
     Ok(json_response(StatusCode::OK, &conversations::readers::count_readers(&*demo.api.node, request).await?))
+}
+
+/// `POST /message/search`: searches the user's conversations, with the same limits as on the other ports.
+pub(super) async fn search_messages(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
+    let (api, node) = (&demo.api, &*demo.api.node);
+    let params = MessageSearch { uid: user.uid(), ..decode_body(body).await? };
+    let mut request = search::validate(&params)?;
+    let mut permit = api.search_budgets.acquire(&params.uid, SEARCH_WAIT).await?;
+    let chats = search::list_chats(node, &api.read_permits, &params, api.config.conversations_max).await?;
+    request.channels = search::readable_channels(node, &params.uid, &chats).await?;
+    Ok(json_response(StatusCode::OK, &search::read_page(node, &mut permit, &params.uid, request).await?))
 }
 
 /// Lets the assistant answer. The user's clients get the text word by word.

@@ -258,6 +258,22 @@ test('the app renews an expired token and retries after 503', async (t) => {
   await listItem(kim, 'messages', 'lea: edited since').waitFor();
 });
 
+test('a search finds parts of texts in own chats, page by page', async (t) => {
+  for (let n = 0; n < 21; n += 1) await node.sendText('uma', 'vic', 1, `<b>Café</b> 已添加为好友 ${n}.`);
+  await node.sendText('uma', 'wes', 1, 'cafe 添加, not for Vic');
+  const vic = await openApp(t, 'vic');
+  const search = async (text) => { await vic.fill('#search', text); await vic.press('#search', 'Enter'); };
+  await listItem(vic, 'chats', 'uma: ').waitFor();
+  await search('cafe 添加');
+  await vic.getByText('Searched back to').waitFor();
+  await vic.click('#further');
+  await vic.getByText('21 found').waitFor();
+  await listItem(vic, 'hits', 'uma in uma: <b>Café</b> 已添加为好友 0.').click();
+  await listItem(vic, 'messages', '好友 20.').waitFor();
+  await search('1 2 3 4 5 6 7 8 9');
+  await vic.locator('#searched', { hasText: '8' }).waitFor();
+});
+
 test('the conversation list loads further pages', async (t) => {
   await Promise.all(Array.from({ length: 105 }, (_, n) => node.sendText(`fan${n}`, 'star', 1, 'hello')));
   await until(async () => (await node.call('/conversation/sync', { uid: 'star', msg_count: 1 })).length === 105, 'all conversations');

@@ -65,8 +65,8 @@ impl<'a> TextFilter<'a> {
         self.folded.clear();
         fold_into(&payload.content, &mut self.folded);
         let content_bytes = self.folded.len();
-        // No word contains a space, so none can match across both texts.
-        self.folded.push(' ');
+        // No word contains a line break, so none can match across both texts.
+        self.folded.push('\n');
         fold_into(&payload.name, &mut self.folded);
         let (content, name) = self.folded.split_at(content_bytes);
         let fields = [(&self.content, content), (&self.name, name)];

@@ -38,7 +38,12 @@ impl Words {
         if query.split_whitespace().count() > WORDS_MAX {
             return Err(QueryError::TooManyWords);
         }
-        Ok(Self(fold(query.trim()).split_whitespace().map(|word| Finder::new(word).into_owned()).collect()))
+        let to_finder = |word| {
+            let folded = fold(word);
+            // A word of only accents stays as it is, and matches nothing. Folded, it would match everything.
+            Finder::new(if folded.trim().is_empty() { word } else { &folded }).into_owned()
+        };
+        Ok(Self(query.split_whitespace().map(to_finder).collect()))
     }
 
     /// Whether the query has no word, and so matches every text.
@@ -111,7 +116,7 @@ mod tests {
             text in proptest::string::string_regex(&format!("{LETTERS}{{0,30}}")).unwrap(),
             query in proptest::string::string_regex(&format!("{LETTERS}{{1,3}}")).unwrap(),
         ) {
-            let expected = fold(&query).split_whitespace().all(|word| fold(&text).contains(word));
+            let expected = query.split_whitespace().map(fold).all(|word| !word.is_empty() && fold(&text).contains(&word));
             let words = Words::parse(&query).unwrap();
             let escaped: String = text.encode_utf16().map(|unit| format!("\\u{unit:04x}")).collect();
             for json in [serde_json::json!({"content": text}).to_string(), format!(r#"{{"content":"{escaped}"}}"#)] {

@@ -20,8 +20,8 @@ use wk_business::dto::{
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::infra::text::hex;
-use wk_business::limits::{REQUEST_DEADLINE, SEARCH_WAIT};
-use wk_business::{conversations, history, search};
+use wk_business::limits::REQUEST_DEADLINE;
+use wk_business::{conversations, history};
 use wk_manager::pages::context::RequestInfo;
 use wk_manager::pages::lang::Lang;
 use wk_types::ChannelType;
@@ -32,6 +32,7 @@ use super::sessions::{AddError, visitor_key};
 use super::users::{ASSISTANT, GROUP_NAME, create_users};
 use super::{Demo, DemoUser, assistant};
 use crate::http::readiness::Phase;
+use crate::http::routes::search_chats;
 use crate::limits::{DEMO_FRAME_BYTES_MAX, DEMO_HISTORY_MAX, DEMO_SESSION_TTL_S};
 
 type HandlerResult = Result<Response, ApiError>;
@@ -185,13 +186,8 @@ pub(super) async fn count_readers(State(demo): State<Demo>, user: DemoUser, body
 
 /// `POST /message/search`: searches the user's conversations, with the same limits as on the other ports.
 pub(super) async fn search_messages(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let (api, node) = (&demo.api, &*demo.api.node);
-    let params = MessageSearch { uid: user.uid(), ..decode_body(body).await? };
-    let mut request = search::validate(&params)?;
-    let mut permit = api.search_budgets.acquire(&params.uid, SEARCH_WAIT).await?;
-    let chats = search::list_chats(node, &api.read_permits, &params, api.config.conversations_max).await?;
-    request.channels = search::readable_channels(node, &params.uid, &chats).await?;
-    Ok(json_response(StatusCode::OK, &search::read_page(node, &mut permit, &params.uid, request).await?))
+    let restrict = |params| MessageSearch { uid: user.uid(), channel_id: String::new(), ..params };
+    search_chats(&demo.api, decode_body(body).await.map(restrict)).await
 }
 
 /// Lets the assistant answer. The user's clients get the text word by word.

@@ -62,6 +62,7 @@ use crate::http::auth;
 use crate::http::readiness::RequestGate;
 pub(crate) use body::drain_body;
 use body::{Utf8Body, parse_body, parse_or_malformed};
+pub(crate) use search::search_chats;
 
 /// State of the handlers. Each request clones it several times, so it has a single reference count.
 #[derive(Debug, Clone)]

@@ -210,6 +210,15 @@ async fn node_answers_the_request_of_tangsengdaodao() -> anyhow::Result<()> {
     }
     let files = api.post_ok(PLUGIN_PATH, &json!({"uid": "ann", "payload": {"name": ""}, "payload_types": [8]})).await?;
     ensure!(files["total"] == 1 && files["messages"][0]["payload_json"]["name"] == "发票<1>.pdf", "{files}");
+
+    // Each of these is 1 MB with its marks.
+    for _ in 0..5 {
+        send(api, "ben", TEST_GROUP, &text(&"a ".repeat(30_000))).await?;
+    }
+    fixture.node.signal("plugin-host@0", Signal::SIGKILL).await?;
+    let large = json!({"uid": "ann", "payload": {"Content": "a"}, "highlights": ["payload.content"]});
+    let page = api.post_ok(PLUGIN_PATH, &large).await?;
+    ensure!(page["incomplete"] == true && messages(&page).len() == 3, "{}", page["total"]);
     Ok(())
 }
 
@@ -244,6 +253,6 @@ async fn user_has_one_search_in_flight() -> anyhow::Result<()> {
         response = api.post(PATH, &request) => response?,
     };
     ensure!(status == 503 && refusal.to_string().contains("in flight"), "{refusal}");
-    node.signal("cluster@0", Signal::SIGCONT).await?;
+    // The supervisor replaces the hung daemon.
     wait_until("the next search", async || Ok((api.post(PATH, &request).await?.0 == 200).then_some(()))).await
 }

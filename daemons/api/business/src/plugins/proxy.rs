@@ -1,5 +1,7 @@
 //! Routes and pages of plugins: forwards a request to the plugin, and returns its response.
 
+use std::error::Error as _;
+
 use axum::Extension;
 use axum::body::Bytes;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -38,14 +40,16 @@ pub async fn forward(host: &PluginHost, incoming: PluginRequest) -> Response {
     call_route(host, incoming).await.map_or_else(|refusal| error_response(&refusal), to_response)
 }
 
-/// Like [`forward`]. `None`: there is no such plugin, or no plugin host that could run it.
+/// Like [`forward`]. `None`: there is no such plugin, or its host cannot be reached.
 pub async fn forward_if_installed(host: &PluginHost, incoming: PluginRequest) -> Option<Response> {
     if !host.0.is_running() {
         return None;
     }
     match call_route(host, incoming).await {
         Ok(reply) => Some(to_response(reply)),
-        Err(refusal) => (refusal.code() != Code::NotFound).then(|| error_response(&refusal)),
+        // Only errors of the connection have a source.
+        Err(refusal) if refusal.code() == Code::NotFound || refusal.source().is_some() => None,
+        Err(refusal) => Some(error_response(&refusal)),
     }
 }
 

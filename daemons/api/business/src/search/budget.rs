@@ -101,7 +101,11 @@ impl SearchPermit {
     /// Charges the time that the cluster reports. The wait for a thread is free.
     pub(super) fn end_call(&mut self, busy_us: u64) {
         self.call_started = None;
-        self.usage.charge(Instant::now(), Duration::from_micros(busy_us));
+        self.charge(Duration::from_micros(busy_us));
+    }
+
+    pub(super) fn charge(&mut self, time: Duration) {
+        self.usage.charge(Instant::now(), time);
     }
 }
 
@@ -109,7 +113,7 @@ impl Drop for SearchPermit {
     /// Charges a cancelled search, so that disconnecting does not avoid the limit.
     fn drop(&mut self) {
         if let Some(started) = self.call_started {
-            self.usage.charge(Instant::now(), started.elapsed());
+            self.charge(started.elapsed());
         }
     }
 }

@@ -39,7 +39,7 @@ impl<'a> PluginQuery<'a> {
         let mut highlights: BTreeMap<_, _> =
             request.highlights.iter().map(|name| (field_name(name), Words::default())).collect();
         for (name, text) in request.payload.0.iter().filter(|(_, text)| !text.trim().is_empty()) {
-            let words = parse_words(text)?;
+            let (name, words) = (name.to_ascii_lowercase(), parse_words(text)?);
             match name.as_str() {
                 "content" => text.trim().clone_into(&mut filter.content),
                 "name" => text.trim().clone_into(&mut filter.name),
@@ -92,16 +92,35 @@ impl<'a> PluginQuery<'a> {
                 break;
             }
         }
+        let messages = self.render(permit, &hits).await?;
         let has_more = request.cursor.is_some();
-        let messages = decode_hits(self.uid, &hits).await.map_err(to_unavailable(UNAVAILABLE))?;
         Ok(PluginSearchPage {
             cost: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
             total: total + usize::from(has_more),
             limit: self.limit,
             page: self.page,
-            messages: messages.into_iter().map(|(_, message)| self.to_hit(message)).collect(),
-            incomplete: has_more && total < page_end,
+            incomplete: (has_more && total < page_end) || messages.len() < hits.len(),
+            messages,
         })
+    }
+
+    /// Converts hits up to the size limit. Highlighting can take longer than the search, so its time is charged too.
+    async fn render(&self, permit: &mut SearchPermit, hits: &[pb::TextHit]) -> Result<Vec<PluginSearchHit>, ApiError> {
+        let (mut rendered, mut bytes) = (Vec::new(), 0);
+        for (_, message) in decode_hits(self.uid, hits).await.map_err(to_unavailable(UNAVAILABLE))? {
+            let started = Instant::now();
+            let hit = self.to_hit(message);
+            permit.charge(started.elapsed());
+            bytes += hit.payload.as_ref().map_or(0, String::len);
+            bytes += hit.payload_json.as_ref().map_or(0, |json| json.get().len());
+            if bytes > PLUGIN_SEARCH_BYTES_MAX {
+                break;
+            }
+            rendered.push(hit);
+            // Other requests share this thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(rendered)
     }
 
     fn to_hit(&self, message: MessageResp) -> PluginSearchHit {

@@ -23,8 +23,8 @@ use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
     Blob, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
-    ListUpdatesRequest, MessageResp, MessageSend, MessageSync, MessageUpdate, RequestedChannel, SendHeader, SetUnread,
-    Status,
+    ListUpdatesRequest, MessageResp, MessageSearch, MessageSend, MessageSync, MessageUpdate, RequestedChannel,
+    SendHeader, SetUnread, Status,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, ErrorCode};
@@ -316,7 +316,8 @@ async fn search_messages(
     Extension(AuthUser(uid)): Extension<AuthUser>,
     body: Result<Utf8Body, ApiError>,
 ) -> HandlerResult {
-    search::search_as(&api, Some(uid), body).await
+    let params = search::parse_search(body).await;
+    search::search_chats(&api, params.map(|params| MessageSearch { uid, ..params })).await
 }
 
 async fn clear_unread(

@@ -27,14 +27,17 @@ pub(super) const PLUGIN_PATH: &str = "/plugins/wk.plugin.search/usersearch";
     responses((status = 200, body = SearchPage), (status = 400, body = Problem), (status = 403, body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn search(State(api): State<Api>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
-    search_as(&api, None, body).await
+    search_chats(&api, parse_search(body).await).await
 }
 
-/// `uid`: the authenticated user, who replaces the one in the request.
-pub(super) async fn search_as(api: &Api, uid: Option<String>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
+pub(super) async fn parse_search(body: Result<Utf8Body, ApiError>) -> Result<MessageSearch, ApiError> {
+    Ok(parse_body(&body?.0).await?)
+}
+
+/// Responds to a search on any port. `params` has an error if the request could not be decoded.
+pub(crate) async fn search_chats(api: &Api, params: Result<MessageSearch, ApiError>) -> HandlerResult {
     let result = async {
-        let params: MessageSearch = parse_body(&body?.0).await?;
-        let params = MessageSearch { uid: uid.unwrap_or(params.uid), ..params };
+        let params = params?;
         let mut request = search::validate(&params)?;
         let (mut permit, limit) = (api.search_budgets.acquire(&params.uid, SEARCH_WAIT).await?, request.limit);
         request.channels = channels_to_search(api, &params).await?;

@@ -11,10 +11,11 @@ use wk_business::operators::rights::written_resource;
 use crate::http::auth::is_probe;
 
 /// Default descriptions of answers, by status.
-const STATUS_DESCRIPTIONS: [(&str, &str); 8] = [
+const STATUS_DESCRIPTIONS: [(&str, &str); 9] = [
     ("200", "Done"),
     ("400", "Refused: `msg` has the reason as the original server words it, and `hint` has it in English"),
     ("401", "The header `token` is missing or wrong"),
+    ("403", "The user may not read this channel"),
     ("404", "Not found"),
     ("409", "The message has changed since the caller read it: read it again"),
     ("422", "The message is a command or an unfinished stream, so it cannot be edited"),

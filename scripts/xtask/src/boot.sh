@@ -472,7 +472,6 @@ client_alive
 step "units: the assistant runs from its link, and can connect to an endpoint"
 ln -s /usr/lib/wukongim/plugins/assistant.wkp /var/lib/wukongim/plugins/ || fail "ln"
 assistant_shows() { http 5001 GET /plugins/wk.plugin.assistant/ 2>/dev/null | grep -q "$1"; }
-until_ok 20 assistant_shows '"name":null'
 # The node's own API stands in for the endpoint.
 wkctl plugin configure wk.plugin.assistant address=http://127.0.0.1:5001/v1 name=helper || fail "wkctl plugin configure"
 until_ok 20 assistant_shows '"name":"helper"'

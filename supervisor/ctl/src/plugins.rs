@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
+use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use wk_base::clock::unix_ms;
@@ -24,6 +25,10 @@ use crate::{daemon_client, json};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the download of a program.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time that a change of settings waits for an unknown plugin, whose file may have just been put into the folder.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which such a plugin is looked up.
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Log lines of each plugin in the list of all plugins.
 const LOG_TAIL_LINES: u32 = 3;
 
@@ -132,7 +137,15 @@ async fn configure(
     pairs: &[(String, String)],
     output: OutputFormat,
 ) -> Result<Exit, Failure> {
-    let plugin = find_plugin(&mut host, plugin_id).await?;
+    let deadline = Instant::now() + if pairs.is_empty() { Duration::ZERO } else { REGISTRATION_TIMEOUT };
+    let plugin = loop {
+        match find_plugin(&mut host, plugin_id).await {
+            Err(failure) if failure.code == Exit::NotFound.code() && Instant::now() < deadline => {
+                sleep(REGISTRATION_POLL_INTERVAL).await;
+            }
+            found => break found?,
+        }
+    };
     let mut config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
     if pairs.is_empty() {
         let value = Value::Object(config.clone());

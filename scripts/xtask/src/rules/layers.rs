@@ -51,6 +51,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-api", Layer::Program),
     ("wk-worker", Layer::Program),
     ("wk-plugin-host", Layer::Program),
+    ("wk-assistant", Layer::Program),
     ("wk-testkit", Layer::Testkit),
     ("wk-load", Layer::Tool),
     ("wk-node-tests", Layer::Tool),

@@ -203,7 +203,7 @@ async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<(
 /// The plugins printed in the guide must be identical to those that the tests run.
 #[test]
 fn plugin_examples_match_tested_plugins() -> anyhow::Result<()> {
-    for name in ["filter", "assistant"] {
+    for name in ["filter", "bot"] {
         let program = read_repo_file(&format!("daemons/shared/testkit/plugins/{name}/main.go"))?;
         ensure!(
             code_block("docs/plugins.md", "go", &format!("wk.plugin.{name}"))? == program,

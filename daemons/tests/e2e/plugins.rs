@@ -158,9 +158,9 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
 #[tokio::test]
 async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
-    let _assistant = PluginProcess::start(&node, "assistant").await?;
+    let _assistant = PluginProcess::start(&node, "bot").await?;
     let (api, ws_url) = (node.api().await?, node.ws_url().await?);
-    api.post_ok("/user/update_plugin_no", &json!({"uid": "bot", "plugin_no": "wk.plugin.assistant"})).await?;
+    api.post_ok("/user/update_plugin_no", &json!({"uid": "bot", "plugin_no": "wk.plugin.bot"})).await?;
     api.set_token("ann", "t", 1).await?;
     let mut ann = SdkUser::start(Sdk::Js, "ann").await?;
     ensure!(ann.login(&ws_url, "ann", "t", 1).await?["status"] == 1);

@@ -35,5 +35,5 @@ func payload(text string) []byte {
 }
 
 func main() {
-	pdk.RunServer(func() interface{} { return assistant{} }, "wk.plugin.assistant")
+	pdk.RunServer(func() interface{} { return assistant{} }, "wk.plugin.bot")
 }

@@ -116,7 +116,8 @@ mod tests {
             text in proptest::string::string_regex(&format!("{LETTERS}{{0,30}}")).unwrap(),
             query in proptest::string::string_regex(&format!("{LETTERS}{{1,3}}")).unwrap(),
         ) {
-            let expected = query.split_whitespace().map(fold).all(|word| !word.is_empty() && fold(&text).contains(&word));
+            let occurs = |word: String| !word.is_empty() && fold(&text).contains(&word);
+            let expected = query.split_whitespace().map(fold).all(occurs);
             let words = Words::parse(&query).unwrap();
             let escaped: String = text.encode_utf16().map(|unit| format!("\\u{unit:04x}")).collect();
             for json in [serde_json::json!({"content": text}).to_string(), format!(r#"{{"content":"{escaped}"}}"#)] {

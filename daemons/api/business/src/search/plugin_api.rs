@@ -61,8 +61,8 @@ impl<'a> PluginQuery<'a> {
         })
     }
 
-    /// Searches from the newest message until the requested page is full. The caller cannot continue a search, and takes
-    /// a short page for the last one, so this may send several requests to the cluster.
+    /// Searches from the newest message until the requested page is full. The caller cannot continue a search, and
+    /// takes a short page for the last one, so this may send several requests to the cluster.
     ///
     /// # Errors
     /// Status 503.

@@ -160,7 +160,8 @@ proptest! {
         let to_message = |(index, (lag_s, is_hit)): (i64, &(i64, bool))| {
             (index / 3 - lag_s, text(if *is_hit { "hit" } else { "miss" }))
         };
-        let fixture = Fixture::new(&logs.iter().map(|log| (0..).zip(log).map(to_message).collect()).collect::<Vec<_>>());
+        let messages: Vec<_> = logs.iter().map(|log| (0..).zip(log).map(to_message).collect()).collect();
+        let fixture = Fixture::new(&messages);
         let whole = ids(&fixture.page(&request(words("hit"), 1000)));
         for (group, log) in (0..).zip(&logs) {
             let hits = (1..).zip(log).filter(|(_, (_, is_hit))| *is_hit).map(|(seq, _)| group * 1000 + seq);

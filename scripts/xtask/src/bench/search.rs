@@ -2,9 +2,9 @@
 //! messages. It also measures how searches without a pause delay the SENDs of other users.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, ensure};
+use anyhow::{anyhow, bail, ensure};
 use serde_json::{Value, json};
 
 use super::Bench;
@@ -13,6 +13,7 @@ use super::messages::Workload;
 use super::node::BenchNode;
 use super::procfs::total_cpu_ns;
 use super::report::{as_f64, round};
+use super::startup::sleep;
 use crate::steps::spinner;
 
 const CHATS: u64 = 200;
@@ -26,6 +27,9 @@ const WRITERS: u64 = 50;
 const READERS: u64 = 24;
 /// Searches in one measurement.
 const REPETITIONS: u64 = 10;
+/// A node that uses less CPU time than this is idle.
+const IDLE_CPU_NS_PER_S: u64 = 50_000_000;
+const IDLE_TIMEOUT_S: u32 = 300;
 /// About 1,000 messages a second.
 const SEND_LOAD: Workload = Workload { connections: 100, pause_ms: 98, ..Workload::SEND };
 
@@ -61,6 +65,7 @@ impl Bench {
         self.with_node("search", &self.config, |node| {
             let address = node.address("api")?;
             self.populate(node, &address, other_messages)?;
+            wait_until_idle(node)?;
             for language in &LANGUAGES {
                 self.run_series(&format!("search-{}", language.name), |_| measure_searches(node, &address, language))?;
             }
@@ -115,6 +120,18 @@ impl Bench {
         Ok(json!({"messages_per_s": loaded["rate_per_s"], "searches": searches, "p99_alone_ms": alone_ms,
             "p99_with_searches_ms": loaded_ms, "p99_ratio": round(loaded_ms / alone_ms)}))
     }
+}
+
+/// Waits for the end of the compactions after the writes, because their CPU time would be counted for the searches.
+fn wait_until_idle(node: &BenchNode) -> anyhow::Result<()> {
+    for _ in 0..IDLE_TIMEOUT_S {
+        let before_ns = total_cpu_ns(&node.pids());
+        sleep(Duration::from_secs(1));
+        if total_cpu_ns(&node.pids()).saturating_sub(before_ns) < IDLE_CPU_NS_PER_S {
+            return Ok(());
+        }
+    }
+    bail!("the node is still busy {IDLE_TIMEOUT_S} s after the last message")
 }
 
 /// Sends the messages with these numbers in each language.

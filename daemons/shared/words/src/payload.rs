@@ -22,7 +22,8 @@ impl<'a> Payload<'a> {
     /// Reads a payload. Anything but a JSON object in UTF-8, such as an encrypted payload, has no type and no texts.
     pub fn parse(bytes: &'a [u8]) -> Self {
         let json = str::from_utf8(bytes).unwrap_or_default().trim_start_matches('\u{feff}');
-        serde_json::Deserializer::from_str(json).deserialize_map(PayloadVisitor).unwrap_or_default()
+        let mut reader = serde_json::Deserializer::from_str(json);
+        reader.deserialize_map(PayloadVisitor).and_then(|payload| reader.end().map(|()| payload)).unwrap_or_default()
     }
 }
 
@@ -102,6 +103,7 @@ mod tests {
             (r#"{"type":null,"content":["a"],"name":7}"#, None, "", ""),
             (r#"["content"]"#, None, "", ""),
             (r#"{"type":1,"content":"no end"#, None, "", ""),
+            (r#"{"type":1,"content":"hi"} and more"#, None, "", ""),
             ("plain", None, "", ""),
         ] {
             assert_eq!(Payload::parse(json.as_bytes()), Payload { kind, content: content.into(), name: name.into() });

@@ -200,7 +200,8 @@ async fn run_round_with_retry(
     unreachable!("the loop ends by itself")
 }
 
-/// Runs one fault. Before and after it, all nodes have complete replicas. Before it, each of them has shards.
+/// Runs one fault. Before and after it, all nodes have complete replicas. Before it, each of them has shards and
+/// clients.
 async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<RecoveryTimes> {
     // The original's settings have the mode `release`, in which a node that is back waits 30 s for shards. But each
     // node is killed only once there, and has its shards until then.
@@ -210,6 +211,11 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
             cluster.wait_shards_spread().await?
         }
     };
+    // Earlier faults have driven the clients to the nodes that stayed up. If the fault hit the only node with clients,
+    // the pause would be their own timeout, and no client would show that the other nodes keep working.
+    if !cluster.has_shared_proxy() {
+        recorder.rebalance_clients(NODE_COUNT, ACK_TIMEOUT).await?;
+    }
     let injected_us = recorder.now_us();
     let injected_at = Instant::now();
     let connections_before = recorder.nodes_and_reconnects();

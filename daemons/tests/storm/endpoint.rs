@@ -44,7 +44,15 @@ impl EndpointResolver {
     pub(crate) async fn resolve(&self, attempt: usize) -> anyhow::Result<Endpoint> {
         match self {
             Self::Single(endpoint) => Ok(endpoint.clone()),
-            Self::Routed { nodes, .. } => query_route(nodes, attempt % nodes.len()).await,
+            Self::Routed { nodes, .. } => query_route(nodes, self.node_of(attempt)).await,
+        }
+    }
+
+    /// Returns the node that is asked in this attempt.
+    pub(crate) fn node_of(&self, attempt: usize) -> usize {
+        match self {
+            Self::Single(endpoint) => endpoint.node,
+            Self::Routed { nodes, .. } => attempt % nodes.len(),
         }
     }
 

@@ -222,6 +222,10 @@ impl LoadClient {
             if phase == Phase::Stop {
                 return Ok(());
             }
+            if self.recorder.is_rebalancing() && self.endpoint.node != self.resolver.node_of(self.source) {
+                self.route_attempt = self.source;
+                anyhow::bail!("returns to its first node");
+            }
             if may_send && Instant::now() >= self.next_send_at {
                 let channel = self.channels[self.rng.below(self.channels.len())];
                 self.next_send_at =

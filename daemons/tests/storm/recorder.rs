@@ -2,7 +2,7 @@
 //! record what they send and receive. The *sink* records the webhooks.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -32,6 +32,8 @@ pub(crate) struct Recorder {
     pub plan: LoadPlan,
     started_at: Instant,
     phase: AtomicU8,
+    /// While it is set, clients reconnect to the node on which they began.
+    is_rebalancing: AtomicBool,
     /// Records by source number. The source's task writes them, and the test reads them.
     sources: Vec<Mutex<SourceRecord>>,
     webhooks: Mutex<Vec<WebhookRecord>>,
@@ -49,6 +51,7 @@ impl Recorder {
             plan,
             started_at: Instant::now(),
             phase: AtomicU8::new(Phase::Send as u8),
+            is_rebalancing: AtomicBool::new(false),
             sources: (0..count).map(|_| Mutex::default()).collect(),
             webhooks: Mutex::default(),
             last_acked_us: (0..count).map(|_| AtomicU64::new(0)).collect(),
@@ -72,6 +75,24 @@ impl Recorder {
 
     pub(crate) fn set_phase(&self, phase: Phase) {
         self.phase.store(phase as u8, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_rebalancing(&self) -> bool {
+        self.is_rebalancing.load(Ordering::Relaxed)
+    }
+
+    /// Spreads the clients evenly over the first `node_count` nodes again, and waits until they get acknowledgements.
+    pub(crate) async fn rebalance_clients(&self, node_count: usize, timeout: Duration) -> anyhow::Result<()> {
+        let misplaced = || -> Vec<usize> {
+            let clients = 0..self.plan.conns.len();
+            clients.filter(|source| self.sources[*source].lock().node != source % node_count).collect()
+        };
+        self.is_rebalancing.store(true, Ordering::Relaxed);
+        let is_balanced = self.wait_progress(timeout, || misplaced().is_empty()).await;
+        self.is_rebalancing.store(false, Ordering::Relaxed);
+        anyhow::ensure!(is_balanced, "clients {:?} cannot return to their nodes", misplaced());
+        let acks = self.wait_acks_since(self.now_us(), timeout).await;
+        acks.map_err(|sources| anyhow::anyhow!("sources {sources:?} get no acknowledgement"))
     }
 
     /// Records a message before it is sent. Returns its index.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use wk_base::backoff::Backoff;
-use wk_types::NodeId;
+use wk_types::{NodeId, Pool};
 
 use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
@@ -67,6 +67,8 @@ pub struct NodeReport {
     pub is_scaling: bool,
     /// Its settings differ from those of the serving node, so it gets no more shards than it has.
     pub has_other_settings: bool,
+    /// Its disk has no space for further replicas, although it may have some for new messages.
+    pub refuses_replicas: bool,
     /// Whether it should have shards.
     pub fitness: Fitness,
     /// Nodes that it does not hear, or to which its network is too slow.
@@ -164,8 +166,11 @@ impl Planner {
     /// Returns new nodes for the replicas, if their number is limited. A node that is only down keeps its replicas.
     fn place_replicas(&self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
         let replication = map.replication.as_ref()?;
-        let can_store =
-            |node: &&&NodeReport| node.fitness <= Fitness::Drained && !replication.retiring.contains(&node.id);
+        // The first plan copies nothing, because every node has all data.
+        let is_full = |node: &&&NodeReport| node.refuses_replicas && !replication.nodes.is_empty();
+        let can_store = |node: &&&NodeReport| {
+            node.fitness <= Fitness::Drained && !is_full(node) && !replication.retiring.contains(&node.id)
+        };
         let receivers: Vec<NodeId> = up.iter().filter(can_store).map(|node| node.id).collect();
         let is_settled = map.down.is_empty() && replication.nodes == view.voters;
         let is_stable = |id: &NodeId| is_settled && self.fitness_age(*id, view.now) >= self.stable_after;
@@ -173,6 +178,8 @@ impl Planner {
             replication,
             homes: &map.targets,
             members: &view.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
+            voters: view.voters,
+            full: &up.iter().filter(is_full).map(|node| node.id).collect::<Vec<_>>(),
             receivers: &receivers,
             balanced: &receivers.iter().copied().filter(is_stable).collect::<Vec<_>>(),
         };
@@ -247,7 +254,10 @@ impl Planner {
             self.retry_backoff.reset();
             return Some(MapChange::Plan(targets));
         }
-        let (pool, _) = map.pools().find(|(_, pool)| pool.nodes != targets)?;
+        // The channel pool moves last. Messages wait until its new owners lead their groups and have read the journal,
+        // and another move would compete with that.
+        let unmoved = map.pools().filter(|(_, homes)| homes.nodes != targets).map(|(pool, _)| pool);
+        let pool = unmoved.min_by_key(|pool| *pool == Pool::Channel)?;
         let can_lead = targets.iter().zip(view.voters).all(|(target, voters)| voters.contains(target));
         if !can_lead || view.now < self.paused_until {
             return None;

@@ -10,6 +10,10 @@ pub(super) struct ReplicaPlanner<'a> {
     /// Home of each shard. It keeps its replica.
     pub(super) homes: &'a [NodeId],
     pub(super) members: &'a [NodeId],
+    /// Nodes that have the data of each shard now. Empty: they are not known.
+    pub(super) voters: &'a [Vec<NodeId>],
+    /// Nodes that have no space for further replicas.
+    pub(super) full: &'a [NodeId],
     /// Nodes that can get further replicas now.
     pub(super) receivers: &'a [NodeId],
     /// Nodes among which replicas move only to even out their numbers.
@@ -50,22 +54,27 @@ impl ReplicaPlanner<'_> {
         self.members.contains(&node) && !self.replication.retiring.contains(&node)
     }
 
-    /// The nodes of a shard, without removed ones, and filled or cut to the number of copies.
+    /// The nodes of a shard, without removed ones, and filled or cut to the number of copies. A node that has no space
+    /// for its planned replica is replaced, if another one can take it.
     fn resized_row(&self, table: &Table, shard: usize, home: NodeId) -> Vec<NodeId> {
         let copies = usize::from(self.replication.copies);
         let mut row = table.get(shard).cloned().unwrap_or_default();
         row.retain(|id| self.members.contains(id));
-        while row.iter().filter(|id| self.stays(**id)).count() < copies {
+        let voters = self.voters.get(shard).filter(|voters| !voters.is_empty() && !self.replication.nodes.is_empty());
+        let lacks_data = |id: &NodeId| voters.is_some_and(|voters| !voters.contains(id));
+        let stays = |id: &NodeId| self.stays(*id) && !(self.full.contains(id) && lacks_data(id) && *id != home);
+        while row.iter().copied().filter(stays).count() < copies {
             // Nodes that share few shards are preferred, so that the work of a failed node goes to many others.
             let shared = |id: &NodeId| {
                 let own_rows = table.iter().filter(|other| other.contains(id));
                 own_rows.flatten().filter(|partner| row.contains(partner)).count()
             };
             let candidates = self.receivers.iter().filter(|id| !row.contains(id));
-            let Some(best) = candidates.min_by_key(|id| (replica_count(table, **id), shared(id))) else { break };
+            let best = candidates.min_by_key(|id| (lacks_data(id), replica_count(table, **id), shared(id)));
+            let Some(best) = best else { break };
             row.push(*best);
         }
-        row.sort_by_key(|id| (!self.stays(*id), *id != home, replica_count(table, *id)));
+        row.sort_by_key(|id| (!stays(id), *id != home, replica_count(table, *id)));
         row.truncate(copies);
         row.sort_unstable();
         row

@@ -98,13 +98,13 @@ fn pools_move_in_turn_and_each_step_waits_for_all_nodes() {
     let mut cluster = Cluster::new(3);
     assert_eq!(cluster.step(), None, "the other nodes have not been fit for long enough");
     assert!(matches!(cluster.wait(STABLE_AFTER).step(), Some(MapChange::Plan(_))));
-    for pool in Pool::ALL {
+    for pool in [Pool::User, Pool::Push, Pool::Channel] {
         for change in [MapChange::Hold(pool), MapChange::Drain, MapChange::Switch] {
             cluster.all_apply().node(3).has_applied_map = false;
             assert_eq!(cluster.step(), None);
             assert_eq!(cluster.all_apply().step(), Some(change));
         }
-        assert_eq!(cluster.map.preferred_leaders() == cluster.map.targets, pool != Pool::User);
+        assert_eq!(cluster.map.preferred_leaders() == cluster.map.targets, pool == Pool::Channel);
     }
     assert_eq!(cluster.all_apply().step(), None);
     assert_eq!(cluster.counts(), [5, 6, 5], "the serving node gets the smaller number");

@@ -86,6 +86,30 @@ fn lost_node_is_replaced_only_when_it_is_removed() {
 }
 
 #[test]
+fn replica_that_does_not_fit_on_its_node_is_planned_again() {
+    let mut cluster = Cluster::with_copies(5, 3);
+    let before = cluster.replicas();
+    cluster.nodes.push(healthy(NodeId(6)));
+    assert_ne!(cluster.settle().wait(STABLE_AFTER).settle().replicas(), before);
+    cluster.node(6).refuses_replicas = true;
+    assert_eq!(cluster.settle().replicas(), before, "the nodes that have the data keep them");
+
+    // Node 6 is chosen to replace a removed node, and turns out to be full again.
+    cluster.node(6).refuses_replicas = false;
+    cluster.nodes.retain(|node| node.id != NodeId(5));
+    cluster.voters.iter_mut().for_each(|voters| voters.retain(|id| *id != NodeId(5)));
+    assert_ne!(cluster.settle().replica_counts().pop(), Some(0));
+    cluster.node(6).refuses_replicas = true;
+    assert_eq!(cluster.copy_data().replica_counts(), [12, 12, 12, 12, 0]);
+
+    cluster.node(6).refuses_replicas = false;
+    cluster.copy_data().assert_even(3);
+    let before = cluster.replicas();
+    cluster.node(6).refuses_replicas = true;
+    assert_eq!(cluster.copy_data().replicas(), before, "a full node keeps the replicas that it has");
+}
+
+#[test]
 fn drained_node_keeps_its_replicas_and_its_shards_go_to_nodes_with_the_data() {
     let mut cluster = Cluster::with_copies(9, 3);
     let before = cluster.replicas();

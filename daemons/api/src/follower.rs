@@ -10,6 +10,7 @@ use rustls::ServerConfig;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::until_next_tick;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, FileFollower, OrExit};
@@ -113,7 +114,7 @@ impl Follower {
                     request_gate.quiesce();
                     quiesce.done();
                 }
-                () = sleep(LEASE_POLL_INTERVAL) => {}
+                () = sleep(until_next_tick(LEASE_POLL_INTERVAL)) => {}
             }
         }
         self.upstream_task.abort();

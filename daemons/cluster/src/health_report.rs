@@ -3,6 +3,7 @@
 
 use tokio::sync::watch;
 use tokio::time::sleep;
+use wk_base::clock::until_next_tick;
 use wk_lifecycle::Context;
 use wk_proto::cluster::v1::{Code, NodesReply};
 
@@ -42,7 +43,7 @@ pub(crate) async fn report_loop(
         // Cancel-safe: all branches only wait.
         tokio::select! {
             changed = refusal_rx.changed() => if changed.is_err() { return },
-            () = sleep(STATS_INTERVAL) => {}
+            () = sleep(until_next_tick(STATS_INTERVAL)) => {}
             () = shutdown.cancelled() => return,
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::millis;
+use wk_base::clock::{millis, until_next_tick};
 use wk_config::DiskSpace;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{Group, Groups};
@@ -236,7 +236,7 @@ pub async fn flush_loop(groups: Groups, db: DataDb, interval: Duration, metrics:
     loop {
         // Cancel-safe: both only wait.
         tokio::select! {
-            () = tokio::time::sleep(FLUSH_POLL_INTERVAL) => {}
+            () = tokio::time::sleep(until_next_tick(FLUSH_POLL_INTERVAL)) => {}
             () = stop.cancelled() => return,
         }
         let unflushed = db.unflushed_bytes();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use wk_base::clock::unix_ms;
+use wk_base::clock::{unix_ms, until_next_tick};
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
 use wk_raft::Groups;
 use wk_rpc::NodeTableWatch;
@@ -131,7 +131,7 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
 /// these groups, and returns the reason for the exit. The next process copies the data of the other nodes.
 async fn discard_diverged_replicas(groups: Groups) -> String {
     while !groups.any_diverged() {
-        sleep(PEER_STATE_INTERVAL).await;
+        sleep(until_next_tick(PEER_STATE_INTERVAL)).await;
     }
     // Give the other groups time to detect the same problem, so that all affected groups are discarded together.
     sleep(DIVERGENCE_RESET_DELAY).await;

@@ -4,7 +4,7 @@
 use std::io;
 
 use tokio::time::{Instant, sleep, timeout};
-use wk_base::clock::{millis, monotonic_ms};
+use wk_base::clock::{millis, monotonic_ms, until_next_tick};
 use wk_lifecycle::{Context, ServingLease};
 use wk_types::Incarnation;
 
@@ -68,7 +68,7 @@ pub async fn maintain_lease_file(
     context.tasks().spawn(stop.run_until_cancelled_owned(async move {
         loop {
             // The result is ignored: the lease is renewed after a change of the members, and after each interval.
-            drop(timeout(PEER_STATE_INTERVAL, members_rx.changed()).await);
+            drop(timeout(until_next_tick(PEER_STATE_INTERVAL), members_rx.changed()).await);
             if let Err(err) = writer.renew().await {
                 tracing::warn!(%err, "the file that names the serving node cannot be written");
             }

@@ -10,6 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::until_next_tick;
 use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Kind, PeerEvent};
 use wk_rpc::{EpochAcker, NodeTableWatch, Table};
@@ -107,8 +108,8 @@ impl<P: PoolHandler> EventLoop<P> {
     pub async fn run(mut self, stop: CancellationToken) {
         let mut calls = PendingCalls::new();
         let mut events = Vec::new();
-        let mut tick = tokio::time::interval(TICK_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = tokio::time::interval_at(Instant::now() + until_next_tick(TICK_INTERVAL), TICK_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut retry_tick = tokio::time::interval(LEADER_RETRY_DELAY);
         retry_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut drain_deadline = None;

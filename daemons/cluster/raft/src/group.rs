@@ -1,6 +1,7 @@
 //! An open raft group.
 
 mod membership;
+mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,6 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError, LinearizableReadError, RaftError};
 use openraft::{EntryPayload, Instant as _, RaftMetrics, ReadPolicy, ServerState};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
 
@@ -96,8 +98,7 @@ pub(crate) struct Inner {
     pub(crate) rows: GroupRows,
     pub(crate) options: Arc<RaftOptions>,
     pub(crate) in_flight: Arc<InFlight>,
-    /// Whether this node is the only member. Then there are no timer ticks, and reads need no quorum.
-    pub(crate) is_sole_member: AtomicBool,
+    pub(crate) timers: watch::Sender<timers::Timers>,
     /// Term in which this node has begun to transfer the leadership. The followers then ignore its lease.
     pub(crate) transfer_term: AtomicU64,
     pub(crate) closed: AtomicBool,
@@ -174,8 +175,7 @@ impl Group {
     /// its lease never expires.
     pub(crate) async fn lead_as_sole_member(&self) -> Result<(), GroupError> {
         let raft = &self.inner.raft;
-        raft.runtime_config().tick(false);
-        self.inner.is_sole_member.store(true, Ordering::Relaxed);
+        self.set_has_peers(false);
         raft.trigger().elect(false).await.map_err(|_| GroupError::Fatal)?;
         self.wait_for_metrics(SELF_ELECTION_TIMEOUT, |metrics| metrics.state.is_leader()).await?;
         // When the first entry of the new term is committed and applied, all earlier entries are applied too.
@@ -286,7 +286,7 @@ impl Group {
     /// Safe.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         // Without other members this node cannot lose the leadership. It answers proposals only after applying them.
-        if self.inner.is_sole_member.load(Ordering::Relaxed) && self.is_leader() {
+        if !self.inner.timers.borrow().has_peers && self.is_leader() {
             return Ok(());
         }
         let deadline = Instant::now() + self.inner.options.election_timeout_max;

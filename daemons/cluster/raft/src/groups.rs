@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use wk_base::clock::millis;
 use wk_store::limits::UNPURGED_LOG_BYTES_MAX;
 use wk_store::{GroupId, LogBackend, LogWriter, StagedSnapshot, StoreError};
@@ -99,7 +100,6 @@ impl Groups {
         on_fatal: FatalHook,
     ) -> Result<Self, OpenError> {
         let config = openraft_config(options)?;
-        crate::runtime::register_heartbeat_interval(config.heartbeat_interval);
         let shared = Shared {
             node,
             backend,
@@ -272,16 +272,17 @@ impl Groups {
             rows,
             options: Arc::clone(&shared.options),
             in_flight: Arc::default(),
-            is_sole_member: AtomicBool::new(false),
+            timers: watch::Sender::default(),
             transfer_term: AtomicU64::new(u64::MAX),
             closed: AtomicBool::new(false),
             restarted_at,
         };
         let group = Group { inner: Arc::new(inner) };
+        group.spawn_heartbeats();
         if sole_member.map_err(|error| state_error(&error))? {
             group.lead_as_sole_member().await.map_err(|error| state_error(&error))?;
         } else {
-            group.enable_ticks();
+            group.set_has_peers(true);
         }
         Ok(group)
     }
@@ -492,8 +493,9 @@ fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
         install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
         // A follower may come back with an older disk. The leader then sends the missing entries again.
         allow_log_reversion: Some(true),
-        // Enabled for each group with several members when it is opened.
+        // See `group::timers`.
         enable_tick: false,
+        enable_heartbeat: false,
         ..Config::default()
     };
     config.validate().map_err(|error| OpenError::InvalidOptions(error.to_string()))

@@ -40,7 +40,6 @@ mod options;
 mod peer;
 mod proposal;
 mod purge;
-mod runtime;
 mod snapshot;
 mod state_machine;
 mod types;

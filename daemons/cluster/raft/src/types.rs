@@ -45,7 +45,7 @@ impl RaftTypeConfig for TypeConfig {
     type Vote = openraft::impls::Vote<Self::LeaderId>;
     type Payload = openraft::EntryPayload<Self::D, Self::NodeId, Self::Node>;
     type Entry = openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
-    type AsyncRuntime = crate::runtime::AlignedRuntime;
+    type AsyncRuntime = openraft::TokioRuntime;
     type Responder<T>
         = ProposalResponder<T>
     where

@@ -95,7 +95,7 @@ fn group_views(reconciler: &Reconciler) -> Vec<GroupView> {
     let applied_on = |id: NodeId| {
         let peer = links.peer_status(id);
         peer.silence.filter(|silence| *silence <= UNREACHABLE_AFTER)?;
-        Some((id, peer.last_state?.applied))
+        Some((id, peer.last_state?.applied.clone()))
     };
     let others = members.list().iter().map(|member| member.id).filter(|id| *id != local.node);
     let reports: Vec<(NodeId, Vec<u64>)> = others.filter_map(applied_on).collect();

@@ -39,7 +39,7 @@ fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerSta
     let is_ready = |state: &State| {
         state.table.is_some() && !state.begins && state.applied.first().is_none_or(|last| *last <= applied_index)
     };
-    silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_ref().is_some_and(is_ready)
+    silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_deref().is_some_and(is_ready)
 }
 
 /// Whether a node reports that it delivers to this gateway of node `local_id`.
@@ -114,7 +114,7 @@ mod tests {
         let has_majority = |count: u16, silent_s: &[u64], absence_s: u64, uptime_s: u64| {
             let status_of = |id: NodeId| PeerStatus {
                 silence: silent_s.get(usize::from(id.0) - 2).copied().map(Duration::from_secs),
-                last_state: Some(State { back_within_ms: absence_s * 1_000, ..State::default() }),
+                last_state: Some(State { back_within_ms: absence_s * 1_000, ..State::default() }.into()),
                 ..PeerStatus::default()
             };
             reaches_majority(
@@ -138,7 +138,7 @@ mod tests {
             let state =
                 State { table: Some(Table::default()), begins: starting, applied: vec![9, 70], ..State::default() };
             PeerStatus {
-                last_state: Some(state),
+                last_state: Some(state.into()),
                 silence: Some(Duration::from_millis(silent_ms)),
                 ..PeerStatus::default()
             }

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::until_next_tick;
 use wk_raft::{Group, GroupId, ReadError, Status};
 use wk_types::NodeId;
 
@@ -156,7 +157,7 @@ impl Failover {
                 let is_changing = self.run_round(&members, &liveness, &mut monitor).await;
                 monitor.previous_round = Some(round_start);
                 let is_urgent = is_changing || liveness.has_suspects();
-                let delay = if is_urgent { FAILOVER_POLL_INTERVAL } else { PEER_STATE_INTERVAL };
+                let delay = if is_urgent { FAILOVER_POLL_INTERVAL } else { until_next_tick(PEER_STATE_INTERVAL) };
                 // The result is ignored: the next round begins after the delay, or when the members change.
                 drop(timeout(delay, members_rx.changed()).await);
             }
@@ -169,7 +170,7 @@ impl Failover {
     pub async fn track_newest_id(self, stop: CancellationToken) {
         let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
         let mut home_count = 0;
-        while stop.run_until_cancelled(sleep(PEER_STATE_INTERVAL)).await.is_some() {
+        while stop.run_until_cancelled(sleep(until_next_tick(PEER_STATE_INTERVAL))).await.is_some() {
             while shards.newest_id().has_unscanned()
                 && cluster_state.members().serving_node().is_some()
                 && !stop.is_cancelled()

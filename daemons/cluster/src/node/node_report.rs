@@ -1,6 +1,7 @@
 //! Converts the states of the members into reports for the planner. No I/O.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use wk_node::planner::{Fitness, NodeReport};
@@ -31,7 +32,7 @@ fn has_ready_workers(table: &Table) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Observation {
     /// Its last state. It is empty if the member has not sent one.
-    pub(super) state: State,
+    pub(super) state: Arc<State>,
     pub(super) is_lost: bool,
     pub(super) is_lagging: bool,
     pub(super) has_wrong_clock: bool,
@@ -65,6 +66,7 @@ impl NodeReporter {
                 || (!member.is_synced && (state.begins || state.table.is_none())),
             is_scaling: state.table.iter().flat_map(|table| &table.pools).any(|pool| !pool.next.is_empty()),
             has_other_settings: seen.has_other_settings,
+            refuses_replicas: !state.refuses_copies.is_empty(),
             fitness: self.fitness(now, members, member, seen),
             faulty_links: faulty_links.map(NodeId).collect(),
         }
@@ -119,7 +121,7 @@ mod tests {
             ..Instance::default()
         };
         let table = Table { instances: Pool::ALL.map(row).into(), ..Table::default() };
-        Observation { state: State { table: Some(table), ..State::default() }, ..Observation::default() }
+        Observation { state: State { table: Some(table), ..State::default() }.into(), ..Observation::default() }
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! Runs the planner of the shard map while this node leads the node group, and proposes its changes.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
+use wk_base::clock::until_next_tick;
 use wk_node::planner::{ClusterView, NodeReport, Planner};
 use wk_node::shard_map::MapChange;
 use wk_types::NodeId;
@@ -61,7 +63,7 @@ impl Placement {
                 _ = members_rx.changed() => processes.notify_local_change(),
                 _ = local_rx.changed() => {}
                 _ = remote_rx.changed() => {}
-                () = sleep(if is_urgent { FAILOVER_POLL_INTERVAL } else { PEER_STATE_INTERVAL }) => {}
+                () = sleep(if is_urgent { FAILOVER_POLL_INTERVAL } else { until_next_tick(PEER_STATE_INTERVAL) }) => {}
             }
         }
     }
@@ -70,7 +72,7 @@ impl Placement {
         let (serving_node, reconciler) = (members.serving_node()?, &self.reconciler);
         let LocalNode { node: local_node, shards, .. } = reconciler.local();
         let observations: Vec<Observation> = {
-            let (local_state, clocks) = (reconciler.links().local_state(), reconciler.clock_offsets());
+            let (local_state, clocks) = (Arc::new(reconciler.links().local_state()), reconciler.clock_offsets());
             let observe = |member: &Member| {
                 let peer = self.liveness.peer(member.id);
                 let state = if member.id == *local_node { Some(&local_state) } else { peer.last_state.as_ref() };

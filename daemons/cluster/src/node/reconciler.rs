@@ -237,7 +237,7 @@ impl Reconciler {
             .await;
         // The state of another node is a little old, so it is compared with indexes that are old too.
         let reference = std::mem::replace(earlier_applied, applied_indexes(&groups));
-        let has_reached = |id: NodeId, state: pb::State| {
+        let has_reached = |id: NodeId, state: &pb::State| {
             let groups = (0..=2 * u32::from(shards.shard_count())).map(GroupId).enumerate();
             groups.filter(|(_, group)| members.keeps(id, *group)).all(|(index, _)| {
                 let [theirs, ours] =
@@ -246,7 +246,7 @@ impl Reconciler {
             })
         };
         let is_synced =
-            |id: NodeId| self.links().peer_status(id).last_state.is_some_and(|state| has_reached(id, state));
+            |id: NodeId| self.links().peer_status(id).last_state.is_some_and(|state| has_reached(id, &state));
         for member in members.list().iter().filter(|member| !member.is_synced && node_group.is_leader()) {
             if is_synced(member.id) {
                 match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await

@@ -65,7 +65,8 @@ impl RemoteProcesses {
         let others = members.list().iter().filter(|member| member.id != local_id && is_visible(member.id));
         for Member { id, session_losses, is_synced, .. } in others.filter(|member| !members.is_down(member.id)) {
             let PeerStatus { last_state, silence, .. } = peer_status(*id);
-            let Some(State { table: Some(mut table), losses: reported_losses, met, begins: false, .. }) = last_state
+            let Some(State { table: Some(table), losses: reported_losses, met, begins: false, .. }) =
+                last_state.as_deref()
             else {
                 remote.unreported_nodes += usize::from(*is_synced || !distributed);
                 continue;
@@ -73,10 +74,10 @@ impl RemoteProcesses {
             // The counters differ if the sessions of the node were dropped and the node does not know this yet. Its
             // processes are not listed then: they will restart, and get new clients.
             let is_legacy_serving_node = !distributed && *id == serving_node;
-            if reported_losses != u64::from(*session_losses) && !is_legacy_serving_node {
+            if *reported_losses != u64::from(*session_losses) && !is_legacy_serving_node {
                 continue;
             }
-            let has_workers = distributed || *id == serving_node;
+            let (mut table, has_workers) = (table.clone(), distributed || *id == serving_node);
             table.instances.retain(|row| connectable_name(row).is_some() && (has_workers || is_gateway(row)));
             if !has_workers {
                 table.pools.clear();
@@ -159,7 +160,7 @@ mod tests {
             met: HashMap::from([(1, applied_epoch)]),
             ..State::default()
         };
-        PeerStatus { last_state: Some(state), silence: Some(Duration::ZERO), ..PeerStatus::default() }
+        PeerStatus { last_state: Some(state.into()), silence: Some(Duration::ZERO), ..PeerStatus::default() }
     }
 
     /// Each node with the link sockets of its listed processes.

@@ -3,8 +3,11 @@
 //! A node learns about the groups that it lacks from the states of the other nodes. It deletes a replica when both the
 //! shard map and the group itself leave it out.
 
+use std::sync::Arc;
+
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::until_next_tick;
 use wk_proto::peer::v1::{GroupMembers, State};
 use wk_raft::{CommittedMembers, Group};
 use wk_store::GroupId;
@@ -26,7 +29,7 @@ pub(super) fn report_members(group: &Group) -> Option<GroupMembers> {
 #[derive(Debug, Default)]
 pub struct ReplicaView {
     /// The last state of each member that has sent one, and whether it is reachable.
-    states: Vec<(NodeId, State, bool)>,
+    states: Vec<(NodeId, Arc<State>, bool)>,
 }
 
 impl ReplicaView {
@@ -79,7 +82,7 @@ impl Reconciler {
     pub fn replica_view(&self, members: &Members) -> ReplicaView {
         let state_of = |id: NodeId| {
             if id == self.local().node {
-                return Some((id, self.local().local_state(), true));
+                return Some((id, self.local().local_state().into(), true));
             }
             let peer = self.links().peer_status(id);
             Some((id, peer.last_state?, peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)))
@@ -114,13 +117,13 @@ impl Reconciler {
                 shards.last_change().record_remote(wk_base::clock::unix_ms());
             }
             shards.raise_content_epoch(states.map(|state| state.content_epoch).max().unwrap_or(0));
-            tokio::time::sleep(PEER_STATE_INTERVAL).await;
+            tokio::time::sleep(until_next_tick(PEER_STATE_INTERVAL)).await;
         }
     }
 
     async fn delete_surplus(&self, stop: &CancellationToken) {
         let (local_id, shards) = (self.local().node, &self.local().shards);
-        while timeout(PEER_STATE_INTERVAL, stop.cancelled()).await.is_err() {
+        while timeout(until_next_tick(PEER_STATE_INTERVAL), stop.cancelled()).await.is_err() {
             for shard in 0..shards.shard_count() {
                 let (members, id) = (shards.cluster_state().members(), channel_group_id(shard));
                 if !members.keeps(local_id, id)

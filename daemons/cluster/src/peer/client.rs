@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
+use wk_base::clock::until_next_tick;
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Frames, GroupId, Network, NetworkError, PeerProgress, Replies, RpcKind};
 use wk_types::NodeId;
@@ -55,6 +56,8 @@ struct Call {
     stream_id: u32,
     group: GroupId,
     responses: mpsc::Receiver<CallResult>,
+    /// Whether the other node still has to be told that the append stream has ended.
+    needs_end_frame: bool,
 }
 
 impl RpcClient {
@@ -62,7 +65,7 @@ impl RpcClient {
         let stream_id = self.inner.next_stream_id.fetch_add(1, Ordering::Relaxed);
         let (sender, responses) = mpsc::channel(responses_max);
         self.inner.pending.lock().insert(stream_id, sender);
-        Call { client: self.clone(), kind, stream_id, group, responses }
+        Call { client: self.clone(), kind, stream_id, group, responses, needs_end_frame: kind == KIND_APPEND }
     }
 
     /// Passes answers to their requests until the connection ends.
@@ -86,6 +89,13 @@ impl Call {
         self.client.inner.frame_tx.send(frame).await.map_err(|_| NetworkError::Lost)
     }
 
+    /// Ends an append stream. The responses to its frames still arrive.
+    async fn end(&mut self) -> Result<(), NetworkError> {
+        self.send(Bytes::new()).await?;
+        self.needs_end_frame = false;
+        Ok(())
+    }
+
     async fn next_response(&mut self) -> CallResult {
         self.responses.recv().await.unwrap_or(Err(NetworkError::Lost))
     }
@@ -95,7 +105,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         let Inner { frame_tx, pending, runtime, .. } = &*self.client.inner;
         pending.lock().remove(&self.stream_id);
-        if self.kind == KIND_APPEND {
+        if self.needs_end_frame {
             let end_frame =
                 Frame { kind: KIND_APPEND, stream_id: self.stream_id, group: self.group, body: Bytes::new() };
             if let Err(mpsc::error::TrySendError::Full(end_frame)) = frame_tx.try_send(end_frame) {
@@ -153,15 +163,8 @@ impl Drop for ConnGuard<'_> {
 
 /// Sends the state and the address of this node at regular intervals.
 async fn send_state_loop(shared: &SharedLinkState, address: &str, frame_tx: mpsc::Sender<Frame>) {
-    let mut ticks = tokio::time::interval(PEER_STATE_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut changed_rx = shared.processes.subscribe_local();
     loop {
-        // These never fail, because the sender lives in `shared`.
-        tokio::select! {
-            _ = ticks.tick() => {}
-            _ = changed_rx.changed() => {}
-        }
         // Read the state before taking the lock, because this looks at all groups and takes a while.
         let local_state = pb::State { address: address.to_owned(), ..shared.local_state() };
         let state = shared.tracker.lock().next_message(Instant::now(), local_state);
@@ -169,6 +172,8 @@ async fn send_state_loop(shared: &SharedLinkState, address: &str, frame_tx: mpsc
         if frame_tx.send(frame).await.is_err() {
             return;
         }
+        // The result is ignored: the state is sent after each change, and after each interval.
+        drop(tokio::time::timeout(until_next_tick(PEER_STATE_INTERVAL), changed_rx.changed()).await);
     }
 }
 
@@ -293,15 +298,22 @@ impl AppendStream {
                 biased;
                 response = self.call.responses.recv() =>
                     return Some(self.on_response(response.unwrap_or(Err(NetworkError::Lost)))),
-                frame = frames.next() => match frame {
-                    None => self.frames = None,
-                    Some(frame) => {
-                        self.in_flight += 1;
-                        if let Err(error) = self.call.send(frame).await {
-                            return Some(self.on_response(Err(error)));
+                frame = frames.next() => {
+                    let result = match frame {
+                        Some(frame) => {
+                            self.in_flight += 1;
+                            self.call.send(frame).await
                         }
+                        // A heartbeat is a stream of one frame. If its end is sent at once, it needs only one write.
+                        None => {
+                            self.frames = None;
+                            self.call.end().await
+                        }
+                    };
+                    if let Err(error) = result {
+                        return Some(self.on_response(Err(error)));
                     }
-                },
+                }
             }
         }
     }

@@ -270,9 +270,10 @@ impl PeerLinks {
         // name is from its configuration.
         if let (Some(state), Some(last_good)) =
             (&mut status.last_state, self.shared.address_book.borrow().last_good(node))
+            && state.address != last_good
             && (state.address.is_empty() || state.address.parse::<SocketAddr>().is_ok())
         {
-            last_good.clone_into(&mut state.address);
+            last_good.clone_into(&mut Arc::make_mut(state).address);
         }
         status
     }

@@ -155,13 +155,18 @@ impl ProcessDirectory {
 
     /// Records which tables of other nodes a process has applied.
     pub fn record_epoch_report(&self, mut report: MetRequest) {
+        let describe = || self.add_processes_to(State { features: LEVEL_DISTRIBUTED, ..State::default() });
+        let before = describe();
         let mut local = self.local.lock();
         // A process never returns to its standby, but after a reexec its first report may look like that.
         report.losses =
             report.losses.or(local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses));
         local.epoch_reports.insert(report.incarnation, report);
         drop(local);
-        self.local_changed.send_replace(());
+        // All processes report each step of a move, but only the last report changes the state of this node.
+        if describe() != before {
+            self.local_changed.send_replace(());
+        }
     }
 
     /// Adds the processes of this node to its state.
@@ -353,8 +358,13 @@ mod tests {
         assert_eq!(describe(), (vec![1, 2], 0, Some(9), 0, true), "the worker may be older than this process");
         report(2, Some(1), 8);
         assert_eq!(describe(), (vec![1, 2], 8, Some(8), 1, false));
+        let changed_rx = processes.subscribe_local();
+        report(1, Some(1), 10);
+        assert!(!changed_rx.has_changed().unwrap(), "the worker is still the slowest process");
+        report(2, Some(1), 9);
+        assert!(changed_rx.has_changed().unwrap());
         set_losses(2);
-        assert_eq!(describe(), (vec![], 8, None, 1, false), "the node was marked as down");
+        assert_eq!(describe(), (vec![], 9, None, 1, false), "the node was marked as down");
         set_rows(vec![row("gateway@0", 3), row("worker.user@0", 4)]);
         report(3, None, 10);
         report(4, Some(2), 11);

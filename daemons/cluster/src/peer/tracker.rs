@@ -5,6 +5,7 @@
 //! sees that its messages do not arrive.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use wk_base::clock::{millis, millis_i64};
@@ -26,7 +27,7 @@ pub fn silence_timeout(lease: Duration, absence: Duration) -> Duration {
 /// Last known state of another node.
 #[derive(Debug, Clone)]
 struct PeerRecord {
-    last_state: pb::State,
+    last_state: Arc<pb::State>,
     /// When `last_state` arrived.
     received_at: Instant,
     /// How much the clock of the other node is ahead of ours. Unit: ms.
@@ -83,7 +84,7 @@ fn merge_after_restart(previous: &pb::State, message: pb::State) -> pb::State {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PeerStatus {
     /// Its last message. `None`: nothing was received since this process started.
-    pub last_state: Option<pb::State>,
+    pub last_state: Option<Arc<pb::State>>,
     /// Time since the node's last message, or since we sent the newest message that it has confirmed, whichever is
     /// longer. `None`: nothing was received yet.
     pub silence: Option<Duration>,
@@ -172,8 +173,10 @@ impl PeerTracker {
         let changed = previous.is_none_or(|peer| {
             peer.last_state.table != message.table || process_state(&peer.last_state) != process_state(&message)
         });
-        self.peers
-            .insert(node, PeerRecord { last_state: message, received_at: now, clock_offset_ms: 0, acked_at, restart });
+        self.peers.insert(
+            node,
+            PeerRecord { last_state: message.into(), received_at: now, clock_offset_ms: 0, acked_at, restart },
+        );
         // Silent nodes are updated too, because our own clock may have jumped since their last message.
         for peer in self.peers.values_mut() {
             let since_ms = millis_i64(now.duration_since(peer.received_at));
@@ -198,7 +201,7 @@ impl PeerTracker {
             .map(|restart| (now.duration_since(restart.last_contact), Duration::from_millis(restart.absence_ms)));
         let silence = Some(now.duration_since(peer.silent_since()));
         PeerStatus {
-            last_state: Some(peer.last_state.clone()),
+            last_state: Some(Arc::clone(&peer.last_state)),
             silence,
             clock_offset_ms: peer.clock_offset_ms,
             connect_error,
@@ -209,7 +212,7 @@ impl PeerTracker {
 
     /// Last message of a node.
     pub fn last_state(&self, node: NodeId) -> Option<&pb::State> {
-        self.peers.get(&node).map(|peer| &peer.last_state)
+        self.peers.get(&node).map(|peer| &*peer.last_state)
     }
 
     /// See [`PeerStatus::silence`].
@@ -329,7 +332,8 @@ mod tests {
             })
         };
         let incarnations = |tracker: &PeerTracker| {
-            let table = tracker.peer_status(now, node).last_state.and_then(|message| message.table).unwrap_or_default();
+            let table =
+                tracker.peer_status(now, node).last_state.and_then(|message| message.table.clone()).unwrap_or_default();
             table.instances.iter().map(|instance| instance.incarnation).collect::<Vec<_>>()
         };
         let mut receive = |message: pb::State| {

@@ -19,6 +19,7 @@ use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
+use wk_base::clock::until_next_tick;
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_proto::node::v1::Table;
@@ -156,7 +157,7 @@ impl NodesService {
                 tokio::select! {
                     _ = members.changed() => {}
                     _ = remote_changed.changed() => {}
-                    () = tokio::time::sleep(PEER_STATE_INTERVAL) => {}
+                    () = tokio::time::sleep(until_next_tick(PEER_STATE_INTERVAL)) => {}
                 }
             }
         };
@@ -183,7 +184,11 @@ impl NodesService {
                 .reconciler
                 .as_ref()
                 .map_or_else(|| self.local.local_state(), |reconciler| reconciler.links().local_state());
-            return PeerStatus { last_state: Some(state), silence: Some(Duration::ZERO), ..PeerStatus::default() };
+            return PeerStatus {
+                last_state: Some(state.into()),
+                silence: Some(Duration::ZERO),
+                ..PeerStatus::default()
+            };
         }
         self.reconciler.as_ref().map(|reconciler| reconciler.links().peer_status(node)).unwrap_or_default()
     }
@@ -268,7 +273,7 @@ impl NodesService {
                 // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
                 blockers.extend(foreign_address_problem(
                     member,
-                    |id| peers.get(&id)?.last_state.clone(),
+                    |id| peers.get(&id)?.last_state.as_deref().cloned(),
                     members.list(),
                 ));
                 blockers.extend(

@@ -360,7 +360,7 @@ async fn peers_are_found_after_address_change() {
     wait_for_full_mesh(&[&one, &two, &three]).await;
     let address = two.listen_addr().to_string();
     assert_eq!(
-        (one.address_of(NodeId(2)), one.peer_status(NodeId(2)).last_state.unwrap().address),
+        (one.address_of(NodeId(2)), one.peer_status(NodeId(2)).last_state.unwrap().address.clone()),
         (Some(address.clone()), address)
     );
 

@@ -1,6 +1,7 @@
 //! System clocks, and durations as integers. Read the clocks at the edges of the program and pass the time on.
 
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
@@ -31,6 +32,18 @@ pub fn unix_s() -> u64 {
     unix_ms_u64() / 1000
 }
 
+/// Time until the next multiple of `period`, counted from a fixed time of this process. Periodic tasks that sleep for
+/// this time wake up together. Most of the CPU time of an idle daemon is spent on waking up.
+pub fn until_next_tick(period: Duration) -> Duration {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    until_next_multiple(ORIGIN.elapsed(), period)
+}
+
+fn until_next_multiple(elapsed: Duration, period: Duration) -> Duration {
+    let past_tick_ns = elapsed.as_nanos().checked_rem(period.as_nanos()).and_then(|ns| u64::try_from(ns).ok());
+    period.saturating_sub(Duration::from_nanos(past_tick_ns.unwrap_or(0)))
+}
+
 /// Whole milliseconds of a duration, at most `u64::MAX`.
 #[inline]
 pub fn millis(duration: Duration) -> u64 {
@@ -57,6 +70,16 @@ fn read_ms(clock: ClockId) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn next_tick_is_in_the_future_and_at_most_a_period_away() {
+        let wait_us = |elapsed_us| until_next_multiple(Duration::from_micros(elapsed_us), Duration::from_millis(50));
+        assert_eq!(
+            [0, 1, 49_999, 50_000, 120_000].map(|us| wait_us(us).as_micros()),
+            [50_000, 49_999, 1, 50_000, 30_000]
+        );
+        assert_eq!(until_next_multiple(Duration::from_secs(1), Duration::ZERO), Duration::ZERO);
+    }
 
     #[test]
     fn clocks_return_plausible_values() {

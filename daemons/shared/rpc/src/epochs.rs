@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tonic::transport::Channel;
 use wk_proto::cluster::v1::MetRequest;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1 as pb;
@@ -160,6 +161,7 @@ struct DueReports {
 impl EpochReporter {
     /// Sends reports until the sender of the table is dropped.
     pub(crate) async fn run(mut self) {
+        let mut cluster_channel = None;
         loop {
             let table = Arc::clone(&self.table.borrow_and_update());
             let cluster_row = self.cluster_row.borrow_and_update().clone().filter(|_| !self.is_single_node);
@@ -174,9 +176,10 @@ impl EpochReporter {
                 }
                 continue;
             }
-            if let Err(err) = tokio::time::timeout(CONTROL_DEADLINE, self.report(due, connect_count))
-                .await
-                .unwrap_or(Err("deadline passed".into()))
+            if let Err(err) =
+                tokio::time::timeout(CONTROL_DEADLINE, self.report(due, connect_count, &mut cluster_channel))
+                    .await
+                    .unwrap_or(Err("deadline passed".into()))
             {
                 tracing::debug!(err, "epoch was not reported");
                 tokio::time::sleep(REPORT_RETRY_DELAY).await;
@@ -203,7 +206,14 @@ impl EpochReporter {
         (DueReports { to_supervisor, to_cluster }, state.connect_count)
     }
 
-    async fn report(&self, due_reports: DueReports, connect_count: u64) -> Result<(), String> {
+    /// `cluster_channel`: channel of the last successful report, with the incarnation of the cluster daemon. It is
+    /// reused, because messages wait for the reports during a move between nodes.
+    async fn report(
+        &self,
+        due_reports: DueReports,
+        connect_count: u64,
+        cluster_channel: &mut Option<(Incarnation, Channel)>,
+    ) -> Result<(), String> {
         if let Some(epoch) = due_reports.to_supervisor {
             let report = pb::EpochReport { instance: self.instance.clone(), incarnation: self.incarnation, epoch };
             let channel = dial(self.node_sock.clone()).await.map_err(|e| e.to_string())?;
@@ -214,8 +224,12 @@ impl EpochReporter {
             }
         }
         if let Some((row, report)) = due_reports.to_cluster {
-            let channel = dial(row.link_socket).await.map_err(|e| e.to_string())?;
-            NodesClient::new(channel).met(report.clone()).await.map_err(|e| e.to_string())?;
+            let channel = match cluster_channel.take() {
+                Some((incarnation, channel)) if incarnation == row.incarnation => channel,
+                _ => dial(row.link_socket).await.map_err(|e| e.to_string())?,
+            };
+            NodesClient::new(channel.clone()).met(report.clone()).await.map_err(|e| e.to_string())?;
+            *cluster_channel = Some((row.incarnation, channel));
             self.epochs.state.lock().reported_to_cluster = (row.incarnation, report);
         }
         Ok(())

@@ -54,7 +54,7 @@ impl Group {
 
     /// Adds a node that does not vote. It gets the log in the background.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), GroupError> {
-        self.enable_ticks();
+        self.set_has_peers(true);
         self.inner
             .raft
             .add_learner(to_raw_node_id(node), (), false)
@@ -66,7 +66,7 @@ impl Group {
     /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list become
     /// learners.
     pub async fn change_voters(&self, voters: &[NodeId]) -> Result<(), GroupError> {
-        self.enable_ticks();
+        self.set_has_peers(true);
         let voters: BTreeSet<u64> = voters.iter().map(|node| to_raw_node_id(*node)).collect();
         self.inner
             .raft
@@ -135,11 +135,6 @@ impl Group {
         Some(self.inner.log.defects().diverged_at_ms).filter(|at| *at > 0)
     }
 
-    /// Sets whether a raft timer starts an election when the leader is silent.
-    pub fn set_auto_election(&self, enabled: bool) {
-        self.inner.raft.runtime_config().elect(enabled);
-    }
-
     /// Time since this node last heard from a leader.
     ///
     /// # Errors
@@ -189,12 +184,6 @@ impl Group {
 
     fn current_term(&self) -> u64 {
         self.inner.raft.metrics().borrow_watched().current_term
-    }
-
-    /// Enables the timers, which a group with several members needs.
-    pub(crate) fn enable_ticks(&self) {
-        self.inner.is_sole_member.store(false, Ordering::Relaxed);
-        self.inner.raft.runtime_config().tick(true);
     }
 
     fn map_membership_error(&self, error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> GroupError {

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use wk_raft::{Group, GroupId, ProposeError, RaftOptions};
+use wk_raft::{Follower, Group, GroupId, ProposeError, RaftOptions};
 use wk_store::{DataDb, Options};
 use wk_testkit::crash_copy::copy_as_if_killed;
 use wk_types::NodeId;
@@ -198,6 +198,24 @@ fn restarted_voters_do_not_vote_for_one_lease() {
             "a second leader after {:?}",
             restarted.elapsed()
         );
+        for node in cluster.nodes {
+            node.close().await;
+        }
+    });
+}
+
+#[test]
+fn idle_leader_sends_heartbeats_without_the_election_timer() {
+    block_on(async {
+        let cluster = cluster(3).await;
+        cluster.groups[0].initialize(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
+        cluster.groups.iter().for_each(|group| group.set_auto_election(false));
+        // Only a heartbeat can be acknowledged this long after the last entry.
+        let late = Instant::now() + 3 * options().heartbeat_interval;
+        let has_acked_late = |follower: &Follower| follower.since_last_ack.is_some_and(|age| age < late.elapsed());
+        let followers = || cluster.groups[leader].status().followers;
+        wait_until("heartbeats", || followers().into_iter().filter(has_acked_late).count() == 2).await;
         for node in cluster.nodes {
             node.close().await;
         }

@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn silent_node_is_lost_after_timeout_or_announced_absence() {
         let status = |silent_ms, back_within_ms| PeerStatus {
-            last_state: Some(pb::State { back_within_ms, ..pb::State::default() }),
+            last_state: Some(pb::State { back_within_ms, ..pb::State::default() }.into()),
             silence: Some(Duration::from_millis(silent_ms)),
             ..PeerStatus::default()
         };

@@ -126,7 +126,7 @@ pub(super) fn node_state(
     mut blockers: Vec<String>,
     local_state: &State,
 ) -> pb::NodeState {
-    let reported = peer.last_state.clone().unwrap_or_default();
+    let reported = peer.last_state.as_deref().cloned().unwrap_or_default();
     let applied = |group: usize| reported.applied.get(group).copied().unwrap_or(0);
     let used_groups: Vec<(usize, u64)> =
         local_state.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
@@ -198,7 +198,7 @@ mod tests {
         };
         let local_state = State { applied: vec![10, 20, 0, 30], state_bytes: 5 << 30, ..State::default() };
         let status = |reported: State| PeerStatus {
-            last_state: Some(reported),
+            last_state: Some(reported.into()),
             silence: Some(Duration::from_millis(80)),
             ..PeerStatus::default()
         };
@@ -271,11 +271,14 @@ mod tests {
             let instance =
                 Instance { name: "gateway@0".into(), incarnation, state: state.into(), ..Instance::default() };
             let table = Table { instances: vec![instance], ..Table::default() };
-            PeerStatus { last_state: Some(State { table: Some(table), ..State::default() }), ..PeerStatus::default() }
+            PeerStatus {
+                last_state: Some(State { table: Some(table), ..State::default() }.into()),
+                ..PeerStatus::default()
+            }
         };
         let serving_peer = |gateways: &[(u32, u64)]| {
             let gateways = gateways.iter().copied().collect();
-            PeerStatus { last_state: Some(State { gateways, ..State::default() }), ..PeerStatus::default() }
+            PeerStatus { last_state: Some(State { gateways, ..State::default() }.into()), ..PeerStatus::default() }
         };
         let is_unserved = |incarnation, served_gateways: &[(u32, u64)]| {
             is_gateway_unserved(NodeId(2), &gateway(incarnation, InstanceState::Ready), &serving_peer(served_gateways))

@@ -149,7 +149,7 @@ mod tests {
         assert!(members.apply(MemberChange::Join { founder: member(one), joiner: member(two) }));
         let decide = |members: &Members, local_id, id, session_losses, since_last: Option<u64>| {
             let peer = PeerStatus {
-                last_state: Some(State { losses: session_losses, ..State::default() }),
+                last_state: Some(State { losses: session_losses, ..State::default() }.into()),
                 ..PeerStatus::default()
             };
             slow_node_reconnect(members, local_id, members.get(id).unwrap(), &peer, since_last.map(Duration::from_secs))

@@ -125,9 +125,10 @@ impl NodesService {
 
     /// Whether no node that reports to this one is connected to the node `id`.
     fn is_silent_for_all(&self, members: &Members, id: NodeId) -> bool {
-        let reaches = |state: wk_proto::peer::v1::State| state.reached.contains_key(&id.0.into());
+        let reaches = |state: &wk_proto::peer::v1::State| state.reached.contains_key(&id.0.into());
         let mut witnesses = members.list().iter().filter(|member| self.is_reachable(member.id));
         members.serving_node().is_some_and(|serving_node| self.is_reachable(serving_node))
-            && !witnesses.any(|member| member.id == id || self.peer_status(member.id).last_state.is_some_and(reaches))
+            && !witnesses
+                .any(|member| member.id == id || self.peer_status(member.id).last_state.as_deref().is_some_and(reaches))
     }
 }

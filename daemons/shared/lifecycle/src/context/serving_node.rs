@@ -16,7 +16,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use tokio::time::sleep;
-use wk_base::clock::monotonic_ms;
+use wk_base::clock::{monotonic_ms, until_next_tick};
 use wk_base::file::{self, MODE_DEFAULT, ignore_not_found};
 use wk_proto::peer::v1::Addresses;
 use wk_telemetry::{Damaged, OkOrReport as _};
@@ -243,7 +243,7 @@ impl Context {
                 self.inner.singleton_term.get_or_init(|| lease.serving_term);
                 return;
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(until_next_tick(POLL_INTERVAL)).await;
         }
     }
 
@@ -283,7 +283,7 @@ impl Context {
                 self.set_status(&text);
                 reported_node = Some(lease.serving_node);
             }
-            if self.shutdown_token().run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none() {
+            if self.shutdown_token().run_until_cancelled(sleep(until_next_tick(POLL_INTERVAL))).await.is_none() {
                 return false;
             }
         }
@@ -302,7 +302,7 @@ impl Context {
             std::future::pending::<()>().await;
         }
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep(until_next_tick(POLL_INTERVAL)).await;
             self.restart_if_node_id_changed();
             if self.is_superseded() {
                 return;

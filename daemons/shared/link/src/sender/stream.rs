@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
-use wk_base::clock::monotonic_ms;
+use wk_base::clock::{monotonic_ms, until_next_tick};
 use wk_proto::link::v1 as pb;
-use wk_rpc::InstanceRow;
+use wk_rpc::{InstanceRow, Table};
 use wk_types::limits::LINK_STALL_TIMEOUT;
 use wk_types::{Daemon, Incarnation};
 
@@ -37,8 +37,13 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let (mut table, target) = (shared.table.clone(), shared.config.target);
     let mut lag_detector = LagDetector::default();
     loop {
+        // A process that stands by, such as the plugin host of a former serving node, does not answer.
+        let active_row = |table: &Table| {
+            let is_active = table.is_active_on(target, link.addr.node());
+            table.row(target, link.addr).filter(|row| is_active && row.is_dialable()).cloned()
+        };
         let row = tokio::select! {
-            row = table.wait_for(|t| t.row(target, link.addr).filter(|row| row.is_dialable()).cloned()) => row,
+            row = table.wait_for(active_row) => row,
             () = shared.stop.cancelled() => return,
         };
         let result = tokio::select! {
@@ -112,8 +117,9 @@ async fn run_stream(
         // The pong confirms that the whole preamble has arrived. Without it, the next stream sends the preamble again.
         send(&tx, pb::up::Message::Ping(pb::Ping { nonce: row.incarnation })).await?;
     }
-    let mut tick = tokio::time::interval(STALL_CHECK_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let first_tick = tokio::time::Instant::now() + until_next_tick(STALL_CHECK_INTERVAL);
+    let mut tick = tokio::time::interval_at(first_tick, STALL_CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut stall_detector = StallDetector::new(link);
     let mut delay_until = tokio::time::Instant::now();
     let mut stall_report: Option<JoinHandle<()>> = None;

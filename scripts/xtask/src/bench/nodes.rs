@@ -24,6 +24,9 @@ use crate::steps::{Steps, print_status};
 
 /// Users of the loads `messages` and `deliveries`.
 const CONNECTIONS: usize = 1000;
+/// Prefix of the uids of the load `messages`. With it, each shard gets 27 to 35 of the 500 channels. CRC32 is linear, so
+/// these nearly equal ids are skewed for some lengths: a prefix of six letters gives 11 to 51.
+const SENDER_PREFIX: &str = "partner";
 /// Messages in flight on all connections together.
 const MESSAGES_IN_FLIGHT: usize = 4000;
 /// Messages to the group that are not yet delivered.
@@ -78,7 +81,7 @@ enum Load {
     Deliveries,
     /// Stored messages between pairs of users
     Messages,
-    /// Waits for a SENDACK while a node is drained, and while one is killed. Runs last, once, and without the quota
+    /// Waits for a SENDACK without a fault, during a drain, and after a kill. Runs last, once, and without the quota
     Pauses,
 }
 
@@ -139,7 +142,7 @@ impl Bench {
                 });
             }
             if node_count > 1 && options.loads.contains(&Load::Pauses) {
-                for fault in [Fault::Drain, Fault::Kill] {
+                for fault in [Fault::Baseline, Fault::Drain, Fault::Kill] {
                     let name = format!("nodes-{node_count}{suffix}-{fault:?}").to_lowercase();
                     steps.run(&name, || {
                         let line = self.measure_pauses(&cluster, fault)?;
@@ -220,7 +223,8 @@ impl Bench {
                 command
             }
             Load::Messages => {
-                let mut command = self.load_command("send", &nodes, &format!("sender{run_index}x"), CONNECTIONS);
+                let mut command =
+                    self.load_command("send", &nodes, &format!("{SENDER_PREFIX}{run_index}x"), CONNECTIONS);
                 command.args(["--in-flight", &(MESSAGES_IN_FLIGHT / CONNECTIONS).to_string()]);
                 command
             }
@@ -272,6 +276,8 @@ impl Bench {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
+    /// No fault. It shows the waits that the load alone causes.
+    Baseline,
     Drain,
     Kill,
 }
@@ -280,6 +286,7 @@ impl Fault {
     /// Drains or kills a node, and returns when its shards have moved.
     fn inject(self, cluster: &BenchCluster<'_>, node: &ClusterNode) -> anyhow::Result<()> {
         match self {
+            Self::Baseline => return Ok(()),
             Self::Drain => cluster.wkctl(&["nodes", "drain", &node.id.to_string()]).map(drop)?,
             Self::Kill => node.kill()?,
         }

@@ -24,8 +24,8 @@ use crate::steps::{Steps, print_status};
 
 /// Users of the loads `messages` and `deliveries`.
 const CONNECTIONS: usize = 1000;
-/// Prefix of the uids of the load `messages`. With it, each shard gets 27 to 35 of the 500 channels. CRC32 is linear, so
-/// these nearly equal ids are skewed for some lengths: a prefix of six letters gives 11 to 51.
+/// Prefix of the uids of the load `messages`. With it, each shard gets 27 to 35 of the 500 channels. CRC32 is linear,
+/// so these nearly equal ids are skewed for some lengths: a prefix of six letters gives 11 to 51.
 const SENDER_PREFIX: &str = "partner";
 /// Messages in flight on all connections together.
 const MESSAGES_IN_FLIGHT: usize = 4000;

@@ -93,15 +93,23 @@ pub(crate) async fn start_three_nodes() -> anyhow::Result<[Node; 3]> {
 
 /// Like [`start_three_nodes`], with these lines in the configuration of each node.
 async fn start_three_nodes_with(extra_yaml: &str) -> anyhow::Result<[Node; 3]> {
+    start_three_nodes_with_env(extra_yaml, [&[]; 3]).await
+}
+
+/// Like [`start_three_nodes_with`], with additional environment variables for each node.
+pub(crate) async fn start_three_nodes_with_env(
+    extra_yaml: &str,
+    env: [&[(&str, &str)]; 3],
+) -> anyhow::Result<[Node; 3]> {
     let mut ports = free_ports();
     let mut next_port = || ports.next().context("a free port");
     let first_port = next_port()?;
-    let first = Node::start(&node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n{extra_yaml}"))).await?;
+    let first_options = node_options(1001, first_port, &format!("  {TOKEN_CONFIG}\n{extra_yaml}"));
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n{extra_yaml}");
     let all = [
-        first,
-        Node::start(&node_options(1002, next_port()?, &join_config)).await?,
-        Node::start(&node_options(1003, next_port()?, &join_config)).await?,
+        Node::start_with_env(&first_options, env[0]).await?,
+        Node::start_with_env(&node_options(1002, next_port()?, &join_config), env[1]).await?,
+        Node::start_with_env(&node_options(1003, next_port()?, &join_config), env[2]).await?,
     ];
     let polling = poll_until("whole copies", async || {
         let nodes = list_nodes(&all[0]).await?;

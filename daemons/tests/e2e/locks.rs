@@ -1,16 +1,19 @@
-//! Named locks (`docs/locks.md`), on one node and on three nodes with faults.
+//! Named locks (`docs/locks.md`), on one node and on three.
 
-use std::cell::{Cell, RefCell};
+mod contention;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use futures_util::future::try_join_all;
-use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tokio::time::sleep;
-use wk_config::Env;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use wk_plugin::Plugin;
+use wk_proto::plugin::v1::ListRequest;
+use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::plugin::connect_host;
 
 use crate::cluster::{MACHINE_LOCK, start_three_nodes, wait_serving_node};
 
@@ -20,8 +23,6 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Time in which the cluster must work again after a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of faults, unless `WK_STORM_LOCK_FAULTS` is set: one of each kind.
-const DEFAULT_FAULTS: usize = 3;
 
 /// Sends one request. Returns the fencing number. `None`: the lock has another holder.
 async fn try_acquire(api: &Api, name: &str, holder: &str, duration: Duration) -> anyhow::Result<Option<u64>> {
@@ -99,6 +100,39 @@ async fn restore_frees_locks_and_skips_numbers() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn plugin_shares_locks_with_backends() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions::default()).await?;
+    let api = node.api().await?;
+    let socket = connect_host(&node).await?.list(ListRequest::default()).await?.into_inner().socket;
+    let (host_tx, mut host_rx) = mpsc::channel(1);
+    let plugin = Plugin::new("test.locks").place(socket, node.dir()).setup(move |host, ()| {
+        let host_tx = host_tx.clone();
+        async move { Ok(host_tx.send(host).await?) }
+    });
+    let checks = async {
+        let host = timeout(TEST_TIMEOUT, host_rx.recv()).await?.context("the plugin is not set up")?;
+        let number = host.lock("job", "plugin", DAY).await?.context("a free lock")?;
+        ensure!(find_lock(&api, "job").await? == Some(("plugin".to_owned(), number)));
+        ensure!(host.lock("job", "plugin", DAY).await? == Some(number), "a renewal keeps the number");
+        host.unlock("job", number).await?;
+
+        let next = try_acquire(&api, "job", "backend", DAY).await?.context("the lock was not released")?;
+        ensure!(next > number && host.lock("job", "plugin", DAY).await?.is_none());
+        host.unlock("job", number).await?;
+        ensure!(find_lock(&api, "job").await? == Some(("backend".to_owned(), next)), "an old number has released it");
+
+        ensure!(host.lock("short", "plugin", Duration::from_millis(4_001)).await?.is_some(), "rounded up to 5 s");
+        let refusal = host.lock("shorter", "plugin", Duration::from_secs(4)).await.err().context("4 s are accepted")?;
+        ensure!(refusal.to_string().contains("seconds"), "{refusal}");
+        Ok(())
+    };
+    tokio::select! {
+        result = plugin.run() => bail!("the plugin has ended: {result:?}"),
+        result = checks => result,
+    }
+}
+
 /// The example of `docs/locks.md`. Returns whether this process runs the job.
 async fn runs_daily_job(node: &Node, name: &str, holder: &str) -> anyhow::Result<bool> {
     let api = node.api().await?;
@@ -124,104 +158,5 @@ async fn daily_job_runs_once_across_a_failover() -> anyhow::Result<()> {
     let api = wait_serving_node([(&second, 1002), (&third, 1003)]).await?.api().await?;
     let after = retry(async || serving_lock(&api).await).await?;
     ensure!(after.0 != 1001 && after.1 > before.1, "{before:?} {after:?}");
-    Ok(())
-}
-
-/// Period in which a client was entitled to use the lock.
-#[derive(Debug)]
-struct Grant {
-    number: u64,
-    from: Instant,
-    until: Instant,
-}
-
-/// State of the clients that compete for one lock.
-struct Competition {
-    /// One for each node and its client. A restart changes the port.
-    apis: RefCell<Vec<Api>>,
-    grants: RefCell<Vec<Grant>>,
-    is_over: Cell<bool>,
-}
-
-impl Competition {
-    fn api(&self, index: usize) -> Api {
-        self.apis.borrow()[index].clone()
-    }
-
-    async fn run_client(&self, index: usize) -> anyhow::Result<()> {
-        let mut round = 0_u32;
-        while !self.is_over.get() {
-            sleep(POLL_INTERVAL).await;
-            let (api, holder, sent_at) = (self.api(index), format!("{index}-{round}"), Instant::now());
-            let Ok(Some(number)) = try_acquire(&api, "job", &holder, SHORTEST).await else { continue };
-            let (from, expires_at) = (Instant::now(), sent_at + SHORTEST);
-            round += 1;
-            // Some grants are left to expire.
-            if round.is_multiple_of(4) {
-                self.grants.borrow_mut().push(Grant { number, from, until: expires_at });
-                continue;
-            }
-            sleep(POLL_INTERVAL * 3).await;
-            self.grants.borrow_mut().push(Grant { number, from, until: expires_at.min(Instant::now()) });
-            // If this fails, the lock expires.
-            drop(api.post("/lock/release", &json!({"name": "job", "number": number})).await);
-        }
-        Ok(())
-    }
-
-    async fn wait_for_grants(&self) -> anyhow::Result<()> {
-        let target = self.grants.borrow().len() + 3;
-        retry(async || (self.grants.borrow().len() >= target).then_some(()).context("no lock is granted")).await
-    }
-
-    /// Hits the serving node, which leads the node group, with one fault after the other.
-    async fn inject_faults(&self, nodes: &mut [Node; 3], count: usize) -> anyhow::Result<()> {
-        self.wait_for_grants().await?;
-        let mut last_number = 0;
-        for fault in 0..count {
-            let (id, number) = retry(async || serving_lock(&self.api(fault % 3)).await).await?;
-            ensure!(number >= last_number, "the number of wk.serving fell from {last_number} to {number}");
-            last_number = number;
-            let index = id - 1001;
-            let node = &mut nodes[index];
-            match fault % 3 {
-                0 => {
-                    node.kill_all().await?;
-                    self.wait_for_grants().await?;
-                    node.restart().await?;
-                }
-                1 => {
-                    node.signal_all(Signal::SIGSTOP)?;
-                    sleep(SHORTEST * 2).await;
-                    node.signal_all(Signal::SIGCONT)?;
-                }
-                _ => node.kill_and_wait_ready("cluster@0").await?,
-            }
-            let api = retry(async || node.api().await).await?;
-            retry(async || serving_lock(&api).await).await.with_context(|| node.log_tail())?;
-            self.apis.borrow_mut()[index] = api;
-            self.wait_for_grants().await.with_context(|| format!("after fault {fault}: {}", node.log_tail()))?;
-        }
-        self.is_over.set(true);
-        Ok(())
-    }
-}
-
-#[tokio::test]
-async fn lock_never_has_two_holders_during_faults() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
-    let faults = Env::from_process().get("WK_STORM_LOCK_FAULTS").map_or(Ok(DEFAULT_FAULTS), str::parse)?;
-    let mut nodes = start_three_nodes().await?;
-    let apis = try_join_all(nodes.iter().map(Node::api)).await?;
-    let competition = Competition { apis: RefCell::new(apis), grants: RefCell::default(), is_over: Cell::new(false) };
-    let clients = try_join_all((0..3).map(|index| competition.run_client(index)));
-    tokio::try_join!(clients, Box::pin(competition.inject_faults(&mut nodes, faults)))?;
-
-    // In the order of the numbers, each grant ends before the next begins. So the numbers also grow with time.
-    let mut grants = competition.grants.take();
-    grants.sort_by_key(|grant| grant.number);
-    for (earlier, later) in grants.iter().zip(grants.iter().skip(1)) {
-        ensure!(earlier.number < later.number && earlier.until <= later.from, "{earlier:?} overlaps {later:?}");
-    }
     Ok(())
 }

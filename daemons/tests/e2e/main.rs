@@ -2,8 +2,8 @@
 //! programs and set `WK_BIN_DIR`.
 //!
 //! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions
-//! that begin with `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), and the
-//! module `prometheus`.
+//! that begin with `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), the
+//! module `prometheus`, and the module `locks::contention` (libfaketime).
 
 mod alerts;
 mod assistant;

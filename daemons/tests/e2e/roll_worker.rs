@@ -15,7 +15,8 @@ use wk_testkit::node::{Node, NodeOptions, bin_dir};
 
 use crate::chat_load::{ChatLoad, WORKER_POOLS, check_delivery};
 
-const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+/// Programs that the supervisor starts.
+pub(crate) const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 const FAILING_SCRIPT: &str = "#!/bin/sh\nexit 3\n";
 
 fn two_workers_per_pool() -> NodeOptions {

@@ -24,6 +24,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-base", Layer::Base),
     ("wk-types", Layer::Types),
     ("wk-plugin", Layer::Types),
+    ("wk-sst", Layer::Types),
     ("wk-words", Layer::Types),
     ("wk-proto", Layer::Contracts),
     ("wk-wire", Layer::Contracts),

@@ -176,6 +176,8 @@ storage:
   # cache: 512MB                  # not set: a quarter of the memory that the daemon may use (machine, control groups), at most 4GB
   flushEvery: 30s
   diskReserve: 1GB                # with less free space for dataDir or raftDir, messages are refused; reads continue
+  scrubEvery: 7d                  # all stored data are read in the background, to find damaged files; 0: never
+  scrubRate: 8MB                  # size that the scrub reads each second
 retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/retention.md
   # maxAge: 90d                   # older messages are deleted
   # maxCount: 10000               # number of messages that each channel keeps

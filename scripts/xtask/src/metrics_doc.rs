@@ -32,6 +32,7 @@ const REGISTRATION_KEYWORDS: &[(&str, &str, usize)] = &[
     ("gauge", "gauge", 0),
     ("gauges", "gauge", 0),
     ("gauge_vec", "gauge", 1),
+    ("labelled_gauge", "gauge", 1),
     ("histogram", "histogram", 0),
     ("histogram_vec", "histogram", 1),
     ("histogram_grid", "histogram", 2),

@@ -40,6 +40,7 @@ pub fn grpc_code(code: Code) -> GrpcCode {
         Code::Overloaded | Code::DiskFull => GrpcCode::ResourceExhausted,
         Code::UnknownOutcome => GrpcCode::Unknown,
         Code::Rejected | Code::TooLarge => GrpcCode::InvalidArgument,
+        Code::Damaged => GrpcCode::DataLoss,
         Code::Unspecified => GrpcCode::Internal,
     }
 }

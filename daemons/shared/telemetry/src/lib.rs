@@ -21,5 +21,5 @@ pub use metrics::{
     CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics,
 };
 pub use prometheus::local::LocalHistogram;
-pub use prometheus::{Histogram, IntCounter, IntGauge};
+pub use prometheus::{Histogram, IntCounter, IntGauge, IntGaugeVec};
 pub use rate_limit::LogRateLimiter;

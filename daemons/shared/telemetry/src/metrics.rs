@@ -168,6 +168,15 @@ impl Metrics {
         GaugeVec { series: values.iter().map(|v| vec.with_label_values(&[v])).collect() }
     }
 
+    /// Registers gauges with a label whose values are not known in advance. The caller has to limit their number.
+    ///
+    /// # Panics
+    /// When the name is invalid or already registered.
+    #[must_use]
+    pub fn labelled_gauge(&self, name: &str, help: &str, label: &str) -> IntGaugeVec {
+        self.register(IntGaugeVec::new(Opts::new(name, help), &[label]).expect("metric names are valid"))
+    }
+
     /// Registers one counter for each pair of values. All series exist from the start.
     ///
     /// # Panics

@@ -79,6 +79,11 @@ section! {
         flush_every: Duration = secs(30), "flushEvery", secs(1)..=hours(1);
         /// Messages are refused when less disk space than this is free. Default 1GB.
         disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024);
+        /// Interval at which all stored data are read in the background, to find damage. 0: never. Default 7d.
+        scrub_every: KeepZero<Duration> = KeepZero(hours(7 * 24)), "scrubEvery",
+            KeepZero(Duration::ZERO)..=KeepZero(hours(365 * 24));
+        /// Size that this scrub reads each second. Default 8MB.
+        scrub_rate: ByteSize = ByteSize::mib(8), "scrubRate", ByteSize::mib(1)..=ByteSize::gib(16);
     }
 }
 

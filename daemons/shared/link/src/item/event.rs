@@ -67,10 +67,12 @@ pub enum EventRefusal {
     DiskFull = 6,
     /// The event cannot be saved.
     Failed = 7,
+    /// The stream needs rows of a damaged file.
+    Damaged = 8,
 }
 
 impl EventRefusal {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::KeyClosed,
         Self::OtherChannel,
         Self::TooLarge,
@@ -78,6 +80,7 @@ impl EventRefusal {
         Self::Busy,
         Self::DiskFull,
         Self::Failed,
+        Self::Damaged,
     ];
 }
 

@@ -14,13 +14,16 @@ use wk_types::Bucket;
 use crate::batch::{Batch, BatchSink};
 use crate::cf::Cf;
 use crate::change_counters::{ChangeCounters, ListKind};
-use crate::error::{OpenError, StoreError};
+use crate::damage::{Access, DamageMonitor, Database};
+use crate::error::{EngineError, OpenError, StoreError};
 use crate::fault::{FaultInjector, IoPoint};
+use crate::folder;
 use crate::index_gc::IndexGc;
 use crate::keys::{self, ChannelNumber};
 use crate::limits::{RANGE_DELETE_COST_BYTES, WRITE_BYTES_PER_S_MIN};
 use crate::options::Options;
 use crate::rocksdb_options::{self, Db};
+use crate::verify::DatabaseFiles;
 
 pub use disk_space::can_hard_link;
 pub use read::{Direction, ScanStep};
@@ -46,6 +49,7 @@ pub struct DataStats {
 struct Inner {
     db: Db,
     path: PathBuf,
+    monitor: DamageMonitor,
     faults: Arc<dyn FaultInjector>,
     write_options: WriteOptions,
     unflushed_bytes: AtomicU64,
@@ -78,29 +82,58 @@ pub struct DataDb {
     scope: Option<Arc<[bool]>>,
 }
 
-fn engine_error(path: &Path, error: &StoreError) -> OpenError {
-    OpenError::Engine { path: path.into(), source: std::io::Error::other(error.to_string()).into() }
+fn engine_error(path: &Path, error: StoreError) -> OpenError {
+    match error {
+        StoreError::Damaged(damage) => OpenError::Damaged(damage),
+        error => OpenError::Engine { path: path.into(), source: std::io::Error::other(error).into() },
+    }
 }
 
 impl DataDb {
-    /// Opens or creates the database in folder `path`.
+    /// Opens the database in folder `path`, or creates it if the folder has no rows. RocksDB deletes all table files
+    /// that the manifest does not list, so check a database with [`DataDb::open_read_only`] first.
     ///
     /// # Errors
-    /// [`OpenError`]: folder, lock, corruption, or another version of the key format.
+    /// [`OpenError`]: folder, lock, damage, or another version of the key format.
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(path).map_err(|source| OpenError::CreateFolder { path: path.into(), source })?;
-        let index_gc = IndexGc::default();
-        let db = Db::open_cf_descriptors(
-            &rocksdb_options::data_options(options, path),
-            path,
-            rocksdb_options::data_families(options, &index_gc),
-        )
-        .map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })?;
+        let (mut db_options, index_gc) = (rocksdb_options::data_options(options, path), IndexGc::default());
+        db_options.create_if_missing(folder::prepare(path)?);
+        let db = Db::open_cf_descriptors(&db_options, path, rocksdb_options::data_families(options, &index_gc));
+        let this = Self::new(
+            db.map_err(|error| folder::diagnose(Database::State, path, error))?,
+            index_gc,
+            options,
+            Access::ReadWrite,
+        );
+        if !this.check_format()? {
+            // The row is durable after the first flush.
+            let mut batch = Batch::new();
+            batch.put(Cf::Sys, keys::format_version(), keys::FORMAT_VERSION.to_be_bytes());
+            this.write(&batch).map_err(|error| engine_error(path, error))?;
+        }
+        snapshot::remove_orphan_folders(&this).map_err(|error| engine_error(path, error))?;
+        Ok(this)
+    }
+
+    /// Opens the database for a check, and changes no file.
+    ///
+    /// # Errors
+    /// See [`DataDb::open`].
+    pub fn open_read_only(path: &Path, options: &Options) -> Result<Self, OpenError> {
+        let (db_options, families) = rocksdb_options::for_database(Database::State, options, path);
+        let db = Db::open_cf_descriptors_read_only(&db_options, path, families, false);
+        let db = db.map_err(|error| folder::diagnose(Database::State, path, error))?;
+        let this = Self::new(db, IndexGc::default(), options, Access::ReadOnly);
+        this.check_format().map(|_| this)
+    }
+
+    fn new(db: Db, index_gc: IndexGc, options: &Options, access: Access) -> Self {
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
         let inner = Inner {
+            path: db.path().into(),
+            monitor: DamageMonitor::new(Database::State, &db, options, access),
             db,
-            path: path.into(),
             faults: Arc::clone(&options.faults),
             write_options,
             unflushed_bytes: AtomicU64::new(0),
@@ -113,30 +146,39 @@ impl DataDb {
             install_lock: RwLock::new(()),
             flush_lock: Mutex::new(()),
         };
-        let this = Self { inner: Arc::new(inner), is_memory_only: false, fills_cache: true, scope: None };
-        this.check_format()?;
-        snapshot::remove_orphan_folders(&this).map_err(|error| engine_error(path, &error))?;
-        Ok(this)
+        Self { inner: Arc::new(inner), is_memory_only: false, fills_cache: true, scope: None }
     }
 
-    /// Compares the key format of the database with that of this program. In a new database, writes the format row,
-    /// which is durable after the first flush.
-    fn check_format(&self) -> Result<(), OpenError> {
-        let map_error = |error: StoreError| engine_error(&self.inner.path, &error);
-        let key = keys::format_version();
-        match self.get(Cf::Sys, key).map_err(map_error)? {
-            None => {
-                let mut batch = Batch::new();
-                batch.put(Cf::Sys, key, keys::FORMAT_VERSION.to_be_bytes());
-                self.write(&batch).map_err(map_error)
+    /// Compares the key format of the database with that of this program. Returns false if the database is new.
+    fn check_format(&self) -> Result<bool, OpenError> {
+        let value = self.get(Cf::Sys, keys::format_version()).map_err(|error| engine_error(self.path(), error))?;
+        match value.map(|value| value.as_ref().try_into().map(u32::from_be_bytes).unwrap_or(0)) {
+            None => Ok(false),
+            Some(keys::FORMAT_VERSION) => Ok(true),
+            Some(found) => {
+                Err(OpenError::FormatMismatch { path: self.path().into(), found, supported: keys::FORMAT_VERSION })
             }
-            Some(value) => {
-                let found = value.as_ref().try_into().map(u32::from_be_bytes).unwrap_or(0);
-                if found == keys::FORMAT_VERSION {
-                    return Ok(());
-                }
-                Err(OpenError::FormatMismatch { path: self.inner.path.clone(), found, supported: keys::FORMAT_VERSION })
-            }
+        }
+    }
+
+    pub fn files(&self) -> DatabaseFiles<'_> {
+        DatabaseFiles { db: &self.inner.db, monitor: &self.inner.monitor }
+    }
+
+    /// Whether a file of this database is known to be damaged.
+    pub fn has_damage(&self) -> bool {
+        self.inner.monitor.has_damage()
+    }
+
+    /// Checks whether a compaction has failed in a way that fails all later writes.
+    ///
+    /// # Errors
+    /// [`StoreError::Write`] with the error of the compaction. The database must be opened again.
+    pub fn check_background_error(&self) -> Result<(), StoreError> {
+        match self.inner.db.property_int_value("rocksdb.background-errors") {
+            // Only a write returns the error.
+            Ok(Some(1..)) => self.write(&Batch::new()),
+            _ => Ok(()),
         }
     }
 
@@ -184,7 +226,7 @@ impl DataDb {
         self.inner
             .db
             .write_opt(sink.batch, &self.inner.write_options)
-            .map_err(|error| StoreError::Write(error.into()))?;
+            .map_err(|error| StoreError::Write(self.write_error(error)))?;
         self.inner
             .unflushed_bytes
             .fetch_add(batch.bytes() as u64 + sink.deleted_ranges * RANGE_DELETE_COST_BYTES, Ordering::Relaxed);
@@ -241,7 +283,7 @@ impl DataDb {
         let families: Vec<_> = Cf::ALL.into_iter().map(|cf| self.cf_handle(cf)).collect();
         if let Err(error) = self.inner.db.flush_cfs_opt(&families, &options) {
             self.inner.index_gc.abort_flush(trims);
-            return Err(StoreError::Flush(error.into()));
+            return Err(StoreError::Flush(self.write_error(error)));
         }
         self.inner.unflushed_bytes.fetch_sub(before, Ordering::Relaxed);
         self.inner.index_gc.commit_flush(trims);
@@ -264,16 +306,6 @@ impl DataDb {
         created.map_err(|error| StoreError::Flush(error.into()))
     }
 
-    /// Creates a database from the table files in folder `path`, even if other files are missing. Blocks until the data
-    /// are on disk.
-    ///
-    /// # Errors
-    /// [`OpenError::Engine`].
-    pub fn repair(path: &Path, options: &Options) -> Result<(), OpenError> {
-        let repaired = Db::repair(&rocksdb_options::data_options(options, path), path);
-        repaired.map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
-    }
-
     /// Records that the messages of a channel below sequence `first_seq` were removed. Call it after writing the batch
     /// that removes them. From the next flush on, compactions drop their index rows.
     pub fn record_trim(&self, bucket: Bucket, channel: ChannelNumber, first_seq: u64) {
@@ -281,8 +313,11 @@ impl DataDb {
     }
 
     /// Rewrites the files with keys in `from..to`, to free the space of removed rows. Blocks until this is done.
-    /// Flushes and other compactions continue.
+    /// Flushes and other compactions continue. Does nothing in a damaged database.
     pub fn compact(&self, cf: Cf, from: &[u8], to: &[u8]) {
+        if self.has_damage() {
+            return;
+        }
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         self.inner.db.compact_range_cf_opt(self.cf_handle(cf), Some(from), Some(to), &options);
@@ -337,7 +372,15 @@ impl DataDb {
         self.inner.db.cf_handle(cf.name()).expect("open creates every family of Cf::ALL")
     }
 
-    fn check_fault(&self, point: IoPoint, wrap: fn(crate::EngineError) -> StoreError) -> Result<(), StoreError> {
+    fn read_error(&self, error: rocksdb::Error) -> StoreError {
+        self.inner.monitor.read_error(&self.inner.db, error)
+    }
+
+    fn write_error(&self, error: rocksdb::Error) -> EngineError {
+        self.inner.monitor.write_error(&self.inner.db, error)
+    }
+
+    fn check_fault(&self, point: IoPoint, wrap: fn(EngineError) -> StoreError) -> Result<(), StoreError> {
         self.inner.faults.check(point).map_err(|error| wrap(error.into()))
     }
 }

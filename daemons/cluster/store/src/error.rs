@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-/// Error message of RocksDB. No code depends on its text.
+use crate::damage::Damage;
+
+/// Error message of RocksDB or the system.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct EngineError(String);
@@ -15,7 +17,7 @@ impl From<rocksdb::Error> for EngineError {
 
 impl From<std::io::Error> for EngineError {
     fn from(error: std::io::Error) -> Self {
-        Self(error.to_string())
+        Self(wk_base::error::error_chain(&error))
     }
 }
 
@@ -29,7 +31,16 @@ pub enum OpenError {
         #[source]
         source: std::io::Error,
     },
-    /// RocksDB refuses the database: it is locked by another process or corrupt, or the disk is full.
+    #[error(transparent)]
+    Damaged(Damage),
+    #[error("copy the readable rows of {} to {}", from.display(), to.display())]
+    Salvage {
+        from: PathBuf,
+        to: PathBuf,
+        #[source]
+        source: EngineError,
+    },
+    /// RocksDB refuses the database: it is locked by another process, a permission is missing, or the disk is full.
     #[error("database {path} cannot be opened")]
     Engine {
         path: PathBuf,
@@ -63,7 +74,10 @@ pub enum OpenError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// A read has failed because of a device error or a wrong checksum.
+    /// A read needs a damaged part of a file. Other reads and all writes still work.
+    #[error(transparent)]
+    Damaged(Damage),
+    /// A read has failed for another reason.
     #[error("read failed")]
     Read(#[source] EngineError),
     /// A row is only on disk, or the range is too large, see [`crate::DataDb::memory_only`].

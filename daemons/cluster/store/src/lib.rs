@@ -6,7 +6,8 @@
 //! the last flush, and consensus replays the rest.
 //!
 //! Parts: [`keys`] (pure: every key of both databases), [`DataDb`] and [`RaftDb`] (blocking calls, each a memtable
-//! insert or a point read), [`LogWriter`] (one thread, which calls back when an item is written).
+//! insert or a point read), [`LogWriter`] (one thread, which calls back when an item is written), [`DatabaseFiles`]
+//! (checks all checksums), [`salvage()`] (copies what is readable).
 //!
 //! Invariants:
 //! - the rows of one `Batch` become visible and durable together, across column families (atomic flush);
@@ -14,6 +15,8 @@
 //! - a callback gets `Ok` only after the data are on disk;
 //! - each log batch is synced before the next is written, so a power failure can only leave the last one incomplete.
 //!   Any other damage prevents the database from opening ([`OpenError::LogLoss`]);
+//! - no database is created in a folder with rows, and a read-only database changes no file;
+//! - a damaged file is reported to [`Options::on_damage`] before any error about it is returned;
 //! - after the first failed write or sync of the log nothing more is written, and the fatal handler ends the process.
 //!
 //! Absent on purpose: knowledge of raft (entries and votes are opaque bytes here), the format of rows (the state
@@ -22,9 +25,11 @@
 mod batch;
 mod cf;
 mod change_counters;
+mod damage;
 mod datadb;
 mod error;
 mod fault;
+mod folder;
 mod index_gc;
 pub mod keys;
 pub mod limits;
@@ -34,18 +39,25 @@ mod options;
 mod raftdb;
 mod recovery;
 mod rocksdb_options;
+mod salvage;
+mod verify;
 mod wal;
 mod writer;
 
 pub use batch::Batch;
 pub use cf::Cf;
 pub use change_counters::ListKind;
+pub use damage::{Damage, DamageHandler, Database};
 pub use datadb::{DataDb, DataStats, Direction, GroupRows, ScanStep, StagedSnapshot, can_hard_link};
 pub use error::{EngineError, OpenError, StoreError};
 pub use fault::{FaultInjector, IoPoint, NoFaults};
+pub use folder::{holds_data, move_database, remove_database};
 pub use keys::{ChannelNumber, GroupId};
 pub use log::{Durability, LogBackend, LogBounds, LogCallback, LogItem, LogWrite, MetaTag};
 pub use memory_log::MemoryLog;
 pub use options::Options;
 pub use raftdb::{LogStats, RaftDb};
+pub use recovery::ACCEPT_ALL_LOSS;
+pub use salvage::{LostFile, salvage};
+pub use verify::{DatabaseFiles, Throttle, check_file};
 pub use writer::{FatalHandler, LogWriter, SubmitError, WriterOptions, WriterStats, abort_process};

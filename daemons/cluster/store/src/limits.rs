@@ -77,6 +77,8 @@ pub const INGEST_LEVEL0_FILES_MAX: u64 = 12;
 pub const INGEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which a waiting snapshot checks the number of level-0 files.
 pub const INGEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Size of one read of a file that is verified. A sync of the log may have to wait for it. Unit: bytes.
+pub const VERIFY_READ_BYTES: usize = 256 << 10;
 
 const _: () = assert!(WRITER_BATCH_BYTES_MAX <= WRITER_QUEUE_BYTES_MAX, "a full batch must fit the queue");
 const _: () = assert!(WRITER_BATCH_ITEMS_MAX <= WRITER_QUEUE_ITEMS_MAX, "a full batch must fit the queue");

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use rocksdb::{Cache, WriteBufferManager};
 
+use crate::damage::{Damage, DamageHandler};
 use crate::fault::{FaultInjector, NoFaults};
 use crate::limits::{BACKGROUND_BYTES_PER_S, BACKGROUND_JOBS_RANGE, WRITE_BUFFERS_BYTES};
 
@@ -19,6 +20,9 @@ pub struct Options {
     /// Names the part of the raft log whose loss the operator accepts, with the `accept_token` of
     /// [`crate::OpenError::LogLoss`]. Empty: no loss is accepted.
     pub accepted_loss: String,
+    /// Damage that an earlier process has found. No compaction reads these files.
+    pub known_damage: Vec<Damage>,
+    pub on_damage: DamageHandler,
     /// Fault injection. [`NoFaults`] outside of tests.
     pub faults: Arc<dyn FaultInjector>,
     pub(crate) cache: Cache,
@@ -33,6 +37,8 @@ impl Options {
             background_bytes_per_s: BACKGROUND_BYTES_PER_S,
             disk_reserve_bytes: 0,
             accepted_loss: String::new(),
+            known_damage: Vec::new(),
+            on_damage: Arc::new(|_| {}),
             faults: Arc::new(NoFaults),
             cache: Cache::new_lru_cache(cache_bytes),
             write_buffers: WriteBufferManager::new_write_buffer_manager(WRITE_BUFFERS_BYTES, false),

@@ -1,18 +1,21 @@
 //! Log database: raft entries, votes and purge positions of all groups.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rocksdb::{FlushOptions, ReadOptions, WriteBatch, WriteOptions};
 
+use crate::damage::{Access, DamageMonitor, Database};
 use crate::error::{OpenError, StoreError};
 use crate::fault::{FaultInjector, IoPoint};
+use crate::folder;
 use crate::keys::{self, GroupId};
 use crate::log::{Durability, LogBackend, LogBounds, LogWrite, MetaTag};
 use crate::options::Options;
 use crate::recovery;
 use crate::rocksdb_options::{self, Db};
+use crate::verify::DatabaseFiles;
 
 /// Sizes of the log database, for metrics. Estimates of RocksDB.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub struct LogStats {
 
 struct Inner {
     db: Db,
-    path: PathBuf,
+    monitor: DamageMonitor,
     faults: Arc<dyn FaultInjector>,
 }
 
@@ -36,15 +39,31 @@ pub struct RaftDb {
 }
 
 impl RaftDb {
-    /// Opens or creates the database in folder `path`, and replays its write-ahead log. An incomplete record at the
-    /// end, as after a power failure, is removed.
+    /// Opens the database in folder `path`, or creates it if the folder has no rows. Replays its write-ahead log. An
+    /// incomplete record at the end, as after a power failure, is removed.
     ///
     /// # Errors
     /// [`OpenError`]: folder, lock, corruption, or [`OpenError::LogLoss`].
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(path).map_err(|source| OpenError::CreateFolder { path: path.into(), source })?;
-        let db = recovery::open(path, options)?;
-        Ok(Self { inner: Arc::new(Inner { db, path: path.into(), faults: Arc::clone(&options.faults) }) })
+        folder::prepare(path)?;
+        Ok(Self::new(recovery::open(path, options)?, options, Access::ReadWrite))
+    }
+
+    /// Opens the database for a check, and changes no file. No loss counts as accepted.
+    ///
+    /// # Errors
+    /// See [`RaftDb::open`].
+    pub fn open_read_only(path: &Path, options: &Options) -> Result<Self, OpenError> {
+        Ok(Self::new(recovery::open_read_only(path, options)?, options, Access::ReadOnly))
+    }
+
+    fn new(db: Db, options: &Options, access: Access) -> Self {
+        let monitor = DamageMonitor::new(Database::Log, &db, options, access);
+        Self { inner: Arc::new(Inner { db, monitor, faults: Arc::clone(&options.faults) }) }
+    }
+
+    pub fn files(&self) -> DatabaseFiles<'_> {
+        DatabaseFiles { db: &self.inner.db, monitor: &self.inner.monitor }
     }
 
     /// Whether the folder `path` has a log.
@@ -79,7 +98,7 @@ impl RaftDb {
             }
             iter.next();
         }
-        iter.status().map_err(|error| StoreError::Read(error.into()))?;
+        iter.status().map_err(|error| self.read_error(error))?;
         Ok(groups)
     }
 
@@ -92,7 +111,7 @@ impl RaftDb {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = [self.cf_handle(rocksdb_options::LOG_CF), self.cf_handle(rocksdb_options::RAFT_META_CF)];
-        self.inner.db.flush_cfs_opt(&families, &options).map_err(|error| StoreError::Flush(error.into()))
+        self.inner.db.flush_cfs_opt(&families, &options).map_err(|error| StoreError::Flush(self.write_error(error)))
     }
 
     pub fn stats(&self) -> LogStats {
@@ -108,6 +127,14 @@ impl RaftDb {
 
     fn cf_handle(&self, name: &str) -> &rocksdb::ColumnFamily {
         self.inner.db.cf_handle(name).expect("open creates both families")
+    }
+
+    fn read_error(&self, error: rocksdb::Error) -> StoreError {
+        self.inner.monitor.read_error(&self.inner.db, error)
+    }
+
+    fn write_error(&self, error: rocksdb::Error) -> crate::EngineError {
+        self.inner.monitor.write_error(&self.inner.db, error)
     }
 
     fn check_fault(&self, point: IoPoint, wrap: fn(crate::EngineError) -> StoreError) -> Result<(), StoreError> {
@@ -143,7 +170,7 @@ impl LogBackend for RaftDb {
         }
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
-        self.inner.db.write_opt(batch, &options).map_err(|error| StoreError::Write(error.into()))?;
+        self.inner.db.write_opt(batch, &options).map_err(|error| StoreError::Write(self.write_error(error)))?;
         match durability {
             Durability::Synced => self.check_fault(IoPoint::LogSync, StoreError::Sync),
             Durability::Lazy => Ok(()),
@@ -171,7 +198,7 @@ impl LogBackend for RaftDb {
             entries.push((index, Bytes::copy_from_slice(value)));
             iter.next();
         }
-        iter.status().map_err(|error| StoreError::Read(error.into()))?;
+        iter.status().map_err(|error| self.read_error(error))?;
         Ok(entries)
     }
 
@@ -185,7 +212,7 @@ impl LogBackend for RaftDb {
             iter.seek_to_last();
             iter.key().and_then(keys::log_decode).map(|(_, index)| index)
         });
-        iter.status().map_err(|error| StoreError::Read(error.into()))?;
+        iter.status().map_err(|error| self.read_error(error))?;
         Ok(first.zip(last).map(|(first, last)| LogBounds { first, last }))
     }
 
@@ -195,7 +222,7 @@ impl LogBackend for RaftDb {
             .inner
             .db
             .get_pinned_cf(self.cf_handle(rocksdb_options::RAFT_META_CF), keys::raft_meta(group, tag as u8));
-        let row = row.map_err(|error| StoreError::Read(error.into()))?;
+        let row = row.map_err(|error| self.read_error(error))?;
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
@@ -213,6 +240,6 @@ impl LogBackend for RaftDb {
 
 impl std::fmt::Debug for RaftDb {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftDb").field("path", &self.inner.path).finish_non_exhaustive()
+        f.debug_struct("RaftDb").field("path", &self.inner.monitor.folder).finish_non_exhaustive()
     }
 }

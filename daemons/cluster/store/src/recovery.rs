@@ -3,7 +3,7 @@
 //!
 //! [`crate::wal`] checks the files. This module acts on the result, and lets RocksDB replay the rest in its strictest
 //! mode. RocksDB stores the size of each closed log file in its manifest, so it also refuses missing or shortened
-//! files.
+//! files. [`open_read_only`] comes to the same decisions without changing a file.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,23 +11,30 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{DBRecoveryMode, ErrorKind};
 
+use crate::damage::{Damage, Database};
 use crate::error::OpenError;
+use crate::folder;
 use crate::options::Options;
 use crate::rocksdb_options::{self, Db};
 use crate::wal::{self, CheckDepth, WalFault, WalPosition};
 
 /// Value that accepts the loss of the whole log. Other values of [`Options::accepted_loss`] name a position in the log.
-const ACCEPT_ALL_LOSS: &str = "everything";
+pub const ACCEPT_ALL_LOSS: &str = "everything";
 /// File name extension of log files that were set aside after an accepted loss. RocksDB ignores unknown names.
 const DISCARDED_EXTENSION: &str = "lost";
 
-/// Whether the folder `path` has a log. An open database always has a log file.
+/// Whether the folder `path` has a log, even a damaged one. An open database always has a log file.
 pub(crate) fn has_log(path: &Path) -> bool {
-    path.join("CURRENT").exists() && wal::files(path).is_ok_and(|files| !files.is_empty())
+    wal::files(path).is_ok_and(|files| !files.is_empty())
+        && (path.join(folder::CURRENT).exists() || folder::holds_data(path))
 }
 
 /// Creates the error for a log that is missing completely, or ends early at an unknown position.
 pub(crate) fn missing_log_error(path: &Path, what: String) -> OpenError {
+    let what = match wal::files(path).ok().and_then(|mut files| files.pop()) {
+        Some(newest) => format!("{what}; its newest file is {}", folder::file_name(&newest)),
+        None => what,
+    };
     OpenError::LogLoss { folder: path.into(), what, accept_token: ACCEPT_ALL_LOSS.into() }
 }
 
@@ -36,6 +43,60 @@ pub(crate) fn is_loss_accepted(path: &Path, options: &Options) -> bool {
     let accepted = options.accepted_loss.as_str();
     let file = accepted.split_once(':').map_or(accepted, |(file, _)| file);
     accepted == ACCEPT_ALL_LOSS || (!file.is_empty() && discarded_path(&path.join(file)).exists())
+}
+
+/// Opens the log as [`open`] would, but accepts no loss. An incomplete record at the end is ignored.
+pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenError> {
+    let open = |mode| {
+        let mut db_options = rocksdb_options::raft_options(options, path);
+        db_options.set_wal_recovery_mode(mode);
+        db_options.set_track_and_verify_wals_in_manifest(true);
+        Db::open_cf_descriptors_read_only(&db_options, path, rocksdb_options::raft_families(options), false)
+    };
+    let files = wal::files(path).map_err(|error| io_error(path, error))?;
+    let check = |depth| wal::check(&files, depth).map_err(|error| io_error(path, error));
+    let strict = check(CheckDepth::Framing)?.fault.is_none().then(|| open(DBRecoveryMode::AbsoluteConsistency));
+    let opened = match strict {
+        Some(Ok(db)) => Ok(db),
+        strict => match (check(CheckDepth::Checksums)?.fault, strict) {
+            (Some(WalFault::Damaged { position, what }), _) => {
+                return Err(loss_error(path, &position, &damaged(&what)));
+            }
+            (None, Some(failed)) => failed,
+            _ => open(DBRecoveryMode::PointInTime),
+        },
+    };
+    let db = opened.map_err(|error| match find_missing_wal(path, &error) {
+        Ok((position, what)) => loss_error(path, &position, &what),
+        Err(error) => error,
+    })?;
+    match find_forgotten_table(&db, || Ok(check(CheckDepth::Checksums)?.first_sequence))? {
+        None => Ok(db),
+        Some(table) => Err(OpenError::Damaged(Damage {
+            database: Database::Log,
+            file: folder::manifest(path).unwrap_or_else(|| path.into()),
+            cause: format!("it is truncated, and lacks {}", folder::file_name(&table)),
+        })),
+    }
+}
+
+/// Finds a table file that the manifest does not list, although no other file has its rows. A crash leaves unlisted
+/// files too, but then the write-ahead log or the inputs of the compaction still exist.
+fn find_forgotten_table(
+    db: &Db,
+    first_in_wal: impl FnOnce() -> Result<Option<u64>, OpenError>,
+) -> Result<Option<PathBuf>, OpenError> {
+    let unlisted = folder::unlisted_tables(db);
+    if unlisted.is_empty() {
+        return Ok(None);
+    }
+    let newest_in = |table: &PathBuf| wk_sst::largest_sequence(File::open(table).ok()?).ok();
+    let listed = db.live_files().unwrap_or_default().into_iter().map(|table| folder::table_path(db.path(), &table));
+    let gap = listed.filter_map(|table| newest_in(&table)).max().unwrap_or(0) + 1..first_in_wal()?.unwrap_or(u64::MAX);
+    // The inputs of a compaction that has dropped all their rows are in this gap too.
+    let is_torn = folder::has_torn_manifest(db.path());
+    let is_forgotten = |newest: u64| newest > db.latest_sequence_number() || (is_torn && gap.contains(&newest));
+    Ok(unlisted.into_iter().find(|table| newest_in(table).is_some_and(is_forgotten)))
 }
 
 /// Changes that were made to the files before opening them.
@@ -57,7 +118,11 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
     match open_strict(path, options, repair) {
         Err(error) if error.kind() == ErrorKind::Corruption => {
             match repair_wal(path, options, CheckDepth::Checksums)? {
-                Repair::NotNeeded => open_after_missing_wal(path, options, &error),
+                Repair::NotNeeded => {
+                    let (position, what) = find_missing_wal(path, &error)?;
+                    discard_if_accepted(path, options, &position, &what)?;
+                    open_strict(path, options, Repair::Discarded).map_err(|error| engine_error(path, error))
+                }
                 repair => open_strict(path, options, repair).map_err(|error| engine_error(path, error)),
             }
         }
@@ -66,20 +131,34 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
 }
 
 fn engine_error(path: &Path, error: rocksdb::Error) -> OpenError {
+    folder::diagnose(Database::Log, path, error)
+}
+
+fn io_error(path: &Path, error: io::Error) -> OpenError {
     OpenError::Engine { path: path.into(), source: error.into() }
+}
+
+fn damaged(what: &str) -> String {
+    format!("a record that was synced is damaged: {what}")
+}
+
+fn loss_error(path: &Path, position: &WalPosition, what: &str) -> OpenError {
+    let (what, accept_token) = (format!("{what}, at {position}"), position.to_string());
+    OpenError::LogLoss { folder: path.into(), what, accept_token }
 }
 
 fn open_strict(path: &Path, options: &Options, repair: Repair) -> Result<Db, rocksdb::Error> {
     let mut db_options = rocksdb_options::raft_options(options, path);
+    db_options.create_if_missing(!folder::holds_data(path));
     db_options.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
     db_options.set_track_and_verify_wals_in_manifest(repair != Repair::Discarded);
-    Db::open_cf_descriptors(&db_options, path, rocksdb_options::raft_families())
+    Db::open_cf_descriptors(&db_options, path, rocksdb_options::raft_families(options))
 }
 
 /// Removes an incomplete record at the end, and the parts whose loss the operator has accepted. Any other damage is an
 /// error.
 fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<Repair, OpenError> {
-    let io_error = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
+    let io_error = |error| io_error(path, error);
     let mut repair = Repair::NotNeeded;
     loop {
         let files = match wal::files(path) {
@@ -98,20 +177,20 @@ fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<R
                 repair = Repair::Truncated;
             }
             Some(WalFault::Damaged { position, what }) => {
-                discard_if_accepted(path, options, position, format!("a record that was synced is damaged: {what}"))?;
+                discard_if_accepted(path, options, &position, &damaged(&what))?;
                 repair = Repair::Discarded;
             }
         }
     }
 }
 
-/// Handles a database that RocksDB calls corrupt although every log record is valid: a closed log file is missing or
-/// too short, or the problem is not in the log.
-fn open_after_missing_wal(path: &Path, options: &Options, error: &rocksdb::Error) -> Result<Db, OpenError> {
-    let io_error = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
+/// Explains why RocksDB refuses a database although every log record is valid. `Ok`: a closed log file is missing or
+/// too short, with the position and a description. `Err`: the problem is another one.
+fn find_missing_wal(path: &Path, error: &rocksdb::Error) -> Result<(WalPosition, String), OpenError> {
+    let io_error = |error| io_error(path, error);
     // Only the error text shows that a log file is the problem. If RocksDB changes the text, the database is still
     // refused, but the loss cannot be accepted.
-    if !error.as_ref().contains("WAL") {
+    if error.kind() != ErrorKind::Corruption || !error.as_ref().contains("WAL") || folder::has_torn_manifest(path) {
         return Err(engine_error(path, error.clone()));
     }
     let files = wal::files(path).map_err(io_error)?;
@@ -120,24 +199,17 @@ fn open_after_missing_wal(path: &Path, options: &Options, error: &rocksdb::Error
     };
     let first = WalPosition { file: first.to_string_lossy().into_owned(), offset: 0 };
     let position = wal::check(&files, CheckDepth::Checksums).map_err(io_error)?.gap.unwrap_or(first);
-    discard_if_accepted(
-        path,
-        options,
-        position,
-        format!("what was stored before this position is missing ({})", error.as_ref()),
-    )?;
-    open_strict(path, options, Repair::Discarded).map_err(|error| engine_error(path, error))
+    Ok((position, format!("what was stored before this position is missing ({})", error.as_ref())))
 }
 
 /// Discards the log from `position` on, if the operator has accepted a loss at exactly this position.
-fn discard_if_accepted(path: &Path, options: &Options, position: WalPosition, what: String) -> Result<(), OpenError> {
+fn discard_if_accepted(path: &Path, options: &Options, position: &WalPosition, what: &str) -> Result<(), OpenError> {
     if options.accepted_loss != position.to_string() {
-        let accept_token = position.to_string();
-        return Err(OpenError::LogLoss { folder: path.into(), what: format!("{what}, at {position}"), accept_token });
+        return Err(loss_error(path, position, what));
     }
     tracing::error!(folder = %path.display(), %position, "raft log is discarded from here on, as storage.acceptLogLoss \
         says; the files are kept as *.{DISCARDED_EXTENSION}");
-    discard_from(path, &position).map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
+    discard_from(path, position).map_err(|error| io_error(path, error))
 }
 
 /// Shortens a file to `len` bytes, and syncs it.

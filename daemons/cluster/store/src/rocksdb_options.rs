@@ -9,6 +9,7 @@ use rocksdb::{
 };
 
 use crate::cf::Cf;
+use crate::damage::Database;
 use crate::index_gc::IndexGc;
 use crate::limits::{
     DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, FILES_PER_OPENING_THREAD, MANIFEST_BYTES_MAX, OPENING_THREADS_MAX,
@@ -46,7 +47,6 @@ fn table_file_count(path: &Path) -> usize {
 
 fn common_options(options: &Options, path: &Path) -> DbOptions {
     let mut db_options = DbOptions::default();
-    db_options.create_if_missing(true);
     db_options.create_missing_column_families(true);
     db_options.set_max_background_jobs(options.background_jobs);
     db_options.set_max_file_opening_threads(opening_threads(table_file_count(path)));
@@ -61,6 +61,22 @@ fn common_options(options: &Options, path: &Path) -> DbOptions {
     db_options
 }
 
+/// Options and column families of a database in folder `path`.
+pub(crate) fn for_database(
+    database: Database,
+    options: &Options,
+    path: &Path,
+) -> (DbOptions, Vec<ColumnFamilyDescriptor>) {
+    match database {
+        Database::State => (data_options(options, path), data_families(options, &IndexGc::default())),
+        Database::Log => (raft_options(options, path), raft_families(options)),
+    }
+}
+
+fn is_damaged(database: Database, options: &Options) -> bool {
+    options.known_damage.iter().any(|damage| damage.database == database)
+}
+
 /// Options of `raftdb` in folder `path`. [`crate::recovery`] sets how its log is replayed.
 pub(crate) fn raft_options(options: &Options, path: &Path) -> DbOptions {
     let mut db_options = common_options(options, path);
@@ -68,7 +84,7 @@ pub(crate) fn raft_options(options: &Options, path: &Path) -> DbOptions {
     db_options
 }
 
-pub(crate) fn raft_families() -> Vec<ColumnFamilyDescriptor> {
+pub(crate) fn raft_families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
     let cache = Cache::new_lru_cache(RAFT_CACHE_BYTES);
     [LOG_CF, RAFT_META_CF]
         .into_iter()
@@ -76,6 +92,7 @@ pub(crate) fn raft_families() -> Vec<ColumnFamilyDescriptor> {
             let mut cf_options = options_with_insert_hint(4);
             cf_options.set_write_buffer_size(RAFT_WRITE_BUFFER_BYTES);
             cf_options.set_max_write_buffer_number(RAFT_WRITE_BUFFERS);
+            cf_options.set_disable_auto_compactions(is_damaged(Database::Log, options));
             cf_options.set_compression_type(DBCompressionType::None);
             let mut table = BlockBasedOptions::default();
             table.set_block_cache(&cache);
@@ -95,6 +112,7 @@ pub(crate) fn data_options(options: &Options, path: &Path) -> DbOptions {
 pub(crate) fn data_families(options: &Options, index_gc: &IndexGc) -> Vec<ColumnFamilyDescriptor> {
     let descriptor = |cf: Cf| {
         let mut cf_options = data_family_options(cf, options);
+        cf_options.set_disable_auto_compactions(is_damaged(Database::State, options));
         if cf == Cf::Idx {
             cf_options.set_compaction_filter_factory(index_gc.clone());
         }

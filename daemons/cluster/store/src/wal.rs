@@ -10,7 +10,7 @@
 //!
 //! Format (RocksDB `db/log_format.h`): the log has blocks of 32 KiB. A record has one or more fragments. Each fragment
 //! except the last one of the record fills the rest of its block. A fragment has a masked CRC32C over kind and payload,
-//! the length of the payload, the kind, and the payload.
+//! the length of the payload, the kind, and the payload. The manifest of a database has the same format.
 
 use std::fs::{self, File};
 use std::io;
@@ -80,6 +80,17 @@ pub(crate) struct CheckReport {
     /// First position before which sequence numbers are missing. Only with [`CheckDepth::Checksums`]. Such a gap may be
     /// harmless: RocksDB may have been deleting log files that it did not need any more.
     pub(crate) gap: Option<WalPosition>,
+    /// Sequence number of the first change. Only with [`CheckDepth::Checksums`].
+    pub(crate) first_sequence: Option<u64>,
+}
+
+fn file_number(path: &Path) -> Option<u64> {
+    path.file_name()?.to_str()?.strip_suffix(".log")?.parse().ok()
+}
+
+/// Whether a file is a part of the log.
+pub(crate) fn is_wal(path: &Path) -> bool {
+    file_number(path).is_some()
 }
 
 /// Files of the log, the oldest first.
@@ -90,8 +101,7 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
-        let number = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse::<u64>().ok());
-        if let Some(number) = number.filter(|_| path.extension().is_some_and(|e| e == "log")) {
+        if let Some(number) = file_number(&path) {
             files.push((number, path));
         }
     }
@@ -108,7 +118,7 @@ pub(crate) fn check(files: &[PathBuf], depth: CheckDepth) -> io::Result<CheckRep
     let mut next_sequence = None;
     for (index, path) in files.iter().enumerate() {
         let mut wal = WalFile::open(path, depth)?;
-        let Err((start, cause)) = wal.scan(&mut next_sequence, &mut report.gap) else { continue };
+        let Err((start, cause)) = wal.scan(&mut next_sequence, &mut report) else { continue };
         let position = wal.position(start);
         let what = match cause {
             ScanError::Unreadable(error) => format!("it cannot be read ({error})"),
@@ -237,7 +247,7 @@ impl WalFile {
     }
 
     /// Checks all records. `Err`: start of the first incomplete or broken one, and the reason.
-    fn scan(&mut self, next_sequence: &mut Option<u64>, gap: &mut Option<WalPosition>) -> Result<(), (u64, ScanError)> {
+    fn scan(&mut self, next_sequence: &mut Option<u64>, report: &mut CheckReport) -> Result<(), (u64, ScanError)> {
         let mut offset = 0;
         let mut start = 0;
         let mut in_record = false;
@@ -268,7 +278,7 @@ impl WalFile {
             in_record = matches!(fragment.kind, KIND_FIRST | KIND_MIDDLE);
             offset = fragment.end();
             if !in_record && self.depth == CheckDepth::Checksums {
-                self.check_sequence(start, &header, next_sequence, gap);
+                self.check_sequence(start, &header, next_sequence, report);
                 header.clear();
             }
         }
@@ -276,12 +286,13 @@ impl WalFile {
     }
 
     /// Checks that a batch continues the sequence numbers of the one before.
-    fn check_sequence(&self, start: u64, header: &[u8], next: &mut Option<u64>, gap: &mut Option<WalPosition>) {
+    fn check_sequence(&self, start: u64, header: &[u8], next: &mut Option<u64>, report: &mut CheckReport) {
         let Some((first, count)) = batch_header(header) else { return };
-        if next.is_some_and(|next| first > next) && gap.is_none() {
-            *gap = Some(self.position(start));
+        report.first_sequence.get_or_insert(first);
+        if next.is_some_and(|next| first > next) && report.gap.is_none() {
+            report.gap = Some(self.position(start));
         }
-        *next = Some(first + u64::from(count));
+        *next = Some(first.saturating_add(count.into()));
     }
 
     /// First valid record after the broken one at `start`. Remaining parts of the broken record do not count.
@@ -317,8 +328,10 @@ impl WalFile {
 
     fn begins_record(&mut self, fragment: Fragment) -> bool {
         // Sequence numbers of RocksDB have at most 56 bits. This check avoids most checksum calculations for random
-        // matches.
-        let plausible = |header: &[u8]| batch_header(header).is_none_or(|(sequence, _)| sequence >> 56 == 0);
+        // matches. Records of a manifest have no such number.
+        let is_manifest = !is_wal(Path::new(&self.name));
+        let plausible =
+            |header: &[u8]| is_manifest || batch_header(header).is_none_or(|(sequence, _)| sequence >> 56 == 0);
         matches!(fragment.kind, KIND_FULL | KIND_FIRST)
             && self.read_at(fragment.payload_offset, fragment.len.min(BATCH_HEADER_BYTES)).is_ok_and(plausible)
             && self.checksum_matches(fragment).unwrap_or(false)

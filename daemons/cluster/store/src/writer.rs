@@ -75,8 +75,7 @@ impl std::fmt::Debug for WriterOptions {
 /// Logs the failure and aborts the process. A failed sync may have dropped dirty pages, so later writes cannot be
 /// trusted.
 pub fn abort_process(error: &StoreError) {
-    let source = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
-    tracing::error!(err = %error, cause = %source, "raft log write failed, aborting");
+    tracing::error!(err = wk_base::error::error_chain(error), "a database cannot be written, aborting");
     std::process::abort();
 }
 

@@ -8,6 +8,7 @@
 pub mod cert_authority;
 pub mod client;
 pub mod crash_copy;
+pub mod damage;
 pub mod debugger;
 pub mod disk;
 pub mod http;

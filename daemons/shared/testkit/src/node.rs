@@ -89,13 +89,7 @@ impl Node {
     /// # Errors
     /// See [`Node::start`]. Also if the folder cannot be copied.
     pub async fn start_with_data(data: &Path, options: &NodeOptions, env: &[(&str, &str)]) -> anyhow::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("wk").tempdir()?;
-        for file in list_files(data) {
-            let destination = dir.path().join("data").join(file.strip_prefix(data)?);
-            std::fs::create_dir_all(destination.parent().context("a folder")?)?;
-            std::fs::copy(file, destination)?;
-        }
-        let node = Self::spawn_in(dir, None, options, env)?;
+        let node = Self::spawn_in(Self::create_dir_with_data(data)?, None, options, env)?;
         node.wait_state("ready").await?;
         Ok(node)
     }
@@ -133,6 +127,20 @@ impl Node {
     /// The folder cannot be created.
     pub fn create_dir() -> anyhow::Result<tempfile::TempDir> {
         Self::create_dir_in(&std::env::temp_dir())
+    }
+
+    /// Like [`Node::create_dir`], with a copy of this data folder.
+    ///
+    /// # Errors
+    /// The folder cannot be copied.
+    pub fn create_dir_with_data(data: &Path) -> anyhow::Result<tempfile::TempDir> {
+        let dir = Self::create_dir()?;
+        for file in list_files(data) {
+            let destination = dir.path().join("data").join(file.strip_prefix(data)?);
+            std::fs::create_dir_all(destination.parent().context("a folder")?)?;
+            std::fs::copy(file, destination)?;
+        }
+        Ok(dir)
     }
 
     /// Like [`Node::create_dir`], in `parent`.
@@ -412,6 +420,18 @@ impl Node {
         Ok(status.code())
     }
 
+    /// Waits until a start has succeeded or failed. Returns whether the node accepts clients; it may be degraded.
+    ///
+    /// # Errors
+    /// The supervisor neither admits clients nor ends.
+    pub async fn wait_started(&mut self) -> anyhow::Result<bool> {
+        let started = crate::wait_until("the end of the start", async || {
+            let is_admitted = self.status().await.is_ok_and(|status| status.admitted);
+            Ok((is_admitted || self.supervisor.try_wait()?.is_some()).then_some(is_admitted))
+        });
+        started.await.with_context(|| self.log_tail())
+    }
+
     /// Sends SIGTERM to the supervisor and waits for its end.
     ///
     /// # Errors
@@ -532,7 +552,7 @@ fn default_section(extra_yaml: &str, name: &str, lines: &str) -> String {
     }
 }
 
-fn list_files(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn list_files(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();

@@ -1,7 +1,7 @@
 //! Reads of the data database: single rows, several rows, and ranges.
 
 use bytes::Bytes;
-use rocksdb::{DBRawIteratorWithThreadMode, ErrorKind, ReadOptions, ReadTier};
+use rocksdb::{DBRawIteratorWithThreadMode, ReadOptions, ReadTier};
 
 use super::DataDb;
 use crate::cf::Cf;
@@ -29,11 +29,6 @@ pub enum ScanStep {
     Seek(Vec<u8>),
     /// The search ends.
     Stop,
-}
-
-/// Error of a failed read.
-fn read_error(error: rocksdb::Error) -> StoreError {
-    if error.kind() == ErrorKind::Incomplete { StoreError::NotInMemory } else { StoreError::Read(error.into()) }
 }
 
 impl DataDb {
@@ -66,7 +61,11 @@ impl DataDb {
     /// [`StoreError::Read`].
     pub fn get(&self, cf: Cf, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, StoreError> {
         self.check_fault(IoPoint::Read, StoreError::Read)?;
-        let row = self.inner.db.get_pinned_cf_opt(self.cf_handle(cf), key, &self.read_options()).map_err(read_error)?;
+        let row = self
+            .inner
+            .db
+            .get_pinned_cf_opt(self.cf_handle(cf), key, &self.read_options())
+            .map_err(|error| self.read_error(error))?;
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
@@ -83,7 +82,7 @@ impl DataDb {
         let rows = self.inner.db.batched_multi_get_cf(self.cf_handle(cf), keys.iter().map(AsRef::as_ref), false);
         let to_bytes = |row: Result<Option<rocksdb::DBPinnableSlice<'_>>, rocksdb::Error>| match row {
             Ok(row) => Ok(row.map(|row| Bytes::copy_from_slice(&row))),
-            Err(error) => Err(StoreError::Read(error.into())),
+            Err(error) => Err(self.read_error(error)),
         };
         rows.into_iter().map(to_bytes).collect()
     }
@@ -142,7 +141,7 @@ impl DataDb {
                 Direction::Backward => iter.prev(),
             }
         }
-        iter.status().map_err(read_error)
+        iter.status().map_err(|error| self.read_error(error))
     }
 
     /// Like [`DataDb::scan`] in forward direction, but `on_row` may skip rows. Each skip costs one seek, regardless of
@@ -166,7 +165,7 @@ impl DataDb {
                 ScanStep::Stop => return Ok(()),
             }
         }
-        iter.status().map_err(read_error)
+        iter.status().map_err(|error| self.read_error(error))
     }
 
     /// Iterator over the rows with `from <= key < to`. `None`: the range is empty.

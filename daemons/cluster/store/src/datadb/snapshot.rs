@@ -201,7 +201,7 @@ impl GroupRows {
     pub fn export_frames(&self, mut emit: impl FnMut(Bytes) -> bool) -> Result<Option<Bytes>, StoreError> {
         let GroupRanges { db, group, key_ranges, .. } = &*self.inner;
         db.check_fault(IoPoint::Read, StoreError::Read)?;
-        let read_error = |error: rocksdb::Error| StoreError::Read(error.into());
+        let read_error = |error| db.read_error(error);
         let _gc_pause = db.inner.index_gc.freeze();
         let db_snapshot = db.inner.db.snapshot();
         let record =
@@ -382,7 +382,7 @@ impl GroupRows {
                 options.set_move_files(true);
                 let ingested =
                     db.inner.db.ingest_external_file_cf_opts(db.cf_handle(cf), &options, links.map_err(write_error)?);
-                ingested.map_err(|error| StoreError::Write(error.into()))?;
+                ingested.map_err(|error| StoreError::Write(db.write_error(error)))?;
             }
         }
         let mut batch = Batch::new();

@@ -62,9 +62,23 @@ fn newest_wal(folder: &Path) -> PathBuf {
     wal_files(folder).pop().unwrap()
 }
 
-/// Opens the database and returns the number of entries. Checks that each entry has the value that was written.
+fn read_folder(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    folder::list(folder).unwrap().into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+/// Opens the database and returns the number of entries. Checks that each entry has the value that was written, and
+/// that a read-only database has the same result.
 fn count_entries(folder: &Path, options: &Options) -> Result<usize, OpenError> {
-    let db = RaftDb::open(folder, options)?;
+    let before = read_folder(folder);
+    let read_only =
+        RaftDb::open_read_only(folder, options).map(|db| db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap());
+    assert!(read_folder(folder) == before, "a read-only database has changed its files");
+    let db = RaftDb::open(folder, options);
+    if options.accepted_loss.is_empty() {
+        let writable = db.as_ref().map(|db| db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap());
+        assert_eq!(read_only.map_err(|error| error.to_string()), writable.map_err(ToString::to_string));
+    }
+    let db = db?;
     let entries = db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap();
     for (at, (index, value)) in (0..).zip(&entries) {
         assert_eq!((*index, value), (at, &payload(at, value.len())));
@@ -291,7 +305,7 @@ fn damaged_table_file_leaves_the_wal_untouched() {
     fs::write(&table, b"no table").unwrap();
     let logs_before: Vec<_> = wal_files(&folder).iter().map(|log| fs::read(log).unwrap()).collect();
     let error = count_entries(&folder, &Options::default()).unwrap_err();
-    assert!(matches!(error, OpenError::Engine { .. }), "{error}");
+    assert!(matches!(&error, OpenError::Damaged(damage) if damage.file == table), "{error}");
     assert_eq!(wal_files(&folder).iter().map(|log| fs::read(log).unwrap()).collect::<Vec<_>>(), logs_before);
 }
 

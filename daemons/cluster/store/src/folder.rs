@@ -1,0 +1,153 @@
+//! The files of a database, as far as they can be examined without RocksDB.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rocksdb::{ErrorKind, LiveFile};
+use wk_base::file::sync_folder;
+
+use crate::damage::{Damage, Database};
+use crate::error::OpenError;
+use crate::rocksdb_options::Db;
+use crate::verify::check_file;
+use crate::wal::{self, CheckDepth};
+
+/// File with the name of the manifest, which lists the table files.
+pub(crate) const CURRENT: &str = "CURRENT";
+pub(crate) const MANIFEST_PREFIX: &str = "MANIFEST-";
+const TABLE_SUFFIX: &str = ".sst";
+
+/// Files in a folder, sorted by name. A missing folder has none.
+pub(crate) fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|path| !path.is_dir());
+    files.sort();
+    Ok(files)
+}
+
+pub(crate) fn file_name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+pub(crate) fn is_table(path: &Path) -> bool {
+    file_name(path).ends_with(TABLE_SUFFIX)
+}
+
+pub(crate) fn table_path(folder: &Path, table: &LiveFile) -> PathBuf {
+    folder.join(table.name.trim_start_matches('/'))
+}
+
+/// The first table file in an error message of RocksDB.
+pub(crate) fn table_named_in(message: &str, folder: &Path) -> Option<PathBuf> {
+    message.match_indices(TABLE_SUFFIX).find_map(|(end, _)| {
+        let number = message.get(..end)?.rsplit(|c: char| !c.is_ascii_digit()).next()?;
+        (!number.is_empty()).then(|| folder.join(format!("{number}{TABLE_SUFFIX}")))
+    })
+}
+
+/// Whether a folder has files with rows. If it cannot be read, it may have some.
+pub fn holds_data(folder: &Path) -> bool {
+    let has_rows =
+        |path: &PathBuf| is_table(path) || (wal::is_wal(path) && path.metadata().is_ok_and(|file| file.len() > 0));
+    list(folder).map_or(true, |files| files.iter().any(has_rows))
+}
+
+/// Removes the files that make a folder a database. Other files stay, because the folder may be the root of a disk.
+///
+/// # Errors
+/// The folder cannot be read, or a file cannot be removed.
+pub fn remove_database(folder: &Path) -> io::Result<()> {
+    database_files(folder)?.iter().try_for_each(fs::remove_file)
+}
+
+/// Moves the files of a database into another folder on the same disk. Repeat it after a crash.
+///
+/// # Errors
+/// A file cannot be moved.
+pub fn move_database(folder: &Path, target: &Path) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    database_files(folder)?.iter().try_for_each(|file| fs::rename(file, target.join(file_name(file))))?;
+    [target, folder].into_iter().try_for_each(sync_folder)
+}
+
+pub(crate) fn database_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = list(folder)?;
+    files.retain(|path| {
+        is_table(path)
+            || wal::is_wal(path)
+            || file_name(path) == CURRENT
+            || file_name(path).starts_with(MANIFEST_PREFIX)
+    });
+    Ok(files)
+}
+
+/// Prepares the folder of a database that may have to be created. Returns whether it may: RocksDB would delete all
+/// table files that a new database finds.
+pub(crate) fn prepare(folder: &Path) -> Result<bool, OpenError> {
+    if !folder.is_dir() {
+        let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let created = fs::create_dir_all(folder).and_then(|()| sync_folder(parent));
+        created.map_err(|source| OpenError::CreateFolder { path: folder.into(), source })?;
+    }
+    Ok(!holds_data(folder))
+}
+
+/// The manifest that `CURRENT` names. `None`: that file is damaged.
+pub(crate) fn manifest(folder: &Path) -> Option<PathBuf> {
+    let text = fs::read_to_string(folder.join(CURRENT)).ok()?;
+    let number = text.strip_prefix(MANIFEST_PREFIX)?.strip_suffix('\n')?;
+    number.parse::<u64>().ok().map(|_| folder.join(text.trim_end()))
+}
+
+/// Whether the manifest ends within a record. RocksDB ignores that record, because a power failure may leave one.
+pub(crate) fn has_torn_manifest(folder: &Path) -> bool {
+    manifest(folder).is_some_and(|path| wal::check(&[path], CheckDepth::Checksums).is_ok_and(|log| log.fault.is_some()))
+}
+
+/// Table files that the manifest does not list. RocksDB deletes them when the database is opened for writing.
+pub(crate) fn unlisted_tables(db: &Db) -> Vec<PathBuf> {
+    let listed: Vec<PathBuf> = db.live_files().iter().flatten().map(|table| table_path(db.path(), table)).collect();
+    let mut tables = list(db.path()).unwrap_or_default();
+    tables.retain(|path| is_table(path) && !listed.contains(path));
+    tables
+}
+
+/// Finds the file because of which RocksDB refuses a database. Missing permissions and the like are no damage.
+pub(crate) fn diagnose(database: Database, folder: &Path, error: rocksdb::Error) -> OpenError {
+    let damage = |file: PathBuf, cause: String| OpenError::Damaged(Damage { database, file, cause });
+    let check = |file: PathBuf| Some(damage(file.clone(), check_file(&file, &mut |_| Ok(())).ok()??));
+    let manifest = manifest(folder);
+    let truncated = || Some(damage(manifest.clone().filter(|_| has_torn_manifest(folder))?, error.to_string()));
+    // A column family that the manifest does not know is an invalid argument.
+    let is_corrupt = matches!(error.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument);
+    let unnamed = || {
+        let tables = list(folder).ok().filter(|_| is_corrupt)?.into_iter().filter(|path| is_table(path));
+        tables.into_iter().find_map(check).or_else(|| Some(damage(manifest.clone()?, error.to_string())))
+    };
+    let is_creation = !holds_data(folder) && manifest.is_none() && !error.as_ref().contains(CURRENT);
+    check(folder.join(CURRENT))
+        .filter(|_| !is_creation)
+        .or_else(|| check(manifest.clone()?))
+        .or_else(truncated)
+        .or_else(|| check(table_named_in(error.as_ref(), folder)?))
+        .or_else(unnamed)
+        .unwrap_or_else(|| OpenError::Engine { path: folder.into(), source: error.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_is_found_in_messages_of_rocksdb() {
+        let named = |message| table_named_in(message, Path::new("/db"));
+        let mismatch = "Corruption: block checksum mismatch: stored = 1, type = 4  in /my.sst/000012.sst offset 7";
+        assert_eq!(named(mismatch), Some("/db/000012.sst".into()));
+        assert_eq!(named("Corruption: bad entry in block"), None);
+    }
+}

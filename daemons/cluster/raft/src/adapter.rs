@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -15,7 +15,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use wk_store::{GroupId, GroupRows, StagedSnapshot};
+use wk_store::{Damage, GroupId, GroupRows, StagedSnapshot};
 use wk_types::NodeId;
 
 use crate::codec;
@@ -26,6 +26,19 @@ use crate::types::{LogId, RawEntry, StoredMembership, TypeConfig};
 
 /// Called when a state machine has failed. The process must then end.
 pub type FatalHook = Arc<dyn Fn(GroupId, &MachineError) + Send + Sync>;
+
+/// A group applies no more entries, because the next one needs rows of a damaged file.
+///
+/// openraft would shut the group down after an error. So it is told that the entries were applied, and the replica
+/// stays a voter. Only [`Progress`] has the true position, which limits purges, reads and snapshots.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stall {
+    pub damage: Damage,
+    /// Index of the last applied entry.
+    pub applied: u64,
+    /// Whether the log had later entries when the group was opened. An earlier process may have acknowledged them.
+    pub is_in_replay: bool,
+}
 
 /// Position in the log, with the membership at this point.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +67,7 @@ pub(crate) struct Progress {
     pub(crate) verified_term: AtomicU64,
     /// Whether this node has applied entries that the leader does not have.
     pub(crate) diverged: AtomicBool,
+    pub(crate) stall: OnceLock<Stall>,
     /// Closed when the adapter is dropped. After that, no more entries of this group are applied.
     pub(crate) adapter_dropped: Semaphore,
 }
@@ -67,6 +81,7 @@ impl Default for Progress {
             sent_snapshot_indexes: Mutex::default(),
             verified_term: AtomicU64::new(0),
             diverged: AtomicBool::new(false),
+            stall: OnceLock::new(),
             adapter_dropped: Semaphore::new(0),
         }
     }
@@ -83,6 +98,8 @@ pub(crate) struct StateMachineAdapter {
     /// Whether the applied position that the state machine reports next is known to be on disk. True after a start of
     /// the process.
     pub(crate) applied_is_durable: bool,
+    /// Last entry of the log when the group was opened.
+    pub(crate) last_at_open: Option<LogId>,
 }
 
 /// Entries for one call of the state machine.
@@ -123,6 +140,15 @@ impl StateMachineAdapter {
         io::Error::other(error)
     }
 
+    fn stall_or_fail(&self, error: MachineError) -> io::Result<()> {
+        let Some(damage) = error.damage().cloned() else { return Err(self.report_fatal(error)) };
+        tracing::error!(group = self.group.0, err = %damage, "a group applies no more entries");
+        let applied = self.progress.applied.lock().log_id;
+        let (is_in_replay, applied) = (applied < self.last_at_open, applied.map_or(0, |id| id.index));
+        self.progress.stall.get_or_init(|| Stall { damage, applied, is_in_replay });
+        Ok(())
+    }
+
     fn apply_context(&self, position: &Position) -> ApplyContext {
         ApplyContext {
             applied_record: codec::applied_encode(position.log_id.as_ref(), &position.membership),
@@ -132,10 +158,16 @@ impl StateMachineAdapter {
     }
 
     fn apply_chunk(&mut self, chunk: Chunk, position: &Position) -> io::Result<()> {
+        // Dropped responders report an unknown outcome. That is right: a repair applies these entries.
+        if self.progress.stall.get().is_some() {
+            return Ok(());
+        }
         let context = self.apply_context(position);
         let command_count = chunk.entries.len();
-        let responses = self.machine.get_mut().apply(&context, chunk.entries);
-        let responses = responses.map_err(|error| self.report_fatal(error))?;
+        let responses = match self.machine.get_mut().apply(&context, chunk.entries) {
+            Ok(responses) => responses,
+            Err(error) => return self.stall_or_fail(error),
+        };
         if responses.len() != command_count {
             return Err(
                 self.report_fatal(MachineError { what: "machine answered another number of commands", source: None })

@@ -1,6 +1,6 @@
 //! Public errors of this crate.
 
-use wk_store::GroupId;
+use wk_store::{Damage, GroupId, StoreError};
 use wk_types::NodeId;
 
 /// A proposal was not acknowledged.
@@ -19,6 +19,9 @@ pub enum ProposeError {
     /// Too many commands are in flight, or the command is too large. Nothing was written.
     #[error("the group is overloaded")]
     Overloaded,
+    /// The group has stalled, because it needs rows of a damaged file. Nothing was written.
+    #[error(transparent)]
+    Damaged(Damage),
     /// The group has stopped after a storage failure. The process will end soon.
     #[error("the group failed")]
     Fatal,
@@ -72,6 +75,21 @@ pub enum OpenError {
         /// The failed step with its causes.
         detail: String,
     },
+}
+
+/// Log and state of a group do not fit together, or cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicaError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The state has gone back to a time before the log was purged.
+    #[error("the state of group {group} lacks entry {missing_from}, but the raft log begins at {log_start}")]
+    StateBehindLog { group: GroupId, missing_from: u64, log_start: u64 },
+    #[error("entry {index} of group {group} is missing")]
+    LogGap { group: GroupId, index: u64 },
+    /// See [`OpenError::LogBehindState`].
+    #[error("the log of group {group} ends before its state, which has entry {applied}")]
+    LogBehindState { group: GroupId, applied: u64 },
 }
 
 /// A management operation on a group failed.

@@ -16,10 +16,11 @@ use openraft::errors::{InitializeError, LinearizableReadError, RaftError};
 use openraft::{EntryPayload, Instant as _, RaftMetrics, ReadPolicy, ServerState};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use wk_base::error::error_chain;
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
 
-use crate::adapter::{Position, Progress, StateMachineAdapter};
+use crate::adapter::{Position, Progress, Stall, StateMachineAdapter};
 use crate::error::{GroupError, ProposeError, ReadError};
 use crate::limits::{LEADER_POLL_INTERVAL, PURGE_TIMEOUT, SELF_ELECTION_TIMEOUT};
 use crate::log_store::GroupLog;
@@ -255,6 +256,10 @@ impl Group {
             callback(Err(ProposeError::Fatal));
             return;
         }
+        if let Some(stall) = self.stall() {
+            callback(Err(ProposeError::Damaged(stall.damage.clone())));
+            return;
+        }
         let options = &inner.options;
         let permit = if command.len() <= options.command_bytes_max {
             inner.in_flight.try_acquire(
@@ -322,6 +327,10 @@ impl Group {
             && metrics.current_term != self.inner.transfer_term.load(Ordering::Acquire)
             && (metrics.last_quorum_acked.as_deref().is_some_and(has_quorum) || is_sole_voter());
         let applied = self.inner.progress.applied.lock().log_id?;
+        if self.stall().is_some() {
+            // Another voter may have applied later entries, and answered a read with them.
+            return (has_lease && is_sole_voter()).then_some(applied.index);
+        }
         (has_lease && applied.leader_id.term == metrics.current_term).then_some(applied.index)
     }
 
@@ -406,9 +415,16 @@ impl Group {
         replicas.filter_map(follower).collect()
     }
 
-    /// Whether the group has stopped without being closed.
-    pub fn has_failed(&self) -> bool {
-        !self.inner.closed.load(Ordering::Relaxed) && self.inner.raft.metrics().borrow_watched().running_state.is_err()
+    /// Why the group applies no more entries. `None`: it does.
+    pub fn stall(&self) -> Option<&Stall> {
+        self.inner.progress.stall.get()
+    }
+
+    /// Why the group has stopped without being closed, with all causes.
+    pub fn failure(&self) -> Option<String> {
+        let metrics_rx = self.inner.raft.metrics();
+        let failure = metrics_rx.borrow_watched().running_state.as_ref().err().map(|error| error_chain(error));
+        failure.filter(|_| !self.inner.closed.load(Ordering::Relaxed))
     }
 
     /// Position that will be on disk after a flush that starts now.

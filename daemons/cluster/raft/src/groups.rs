@@ -1,6 +1,7 @@
 //! All open groups of this node.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
@@ -12,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use wk_base::clock::millis;
+use wk_base::error::error_chain;
 use wk_store::limits::UNPURGED_LOG_BYTES_MAX;
 use wk_store::{GroupId, LogBackend, LogWriter, StagedSnapshot, StoreError};
 use wk_types::NodeId;
@@ -67,8 +69,7 @@ pub struct Groups {
 /// Logs the failure and aborts the process, because a node that works only in part does more harm than one that is
 /// down.
 fn abort(group: GroupId, error: &MachineError) {
-    let cause = error.source.as_ref().map(ToString::to_string).unwrap_or_default();
-    tracing::error!(group = group.0, err = %error, %cause, "state machine failed, aborting");
+    tracing::error!(group = group.0, err = error_chain(error), "state machine failed, aborting");
     std::process::abort();
 }
 
@@ -131,7 +132,7 @@ impl Groups {
             Some(runtime) => {
                 let (this, prior_flushed) = (self.clone(), prior_flushed.clone());
                 let built = runtime.spawn(async move { this.build(id, machine, prior_flushed).await }).await;
-                built.unwrap_or_else(|error| Err(OpenError::UnreadableState { group: id, detail: error.to_string() }))
+                built.unwrap_or_else(|error| Err(unreadable_state(id, &error)))
             }
         };
         let state = match (&opened, prior_flushed) {
@@ -167,25 +168,21 @@ impl Groups {
     /// the log. But the log may also be lost, and then this node does not know what it had confirmed. So it does not
     /// vote until a leader has told it which entries are committed.
     async fn check_log(&self, id: GroupId, log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), OpenError> {
-        let state_error = |detail: String| OpenError::UnreadableState { group: id, detail };
+        let state_error = |error: &dyn Error| unreadable_state(id, error);
         let mark_log_lost =
             || log.set_defects(ReplicaDefects { required_log_id: Some(unknown_log_id()), ..log.defects() });
         if self.shared.options.log_lost {
-            return mark_log_lost().await.map_err(|error| state_error(error.to_string()));
+            return mark_log_lost().await.map_err(|error| state_error(&error));
         }
-        let Some(record) = machine.applied_record().map_err(|error| state_error(error.to_string()))? else {
+        let Some(record) = machine.applied_record().map_err(|error| state_error(&error))? else {
             return Ok(());
         };
-        let (applied, membership) =
-            codec::applied_decode(record).ok_or_else(|| state_error("applied record has an unknown shape".into()))?;
+        let (applied, membership) = codec::applied_decode(record)
+            .ok_or_else(|| state_error(&StoreError::Malformed { what: "applied record" }))?;
         let Some(applied) = applied.filter(|applied| !log.covers(applied)) else { return Ok(()) };
         let (loss_accepted, local_id) = (self.shared.options.accept_log_loss, to_raw_node_id(self.shared.node));
-        if !membership.membership().voter_ids().eq([local_id]) {
-            return if loss_accepted {
-                Ok(())
-            } else {
-                mark_log_lost().await.map_err(|error| state_error(error.to_string()))
-            };
+        if !membership.membership().voter_ids().eq([local_id]) || log.has_lost_entries() {
+            return if loss_accepted { Ok(()) } else { mark_log_lost().await.map_err(|error| state_error(&error)) };
         }
         if !loss_accepted {
             return Err(OpenError::LogBehindState { group: id, applied: applied.index });
@@ -194,17 +191,16 @@ impl Groups {
         Ok(())
     }
 
-    /// Removes the state and the log, because the other nodes have different entries. This node then gets a snapshot.
+    /// Removes the state and the log, so that this node gets them again from the leader.
     async fn reset_replica(log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), MachineError> {
         let (rows, empty_record) = (machine.rows(), codec::applied_encode(None, &StoredMembership::default()));
-        let map_error = |error: StoreError| MachineError::new("remove a state that the others do not have", error);
         let emptied = tokio::task::spawn_blocking(move || rows.install(StagedSnapshot::default(), &empty_record)).await;
         emptied
-            .map_err(|error| MachineError::new("remove a state that the others do not have", error))?
-            .map_err(map_error)?;
+            .unwrap_or(Err(StoreError::Stopped))
+            .map_err(|error| MachineError::new("remove the state of a replica", error))?;
         machine.on_snapshot_installed()?;
-        let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), needs_reset: false, ..log.defects() };
-        log.clear(defects).await.map_err(|error| MachineError::new("remove a log that the others do not have", error))
+        let defects = ReplicaDefects { needs_reset: false, ..log.defects() };
+        log.clear(defects).await.map_err(|error| MachineError::new("remove the log of a replica", error))
     }
 
     async fn build(
@@ -214,10 +210,9 @@ impl Groups {
         mut prior_flushed: Option<Position>,
     ) -> Result<Group, OpenError> {
         let shared = &self.shared;
-        let state_error =
-            |detail: &dyn std::fmt::Display| OpenError::UnreadableState { group: id, detail: detail.to_string() };
+        let state_error = |error: &dyn Error| unreadable_state(id, error);
         let rows = machine.rows();
-        let map_error = |error| state_error(&format!("{error}: {}", snapshot::error_cause(&error)));
+        let map_error = |error: StoreError| state_error(&error);
         if rows.has_pending_install().map_err(map_error)? {
             let owned_rows = rows.clone();
             let resumed = tokio::task::spawn_blocking(move || owned_rows.resume_install())
@@ -242,6 +237,7 @@ impl Groups {
             on_fatal: Arc::clone(&shared.on_fatal),
             // After a start of the process, everything in the database is on disk.
             applied_is_durable: prior_flushed.is_none(),
+            last_at_open: log.last(),
         };
         if let Some(flushed) = prior_flushed {
             if let Some(id) = flushed.log_id {
@@ -279,7 +275,8 @@ impl Groups {
         };
         let group = Group { inner: Arc::new(inner) };
         group.spawn_heartbeats();
-        if sole_member.map_err(|error| state_error(&error))? {
+        // While a node fetches its log again, the log may end at a time when this node was alone.
+        if sole_member.map_err(|error| state_error(&error))? && !group.inner.log.has_lost_entries() {
             group.lead_as_sole_member().await.map_err(|error| state_error(&error))?;
         } else {
             group.set_has_peers(true);
@@ -404,7 +401,7 @@ impl Groups {
             let step_entries = if group.inner.log.bytes_since(0) > group_budget_bytes { 1 } else { step_entries };
             match group.purge(upto, step_entries).await {
                 Ok(()) => {}
-                // A stopped group is reported by `Group::has_failed`. If a group is slow, the next call purges it.
+                // A stopped group is reported by `Group::failure`. If a group is slow, the next call purges it.
                 Err(GroupError::Fatal | GroupError::Timeout) => {
                     tracing::debug!(group = group.id().0, "log not purged this time")
                 }
@@ -474,6 +471,10 @@ impl Groups {
         let closes = self.list().into_iter().map(|group| self.close(group.id()));
         futures_util::stream::iter(closes).buffer_unordered(OPEN_CONCURRENCY).collect::<()>().await;
     }
+}
+
+fn unreadable_state(group: GroupId, error: &dyn Error) -> OpenError {
+    OpenError::UnreadableState { group, detail: error_chain(error) }
 }
 
 fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {

@@ -22,6 +22,7 @@
 //! - the state machine writes the rows and the applied record of a group in one batch;
 //! - the log is purged only up to entries that the data database has flushed, and that every reachable node has
 //!   (`purge`);
+//! - a group whose next entry needs damaged rows *stalls*: it keeps its log and its vote, but applies nothing more;
 //! - a group with one voter has no timer ticks, no heartbeats and no election timeout.
 //!
 //! Not part of this crate: the transport (the caller passes a [`Network`]), hibernation of idle groups, and retries of
@@ -36,6 +37,7 @@ mod groups;
 mod limits;
 mod log_store;
 mod network;
+mod offline;
 mod options;
 mod peer;
 mod proposal;
@@ -44,13 +46,14 @@ mod snapshot;
 mod state_machine;
 mod types;
 
-pub use adapter::FatalHook;
+pub use adapter::{FatalHook, Stall};
 pub use codec::RestoredGroup;
-pub use error::{GroupError, OpenError, ProposeError, ReadError};
+pub use error::{GroupError, OpenError, ProposeError, ReadError, ReplicaError};
 pub use group::{CommittedMembers, Follower, Group, LogEntryInfo, Role, Status};
 pub use groups::{Groups, ThreadProbe};
 pub use log_store::defects::needs_reset;
 pub use network::{Frames, Network, NetworkError, NoNetwork, Replies, RpcKind};
+pub use offline::{check_replica, record_log_loss, record_state_loss, replay_salvaged};
 pub use options::RaftOptions;
 pub use proposal::{AppliedProposal, ProposeCallback};
 pub use purge::PeerProgress;

@@ -8,7 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use wk_store::{GroupRows, StagedSnapshot, StoreError};
+use wk_base::error::error_chain;
+use wk_store::{GroupRows, StagedSnapshot};
 
 use crate::adapter::{Position, new_snapshot};
 use crate::append::{AppendRequest, LogMatch};
@@ -46,13 +47,8 @@ fn read_rows(rows: &GroupRows, sender: &mpsc::Sender<Bytes>) {
         }
         Ok(None) => {}
         // Without the last frame the other node discards the snapshot.
-        Err(err) => tracing::error!(%err, cause = error_cause(&err), "cannot read a group for its snapshot"),
+        Err(err) => tracing::error!(err = error_chain(&err), "cannot read a group for its snapshot"),
     }
-}
-
-/// Error text of the database.
-pub(crate) fn error_cause(error: &StoreError) -> String {
-    std::error::Error::source(error).map(ToString::to_string).unwrap_or_default()
 }
 
 /// Receives a snapshot from another node, and installs it. The group continues unchanged until the snapshot is
@@ -75,7 +71,7 @@ pub(crate) async fn serve(group: &Group, mut frames: Frames) -> Result<Bytes, Ne
     };
     drop(sender);
     let staged: StagedSnapshot = staging.await.map_err(|_| NetworkError::Lost)?.map_err(|err| {
-        tracing::error!(group = group.id().0, %err, cause = error_cause(&err), "cannot store the snapshot of a group");
+        tracing::error!(group = group.id().0, err = error_chain(&err), "cannot store the snapshot of a group");
         NetworkError::Refused
     })?;
     let (log_id, membership) = record.and_then(codec::applied_decode).ok_or(NetworkError::Refused)?;

@@ -1,7 +1,7 @@
 //! Interface of a group's state machine, which the daemon implements.
 
 use bytes::Bytes;
-use wk_store::GroupRows;
+use wk_store::{Damage, GroupRows, StoreError};
 
 /// Committed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct ApplyContext {
     pub is_replay: bool,
 }
 
-/// The state machine cannot continue. The group stops, and the process must end, because a node that works only in part
-/// does more harm than one that is down.
+/// The state machine cannot continue. The process must end, unless a restart would meet the same
+/// [damage](MachineError::damage) again.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct MachineError {
@@ -42,6 +42,14 @@ impl MachineError {
     /// Creates an error with a cause.
     pub fn new(what: &'static str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self { what, source: Some(source.into()) }
+    }
+
+    /// The damaged file, if the cause is a read of one.
+    pub fn damage(&self) -> Option<&Damage> {
+        match self.source.as_ref()?.downcast_ref() {
+            Some(StoreError::Damaged(damage)) => Some(damage),
+            _ => None,
+        }
     }
 }
 
@@ -62,7 +70,7 @@ pub trait StateMachine: Send + 'static {
     /// random numbers, or on the order of a hash map.
     ///
     /// # Errors
-    /// The batch could not be written.
+    /// Rows could not be read, or the batch could not be written. Nothing is written then.
     fn apply(&mut self, context: &ApplyContext, entries: Vec<Entry>) -> Result<Vec<Bytes>, MachineError>;
 
     /// Returns all rows of the state, to be sent as a snapshot. They and the applied record must be the whole state.

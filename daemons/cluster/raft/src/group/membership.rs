@@ -125,9 +125,10 @@ impl Group {
         self.inner.progress.diverged.load(Ordering::Relaxed)
     }
 
-    /// Whether this node has all entries that it had confirmed, and none that the other nodes do not have.
+    /// Whether this node has all entries that it had confirmed, and none that the other nodes do not have, and can
+    /// apply them.
     pub fn is_replica_intact(&self) -> bool {
-        !self.inner.log.has_lost_entries() && !self.has_diverged()
+        !self.inner.log.has_lost_entries() && !self.has_diverged() && self.stall().is_none()
     }
 
     /// When this node was found to have entries that the other nodes had lost. `None`: never. Unit: ms since 1970.

@@ -17,11 +17,14 @@ pub(crate) struct Timers {
     /// False if this node is the only member. It then needs no timers, and reads need no quorum.
     pub(super) has_peers: bool,
     auto_election: bool,
+    /// This node lacks entries that it had confirmed. The beginning of a log may name it as the only voter, and then it
+    /// would win an election without asking anybody.
+    is_catching_up: bool,
 }
 
 impl Default for Timers {
     fn default() -> Self {
-        Self { has_peers: false, auto_election: true }
+        Self { has_peers: false, auto_election: true, is_catching_up: false }
     }
 }
 
@@ -32,7 +35,8 @@ impl Group {
     }
 
     pub(crate) fn set_has_peers(&self, has_peers: bool) {
-        self.update_timers(|timers| timers.has_peers = has_peers);
+        let is_catching_up = self.inner.log.has_lost_entries();
+        self.update_timers(|timers| (timers.has_peers, timers.is_catching_up) = (has_peers, is_catching_up));
     }
 
     fn update_timers(&self, update: impl FnOnce(&mut Timers)) {
@@ -41,7 +45,10 @@ impl Group {
             update(timers);
             let is_modified = *timers != previous;
             if is_modified {
-                self.inner.raft.runtime_config().tick(timers.has_peers && timers.auto_election);
+                self.inner
+                    .raft
+                    .runtime_config()
+                    .tick(timers.has_peers && timers.auto_election && !timers.is_catching_up);
             }
             is_modified
         });
@@ -58,6 +65,10 @@ async fn send_heartbeats(group: Weak<Inner>, mut timers_rx: watch::Receiver<Time
         let Some(interval) = group.upgrade().map(|group| group.options.heartbeat_interval) else { return };
         tokio::time::sleep(until_next_tick(interval)).await;
         let Some(group) = group.upgrade() else { return };
+        let was_catching_up = timers_rx.borrow().is_catching_up;
+        if was_catching_up && !group.log.has_lost_entries() {
+            Group { inner: Arc::clone(&group) }.update_timers(|timers| timers.is_catching_up = false);
+        }
         if group.raft.is_leader() && group.raft.trigger().heartbeat().await.is_err() {
             return;
         }

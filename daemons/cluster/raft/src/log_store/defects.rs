@@ -16,9 +16,9 @@ pub(crate) struct ReplicaDefects {
     /// Last entry that this node had confirmed. Set only if it has lost entries at the end of its log. Until it has
     /// them again, it votes only for candidates that have them.
     pub(crate) required_log_id: Option<LogId>,
-    /// The state has entries that the other nodes do not have. The next start removes the whole state.
+    /// The state is damaged, or has entries that the other nodes do not have. The next start removes state and log.
     pub(crate) needs_reset: bool,
-    /// When such entries were last found. 0: never. Unit: ms since 1970.
+    /// When entries were last found that the other nodes do not have. 0: never. Unit: ms since 1970.
     pub(crate) diverged_at_ms: i64,
     /// Entry by which this node had left the group when it deleted its replica. If it joins again with an empty log, it
     /// must not vote for an outdated node that still takes it for a voter.
@@ -31,7 +31,7 @@ pub(crate) fn unknown_log_id() -> LogId {
     codec::log_id(u64::MAX, u64::MAX)
 }
 
-pub(super) fn encode(defects: &ReplicaDefects) -> Bytes {
+pub(crate) fn encode(defects: &ReplicaDefects) -> Bytes {
     let mut out = codec::new_record(32);
     codec::put_log_id(&mut out, defects.required_log_id.as_ref());
     out.put_u8(u8::from(defects.needs_reset));
@@ -42,7 +42,7 @@ pub(super) fn encode(defects: &ReplicaDefects) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode(value: Bytes) -> Option<ReplicaDefects> {
+pub(crate) fn decode(value: Bytes) -> Option<ReplicaDefects> {
     let mut reader = Reader::new(value);
     reader.check_version()?;
     let defects = ReplicaDefects {
@@ -54,7 +54,7 @@ pub(super) fn decode(value: Bytes) -> Option<ReplicaDefects> {
     reader.finish(defects)
 }
 
-/// Whether the next start will remove the state of a group, because it has entries that the other nodes do not have.
+/// Whether the state of a group is removed when the group is opened.
 pub fn needs_reset(log: &dyn LogBackend, group: GroupId) -> Result<bool, StoreError> {
     let defects = log.meta(group, MetaTag::Defects)?;
     Ok(defects.and_then(decode).is_some_and(|defects| defects.needs_reset))

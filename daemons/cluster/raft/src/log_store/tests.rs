@@ -74,6 +74,7 @@ fn log_and_adapter(backend: Arc<dyn LogBackend>) -> (GroupLog, StateMachineAdapt
         log: log.clone(),
         on_fatal: Arc::new(|_, _| ()),
         applied_is_durable: true,
+        last_at_open: None,
     };
     (log, adapter)
 }

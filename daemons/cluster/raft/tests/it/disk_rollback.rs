@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::ready;
 use tempfile::TempDir;
 use wk_raft::{Group, GroupId, RaftOptions};
+use wk_store::{LogBackend, MetaTag, Options, RaftDb};
 use wk_testkit::crash_copy::copy_as_if_killed;
 use wk_types::NodeId;
 
@@ -219,6 +220,42 @@ fn rolled_back_follower_refuses_vote_to_lagging_candidate() {
             .await;
         harness.close().await;
     });
+}
+
+#[test]
+fn node_that_discards_its_replica_keeps_its_vote_and_elects_no_lagging_node() {
+    for discards_state in [true, false] {
+        block_on(async {
+            let mut harness = Harness::new().await;
+            let [leader, lagging, damaged] = harness.leader_and_followers().await;
+            let lagging_disk = harness.stop(lagging).await;
+            harness.write(40).await;
+            let (disk, leader_disk) = (harness.stop(damaged).await, harness.stop(leader).await);
+            let log = RaftDb::open(&disk.path().join("raft"), &Options::default()).unwrap();
+            let vote = log.meta(GROUP, MetaTag::Vote).unwrap();
+            if discards_state {
+                wk_raft::record_state_loss(&log, &[GROUP]).unwrap();
+                std::fs::remove_dir_all(disk.path().join("data")).unwrap();
+            } else {
+                wk_raft::record_log_loss(&log, &[GROUP]).unwrap();
+            }
+            assert!(vote.is_some() && log.meta(GROUP, MetaTag::Vote).unwrap() == vote);
+            drop(log);
+            harness.start(damaged, disk).await;
+            harness.start(lagging, lagging_disk).await;
+            let started = Instant::now();
+            while started.elapsed() < options().election_timeout_max * 2 {
+                assert!(harness.running.values().all(|host| !host.group.is_leader()), "what was acknowledged is lost");
+                assert!(!harness.is_intact(damaged));
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            harness.start(leader, leader_disk).await;
+            harness.write(1).await;
+            let is_whole = |harness: &Harness, node_id| harness.is_caught_up(node_id) && harness.is_intact(node_id);
+            harness.wait_until("three copies", |harness| NODE_IDS.iter().all(|id| is_whole(harness, *id))).await;
+            harness.close().await;
+        });
+    }
 }
 
 #[test]

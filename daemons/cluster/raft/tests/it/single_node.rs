@@ -151,7 +151,7 @@ fn many_groups_reopen_quickly_as_leaders() {
         let groups = node.groups.open_all(machines).await.unwrap();
         assert!(groups.iter().all(wk_raft::Group::is_leader));
         assert!(start.elapsed() < Duration::from_secs(20), "took {:?}", start.elapsed());
-        assert!(!groups.iter().any(wk_raft::Group::has_failed));
+        assert!(groups.iter().all(|group| group.failure().is_none()));
         node.close().await;
     });
 }

@@ -25,7 +25,7 @@ use wk_backup::{BackupPart, BaseBackup, FORMAT_VERSION, FORMAT_WITH_PARTS, FileE
 use wk_base::clock::unix_ms_u64;
 use wk_base::error::error_chain;
 use wk_proto::cluster::v1 as pb;
-use wk_store::StoreError;
+use wk_store::{Damage, DataDb, StoreError};
 use wk_telemetry::IntGauge;
 use wk_types::NodeId;
 
@@ -42,7 +42,7 @@ use crate::rpc::Dispatcher;
 use files::SourceFile;
 use part_writer::{DiskGuard, PartSink, PartWriter};
 use remote::{RemoteCheckpoint, RemoteFiles};
-use workspace::Workspace;
+use workspace::{Checkpoint, Workspace};
 
 /// Maximum number of parts that wait for the caller.
 const QUEUED_PARTS_MAX: usize = 8;
@@ -54,6 +54,13 @@ pub enum BackupError {
     Busy,
     #[error("the full backup is of another cluster: make a full backup of this cluster")]
     ForeignBase,
+    #[error("{0}. A backup of it could not be restored. `wkctl backup --rescue` writes one that is marked as damaged")]
+    Damaged(Damage),
+    #[error(
+        "no quorum confirms that this node has the newest data of {} of its shards: see `wkctl nodes`, or use another \
+         node. `wkctl backup --rescue` writes a backup that is marked as unconfirmed", .0.len()
+    )]
+    Unconfirmed(Vec<u16>),
     /// The state could not be copied.
     #[error("copy the state")]
     Checkpoint(#[source] StoreError),
@@ -95,6 +102,7 @@ impl BackupError {
             Self::Busy | Self::ShardMoving(_) => Status::resource_exhausted(text),
             Self::ForeignBase => Status::failed_precondition(text),
             Self::DiskFull(_) | Self::ShardUnavailable(_) | Self::Remote { .. } => Status::aborted(text),
+            Self::Damaged(_) | Self::Unconfirmed(_) => Status::data_loss(text),
             Self::Cancelled => Status::unavailable(text),
             Self::Checkpoint(_) | Self::File { .. } => Status::internal(text),
         }
@@ -171,9 +179,17 @@ impl Backups {
         let data_dir = self.extra_files.data_dir.clone();
         let audit_files = workspace.run(move |folder| files::copy_audit_files(&data_dir, &folder)).await?;
         let created_at_ms = unix_ms_u64();
-        let (parts, mut checkpoints) = request_checkpoints(dispatcher, reconciler).await?;
+        let (parts, mut checkpoints) = request_checkpoints(dispatcher, reconciler, request.rescue).await?;
         let is_local = |shard: &u16| !parts.iter().any(|part| part.shards.contains(shard));
-        let db_files = workspace.checkpoint(dispatcher, (0..shards.shard_count()).filter(is_local).collect()).await?;
+        let local_shards = (0..shards.shard_count()).filter(is_local).collect();
+        let Checkpoint { files: db_files, mut unconfirmed, mut damaged } =
+            workspace.checkpoint(dispatcher, local_shards, request.rescue).await?;
+        for checkpoint in &mut checkpoints {
+            unconfirmed.append(&mut checkpoint.unconfirmed);
+            damaged.append(&mut checkpoint.damaged);
+        }
+        unconfirmed.sort_unstable();
+        unconfirmed.dedup();
         // Small files come first, so that they are read right after their sizes, and an error is reported early.
         let (extra_files, with_plugins) = (self.extra_files.clone(), !request.no_plugins);
         let mut sources = workspace.run(move |_| extra_files.list(with_plugins)).await?;
@@ -201,13 +217,17 @@ impl Backups {
             id_time_max_ms: id_times.fold(local_id_time_ms, u64::max),
             base: Some(base).filter(|base| base.created_at_ms > 0),
             security_settings: self.extra_files.security_settings.clone(),
+            verified: damaged.is_empty(),
+            unconfirmed,
+            damaged,
             parts,
             files,
         };
         let (parts_tx, parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let (remote_files, pull) = RemoteFiles::new(checkpoints);
         let (sink, disk_guard) = (PartSink { tx: parts_tx, stop }, workspace.disk_guard().clone());
-        let archive = Archive { manifest, sources, remote_files, bytes_per_s: request.bytes_per_s, disk_guard };
+        let db = (!request.rescue).then(|| shards.db().clone());
+        let archive = Archive { manifest, sources, db, remote_files, bytes_per_s: request.bytes_per_s, disk_guard };
         let send = async move {
             let job_sink = sink.clone();
             let (result, _) =
@@ -252,6 +272,7 @@ impl Backups {
 async fn request_checkpoints(
     dispatcher: &Dispatcher,
     reconciler: Option<&Reconciler>,
+    rescue: bool,
 ) -> Result<(Vec<BackupPart>, Vec<RemoteCheckpoint>), BackupError> {
     let Some(reconciler) = reconciler else { return Ok(Default::default()) };
     let (shards, peers) = (&dispatcher.shards, reconciler.links().calls());
@@ -265,7 +286,7 @@ async fn request_checkpoints(
     let (mut sources, mut last_error): (BTreeMap<u16, Vec<NodeId>>, _) = (missing.map(sources_of).collect(), None);
     loop {
         let parts = remote::choose_parts(sources.clone()).map_err(|error| last_error.take().unwrap_or(error))?;
-        match try_join_all(parts.iter().map(|part| RemoteCheckpoint::request(&peers, part))).await {
+        match try_join_all(parts.iter().map(|part| RemoteCheckpoint::request(&peers, part, rescue))).await {
             // The node may be behind, or short of disk space, so the other replicas are tried.
             Err(error @ BackupError::Remote { node, .. }) => {
                 sources.values_mut().for_each(|nodes| nodes.retain(|id| id.0 != node));
@@ -281,6 +302,8 @@ struct Archive {
     manifest: Manifest,
     /// The first files of the manifest. The others are in `remote_files`.
     sources: Vec<SourceFile>,
+    /// Database whose table files are among `sources`. `None`: they have been checked.
+    db: Option<DataDb>,
     remote_files: RemoteFiles,
     bytes_per_s: u64,
     disk_guard: DiskGuard,
@@ -289,13 +312,14 @@ struct Archive {
 impl Archive {
     /// Blocking.
     fn write(self, sink: &PartSink) -> Result<(), BackupError> {
-        let Self { manifest, sources, mut remote_files, bytes_per_s, disk_guard } = self;
+        let Self { manifest, sources, db, mut remote_files, bytes_per_s, disk_guard } = self;
         let (folder, entries) = (&disk_guard.folder, manifest.files.clone());
         let total_bytes = total_size(&manifest).map_err(file_error("list", folder))?;
         let part_writer = PartWriter::new(sink, total_bytes, bytes_per_s, &disk_guard);
         let mut writer = Writer::new(part_writer, manifest).map_err(file_error("list", folder))?;
         for source in &sources {
             writer.write_file(source.open()?).map_err(file_error("read", &source.path))?;
+            db.iter().try_for_each(|db| source.verify(db))?;
         }
         for FileEntry { name, bytes, .. } in entries.iter().skip(sources.len()) {
             writer.write_file(remote_files.by_ref().take(*bytes)).map_err(file_error("read", Path::new(name)))?;

@@ -11,6 +11,7 @@ use wk_store::limits::WRITE_BUFFERS_BYTES;
 use wk_types::NodeId;
 
 use crate::backup::ExtraFiles;
+use crate::integrity::ScrubSettings;
 use crate::limits::{FEATURE_RAISE_DELAY, SHARDS_MAX};
 use crate::retention::RetentionSettings;
 
@@ -36,6 +37,7 @@ pub struct Config {
     pub flush_interval: Duration,
     /// Writes are refused when less disk space than this is free. Unit: bytes.
     pub disk_reserve_bytes: u64,
+    pub scrub: ScrubSettings,
     /// Loss of a part of the raft log that the operator accepts, see `wk_store::OpenError::LogLoss`. Empty: none.
     pub accepted_loss: String,
     /// Block cache of the state database. Unit: bytes.
@@ -161,6 +163,7 @@ impl Config {
             slot_groups: u16::try_from(file.cluster.slot_group_count).unwrap_or(0),
             flush_interval: file.storage.flush_every,
             disk_reserve_bytes: file.storage.disk_reserve.0,
+            scrub: ScrubSettings { interval: file.storage.scrub_every.0, bytes_per_s: file.storage.scrub_rate.0 },
             accepted_loss: file.storage.accept_log_loss.trim().to_owned(),
             cache_bytes: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
             write_buffer_bytes: usize::try_from(memory_quarter.unwrap_or(u64::MAX))
@@ -174,6 +177,11 @@ impl Config {
             stable_after: wk_node::planner::STABLE_AFTER,
             write_delay: Duration::ZERO,
         }
+    }
+
+    /// Folder of the state database.
+    pub fn state_folder(&self) -> PathBuf {
+        self.folder.join("data")
     }
 
     /// Checks the settings, and returns all problems at once.

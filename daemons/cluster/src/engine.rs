@@ -2,7 +2,7 @@
 //! so tests can run it in their own process.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::task::spawn_blocking;
@@ -21,11 +21,12 @@ use crate::append::{Appender, WriteGate};
 use crate::backup::Backups;
 use crate::config::Config;
 use crate::ids::IdService;
+use crate::integrity::{DamageRecord, Scrubber, repair};
 use crate::limits::{READER_THREADS, SEARCH_THREADS, SLOW_READER_THREADS, WAIT_REPORT_INTERVAL};
 use crate::maintenance::{self, Maintenance, blocking_flush};
 use crate::metrics::Metrics;
 use crate::node::reconciler::LocalNode;
-use crate::node::shards::{GroupContext, OpenGroupError, open_group};
+use crate::node::shards::{GroupContext, open_group};
 use crate::node::{
     ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Placement,
     Reconciler, Shards, channel_group_id,
@@ -39,12 +40,15 @@ use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
 use crate::rpc::{DataService, Dispatcher, TextSearchPool};
 
+use databases::OpenedStorage;
+use storage::open_storage_and_links;
 pub(crate) use storage::wait_for_removal;
-use storage::{OpenedStorage, open_storage_and_links};
 
 pub use error::OpenError;
 
+mod databases;
 mod error;
+mod inspection;
 mod storage;
 
 /// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for
@@ -72,6 +76,8 @@ pub enum StartupStage {
 pub struct Engine {
     dispatcher: Arc<Dispatcher>,
     backups: Arc<Backups>,
+    scrubber: Arc<Scrubber>,
+    identity: Identity,
     groups: Groups,
     db: DataDb,
     log_writer: LogWriter,
@@ -93,7 +99,7 @@ fn start_dispatcher(
     config: &Config,
     context: &GroupContext,
     (shards, id_service): (Shards, IdService),
-    write_gate: &Arc<WriteGate>,
+    (write_gate, damage): (&Arc<WriteGate>, &Arc<DamageRecord>),
     peers: Option<PeerCalls>,
 ) -> io::Result<Arc<Dispatcher>> {
     let GroupContext { metrics, tasks, stop, .. } = context;
@@ -114,6 +120,7 @@ fn start_dispatcher(
         remover,
         barrier: peers.clone().map(|peers| Arc::new(Barrier::new(shards.clone(), peers, metrics.cluster.clone()))),
         forwarder,
+        damage: Arc::clone(damage),
         slow_read_pool,
         metrics: metrics.clone(),
         shards,
@@ -178,13 +185,12 @@ impl Engine {
             stop: stop.clone(),
         };
         let ids = IdService::open(config.node, log_writer.clone(), &storage.raft_db).map_err(OpenError::Read)?;
-        let opened = open_groups(config, &group_context, &storage, &on_stage).await;
-        let (shards, node_group) = opened.map_err(|error| explain_log_loss(error, &config.raft_folder))?;
+        let (shards, node_group) = open_groups(config, &group_context, &storage, &on_stage).await?;
         on_stage(StartupStage::MessageIds);
 
         let write_gate = Arc::new(WriteGate::default());
         let peers = links.as_ref().map(PeerLinks::calls);
-        let dispatcher = start_dispatcher(config, &group_context, (shards, ids), &write_gate, peers)
+        let dispatcher = start_dispatcher(config, &group_context, (shards, ids), (&write_gate, &storage.damage), peers)
             .map_err(OpenError::SpawnThreads)?;
         let maintenance = Maintenance {
             dispatcher: Arc::clone(&dispatcher),
@@ -201,41 +207,23 @@ impl Engine {
             node_group: node_group.clone(),
             cluster_state: cluster_state.clone(),
             write_gate,
+            damage: Arc::clone(&storage.damage),
         };
         let nodes = NodesService::start(local_node.clone(), links, &config.peers, &tasks, &stop);
         let locks = LocksService::start(local_node, nodes.reconciler().cloned(), &tasks, &stop);
-        let clock_suspect_gauge = metrics.retention.clock_suspect.clone();
-        tasks.spawn(
-            Sweeper::new(
-                dispatcher.remover.clone(),
-                config.retention.clone(),
-                nodes.reconciler().cloned(),
-                dispatcher.barrier.clone(),
-                clock_suspect_gauge,
-            )
-            .run(stop.clone()),
-        );
         let backups = Arc::new(Backups::new(config, metrics.last_backup_time.clone()));
+        let databases = (storage.db.clone(), storage.raft_db.clone());
+        let scrubber = Arc::new(Scrubber::new(config, databases, storage.damage, metrics.last_scrub_time.clone()));
+        tasks.spawn(Arc::clone(&scrubber).run(config.scrub, stop.clone()));
         let failover = start_cluster_tasks(config, &nodes, (&dispatcher, &backups), &tasks, &stop);
-        tasks.spawn(maintenance::raise_features(
-            node_group,
-            cluster_state,
-            storage.db.clone(),
-            config.feature_raise_delay,
-            stop.clone(),
-        ));
-        tasks.spawn(maintenance::flush_loop(
-            groups.clone(),
-            storage.db.clone(),
-            config.flush_interval,
-            metrics.clone(),
-            stop.clone(),
-        ));
+        start_housekeeping(config, &group_context, &dispatcher, node_group, nodes.reconciler());
         tracing::info!(node = %config.node, cluster = storage.identity.cluster_id, slot_groups = config.slot_groups,
             groups = storage.groups.len(), "node is open");
         Ok(Self {
             dispatcher,
             backups,
+            scrubber,
+            identity: storage.identity,
             groups,
             db: storage.db,
             log_writer,
@@ -266,6 +254,22 @@ impl Engine {
         self.nodes.reconciler()
     }
 
+    /// Waits until a database is damaged, and the other nodes can replace it. The process must then end, and the next
+    /// one discards that database. The future does not keep the engine alive.
+    pub fn wait_for_repair(&self) -> impl Future<Output = io::Result<()>> + use<> {
+        let (reconciler, identity, stop) =
+            (self.reconciler().cloned(), self.identity.clone(), self.streams_stop.clone());
+        async move {
+            if let Some(reconciler) = reconciler
+                && let Some(result) =
+                    stop.run_until_cancelled(repair::wait_for_permission(&reconciler, &identity)).await
+            {
+                return result;
+            }
+            std::future::pending().await
+        }
+    }
+
     /// Decides which node serves. `None`: this node is alone.
     pub fn failover(&self) -> Option<&Failover> {
         self.failover.as_ref()
@@ -290,6 +294,7 @@ impl Engine {
         let admin = AdminService::new(
             Arc::clone(&self.dispatcher),
             Arc::clone(&self.backups),
+            Arc::clone(&self.scrubber),
             self.reconciler().cloned(),
             tasks,
             stop,
@@ -333,6 +338,28 @@ impl Engine {
     }
 }
 
+/// Starts the tasks that remove old messages, enable new features and flush the state.
+fn start_housekeeping(
+    config: &Config,
+    context: &GroupContext,
+    dispatcher: &Dispatcher,
+    node_group: Group,
+    reconciler: Option<&Reconciler>,
+) {
+    let GroupContext { groups, db, metrics, cluster_state, tasks, stop, .. } = context.clone();
+    let sweeper = Sweeper::new(
+        dispatcher.remover.clone(),
+        config.retention.clone(),
+        reconciler.cloned(),
+        dispatcher.barrier.clone(),
+        metrics.retention.clock_suspect.clone(),
+    );
+    tasks.spawn(sweeper.run(stop.clone()));
+    let delay = config.feature_raise_delay;
+    tasks.spawn(maintenance::raise_features(node_group, cluster_state, db.clone(), delay, stop.clone()));
+    tasks.spawn(maintenance::flush_loop(groups, db, config.flush_interval, metrics, stop));
+}
+
 /// Starts the tasks that choose the serving node, the leaders, the homes and the replicas of the shards, and the one
 /// that contributes to the backups of other nodes. `None`: this node is alone.
 fn start_cluster_tasks(
@@ -344,6 +371,8 @@ fn start_cluster_tasks(
 ) -> Option<Failover> {
     let reconciler = nodes.reconciler()?;
     tasks.spawn(reconciler.clone().maintain_replicas(stop.clone()));
+    let cleanup = repair::remove_old_files_when_repaired(reconciler.clone(), config.disk_reserve_bytes);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(cleanup));
     let backup_conns = reconciler.links().calls().accept_backups();
     tasks.spawn(Arc::clone(backups).serve_other_nodes(backup_conns, Arc::clone(dispatcher), stop.clone()));
     let failover = Failover::new(reconciler.clone(), dispatcher.id_service.clone());
@@ -370,17 +399,6 @@ fn start_consensus(
         links.set_groups(groups.clone());
     }
     Ok(groups)
-}
-
-/// Converts the error for a raft log that ends before the applied index of the state, which means that acknowledged
-/// data are missing. Like the other loss errors, the new error names the folder and tells the operator what to do.
-fn explain_log_loss(error: OpenError, raft_folder: &Path) -> OpenError {
-    match error {
-        OpenError::Groups(OpenGroupError::Open {
-            source: source @ wk_raft::OpenError::LogBehindState { .. }, ..
-        }) => OpenError::Store(RaftDb::missing_log_error(raft_folder, source.to_string())),
-        other => other,
-    }
 }
 
 /// Opens the node group. A node that joins waits here for a snapshot of the group, without a time limit.
@@ -419,24 +437,5 @@ async fn agree_on_layout(
         group.propose(initial.bootstrap_command()).await.map_err(OpenError::Bootstrap)?;
     }
     let layout = group_context.cluster_state.layout().ok_or(OpenError::Bootstrap(ProposeError::UnknownOutcome))?;
-    if *layout.cluster_id != *identity.cluster_id {
-        return Err(OpenError::ClusterIdMismatch {
-            in_identity: identity.cluster_id.clone(),
-            in_database: layout.cluster_id.into(),
-        });
-    }
-    if layout.features > crate::node::state_machine::FEATURE_LEVEL_MAX {
-        return Err(OpenError::UnsupportedFeatures {
-            found: layout.features,
-            supported: crate::node::state_machine::FEATURE_LEVEL_MAX,
-        });
-    }
-    if layout.shard_count != config.slot_groups {
-        return Err(OpenError::SlotGroupCount {
-            configured: config.slot_groups,
-            found: layout.shard_count,
-            folder: config.folder.clone(),
-        });
-    }
-    Ok(layout)
+    inspection::check_layout(config, &layout, identity).map(|()| layout)
 }

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
+use wk_base::error::error_chain;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{ProposeError, ReadError};
-use wk_store::StoreError;
+use wk_store::{Damage, StoreError};
 use wk_telemetry::Damaged;
 
 /// Suggested delay before a retry when a queue is full. Unit: ms.
@@ -44,6 +45,11 @@ impl Refusal {
     /// A disk is nearly full. Nothing was written.
     pub fn disk_full(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::DiskFull, detail: detail.into(), retry_after_ms: 0 }
+    }
+
+    /// The request needs a damaged file. Nothing was read or written.
+    pub fn damaged(damage: &Damage) -> Self {
+        Self { code: Code::Damaged, detail: damage.to_string().into(), retry_after_ms: 0 }
     }
 
     /// An import has claimed the channel. Nothing was written.
@@ -109,6 +115,7 @@ impl From<ProposeError> for Refusal {
             ProposeError::NotLeader { .. } => Self { code: Code::NotLeader, detail, retry_after_ms: 0 },
             ProposeError::NoLeader => Self { code: Code::NoLeader, detail, retry_after_ms: RETRY_NO_LEADER_MS },
             ProposeError::Overloaded => Self::overloaded(detail),
+            ProposeError::Damaged(damage) => Self::damaged(&damage),
             ProposeError::Fatal | ProposeError::UnknownOutcome => Self::unknown_outcome(detail),
         }
     }
@@ -127,13 +134,18 @@ impl From<ReadError> for Refusal {
 
 impl From<StoreError> for Refusal {
     fn from(error: StoreError) -> Self {
+        let detail = match &error {
+            // It was logged and counted when it was found.
+            StoreError::Damaged(damage) => return Self::damaged(damage),
+            StoreError::NotInMemory => return Self::not_ready("rows are not in memory"),
+            _ => error_chain(&error),
+        };
+        tracing::error!(err = detail, "read of the data database failed");
         if matches!(error, StoreError::Malformed { .. }) {
             Damaged::Row.increment();
+            return Self { code: Code::Damaged, detail: detail.into(), retry_after_ms: 0 };
         }
-        if !matches!(error, StoreError::NotInMemory) {
-            tracing::error!(err = %error, "read of the data database failed");
-        }
-        Self::not_ready("data database cannot be read")
+        Self::not_ready(detail)
     }
 }
 

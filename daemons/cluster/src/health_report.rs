@@ -1,17 +1,21 @@
 //! Reports the state of the cluster in metrics, and the state of this node to `wkctl status` and `/readyz`. Problems of
 //! other nodes do not change the state of this one.
 
+use std::sync::Arc;
+
 use tokio::sync::watch;
 use tokio::time::sleep;
 use wk_base::clock::until_next_tick;
 use wk_lifecycle::Context;
 use wk_proto::cluster::v1::{Code, NodesReply};
+use wk_telemetry::IntGaugeVec;
 
 use crate::error::Refusal;
-use crate::limits::STATS_INTERVAL;
-use crate::metrics::ClusterMetrics;
+use crate::integrity::DamageRecord;
+use crate::limits::{DAMAGED_FILE_SERIES_MAX, STATS_INTERVAL};
+use crate::metrics::Metrics;
 use crate::rpc::nodes::NodesService;
-use crate::service::{DISK_SPACE_COMPONENT, MAJORITY_COMPONENT};
+use crate::service::{DISK_SPACE_COMPONENT, INTEGRITY_COMPONENT, MAJORITY_COMPONENT};
 
 /// Reported state of a component of this daemon.
 #[derive(Debug, Default, PartialEq)]
@@ -27,13 +31,16 @@ pub(crate) async fn report_loop(
     context: Context,
     nodes: NodesService,
     mut refusal_rx: watch::Receiver<Option<Refusal>>,
-    metrics: ClusterMetrics,
+    damage: Arc<DamageRecord>,
+    metrics: Metrics,
 ) {
     let shutdown = context.shutdown_token();
     loop {
         let disk_full = refusal_rx.borrow_and_update().clone().filter(|refusal| refusal.code == Code::DiskFull);
         let reply = nodes.cluster_status();
-        metrics.update(&reply);
+        metrics.cluster.update(&reply);
+        context.set_problem(INTEGRITY_COMPONENT, damage.describe());
+        update_damaged_files(&metrics.damaged_files, &damage);
         for (component, ComponentHealth { is_healthy, text }) in [
             (DISK_SPACE_COMPONENT, disk_space_health(&reply, disk_full.map(|refusal| refusal.detail.into_owned()))),
             (MAJORITY_COMPONENT, majority_health(&reply)),
@@ -46,6 +53,18 @@ pub(crate) async fn report_loop(
             () = sleep(until_next_tick(STATS_INTERVAL)) => {}
             () = shutdown.cancelled() => return,
         }
+    }
+}
+
+/// The list of files only grows while a process runs.
+fn update_damaged_files(gauges: &IntGaugeVec, damage: &DamageRecord) {
+    if !damage.has_damage() {
+        return gauges.with_label_values(&[""]).set(0);
+    }
+    // The error is ignored: the series was removed before.
+    drop(gauges.remove_label_values(&[""]));
+    for damage in damage.list().iter().take(DAMAGED_FILE_SERIES_MAX) {
+        gauges.with_label_values(&[damage.file.to_string_lossy()]).set(1);
     }
 }
 

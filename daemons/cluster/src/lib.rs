@@ -5,7 +5,8 @@
 //!   barriers, and the way of writes to their leaders);
 //! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and
 //!   lists);
-//! - maintenance: `retention` (removes messages over a limit, and frees their disk space), `backup`;
+//! - maintenance: `retention` (removes messages over a limit, and frees their disk space), `backup`, `integrity` (finds
+//!   and repairs damaged files), `salvage` (saves what is readable);
 //! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore),
 //!   `peer` (other nodes);
 //! - process: `engine` (all parts together), `service` (start and stop), `table_host` (the node table under native
@@ -20,7 +21,8 @@
 //!   batched;
 //! - the channels of one request are independent of each other;
 //! - no task is started per message. Every queue has a bound, a defined behaviour at the bound, and a counter;
-//! - a failed write or sync ends the process.
+//! - a failed write or sync ends the process;
+//! - a start that is refused changes no stored data, and a read of damaged data is an error.
 //!
 //! Absent on purpose: permission rules (channel workers have them), and retries after an unknown outcome (only callers
 //! know whether a repetition is safe).
@@ -35,6 +37,7 @@ pub mod error;
 pub mod fault;
 mod health_report;
 pub mod ids;
+pub mod integrity;
 pub mod limits;
 pub mod maintenance;
 pub mod memory;
@@ -46,6 +49,7 @@ pub mod response;
 pub mod retention;
 pub mod routing;
 pub mod rpc;
+pub mod salvage;
 pub mod service;
 pub mod serving_node;
 pub mod shard;

@@ -296,6 +296,20 @@ pub const CLAIM_LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(1);
 pub const FORCED_RECONNECT_COOLDOWN: Duration = Duration::from_secs(60);
 /// A node that was silent for longer counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// Time for which a damaged node waits for its shards to move, before it asks to discard its replicas anyway.
+pub const REPAIR_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a node that has asked to discard its replicas counts as unhealthy, whatever its last state says.
+pub const REPAIR_REQUEST_TTL: Duration = Duration::from_secs(10);
+/// Interval at which the node checks whether a scrub is due, and the delay after a start or a failed scrub.
+pub const SCRUB_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// Interval at which a scrub saves its progress, so that it continues after a restart.
+pub const SCRUB_SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// Default rate of `wkctl verify`. Unit: bytes per second.
+pub const VERIFY_BYTES_PER_S: u64 = 64 << 20;
+/// Interval at which a scrub reports its progress, and checks whether it was cancelled.
+pub const VERIFY_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of damaged files that the metric names.
+pub const DAMAGED_FILE_SERIES_MAX: usize = 16;
 /// Logins and writes are not passed on to a node that was silent for longer, because a failover may soon follow.
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.

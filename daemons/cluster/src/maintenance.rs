@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, until_next_tick};
+use wk_base::error::error_chain;
 use wk_config::DiskSpace;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{Group, Groups};
@@ -51,22 +52,43 @@ impl Maintenance {
             // Cancel-safe: both only wait.
             tokio::select! {
                 _ = ticks.tick() => {}
-                () = stop.cancelled() => return,
+                () = stop.cancelled() => return self.record_stalls().await,
             }
             self.update_write_gate(&mut slow_syncs);
-            self.abort_if_group_failed();
+            self.abort_if_failed();
+            self.record_stalls().await;
             if let Err(err) = self.dispatcher.shards.refresh_content_epoch() {
-                tracing::warn!(%err, "cannot read the record of restores");
+                tracing::warn!(err = error_chain(&err), "cannot read the record of restores");
             }
             last_stats = self.update_metrics(&last_stats);
         }
     }
 
-    /// Ends the process if a group has failed: a partly working node does more harm than a node that is down.
-    fn abort_if_group_failed(&self) {
-        if let Some(group) = self.dispatcher.shards.groups().list().iter().find(|group| group.has_failed()) {
-            tracing::error!(group = group.id().0, "group has failed, aborting");
+    /// Ends the process if a group or a compaction has failed. If a damaged file was the cause, the next process avoids
+    /// it.
+    fn abort_if_failed(&self) {
+        let shards = &self.dispatcher.shards;
+        if let Some((group, err)) = shards.groups().list().iter().find_map(|group| Some((group.id(), group.failure()?)))
+        {
+            tracing::error!(group = group.0, err, "group has failed, aborting");
             std::process::abort();
+        }
+        if let Err(error) = shards.db().check_background_error() {
+            abort_process(&error);
+        }
+    }
+
+    /// Records where groups have stalled. The next process then knows that they lack nothing that was acknowledged.
+    async fn record_stalls(&self) {
+        let (shards, damage) = (&self.dispatcher.shards, Arc::clone(&self.dispatcher.damage));
+        let Some(stalls) = damage.has_damage().then(|| damage.changed_stalls(&shards.groups().list())).flatten() else {
+            return;
+        };
+        if let Err(error) = blocking_flush(shards.db()).await {
+            abort_process(&error);
+        }
+        if let Ok(Err(err)) = spawn_blocking(move || damage.set_stalls(stalls)).await {
+            tracing::warn!(%err, "stalled groups are not recorded on disk");
         }
     }
 
@@ -86,7 +108,9 @@ impl Maintenance {
                 None => tracing::info!("the log is fast enough again"),
             }
         }
-        self.write_gate.set_outage(outage.or(slow_reason.map(|reason| (reason, Duration::ZERO))));
+        // A damaged node still stores, but other nodes should take over.
+        let damage = self.dispatcher.damage.has_damage().then(|| "has a damaged file".to_owned());
+        self.write_gate.set_outage(outage.or(slow_reason.or(damage).map(|reason| (reason, Duration::ZERO))));
         let detail = refusal.as_ref().map(|refusal| refusal.detail.clone());
         if self.write_gate.set_refusal(refusal) {
             match detail {

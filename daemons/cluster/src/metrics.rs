@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use wk_proto::cluster::v1::NodesReply;
-use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, Metrics as Registry};
+use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics as Registry};
 
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
 const LATENCY_BUCKETS_MS: &[f64] =
@@ -276,6 +276,10 @@ pub struct Metrics {
     pub retention: RetentionMetrics,
     /// Time of the last backup that its caller has stored. 0: there is none. Unit: s since 1970.
     pub last_backup_time: IntGauge,
+    /// End of the last complete scrub. 0: there was none. Unit: s since 1970.
+    pub last_scrub_time: IntGauge,
+    /// 1 for each damaged file.
+    pub damaged_files: IntGaugeVec,
     /// Log writer and databases.
     pub store: StoreMetrics,
     pub text_search: TextSearchMetrics,
@@ -406,6 +410,15 @@ impl Metrics {
             last_backup_time: registry.gauge(
                 "wk_cluster_backup_seconds",
                 "Time of the last completed backup since 1970; 0: there is none. Unit: s.",
+            ),
+            last_scrub_time: registry.gauge(
+                "wk_cluster_scrub_seconds",
+                "Time since 1970 at which all stored data were last verified; 0: never. Unit: s.",
+            ),
+            damaged_files: registry.labelled_gauge(
+                "wk_cluster_damaged_files",
+                "1 for each damaged file of the databases, up to 16. Without damage, one series is 0.",
+                "file",
             ),
             store: Self::register_store(registry),
             text_search: TextSearchMetrics::new(registry),

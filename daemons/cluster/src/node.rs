@@ -5,6 +5,7 @@ mod admission;
 pub mod empty_folder;
 pub mod identity;
 mod lost_entries;
+pub(crate) mod machines;
 pub(crate) mod rejoin;
 pub mod restore;
 mod shard_map_codec;

@@ -8,6 +8,7 @@ mod health;
 mod import;
 pub mod locks;
 pub mod nodes;
+mod outdated;
 mod propose;
 mod raft_log;
 mod reads;

@@ -25,13 +25,14 @@ use crate::serving_node;
 use crate::table_host::TableServer;
 
 /// Names of the health components.
-const COMPONENTS: [&str; 8] = [
+const COMPONENTS: [&str; 9] = [
     STORE_COMPONENT,
     NODE_RAFT_COMPONENT,
     SLOT_RAFT_COMPONENT,
     CHANNEL_RAFT_COMPONENT,
     MESSAGE_IDS_COMPONENT,
     PEER_PORT_COMPONENT,
+    INTEGRITY_COMPONENT,
     DISK_SPACE_COMPONENT,
     MAJORITY_COMPONENT,
 ];
@@ -41,6 +42,8 @@ const SLOT_RAFT_COMPONENT: &str = "wk.cluster.slot_raft";
 const CHANNEL_RAFT_COMPONENT: &str = "wk.cluster.channel_raft";
 const MESSAGE_IDS_COMPONENT: &str = "wk.cluster.ids";
 const PEER_PORT_COMPONENT: &str = "wk.cluster.ingress";
+/// Health component: whether no file is known to be damaged. The api knows it by this name.
+pub(crate) const INTEGRITY_COMPONENT: &str = "wk.cluster.integrity";
 /// Health component: whether there is disk space for messages.
 pub(crate) const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
 /// Health component: whether clients of this node are served. `/readyz` asks for it by this name.
@@ -120,10 +123,15 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
         wk_config::publish_node_id(context.runtime_dir(), engine.nodes().local_id().0).or_exit(Exit::Failed)?;
     }
     let diverged = discard_diverged_replicas(engine.dispatcher().shards.groups().clone());
-    // Cancel-safe: in both cases the process ends.
+    let repair = engine.wait_for_repair();
+    // Cancel-safe: in all cases the process ends.
     tokio::select! {
         result = Box::pin(serve(context, engine, &metrics, &wait_status)) => result,
         reason = diverged => Err(Failure::new(Exit::Temporary, reason)),
+        permitted = repair => permitted.or_exit(Exit::Failed).and(Err(Failure::new(
+            Exit::Temporary,
+            "a database is damaged: this node restarts, and fetches its data from the other nodes",
+        ))),
     }
 }
 
@@ -206,7 +214,8 @@ async fn serve(
         context.clone(),
         engine.nodes().clone(),
         write_refusal_rx,
-        metrics.cluster.clone(),
+        Arc::clone(&engine.dispatcher().damage),
+        metrics.clone(),
     ));
     let serve_link = async { context.serve_link(routes, on_shutdown).await.or_exit(Exit::Failed) };
     tokio::try_join!(serve_link, serve_table)?;
@@ -261,6 +270,8 @@ fn exit_code_for(error: &OpenError) -> Exit {
         OpenError::Identity(
             IdentityError::WrongNode { .. } | IdentityError::Damaged { .. } | IdentityError::Missing { .. },
         )
+        | OpenError::LostIdentity { .. }
+        | OpenError::Damaged(_)
         | OpenError::SlotGroupCount { .. }
         | OpenError::UnsupportedFeatures { .. }
         | OpenError::ClusterIdMismatch { .. }

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use wk_backup::FileEntry;
+use wk_store::{Damage, DataDb, Database};
 
 use super::{BackupError, file_error};
 
@@ -47,6 +48,23 @@ impl SourceFile {
             Err(err) => Err(file_error("read", &self.path)(err)),
         }
     }
+
+    /// Checks the blocks of a table file of `db`. Right after the file was sent, this reads them from the page cache.
+    pub(super) fn verify(&self, db: &DataDb) -> Result<(), BackupError> {
+        if !self.entry.is_table() {
+            return Ok(());
+        }
+        let damage =
+            FsFile::open(&self.path).and_then(wk_backup::check_table).map_err(file_error("check", &self.path))?;
+        damage.map_or(Ok(()), |cause| Err(record_damage(db, &self.path, cause)))
+    }
+}
+
+/// Lets the database check the original of a damaged file in a checkpoint, and returns the error about that file.
+pub(super) fn record_damage(db: &DataDb, copy: &Path, cause: String) -> BackupError {
+    let file = db.path().join(copy.file_name().unwrap_or_default());
+    let recorded = db.files().verify(&file, &mut |_| Ok(())).ok().flatten();
+    BackupError::Damaged(recorded.unwrap_or(Damage { database: Database::State, file, cause }))
 }
 
 impl ExtraFiles {

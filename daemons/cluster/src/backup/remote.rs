@@ -9,16 +9,18 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use wk_backup::{BackupPart, FileEntry};
 use wk_proto::peer::v1::{CheckpointReply, CheckpointRequest, ChunkReply, ChunkRequest};
+use wk_store::DataDb;
 use wk_types::NodeId;
 
 use super::files::{DB_PREFIX, SourceFile};
-use super::workspace::Workspace;
+use super::workspace::{Checkpoint, Workspace};
 use super::{BackupError, file_error};
 use crate::limits::{CATCH_UP_TIMEOUT, SNAPSHOT_STALL_TIMEOUT, STATS_INTERVAL};
 use crate::peer::{BackupConn, PeerCalls};
@@ -26,6 +28,8 @@ use crate::rpc::Dispatcher;
 
 /// Unit: bytes.
 const CHUNK_BYTES: u64 = 1 << 20;
+/// For a rescue, the other node reads all its files before it answers. If it dies, the connection ends earlier.
+const RESCUE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Chooses few nodes that together have these shards. `sources`: the nodes that have each shard.
 ///
@@ -53,22 +57,33 @@ pub(super) struct RemoteCheckpoint {
     /// Its files with their names in the backup, and their numbers for the other node.
     pub(super) files: Vec<(u32, FileEntry)>,
     pub(super) id_time_max_ms: u64,
+    /// As in [`Checkpoint`].
+    pub(super) unconfirmed: Vec<u16>,
+    pub(super) damaged: Vec<String>,
 }
 
 impl RemoteCheckpoint {
     /// Asks a node for a checkpoint that has all acknowledged messages of the part's shards.
-    pub(super) async fn request(peers: &PeerCalls, part: &BackupPart) -> Result<Self, BackupError> {
+    pub(super) async fn request(peers: &PeerCalls, part: &BackupPart, rescue: bool) -> Result<Self, BackupError> {
         let exchange = async {
             let mut conn = peers.connect_for_backup(NodeId(part.node)).await?;
-            conn.send(&CheckpointRequest { shards: part.shards.iter().copied().map(u32::from).collect() }).await?;
-            let reply: CheckpointReply = timeout(CATCH_UP_TIMEOUT + SNAPSHOT_STALL_TIMEOUT, conn.receive()).await??;
+            conn.send(&CheckpointRequest { shards: part.shards.iter().copied().map(u32::from).collect(), rescue })
+                .await?;
+            let limit = if rescue { RESCUE_CHECKPOINT_TIMEOUT } else { CATCH_UP_TIMEOUT + SNAPSHOT_STALL_TIMEOUT };
+            let reply: CheckpointReply = timeout(limit, conn.receive()).await??;
             if reply.refusal.is_empty() { Ok((conn, reply)) } else { Err(io::Error::other(reply.refusal)) }
         };
         let (conn, reply) = exchange.await.map_err(|source| BackupError::Remote { node: part.node, source })?;
-        let to_entry =
-            |(name, bytes): (String, u64)| FileEntry::new(name.replacen(DB_PREFIX, &part.folder(), 1), bytes);
-        let files = (0..).zip(reply.names.into_iter().zip(reply.sizes).map(to_entry)).collect();
-        Ok(Self { node: part.node, conn, files, id_time_max_ms: reply.id_time_max_ms })
+        let rename = |name: String| name.replacen(DB_PREFIX, &part.folder(), 1);
+        let entries = reply.names.into_iter().zip(reply.sizes).map(|(name, bytes)| FileEntry::new(rename(name), bytes));
+        Ok(Self {
+            node: part.node,
+            conn,
+            files: (0..).zip(entries).collect(),
+            id_time_max_ms: reply.id_time_max_ms,
+            unconfirmed: to_shards(&reply.unconfirmed),
+            damaged: reply.damaged.into_iter().map(rename).collect(),
+        })
     }
 
     async fn pull(&mut self, chunk_tx: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
@@ -129,24 +144,26 @@ pub(super) async fn serve(
     dispatcher: &Dispatcher,
 ) -> io::Result<()> {
     let request: CheckpointRequest = timeout(SNAPSHOT_STALL_TIMEOUT, conn.receive()).await??;
-    let shards = request.shards.iter().filter_map(|shard| u16::try_from(*shard).ok()).collect();
+    let CheckpointRequest { shards, rescue } = request;
     let prepare = async {
         let workspace = workspace?;
-        workspace.checkpoint(dispatcher, shards).await.map(|files| (workspace, files)).map_err(|error| error.to_text())
+        let checkpoint = workspace.checkpoint(dispatcher, to_shards(&shards), rescue).await;
+        checkpoint.map(|checkpoint| (workspace, checkpoint)).map_err(|error| error.to_text())
     };
-    let (workspace, files) = match prepare.await {
+    let (workspace, Checkpoint { files, unconfirmed, damaged }) = match prepare.await {
         Ok(prepared) => prepared,
         Err(refusal) => return conn.send(&CheckpointReply { refusal, ..Default::default() }).await,
     };
     let (names, sizes) = files.iter().map(|file| (file.entry.name.clone(), file.entry.bytes)).unzip();
     let id_time_max_ms = dispatcher.id_service.ceiling_ms().await;
-    conn.send(&CheckpointReply { refusal: String::new(), names, sizes, id_time_max_ms }).await?;
+    let unconfirmed = unconfirmed.into_iter().map(u32::from).collect();
+    conn.send(&CheckpointReply { refusal: String::new(), names, sizes, id_time_max_ms, unconfirmed, damaged }).await?;
     let files = Arc::new(files);
     let send_chunks = async {
         // The other node closes the connection when it has all files that it needs.
         while let Ok(request) = conn.receive::<ChunkRequest>().await {
-            let files = Arc::clone(&files);
-            let reply = match workspace.run(move |_| read_chunk(&files, request)).await {
+            let (files, db) = (Arc::clone(&files), (!rescue).then(|| dispatcher.shards.db().clone()));
+            let reply = match workspace.run(move |_| read_chunk(&files, request, db.as_ref())).await {
                 Ok(data) => ChunkReply { data, refusal: String::new() },
                 Err(error) => ChunkReply { data: Vec::new(), refusal: error.to_text() },
             };
@@ -167,12 +184,23 @@ pub(super) async fn serve(
     }
 }
 
-fn read_chunk(files: &[SourceFile], ChunkRequest { file, offset }: ChunkRequest) -> Result<Vec<u8>, BackupError> {
-    let Some(SourceFile { entry, path }) = usize::try_from(file).ok().and_then(|index| files.get(index)) else {
+fn to_shards(numbers: &[u32]) -> Vec<u16> {
+    numbers.iter().filter_map(|shard| u16::try_from(*shard).ok()).collect()
+}
+
+/// With `db`, the last chunk of a damaged table file is an error.
+fn read_chunk(
+    files: &[SourceFile],
+    ChunkRequest { file, offset }: ChunkRequest,
+    db: Option<&DataDb>,
+) -> Result<Vec<u8>, BackupError> {
+    let Some(source @ SourceFile { entry, path }) = usize::try_from(file).ok().and_then(|index| files.get(index))
+    else {
         return Ok(Vec::new());
     };
     let mut data = vec![0; usize::try_from(entry.bytes.saturating_sub(offset).min(CHUNK_BYTES)).unwrap_or(0)];
     File::open(path).and_then(|file| file.read_exact_at(&mut data, offset)).map_err(file_error("read", path))?;
+    db.filter(|_| offset.saturating_add(CHUNK_BYTES) >= entry.bytes).map_or(Ok(()), |db| source.verify(db))?;
     Ok(data)
 }
 

@@ -1,17 +1,18 @@
 //! The thread and the temporary folder of a backup.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
-use wk_store::can_hard_link;
+use wk_store::{DataDb, OpenError, Options, can_hard_link};
 
-use super::files::{self, SourceFile};
+use super::files::{self, DB_PREFIX, SourceFile};
 use super::part_writer::DiskGuard;
 use super::{BackupError, file_error};
 use crate::limits::CATCH_UP_TIMEOUT;
+use crate::node::shard_of_group;
 use crate::read_pool::{Priority, ReadPool};
 use crate::routing::ReadSet;
 use crate::rpc::Dispatcher;
@@ -34,6 +35,16 @@ fn remove_folder(folder: &Path) {
         }
         _ => {}
     }
+}
+
+/// Copy of the database.
+#[derive(Debug)]
+pub(super) struct Checkpoint {
+    pub(super) files: Vec<SourceFile>,
+    /// Shards whose newest data may be missing.
+    pub(super) unconfirmed: Vec<u16>,
+    /// Names of the damaged files in the backup.
+    pub(super) damaged: Vec<String>,
 }
 
 /// When it is dropped, its thread finishes the current job, removes the files, and then releases the permit.
@@ -77,23 +88,24 @@ impl Workspace {
         self.pool.read(move || Ok(run())).await.unwrap_or(Err(BackupError::Cancelled))
     }
 
-    /// Copies the database when it has all acknowledged metadata, and all acknowledged messages of these shards.
+    /// Copies the database when it has all acknowledged metadata, and all acknowledged messages of these shards. The
+    /// caller has to check the table files with [`SourceFile::verify`], except for a `rescue`: then all problems are
+    /// found now, and are part of the result.
     pub(super) async fn checkpoint(
         &self,
         dispatcher: &Dispatcher,
         shards: Vec<u16>,
-    ) -> Result<Vec<SourceFile>, BackupError> {
+        rescue: bool,
+    ) -> Result<Checkpoint, BackupError> {
         let (_pin, members) = (dispatcher.shards.pin_replicas(), dispatcher.shards.cluster_state().members());
         if let Some(shard) = shards.iter().find(|shard| !dispatcher.shards.can_read(&members, **shard)) {
             return Err(BackupError::ShardMoving(*shard));
         }
         let read_set = ReadSet::with_all_metadata(dispatcher.shards.shard_count(), shards);
-        if let Some(barrier) = dispatcher.barrier_if_needed().map(Arc::as_ref)
-            && barrier.pass(&read_set, CATCH_UP_TIMEOUT).await.is_err()
-        {
-            tracing::warn!(
-                "no other replica confirms what was acknowledged last: the newest messages may be missing here"
-            );
+        let unconfirmed = find_unconfirmed(dispatcher, &read_set).await;
+        if !rescue && !unconfirmed.is_empty() {
+            let damage = dispatcher.damage.list().into_iter().next();
+            return Err(damage.map_or(BackupError::Unconfirmed(unconfirmed), BackupError::Damaged));
         }
         let (db, disk_guard) = (dispatcher.shards.db().clone(), self.disk_guard.clone());
         self.run(move |folder| {
@@ -103,7 +115,19 @@ impl Workspace {
             }
             let checkpoint = folder.join("data");
             db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
-            files::list_db_files(&checkpoint)
+            let files = files::list_db_files(&checkpoint)?;
+            let mut damaged = BTreeSet::new();
+            let tables = files.iter().filter(|_| rescue).map(|file| file.verify(&db));
+            for result in std::iter::once(check_manifest(&db, &checkpoint)).chain(tables) {
+                match result {
+                    Err(BackupError::Damaged(damage)) if rescue => {
+                        damaged
+                            .insert(format!("{DB_PREFIX}/{}", damage.file.file_name().unwrap_or_default().display()));
+                    }
+                    result => result?,
+                }
+            }
+            Ok(Checkpoint { files, unconfirmed, damaged: damaged.into_iter().collect() })
         })
         .await
     }
@@ -117,6 +141,27 @@ impl Workspace {
         };
         self.is_removed = self.pool.read(remove).await.is_ok();
     }
+}
+
+/// Shards of which this node may lack acknowledged data.
+async fn find_unconfirmed(dispatcher: &Dispatcher, read_set: &ReadSet) -> Vec<u16> {
+    let groups = read_set.groups().filter_map(|id| dispatcher.shards.shard_group(id));
+    let outdated = groups.filter(|group| dispatcher.damage.is_outdated(group));
+    let mut shards: BTreeSet<u16> = outdated.filter_map(|group| shard_of_group(group.id())).collect();
+    if let Some(barrier) = dispatcher.barrier_if_needed() {
+        shards.extend(barrier.wait(barrier.unleased_groups(read_set), CATCH_UP_TIMEOUT).await);
+    }
+    shards.into_iter().collect()
+}
+
+/// Checks that a checkpoint opens. Its manifest is a copy of a file that the running database never reads.
+fn check_manifest(db: &DataDb, checkpoint: &Path) -> Result<(), BackupError> {
+    let damage = match DataDb::open_read_only(checkpoint, &Options::default()) {
+        Ok(copy) => copy.files().truncated_manifest(),
+        Err(OpenError::Damaged(damage)) => Some(damage),
+        Err(error) => return Err(file_error("open", checkpoint)(io::Error::other(error))),
+    };
+    damage.map_or(Ok(()), |damage| Err(files::record_damage(db, &damage.file, damage.cause)))
 }
 
 impl Drop for Workspace {

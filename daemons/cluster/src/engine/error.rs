@@ -5,15 +5,17 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use wk_raft::ProposeError;
-use wk_store::StoreError;
+use wk_store::{Damage, StoreError};
 use wk_types::NodeId;
 
+use crate::integrity::SINGLE_NODE_REMEDY;
 use crate::node::IdentityError;
 use crate::node::empty_folder::EmptyFolderError;
 use crate::node::members::removed_message;
 use crate::node::restore::RestoreError;
 use crate::node::shards::OpenGroupError;
 use crate::peer::join::JoinError;
+use crate::salvage::SalvageError;
 
 /// Reason why a node did not start. The message names the failed step, and `source` gives the cause.
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +23,16 @@ pub enum OpenError {
     /// The data folder cannot be locked, or its identity is wrong.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// The identity file is missing or damaged, and the state shows what it should contain.
+    #[error("{problem}, or write it again: {command}")]
+    LostIdentity { problem: IdentityError, command: String },
+    /// The start needs a damaged file.
+    #[error("{0}. Nothing was changed. {SINGLE_NODE_REMEDY}")]
+    Damaged(Damage),
+    #[error("replace the files of a database")]
+    Repair(#[source] io::Error),
+    #[error(transparent)]
+    Salvage(#[from] SalvageError),
     /// The first start after a restore failed.
     #[error(transparent)]
     Restore(#[from] RestoreError),
@@ -99,11 +111,33 @@ pub enum OpenError {
         supported: u32,
     },
     /// The identity file and the databases belong to different clusters.
-    #[error("identity file says cluster {in_identity}, the databases say {in_database}: a folder was mixed up")]
+    #[error(
+        "identity file {} says cluster {in_identity}, the databases say {in_database}: a folder was mixed up, or \
+         the file is damaged and has to be corrected", path.display()
+    )]
     ClusterIdMismatch {
+        path: PathBuf,
         /// In the identity file.
         in_identity: String,
         /// In the node group.
         in_database: String,
     },
+}
+
+impl OpenError {
+    /// Converts the error of opening a database.
+    pub(crate) fn from_store(error: wk_store::OpenError) -> Self {
+        match error {
+            wk_store::OpenError::Damaged(damage) => Self::Damaged(damage),
+            error => Self::Store(error),
+        }
+    }
+
+    /// Converts the error of a read.
+    pub(crate) fn from_read(error: StoreError) -> Self {
+        match error {
+            StoreError::Damaged(damage) => Self::Damaged(damage),
+            error => Self::Read(error),
+        }
+    }
 }

@@ -4,33 +4,20 @@ use std::net::Ipv4Addr;
 
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
-use wk_base::clock::unix_ms;
-use wk_store::{DataDb, GroupId, Options, RaftDb};
-use wk_types::{Bucket, NodeId};
+use tokio::time::sleep;
+use wk_types::NodeId;
 
+use super::databases::{self, OpenedStorage};
 use super::{OpenError, StartupStage};
-use crate::backup;
 use crate::config::Config;
-use crate::ids::recovery;
-use crate::node::{DataLock, Identity, Members, NODE_GROUP, empty_folder, reconciler, restore};
+use crate::integrity::{DamageRecord, repair};
+use crate::limits::RECONCILE_INTERVAL;
+use crate::node::{DataLock, Identity, Members, empty_folder, reconciler, restore};
 use crate::peer::join::{self, JoinError, JoinOutcome};
 use crate::peer::{LinkSettings, PeerLinks};
 
 /// Id of a node until the cluster has assigned one.
 const UNASSIGNED: NodeId = NodeId(0);
-
-/// Result of the first steps of a start.
-pub(super) struct OpenedStorage {
-    pub(super) lock: DataLock,
-    pub(super) identity: Identity,
-    pub(super) db: DataDb,
-    pub(super) raft_db: RaftDb,
-    /// Groups that have been written to.
-    pub(super) groups: Vec<GroupId>,
-    pub(super) loss_accepted: bool,
-    /// A part of the log is lost here, and other nodes still have it.
-    pub(super) log_lost: bool,
-}
 
 /// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
 pub(super) async fn open_storage_and_links(
@@ -41,18 +28,9 @@ pub(super) async fn open_storage_and_links(
     let stored_id = || Some(Identity::read(&config.folder).filter(|_| config.peers.auto_id)?.node);
     let node = links.as_ref().map(PeerLinks::node).or_else(stored_id).unwrap_or(config.node);
     let config = &Config { node, ..config.clone() };
-    let owned_config = config.clone();
-    let storage = spawn_blocking(move || open_databases(&owned_config, cluster_id.as_deref()))
-        .await
-        .map_err(OpenError::BlockingTask)??;
+    let storage = open_or_repair(config, cluster_id, on_stage).await?;
     let members = Members::load(&storage.db).map_err(OpenError::Read)?;
-    if members.is_removed(config.node) {
-        return Err(OpenError::NodeRemoved { node: config.node });
-    }
     let (identity, has_peers) = (&storage.identity, members.serving_node().is_some());
-    if (has_peers || identity.joined) && !config.peers.is_multi_node(config.node) {
-        return Err(OpenError::MissingPeerConfig);
-    }
     let links = match links {
         Some(links) => links,
         None if config.peers.is_multi_node(config.node) => open_links(config, node, &identity.cluster_id, on_stage)?,
@@ -66,6 +44,7 @@ pub(super) async fn open_storage_and_links(
         check_seed_clusters(config, &links, &identity.cluster_id).await?;
     }
     if has_peers {
+        storage.damage.set_repair_blocker(String::new());
         // The groups need the votes of these nodes to start.
         links.set_peers(reconciler::peer_addresses(&members, config.node));
     }
@@ -99,12 +78,13 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
 /// Its own replicas may never show that, because the other nodes no longer send it anything.
 pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
     if let Some(identity) = Identity::read(&config.folder).filter(|_| config.peers.auto_id) {
-        // These links only dial, so the question does not depend on how far the start gets.
-        let listen = (Ipv4Addr::LOCALHOST, 0).into();
-        match PeerLinks::open(LinkSettings { listen, address_file: None, ..link_settings(config, UNASSIGNED) }, "") {
+        match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, UNASSIGNED) }) {
             Ok(links) if join::was_removed(&links, &config.peers, &identity).await => return identity.node,
             Ok(_) => {}
-            Err(err) => tracing::warn!(%err, "cannot ask whether this node is still a member"),
+            Err(err) => tracing::warn!(
+                err = wk_base::error::error_chain(&err),
+                "cannot ask whether this node is still a member"
+            ),
         }
     }
     std::future::pending().await
@@ -164,86 +144,50 @@ async fn find_cluster(
     }
 }
 
-/// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this
-/// node has just joined. Blocking.
-fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedStorage, OpenError> {
-    let lock = DataLock::acquire(&config.folder)?;
-    let data_folder = config.folder.join("data");
-    let options = Options::new(config.cache_bytes).with_write_buffers(config.write_buffer_bytes);
-    let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay));
-    options.accepted_loss.clone_from(&config.accepted_loss);
-    options.disk_reserve_bytes = config.disk_reserve_bytes;
-    backup::remove_temp_files(&config.folder);
-    restore::finish_restore(config, &options, unix_ms())?;
-    let (has_state, has_log) = (data_folder.join("CURRENT").exists(), RaftDb::exists(&config.raft_folder));
-    let mut identity = match cluster_id {
-        Some(cluster_id) => Identity::create_joined(&config.folder, config.node, cluster_id)?,
-        None => Identity::load_or_create(&config.folder, config.node, has_state || has_log)?,
-    };
-    if !options.accepted_loss.is_empty() {
-        tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: remove it after this start");
-    }
-    let mut log_lost = false;
-    if has_state && !has_log && !RaftDb::is_loss_accepted(&config.raft_folder, &options) {
-        // A single node creates no new log here, because the disk with the old log may not be mounted yet.
-        let db = DataDb::open(&data_folder, &options).map_err(OpenError::Store)?;
-        if !db.applied_groups().map_err(OpenError::Read)?.is_empty() {
-            let what = "there is no log, although the state was written with one: is its disk mounted?".into();
-            accept_loss_if_replicated(&db, config.node, RaftDb::missing_log_error(&config.raft_folder, what))?;
-            log_lost = true;
+/// Opens the databases. If one is damaged and this node has others, waits until it may replace it, or until the
+/// operator has put the file back.
+async fn open_or_repair(
+    config: &Config,
+    cluster_id: Option<String>,
+    on_stage: &impl Fn(StartupStage),
+) -> Result<OpenedStorage, OpenError> {
+    loop {
+        let (owned_config, cluster_id) = (config.clone(), cluster_id.clone());
+        let opened = spawn_blocking(move || databases::open(&owned_config, cluster_id.as_deref())).await;
+        let damage = match opened.map_err(OpenError::BlockingTask)? {
+            Err(OpenError::Damaged(damage)) => damage,
+            result => return result,
+        };
+        let identity = Identity::read(&config.folder).filter(|_| config.peers.is_multi_node(config.node));
+        let Some(identity) = identity.filter(|_| !restore::is_pending(config)) else {
+            return Err(OpenError::Damaged(damage));
+        };
+        let links = open_dial_only_links(link_settings(config, config.node))?;
+        let mut addresses = links.known_addresses();
+        addresses.extend(config.peers.other_nodes(config.node).map(|other| other.addr.to_string()));
+        if addresses.is_empty() {
+            return Err(OpenError::Damaged(damage));
+        }
+        let record = DamageRecord::load(config);
+        match repair::ask(&links, addresses, &identity).await {
+            Ok(()) => {
+                record.set_repair_blocker(String::new());
+                let _lock = DataLock::acquire(&config.folder)?;
+                record.add(&damage);
+                repair::begin(&record).map_err(OpenError::Repair)?;
+            }
+            Err(blocker) => {
+                record.set_repair_blocker(blocker);
+                on_stage(StartupStage::Waiting(format!("{damage}. {}", record.remedy())));
+                sleep(RECONCILE_INTERVAL).await;
+            }
         }
     }
-    let (raft_db, db) = std::thread::scope(|scope| {
-        let raft_db = scope.spawn(|| RaftDb::open(&config.raft_folder, &options));
-        let db = DataDb::open(&data_folder, &options);
-        (raft_db.join(), db)
-    });
-    let raft_db = raft_db
-        .map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
-    let db = db.map_err(OpenError::Store)?;
-    let raft_db = match raft_db {
-        Err(error @ wk_store::OpenError::LogLoss { .. }) => {
-            options.accepted_loss = accept_loss_if_replicated(&db, config.node, error)?;
-            log_lost = true;
-            RaftDb::open(&config.raft_folder, &options)
-        }
-        result => result,
-    };
-    let raft_db = raft_db.map_err(OpenError::Store)?;
-    if !identity.joined && wk_raft::needs_reset(&raft_db, NODE_GROUP).map_err(OpenError::Read)? {
-        // This node has discarded its replica of the node group, including the list of members. Without this step the
-        // node would believe that it is alone.
-        identity = Identity::create_joined(&config.folder, config.node, &identity.cluster_id)?;
-    }
-    let mut groups = raft_db.groups().map_err(OpenError::Read)?;
-    let loss_accepted = !log_lost && RaftDb::is_loss_accepted(&config.raft_folder, &options);
-    if loss_accepted || log_lost {
-        // The groups are taken from the state, because a lost log does not list them.
-        groups.extend(db.applied_groups().map_err(OpenError::Read)?);
-        groups.sort_unstable();
-        groups.dedup();
-        // The lost log also recorded which message ids were in use.
-        recovery::raise_ceiling(
-            &raft_db,
-            0,
-            recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::Read)?,
-            unix_ms(),
-        )
-        .map_err(OpenError::Read)?;
-    }
-    Ok(OpenedStorage { lock, identity, db, raft_db, groups, loss_accepted, log_lost })
 }
 
-/// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If
-/// there are no other voters, returns `error`.
-fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenError) -> Result<String, OpenError> {
-    let has_other_voters = Members::load(db).map_err(OpenError::Read)?.voters().into_iter().any(|voter| voter != node);
-    match error {
-        wk_store::OpenError::LogLoss { folder, what, accept_token } if has_other_voters => {
-            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it \
-                from the others, and does not count as a replica until then");
-            Ok(accept_token)
-        }
-        error => Err(OpenError::Store(error)),
-    }
+/// Opens links that only dial, so that a question to other nodes does not depend on how far the start gets.
+fn open_dial_only_links(settings: LinkSettings) -> Result<PeerLinks, OpenError> {
+    let listen = (Ipv4Addr::LOCALHOST, 0).into();
+    PeerLinks::open(LinkSettings { listen, ..settings }, "")
+        .map_err(|source| OpenError::PeerPort { address: listen, source })
 }

@@ -35,7 +35,7 @@ pub fn raise_ceiling(
 }
 
 /// Ceiling stored in the log: no ids exist from this time on. 0: none is stored. Unit: ms since 1970.
-pub(super) fn read_ceiling_ms(log_backend: &dyn LogBackend) -> Result<u64, StoreError> {
+pub(crate) fn read_ceiling_ms(log_backend: &dyn LogBackend) -> Result<u64, StoreError> {
     let stored = log_backend.meta(GroupId(0), MetaTag::IdCeiling)?;
     let ceiling = stored.map(|value| <[u8; 8]>::try_from(&value[..]).map(u64::from_be_bytes));
     ceiling.transpose().map(Option::unwrap_or_default).map_err(|_| StoreError::Malformed { what: "id ceiling" })

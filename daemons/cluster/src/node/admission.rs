@@ -10,7 +10,7 @@ use wk_store::abort_process;
 use wk_types::{NodeId, features};
 
 use super::members::{Member, MemberChange, Members};
-use super::reconciler::LocalNode;
+use super::reconciler::{LocalNode, Reconciler};
 use super::state_machine::ClusterLayout;
 use crate::limits::{CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, UNDISTRIBUTED_NODES_MAX};
 use crate::maintenance::blocking_flush;
@@ -30,10 +30,10 @@ impl Admission {
     /// Lets a node join, or explains why not.
     pub(super) async fn handle(
         &self,
-        local: &LocalNode,
-        links: &PeerLinks,
+        reconciler: &Reconciler,
         request: pb::JoinRequest,
     ) -> Result<pb::JoinReply, String> {
+        let (local, links) = (reconciler.local(), reconciler.links());
         let (Some(layout), members) = (local.cluster_state.layout(), local.cluster_state.members()) else {
             return Ok(pb::JoinReply::default());
         };
@@ -50,6 +50,16 @@ impl Admission {
             return Ok(pb::JoinReply { ask, ..pb::JoinReply::default() });
         }
         let accepted = pb::JoinReply { cluster: layout.cluster_id.to_string(), ..pb::JoinReply::default() };
+        if request.repair {
+            let is_member = |id: &NodeId| members.get(*id).is_some() && *request.former_cluster == *layout.cluster_id;
+            let member = parse_id(request.former_id).filter(is_member).ok_or("it is no member of their cluster".into());
+            let blocker = member.and_then(|id| reconciler.permit_repair(id)).err();
+            return Ok(pb::JoinReply {
+                may_discard: blocker.is_none(),
+                repair_blocker: blocker.unwrap_or_default(),
+                ..accepted
+            });
+        }
         if request.former_id != 0 {
             return Ok(accepted);
         }

@@ -97,6 +97,7 @@ impl Reconciler {
             && groups.iter().all(Group::is_replica_intact)
             && serving_state.is_none_or(|state| !is_lagging(&applied_indexes(&groups), &state.applied))
             && local.write_gate.outage_reason().is_none()
+            && !local.damage.has_damage()
             && self.links().differing_settings(local.node, serving_node).is_empty()
     }
 }

@@ -24,6 +24,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::until_next_tick;
+use wk_base::error::error_chain;
 use wk_raft::{Group, GroupId, ReadError, Status};
 use wk_types::NodeId;
 
@@ -382,7 +383,7 @@ impl Failover {
         let shards = self.local().shards.clone();
         match spawn_blocking(move || shards.newest_id().get(shards.db())).await {
             Ok(Ok(newest)) => self.id_service.advance_past(newest).await,
-            Ok(Err(err)) => tracing::error!(%err, "the newest message id cannot be read"),
+            Ok(Err(err)) => tracing::error!(err = error_chain(&err), "the newest message id cannot be read"),
             Err(err) => tracing::error!(%err, "the newest message id was not read"),
         }
     }

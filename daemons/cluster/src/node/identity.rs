@@ -10,6 +10,9 @@ use wk_types::NodeId;
 
 pub(super) const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
+/// Exists from before the identity is written until both databases have been created. Without it, a node with an
+/// identity must have them.
+const CREATION_FILE: &str = "creating";
 const HEADER: &str = "wukongim cluster identity 1";
 /// First line in the file of a node that has joined a cluster. Releases without cluster support refuse such a file,
 /// instead of creating a cluster of their own.
@@ -26,8 +29,8 @@ pub enum IdentityError {
         holder: String,
     },
     /// The folder belongs to another node.
-    #[error("data folder {} belongs to node {found}, cluster.nodeId is {expected}: use that node id or another folder",
-        path.display())]
+    #[error("data folder {} belongs to node {found}, cluster.nodeId is {expected}: use that node id or another folder, \
+        or correct the file `{IDENTITY_FILE}` there if it is damaged", path.display())]
     WrongNode {
         /// The folder.
         path: PathBuf,
@@ -37,13 +40,13 @@ pub enum IdentityError {
         expected: NodeId,
     },
     /// The identity file is damaged or of another version.
-    #[error("identity file {} is not readable", path.display())]
+    #[error("identity file {} is damaged: put it back from a copy", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
     },
     /// The folder has databases but no identity.
-    #[error("data folder {} has data but no identity file: restore the file or choose an empty folder", path.display())]
+    #[error("data folder {} has data but no identity file: choose an empty folder, or put the file back", path.display())]
     Missing {
         /// The folder.
         path: PathBuf,
@@ -122,9 +125,10 @@ impl Identity {
     /// Reads the identity of `folder`, or creates one when the folder is new (`has_data` is false).
     pub fn load_or_create(folder: &Path, node: NodeId, has_data: bool) -> Result<Self, IdentityError> {
         let path = folder.join(IDENTITY_FILE);
-        match fs::read_to_string(&path) {
+        match fs::read(&path) {
             Ok(text) => {
-                let identity = Self::parse(&text).ok_or_else(|| IdentityError::Damaged { path: path.clone() })?;
+                let identity = Self::parse(&String::from_utf8_lossy(&text))
+                    .ok_or_else(|| IdentityError::Damaged { path: path.clone() })?;
                 if identity.node == node {
                     return Ok(identity);
                 }
@@ -159,6 +163,27 @@ impl Identity {
         folder.join(IDENTITY_FILE).exists()
     }
 
+    pub fn path(folder: &Path) -> PathBuf {
+        folder.join(IDENTITY_FILE)
+    }
+
+    /// Whether a start has got as far as creating the databases of a folder.
+    pub fn is_created(folder: &Path) -> bool {
+        Self::exists(folder) && !folder.join(CREATION_FILE).exists()
+    }
+
+    /// Call this before the identity of a new node is written, which also makes it durable.
+    pub fn begin_creation(folder: &Path) -> Result<(), IdentityError> {
+        let path = folder.join(CREATION_FILE);
+        File::create(&path).map(drop).map_err(io_error("create", &path))
+    }
+
+    /// Call this when both databases are open.
+    pub fn finish_creation(folder: &Path) -> Result<(), IdentityError> {
+        let path = folder.join(CREATION_FILE);
+        if path.exists() { fs::remove_file(&path).map_err(io_error("remove", &path)) } else { Ok(()) }
+    }
+
     /// Writes the identity of a node that has joined an existing cluster.
     ///
     /// # Errors
@@ -171,10 +196,13 @@ impl Identity {
 
     fn write(&self, folder: &Path) -> Result<(), IdentityError> {
         let path = folder.join(IDENTITY_FILE);
+        file::replace(&path, MODE_DEFAULT, self.to_text()).map_err(io_error("write", &path))
+    }
+
+    /// Contents of the identity file.
+    pub fn to_text(&self) -> String {
         let header = if self.joined { JOINED_HEADER } else { HEADER };
-        let text =
-            format!("{header}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster_id, self.node, self.incarnation);
-        file::replace(&path, MODE_DEFAULT, text).map_err(io_error("write", &path))
+        format!("{header}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster_id, self.node, self.incarnation)
     }
 
     fn parse(text: &str) -> Option<Self> {

@@ -20,8 +20,12 @@ pub(super) const VERSION: u8 = 4;
 pub const LOCKS_MAX: usize = 256;
 /// Name of the lock that the serving node holds.
 pub const SERVING_LOCK: &str = "wk.serving";
-/// Fencing numbers that a restore skips, because the old cluster may have granted them after the backup. Numbers stay
-/// below 2^53, and so exact in JavaScript, for a million restores.
+/// After a restore, fencing numbers continue at the time of the restore, with this many numbers for each ms. No cluster
+/// grants them that fast, so they are above those of every earlier cluster, whichever backup it came from.
+const NUMBERS_PER_MS: u64 = 1 << 11;
+/// Limit for that time, so that numbers stay below 2^53, and exact in JavaScript. It is reached in the year 2105.
+const RESTORE_NUMBER_MAX: u64 = (1 << 53) - (1 << 48);
+/// Fencing numbers that a restore skips instead, if the clock was ahead at an earlier restore.
 const RESTORE_NUMBER_GAP: u64 = 1 << 32;
 
 /// Encodes a command of the node group.
@@ -73,10 +77,12 @@ impl LockTable {
         &self.0.locks
     }
 
-    /// Frees all locks, and raises the fencing numbers above those that the old cluster has granted.
-    pub fn reset_after_restore(&mut self) {
-        self.0.locks.clear();
-        self.0.number_offset += RESTORE_NUMBER_GAP;
+    /// Frees all locks, and raises the fencing numbers above those that were granted before. `now_ms`: ms since 1970.
+    pub fn reset_after_restore(&mut self, now_ms: u64) {
+        let (last, by_time) =
+            (self.0.number_offset + 2 * self.0.grants, now_ms.saturating_mul(NUMBERS_PER_MS).min(RESTORE_NUMBER_MAX));
+        let number_offset = if by_time > last { by_time } else { last + RESTORE_NUMBER_GAP };
+        self.0 = pb::LockTable { number_offset, ..pb::LockTable::default() };
     }
 
     pub fn apply(&mut self, action: Action, members: &Members) -> LockOutcome {
@@ -218,9 +224,29 @@ mod tests {
         let mut table = LockTable::default();
         acquire(&mut table, "job", "ann", 5).unwrap();
         assert_eq!(numbers(&table), [2, 1]);
-        table.reset_after_restore();
+        let now_ms = 1_800_000_000_000;
+        table.reset_after_restore(now_ms);
         assert_eq!(acquire(&mut table, "job", "bob", 5).unwrap().holder, "bob");
-        assert_eq!(numbers(&table), [RESTORE_NUMBER_GAP + 4, RESTORE_NUMBER_GAP + 1]);
+        assert_eq!(numbers(&table), [now_ms * NUMBERS_PER_MS + 2, now_ms * NUMBERS_PER_MS + 1]);
+    }
+
+    #[test]
+    fn numbers_rise_after_every_restore_and_stay_exact_in_javascript() {
+        let restored = |backup: &LockTable, now_ms| {
+            let mut table = backup.clone();
+            table.reset_after_restore(now_ms);
+            (acquire(&mut table, "job", "ann", 5).unwrap().number, table)
+        };
+        let (older, newer) =
+            (LockTable::default(), LockTable(pb::LockTable { grants: 1 << 30, ..pb::LockTable::default() }));
+        let now_ms = 1_800_000_000_000;
+        let (first, of_restored_node) = restored(&newer, now_ms);
+        let later =
+            [(&of_restored_node, 1), (&older, 2), (&older, 3)].map(|(backup, ms)| restored(backup, now_ms + ms).0);
+        assert!(first < later[0] && later.is_sorted_by(|a, b| a < b), "{first}, {later:?}");
+        let (with_wrong_clock, table) = restored(&older, u64::MAX);
+        let afterwards = restored(&table, now_ms).0;
+        assert!(with_wrong_clock < afterwards && afterwards < 1 << 53);
     }
 
     #[test]

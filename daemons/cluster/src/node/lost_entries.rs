@@ -9,7 +9,7 @@ const LOSS_REPORT_PERIOD_MS: i64 = 7 * 24 * 3_600_000;
 
 /// Number of groups that lack entries, and a text for the operator. The text is empty if nothing is missing.
 pub(super) fn report(groups: &[Group], now_ms: i64) -> (u32, String) {
-    let incomplete_groups = groups.iter().filter(|group| !group.is_replica_intact()).count();
+    let incomplete_groups = groups.iter().filter(|group| !group.is_replica_intact() && group.stall().is_none()).count();
     (
         u32::try_from(incomplete_groups).unwrap_or(u32::MAX),
         describe(incomplete_groups, groups.iter().filter_map(Group::diverged_at_ms).max(), now_ms),

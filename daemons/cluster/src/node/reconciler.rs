@@ -31,7 +31,10 @@ use super::{NODE_GROUP, channel_group_id, lost_entries, replicas};
 use crate::append::WriteGate;
 use crate::channel::command::encode_record_loss;
 use crate::channel::restore_gap::RestoreHistory;
+use crate::channel::rows::len_u32;
 use crate::config::PeerConfig;
+use crate::integrity::DamageRecord;
+use crate::integrity::permission::RepairPermissions;
 use crate::limits::{
     FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, RECONCILE_INTERVAL,
     REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL, UNREACHABLE_AFTER,
@@ -48,6 +51,7 @@ pub struct LocalNode {
     pub cluster_state: ClusterState,
     /// Whether this node can write to its disk.
     pub write_gate: Arc<WriteGate>,
+    pub damage: Arc<DamageRecord>,
 }
 
 #[derive(Debug)]
@@ -56,6 +60,7 @@ struct Inner {
     links: PeerLinks,
     peer_config: PeerConfig,
     admission: Admission,
+    repair_permissions: RepairPermissions,
     /// Nodes to which the network was too slow, with the time of the report and their `session_losses` at that time.
     slow_links: Mutex<HashMap<NodeId, (Instant, u32)>>,
 }
@@ -93,7 +98,14 @@ pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl 
 impl Reconciler {
     /// Creates the reconciler. It also answers requests of other nodes.
     pub fn new(local: LocalNode, links: PeerLinks, peer_config: PeerConfig) -> Self {
-        let inner = Inner { local, links, peer_config, admission: Admission::default(), slow_links: Mutex::default() };
+        let inner = Inner {
+            local,
+            links,
+            peer_config,
+            admission: Admission::default(),
+            repair_permissions: RepairPermissions::default(),
+            slow_links: Mutex::default(),
+        };
         let reconciler = Self { inner: Arc::new(inner) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
         reconciler.inner.links.set_handler(Arc::new(RequestHandler(Arc::downgrade(&reconciler.inner))));
@@ -105,8 +117,13 @@ impl Reconciler {
         &self.inner.links
     }
 
-    pub(super) fn local(&self) -> &LocalNode {
+    pub(crate) fn local(&self) -> &LocalNode {
         &self.inner.local
+    }
+
+    /// Allows a damaged member to discard its replicas, or says why not. Only the leader of the node group may decide.
+    pub(crate) fn permit_repair(&self, damaged: NodeId) -> Result<(), String> {
+        self.inner.repair_permissions.request(self, damaged)
     }
 
     /// The serving node, and the addresses of this node for clients.
@@ -320,7 +337,11 @@ impl LocalNode {
         let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
         let unix_ms = unix_ms();
         let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
+        let damaged = self.damage.describe().unwrap_or_default();
+        // Any group may have rows in a damaged file.
+        let incomplete_groups = if damaged.is_empty() { incomplete_groups } else { len_u32(groups.len()) };
         let mut state = pb::State {
+            damaged,
             features: features::LEVEL_NEWEST,
             version,
             unix_ms,
@@ -358,8 +379,8 @@ impl PeerHandler for RequestHandler {
         let reconciler = self.reconciler();
         async move {
             let Some(reconciler) = reconciler else { return pb::JoinReply::default() };
-            let (Inner { local, links, admission, .. }, node) = (&*reconciler.inner, request.node);
-            admission.handle(local, links, request).await.unwrap_or_else(|refusal| {
+            let node = request.node;
+            reconciler.inner.admission.handle(&reconciler, request).await.unwrap_or_else(|refusal| {
                 tracing::warn!(node, refusal, "a node was refused");
                 pb::JoinReply { refusal, ..pb::JoinReply::default() }
             })

@@ -24,11 +24,12 @@ use super::state_machine::{ClusterLayout, FEATURE_LEVEL_MAX};
 use super::{Identity, NODE_GROUP, channel_group_id};
 use crate::channel::cursors::{Cursors, DISPATCH_CONSUMER};
 use crate::channel::restore_gap::{Restore, RestoreHistory};
-use crate::channel::rows::{CursorsRow, decode_number, encode_number};
+use crate::channel::rows::CursorsRow;
 use crate::config::Config;
 use crate::engine::OpenError;
 use crate::ids::recovery;
 use crate::retention::safeguards::next_message_time;
+use crate::salvage;
 use crate::shard::spool;
 
 /// File in the folder of the raft log. It contains the id of the cluster for which the log was created.
@@ -36,10 +37,6 @@ const RAFT_LOG_OWNER_FILE: &str = "restored";
 /// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The
 /// old node is then assumed to have delivered the consumer's remaining entries after the backup. Unit: ms.
 const CONSUMER_LAG_MAX_MS: i64 = 60_000;
-/// Number of channel numbers that are skipped after a repair, because the repair may have lost the newest value of the
-/// allocator.
-const CHANNEL_NUMBER_GAP: u64 = 1 << 40;
-
 /// The year 10000. Later times are shown as plain numbers, because they cannot be formatted. Unit: ms since 1970.
 const FORMATTABLE_TIME_MAX_MS: u64 = 253_402_300_800_000;
 
@@ -149,7 +146,7 @@ fn claim_raft_folder(folder: &Path, cluster_id: &str) -> Result<(), RestoreError
     if fs::read_to_string(&owner_file).is_ok_and(|owner| owner == cluster_id) {
         return Ok(());
     }
-    if folder.join("CURRENT").exists() {
+    if folder.join("CURRENT").exists() || wk_store::holds_data(folder) {
         return Err(RestoreError::ForeignRaftLog { folder: folder.to_owned() });
     }
     fs::create_dir_all(folder)
@@ -164,17 +161,19 @@ fn adopt_database(
     (marker, restore): (&RestoreMarker, Restore),
     identity: &Identity,
 ) -> Result<Vec<LogWrite>, OpenError> {
-    let folder = config.folder.join("data");
-    if marker.salvage {
-        tracing::warn!(folder = %folder.display(), "the database is repaired, which reads all of it");
-        DataDb::repair(&folder, options).map_err(OpenError::Store)?;
-    }
-    let db = DataDb::open(&folder, options).map_err(OpenError::Store)?;
-    let layout = ClusterLayout::load(&db).map_err(OpenError::Read)?.ok_or(RestoreError::MissingLayout { folder })?;
+    let folder = config.state_folder();
+    let db = open_restored(&folder, marker, options)?;
+    let is_salvaged = marker.salvage || marker.from_data_folder;
+    let layout = ClusterLayout::load(&db).map_err(OpenError::from_read)?;
+    let layout = layout.or_else(|| is_salvaged.then(|| ClusterLayout::new(&identity.cluster_id, config.slot_groups)));
+    let layout = layout.ok_or(RestoreError::MissingLayout { folder })?;
     if layout.features > FEATURE_LEVEL_MAX {
         return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_LEVEL_MAX });
     }
     parts::merge(&db, layout.shard_count, (&config.backup_files.data_dir, marker), options)?;
+    if marker.salvage {
+        salvage::reconcile_restored(&db, layout.shard_count).map_err(OpenError::Read)?;
+    }
     let mut batch = Batch::new();
     // No older program has to read these data, so newer features can be enabled at once.
     let features = layout.features.max(features::LEVEL_SINGLE_NODE_AUTO);
@@ -182,7 +181,7 @@ fn adopt_database(
     batch.delete(Cf::Sys, sys(SysKind::Members, NODE_GROUP));
     batch.put(Cf::Sys, sys(SysKind::Identity, NODE_GROUP), layout.encode_row());
     let mut locks = LockTable::load(&db).map_err(OpenError::Read)?;
-    locks.reset_after_restore();
+    locks.reset_after_restore(u64::try_from(restore.restored_at_ms).unwrap_or(0));
     batch.put(Cf::Sys, sys(SysKind::Locks, NODE_GROUP), locks.encode_row());
     let groups = reset_memberships(&db, &mut batch, config.node).map_err(OpenError::Read)?;
     for group in (0..layout.shard_count).map(channel_group_id) {
@@ -190,17 +189,31 @@ fn adopt_database(
             .iter()
             .find(|restored| restored.log_write.group == group)
             .map_or(0, |restored| restored.applied_index);
-        if marker.salvage {
-            fix_salvaged_rows(&db, &mut batch, group, applied_index).map_err(OpenError::Read)?;
+        if is_salvaged {
+            // The applied record may be an older one, or lost.
+            batch.delete_range(Cf::Jrnl, keys::jrnl(group, applied_index + 1), keys::jrnl(group, u64::MAX));
         }
-        record_restore(&db, &mut batch, group, Restore { applied_index, ..restore }).map_err(OpenError::Read)?;
+        let restore = Restore { applied_index, ..restore };
+        record_restore(&db, &mut batch, group, restore, marker).map_err(OpenError::from_read)?;
     }
-    let since_ms = u64::try_from(restore.backup_ms - CONSUMER_LAG_MAX_MS).unwrap_or(0);
-    let result = spool::remove_recent_queues(&db, &mut batch, since_ms)
-        .and_then(|()| db.write(&batch))
-        .and_then(|()| db.flush());
-    result.map_err(OpenError::Read)?;
+    if !marker.from_data_folder {
+        let since_ms = u64::try_from(restore.backup_ms - CONSUMER_LAG_MAX_MS).unwrap_or(0);
+        spool::remove_recent_queues(&db, &mut batch, since_ms).map_err(OpenError::from_read)?;
+    }
+    db.write(&batch).and_then(|()| db.flush()).map_err(OpenError::Read)?;
     Ok(groups.into_iter().map(|restored| restored.log_write).collect())
+}
+
+/// Opens a restored database, after salvaging or checking it.
+fn open_restored(folder: &Path, marker: &RestoreMarker, options: &Options) -> Result<DataDb, OpenError> {
+    if marker.salvage {
+        tracing::warn!(folder = %folder.display(), "the readable rows of the database are copied");
+        salvage::salvage_in_place(folder, options)?;
+    }
+    let truncated =
+        DataDb::open_read_only(folder, options).map_err(OpenError::from_store)?.files().truncated_manifest();
+    truncated.map_or(Ok(()), |damage| Err(OpenError::Damaged(damage)))?;
+    DataDb::open(folder, options).map_err(OpenError::from_store)
 }
 
 /// Makes this node the only member of every raft group.
@@ -217,31 +230,32 @@ fn reset_memberships(db: &DataDb, batch: &mut Batch, node: NodeId) -> Result<Vec
 }
 
 /// Records the restore in a channel group, and moves its consumers past the entries that the old node has delivered.
-fn record_restore(db: &DataDb, batch: &mut Batch, group: GroupId, restore: Restore) -> Result<(), StoreError> {
+fn record_restore(
+    db: &DataDb,
+    batch: &mut Batch,
+    group: GroupId,
+    restore: Restore,
+    marker: &RestoreMarker,
+) -> Result<(), StoreError> {
     let mut restores = RestoreHistory::load(db, group)?;
     restores.add(restore);
     batch.put(Cf::Sys, sys(SysKind::Restores, group), restores.encode());
-    if let Some(cursors) = restored_cursors(db, group, &restore)? {
+    if let Some(cursors) = restored_cursors(db, group, &restore, marker)? {
         batch.put(Cf::Sys, sys(SysKind::Cursors, group), cursors.encode());
     }
-    Ok(())
-}
-
-/// Makes the rows of a channel group consistent after a repair, which may bring back older versions of some rows.
-fn fix_salvaged_rows(db: &DataDb, batch: &mut Batch, group: GroupId, applied_index: u64) -> Result<(), StoreError> {
-    let next_number_key = sys(SysKind::NextChannelNumber, group);
-    let next = db.get(Cf::Sys, next_number_key)?.map_or(Ok(1), |value| decode_number(&value))?;
-    batch.put(Cf::Sys, next_number_key, encode_number(next + CHANNEL_NUMBER_GAP));
-    batch.delete(Cf::Sys, sys(SysKind::JournalHeads, group));
-    batch.delete_range(Cf::Jrnl, keys::jrnl(group, applied_index + 1), keys::jrnl(group, u64::MAX));
     Ok(())
 }
 
 /// Calculates the new cursors of a group's consumers. A consumer that was behind at the time of the backup (see
 /// [`CONSUMER_LAG_MAX_MS`]) keeps its cursor. The other cursors move to the end of the journal, because the old node
 /// has delivered those entries. The cursors of the channel workers do not move: these workers read the entries again,
-/// marked as delivered.
-fn restored_cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Option<CursorsRow>, StoreError> {
+/// marked as delivered. In a salvaged data folder no cursor moves, because no node has run since.
+fn restored_cursors(
+    db: &DataDb,
+    group: GroupId,
+    restore: &Restore,
+    marker: &RestoreMarker,
+) -> Result<Option<CursorsRow>, StoreError> {
     let Some(value) = db.get(Cf::Sys, sys(SysKind::Cursors, group))? else { return Ok(None) };
     let (mut row, journal_end) =
         (CursorsRow::decode(&value)?, Cursors::load(db, group)?.newest_index().min(restore.applied_index));
@@ -250,7 +264,8 @@ fn restored_cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Op
     for cursor in &mut row.cursors {
         cursor.index = cursor.index.min(restore.applied_index);
         let was_behind = |timestamp_s: i64| timestamp_s * 1000 < restore.backup_ms - CONSUMER_LAG_MAX_MS;
-        let keeps_position = &*cursor.consumer == DISPATCH_CONSUMER
+        let keeps_position = marker.from_data_folder
+            || &*cursor.consumer == DISPATCH_CONSUMER
             || next_message_time(db, group, cursor.index)?.is_some_and(was_behind);
         if !keeps_position {
             cursor.index = cursor.index.max(journal_end);

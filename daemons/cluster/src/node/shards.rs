@@ -384,8 +384,11 @@ impl Shards {
             match this.open_channel_group(Arc::clone(&channel_group)).await {
                 Ok((channel_group, group)) => this.spawn_queue(channel_group, group),
                 Err(error) => {
-                    tracing::error!(group = channel_group.placement().group.0, err = %error,
-                        "channel group cannot be opened");
+                    tracing::error!(
+                        group = channel_group.placement().group.0,
+                        err = wk_base::error::error_chain(&error),
+                        "channel group cannot be opened"
+                    );
                     channel_group.reset(&Refusal::not_ready("channel group cannot be opened"));
                 }
             }

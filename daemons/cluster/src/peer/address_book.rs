@@ -65,6 +65,11 @@ impl AddressBook {
         self.reported.remove(&node);
     }
 
+    /// Addresses at which the nodes last answered.
+    pub(super) fn all_last_good(&self) -> Vec<String> {
+        self.last_good.values().cloned().collect()
+    }
+
     /// Address at which a node last answered.
     pub(super) fn last_good(&self, node: NodeId) -> Option<&str> {
         self.last_good.get(&node).map(String::as_str)

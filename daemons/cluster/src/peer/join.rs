@@ -139,7 +139,7 @@ pub async fn was_removed(links: &PeerLinks, peers: &PeerConfig, identity: &Ident
 }
 
 /// Asks one node, and then the leader that this node names. The error is an address with the reason for waiting.
-async fn ask_leader(
+pub(crate) async fn ask_leader(
     links: &PeerLinks,
     address: &str,
     request: impl Fn() -> pb::JoinRequest,

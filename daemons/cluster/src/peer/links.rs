@@ -193,6 +193,11 @@ impl PeerLinks {
         self.shared.listen_addr
     }
 
+    /// Addresses at which other nodes last answered, also in an earlier process.
+    pub fn known_addresses(&self) -> Vec<String> {
+        self.shared.address_book.borrow().all_last_good()
+    }
+
     /// Best known address of another node.
     pub fn address_of(&self, node: NodeId) -> Option<String> {
         self.shared.address_of(node)

@@ -17,12 +17,14 @@ use wk_types::NodeId;
 
 use super::{Dispatcher, raft_log};
 use crate::backup::{Backups, PartResult};
+use crate::integrity::Scrubber;
 use crate::node::{Reconciler, Shards};
 
 #[derive(Debug, Clone)]
 pub struct AdminService {
     dispatcher: Arc<Dispatcher>,
     backups: Arc<Backups>,
+    scrubber: Arc<Scrubber>,
     /// `None`: this node is alone.
     reconciler: Option<Reconciler>,
     tasks: TaskTracker,
@@ -30,15 +32,16 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them.
+    /// Creates the service. Its backups and scrubs end with `stop`, and `tasks` wait for them.
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         backups: Arc<Backups>,
+        scrubber: Arc<Scrubber>,
         reconciler: Option<Reconciler>,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        Self { dispatcher, backups, reconciler, tasks, stop }
+        Self { dispatcher, backups, scrubber, reconciler, tasks, stop }
     }
 }
 
@@ -94,6 +97,15 @@ impl Admin for AdminService {
             .map_err(|err| tonic::Status::internal(format!("record the backup: {err}")))?;
         tracing::info!(bytes, full, "a backup was made");
         Ok(Response::new(pb::BackupKeptReply {}))
+    }
+
+    type VerifyStream = ReceiverStream<Result<pb::VerifyProgress, tonic::Status>>;
+
+    async fn verify(&self, request: Request<pb::VerifyRequest>) -> Result<Response<Self::VerifyStream>, tonic::Status> {
+        let (progress_rx, work) =
+            Arc::clone(&self.scrubber).verify(request.get_ref().bytes_per_s, self.stop.clone())?;
+        self.tasks.spawn(work);
+        Ok(Response::new(ReceiverStream::new(progress_rx)))
     }
 }
 

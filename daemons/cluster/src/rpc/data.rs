@@ -33,6 +33,7 @@ use crate::channel::last_seq_cache::LastSeqCache;
 use crate::channel::{command as channel_command, read as channel_read};
 use crate::error::Refusal;
 use crate::ids::IdService;
+use crate::integrity::DamageRecord;
 use crate::limits::{
     CONSUMER_NAME_BYTES_MAX, CURSORS_PER_SAVE_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX,
     REQUESTS_IN_FLIGHT_MAX,
@@ -72,6 +73,7 @@ pub struct Dispatcher {
     /// `None`: this node is alone.
     pub barrier: Option<Arc<Barrier>>,
     pub forwarder: Forwarder,
+    pub damage: Arc<DamageRecord>,
     pub metrics: Metrics,
 }
 
@@ -154,6 +156,7 @@ impl Dispatcher {
             return None;
         };
         self.metrics.requests.at(request_kind_index(&op)).inc();
+        let (op, responder) = self.refuse_outdated(op, responder)?;
         match self.barrier_if_needed() {
             Some(barrier) => self.route(barrier, op, responder, is_backlogged),
             None => self.execute(op, responder, is_backlogged),
@@ -451,7 +454,14 @@ impl Dispatcher {
             // message. So there is nothing to save, and the group need not be opened.
             let is_unused =
                 owner.is_some() && !channel_group.is_started() && changes.iter().all(|change| change.index == 0);
-            if is_unused || channel_group.raft_group().is_none() && changes.iter().all(|change| change.remove) {
+            // Nor does a stalled group apply such appends. Refusing it would keep the buckets of all groups closed.
+            let is_stalled = owner.is_some()
+                && self.shards.cluster_state().members().voters().len() <= 1
+                && channel_group.raft_group().is_some_and(|group| group.stall().is_some());
+            if is_unused
+                || is_stalled
+                || channel_group.raft_group().is_none() && changes.iter().all(|change| change.remove)
+            {
                 continue;
             }
             let version = if self.shards.feature_level() < LEVEL_RETENTION {

@@ -24,7 +24,11 @@ pub(super) fn node_problems(
         return vec![problem(TroubleKind::Away, format!("is away{reason}"))];
     }
     let mut problems = Vec::new();
-    for (kind, text) in [(TroubleKind::Lacks, &node.lacks), (TroubleKind::CannotStore, &node.cannot_store)] {
+    let storage_problem = match node.damaged.is_empty() {
+        true => (TroubleKind::CannotStore, &node.cannot_store),
+        false => (TroubleKind::Damaged, &format!("reports that {}", node.damaged)),
+    };
+    for (kind, text) in [(TroubleKind::Lacks, &node.lacks), storage_problem] {
         problems.extend((!text.is_empty()).then(|| problem(kind, text.clone())));
     }
     problems.extend(node.troubles.iter().enumerate().map(|(index, text)| Trouble {
@@ -66,8 +70,10 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     let (has_majority, spare_voters) = margin(voters);
     let missing: Vec<u32> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
     let has_work = |node: &&NodeState| node.homes > 0 || (node.id == reply.home && !reply.distributed);
-    let unwritable_home =
-        reply.nodes.iter().filter(has_work).find(|node| is_reachable(node) && !node.cannot_store.is_empty());
+    // A damaged node gives its shards away, but stores while it has them.
+    let is_unwritable =
+        |node: &&NodeState| is_reachable(node) && !node.cannot_store.is_empty() && node.damaged.is_empty();
+    let unwritable_home = reply.nodes.iter().filter(has_work).find(is_unwritable);
     reply.no_majority = !has_majority;
     if reply.no_majority {
         let all_unreachable = missing.iter().all(|id| node(*id).is_none_or(|node| !is_reachable(node)));

@@ -118,22 +118,26 @@ impl Dispatcher {
                 Some(db) => self.list(db, op, responder),
                 None => self.execute_to_end(op, responder, is_backlogged).await,
             },
-            Op::Lookup(request) if is_partial => {
-                let shard_count = self.shards.shard_count();
-                self.submit_read(&self.read_pool, responder, move |db| {
-                    let mut reply = reads::lookup(db, &request)?;
-                    for (query, answer) in request.queries.iter().zip(&mut reply.answers) {
-                        if failed_shards.contains(&shard_of_query(query, shard_count)) {
-                            *answer =
-                                pb::Answer { error: Some(Refusal::no_leader().to_proto()), ..pb::Answer::default() };
-                        }
-                    }
-                    Ok(ReplyResult::Lookup(reply))
-                });
-            }
             // Older data are never returned instead, because a client would then miss messages for good.
-            _ => responder.refuse(&Refusal::no_leader()),
+            op => self.refuse_shards(op, failed_shards, Refusal::no_leader(), responder),
         }
+    }
+
+    /// Refuses a read that needs these shards. Of a partial lookup, only their queries are refused.
+    pub(super) fn refuse_shards(&self, op: Op, shards: Vec<u16>, refusal: Refusal, responder: PendingResponse) {
+        let Op::Lookup(request @ pb::LookupRequest { partial: true, .. }) = op else {
+            return responder.refuse(&refusal);
+        };
+        let shard_count = self.shards.shard_count();
+        self.submit_read(&self.read_pool, responder, move |db| {
+            let mut reply = reads::lookup(db, &request)?;
+            for (query, answer) in request.queries.iter().zip(&mut reply.answers) {
+                if shards.contains(&shard_of_query(query, shard_count)) {
+                    *answer = pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() };
+                }
+            }
+            Ok(ReplyResult::Lookup(reply))
+        });
     }
 
     /// A worker learns of its new buckets a moment before its node leads their groups.

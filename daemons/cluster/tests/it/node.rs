@@ -12,6 +12,7 @@ use wk_cluster::backup::ExtraFiles;
 use wk_cluster::channel::command::{ChannelResult, TRACK_SENDERS_VERSION, begin_append};
 use wk_cluster::config::Config;
 use wk_cluster::engine::{Engine, OpenError};
+use wk_cluster::integrity::ScrubSettings;
 use wk_cluster::metrics::Metrics;
 use wk_cluster::retention::RetentionSettings;
 use wk_link::codec::Reader;
@@ -42,6 +43,7 @@ pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
         write_buffer_bytes: 64 << 20,
         channel_cache_rows: 1000,
         retention: RetentionSettings::default(),
+        scrub: ScrubSettings { interval: Duration::ZERO, bytes_per_s: 0 },
         raft: RaftOptions { threads: threads::thread_count(), ..RaftOptions::default() },
         feature_raise_delay: Duration::ZERO,
         stable_after: Duration::from_secs(3_600),

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use wk_cluster::config::Config;
+use wk_cluster::node::Members;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
@@ -12,10 +13,12 @@ use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_store::{DataDb, Options};
 use wk_types::features;
 
 use crate::client::{Client, TIMEOUT, TestMessage, append_request, group_channel};
 use crate::node::{Node, node_config};
+use crate::startup::Daemon;
 
 /// Number of messages in the folder. The second half is only in the raft log.
 const MESSAGES: i64 = 60;
@@ -226,4 +229,43 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
         drop(client);
         node.close().await;
     }
+}
+
+#[tokio::test]
+async fn release_0_4_data_opens_and_continues() {
+    let folder = tempfile::tempdir().unwrap();
+    copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-8"), folder.path());
+    let config = Config { node: wk_types::NodeId(251), ..node_config(folder.path(), 16) };
+    let node = Node::open_with(folder.path(), &config).await.unwrap();
+    assert_eq!(node.features(), features::LEVEL_DISTRIBUTED);
+    let mut client = Client::connect(&node.socket).await;
+    let request =
+        pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 999, newest: false };
+    let read = client.read(request).await;
+    let rows = StoredMessage::read_all(&read.records).unwrap();
+    let row = |seq| rows.iter().find(|row| row.message_seq == seq).map(|row| row.message.client_msg_no);
+    assert_eq!((read.last_seq, [1, 101, 301].map(row)), (302, ["team-1", "team-101", "large"].map(Some)));
+    let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("team")) };
+    assert_eq!(client.lookup(Of::Count(list)).await.number, 3);
+    let stored = client.append(append_request(&[("team", vec![TestMessage::new(1, "ann", "", b"new")])])).await;
+    assert_eq!(stored.unwrap()[0].message_seqs, [303]);
+    node.close().await;
+}
+
+/// This node was the only one that remained of its cluster.
+#[tokio::test]
+async fn release_0_4_member_keeps_its_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-8-member");
+    copy_folder(&stored, &folder.path().join("data"));
+    let daemon =
+        Daemon::start(folder.path(), "cluster: {nodeId: 251, addr: 'tcp://127.0.0.1:0', token: sixteen letters.}");
+    let mut client = Client::connect(&daemon.socket).await;
+    client.append(append_request(&[("new", vec![TestMessage::new(1, "ann", "", b"new")])])).await.unwrap();
+    drop(client);
+    assert_eq!(daemon.stop().await, 0);
+    let state = DataDb::open_read_only(&folder.path().join("data/cluster/data"), &Options::default()).unwrap();
+    let members = Members::load(&state).unwrap();
+    assert_eq!(members.voters(), [wk_types::NodeId(251)]);
+    assert!(members.is_removed(wk_types::NodeId(252)));
 }

@@ -12,6 +12,7 @@
 //! Invariants
 //! - The manifest, the files and their checksums determine every byte. So damage is detected at any position, and
 //!   reported with the file name.
+//! - Table files have checksums of their own, which show damage from before the backup ([`check_table`]).
 //! - The manifest determines the position of each file, so the files after a damaged one can still be read.
 //! - Names cannot point outside the folder that is restored.
 //!
@@ -23,13 +24,16 @@
 mod framing;
 mod manifest;
 mod reader;
+mod salvage;
 mod writer;
 
 pub use manifest::{
     BackupPart, BaseBackup, FORMAT_VERSION, FORMAT_WITH_PARTS, FileEntry, Manifest, ManifestError, RESTORE_TEMP_DIR,
     RestoreMarker,
 };
-pub use reader::{CheckResult, Damage, DamageKind, ReadError, Reader};
+pub use reader::{CheckResult, Damage, DamageKind, ReadError, Reader, check_table};
+pub use salvage::{DamagedChannel, LostFile, SalvageReport};
+pub use wk_sst::is_media_error;
 pub use writer::{Writer, total_size};
 
 /// Header of the response that streams a backup. It is set if the node's configuration file is missing, and has its

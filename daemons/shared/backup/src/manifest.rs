@@ -47,6 +47,15 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "protections")]
     pub security_settings: Vec<String>,
+    /// The node has checked the blocks of all table files. Releases before 0.5 did not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verified: bool,
+    /// Only for a rescue: shards whose newest data may be missing, because no quorum has confirmed them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed: Vec<u16>,
+    /// Only for a rescue: names of the files that were damaged on the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
     /// Databases of other nodes, for the shards whose messages the node did not keep.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<BackupPart>,
@@ -101,6 +110,11 @@ impl FileEntry {
     pub fn new(name: impl Into<String>, bytes: u64) -> Self {
         Self { name: name.into(), bytes, executable: false }
     }
+
+    /// Whether this is a table file of a database.
+    pub fn is_table(&self) -> bool {
+        self.name.starts_with("cluster/") && self.name.ends_with(".sst")
+    }
 }
 
 /// The manifest has a name or size that is not allowed.
@@ -118,6 +132,11 @@ pub enum ManifestError {
 }
 
 impl Manifest {
+    /// Whether the backup is marked as damaged or unconfirmed. It then replaces no other backup, and is no base.
+    pub fn is_rescue(&self) -> bool {
+        !self.unconfirmed.is_empty() || !self.damaged.is_empty()
+    }
+
     /// Checks all names: none may point outside the folder, and no two may collide.
     ///
     /// # Errors
@@ -159,9 +178,12 @@ pub struct RestoreMarker {
     pub id_time_max_ms: u64,
     /// Id of the cluster that made the backup.
     pub cluster: String,
-    /// Damaged files were left out, so the database needs a repair.
+    /// Files are damaged or were left out, so the readable rows of the database have to be copied.
     #[serde(default)]
     pub salvage: bool,
+    /// The data were salvaged from the folder of a stopped node. So no node has delivered their pending events.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_data_folder: bool,
     /// Security settings that were active when the backup was made. The node does not serve the data without them.
     #[serde(default)]
     #[serde(rename = "protections")]

@@ -1,13 +1,14 @@
 //! Reads a backup, to check it or to unpack it.
 
 use std::fmt;
-use std::fs::{DirBuilder, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, BufReader, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use tar::Header;
+use tempfile::SpooledTempFile;
 
 use crate::framing::{
     self, BLOCK_BYTES, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, FileChecksums,
@@ -17,6 +18,17 @@ use crate::manifest::{FORMAT_VERSION, FORMAT_WITH_PARTS, FileEntry, Manifest, Ma
 
 /// Maximum size of the manifest, which is read into memory. It is enough for the names of a million files. Unit: bytes.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+/// A table file that is only checked is kept in memory up to this size, and beyond it in a temporary file. Its index is
+/// at its end, so it cannot be checked as a stream. Unit: bytes.
+const TABLE_IN_MEMORY_BYTES_MAX: usize = 96 << 20;
+
+/// Checks the blocks of a table file, and describes the first damage. `None`: it is intact.
+///
+/// # Errors
+/// The file cannot be checked, for another reason than damage.
+pub fn check_table(file: impl Read + Seek) -> io::Result<Option<String>> {
+    Ok(wk_sst::check(BufReader::with_capacity(BUFFER_BYTES, file))?.map(|damage| damage.to_string()))
+}
 
 /// The backup cannot be read or unpacked, or the caller cancelled the operation.
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +88,8 @@ pub enum DamageKind {
     ChecksumMismatch(u64),
     /// The backup ends after this many bytes of the file.
     Truncated(u64),
+    /// The file was damaged before the backup was made.
+    DamagedOnNode,
     /// The backup ended before this file.
     Missing,
     /// The tar header or padding is damaged. The data of the file are intact.
@@ -106,6 +120,7 @@ impl fmt::Display for Damage {
             DamageKind::Truncated(offset) => {
                 write!(f, "the backup is truncated: it ends after {offset} bytes of {name}")
             }
+            DamageKind::DamagedOnNode => write!(f, "{name} was already damaged when the backup was made"),
             DamageKind::Missing => write!(f, "{name} is missing, because the backup is truncated"),
             DamageKind::BadFraming => write!(f, "the tar is damaged around {name}"),
         }
@@ -158,6 +173,8 @@ pub struct Reader<R> {
     manifest: Manifest,
     result: CheckResult,
     buffer: Vec<u8>,
+    /// Table files with damaged blocks. `None`: their blocks are not checked.
+    damaged_tables: Option<Vec<String>>,
 }
 
 impl<R: Read> Reader<R> {
@@ -189,7 +206,13 @@ impl<R: Read> Reader<R> {
         }
         let manifest: Manifest = serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
         manifest.check()?;
-        let mut reader = Self { input, manifest, result: CheckResult::default(), buffer: vec![0; BUFFER_BYTES] };
+        let mut reader = Self {
+            input,
+            manifest,
+            result: CheckResult::default(),
+            buffer: vec![0; BUFFER_BYTES],
+            damaged_tables: None,
+        };
         let expected_header = framing::tar_header(&FileEntry::new(MANIFEST_NAME, size), reader.manifest.created_at_ms)
             .map_err(to_error)?;
         let is_padding_valid = reader.read_expected(MANIFEST_NAME, padding(size), size)?;
@@ -202,6 +225,12 @@ impl<R: Read> Reader<R> {
     /// Returns the manifest of the backup.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// Also checks the blocks of table files. The checksums of the backup show only damage from after it was made.
+    #[must_use]
+    pub fn with_table_checks(self) -> Self {
+        Self { damaged_tables: Some(Vec::new()), ..self }
     }
 
     /// Reads the rest of the backup.
@@ -228,12 +257,19 @@ impl<R: Read> Reader<R> {
                         .iter()
                         .skip(index + 1)
                         .for_each(|file_entry| self.result.add(&file_entry.name, DamageKind::Missing));
-                    return Ok(self.result);
+                    return Ok(self.finish());
                 }
             }
         }
         self.verify_checksums(&checksums)?;
-        Ok(self.result)
+        Ok(self.finish())
+    }
+
+    /// Adds the files that were damaged on the node. They come last, because later damage also fails their check.
+    fn finish(mut self) -> CheckResult {
+        let names = self.manifest.damaged.iter().chain(self.damaged_tables.iter().flatten());
+        names.for_each(|name| self.result.add(name, DamageKind::DamagedOnNode));
+        self.result
     }
 
     /// Reads one file. `None`: the backup ends inside it.
@@ -251,6 +287,8 @@ impl<R: Read> Reader<R> {
         let write_error = |source| ReadError::Write { path: destination.unwrap_or(Path::new("")).to_owned(), source };
         let mut out =
             destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
+        let is_checked = self.damaged_tables.is_some() && file_entry.is_table();
+        let mut spool = (is_checked && out.is_none()).then(|| SpooledTempFile::new(TABLE_IN_MEMORY_BYTES_MAX));
         let (mut checksummer, mut offset) = (Checksummer::default(), 0);
         while offset < file_entry.bytes {
             let size = usize::try_from(file_entry.bytes - offset)
@@ -262,6 +300,11 @@ impl<R: Read> Reader<R> {
             let (chunk, _) = chunk.split_at(bytes_read);
             if let Some(out) = &mut out {
                 out.write_all(chunk).map_err(write_error)?;
+            }
+            if let Some(spool) = &mut spool {
+                spool
+                    .write_all(chunk)
+                    .map_err(|source| ReadError::Write { path: tempfile::env::temp_dir(), source })?;
             }
             checksummer.update(chunk);
             offset += u64::try_from(bytes_read).unwrap_or(0);
@@ -275,6 +318,14 @@ impl<R: Read> Reader<R> {
         }
         if let Some(out) = out {
             out.sync_all().map_err(write_error)?;
+        }
+        let checked = match (spool, destination.filter(|_| is_checked)) {
+            (Some(spool), _) => check_table(spool),
+            (None, Some(path)) => File::open(path).and_then(check_table),
+            (None, None) => Ok(None),
+        };
+        if checked.map_err(|source| self.read_error(&file_entry.name, 0, source))?.is_some() {
+            self.damaged_tables.get_or_insert_default().push(file_entry.name.clone());
         }
         if !self.read_expected(&file_entry.name, padding(file_entry.bytes), file_entry.bytes)? {
             self.result.add(&file_entry.name, DamageKind::BadFraming);
@@ -332,7 +383,7 @@ impl<R: Read> Reader<R> {
 }
 
 /// Creates a new file that only its owner can access.
-fn create_private(path: &Path, executable: bool) -> io::Result<std::fs::File> {
+fn create_private(path: &Path, executable: bool) -> io::Result<File> {
     if let Some(folder) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     }

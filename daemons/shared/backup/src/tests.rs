@@ -35,6 +35,7 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
         security_settings: Vec::new(),
         parts: Vec::new(),
         files,
+        ..Manifest::default()
     }
 }
 
@@ -216,6 +217,7 @@ fn restore_marker_round_trips() {
         salvage: true,
         security_settings: vec!["tokenAuthOn: true".to_owned()],
         parts: vec![BackupPart { node: 2, shards: vec![1, 4] }],
+        ..RestoreMarker::default()
     };
     marker.write(data_dir.path()).unwrap();
     assert_eq!(RestoreMarker::read(data_dir.path()).unwrap(), Some(marker));

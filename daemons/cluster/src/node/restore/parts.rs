@@ -8,15 +8,14 @@ use std::thread;
 use wk_backup::{BackupPart, RestoreMarker};
 use wk_store::{DataDb, GroupRows, Options, StoreError};
 
-use super::io_error;
+use super::{io_error, open_restored};
 use crate::engine::OpenError;
 use crate::node::snapshot::GroupKind;
 use crate::node::{GroupPlacement, channel_group_id};
+use crate::salvage;
 
 /// Number of frames that wait between the two databases.
 const FRAMES_BUFFERED: usize = 4;
-/// File of a database without which it cannot be opened.
-const DB_ROOT_FILE: &str = "CURRENT";
 
 /// Copies the channel groups of each part into `db`, and deletes the part. It can be repeated after a crash. Blocking.
 pub(super) fn merge(
@@ -28,16 +27,11 @@ pub(super) fn merge(
     let merged_folder = data_dir.join(BackupPart::PARENT).join("merged");
     for part in &marker.parts {
         let folder = data_dir.join(part.folder());
-        if !folder.exists() {
+        if !folder.exists() && !salvage::is_interrupted(&folder) {
             continue;
         }
         tracing::info!(node = part.node, shards = part.shards.len(), "merging the messages of another node");
-        if marker.salvage {
-            DataDb::repair(&folder, options).map_err(OpenError::Store)?;
-        }
-        // Without this check, a new and empty database would be created.
-        fs::metadata(folder.join(DB_ROOT_FILE)).map_err(io_error("open", &folder))?;
-        let source = DataDb::open(&folder, options).map_err(OpenError::Store)?;
+        let source = open_restored(&folder, marker, options)?;
         for shard in &part.shards {
             let placement = GroupPlacement { group: channel_group_id(*shard), shard: *shard, shard_count };
             let [from, to] = [&source, db].map(|db| GroupKind::Channel.rows(db, placement));

@@ -136,7 +136,7 @@ pub(super) fn node_state(
     let copies = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
     // Until the node is complete, it cannot replace the serving node.
     let is_synced = member.is_synced && groups_without_vote == 0 && reported.groups_lacking == 0;
-    if !is_synced && blockers.is_empty() {
+    if !is_synced && blockers.is_empty() && reported.damaged.is_empty() {
         blockers.push(if member.is_synced {
             "is becoming a voter".to_owned()
         } else {
@@ -158,6 +158,7 @@ pub(super) fn node_state(
         copies: u32::try_from(copies).unwrap_or(u32::MAX),
         cannot_store: reported.cannot_store,
         lacks: reported.lacks,
+        damaged: reported.damaged,
         troubles: reported.troubles,
         troubled_processes: reported.troubled_processes,
         processes: reported.table.into_iter().flat_map(|table| table.instances).map(keep_public_fields).collect(),

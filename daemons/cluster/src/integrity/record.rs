@@ -1,0 +1,201 @@
+//! The known damage of this node. It is kept in a file, so that the next process does not compact a damaged file
+//! either, and continues a repair.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use wk_base::file::{self, MODE_DEFAULT};
+use wk_raft::Group;
+use wk_store::{Damage, Database, check_file};
+use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
+
+use crate::config::Config;
+
+/// Name of the file in the folder of this daemon. It exists only while there is damage.
+const FILE_NAME: &str = "damaged";
+
+/// What the operator can do if no other node has the data.
+pub(crate) const SINGLE_NODE_REMEDY: &str = "Stop the node, and put the file back from a copy, or restore a backup, or \
+    save everything readable with `wkctl salvage NEW_FOLDER`";
+const CLUSTER_REMEDY: &str = "The node repairs itself with the data of the other nodes";
+
+/// Contents of the file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Stored {
+    /// Causes by file name, for each database. The name is empty if the file is not known.
+    state: BTreeMap<String, String>,
+    log: BTreeMap<String, String>,
+    /// Applied index of each stalled group whose state has everything that was acknowledged.
+    stalled: BTreeMap<u32, u64>,
+    /// The leader has allowed this node to discard its damaged databases.
+    may_discard: bool,
+}
+
+impl Stored {
+    fn files(&mut self, database: Database) -> &mut BTreeMap<String, String> {
+        match database {
+            Database::State => &mut self.state,
+            Database::Log => &mut self.log,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct DamageRecord {
+    path: PathBuf,
+    state_folder: PathBuf,
+    log_folder: PathBuf,
+    stored: Mutex<Stored>,
+    /// Whether `stored` has a file. Every request reads it.
+    has_damage: AtomicBool,
+    /// In a cluster: why the repair has not begun. Empty: no reason is known.
+    repair_blocker: Mutex<Option<String>>,
+}
+
+impl DamageRecord {
+    /// Reads the file. If that fails, the damage will be found again.
+    pub(crate) fn load(config: &Config) -> Self {
+        let path = config.folder.join(FILE_NAME);
+        let parse = |text: String| serde_json::from_str::<Stored>(&text).ok_or_report(Damaged::File, path.display());
+        let stored = read_text_or_report(&path).and_then(parse).unwrap_or_default();
+        Self {
+            has_damage: AtomicBool::new(!stored.state.is_empty() || !stored.log.is_empty()),
+            stored: Mutex::new(stored),
+            path,
+            state_folder: config.state_folder(),
+            log_folder: config.raft_folder.clone(),
+            repair_blocker: Mutex::default(),
+        }
+    }
+
+    pub fn has_damage(&self) -> bool {
+        self.has_damage.load(Ordering::Relaxed)
+    }
+
+    /// All damaged files.
+    pub fn list(&self) -> Vec<Damage> {
+        let mut stored = self.stored.lock().clone();
+        let of_database = |database: Database| {
+            let folder = self.folder(database);
+            std::mem::take(stored.files(database)).into_iter().map(move |(name, cause)| Damage {
+                database,
+                file: if name.is_empty() { folder.into() } else { folder.join(name) },
+                cause,
+            })
+        };
+        [Database::State, Database::Log].into_iter().flat_map(of_database).collect()
+    }
+
+    pub(super) fn folder(&self, database: Database) -> &Path {
+        match database {
+            Database::State => &self.state_folder,
+            Database::Log => &self.log_folder,
+        }
+    }
+
+    /// Records, logs and counts new damage. Blocks until the record is on disk, because the process may end next.
+    pub(crate) fn add(&self, damage: &Damage) {
+        let name = damage.file.strip_prefix(self.folder(damage.database)).unwrap_or(&damage.file).display().to_string();
+        let saved = self.update(|stored| drop(stored.files(damage.database).insert(name, damage.cause.clone())));
+        Damaged::File.increment();
+        tracing::error!(file = %damage.file.display(), cause = damage.cause, remedy = self.remedy(), "a file is damaged");
+        if let Err(err) = saved {
+            tracing::error!(%err, path = %self.path.display(), "the damage is not recorded on disk");
+        }
+    }
+
+    /// Forgets the files that the operator has replaced, and those that are gone. Call it when both databases are known
+    /// to open. Blocking.
+    pub(crate) fn recheck(&self) -> io::Result<()> {
+        let mut repaired = self.list();
+        repaired.retain(|Damage { file, .. }| {
+            !file.exists() || (file.is_file() && matches!(check_file(file, &mut |_| Ok(())), Ok(None)))
+        });
+        for Damage { database, file, .. } in repaired {
+            tracing::info!(file = %file.display(), "a file is no longer damaged");
+            self.update(|stored| stored.files(database).retain(|name, _| self.folder(database).join(name) != file))?;
+        }
+        Ok(())
+    }
+
+    /// Says that this node has other nodes from which it will be repaired. `blocker`: why that has not begun.
+    pub(crate) fn set_repair_blocker(&self, blocker: String) {
+        *self.repair_blocker.lock() = Some(blocker);
+    }
+
+    /// Says that no other node has the data.
+    pub(crate) fn set_alone(&self) {
+        *self.repair_blocker.lock() = None;
+    }
+
+    /// What happens next, or what the operator has to do.
+    pub(crate) fn remedy(&self) -> String {
+        match self.repair_blocker.lock().as_deref() {
+            None => SINGLE_NODE_REMEDY.to_owned(),
+            Some("") => CLUSTER_REMEDY.to_owned(),
+            Some(blocker) => format!("{CLUSTER_REMEDY}, but has to wait: {blocker}"),
+        }
+    }
+
+    /// The first damaged file and the remedy, for the operator. `None`: there is no damage.
+    pub fn describe(&self) -> Option<String> {
+        let all = self.has_damage().then(|| self.list())?;
+        let (first, others) = all.split_first()?;
+        let (file, remedy) = (first.file.display(), self.remedy());
+        Some(match others.len() {
+            0 => format!("{file} is damaged. {remedy}"),
+            count => format!("{file} is damaged, like {count} more that `wkctl verify` lists. {remedy}"),
+        })
+    }
+
+    /// Whether a group has stalled before entries that may have been acknowledged, so that its rows must not be read.
+    pub(crate) fn is_outdated(&self, group: &Group) -> bool {
+        group.stall().is_some_and(|stall| {
+            let complete_at = self.stored.lock().stalled.get(&group.id().0).copied();
+            stall.is_in_replay && complete_at.is_none_or(|index| stall.applied < index)
+        })
+    }
+
+    /// The stalled groups that are not outdated, with their applied indexes, if that differs from the record.
+    pub(crate) fn changed_stalls(&self, groups: &[Group]) -> Option<BTreeMap<u32, u64>> {
+        let complete = groups.iter().filter(|group| !self.is_outdated(group));
+        let stalls = complete.filter_map(|group| Some((group.id().0, group.stall()?.applied))).collect();
+        (stalls != self.stored.lock().stalled).then_some(stalls)
+    }
+
+    /// Stores the result of [`Self::changed_stalls`], after a flush of the state. Blocking.
+    pub(crate) fn set_stalls(&self, stalls: BTreeMap<u32, u64>) -> io::Result<()> {
+        self.update(|stored| stored.stalled = stalls)
+    }
+
+    /// Whether the next start discards the damaged databases.
+    pub(super) fn may_discard(&self) -> bool {
+        self.stored.lock().may_discard
+    }
+
+    pub(super) fn allow_discard(&self) -> io::Result<()> {
+        self.update(|stored| stored.may_discard = true)
+    }
+
+    /// Forgets the damage of a database that was replaced.
+    pub(super) fn clear(&self, database: Database) -> io::Result<()> {
+        self.update(|stored| stored.files(database).clear())
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
+        let mut stored = self.stored.lock();
+        change(&mut stored);
+        let has_damage = !stored.state.is_empty() || !stored.log.is_empty();
+        self.has_damage.store(has_damage, Ordering::Relaxed);
+        if has_damage {
+            return file::replace(&self.path, MODE_DEFAULT, serde_json::to_vec(&*stored)?);
+        }
+        *stored = Stored::default();
+        file::remove(&self.path)
+    }
+}

@@ -1,0 +1,159 @@
+//! Saves the readable data of a damaged node: for `wkctl salvage`, and at the first start after `wkctl restore
+//! --salvage`.
+//!
+//! `wk-store` copies the readable rows, and [`rows`] makes them consistent again. The result is treated like a restored
+//! backup ([`crate::node::restore`]), so sequences and message ids continue above those that may be lost.
+
+mod rows;
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use wk_backup::{LostFile, SalvageReport};
+use wk_base::clock::unix_ms;
+use wk_base::error::error_chain;
+use wk_raft::MachineError;
+use wk_store::{DataDb, Database, GroupId, Options, RaftDb, StoreError, holds_data, salvage};
+
+use crate::ids::recovery;
+use crate::node::machines::offline_machine;
+use crate::node::{ClusterLayout, Identity, Members, channel_group_id};
+
+/// Subfolder of the new state with the salvaged log, until its entries are applied.
+const LOG_FOLDER: &str = "log";
+/// Extension of the folder of a damaged database while the salvaged one takes its place.
+const OLD_EXTENSION: &str = "damaged";
+
+#[derive(Debug, thiserror::Error)]
+pub enum SalvageError {
+    #[error("neither {} nor {} has any data of a node", state.display(), log.display())]
+    NoData { state: PathBuf, log: PathBuf },
+    #[error(transparent)]
+    Open(#[from] wk_store::OpenError),
+    #[error("make the salvaged rows consistent")]
+    Rows(#[from] StoreError),
+    #[error("apply the entries of the raft log")]
+    Replay(#[from] MachineError),
+    #[error("replace the damaged database")]
+    Io(#[from] io::Error),
+}
+
+/// Folders of a salvage.
+#[derive(Debug, Clone, clap::Args)]
+pub struct SalvageArgs {
+    /// Data folder of the damaged node, which is only read.
+    #[arg(long)]
+    pub from: PathBuf,
+    /// Folder of its raft log.
+    #[arg(long)]
+    pub raft: PathBuf,
+    /// Data folder that gets the new state.
+    #[arg(long)]
+    pub to: PathBuf,
+    /// `cluster.slotGroupCount`, in case the state has lost it.
+    #[arg(long)]
+    pub shards: u16,
+}
+
+/// Runs [`salvage_node`] for `wkctl`, which reads the output.
+pub fn run(args: &SalvageArgs) -> ExitCode {
+    let mut read_bytes = 0;
+    let mut on_progress = |bytes| {
+        read_bytes += bytes;
+        // The error is ignored: the report fails in the same way.
+        writeln!(io::stdout(), "{read_bytes}").ok();
+    };
+    let printed = salvage_node(args, &mut on_progress)
+        .and_then(|report| Ok(writeln!(io::stdout(), "{}", serde_json::to_string(&report).map_err(io::Error::from)?)?));
+    let Err(error) = printed else { return ExitCode::SUCCESS };
+    // The error is ignored: it means that stderr is closed.
+    writeln!(io::stderr(), "{}", error_chain(&error)).ok();
+    ExitCode::FAILURE
+}
+
+/// Creates a new state from the readable rows and log entries of a stopped node. `on_progress` is called with the size
+/// of each read. Blocking.
+pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Result<SalvageReport, SalvageError> {
+    let ([old_state, new_state], options) =
+        ([&args.from, &args.to].map(|dir| dir.join("cluster/data")), Options::default());
+    if !holds_data(&old_state) && !holds_data(&args.raft) {
+        return Err(SalvageError::NoData { state: old_state, log: args.raft.clone() });
+    }
+    let new_log = new_state.join(LOG_FOLDER);
+    let mut lost_files = salvage(Database::State, &old_state, &new_state, &options, on_progress)?;
+    lost_files.extend(salvage(Database::Log, &args.raft, &new_log, &options, on_progress)?);
+    let (state, log) = (DataDb::open(&new_state, &options)?, RaftDb::open(&new_log, &options)?);
+    let shard_count = ClusterLayout::load(&state)?.map_or(args.shards, |layout| layout.shard_count);
+    let mut report = rows::reconcile(&state, shard_count)?;
+    let new_machine = offline_machine(&state, shard_count);
+    for group in (0..=2 * u32::from(shard_count)).map(GroupId) {
+        report.lost_entries += wk_raft::replay_salvaged(&log, group, &mut *new_machine(group))?;
+    }
+    state.flush()?;
+    let (identity, members) = (Identity::read(&args.from.join("cluster")), Members::load(&state)?);
+    let is_elsewhere =
+        |shard: &u16| identity.as_ref().is_some_and(|id| !members.keeps(id.node, channel_group_id(*shard)));
+    let report = SalvageReport {
+        files: lost_files.into_iter().map(describe).collect(),
+        foreign_shards: (0..shard_count).filter(is_elsewhere).collect(),
+        cluster: identity.map(|identity| identity.cluster_id).unwrap_or_default(),
+        id_time_max_ms: recovery::safe_start_ms(
+            recovery::read_ceiling_ms(&log)?,
+            recovery::scan_newest_id(&state, wk_types::Bucket::all())?,
+            unix_ms(),
+        ),
+        ..report
+    };
+    drop(log);
+    fs::remove_dir_all(new_log)?;
+    Ok(report)
+}
+
+fn describe(wk_store::LostFile { damage, family, blocks }: wk_store::LostFile) -> LostFile {
+    let contents = match (damage.database, family.as_deref()) {
+        (Database::Log, _) => "the newest changes",
+        (_, Some("msg")) => "messages",
+        (_, Some("chan")) => "the newest sequences of channels",
+        (_, Some("idx")) => "indexes, which detect repeated messages",
+        (_, Some("jrnl")) => "events that webhooks and plugins may not have got yet",
+        (_, Some("meta")) => "users, tokens, members, bans and conversations",
+        (_, Some(_)) => "positions of webhooks and plugins",
+        (_, None) => "",
+    };
+    LostFile { path: damage.file, cause: damage.cause, contents: contents.to_owned(), blocks }
+}
+
+/// Replaces the state in `folder` with its readable rows. It can be repeated after a crash. Blocking.
+pub(crate) fn salvage_in_place(folder: &Path, options: &Options) -> Result<(), SalvageError> {
+    let (new, old) = (folder.with_extension("salvaged"), folder.with_extension(OLD_EXTENSION));
+    if old.exists() && folder.exists() {
+        fs::remove_dir_all(&old)?;
+    } else if old.exists() {
+        fs::rename(&old, folder)?;
+    }
+    for lost in salvage(Database::State, folder, &new, options, &mut |_| {})? {
+        tracing::warn!(file = %lost.damage.file.display(), cause = lost.damage.cause, "rows of a file are lost");
+    }
+    fs::create_dir_all(folder)?;
+    fs::rename(folder, &old)?;
+    fs::rename(&new, folder)?;
+    wk_base::file::sync_folder(folder.parent().unwrap_or(folder))?;
+    Ok(fs::remove_dir_all(old)?)
+}
+
+/// Whether [`salvage_in_place`] was killed while it exchanged the folders.
+pub(crate) fn is_interrupted(folder: &Path) -> bool {
+    folder.with_extension(OLD_EXTENSION).exists()
+}
+
+/// Makes the rows of a restored state consistent, and logs which messages are missing. Blocking.
+pub(crate) fn reconcile_restored(state: &DataDb, shard_count: u16) -> Result<(), StoreError> {
+    let report = rows::reconcile(state, shard_count)?;
+    for channel in &report.channels {
+        tracing::warn!(channel = channel.id, kind = channel.kind, sequences = ?channel.missing, "messages are lost");
+    }
+    tracing::warn!(kept = report.messages, lost = report.lost_messages(), "the messages are salvaged");
+    Ok(())
+}

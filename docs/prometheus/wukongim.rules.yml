@@ -150,6 +150,13 @@ groups:
           summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} found data that it cannot read"
           description: "A bug of the server, or a damaged disk. `wkctl logs {{ $labels.daemon }}` has the cause."
 
+      - alert: WuKongIMFileDamaged
+        expr: wk_cluster_damaged_files{job="wukongim"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.instance }} is damaged"
+          description: "A node of a cluster repairs itself. A single node needs a backup or `wkctl salvage`. See `wkctl status`."
+
       # Leave it out where something else makes the backups. Only the node that made a backup knows when: of several nodes one is enough, and the serving
       # node reports that there is none.
       - alert: WuKongIMBackupOld

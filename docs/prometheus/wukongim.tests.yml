@@ -211,6 +211,22 @@ tests:
               description: A bug of the server, or a damaged disk. `wkctl logs cluster` has the cause.
       - {eval_time: 3m, alertname: WuKongIMBug}
 
+  - name: a damaged file is found, and the node is repaired
+    interval: 1m
+    input_series:
+      - {series: 'wk_cluster_damaged_files{job="wukongim", instance="im:5300"}', values: "0 stale _ 0"}
+      - {series: 'wk_cluster_damaged_files{job="wukongim", instance="im:5300", file="/data/000012.sst"}', values: "_ 1 1 stale"}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: WuKongIMFileDamaged}
+      - eval_time: 1m
+        alertname: WuKongIMFileDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", file: /data/000012.sst}
+            exp_annotations:
+              summary: /data/000012.sst on im:5300 is damaged
+              description: A node of a cluster repairs itself. A single node needs a backup or `wkctl salvage`. See `wkctl status`.
+      - {eval_time: 3m, alertname: WuKongIMFileDamaged}
+
   # The time of these tests begins in 1970, so an old backup is one of 1969.
   - name: an old backup gets a successor
     interval: 5m

@@ -296,14 +296,16 @@ async fn start(
     Ok(())
 }
 
-/// Waits until the cluster answers a lookup.
+/// Waits until the cluster answers a lookup. If that row is damaged, others can still be served.
 async fn wait_for_cluster(cluster: &ClusterDataClient) {
+    let is_damage = |error: &pb::Error| error.code() == pb::Code::Damaged;
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
         let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
         match cluster.lookup(vec![query]).await {
-            Ok(results) if results.iter().all(|result| result.error.is_none()) => return,
+            Ok(results) if results.iter().flat_map(|result| &result.error).all(is_damage) => return,
+            Err(err) if err.code() == pb::Code::Damaged => return,
             Ok(_) => tracing::info!("cluster is not ready yet"),
             Err(err) => tracing::info!(%err, "cluster does not answer yet"),
         }

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use wk_proto::cluster::v1::Code;
 
 use crate::dto::DecodeError;
 use crate::infra::memory_budget;
@@ -35,6 +36,9 @@ pub enum ApiError {
     /// 503 with `Retry-After`: the node does not accept clients yet, is stopping, or is at a limit.
     #[error("{0}")]
     Unavailable(&'static str),
+    /// 500: the request needs data of a damaged file.
+    #[error("{DATA_DAMAGED}")]
+    Damaged,
     /// 502: the request was passed to another node, and its outcome is unknown.
     #[error("{0}")]
     OutcomeUnknown(&'static str),
@@ -127,20 +131,22 @@ pub(crate) const PAYLOAD_TOO_LARGE: &str = "payload过大！";
 /// Text for a full disk. It is in Chinese and English, because operators may find it in the caller's log.
 pub const DISK_FULL: &str = "服务器磁盘空间不足，未保存！ The disk of the server is nearly full, nothing was stored";
 
+const DATA_DAMAGED: &str = "服务器存储的数据已损坏！ Stored data of the server are damaged: see `wkctl status`";
+
 /// Logs the failure and returns a text without internal details.
 ///
-/// COMPAT: backends get 400. Clients get 503, because their SDKs retry only after this status.
+/// COMPAT: backends get 400, unless data are damaged. Clients get 503, because their SDKs retry only after this status.
 pub fn internal_error(text: &'static str, err: &NodeError) -> ApiError {
-    let cause = std::error::Error::source(err).map(ToString::to_string);
-    tracing::warn!(%err, cause, "request failed");
-    let disk_full = match err {
-        NodeError::DiskFull => true,
-        NodeError::Owner(owner) => owner.is_disk_full(),
-        _ => false,
+    tracing::warn!(err = wk_base::error::error_chain(err), "request failed");
+    let text = match err.code() {
+        Some(Code::DiskFull) => DISK_FULL,
+        Some(Code::Damaged) => DATA_DAMAGED,
+        _ => text,
     };
-    let text = if disk_full { DISK_FULL } else { text };
     if memory_budget::is_client_request() {
         ApiError::Coded(ErrorCode::Unavailable, text.into())
+    } else if err.code() == Some(Code::Damaged) {
+        ApiError::Damaged
     } else {
         ApiError::bad_request(text)
     }
@@ -197,6 +203,7 @@ impl IntoResponse for ApiError {
             Self::Forbidden => (StatusCode::BAD_REQUEST, 403, Cow::Borrowed(FORBIDDEN)),
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 413, Cow::Borrowed("request body is too large")),
             Self::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, 503, Cow::Borrowed(text)),
+            Self::Damaged => (StatusCode::INTERNAL_SERVER_ERROR, 500, Cow::Borrowed(DATA_DAMAGED)),
             Self::OutcomeUnknown(text) => (StatusCode::BAD_GATEWAY, 502, Cow::Borrowed(text)),
             Self::Coded(error_code, text) => {
                 let (status, name) = error_code.status_and_name();

@@ -60,6 +60,18 @@ pub enum NodeError {
     ClusterOutdated,
 }
 
+impl NodeError {
+    /// Code with which the cluster daemon has refused the request, directly or through a worker.
+    pub fn code(&self) -> Option<cluster::Code> {
+        match self {
+            Self::Cluster(err) => Some(err.code()),
+            Self::Owner(err) => err.code(),
+            Self::DiskFull => Some(cluster::Code::DiskFull),
+            _ => None,
+        }
+    }
+}
+
 /// Access to the rest of the node. It is a trait so that tests of routes can make it fail.
 #[tonic::async_trait]
 pub trait Node: Send + Sync + 'static {
@@ -340,6 +352,9 @@ impl Node for LiveNode {
             Ok(response) => Err(match response.and_then(|response| response.code) {
                 Some(cluster::Code::DiskFull) => NodeError::DiskFull,
                 Some(cluster::Code::Importing) => NodeError::Importing,
+                Some(code @ cluster::Code::Damaged) => {
+                    CallError::from(cluster::Error { code: code.into(), ..cluster::Error::default() }).into()
+                }
                 _ => NodeError::SendFailed,
             }),
             Err(_) => Err(NodeError::SendDeadline),

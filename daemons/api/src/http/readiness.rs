@@ -59,7 +59,8 @@ pub struct Readiness {
     /// `ready`, `starting`, `quiescing`, or `degraded`. The last one means that a daemon which clients need is
     /// unavailable.
     pub status: &'static str,
-    /// Components that are not ready. A ready node may also have an entry here, if a disk is nearly full.
+    /// Components that are not ready. A ready node may also have an entry here, if a disk is nearly full or a
+    /// file is damaged.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub blocking: Vec<BlockingComponent>,
 }
@@ -159,10 +160,10 @@ impl Readiness {
     }
 
     /// Returns the answer while the cluster daemon has a problem. When the disk is full, logins, reads and deletions
-    /// still work, so the node stays ready.
+    /// still work, so the node stays ready. So it does with a damaged file.
     pub fn from_problem(problem: ClusterProblem) -> Self {
         let (status, reason) = match problem {
-            ClusterProblem::DiskFull(reason) => ("ready", reason),
+            ClusterProblem::Storage(reason) => ("ready", reason),
             ClusterProblem::NotServing(reason) => ("degraded", reason),
         };
         Self { status, blocking: vec![BlockingComponent { component: Daemon::Cluster.to_string(), state: reason }] }

@@ -59,8 +59,8 @@ pub enum Reply {
     ConversationsCreated(usize, bool),
     /// The cursors, and whether they are saved.
     CursorsSaved(Vec<pb::Cursor>, bool),
-    /// Indexes of streams, and their stored state; `None`: it cannot be read.
-    StreamsLoaded(Vec<usize>, Option<Vec<StoredStream>>),
+    /// Indexes of streams, and their stored state or an error.
+    StreamsLoaded(Vec<usize>, Result<Vec<StoredStream>, Code>),
     /// Index of a stream, and the result of [`completion::complete_message`].
     MessageCompleted(usize, Result<Option<CompletedMessage>, Code>),
     /// Id of the request, and the error if the streams are not saved.
@@ -150,7 +150,7 @@ impl ClusterCaller {
                 let stored = store::load_streams(&cluster, streams).await;
                 Reply::StreamsLoaded(
                     indexes,
-                    stored.inspect_err(|err| tracing::debug!(%err, "cannot read streams, will retry")).ok(),
+                    stored.inspect_err(|err| tracing::debug!(%err, "cannot read streams")).map_err(|err| err.code()),
                 )
             }),
             Call::CompleteMessage(stream_index, stream_end) => Box::pin(async move {

@@ -61,7 +61,7 @@ impl ChannelWorker {
     /// message in the queue, where `Some(None)` means that the message waits.
     pub(super) fn datasource_verdict(&mut self, index: usize, now: Now) -> Option<Option<Verdict>> {
         let front = self.channels.get(index)?.incoming.front()?;
-        if front.lookup_failed || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
+        if front.lookup_error.is_some() || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
             return None;
         }
         let refusal = Some(Verdict::Refuse(Reason::SYSTEM_ERROR));

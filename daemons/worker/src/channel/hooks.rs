@@ -344,7 +344,8 @@ impl ChannelWorker {
             .take(OVERTAKE_DEPTH_MAX)
             .enumerate()
             .find(|(_, incoming)| incoming.conn.is_none())?;
-        let is_new = !first.lookup_failed && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
+        let is_new =
+            first.lookup_error.is_none() && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
         if !is_new || self.check_permission(channel, first) != Some(Ok(Reason::SUCCESS)) {
             return None;
         }
@@ -364,7 +365,8 @@ impl ChannelWorker {
             if hook == Hook::Plugins && matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) {
                 continue;
             }
-            if incoming.lookup_failed || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..)) {
+            if incoming.lookup_error.is_some() || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..))
+            {
                 continue;
             }
             match self.check_permission(channel, incoming) {

@@ -59,8 +59,8 @@ impl ChannelWorker {
         self.channels.get_mut(index)?.permissions.expire_ban(now.unix_ms);
         let channel = self.channels.get(index)?;
         let front = channel.incoming.front()?;
-        if front.lookup_failed {
-            return Some(Verdict::Refuse(Reason::SYSTEM_ERROR));
+        if let Some(code) = front.lookup_error {
+            return Some(Verdict::StoreFailed(code));
         }
         match front.dedup {
             DedupState::Pending if Self::is_expired(front, now) => return Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
@@ -245,7 +245,7 @@ impl ChannelWorker {
             if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
                 self.lookups.retry_later(context, query);
             } else if let Some(channel) = self.channels.mark_dirty(context.channel_index) {
-                apply_response(channel, &context, Some(&response).filter(|response| response.error.is_none()));
+                apply_response(channel, &context, &response);
             }
         }
     }
@@ -269,8 +269,9 @@ impl ChannelWorker {
     }
 }
 
-/// Applies one response. `None`: the data cannot be read, and the messages that need it are refused.
-fn apply_response(channel: &mut Channel, context: &QueryContext, response: Option<&pb::Answer>) {
+/// Applies one response. If it is an error, the messages that need the data are refused.
+fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::Answer) {
+    let response = answer.error.is_none().then_some(answer);
     channel.pending_queries = channel.pending_queries.saturating_sub(1);
     match &context.kind {
         QueryKind::Dedup(id, by_payload) => {
@@ -290,9 +291,9 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, response: Optio
         QueryKind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.
             if channel.permissions.epoch == context.epoch {
-                match response {
-                    Some(response) => cache_permission(channel, *missing_item, uid, context.version, response),
-                    None => refuse_waiting(channel, uid),
+                match &answer.error {
+                    None => cache_permission(channel, *missing_item, uid, context.version, answer),
+                    Some(error) => refuse_waiting(channel, uid, error.code()),
                 }
             }
         }
@@ -313,7 +314,7 @@ fn cache_permission(channel: &mut Channel, missing_item: MissingData, uid: &str,
                 }
                 Err(err) => {
                     Damaged::report_row("channel row", &channel.key.id, err);
-                    refuse_waiting(channel, uid);
+                    refuse_waiting(channel, uid, pb::Code::Damaged);
                 }
             }
         }
@@ -339,11 +340,13 @@ fn cache_permission(channel: &mut Channel, missing_item: MissingData, uid: &str,
 }
 
 /// Refuses the waiting messages of a sender, because permission data cannot be read. The next message queries again.
-fn refuse_waiting(channel: &mut Channel, uid: &str) {
+fn refuse_waiting(channel: &mut Channel, uid: &str, code: pb::Code) {
     channel.permissions.pending = MissingData::NONE;
     channel.permissions.senders.remove(uid);
     for incoming in &mut channel.incoming {
-        incoming.lookup_failed |= incoming.decode_message().is_some_and(|message| message.from_uid == uid);
+        if incoming.decode_message().is_some_and(|message| message.from_uid == uid) {
+            incoming.lookup_error = Some(code);
+        }
     }
 }
 

@@ -39,7 +39,7 @@ pub struct IncomingMessage {
     /// Whether the message is already stored. Only queried for replays, and for messages that hooks see.
     pub dedup: DedupState,
     /// The data for the permission check cannot be read, so the message is refused.
-    pub lookup_failed: bool,
+    pub lookup_error: Option<Code>,
     /// The client was answered already, because the deadline passed while the outcome was unknown.
     pub responded: bool,
     /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
@@ -65,7 +65,7 @@ impl IncomingMessage {
             from_api: send.system_device,
             replay,
             dedup: if replay && is_persistent { DedupState::Pending } else { DedupState::NotNeeded },
-            lookup_failed: false,
+            lookup_error: None,
             responded: false,
             sender_channel_id: send.sender_channel_id.into(),
             receivers: (!is_persistent && !send.receivers.is_empty())
@@ -107,7 +107,7 @@ pub enum Verdict {
     DistributeOnly,
     /// Refuse it for this reason.
     Refuse(Reason),
-    /// The cluster did not store it, with this error.
+    /// The cluster did not store it, or did not return the rows for its checks, with this error.
     StoreFailed(Code),
     /// It is already stored, under this id and sequence.
     Duplicate(MessageId, MessageSeq),

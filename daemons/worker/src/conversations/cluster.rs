@@ -99,7 +99,7 @@ pub async fn are_members(
         for response in cluster.lookup(chunk.iter().map(query).collect()).await? {
             match response.error {
                 // The change of the list reports an invalid uid.
-                Some(error) if error.code().is_retryable() => return Err(error.into()),
+                Some(error) if error.code().is_retryable() || error.code() == Code::Damaged => return Err(error.into()),
                 _ => is_member.push(response.number > 0),
             }
         }

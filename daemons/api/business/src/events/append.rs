@@ -88,7 +88,7 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<AcceptedEv
         err => internal_error(APPEND_FAILED, &err),
     })?;
     if let Some(refusal) = outcome.refusal {
-        return Err(ApiError::bad_request(refusal_text(refusal)));
+        return Err(refusal_error(refusal));
     }
     warn_if_prefix_missing(event_type, client_msg_no);
     if MESSAGE_CHECK_LIMITER.check().is_some() && is_message_missing(node, &channel, client_msg_no).await {
@@ -151,8 +151,8 @@ fn validate(request: &MessageEvent) -> Result<(), ApiError> {
     if request.payload.0.len() > STREAM_BYTES_MAX { Err(ApiError::bad_request(PAYLOAD_TOO_LARGE)) } else { Ok(()) }
 }
 
-fn refusal_text(refusal: EventRefusal) -> &'static str {
-    match refusal {
+fn refusal_error(refusal: EventRefusal) -> ApiError {
+    ApiError::bad_request(match refusal {
         EventRefusal::KeyClosed => "stream closed",
         EventRefusal::OtherChannel => "message event channel mismatch",
         EventRefusal::TooLarge => PAYLOAD_TOO_LARGE,
@@ -160,7 +160,8 @@ fn refusal_text(refusal: EventRefusal) -> &'static str {
         EventRefusal::Busy => BUSY,
         EventRefusal::DiskFull => DISK_FULL,
         EventRefusal::Failed => APPEND_FAILED,
-    }
+        EventRefusal::Damaged => return ApiError::Damaged,
+    })
 }
 
 /// Finds the channel, sender and id of a stream message by its client number. `None`: there is no such message.

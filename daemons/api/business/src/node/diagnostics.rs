@@ -19,8 +19,8 @@ use wk_types::{Daemon, InstanceName, MessageId};
 use crate::limits::{MANAGER_PAGE_DEADLINE, METRICS_FETCH_DEADLINE};
 use crate::node::monitor::ProcessTrace;
 
-/// Component of the cluster daemon that reports whether there is disk space for messages.
-const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
+/// Components of the cluster daemon that report a full disk and damaged files.
+const STORAGE_COMPONENTS: [&str; 2] = ["wk.cluster.room", "wk.cluster.integrity"];
 
 /// Reads the pages of all other instances in the table whose daemon passes `filter`. Pages that do not arrive in
 /// time are left out. Also returns the number of missing pages.
@@ -55,8 +55,8 @@ pub async fn fetch_metrics(
 /// Problem of a cluster daemon that is ready, with its text for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterProblem {
-    /// A disk is full. Messages cannot be stored, everything else works.
-    DiskFull(String),
+    /// A disk is full, or a file is damaged. Some requests fail or go to other nodes, and everything else works.
+    Storage(String),
     /// Clients of this node are not served.
     NotServing(String),
 }
@@ -67,15 +67,12 @@ pub async fn cluster_problem(table: &Table) -> Option<ClusterProblem> {
     let request = async {
         let mut client = AdminClient::new(dial(&row.health_socket).await.ok()?);
         let components = client.components(ComponentsRequest {}).await.ok()?.into_inner().components;
-        let mut problems = components.into_iter().filter(|component| !component.serving && !component.why.is_empty());
-        let first = problems.next()?;
-        // Any other problem is worse than a full disk.
-        let worst = std::iter::once(first.clone())
-            .chain(problems)
-            .find(|component| component.name != DISK_SPACE_COMPONENT)
-            .unwrap_or(first);
-        Some(if worst.name == DISK_SPACE_COMPONENT {
-            ClusterProblem::DiskFull(worst.why)
+        let problems = components.into_iter().filter(|component| !component.serving && !component.why.is_empty());
+        let is_storage = |name: &str| STORAGE_COMPONENTS.contains(&name);
+        // Any other problem is worse.
+        let worst = problems.min_by_key(|component| is_storage(&component.name))?;
+        Some(if is_storage(&worst.name) {
+            ClusterProblem::Storage(worst.why)
         } else {
             ClusterProblem::NotServing(worst.why)
         })

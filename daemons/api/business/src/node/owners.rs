@@ -65,9 +65,9 @@ pub enum OwnerError {
 }
 
 impl OwnerError {
-    /// Whether the change was refused because a disk is nearly full.
-    pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if code_from_status(status) == Some(Code::DiskFull))
+    /// Code with which the call was refused.
+    pub fn code(&self) -> Option<Code> {
+        if let Self::Refused { status, .. } = self { code_from_status(status) } else { None }
     }
 }
 

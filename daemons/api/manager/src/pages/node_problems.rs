@@ -10,6 +10,7 @@ texts! {
     node_unreachable(node) = "Node {node} is unreachable", "节点 {node} 已离开";
     node_lost_entries(node) = "The replica on node {node} is missing messages", "节点 {node} 上的副本缺少消息";
     node_cannot_store(node) = "Node {node} cannot store data", "节点 {node} 无法存储数据";
+    node_damaged(node) = "Node {node} has a damaged file", "节点 {node} 有损坏的文件";
     node_refuses_clients(node) = "Clients cannot use node {node}", "客户端无法使用节点 {node}";
     node_problem(node, details) = "Node {node}: {details}", "节点 {node}：{details}";
     node_partitioned(node) = "Node {node} cannot reach all other nodes", "节点 {node} 无法与所有其他节点通信";
@@ -53,7 +54,8 @@ pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
 /// node reports them separately in more detail.
 pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
     let is_local = |trouble: &&Trouble| {
-        trouble.node == reply.node && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore)
+        trouble.node == reply.node
+            && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore | TroubleKind::Damaged)
     };
     let mut problems: Vec<NodeProblem> = Vec::new();
     for trouble in reply.troubles.iter().filter(|trouble| !is_local(trouble)) {
@@ -75,6 +77,7 @@ fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProbl
         TroubleKind::Cut => (ProblemKey::NodeUnreachable, t.node_partitioned(node), details),
         TroubleKind::Lacks => (ProblemKey::LostEntries, t.node_lost_entries(node), details),
         TroubleKind::CannotStore => (ProblemKey::Disk, t.node_cannot_store(node), details),
+        TroubleKind::Damaged => (ProblemKey::LostEntries, t.node_damaged(node), details),
         TroubleKind::NoClients => (ProblemKey::NoClients, t.node_refuses_clients(node), details),
         TroubleKind::Process => {
             // UNTIL 0.5: the first word of the text. A cluster daemon of 0.3 does not name the process separately.

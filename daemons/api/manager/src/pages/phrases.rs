@@ -78,6 +78,20 @@ const PHRASES: &[(&str, &str)] = &[
         "本节点不接受客户端，因为节点 {} 无法向其投递消息",
     ),
     ("is marked as down until all other nodes reach it", "已被标记为下线，直到其他所有节点都能与其通信"),
+    // Damaged files.
+    ("reports that {}", "{}"),
+    (
+        "{} is damaged, like {} more that `wkctl verify` lists. {}",
+        "{} 已损坏，另有 {} 个损坏的文件，见 `wkctl verify`。{}",
+    ),
+    ("{} is damaged. {}", "{} 已损坏。{}"),
+    (
+        "Stop the node, and put the file back from a copy, or restore a backup, or save everything readable with \
+         `wkctl salvage NEW_FOLDER`",
+        "请停止节点，然后从副本放回该文件，或恢复备份，或用 `wkctl salvage NEW_FOLDER` 抢救所有可读的数据",
+    ),
+    ("The node repairs itself with the data of the other nodes", "节点会用其他节点的数据自行修复"),
+    ("{}, but has to wait: {}", "{}，但需要等待：{}"),
     // Disks and certificates.
     (
         "the disk of {} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until \

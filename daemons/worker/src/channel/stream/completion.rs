@@ -70,7 +70,7 @@ pub async fn complete_message(
         return Ok(None);
     }
     match write_text(cluster, stream_end).await {
-        Err(err) if !err.is_retryable() && err.code() != Code::DiskFull => {
+        Err(err) if !err.is_retryable() && !matches!(err.code(), Code::DiskFull | Code::Damaged) => {
             tracing::warn!(%err, client_msg_no = stream_end.stream.client_msg_no,
                 "cannot store the final text of a stream: its message keeps the initial text");
             Ok(None)

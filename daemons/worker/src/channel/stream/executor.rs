@@ -126,7 +126,10 @@ impl ChannelPool {
     pub(in crate::channel) fn on_stream_reply(&mut self, reply: Reply, now: Now) {
         let Self { streams, worker, links, .. } = self;
         match reply {
-            Reply::StreamsLoaded(indexes, stored) => streams.on_loaded(indexes, stored, now),
+            Reply::StreamsLoaded(indexes, Err(pb::Code::Damaged)) => {
+                streams.on_load_damaged(indexes, &mut PoolOutput { links, worker, now })
+            }
+            Reply::StreamsLoaded(indexes, stored) => streams.on_loaded(indexes, stored.ok(), now),
             Reply::MessageCompleted(stream_index, completed) => {
                 streams.on_completed(stream_index, completed, now, &mut PoolOutput { links, worker, now })
             }

@@ -253,6 +253,15 @@ impl Streams {
         }
     }
 
+    /// Refuses the events of streams that were read together with a damaged one. A retry would fail in the same way.
+    pub fn on_load_damaged(&mut self, indexes: Vec<usize>, output: &mut impl Output) {
+        for index in indexes {
+            if let Some(stream) = self.active_streams.get_mut(index) {
+                stream.refuse_all(EventRefusal::Damaged, output);
+            }
+        }
+    }
+
     /// Runs with each tick: retries, and drops unused streams.
     pub fn tick(&mut self, now: Now) {
         self.wake_delayed(now);

@@ -215,7 +215,8 @@ impl Streams {
             code => {
                 tracing::error!(?code, channel = ?stream.channel,
                     "the cluster refuses to store the state of a stream");
-                stream.refuse_all(EventRefusal::Failed, output);
+                let refusal = if code == Code::Damaged { EventRefusal::Damaged } else { EventRefusal::Failed };
+                stream.refuse_all(refusal, output);
             }
         }
     }

@@ -58,7 +58,10 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
             ("log folder", &config.logs_dir),
             ("runtime folder", runtime_base),
         ];
-        findings.extend(folders.into_iter().map(|(label, path)| check_folder(&run_as, &config.env, label, path)));
+        let raft_dir = (!config.settings.storage.raft_dir.is_empty()).then_some(("storage.raftDir", &*config.raft_dir));
+        findings.extend(
+            folders.into_iter().chain(raft_dir).map(|(label, path)| check_folder(&run_as, &config.env, label, path)),
+        );
         findings.extend(check_runtime_owner(&run_as, &config.runtime_dir));
         findings.extend(check_security_settings(config));
         findings.extend(ports::check(config, &run_as));
@@ -557,9 +560,8 @@ mod tests {
             created_at_ms: 1,
             id_time_max_ms: 1,
             cluster: "c".into(),
-            salvage: false,
             security_settings: vec!["tokenAuthOn: true".into()],
-            parts: Vec::new(),
+            ..RestoreMarker::default()
         };
         marker.write(&dir.path().join("data")).unwrap();
         let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(base), ..ConfigSource::default() };

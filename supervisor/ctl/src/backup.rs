@@ -18,6 +18,7 @@ use futures_util::{Stream, TryStreamExt};
 use serde_json::json;
 use tokio::time::timeout;
 use tonic::{Code, Status};
+use wk_backup::{Manifest, Reader};
 use wk_base::clock::unix_ms_u64;
 use wk_config::{DiskSpace, Env};
 use wk_proto::cluster::v1::admin_client::AdminClient;
@@ -28,7 +29,7 @@ use wk_types::{Daemon, Exit};
 use crate::cli::{BackupArgs, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::{format_bytes, format_duration, format_utc};
-use crate::restore::check_increment_base;
+use crate::restore::{check_increment_base, ensure_file_intact, unconfirmed_note};
 use crate::{daemon_client, json, nodes};
 use folder::BackupFile;
 use partial_file::PartialFile;
@@ -79,7 +80,7 @@ impl BackupTarget {
 struct CompletedBackup {
     path: Option<PathBuf>,
     bytes: u64,
-    created_at_ms: u64,
+    manifest: Manifest,
 }
 
 /// Makes a backup.
@@ -99,6 +100,13 @@ pub(crate) async fn run(
         _ => None,
     };
     let base = args.since.as_deref().map(folder::find_full_backup).transpose()?;
+    // The increment can only be restored if the table files of its base are intact.
+    if let Some(base) = base.as_ref().filter(|base| !base.manifest.verified) {
+        ensure_file_intact(&base.path).map_err(|failure| {
+            let reason = failure.message.lines().take(2).collect::<Vec<_>>().concat();
+            Failure { message: format!("{reason}. Make a new full backup"), ..failure }
+        })?;
+    }
     let mut cluster = AdminClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let parts = {
@@ -117,8 +125,12 @@ pub(crate) async fn run(
         let path = String::from_utf8_lossy(&path);
         warn(&format!("the backup lacks the configuration file, because {path} is missing"));
     }
+    if completed.manifest.is_rescue() {
+        print_result(&completed, base.is_none(), &[], output)?;
+        return Ok(Exit::Incomplete);
+    }
     let record_request =
-        BackupKeptRequest { moment_ms: completed.created_at_ms, bytes: completed.bytes, full: base.is_none() };
+        BackupKeptRequest { moment_ms: completed.manifest.created_at_ms, bytes: completed.bytes, full: base.is_none() };
     if let Err(status) = cluster.backup_kept(record_request).await {
         warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
@@ -143,6 +155,7 @@ fn build_request(args: &BackupArgs, base: Option<&BackupFile>) -> BackupRequest 
         since_ms: base.map_or(0, |base| base.manifest.created_at_ms),
         bytes_per_s: args.limit.unwrap_or(0),
         no_plugins: args.no_plugins,
+        rescue: args.rescue,
     }
 }
 
@@ -190,12 +203,12 @@ impl Sink {
         }
     }
 
-    fn finish(self, now_ms: u64, bytes: u64, base: Option<&BackupFile>) -> Result<CompletedBackup, Failure> {
+    fn finish(self, manifest: Manifest, bytes: u64, base: Option<&BackupFile>) -> Result<CompletedBackup, Failure> {
         match self {
             Self::Stdout(out) => match out.sync_all() {
                 // A pipe cannot be synced.
                 Err(err) if err.kind() != io::ErrorKind::InvalidInput => Err(stdout_failure(&err)),
-                _ => Ok(CompletedBackup { path: None, bytes, created_at_ms: now_ms }),
+                _ => Ok(CompletedBackup { path: None, bytes, manifest }),
             },
             Self::File { partial_file, path, .. } => {
                 let verify = |file| {
@@ -205,8 +218,8 @@ impl Sink {
                         .ok_or_else(truncated_failure)
                         .and_then(|backup| verify_against_base(backup, base))
                 };
-                let created_at_ms = partial_file.finish(verify)?.manifest.created_at_ms;
-                Ok(CompletedBackup { path: Some(path), bytes, created_at_ms })
+                partial_file.finish(verify)?;
+                Ok(CompletedBackup { path: Some(path), bytes, manifest })
             }
         }
     }
@@ -244,7 +257,13 @@ async fn receive(
     let mut sink = Sink::open(target, now_ms, total_bytes)?;
     let (mut progress, mut received_bytes) =
         (ProgressPrinter::new(output, *target == BackupTarget::Stdout, total_bytes), 0);
+    let (mut head, mut manifest) = (Vec::new(), None);
     while let Some(part) = next {
+        if manifest.is_none() {
+            head.extend_from_slice(&part.data);
+            manifest = Reader::new(head.as_slice()).ok().map(|reader| reader.manifest().clone());
+            manifest.iter().try_for_each(|manifest| ensure_no_backup_is_replaced(manifest, target))?;
+        }
         sink.write(&part.data)?;
         received_bytes += u64::try_from(part.data.len()).unwrap_or(0);
         progress.update(received_bytes);
@@ -254,7 +273,19 @@ async fn receive(
             () = sink.wait_for_signal() => return Err(shutdown_signals::interrupted_failure()),
         };
     }
-    if received_bytes == total_bytes { sink.finish(now_ms, total_bytes, base) } else { Err(truncated_failure()) }
+    let manifest = manifest.filter(|_| received_bytes == total_bytes).ok_or_else(truncated_failure)?;
+    sink.finish(manifest, total_bytes, base)
+}
+
+/// Refuses to write a damaged or unconfirmed backup over a file, which may be the last good one.
+fn ensure_no_backup_is_replaced(manifest: &Manifest, target: &BackupTarget) -> Result<(), Failure> {
+    match target {
+        BackupTarget::File(path) if manifest.is_rescue() && path.exists() => {
+            let text = format!("{} exists, and a rescue replaces no backup: name another file", path.display());
+            Err(Failure::new(Exit::Usage, text))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn truncated_failure() -> Failure {
@@ -317,16 +348,24 @@ fn print_result(
     output: OutputFormat,
 ) -> Result<(), Failure> {
     let path = completed.path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string());
-    let (time_ms, size) = (i64::try_from(completed.created_at_ms).unwrap_or(i64::MAX), format_bytes(completed.bytes));
+    let (manifest, size) = (&completed.manifest, format_bytes(completed.bytes));
+    let time = format_utc(i64::try_from(manifest.created_at_ms).unwrap_or(i64::MAX));
     let deleted_text = if deleted.is_empty() { String::new() } else { format!("; {} older deleted", deleted.len()) };
-    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": completed.created_at_ms, "full": is_full,
-        "deleted": deleted });
-    let text = json::render_line(
-        output,
-        &value,
-        &format!("{path}: {size}, all data as of {}{deleted_text}", format_utc(time_ms)),
-        &path,
-    );
+    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": manifest.created_at_ms, "full": is_full,
+        "deleted": deleted, "unconfirmed": manifest.unconfirmed, "damaged": manifest.damaged });
+    let text = if manifest.is_rescue() {
+        let damaged = (!manifest.damaged.is_empty()).then(|| {
+            format!(
+                "the backup is marked as damaged, and needs `wkctl restore --salvage`: {}",
+                manifest.damaged.join(", ")
+            )
+        });
+        let marks: Vec<String> = damaged.into_iter().chain(unconfirmed_note(manifest)).collect();
+        format!("{path}: {size}, as of {time}. It does not count as the last backup\n{}", marks.join("\n"))
+    } else {
+        format!("{path}: {size}, all data as of {time}{deleted_text}")
+    };
+    let text = json::render_line(output, &value, &text, &path);
     // With `-`, standard output contains the backup.
     if completed.path.is_none() {
         // The error is ignored: it means that standard error is closed.

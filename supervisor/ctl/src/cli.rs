@@ -14,7 +14,7 @@ use clap::builder::ArgPredicate;
 use clap::{Parser, Subcommand};
 use wk_proto::supervisor::v1 as pb;
 
-pub(crate) use backup::{BackupArgs, RestoreArgs};
+pub(crate) use backup::{BackupArgs, RestoreArgs, SalvageArgs, VerifyArgs};
 pub(crate) use import::ImportArgs;
 pub(crate) use integrations::{AlertCommand, PluginCommand, WebhookCommand};
 
@@ -312,6 +312,14 @@ pub(crate) enum Command {
     /// The node must be stopped, and its data folder must be empty.
     #[command(after_help = backup::RESTORE_EXIT_CODES)]
     Restore(RestoreArgs),
+    /// Reads all data of the running node, to find damaged files
+    #[command(after_help = backup::VERIFY_EXIT_CODES)]
+    Verify(VerifyArgs),
+    /// Copies the readable data of a damaged node into a new folder
+    ///
+    /// The node must be stopped. Its data folder is only read.
+    #[command(after_help = backup::SALVAGE_EXIT_CODES)]
+    Salvage(SalvageArgs),
     /// Imports the data of a running original WuKongIM 2.2
     ///
     /// Imports users, channels and messages. A second run imports what is new.

@@ -52,6 +52,7 @@ mod systemctl;
 mod systemd;
 mod time_arg;
 mod traffic;
+mod verify;
 mod webhooks;
 mod why;
 

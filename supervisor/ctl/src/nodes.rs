@@ -109,14 +109,8 @@ pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Opt
     let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
     let unreachable: Vec<String> =
         reply.votes.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
-    let fallback = match reply.copies {
-        0 => "has what is stored here",
-        _ => "has what the reachable nodes store, or fails if they lack a shard",
-    };
-    let text = format!(
-        "waits a minute for node {} to confirm the newest messages; without an answer the backup {fallback}",
-        unreachable.join(" and node ")
-    );
+    let text =
+        format!("waits up to a minute for node {} to confirm the newest messages", unreachable.join(" and node "));
     (reply.no_majority || 2 * unreachable.len() >= reply.votes.len())
         .then_some(text)
         .filter(|_| !unreachable.is_empty())
@@ -293,6 +287,7 @@ fn nodes_json(reply: &NodesReply) -> Value {
             "waits_for": node.waits_for,
             "settings_unlike": node.unlike,
             "cannot_store": node.cannot_store,
+            "damaged": node.damaged,
             "lacks": node.lacks,
             "troubles": node.troubles,
             "takes_clients": !node.no_clients,
@@ -335,6 +330,7 @@ fn state_label(node: &NodeState) -> &'static str {
     match node.silent_ms {
         None => "never seen",
         Some(silent_ms) if silent_ms > UNREACHABLE_AFTER_MS => "away",
+        Some(_) if !node.damaged.is_empty() => "damaged",
         Some(_) if !node.whole => "joining",
         Some(_) => "up",
     }
@@ -357,6 +353,7 @@ fn role_label(node: &NodeState, reply: &NodesReply) -> &'static str {
 fn replica_status(node: &NodeState) -> String {
     match (node.groups_missing, node.behind) {
         _ if node.silent_ms.is_none() => "unknown".to_owned(),
+        _ if !node.damaged.is_empty() => "has a damaged file".to_owned(),
         (0, 0) => "whole".to_owned(),
         (0, behind) if behind < IN_FLIGHT_ENTRIES_MAX && state_label(node) == "up" => "whole".to_owned(),
         (0, behind) => format!("lacks {behind} entries"),

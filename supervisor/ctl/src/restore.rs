@@ -3,6 +3,7 @@
 
 mod input;
 mod running_node;
+pub(crate) mod salvage;
 mod staging;
 mod target_paths;
 
@@ -95,19 +96,36 @@ fn describe_backup(name: &str, manifest: &Manifest, output: OutputFormat) -> Str
     let since_ms = base.as_ref().map(|base| base.created_at_ms);
     let base_note =
         since_ms.map_or_else(String::new, |ms| format!("; it needs the full backup of {}", format_time(ms)));
-    let content =
-        if manifest.parts.is_empty() { format!("all that node {node} had") } else { "all that the cluster had".into() };
+    let content = match manifest.parts.is_empty() {
+        true => format!("all that node {node} had"),
+        false if manifest.unconfirmed.is_empty() => "all that the cluster had".into(),
+        false => format!("all that node {node} could get"),
+    };
+    let mark = unconfirmed_note(manifest).map_or_else(String::new, |note| format!("\n{note}"));
     let text = format!(
-        "{name} is intact: {}, {content} at {}, release {version}{base_note}",
+        "{name} is intact: {}, {content} at {}, release {version}{base_note}{mark}",
         format_bytes(size),
         format_time(*created_at_ms)
     );
     let value = json!({
         "file": name, "whole": true, "bytes": size, "files": files.len(), "moment_ms": created_at_ms,
             "since_ms": since_ms, "version": version,
-        "node": node, "cluster": cluster,
+        "node": node, "cluster": cluster, "unconfirmed": manifest.unconfirmed,
     });
     json::render_line(output, &value, &text, name)
+}
+
+/// Warning about a backup that no quorum has confirmed.
+pub(crate) fn unconfirmed_note(manifest: &Manifest) -> Option<String> {
+    let count = Some(manifest.unconfirmed.len()).filter(|count| *count > 0)?;
+    Some(format!("the backup is marked as unconfirmed: acknowledged data of {count} of its shards may be missing"))
+}
+
+/// Reads a whole backup, and refuses it if it is damaged.
+pub(crate) fn ensure_file_intact(path: &Path) -> Result<(), Failure> {
+    BackupInputs::open(path, None)?.into_ordered().try_for_each(|BackupInput { name, reader }| {
+        ensure_intact(&name, &reader.read(|_| None, |_| true).map_err(|err| read_failure(&name, &err))?)
+    })
 }
 
 fn format_time(ms: u64) -> String {
@@ -244,7 +262,8 @@ fn restore(
         );
     }
     drop(progress);
-    for damage in &lost_files {
+    // The first start saves the intact blocks of a table file.
+    for damage in lost_files.iter().filter(|damage| !FileEntry::new(&damage.name, 0).is_table()) {
         match fs::remove_file(staged_restore.staging_path(&damage.name)) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err.into()),
             _ => {}
@@ -261,6 +280,7 @@ fn restore(
         id_time_max_ms: newest_manifest.id_time_max_ms,
         cluster: newest_manifest.cluster.clone(),
         salvage: needs_repair,
+        from_data_folder: false,
         security_settings,
         parts: newest_manifest.parts.clone(),
     };
@@ -268,7 +288,7 @@ fn restore(
     // Unpacking can take hours, and somebody may have started the node in the meantime.
     running_node::ensure_stopped(paths)?;
     let (settings_file, renamed_paths) = staged_restore.commit(paths)?;
-    print_result(paths, &marker, settings_file, renamed_paths, &lost_files, output)?;
+    print_result(paths, (&newest_manifest, &marker), settings_file, renamed_paths, &lost_files, output)?;
     // A script must not mistake the salvaged part for the whole.
     Ok(if needs_repair || !lost_files.is_empty() { Exit::Incomplete } else { Exit::Success })
 }
@@ -288,21 +308,24 @@ fn missing_security_settings(paths: &TargetPaths, marker: &RestoreMarker, settin
 /// restored under another name, because the usual one was not empty.
 fn print_result(
     paths: &TargetPaths,
-    marker: &RestoreMarker,
+    (manifest, marker): (&Manifest, &RestoreMarker),
     settings_file: Option<PathBuf>,
     renamed_paths: Vec<PathBuf>,
     lost_files: &[Damage],
     output: OutputFormat,
 ) -> Result<(), Failure> {
     let data_dir = paths.data.display().to_string();
-    let mut text = format!("{data_dir} has all data as of {}", format_time(marker.created_at_ms));
+    let extent = if manifest.is_rescue() || !lost_files.is_empty() { "a part of the" } else { "all" };
+    let mut text = format!("{data_dir} has {extent} data as of {}", format_time(marker.created_at_ms));
+    unconfirmed_note(manifest).into_iter().for_each(|note| text += &format!("\n{note}"));
     renamed_paths.iter().for_each(|path| text += &format!("\nrestored under another name: {}", path.display()));
     lost_files.iter().for_each(|damage| text += &format!("\nlost: {damage}"));
     if !marker.parts.is_empty() {
         text += "\nthe first start merges the data of several nodes, which takes longer the more there is";
     }
     if marker.salvage {
-        text += "\nthe first start repairs the database, which takes as long as reading all of it";
+        text +=
+            "\nthe first start copies the readable rows, which needs as much disk space again, and logs what is lost";
     }
     if let Some(settings_file) = &settings_file {
         text += &format!(
@@ -320,8 +343,8 @@ fn print_result(
     text += &format!("\nstart the node: {}", paths.start_command(settings_file.as_deref()));
     let extra_paths: Vec<PathBuf> = settings_file.into_iter().chain(renamed_paths).collect();
     let lost_files: Vec<String> = lost_files.iter().map(|damage| damage.name.clone()).collect();
-    let value =
-        json!({ "data": data_dir, "moment_ms": marker.created_at_ms, "beside": extra_paths, "lost": lost_files });
+    let value = json!({ "data": data_dir, "moment_ms": marker.created_at_ms, "beside": extra_paths, "lost": lost_files,
+        "unconfirmed": manifest.unconfirmed });
     writeln!(io::stdout(), "{}", json::render_line(output, &value, &text, &data_dir))?;
     Ok(())
 }

@@ -18,7 +18,7 @@ use crate::ops::Operation;
 use crate::status_extras::StatusExtras;
 use crate::{
     alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, logs, manager, nodes,
-    ops, plugins, reexec, restore, status, supervisor_unit, systemd, webhooks, why,
+    ops, plugins, reexec, restore, status, supervisor_unit, systemd, verify, webhooks, why,
 };
 
 /// Runs one command. Returns an exit code of the table in `docs/operate.md`.
@@ -60,6 +60,8 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         }
         Command::Backup(args) => return backup::run(args, runtime_dir.as_deref(), node, output, env).await,
         Command::Restore(args) => return restore::run(args, runtime_dir.as_deref(), output, env).await,
+        Command::Verify(args) => return verify::run(args, runtime_dir.as_deref(), node, output, env).await,
+        Command::Salvage(args) => return restore::salvage::run(args, runtime_dir.as_deref(), output, env),
         Command::Import(args) => return import::run(args, runtime_dir.as_deref(), node, output, env).await,
         Command::Plugins => {
             return plugins::list(

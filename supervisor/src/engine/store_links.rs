@@ -53,6 +53,13 @@ fn link_legacy_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> {
 /// `storage.raftDir` was changed.
 fn link_raft_log(config: &Config) -> io::Result<()> {
     let (default_dir, configured) = (config.data_dir.join("raft"), &config.raft_dir);
+    // A first start that failed may have left a link to a wrong folder. If a node has run, the link may lead to a disk
+    // that is not mounted.
+    let cluster_dir = config.data_dir.join("cluster");
+    let has_never_run = !cluster_dir.join("identity").exists() || cluster_dir.join("creating").exists();
+    if has_never_run && default_dir.is_symlink() && !has_store(&default_dir) {
+        fs::remove_file(&default_dir)?;
+    }
     if default_dir == *configured {
         return Ok(());
     }
@@ -61,6 +68,9 @@ fn link_raft_log(config: &Config) -> io::Result<()> {
         if fs::read_link(&default_dir)
             .map_or_else(|err| err.kind() == io::ErrorKind::NotFound, |target| target != *configured)
         {
+            fs::create_dir_all(configured).map_err(|err| {
+                io::Error::new(err.kind(), format!("storage.raftDir {} cannot be created: {err}", configured.display()))
+            })?;
             fs::create_dir_all(&config.data_dir)?;
             ignore_not_found(fs::remove_file(&default_dir))?;
             symlink(configured, &default_dir)?;

@@ -26,8 +26,11 @@ impl EpochFile {
     /// The file exists but does not hold a number. Guessing is not safe, because the cluster would refuse a lower
     /// epoch.
     pub fn read_last(&self) -> io::Result<u64> {
-        match fs::read_to_string(&self.path) {
-            Ok(text) => text.trim().parse::<u64>().map_err(io::Error::other),
+        match fs::read(&self.path) {
+            Ok(text) => String::from_utf8_lossy(&text).trim().parse::<u64>().map_err(|_| {
+                let path = self.path.display();
+                io::Error::other(format!("it is damaged. Write a number above all earlier ones: date +%s > {path}"))
+            }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
             Err(e) => Err(e),
         }

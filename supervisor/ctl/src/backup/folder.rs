@@ -50,7 +50,7 @@ pub(super) fn read_backup_from(file: io::Result<File>, path: &Path) -> Result<Op
     Ok(is_complete.then(|| BackupFile { path: path.to_owned(), bytes, manifest }))
 }
 
-/// Complete backups in a folder, newest first.
+/// Complete backups in a folder, newest first. Those of a rescue do not count, and are never deleted.
 fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
     let is_backup_file = |entry: &fs::DirEntry| {
         entry.file_name().to_str().is_some_and(is_backup_name) && entry.file_type().is_ok_and(|kind| kind.is_file())
@@ -59,6 +59,7 @@ fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
         .flatten()
         .filter(is_backup_file)
         .filter_map(|entry| read_backup(&entry.path()).ok()?)
+        .filter(|backup| !backup.manifest.is_rescue())
         .collect();
     found.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.created_at_ms));
     Ok(found)
@@ -78,6 +79,9 @@ pub(super) fn find_full_backup(path: &Path) -> Result<BackupFile, Failure> {
     }
     let display_path = path.display();
     match read_backup(path) {
+        Ok(Some(backup)) if backup.manifest.is_rescue() => {
+            Err(usage_failure(format!("{display_path} is marked as damaged or unconfirmed: make a new full backup")))
+        }
         Ok(Some(backup)) if backup.manifest.base.is_none() => Ok(backup),
         Ok(Some(_)) => Err(usage_failure(format!(
             "{display_path} is an incremental backup: name the full backup that it is based on"

@@ -55,7 +55,7 @@ async fn only_a_complete_backup_replaces_the_old_file() {
     fs::write(&partial_path, "half").unwrap();
     let completed = receive_into(backup_parts(), &file).await.unwrap();
     assert_eq!(
-        (completed.created_at_ms, completed.bytes, partial_path.exists()),
+        (completed.manifest.created_at_ms, completed.bytes, partial_path.exists()),
         (BACKUP_TIME_MS, fs::metadata(&file).unwrap().len(), false)
     );
     assert!(folder::read_backup(&file).unwrap().is_some());

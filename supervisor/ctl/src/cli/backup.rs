@@ -1,4 +1,4 @@
-//! Command line of `wkctl backup` and `wkctl restore`.
+//! Command line of `wkctl backup`, `restore`, `verify` and `salvage`.
 
 use std::path::PathBuf;
 
@@ -6,8 +6,9 @@ use wk_config::ByteSize;
 
 /// Exit codes of a backup.
 pub(super) const BACKUP_EXIT_CODES: &str = "Exit codes:
-  0   the backup is complete
-  5   the disk is full or broken
+  0   the backup can be restored, and has everything that was acknowledged
+  5   a file of the node is damaged, no quorum confirms its data, or the disk is
+      full. Nothing was written, except with --rescue
   64  the request is not possible
   69  the node does not run
   75  another backup is running
@@ -19,6 +20,24 @@ pub(super) const RESTORE_EXIT_CODES: &str = "Exit codes:
   5   the backup is damaged or truncated, or the disk is full. Nothing was
       changed, except with --salvage, which restores the intact part
   64  the folder is not empty, or this is the wrong backup
+  75  the node is running
+  77  not permitted";
+
+/// Exit codes of a verification.
+pub(super) const VERIFY_EXIT_CODES: &str = "Exit codes:
+  0   all files were read, and are intact
+  1   not all files could be read
+  5   a file is damaged
+  69  the node does not run
+  75  another verification is running
+  77  not permitted: call it as root, or as the user of the node";
+
+/// Exit codes of a salvage.
+pub(super) const SALVAGE_EXIT_CODES: &str = "Exit codes:
+  0   the new folder has all data
+  1   nothing was salvaged
+  5   the new folder has everything readable, and the output says what is missing
+  64  the new folder is not empty
   75  the node is running
   77  not permitted";
 
@@ -40,6 +59,31 @@ pub(crate) struct BackupArgs {
     /// Leave out the programs of plugins and their data
     #[arg(long)]
     pub(crate) no_plugins: bool,
+    /// Write a backup even if files are damaged or no quorum confirms the data; it is marked, and replaces no other
+    #[arg(long)]
+    pub(crate) rescue: bool,
+}
+
+/// Arguments of `wkctl verify`.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct VerifyArgs {
+    /// Maximum read rate per second, to protect the latency of clients; default: 64MB
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    pub(crate) limit: Option<u64>,
+}
+
+/// Arguments of `wkctl salvage`.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct SalvageArgs {
+    /// New data folder; must be empty or missing
+    #[arg(value_name = "NEW_FOLDER", value_hint = clap::ValueHint::DirPath)]
+    pub(crate) to: PathBuf,
+    /// Configuration of the damaged node; default: that of the installed package, else the built-in values
+    #[arg(long, value_name = "FILE", conflicts_with = "data")]
+    pub(crate) config: Option<PathBuf>,
+    /// Data folder of the damaged node, as for `wksupervisor run`
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: Option<PathBuf>,
 }
 
 /// Arguments of `wkctl restore`.

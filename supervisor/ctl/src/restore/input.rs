@@ -35,7 +35,7 @@ impl BackupInput {
         } else {
             Box::new(io::stdin())
         };
-        let reader = Reader::new(input).map_err(|err| read_failure(&name, &err))?;
+        let reader = Reader::new(input).map_err(|err| read_failure(&name, &err))?.with_table_checks();
         Ok(Self { name, reader })
     }
 }

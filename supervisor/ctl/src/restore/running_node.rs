@@ -111,7 +111,7 @@ fn dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// The path without symbolic links, even if its last parts no longer exist.
-fn resolve_symlinks(path: &Path) -> PathBuf {
+pub(super) fn resolve_symlinks(path: &Path) -> PathBuf {
     let existing = path
         .ancestors()
         .find_map(|ancestor| Some(fs::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)));

@@ -73,6 +73,12 @@ impl StagedRestore {
         Ok(staged)
     }
 
+    /// Gives the files to the user of another data folder, if root runs this.
+    pub(super) fn owned_like(mut self, data: &Path) -> Self {
+        self.owner = choose_owner(data);
+        self
+    }
+
     /// Creates a folder and its missing parents.
     fn create_dirs(&mut self, folder: &Path) -> Result<(), Failure> {
         let missing: Vec<PathBuf> = folder.ancestors().take_while(|path| !path.exists()).map(Path::to_owned).collect();

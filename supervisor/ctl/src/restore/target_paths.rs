@@ -44,6 +44,8 @@ pub(super) struct TargetPaths {
     pub(super) has_no_config: bool,
     /// Security settings that the node already has, from its configuration or from variables.
     pub(super) security_settings: Vec<String>,
+    /// `cluster.slotGroupCount`.
+    pub(super) shard_count: u64,
 }
 
 impl TargetPaths {
@@ -111,6 +113,7 @@ impl TargetPaths {
             start_command,
             has_no_config: false,
             security_settings: config.security_settings(),
+            shard_count: config.cluster.slot_group_count.into(),
         }
     }
 

@@ -10,9 +10,14 @@ use super::*;
 const BACKUP_TIME_MS: u64 = 1_700_000_000_123;
 const SST_FILE: &str = "cluster/data/000007.sst";
 
-/// Writes a backup of these files, each with its name as content.
+const TABLE: &[u8] = include_bytes!("../../../../daemons/cluster/testdata/folder/v2/cluster/data/000008.sst");
+
+/// Writes a backup of these files. Each that is no table file has its name as content.
 fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, base: Option<BaseBackup>) -> Manifest {
-    let content = |name: &str| format!("{name} of {created_at_ms}");
+    let content = |name: &str| match FileEntry::new(name, 0).is_table() {
+        true => TABLE.to_vec(),
+        false => format!("{name} of {created_at_ms}").into_bytes(),
+    };
     let files = names.iter().map(|name| FileEntry::new(*name, content(name).len().try_into().unwrap())).collect();
     let cluster = "c".to_owned();
     let manifest = Manifest {
@@ -25,7 +30,7 @@ fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, base: Option<Ba
         ..Manifest::default()
     };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), manifest.clone()).unwrap();
-    names.iter().for_each(|name| writer.write_file(content(name).as_bytes()).unwrap());
+    names.iter().for_each(|name| writer.write_file(content(name).as_slice()).unwrap());
     writer.finish().unwrap();
     manifest
 }
@@ -121,7 +126,7 @@ fn restores_files_to_their_target_folders() {
 /// A backup with this configuration.
 fn write_backup_with_config(path: &Path, config: &str, security_settings: &[&str]) {
     let security_settings = security_settings.iter().map(|setting| (*setting).to_owned()).collect();
-    let files = [(CONFIG_ENTRY, config), (SST_FILE, "rows")];
+    let files = [(CONFIG_ENTRY, config.as_bytes()), (SST_FILE, TABLE)];
     let list = files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect();
     let manifest = Manifest {
         format: FORMAT_VERSION,
@@ -131,7 +136,7 @@ fn write_backup_with_config(path: &Path, config: &str, security_settings: &[&str
         ..Manifest::default()
     };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), manifest).unwrap();
-    files.iter().for_each(|(_, text)| writer.write_file(text.as_bytes()).unwrap());
+    files.iter().for_each(|(_, bytes)| writer.write_file(*bytes).unwrap());
     writer.finish().unwrap();
 }
 
@@ -282,21 +287,37 @@ fn increment_requires_its_own_base() {
 }
 
 #[test]
-fn salvage_skips_damaged_files() {
+fn salvage_keeps_damaged_table_files() {
     let dir = tempfile::tempdir().unwrap();
     let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
     write_backup(&file, &["api/password", SST_FILE], BACKUP_TIME_MS, None);
     let mut archive = fs::read(&file).unwrap();
-    let content = format!("{SST_FILE} of {BACKUP_TIME_MS}");
-    let offset = archive.windows(content.len()).position(|window| window == content.as_bytes()).unwrap();
+    let offset = archive.windows(TABLE.len()).position(|window| window == TABLE).unwrap();
     archive[offset] ^= 1;
     fs::write(&file, archive).unwrap();
     let paths = target_paths(&node);
     let failure = run_restore(&file, None, &paths, false).unwrap_err();
     assert!(failure.message.contains(SST_FILE) && failure.message.contains("--salvage") && !node.exists(), "{failure}");
     assert_eq!(run_restore(&file, None, &paths, true).unwrap(), Exit::Incomplete, "the exit code reports the loss");
-    assert_eq!(list_files(&node), ["data/api/password", "data/cluster/restored"]);
+    assert_eq!(list_files(&node), ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored"]);
     assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().salvage);
+}
+
+/// Release 0.4 copied table files without reading their blocks, so the checksums of the archive match.
+#[test]
+fn check_and_restore_find_a_block_that_was_damaged_before_the_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, mut table) = (dir.path().join("node.tar"), TABLE.to_vec());
+    table[10] ^= 4;
+    let files = vec![FileEntry::new(SST_FILE, table.len() as u64)];
+    let manifest = Manifest { format: FORMAT_VERSION, created_at_ms: BACKUP_TIME_MS, files, ..Manifest::default() };
+    let mut writer = Writer::new(fs::File::create(&file).unwrap(), manifest).unwrap();
+    writer.write_file(table.as_slice()).unwrap();
+    writer.finish().unwrap();
+    let checked = check(BackupInputs::open(&file, None).unwrap(), OutputFormat::Name, &AtomicBool::new(false));
+    for failure in [checked, run_restore(&file, None, &target_paths(dir.path()), false)].map(Result::unwrap_err) {
+        assert!(failure.code == Exit::Incomplete.code() && failure.message.contains(SST_FILE), "{failure}");
+    }
 }
 
 #[test]
@@ -332,7 +353,7 @@ fn check_works_without_target_folder() {
     assert_eq!(run_check(&file).unwrap(), Exit::Success);
     assert!(
         describe_backup("a", &manifest, OutputFormat::Table)
-            .starts_with("a is intact: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z")
+            .starts_with("a is intact: 1K, all that node 0 had at 2023-11-14 22:13:20.123Z")
     );
     fs::write(&other, "text").unwrap();
     assert_eq!(
@@ -347,7 +368,8 @@ fn check_works_without_target_folder() {
 fn parts_reach_the_marker_and_need_space_for_merging() {
     let dir = tempfile::tempdir().unwrap();
     let (file, paths) = (dir.path().join("node.tar"), target_paths(dir.path()));
-    let files = [(SST_FILE, "own rows"), ("cluster/parts/2/000007.sst", "ab"), ("cluster/parts/21/000007.sst", "abc")];
+    let files =
+        [("cluster/data/CURRENT", "own"), ("cluster/parts/2/CURRENT", "ab"), ("cluster/parts/21/CURRENT", "abc")];
     let manifest = Manifest {
         format: FORMAT_WITH_PARTS,
         created_at_ms: BACKUP_TIME_MS,
@@ -361,7 +383,7 @@ fn parts_reach_the_marker_and_need_space_for_merging() {
     let inputs = BackupInputs::open(&file, None).unwrap();
     restore(inputs, &paths, RestoreOptions::default(), OutputFormat::Name, &AtomicBool::new(false)).unwrap();
     assert_eq!(RestoreMarker::read(&paths.data).unwrap().unwrap().parts, manifest.parts);
-    assert!(paths.data.join("cluster/parts/21/000007.sst").exists());
+    assert!(paths.data.join("cluster/parts/21/CURRENT").exists());
     assert!(describe_backup("a", &manifest, OutputFormat::Table).contains("all that the cluster had"));
 
     assert_eq!(merge_bytes(&manifest), 3);

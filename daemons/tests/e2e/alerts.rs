@@ -7,7 +7,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
-const ALERT_EVENT: &str = "node.alert";
+pub(crate) const ALERT_EVENT: &str = "node.alert";
 
 /// Number of times that the problem `key` was reported. `transition` is `began` or `ended`.
 fn alert_count(events: &[Value], transition: &str, key: &str) -> usize {
@@ -19,7 +19,7 @@ fn alert_count(events: &[Value], transition: &str, key: &str) -> usize {
         .count()
 }
 
-fn receiver_config(sink: &WebhookSink) -> String {
+pub(crate) fn receiver_config(sink: &WebhookSink) -> String {
     format!("alerts:\n  after: 1s\n  receivers:\n    - name: ops\n      url: \"{}\"\n", sink.url())
 }
 

@@ -35,7 +35,7 @@ async fn wait_status_contains(node: &Node, needle: &str) -> anyhow::Result<()> {
 }
 
 /// Stores at least one entry of every kind that applications can store.
-async fn populate(api: &Api) -> anyhow::Result<()> {
+pub(crate) async fn populate(api: &Api) -> anyhow::Result<()> {
     api.set_token("ann", "t1", 0).await?;
     api.set_token("ben", "t2", 1).await?;
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
@@ -80,7 +80,7 @@ async fn populate(api: &Api) -> anyhow::Result<()> {
 }
 
 /// Returns the answers about all stored entries, for applications and for operators.
-async fn query_all(api: &Api) -> anyhow::Result<Vec<(String, Value)>> {
+pub(crate) async fn query_all(api: &Api) -> anyhow::Result<Vec<(String, Value)>> {
     let mut responses = Vec::new();
     for path in [
         "/user/systemuids",
@@ -215,8 +215,23 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     assert_same_responses(&node, &before).await
 }
 
+/// Release 0.4 made this backup of four nodes with three copies of each shard.
+#[tokio::test]
+async fn backup_of_format_2_restores_the_shards_of_all_nodes() -> anyhow::Result<()> {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/backup/format-2.tar");
+    let node = Node::start_restored(&[&file], &NodeOptions::default()).await?;
+    node.wkctl_ok(&["restore", "--check", file.to_str().context("a path")?]).await?;
+    let api = node.api().await?;
+    for group in (0..64).map(|n| format!("g{n}")) {
+        let text = |n| json!(STANDARD.encode(format!(r#"{{"type": 1, "content": "{group} \u7b2c{n}\u6761"}}"#)));
+        let history = api.history("ann", &group, 2).await?;
+        ensure!(history.iter().map(|message| message["payload"].clone()).eq((0..10).map(text)), "{history:?}");
+    }
+    Ok(())
+}
+
 /// Returns the backups in a folder, sorted by name.
-fn list_backups(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn list_backups(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
     files.sort();

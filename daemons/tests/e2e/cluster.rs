@@ -14,6 +14,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::shards::wait_spread;
 
 mod auto_ids;
+mod repair;
 mod rolling;
 mod spread;
 mod stress;

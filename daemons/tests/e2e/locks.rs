@@ -97,6 +97,10 @@ async fn restore_frees_locks_and_skips_numbers() -> anyhow::Result<()> {
     let number = try_acquire(&restored_api, "job", "bob", DAY).await?.context("the lock is still held")?;
     ensure!(number > after_backup && number < (1 << 53), "{number}");
     ensure!(serving_lock(&restored_api).await?.1 > serving_lock(&api).await?.1);
+
+    let again = Node::start_restored(&[&backup], &NodeOptions::default()).await?;
+    let next = try_acquire(&again.api().await?, "job", "cat", DAY).await?.context("the lock is still held")?;
+    ensure!(next > number && next < (1 << 53), "the same backup gave {number}, and then {next}");
     Ok(())
 }
 

@@ -16,6 +16,7 @@ mod cluster;
 mod conversation_members;
 mod conversations;
 mod crash;
+mod damage;
 mod datasource;
 mod doc_examples;
 mod edits;

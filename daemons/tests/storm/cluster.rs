@@ -62,6 +62,7 @@ const FAULTS: [Fault; 24] = [
 /// Faults for the run with the settings of the original server. Kills are enough here, because tests with a single node
 /// cover the rest.
 const NODE_KILLS: [Fault; NODE_COUNT] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
+const DAMAGES: [Fault; 3] = [Fault::DamageServingNode, Fault::DamageFollowerLog, Fault::DamageFollower];
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
 const ACK_GAP_MS_MAX: u64 = 5_000;
 /// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that the
@@ -83,6 +84,10 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
 /// Kills each node once under load.
 pub(crate) async fn run_with_original_config(run: &ScenarioRun) -> anyhow::Result<()> {
     run_faults(run, ConfigStyle::OriginalCompose, &NODE_KILLS).await
+}
+
+pub(crate) async fn run_with_damaged_files(run: &ScenarioRun) -> anyhow::Result<()> {
+    run_faults(run, ConfigStyle::FrequentScrub, &DAMAGES).await
 }
 
 /// Three copies survive the loss of only one node, so the faults that hit several nodes are left out.
@@ -207,9 +212,7 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
     // node is killed only once there, and has its shards until then.
     let serving = match cluster.config_style {
         ConfigStyle::OriginalCompose => cluster.wait_in_sync().await?,
-        ConfigStyle::Documented | ConfigStyle::NineNodes | ConfigStyle::ThreeCopies => {
-            cluster.wait_shards_spread().await?
-        }
+        _ => cluster.wait_shards_spread().await?,
     };
     // Earlier faults have driven the clients to the nodes that stayed up. If the fault hit the only node with clients,
     // the pause would be their own timeout, and no client would show that the other nodes keep working.

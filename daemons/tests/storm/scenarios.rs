@@ -192,6 +192,11 @@ impl ScenarioRun {
         crate::cluster::run_with_original_config(self).await
     }
 
+    /// Damages files of one node of three, which has to find that and repair itself.
+    pub(crate) async fn damage(&self) -> anyhow::Result<()> {
+        crate::cluster::run_with_damaged_files(self).await
+    }
+
     /// Runs the faults of `nodes` on five nodes that keep three copies of the messages.
     pub(crate) async fn copies(&self) -> anyhow::Result<()> {
         crate::cluster::run_with_three_copies(self).await

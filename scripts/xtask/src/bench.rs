@@ -19,6 +19,7 @@ mod plugins;
 mod procfs;
 mod reexec;
 mod report;
+mod scrub;
 mod search;
 mod startup;
 
@@ -82,7 +83,13 @@ enum Benchmark {
     #[command(name = "exchange")]
     Reexec,
     /// Cold start to ready: empty, and with 1,000,000 messages in 10,000 channels after a clean stop
-    Start,
+    Start {
+        /// Folder with the programs of another build, to be measured alternately with this build
+        #[arg(long = "against", value_name = "DIR")]
+        baseline: Option<PathBuf>,
+    },
+    /// Latency of SENDACK with and without a scrub of 1,000,000 messages
+    Scrub,
     /// 1,024 slot groups: start, idle CPU, memory
     Groups,
     /// CPU time of `/conversation/sync` for different numbers of conversations
@@ -153,7 +160,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Echo => bench.run_workload("echo", &messages::Workload::ECHO),
         Benchmark::Idle => bench.idle(),
         Benchmark::Reexec => bench.reexec(),
-        Benchmark::Start => bench.startup(),
+        Benchmark::Start { baseline } => bench.startup(baseline.as_deref()),
+        Benchmark::Scrub => bench.scrub(),
         Benchmark::Groups => bench.groups(),
         Benchmark::Conversations => bench.conversations(),
         Benchmark::AppLaunch { original } => bench.app_launch(original.as_deref()),
@@ -184,7 +192,7 @@ impl Bench {
         self.run_workload("fanout", &messages::Workload::FANOUT)?;
         self.run_workload("echo", &messages::Workload::ECHO)?;
         self.idle()?;
-        self.startup()?;
+        self.startup(None)?;
         self.groups()
     }
 

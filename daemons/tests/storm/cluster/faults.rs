@@ -1,12 +1,15 @@
 //! Faults in a cluster, and the recovery from them. One node serves, and the others are followers. Faults of followers
 //! hit the first three nodes, which have the clients.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
+use wk_testkit::damage::{FileFault, damage_table};
 use wk_testkit::node::Node;
 use wk_testkit::shards::{HomeCounts, wait_home_counts};
+use wk_testkit::wait_until;
 
 use crate::cluster::harness::{NODE_COUNT, TestCluster, machine_number, node_id};
 use crate::recorder::Recorder;
@@ -66,6 +69,12 @@ pub(super) enum Fault {
     KillFollower,
     /// Kills all processes of both other nodes with SIGKILL.
     KillBothFollowers,
+    /// Flips a bit in the messages of the node that serves.
+    DamageServingNode,
+    /// Flips a bit in the messages of another node.
+    DamageFollower,
+    /// Kills another node, and starts it again with a raft log that cannot be opened.
+    DamageFollowerLog,
 }
 
 impl Fault {
@@ -91,6 +100,9 @@ impl Fault {
             Self::KillNode(node) => format!("kill node {}", node_id(node)),
             Self::KillFollower => "kill a follower".into(),
             Self::KillBothFollowers => "kill both followers".into(),
+            Self::DamageServingNode => "damage the serving node's messages".into(),
+            Self::DamageFollower => "damage a follower's messages".into(),
+            Self::DamageFollowerLog => "damage a follower's raft log".into(),
         }
     }
 
@@ -98,7 +110,12 @@ impl Fault {
     pub(super) fn causes_failover(self, serving: usize) -> bool {
         match self {
             Self::KillNode(node) => node == serving,
-            Self::KillServingNode | Self::HangServingNode | Self::Drain | Self::PowerCut | Self::DiskRollback => true,
+            Self::KillServingNode
+            | Self::HangServingNode
+            | Self::Drain
+            | Self::PowerCut
+            | Self::DiskRollback
+            | Self::DamageServingNode => true,
             // A node counts as down after 2 s without an answer.
             Self::Partition(seconds) | Self::OneWayPartition(seconds) => seconds > 4,
             // The killed process may be back in time.
@@ -113,6 +130,8 @@ impl Fault {
             | Self::CutFollowerLink
             | Self::PartitionFollower(_)
             | Self::ChangeAddress
+            | Self::DamageFollower
+            | Self::DamageFollowerLog
             | Self::Scale => false,
         }
     }
@@ -135,6 +154,8 @@ impl Fault {
             | Self::HangFollower
             | Self::KillFollowerClusterDaemon
             | Self::PartitionFollower(_)
+            | Self::DamageFollower
+            | Self::DamageFollowerLog
             | Self::ChangeAddress => node == (serving + 1) % NODE_COUNT,
             // The node hands its work over, and keeps its clients.
             Self::Drain | Self::Scale => false,
@@ -185,6 +206,13 @@ impl TestCluster {
             }
             Fault::KillNode(node) => self.nodes[node].kill_all().await,
             Fault::KillFollower => self.nodes[followers[0]].kill_all().await,
+            Fault::DamageServingNode => self.damage_messages(serving).await,
+            Fault::DamageFollower => self.damage_messages(followers[0]).await,
+            Fault::DamageFollowerLog => {
+                self.nodes[followers[0]].kill_all().await?;
+                FileFault::Halve.apply(&self.nodes[followers[0]].dir().join("data/raft/CURRENT"))?;
+                self.nodes[followers[0]].respawn()
+            }
             Fault::KillBothFollowers => {
                 for follower in followers {
                     self.nodes[follower].kill_all().await?;
@@ -199,6 +227,23 @@ impl TestCluster {
                 self.nodes[followers[0]].respawn()
             }
         }
+    }
+
+    /// Flips a bit in a table file of a running node, and waits until the node restarts to replace its data.
+    async fn damage_messages(&self, node: usize) -> anyhow::Result<()> {
+        let (node, mut damaged) = (&self.nodes[node], None::<PathBuf>);
+        let generation = node.instance("cluster@0").await?.generation;
+        wait_until("a repair", async || {
+            if node.instance("cluster@0").await?.generation > generation {
+                return Ok(Some(()));
+            }
+            // There may be no file yet, or a compaction has read it just before.
+            if !damaged.as_ref().is_some_and(|file| file.exists()) {
+                damaged = damage_table(&node.dir().join("data/cluster/data"), "msg").ok();
+            }
+            Ok(None)
+        })
+        .await
     }
 
     /// Drops or passes the packets from one node to all others.
@@ -268,6 +313,8 @@ impl TestCluster {
             | Fault::PartitionFollower(_)
             | Fault::OneWayPartition(_)
             | Fault::ChangeAddress => Ok(()),
+            // The node repairs itself.
+            Fault::DamageServingNode | Fault::DamageFollower | Fault::DamageFollowerLog => Ok(()),
             Fault::Drain => self.run_nodes_command(self.wait_failover(serving).await?, "resume", serving).await,
             Fault::Scale => self.scale(serving, 1).await,
             Fault::KillNode(node) => self.nodes[node].respawn(),

@@ -76,6 +76,8 @@ pub(super) struct TestCluster {
 pub(super) enum ConfigStyle {
     /// Settings of `docs/cluster.md`.
     Documented,
+    /// Settings of `docs/cluster.md`, with a flush and a scrub every few seconds.
+    FrequentScrub,
     /// Settings of the original's compose file.
     OriginalCompose,
     /// Settings of `docs/cluster.md`, for a cluster that grows to nine nodes.
@@ -88,7 +90,7 @@ impl ConfigStyle {
     /// Largest number of nodes.
     pub(super) fn machine_count(self) -> usize {
         match self {
-            Self::Documented | Self::OriginalCompose => NODE_COUNT,
+            Self::Documented | Self::FrequentScrub | Self::OriginalCompose => NODE_COUNT,
             Self::ThreeCopies => 5,
             Self::NineNodes => 9,
         }
@@ -96,7 +98,7 @@ impl ConfigStyle {
 
     fn shard_count(self) -> u64 {
         match self {
-            Self::Documented => 4,
+            Self::Documented | Self::FrequentScrub => 4,
             Self::ThreeCopies => 5,
             Self::OriginalCompose | Self::NineNodes => 16,
         }
@@ -118,8 +120,8 @@ impl TestCluster {
         let (folder, addresses) =
             (Node::create_dir()?, (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
         let proxy = match config_style {
-            ConfigStyle::Documented | ConfigStyle::NineNodes | ConfigStyle::ThreeCopies => None,
             ConfigStyle::OriginalCompose => Some(Proxy::start(network.host_ip(), &addresses).await?),
+            _ => None,
         };
         let host_lines = (0..NODE_COUNT)
             .map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n))))
@@ -171,11 +173,11 @@ impl TestCluster {
         let n = self.nodes.len();
         let machine = self.network.machine(machine_number(n));
         let (machine, env) = match self.config_style {
-            ConfigStyle::Documented | ConfigStyle::NineNodes | ConfigStyle::ThreeCopies => (machine, Vec::new()),
             ConfigStyle::OriginalCompose => (
                 Machine { hosts_file: Some(self.proxy_and_dir.1.path().join(HOSTS_FILE)), ..machine },
                 compose_setup::node_env(machine_number(n), self.network.host_ip()),
             ),
+            _ => (machine, Vec::new()),
         };
         let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let folder = self
@@ -428,9 +430,10 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
 
 /// Returns the part of the configuration that concerns the cluster. The original's settings are environment variables.
 fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> String {
-    let raft = match config_style {
+    let tuning = match config_style {
         ConfigStyle::OriginalCompose => return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}"),
         ConfigStyle::Documented | ConfigStyle::ThreeCopies => "",
+        ConfigStyle::FrequentScrub => "storage: {flushEvery: 5s, scrubEvery: 2s}\n",
         ConfigStyle::NineNodes => SLOW_RAFT_CONFIG,
     };
     let peer = |n: usize| format!("{}@{}:{PEER_PORT}", node_id(n), node_ip(network, n));
@@ -440,7 +443,7 @@ fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> Str
         format!("seed: {}", peer(0))
     };
     format!(
-        "mode: test\n{raft}cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  \
+        "mode: test\n{tuning}cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  \
          slotGroupCount: {}\n  {peers}",
         node_id(n),
         node_ip(network, n),

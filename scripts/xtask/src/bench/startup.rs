@@ -11,7 +11,7 @@ use super::Bench;
 use super::messages::{STARTUP_MESSAGES, Workload};
 use super::node::BenchNode;
 use super::procfs::{memory_bytes, total_cpu_ns};
-use super::report::{as_f64, round};
+use super::report::{Series, as_f64, round};
 use crate::steps::spinner;
 
 /// Slot groups of the benchmark `groups`.
@@ -54,28 +54,47 @@ impl Bench {
     }
 
     /// Time from a cold start to ready: of an empty node, and of one with many messages after a clean stop.
-    pub(super) fn startup(&self) -> anyhow::Result<()> {
-        self.run_series("start-empty", |_| self.with_node("start", &self.config, |node| Ok(startup_report(node))))?;
+    pub(super) fn startup(&self, baseline: Option<&Path>) -> anyhow::Result<()> {
+        self.run_in_turns("start-empty", baseline, |bin_dir| {
+            let start = |dir: &Path| BenchNode::start(bin_dir, dir, &self.config);
+            self.with_custom_node("start", |node| Ok(startup_report(node)), start)
+        })?;
         let dir = self.data_dir("start-full");
-        let outcome = self.startup_with_data(&dir);
+        let outcome = self.start_populated(&dir).and_then(BenchNode::stop).and_then(|()| {
+            self.run_in_turns("start-full", baseline, |bin_dir| {
+                let node = BenchNode::start(bin_dir, &dir, &self.config)?;
+                let line = startup_report(&node);
+                node.stop().map(|()| line)
+            })
+        });
         remove_dir(&dir)?;
         outcome
     }
 
-    fn startup_with_data(&self, dir: &Path) -> anyhow::Result<()> {
+    /// Like [`Self::run_series`], alternately with the programs of this build and those in `baseline`.
+    fn run_in_turns(
+        &self,
+        name: &str,
+        baseline: Option<&Path>,
+        run: impl Fn(&Path) -> anyhow::Result<Value>,
+    ) -> anyhow::Result<()> {
+        let mut builds = vec![(self.bin_dir.as_path(), Series::new(name))];
+        builds.extend(baseline.map(|bin_dir| (bin_dir, Series::new(&format!("{name}-against")))));
+        for _ in 0..self.runs {
+            builds.iter_mut().try_for_each(|(bin_dir, series)| series.add(run(bin_dir)?))?;
+        }
+        builds.into_iter().try_for_each(|(_, series)| series.finish().map(drop))
+    }
+
+    /// Starts a new node, and stores [`STARTUP_MESSAGES`] in it.
+    pub(super) fn start_populated(&self, dir: &Path) -> anyhow::Result<BenchNode> {
         let node = BenchNode::start(&self.bin_dir, dir, &self.config)?;
         let progress = spinner(&format!("store {STARTUP_MESSAGES} messages"));
         let report = self.run_load(&node, &Workload::POPULATE, "full")?;
         progress.finish_and_clear();
         let stored = report.get("messages").and_then(Value::as_u64).unwrap_or(0);
         ensure!(stored >= STARTUP_MESSAGES, "only {stored} messages were stored");
-        node.stop()?;
-        self.run_series("start-full", |_| {
-            let node = BenchNode::start(&self.bin_dir, dir, &self.config)?;
-            let line = startup_report(&node);
-            node.stop()?;
-            Ok(line)
-        })
+        Ok(node)
     }
 
     /// Measures starts with 1,024 slot groups. The first start creates the groups, and is marked as `fresh` in the

@@ -58,7 +58,8 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     let node = |id: u32| reply.nodes.iter().find(|node| node.id == id);
     let is_intact = |id: u32| node(id).is_some_and(|node| is_reachable(node) && node.lacks.is_empty());
     // A node with a full disk cannot store further messages, so it does not count.
-    let is_writable = |id: u32| is_intact(id) && node(id).is_some_and(|node| node.cannot_store.is_empty());
+    let is_writable =
+        |id: u32| is_intact(id) && node(id).is_some_and(|node| node.cannot_store.is_empty() && node.damaged.is_empty());
     let quorum_of = |voters: &[u32]| voters.len() / 2 + 1;
     let margin = |voters: &[u32]| {
         let count = |counts: &dyn Fn(u32) -> bool| voters.iter().filter(|id| counts(**id)).count();

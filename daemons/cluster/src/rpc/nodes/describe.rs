@@ -136,7 +136,10 @@ pub(super) fn node_state(
     let copies = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
     // Until the node is complete, it cannot replace the serving node.
     let is_synced = member.is_synced && groups_without_vote == 0 && reported.groups_lacking == 0;
-    if !is_synced && blockers.is_empty() && reported.damaged.is_empty() {
+    if !reported.damaged.is_empty() {
+        // The damage is their cause, and is reported with its remedy.
+        blockers.clear();
+    } else if !is_synced && blockers.is_empty() {
         blockers.push(if member.is_synced {
             "is becoming a voter".to_owned()
         } else {

@@ -140,7 +140,8 @@ async fn damaged_read_is_a_server_error_and_is_reported_everywhere() -> anyhow::
     }
     wait_metric(&node, "wk_cluster_damaged_files{", |line| line.contains(name) && line.ends_with(" 1")).await?;
     // An alert has the text of the manager.
-    let is_reported = |event: &Value| event["text"].as_str().is_some_and(|t| t.contains(name) && t.contains("salvage"));
+    let parts = ["Stored data are damaged", name, "wkctl salvage"];
+    let is_reported = |event: &Value| parts.iter().all(|part| event["text"].to_string().contains(part));
     sink.wait_events(ALERT_EVENT, |events| events.iter().any(is_reported)).await?;
     for group in GROUPS {
         ensure!(send(&api, group, MESSAGES_PER_GROUP + 1).await? == 200, "intact blocks are enough for {group}");

@@ -101,6 +101,10 @@ fn daemon_of(instance: &InstanceStatus) -> Option<Daemon> {
 pub fn describe(t: Lang, instance: &InstanceStatus) -> ProcessProblem {
     let (is_refusing, reported_reason) = (instance.state() == State::Degraded, t.translate(&instance.why));
     let (effect, text) = match daemon_of(instance) {
+        // Most requests still work then.
+        Some(Daemon::Cluster) if is_refusing && instance.why.contains(" is damaged") => {
+            (t.effect_damaged(), &*reported_reason)
+        }
         Some(Daemon::Cluster) if is_refusing => (t.effect_refusing(), &*reported_reason),
         Some(Daemon::Cluster) | None => (t.effect_cluster(), t.effect_cluster_text()),
         Some(Daemon::Gateway) => (t.effect_gateway(), t.effect_gateway_text()),

@@ -53,6 +53,7 @@ texts! {
          are told to retry.",
         "客户端保持连接。恢复后消息会被存储并应答；超过 5 秒则提示重发。";
     effect_refusing = "Messages are refused", "消息被拒绝";
+    effect_damaged = "Stored data are damaged", "存储的数据已损坏";
     effect_gateway = "Clients are not connected", "客户端无法连接";
     effect_gateway_text = "They reconnect automatically. Messages to them are stored in the meantime.",
         "客户端会自动重试，期间发给他们的消息会被存储。";

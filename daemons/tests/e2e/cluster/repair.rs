@@ -25,6 +25,17 @@ async fn start_filled() -> anyhow::Result<[Node; 3]> {
     Ok(nodes)
 }
 
+/// Waits until a node returns all messages. Requests may fail meanwhile, because a failover restarts the api, but no
+/// response may lack a message.
+async fn wait_all_messages(node: &Node) -> anyhow::Result<()> {
+    let api = node.api().await?;
+    poll_until("all messages", async || match count_unreadable(&api).await {
+        Err(err) if err.to_string().contains("silently lacks") => Err(err),
+        count => Ok(count.is_ok_and(|count| count == 0)),
+    })
+    .await
+}
+
 /// Waits until all nodes are in sync, and checks that each has all messages in intact files.
 async fn wait_repaired(nodes: &[Node; 3]) -> anyhow::Result<()> {
     poll_until("three intact replicas", async || {
@@ -41,7 +52,7 @@ async fn wait_repaired(nodes: &[Node; 3]) -> anyhow::Result<()> {
     wait_spread(&nodes[0], &[1001, 1002, 1003], SHARD_COUNT).await?;
     for node in nodes {
         node.wkctl_ok(&["verify"]).await?;
-        ensure!(count_unreadable(&node.api().await?).await? == 0);
+        wait_all_messages(node).await?;
     }
     Ok(())
 }
@@ -62,12 +73,7 @@ async fn damaged_node_fetches_its_replicas_again() -> anyhow::Result<()> {
         // The serving node, while it runs. Reads through it are answered by the others.
         damage_table(&state_folder(&nodes[0]), "msg")?;
         find_damage(&nodes[0]).await?;
-        let api = nodes[0].api().await?;
-        poll_until("all messages", async || match count_unreadable(&api).await {
-            Err(err) if err.to_string().starts_with("503") => Ok(false),
-            count => count.map(|count| count == 0),
-        })
-        .await?;
+        wait_all_messages(&nodes[0]).await?;
         wait_repaired(&nodes).await.context("a table file")?;
 
         for (index, file) in [(1, "data/cluster/data/CURRENT"), (2, "data/raft/CURRENT")] {
@@ -111,9 +117,10 @@ async fn check_damaged_while_running(nodes: &mut [Node; 3]) -> anyhow::Result<()
     wait_spread(&nodes[0], &[1001], SHARD_COUNT).await?;
     for (node, other) in [(&nodes[1], 1003), (&nodes[2], 1002)] {
         wait_repair_blocked(node, &format!("no healthy quorum without node {other}.")).await?;
-        ensure!(count_unreadable(&node.api().await?).await? == 0, "the healthy node answers");
+        wait_all_messages(node).await.context("the healthy node answers")?;
     }
-    nodes[1].api().await?.create_group("g", &["ann"]).await?;
+    let api = nodes[1].api().await?;
+    poll_until("a new group", async || Ok(api.create_group("g", &["ann"]).await.is_ok())).await?;
     send_during_failover(&nodes[2], "b25l").await?;
     let listed = list_nodes(&nodes[0]).await?;
     ensure!(listed.iter().all(|node| node["state"] == if node["id"] == 1001 { "up" } else { "damaged" }), "{listed:?}");

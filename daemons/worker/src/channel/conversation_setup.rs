@@ -120,10 +120,15 @@ impl ChannelWorker {
     /// Queries the conversations of a channel that has a message to store, once for each version of its users' rows.
     pub(super) fn query_conversations(&mut self, index: usize) {
         let Some(channel) = self.channels.get_mut(index) else { return };
+        // Until the system accounts are loaded, anybody may be one. An extra conversation is better than a hidden chat.
+        let is_system_account = |uid: &str| self.system_uids.as_ref().is_none_or(|uids| uids.contains(uid));
+        let skips_allowlist =
+            self.rules.person_allowlist_disabled || rules::has_system_account(&channel.key.id, is_system_account);
         let row_version_sum = match channel.key.kind {
             ChannelType::PERSON | ChannelType::AGENT | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS => {
                 let participants = strip_cmd_suffix(&channel.key.id).split(['@', '|']);
-                participants.fold(0_u32, |sum, uid| sum.wrapping_add(self.row_versions.get(uid)))
+                // The sum also changes when a user becomes a system account.
+                participants.fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(self.row_versions.get(uid)))
             }
             _ => 0,
         };
@@ -132,7 +137,7 @@ impl ChannelWorker {
             ConversationState::Ready(cached_sum) if cached_sum == row_version_sum => return,
             ConversationState::Ready(_) | ConversationState::Unknown => {}
         }
-        let uids = rules::participants(channel.key.kind, &channel.key.id, self.rules.person_allowlist_disabled);
+        let uids = rules::participants(channel.key.kind, &channel.key.id, skips_allowlist);
         if uids.is_empty() {
             channel.conversation_state = ConversationState::Ready(row_version_sum);
             return;

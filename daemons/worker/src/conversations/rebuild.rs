@@ -231,6 +231,12 @@ impl<C: ClusterClient> RebuildJob<C> {
             .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs))
             .collect();
         if !self.person_allowlist_disabled {
+            let list = pb::ListKey { list: List::SystemUids.into(), channel: Some(pb::ChannelRef::default()) };
+            let system_uids: BTreeSet<String> = read_members(self.pending_updates.cluster(), list)
+                .await
+                .map_err(|err| to_status(&err))?
+                .into_iter()
+                .collect();
             let result = self
                 .pending_updates
                 .cluster()
@@ -238,7 +244,9 @@ impl<C: ClusterClient> RebuildJob<C> {
                 .await;
             let mut responses = result.map_err(|err| to_status(&err))?.into_iter();
             expected.retain_mut(|expected| {
-                if responses.next().is_none_or(|response| response.number == 0) {
+                if responses.next().is_none_or(|response| response.number == 0)
+                    && !rules::has_system_account(&expected.channel.id, |uid| system_uids.contains(uid))
+                {
                     expected.kinds = if expected.kinds == Kinds::Chat { Kinds::Unspecified } else { Kinds::Commands };
                 }
                 expected.kinds != Kinds::Unspecified

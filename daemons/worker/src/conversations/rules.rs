@@ -6,7 +6,9 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{How, Kinds, List};
 use wk_types::ChannelType;
-use wk_types::channel::{CMD_SUFFIX, Recipients, SYSTEM_UID, person_channel_id, recipients, strip_cmd_suffix};
+use wk_types::channel::{
+    CMD_SUFFIX, Recipients, SYSTEM_UID, person_channel_id, recipients, split_person_id, strip_cmd_suffix,
+};
 
 /// Kinds of conversations that the members of a channel have. Live channels have none. Data channels have no
 /// conversation for commands, as in the original server.
@@ -115,12 +117,12 @@ pub fn conversation_command(
 }
 
 /// Users who get their conversation with the first message of a channel, because they are on no member list. For a
-/// command channel, `id` includes the suffix.
-pub fn participants(channel_type: ChannelType, id: &str, person_allowlist_disabled: bool) -> SmallVec<[&str; 2]> {
+/// command channel, `id` includes the suffix. `skips_allowlist`: a personal chat needs no entry in an allow list.
+pub fn participants(channel_type: ChannelType, id: &str, skips_allowlist: bool) -> SmallVec<[&str; 2]> {
     let is_command = id.ends_with(CMD_SUFFIX);
     let creates = match channel_type {
         // If allow lists of users are checked, their entries create the conversations.
-        ChannelType::PERSON => is_command || person_allowlist_disabled,
+        ChannelType::PERSON => is_command || skips_allowlist,
         // COMPAT: a chat with an agent begins when it is first read. Only members have the chat of a visitors channel.
         ChannelType::AGENT | ChannelType::VISITORS => is_command,
         ChannelType::CUSTOMER_SERVICE => true,
@@ -132,6 +134,12 @@ pub fn participants(channel_type: ChannelType, id: &str, person_allowlist_disabl
         Recipients::Members(participant) => participant.into_iter().collect(),
     };
     uids.into_iter().filter(|uid| !uid.is_empty() && *uid != SYSTEM_UID).collect()
+}
+
+/// Whether a user of a personal chat is an account of `/user/systemuids_add`. Such a chat needs no entry in an allow
+/// list.
+pub fn has_system_account(id: &str, is_system_account: impl Fn(&str) -> bool) -> bool {
+    split_person_id(id).is_some_and(|(a, b)| ![a, b].contains(&SYSTEM_UID) && [a, b].into_iter().any(is_system_account))
 }
 
 /// Kind of the conversations to which messages of this channel belong. Commands have a channel of their own.

@@ -103,5 +103,6 @@ mod error;
 pub mod events;
 mod locks;
 mod restrictions;
+pub mod search_plugin;
 
 pub use bindings::Binding;

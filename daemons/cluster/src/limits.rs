@@ -111,6 +111,11 @@ pub const SEARCH_ROWS_MAX: usize = 10_000;
 pub const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a text search responds with the hits that it has.
 pub const TEXT_SEARCH_TIME_LIMIT: Duration = Duration::from_secs(1);
+/// Time after which a text search leaves its thread to the next one.
+pub const TEXT_SEARCH_SLICE: Duration = Duration::from_millis(2);
+/// Maximum number of text searches that wait for another slice. It bounds their memory, and the wait of a new search.
+/// Further ones respond after their first slice with messages.
+pub const TEXT_SEARCHES_PAUSED_MAX: usize = 32;
 /// Maximum size of the messages in the response to a text search, and of those that it buffers. Unit: bytes.
 pub const TEXT_SEARCH_REPLY_BYTES_MAX: usize = 4 << 20;
 /// A text search skips messages with a larger payload. Unit: bytes.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::task::Poll;
 use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
@@ -11,7 +12,8 @@ use tokio::sync::oneshot;
 use crate::error::Refusal;
 use crate::limits::READER_QUEUE_MAX;
 
-type Job = Box<dyn FnOnce() + Send>;
+/// Runs one slice of a job. `Pending`: it needs another one.
+type Job = Box<dyn FnMut() -> Poll<()> + Send>;
 
 /// Difference in priority between slow readers and the rest of the process. Unit: steps of `nice`.
 const NICE_INCREMENT: i32 = 10;
@@ -112,6 +114,20 @@ impl ReadPool {
     /// # Errors
     /// The queue is full. Nothing was queued.
     pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), Refusal> {
+        let mut job = Some(job);
+        self.submit_sliced(move || {
+            if let Some(job) = job.take() {
+                job();
+            }
+            Poll::Ready(())
+        })
+    }
+
+    /// Queues a job that takes turns with the others: whenever it returns `Pending`, it goes to the end of the queue.
+    ///
+    /// # Errors
+    /// The queue is full. Nothing was queued.
+    pub fn submit_sliced(&self, job: impl FnMut() -> Poll<()> + Send + 'static) -> Result<(), Refusal> {
         let mut queue = self.shared.queue.lock();
         if queue.jobs.len() >= READER_QUEUE_MAX || queue.closing {
             return Err(Refusal::overloaded("too many reads wait"));
@@ -146,7 +162,7 @@ impl Shared {
     fn run(&self) {
         loop {
             let mut queue = self.queue.lock();
-            let job = loop {
+            let mut job = loop {
                 if let Some(job) = queue.jobs.pop_front() {
                     break job;
                 }
@@ -156,7 +172,9 @@ impl Shared {
                 self.has_work.wait(&mut queue);
             };
             drop(queue);
-            job();
+            if job().is_pending() {
+                self.queue.lock().jobs.push_back(job);
+            }
         }
     }
 }
@@ -182,5 +200,17 @@ mod tests {
         while pool.read(|| Ok(())).await.is_err() {
             tokio::task::yield_now().await;
         }
+    }
+
+    #[tokio::test]
+    async fn short_job_overtakes_sliced_ones() {
+        let (pool, is_done) = (ReadPool::start(1, Priority::Low).unwrap(), Arc::new(Mutex::new(false)));
+        for _ in 0..4 {
+            let is_done = Arc::clone(&is_done);
+            pool.submit_sliced(move || if *is_done.lock() { Poll::Ready(()) } else { Poll::Pending }).unwrap();
+        }
+        assert_eq!(pool.read(|| Ok(7)).await, Ok(7));
+        assert_eq!(Arc::strong_count(&is_done), 5, "the sliced jobs continue");
+        *is_done.lock() = true;
     }
 }

@@ -1,7 +1,6 @@
 // The search field of one user, with its results (`POST /message/search`). Texts are set as text, never as HTML.
 
 import { createElement } from './dom.js';
-import { excerpt } from './highlight.js';
 import { names, searchTexts } from './texts.js';
 
 /** The search starts when the user has not typed for this time. */
@@ -43,8 +42,8 @@ export class Search {
     this.#more.hidden = true;
     this.#status.textContent = searchTexts.searching;
     try {
-      const { hits, nextCursor, searchedUntil } = await this.#user.search({ text, cursor }, { signal, onRetry });
-      this.#list.append(...hits.map((hit) => this.#renderHit(hit, text)));
+      const { hits, nextCursor, searchedUntil } = await this.#user.search({ text, cursor, include_excerpts: 1 }, { signal, onRetry });
+      this.#list.append(...hits.map((hit) => this.#renderHit(hit)));
       // A page may be empty and still have a cursor, if the time of the request was up.
       this.#more.hidden = !nextCursor;
       this.#more.onclick = () => this.#loadPage(text, nextCursor);
@@ -54,10 +53,11 @@ export class Search {
     }
   }
 
-  #renderHit(hit, query) {
-    const { key, sender, time, text } = hit;
+  #renderHit(hit) {
+    const { key, sender, time, excerpts } = hit;
     const heading = createElement('small', {}, createElement('b', { textContent: names[key] }), ` · ${searchTexts.from(names[sender] ?? sender)} · ${dateTime.format(time * 1000)}`);
-    const parts = excerpt(text, query).map((part) => part.isMatch ? createElement('mark', { textContent: part.text }) : part.text);
+    const toNode = (part) => part.is_match ? createElement('mark', { textContent: part.text }) : part.text;
+    const parts = excerpts.flatMap((excerpt) => [' · ', ...excerpt.map(toNode)]).slice(1);
     return createElement('li', {}, createElement('button', { onclick: () => this.#onOpen(hit) }, heading, createElement('bdi', {}, ...parts)));
   }
 }

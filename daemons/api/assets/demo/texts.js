@@ -21,7 +21,7 @@ export const hints = {
 export const searchTexts = {
   searching: localize('Searching …', '正在搜索……'),
   busy: localize('The server is busy. Trying again …', '服务器繁忙，正在重试……'),
-  limits: localize('Enter at most 8 words and 256 bytes.', '最多输入 8 个词、256 字节（约 85 个汉字）。'),
+  limits: localize('This text is too long. Search for a part of it.', '内容过长，请只搜索其中一部分。'),
   failed: localize('The search failed. Please try again.', '搜索失败，请重试。'),
   from: (name) => localize(`from ${name}`, `来自 ${name}`),
   until: (time) => localize(`Searched back to ${time}`, `已搜索至 ${time}`),

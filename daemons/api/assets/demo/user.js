@@ -193,10 +193,9 @@ export class User {
   /** Returns one page of matching messages from all chats, newest first. */
   async search(body, options) {
     const page = await this.#backend.search(this.who, body, options);
-    const hits = page.messages.map((message) => {
-      const { seq, from, time, payload } = fromHistory(message);
-      const text = [payload.content, payload.name].filter((field) => typeof field === 'string').join(' ');
-      return { key: this.#conversationKey(message.channel_id), sender: this.#conversationKey(from) ?? from, seq, time, text };
+    const hits = page.messages.map((message, index) => {
+      const { seq, from, time } = fromHistory(message), excerpts = page.excerpts[index];
+      return { key: this.#conversationKey(message.channel_id), sender: this.#conversationKey(from) ?? from, seq, time, excerpts };
     });
     return { hits: hits.filter(({ key }) => this.conversations[key]), nextCursor: page.next_cursor, searchedUntil: page.searched_until };
   }

@@ -1,5 +1,5 @@
-//! Decides what a user may read and write on the port for clients (`docs/protocol/http.md` §14). Each request reads the
-//! rows again, so a new token, a ban or a change of members applies at once.
+//! Decides what a user may read and write (`docs/protocol/http.md` §14): on the port for clients, in a search, and for
+//! the assistant. Each request reads the rows again, so a new token, a ban or a change of members applies at once.
 
 use prost::Message as _;
 use wk_base::clock::unix_ms;
@@ -182,6 +182,22 @@ pub async fn authorize_write(
     channel: &ChannelKey,
     person_allowlist_enabled: bool,
 ) -> Result<(), ApiError> {
+    match send_reason(node, uid, channel, person_allowlist_enabled).await? {
+        Reason::SUCCESS => Ok(()),
+        _ => Err(ApiError::Coded(ErrorCode::MayNotWrite, "you may not write to this channel now".into())),
+    }
+}
+
+/// Returns the reason code that a SEND of the user would get now, unless a hook or a plugin refuses it.
+///
+/// # Errors
+/// [`ErrorCode::Unavailable`].
+pub async fn send_reason(
+    node: &dyn Node,
+    uid: &str,
+    channel: &ChannelKey,
+    person_allowlist_enabled: bool,
+) -> Result<Reason, ApiError> {
     let peer = if channel.kind == ChannelType::PERSON { person_peer(&channel.id, uid) } else { None };
     // In a personal chat, the lists of the receiver apply.
     let list_owner = ChannelTarget::new_unvalidated(peer.unwrap_or(&channel.id), channel.kind.0);
@@ -225,9 +241,10 @@ pub async fn authorize_write(
         person_allowlist_disabled: !person_allowlist_enabled,
     };
     let query = PermissionQuery { kind: channel.kind, channel_id: &channel.id, from_uid: uid, system_device: false };
-    match permission::check(&query, &permission_data) {
-        Ok(Reason::SUCCESS) if !is_muted => Ok(()),
-        _ => Err(ApiError::Coded(ErrorCode::MayNotWrite, "you may not write to this channel now".into())),
+    if is_muted {
+        Ok(Reason::SEND_BAN)
+    } else {
+        permission::check(&query, &permission_data).map_err(|_| decode_error())
     }
 }
 

@@ -270,24 +270,25 @@ pub async fn list_newest(
     Ok(entries)
 }
 
-/// The user's `count` newest chats whose channels are wanted, in no particular order.
+/// The user's `count` newest chats whose channels are wanted, in no particular order, and whether there are more.
 pub(crate) async fn newest_views(
     node: &dyn Node,
     uid: &str,
     count: usize,
     is_wanted: impl Fn(&ChannelKey) -> bool + Send + Sync,
-) -> Result<Vec<ChannelView>, NodeError> {
-    let (mut pager, mut rows) = (ConversationPager::new(node, uid), Vec::new());
+) -> Result<(Vec<ChannelView>, bool), NodeError> {
+    let (mut pager, mut rows, mut has_more) = (ConversationPager::new(node, uid), Vec::new(), false);
     while let Some(page) = pager.next_page().await? {
         rows.extend(page.into_iter().filter(|(channel, row)| is_chat(row) && is_wanted(channel)));
         // The times are in the heads of the channels, which most users do not need to read.
         if rows.len() > count {
+            has_more = true;
             let mut entries = load_entries(node, uid, rows).await?;
             entries.sort_by_key(|entry| std::cmp::Reverse(entry.time_ms()));
             rows = entries.into_iter().take(count).map(|entry| (entry.channel, entry.row)).collect();
         }
     }
-    Ok(rows.into_iter().map(|(channel, row)| ChannelView { channel, deleted_seq: row.deleted }).collect())
+    Ok((rows.into_iter().map(|(channel, row)| ChannelView { channel, deleted_seq: row.deleted }).collect(), has_more))
 }
 
 /// `POST /conversations/clearUnread`: marks all messages as read.

@@ -1,5 +1,6 @@
 //! Requests and responses of the HTTP API, and how requests are decoded.
 
+mod access;
 mod cluster;
 mod conversation;
 pub mod decode;
@@ -23,6 +24,7 @@ mod search;
 pub mod strict;
 mod tag;
 
+pub use access::*;
 pub use cluster::*;
 pub use conversation::*;
 pub use decode::{Blob, Decode, DecodeError, FieldPath, decode, decode_base64};

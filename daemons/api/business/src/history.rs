@@ -9,7 +9,7 @@ use crate::channel_log::{
 };
 use crate::dto::{MessageResp, MessageSync, SyncedMessages};
 use crate::error::{ApiError, internal_error};
-use crate::events::stream_state::{fill_stream_state, select_stream_messages};
+use crate::events::stream_state::{fill_stream_state_with, select_stream_messages};
 use crate::history_start;
 use crate::infra::memory_budget;
 use crate::limits::{READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
@@ -122,14 +122,23 @@ pub async fn sync(node: &dyn Node, request: MessageSync) -> Result<SyncedMessage
     }
     let kind = ChannelType(request.channel_type);
     let channel = internal_channel_key(&request.channel_id, kind, &request.login_uid);
-    sync_for_view(node, request, &ChannelView { channel, deleted_seq: 0 }).await
+    sync_page(node, request, &ChannelView { channel, deleted_seq: 0 }, true).await
 }
 
-/// Like [`sync`], without the messages that the reader has deleted.
+/// Like [`sync`], without the messages that the reader has deleted, and without the private keys of streams.
 pub async fn sync_for_view(
     node: &dyn Node,
     request: MessageSync,
+    view: &ChannelView,
+) -> Result<SyncedMessages, ApiError> {
+    sync_page(node, request, view, false).await
+}
+
+async fn sync_page(
+    node: &dyn Node,
+    request: MessageSync,
     ChannelView { channel, deleted_seq }: &ChannelView,
+    include_private: bool,
 ) -> Result<SyncedMessages, ApiError> {
     let page = PageQuery::from_request(&request);
     let read = async {
@@ -141,7 +150,8 @@ pub async fn sync_for_view(
         }
     };
     let (mut messages, is_truncated) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
-    fill_stream_state(node, select_stream_messages(channel, &mut messages).collect(), &request.event_summary_mode)
+    let streams = select_stream_messages(channel, &mut messages).collect();
+    fill_stream_state_with(node, streams, &request.event_summary_mode, include_private)
         .await
         .map_err(|err| internal_error(READ_FAILED, &err))?;
     if request.uid == request.login_uid {

@@ -90,7 +90,13 @@ pub const SEARCH_BUDGET_WINDOW: Duration = Duration::from_secs(60);
 /// node has noticed the disconnect.
 pub const SEARCH_WAIT: Duration = Duration::from_millis(20);
 /// Like [`SEARCH_WAIT`], for the route of the search plugin. Its callers neither abort nor retry requests.
-pub const PLUGIN_SEARCH_WAIT: Duration = Duration::from_secs(2);
+pub const PLUGIN_SEARCH_WAIT: Duration = Duration::from_secs(7);
+/// Longest delay of a search on that route when its user is over the budget.
+pub const PLUGIN_SEARCH_DELAY_MAX: Duration = Duration::from_secs(2);
+const _: () = assert!(
+    PLUGIN_SEARCH_DELAY_MAX.as_secs() + PLUGIN_SEARCH_TIME_LIMIT.as_secs() < PLUGIN_SEARCH_WAIT.as_secs(),
+    "a search can wait for one other search"
+);
 /// Largest `limit` on the route of the search plugin.
 pub const PLUGIN_SEARCH_LIMIT_MAX: usize = 1_000;
 /// Time limit of a search on the route of the search plugin.

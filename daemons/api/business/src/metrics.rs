@@ -27,7 +27,7 @@ pub enum HookVerdict {
 }
 
 /// Outcomes of searches.
-const SEARCH_LABELS: [&str; 3] = ["complete", "partial", "refused"];
+const SEARCH_LABELS: [&str; 4] = ["complete", "partial", "refused", "replaced"];
 
 /// Outcome of a user's search. The order is that of the labels.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +38,8 @@ pub enum SearchOutcome {
     Partial,
     /// The response is an error.
     Refused,
+    /// A newer search of the user has replaced it.
+    Replaced,
 }
 
 /// Class of a response. The order is that of the labels.

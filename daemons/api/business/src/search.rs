@@ -3,11 +3,15 @@
 
 mod budget;
 mod cursor;
+mod excerpt;
 mod highlight;
 pub mod plugin_api;
+mod type_ahead;
 
 use std::ops::Range;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_types::ChannelKey;
@@ -18,9 +22,11 @@ use wk_words::Words;
 use crate::access::{is_receiver_of, to_unavailable};
 use crate::channel_log::{ChannelView, decode_messages};
 use crate::conversations::{self, ReadPermits};
-use crate::dto::{MessageResp, MessageSearch, SearchPage};
+use crate::dto::json::raw_member;
+use crate::dto::strict::describe_error;
+use crate::dto::{ExcerptPart, IncompleteReason, MessageResp, MessageSearch, SearchPage, decode};
 use crate::error::{ApiError, ErrorCode};
-use crate::events::stream_state::{fill_stream_state, select_stream_messages};
+use crate::events::stream_state::{fill_stream_state_with, select_stream_messages};
 use crate::history_start;
 use crate::infra::memory_budget;
 use crate::limits::{SEARCH_LIMIT_DEFAULT, SEARCH_LIMIT_MAX, SEARCH_PAYLOAD_TYPES_MAX};
@@ -29,13 +35,39 @@ use crate::node::{Node, NodeError};
 
 pub use budget::{SearchBudgets, SearchPermit};
 pub use cursor::{decode_cursor, encode_cursor};
+pub use excerpt::excerpts;
+pub use type_ahead::TypeAhead;
 
 const UNAVAILABLE: &str = "the search is not available at the moment: send the request again";
 /// Times in this range are taken for milliseconds: the years 2001 to 2128.
 const MILLISECOND_TIMES: Range<i64> = 1_000_000_000_000..5_000_000_000_000;
 
+/// The chats of one search.
+#[derive(Debug, Default)]
+pub struct Chats {
+    pub views: Vec<ChannelView>,
+    /// Whether older chats were left out.
+    pub is_truncated: bool,
+}
+
 fn invalid(text: impl Into<String>) -> ApiError {
     ApiError::Coded(ErrorCode::InvalidRequest, text.into().into())
+}
+
+/// Decodes the body of `/message/search`. Unknown fields are ignored, except the usual wrong names for `text`, with
+/// which the search would return all messages.
+///
+/// # Errors
+/// [`ErrorCode::InvalidRequest`].
+pub fn decode_request(body: &[u8]) -> Result<MessageSearch, ApiError> {
+    let request: MessageSearch = decode(body).map_err(|err| invalid(describe_error(&err)))?;
+    let has_value = |name: &&str| !matches!(raw_member(body, name).0.as_str(), "" | "null" | "\"\"");
+    if request.text.trim().is_empty()
+        && let Some(name) = ["keyword", "query"].into_iter().find(has_value)
+    {
+        return Err(invalid(format!("{name} is not a field of this request: put the words into text")));
+    }
+    Ok(request)
 }
 
 /// Validates a request, and converts it into one for the cluster that has no channels yet.
@@ -91,22 +123,21 @@ pub async fn list_chats(
     permits: &ReadPermits,
     request: &MessageSearch,
     count: usize,
-) -> Result<Vec<ChannelView>, ApiError> {
+) -> Result<Chats, ApiError> {
     let MessageSearch { uid, channel_id, channel_type, .. } = request;
     let is_wanted = |channel: &ChannelKey| {
         [0, channel.kind.0].contains(channel_type)
             && (channel_id.trim().is_empty() || channel_id == user_facing_id(uid, &channel.id, channel.kind))
     };
     let _permit = permits.acquire(uid).await;
-    conversations::newest_views(node, uid, count, is_wanted).await.map_err(to_unavailable(UNAVAILABLE))
+    let (views, is_truncated) =
+        conversations::newest_views(node, uid, count, is_wanted).await.map_err(to_unavailable(UNAVAILABLE))?;
+    Ok(Chats { views, is_truncated })
 }
 
 /// Selects the chats that the user may read now. Each begins after the messages that the user has deleted, and after
 /// those of an erased user with the same uid.
-///
-/// # Errors
-/// [`ErrorCode::Unavailable`].
-pub async fn readable_channels(
+async fn readable_channels(
     node: &dyn Node,
     uid: &str,
     chats: &[ChannelView],
@@ -133,24 +164,50 @@ pub async fn readable_channels(
 pub async fn read_page(
     node: &dyn Node,
     permit: &mut SearchPermit,
-    uid: &str,
+    params: &MessageSearch,
+    chats: Chats,
     request: pb::TextSearchRequest,
 ) -> Result<SearchPage, ApiError> {
-    let reply = run_for_user(node, permit, request).await?;
+    let (uid, limit) = (&params.uid, request.limit as usize);
+    let channels = readable_channels(node, uid, &chats.views).await?;
+    let reply = run_for_user(node, permit, pb::TextSearchRequest { channels, ..request }).await?;
     let messages = async {
         let mut hits = decode_hits(uid, &reply.hits).await?;
         let streams = hits
             .iter_mut()
             .flat_map(|(channel, message)| select_stream_messages(channel, std::slice::from_mut(message)))
             .collect();
-        fill_stream_state(node, streams, "").await?;
+        fill_stream_state_with(node, streams, "", params.include_private == 1).await?;
         Ok::<_, NodeError>(hits.into_iter().map(|(_, message)| message).collect())
     };
+    let messages: Vec<MessageResp> = messages.await.map_err(to_unavailable(UNAVAILABLE))?;
+    let incomplete_reasons = select_reasons([
+        (IncompleteReason::PageLimit, reply.next.is_some() && messages.len() < limit),
+        (IncompleteReason::TooManyChats, chats.is_truncated),
+        (IncompleteReason::MessageTooLarge, reply.skipped_large),
+    ]);
     Ok(SearchPage {
-        messages: messages.await.map_err(to_unavailable(UNAVAILABLE))?,
+        excerpts: if params.include_excerpts == 1 { Some(page_excerpts(&messages, &params.text).await?) } else { None },
+        messages,
         next_cursor: reply.next.as_ref().map(encode_cursor).unwrap_or_default(),
         searched_until: reply.next.map_or(0, |next| next.time_s),
+        incomplete: !incomplete_reasons.is_empty(),
+        incomplete_reasons,
     })
+}
+
+async fn page_excerpts(messages: &[MessageResp], text: &str) -> Result<Vec<Vec<Vec<ExcerptPart>>>, ApiError> {
+    let (words, mut page) = (parse_words(text)?, Vec::new());
+    for message in messages {
+        page.push(excerpts(&message.payload, &words));
+        // Other requests share this thread.
+        tokio::task::yield_now().await;
+    }
+    Ok(page)
+}
+
+fn select_reasons(candidates: impl IntoIterator<Item = (IncompleteReason, bool)>) -> Vec<IncompleteReason> {
+    candidates.into_iter().filter_map(|(reason, applies)| applies.then_some(reason)).collect()
 }
 
 /// Sends one search to the cluster, without a check of permissions or budgets.
@@ -165,7 +222,7 @@ pub async fn run(node: &dyn Node, request: pb::TextSearchRequest) -> Result<pb::
     node.search_text(pb::TextSearchRequest { id: getrandom::u64().unwrap_or(0), ..request }).await
 }
 
-/// Like [`run`], and charges the time to the user's budget.
+/// Like [`run`], for a user. The budget is charged only for the time in which the search had a thread.
 async fn run_for_user(
     node: &dyn Node,
     permit: &mut SearchPermit,
@@ -174,9 +231,10 @@ async fn run_for_user(
     if request.channels.is_empty() {
         return Ok(pb::TextSearchReply::default());
     }
-    permit.begin_call();
+    let started = Instant::now();
     let outcome = run(node, request).await;
-    permit.end_call(outcome.as_ref().map_or(0, |reply| reply.busy_us));
+    let busy = Duration::from_micros(outcome.as_ref().map_or(0, |reply| reply.busy_us));
+    permit.record_wait(started.elapsed().saturating_sub(busy));
     outcome.map_err(|err| match err {
         NodeError::Cluster(err) if err.code() == pb::Code::Overloaded => {
             ApiError::Coded(ErrorCode::Unavailable, "too many searches are waiting: send the request again".into())
@@ -206,10 +264,10 @@ async fn decode_hits(uid: &str, hits: &[pb::TextHit]) -> Result<Vec<(ChannelKey,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dto::decode;
 
     fn validated(fields: &str) -> Result<pb::TextSearchRequest, String> {
-        validate(&decode(format!(r#"{{"uid":"ann",{fields}}}"#).as_bytes()).unwrap()).map_err(|err| err.to_string())
+        let request = decode_request(format!(r#"{{"uid":"ann",{fields}}}"#).as_bytes());
+        request.and_then(|request| validate(&request)).map_err(|err| err.to_string())
     }
 
     #[test]
@@ -222,8 +280,10 @@ mod tests {
     fn refusals_name_the_field_or_limit() {
         for (fields, expected) in [
             (r#""uid":" ""#.to_owned(), "uid is missing"),
-            (r#""text":"1 2 3 4 5 6 7 8 9""#.to_owned(), "more than 8 words"),
-            (format!(r#""text":"{}""#, "字".repeat(86)), "longer than 256 bytes"),
+            (r#""keyword":"invoice""#.to_owned(), "put the words into text"),
+            (r#""text":"","Query":["invoice"]"#.to_owned(), "query is not a field"),
+            (r#""channel_type":"2""#.to_owned(), "channel_type: expected a whole number from 0 to 255, found a text"),
+            (format!(r#""text":"{}""#, "字".repeat(342)), "longer than 1024 bytes"),
             (format!(r#""topic":"{}""#, "a".repeat(1025)), "topic is longer"),
             (format!(r#""payload_types":{:?}"#, [1; 101]), "more than 100 entries"),
             (r#""end_time":1700000000000"#.to_owned(), "not milliseconds"),
@@ -231,6 +291,13 @@ mod tests {
         ] {
             let refusal = validated(&fields).unwrap_err();
             assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn other_unknown_fields_are_ignored() {
+        for fields in [r#""text":"a","keyword":7"#, r#""keyword":"","query":null"#, r#""channelId":"g""#] {
+            assert!(validated(fields).is_ok(), "{fields}");
         }
     }
 }

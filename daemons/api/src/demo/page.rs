@@ -20,7 +20,6 @@ const ASSETS: &[Asset] = &[
     asset!("demo/client.js", "text/javascript; charset=utf-8"),
     asset!("demo/dialogs.js", "text/javascript; charset=utf-8"),
     asset!("demo/dom.js", "text/javascript; charset=utf-8"),
-    asset!("demo/highlight.js", "text/javascript; charset=utf-8"),
     asset!("demo/search.js", "text/javascript; charset=utf-8"),
     asset!("demo/payloads.js", "text/javascript; charset=utf-8"),
     asset!("demo/user.js", "text/javascript; charset=utf-8"),

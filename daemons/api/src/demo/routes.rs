@@ -186,7 +186,7 @@ pub(super) async fn count_readers(State(demo): State<Demo>, user: DemoUser, body
 
 /// `POST /message/search`: searches the user's conversations, with the same limits as on the other ports.
 pub(super) async fn search_messages(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let restrict = |params| MessageSearch { uid: user.uid(), channel_id: String::new(), ..params };
+    let restrict = |params| MessageSearch { uid: user.uid(), channel_id: String::new(), include_private: 0, ..params };
     search_chats(&demo.api, decode_body(body).await.map(restrict)).await
 }
 

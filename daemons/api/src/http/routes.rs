@@ -1,6 +1,7 @@
 //! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their
 //! middleware is in [`layers`].
 
+mod access;
 mod audit;
 mod body;
 mod channel;
@@ -49,7 +50,7 @@ use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
-use wk_business::search::SearchBudgets;
+use wk_business::search::{SearchBudgets, TypeAhead};
 use wk_manager::history::History;
 use wk_manager::pages::overview::state_cache::StateCache;
 use wk_manager::pages::supervisor_client::SupervisorConnection;
@@ -99,6 +100,8 @@ pub struct ApiState {
     pub read_permits: ReadPermits,
     /// Limits for each user's searches, shared by all ports.
     pub search_budgets: SearchBudgets,
+    /// Searches on the route of the original's search plugin.
+    pub type_ahead: TypeAhead,
     /// Plugins of this node.
     pub plugins: PluginHost,
     /// Webhook endpoints, for operators.
@@ -244,6 +247,8 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(message::send))
         .routes(routes!(message::send_batch))
         .routes(routes!(message::sync))
+        .routes(routes!(access::sync))
+        .routes(routes!(access::check))
         .routes(routes!(message::event))
         .routes(routes!(message::event_sync))
         .routes(routes!(message::max_message_seq))

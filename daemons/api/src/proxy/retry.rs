@@ -7,7 +7,7 @@ use axum::http::Method;
 /// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge
 /// newer commands), `/channel/messages/clear` (would delete messages that have arrived since), and actions on the
 /// manager's pages (the operator repeats them).
-pub(crate) const IDEMPOTENT_PATHS: [&str; 54] = [
+pub(crate) const IDEMPOTENT_PATHS: [&str; 56] = [
     "/channel",
     "/channel/blacklist_add",
     "/channel/blacklist_remove",
@@ -50,8 +50,10 @@ pub(crate) const IDEMPOTENT_PATHS: [&str; 54] = [
     "/messages/delete",
     "/tag/remove",
     "/tmpchannel/subscriber_set",
+    "/user/access",
     "/user/ban",
     "/user/device_quit",
+    "/user/messagesync",
     "/user/mute",
     "/user/onlinestatus",
     "/user/systemuids_add",

@@ -151,6 +151,7 @@ impl Components {
             thread_pool: ThreadPool::for_requests()?,
             read_permits: ReadPermits::new(metrics.conversations_truncated.clone()),
             search_budgets: SearchBudgets::default(),
+            type_ahead: Default::default(),
             plugins: PluginHost::new(context.node_table()),
             webhooks: EndpointService::default(),
             authenticator: Arc::new(Authenticator::new(context.config(), action_text::in_english)),

@@ -131,15 +131,6 @@ test('the timeline describes the last message that an outage affected', async ()
   assert.deepEqual(events(), ['channel dead', 'stored 90', 'got 90']);
 });
 
-test('an excerpt marks the words as the server matches them', async () => {
-  const source = readFileSync(new URL('../../assets/demo/highlight.js', import.meta.url), 'base64');
-  const { excerpt } = await import(`data:text/javascript;base64,${source}`);
-  const marked = (text, query) => excerpt(text, query).map((part) => part.isMatch ? `[${part.text}]` : part.text).join('');
-  assert.equal(marked('👩‍👩‍👧 Cafe\u0301 ＡＢＣ ﬁn', 'café abc in'), '👩‍👩‍👧 [Cafe\u0301] [ＡＢＣ] [ﬁn]');
-  assert.equal(marked('かが ｶﾞ 한국 ΟΔΟΣ', 'か ガ 국 οδος'), '[か]が [ｶﾞ] 한[국] [ΟΔΟΣ]');
-  assert.equal(marked(`${'字'.repeat(500)}a.${'字'.repeat(500)}`, '.'), `…${'字'.repeat(29)}a[.]${'字'.repeat(89)}…`);
-});
-
 test('two users can chat without any setup', async (t) => {
   const page = await openDemo(t);
   await write(page, 'ann', 'Hello <b>Ben</b>');
@@ -203,18 +194,18 @@ test('a visitor cannot access messages of another session', async (t) => {
 
 test('a search highlights hits as text, continues, and opens an old message', async (t) => {
   const page = await openDemo(t, { width: 390, zh: true }), { ben, team } = await session(page), ann = panel(page, 'ann');
-  const hostile = '<img src=x onerror=alert(1)> Café 已添加为好友', hits = ann.locator('.found li');
+  const hostile = '<img src=x onerror=alert(1)> Café in Łódź 已添加为好友', hits = ann.locator('.found li');
   await node.sendText(ben, team, 2, hostile);
-  for (let n = 0; n < 60; n += 1) await node.sendText(ben, team, 2, n % 3 ? 'other' : `cafe 添加 ${n}`);
+  for (let n = 0; n < 60; n += 1) await node.sendText(ben, team, 2, n % 3 ? 'other' : `cafe lodz 添加 ${n}`);
   // After a reload, the page has only the newest 50 messages of a chat.
   await page.reload();
   await ann.locator('.convs .count:text-is("61")').waitFor();
-  await ann.getByRole('searchbox').fill('ＣＡＦＥ 添加');
+  await ann.getByRole('searchbox').fill('ＣＡＦＥ “lodz” 添加');
   await ann.getByText('已搜索至').waitFor();
   await ann.getByRole('button', { name: '搜索更早的消息' }).click();
   await ann.getByText('找到 21 条').waitFor();
   assert.match(await hits.last().locator('small').textContent(), /^团队 · 来自 Ben · .*\d\d:\d\d$/);
-  assert.deepEqual([await hits.last().locator('bdi').textContent(), await hits.last().locator('mark').allTextContents()], [hostile, ['Café', '添加']]);
+  assert.deepEqual([await hits.last().locator('bdi').textContent(), await hits.last().locator('mark').allTextContents()], [hostile, ['Café', 'Łódź', '添加']]);
   await checkAccessibility(page);
   await hits.last().click();
   await ann.locator('.say.hit', { hasText: hostile }).waitFor();
@@ -240,8 +231,8 @@ test('a search is aborted by the next one, waits after 503, and names its limits
   await ann.getByText('1 found').waitFor();
   assert.ok(requestedAt[2] - requestedAt[1] > 900, `${requestedAt}`);
   assert.match(await ann.locator('.found li').textContent(), /^Ben · from Ben · .*That is the best kind of release\.$/);
-  await field.fill('1 2 3 4 5 6 7 8 9');
-  await ann.getByText('Enter at most 8 words').waitFor();
+  await field.fill('long '.repeat(300));
+  await ann.getByText('This text is too long').waitFor();
   await field.press('Escape');
   await ann.locator('.say', { hasText: 'Half an hour ago' }).waitFor();
 });

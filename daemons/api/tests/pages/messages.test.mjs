@@ -174,10 +174,13 @@ test('a text is found with any filter, highlighted as text, and continued', asyn
   assert.deepEqual(await search({ channel: 'nowhere' }), []);
   assert.deepEqual(await search({ number: 'none' }), []);
   assert.deepEqual(await search({ channel: 'team', text: 'cafe 17' }), ['cafe 发票 17']);
-  await search({ text: '1 2 3 4 5 6 7 8 9' });
-  await page.getByText('Enter 1 to 8 words').waitFor();
+  await search({ text: '字'.repeat(342) });
+  await page.getByText('at most 1024 bytes').waitFor();
   for (const fields of [{ from: 'ben' }, { channel: 'carla ben' }]) assert.deepEqual(await search(fields), [hostile]);
   assert.deepEqual(await page.locator('mark').allTextContents(), ['Café', '发票']);
+  await page.goto(`http://${node.manager}/web/find?q=longlong`);
+  await page.getByRole('link', { name: 'Search message texts for “longlong”' }).click();
+  await page.getByText('ben to carla ·').waitFor();
   await checkAccessibility(page);
   await page.getByRole('link', { name: 'message 1 of the channel' }).click();
   await page.locator('dd').getByRole('link', { name: 'ben', exact: true }).waitFor();

@@ -15,19 +15,22 @@ const COMMAND_TYPE: i64 = 99;
 const NOTICE_TYPES: RangeInclusive<i64> = 1000..=2000;
 
 #[derive(Debug)]
-pub(super) struct TextFilter<'a> {
-    request: &'a pb::TextFilter,
+pub(super) struct TextFilter {
+    request: pb::TextFilter,
     text: Words,
     content: Words,
     name: Words,
     /// Buffer for the folded texts of the current message.
     folded: String,
+    /// Whether a message was skipped only because of its size.
+    pub(super) skipped_large: bool,
 }
 
-impl<'a> TextFilter<'a> {
-    pub(super) fn new(request: &'a pb::TextFilter) -> Result<Self, QueryError> {
+impl TextFilter {
+    pub(super) fn new(request: pb::TextFilter) -> Result<Self, QueryError> {
         let (text, content) = (Words::parse(&request.text)?, Words::parse(&request.content)?);
-        Ok(Self { request, text, content, name: Words::parse(&request.name)?, folded: String::new() })
+        let name = Words::parse(&request.name)?;
+        Ok(Self { request, text, content, name, folded: String::new(), skipped_large: false })
     }
 
     /// Times of the messages that can match. Unit: s since 1970.
@@ -43,13 +46,16 @@ impl<'a> TextFilter<'a> {
     }
 
     pub(super) fn matches(&mut self, time_s: i64, message: &Message<'_>) -> bool {
-        let request = self.request;
+        let request = &self.request;
         let is_unset_or_equal = |wanted: &str, value: &str| wanted.is_empty() || wanted == value;
-        if message.payload.len() > SEARCHED_PAYLOAD_BYTES_MAX
-            || !self.time_range_s().contains(&time_s)
+        if !self.time_range_s().contains(&time_s)
             || !is_unset_or_equal(&request.from_uid, message.from_uid)
             || !is_unset_or_equal(&request.topic, message.topic)
         {
+            return false;
+        }
+        if message.payload.len() > SEARCHED_PAYLOAD_BYTES_MAX {
+            self.skipped_large = true;
             return false;
         }
         let payload = Payload::parse(message.payload);
@@ -63,10 +69,12 @@ impl<'a> TextFilter<'a> {
 
     fn matches_words(&mut self, payload: &Payload<'_>) -> bool {
         self.folded.clear();
-        fold_into(&payload.content, &mut self.folded);
+        for text in std::iter::once(&payload.content).chain(&payload.details) {
+            fold_into(text, &mut self.folded);
+            // No word contains a line break, so none can match across two texts.
+            self.folded.push('\n');
+        }
         let content_bytes = self.folded.len();
-        // No word contains a line break, so none can match across both texts.
-        self.folded.push('\n');
         fold_into(&payload.name, &mut self.folded);
         let (content, name) = self.folded.split_at(content_bytes);
         let fields = [(&self.content, content), (&self.name, name)];

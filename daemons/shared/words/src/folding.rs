@@ -1,15 +1,53 @@
-//! Removes the differences of letter case, accents and character width.
+//! Folds a text: removes differences that people do not type, such as letter case, accents and character width.
+//!
+//! The time is linear. Each character is folded once, and the normalizer gets only *segments* of a bounded size: a
+//! character with the combining characters that follow it.
 
-use std::ops::Range;
+use std::borrow::Cow;
+use std::cell::RefCell;
 
-use icu_normalizer::properties::{CanonicalCombiningClassMapBorrowed, CanonicalCompositionBorrowed};
-use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
+use icu_normalizer::ComposingNormalizerBorrowed;
 
-const NFKD: DecomposingNormalizerBorrowed<'static> = DecomposingNormalizerBorrowed::new_nfkd();
+use crate::characters::{fold_char, is_combining};
+
 const NFC: ComposingNormalizerBorrowed<'static> = ComposingNormalizerBorrowed::new_nfc();
+/// A longer segment is split. No language needs so many marks on one letter. Unit: bytes.
+const SEGMENT_BYTES_MAX: usize = 128;
+const CACHE_ENTRIES: usize = 4_096;
 
-/// Folds a text: decomposes it (NFKD), drops the marks U+0300 to U+036F, converts it to lower case, and composes it
-/// again (NFC). Other marks stay, so か and が remain different.
+thread_local! {
+    /// Direct-mapped cache of [`fold_char`], which needs about ten lookups in Unicode tables.
+    static CACHE: RefCell<Vec<CacheEntry>> = RefCell::new(vec![CacheEntry::default(); CACHE_ENTRIES]);
+}
+
+#[derive(Debug, Clone, Default)]
+struct CacheEntry {
+    key: Option<char>,
+    /// In NFC.
+    folded: String,
+    is_combining: bool,
+}
+
+/// Start of a segment, or the end of the text. Unit: bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Boundary {
+    pub(crate) folded: usize,
+    pub(crate) original: usize,
+}
+
+impl CacheEntry {
+    fn load(&mut self, c: char) -> &Self {
+        if self.key.replace(c) != Some(c) {
+            self.folded.clear();
+            fold_char(c, &mut self.folded);
+            self.is_combining = self.folded.starts_with(is_combining);
+            compose_from(0, &mut self.folded);
+        }
+        self
+    }
+}
+
+/// Folds each character of a text, and composes the result (NFC).
 pub fn fold(text: &str) -> String {
     let mut folded = String::with_capacity(text.len());
     fold_into(text, &mut folded);
@@ -18,101 +56,77 @@ pub fn fold(text: &str) -> String {
 
 /// Like [`fold`], but appends to a buffer.
 pub fn fold_into(text: &str, out: &mut String) {
+    if !text.is_ascii() {
+        return fold_segments(text, out, |_| {});
+    }
     let start = out.len();
-    let mut rest = text;
-    while !rest.is_empty() {
-        let plain_bytes = if rest.is_ascii() { None } else { rest.find(|c| !skips_normalizer(c)) };
-        let (plain, tail) = rest.split_at(plain_bytes.unwrap_or(rest.len()));
-        let (other, tail) = tail.split_at(tail.find(skips_normalizer).unwrap_or(tail.len()));
-        out.push_str(plain);
-        if !other.is_empty() {
-            out.extend(normalize(other));
-        }
-        rest = tail;
-    }
-    if let Some(appended) = out.get_mut(start..) {
-        appended.make_ascii_lowercase();
-    }
+    out.push_str(text);
+    out.split_at_mut(start).1.make_ascii_lowercase();
 }
 
-fn skips_normalizer(c: char) -> bool {
-    is_normalized(c) || is_preserved(c)
-}
-
-/// ASCII, and Chinese characters and stops. Normalization neither changes them, nor combines them with a neighbour.
-fn is_normalized(c: char) -> bool {
-    matches!(c, '\0'..='\x7f' | '、' | '。' | '\u{4e00}'..='\u{9fff}')
-}
-
-/// Characters that could not be found after normalization. It joins single Korean letters to syllables (ㅋㅠ to 큐), and
-/// turns an accent without a letter into a space.
-fn is_preserved(c: char) -> bool {
-    matches!(c, '\u{3131}'..='\u{318e}' | '¨' | '¯' | '´' | '¸' | '‾' | '￣')
-}
-
-fn is_accent(c: char) -> bool {
-    matches!(c, '\u{300}'..='\u{36f}')
-}
-
-fn normalize(text: &str) -> impl Iterator<Item = char> {
-    let lower_case = NFKD.normalize_iter(text.chars()).filter(|c| !is_accent(*c)).flat_map(char::to_lowercase);
-    // Greek has a second lower-case sigma for the end of a word.
-    NFC.normalize_iter(lower_case.map(|c| if c == 'ς' { 'σ' } else { c }))
-}
-
-/// A folded text that knows where each of its parts came from.
-#[derive(Debug)]
-pub(crate) struct MappedText {
-    pub(crate) folded: String,
-    /// Offsets in the folded and in the original text at which both can be cut, including their start and end.
-    boundaries: Vec<(usize, usize)>,
-}
-
-impl MappedText {
-    pub(crate) fn new(text: &str) -> Self {
-        let (mut folded, mut boundaries) = (String::with_capacity(text.len()), vec![(0, 0)]);
-        let (mut folded_start, mut start) = (0, 0);
-        for (offset, c) in text.char_indices().skip(1) {
-            let first = if skips_normalizer(c) { c } else { NFKD.normalize_iter([c].into_iter()).next().unwrap_or(c) };
-            if is_accent(first) || CanonicalCombiningClassMapBorrowed::new().get_u8(first) != 0 {
-                continue;
+/// Like [`fold_into`], and reports each boundary in order.
+pub(crate) fn fold_segments(text: &str, out: &mut String, mut on_boundary: impl FnMut(Boundary)) {
+    CACHE.with_borrow_mut(|cache| {
+        let (mut segment_start, mut needs_composing) = (out.len(), false);
+        for (offset, c) in text.char_indices() {
+            let entry = (!skips_cache(c)).then(|| cache[c as usize % CACHE_ENTRIES].load(c));
+            match entry {
+                Some(entry) if entry.folded.is_empty() => continue,
+                Some(entry) if entry.is_combining && (1..SEGMENT_BYTES_MAX).contains(&(out.len() - segment_start)) => {
+                    needs_composing = true;
+                }
+                _ => {
+                    if std::mem::take(&mut needs_composing) {
+                        compose_from(segment_start, out);
+                    }
+                    segment_start = out.len();
+                    on_boundary(Boundary { folded: segment_start, original: offset });
+                }
             }
-            fold_into(text.get(start..offset).unwrap_or_default(), &mut folded);
-            // Some characters combine with the previous one although they are not marks, such as Korean jamo.
-            let last = folded.chars().next_back().filter(|_| !skips_normalizer(c));
-            if last.is_some_and(|last| CanonicalCompositionBorrowed::new().compose(last, first).is_some()) {
-                folded.truncate(folded_start);
-            } else {
-                (folded_start, start) = (folded.len(), offset);
-                boundaries.push((folded_start, start));
+            match entry {
+                Some(entry) => out.push_str(&entry.folded),
+                None => out.push(c.to_ascii_lowercase()),
             }
         }
-        fold_into(text.get(start..).unwrap_or_default(), &mut folded);
-        boundaries.push((folded.len(), text.len()));
-        Self { folded, boundaries }
-    }
+        if needs_composing {
+            compose_from(segment_start, out);
+        }
+        on_boundary(Boundary { folded: out.len(), original: text.len() });
+    });
+}
 
-    /// Smallest range of the original text that contains a non-empty range of the folded text.
-    pub(crate) fn original_range(&self, range: &Range<usize>) -> Range<usize> {
-        let first = self.boundaries.partition_point(|(folded, _)| *folded <= range.start) - 1;
-        let last = self.boundaries.partition_point(|(folded, _)| *folded < range.end);
-        self.boundaries[first].1..self.boundaries[last].1
+/// ASCII, Chinese characters and Korean syllables. Folding changes only their case, and they would flood the cache.
+fn skips_cache(c: char) -> bool {
+    matches!(c, '\0'..='\x7f' | '\u{4e00}'..='\u{9fff}' | '\u{ac00}'..='\u{d7a3}')
+}
+
+fn compose_from(start: usize, text: &mut String) {
+    if let Cow::Owned(composed) = NFC.normalize(text.split_at(start).1) {
+        text.replace_range(start.., &composed);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use icu_normalizer::DecomposingNormalizerBorrowed;
     use proptest::prelude::*;
 
     use super::*;
 
     #[test]
-    fn folds_case_accents_and_width_only() {
+    fn folds_case_accents_and_width() {
         assert_eq!(fold("Café CAFE\u{301} ＡＢＣ１２ İSTANBUL ﬁ"), "cafe cafe abc12 istanbul fi");
         assert_eq!(fold("ΟΔΌΣ οδός ЁЛКА"), "οδοσ οδοσ елка");
-        assert_eq!(fold("고마워ㄳ ㅋㅋㅠㅠ don´t ￣▽￣"), "고마워ㄳ ㅋㅋㅠㅠ don´t ￣▽￣");
+        assert_eq!(fold("고마워ㄳ ㅋㅋㅠㅠ don´t ￣▽￣"), "고마워ㄳ ㅋㅋㅠㅠ don't ￣▽￣");
         assert_eq!(fold("已添加，好友。"), "已添加,好友。");
         assert_eq!(fold("か か\u{3099} ｶﾞ \u{1112}\u{1161}\u{11ab}"), "か が ガ 한");
+    }
+
+    #[test]
+    fn every_character_folds_like_its_decomposition() {
+        for text in ('\0'..='\u{2ffff}').filter(|c| c.is_alphanumeric()).map(String::from) {
+            assert_eq!(fold(&text), fold(&DecomposingNormalizerBorrowed::new_nfd().normalize(&text)), "{text:?}");
+        }
     }
 
     proptest! {
@@ -120,10 +134,9 @@ mod tests {
         fn shortcuts_give_the_result_of_the_normalizer(
             text in "([a-zA-Z<= 添加。，ｶﾞかΣЙé한\u{1100}-\u{11ff}\u{300}-\u{36f}\u{3099}\u{9c7}\u{9be}]|\\PC){0,24}",
         ) {
-            let text = text.replace(is_preserved, "");
-            let expected: String = normalize(&text).collect();
-            prop_assert_eq!(&fold(&text), &expected);
-            prop_assert_eq!(MappedText::new(&text).folded, expected);
+            let mut decomposed = String::new();
+            text.chars().for_each(|c| fold_char(c, &mut decomposed));
+            prop_assert_eq!(fold(&text), NFC.normalize(&decomposed));
         }
     }
 }

@@ -4,10 +4,11 @@
 //! There is no I/O, no tokenizer and no dictionary. A word matches at any position, so scripts without spaces work like
 //! all others.
 
+mod characters;
 mod folding;
 mod payload;
 mod query;
 
 pub use folding::{fold, fold_into};
 pub use payload::{Payload, json_string};
-pub use query::{QUERY_BYTES_MAX, QueryError, WORDS_MAX, Words};
+pub use query::{QUERY_BYTES_MAX, QueryError, Words};

@@ -1,15 +1,14 @@
 //! The words of a query, and where they occur.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 
 use memchr::memmem::Finder;
 
-use crate::folding::{MappedText, fold};
+use crate::folding::{fold, fold_segments};
 
-/// Maximum number of words in a query.
-pub const WORDS_MAX: usize = 8;
 /// Maximum length of a query, without white space at its ends. Unit: bytes of UTF-8.
-pub const QUERY_BYTES_MAX: usize = 256;
+pub const QUERY_BYTES_MAX: usize = 1_024;
 
 /// A query is past a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -17,9 +16,6 @@ pub enum QueryError {
     /// [`QUERY_BYTES_MAX`].
     #[error("the search text is longer than {QUERY_BYTES_MAX} bytes: search for a part of it")]
     TooLong,
-    /// [`WORDS_MAX`].
-    #[error("the search text has more than {WORDS_MAX} words: leave some out")]
-    TooManyWords,
 }
 
 /// The folded words of a query.
@@ -27,7 +23,7 @@ pub enum QueryError {
 pub struct Words(Vec<Finder<'static>>);
 
 impl Words {
-    /// Splits a query at white space.
+    /// Splits a query at white space and quotation marks.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -35,15 +31,17 @@ impl Words {
         if query.trim().len() > QUERY_BYTES_MAX {
             return Err(QueryError::TooLong);
         }
-        if query.split_whitespace().count() > WORDS_MAX {
-            return Err(QueryError::TooManyWords);
+        let folded = fold(query);
+        let parts = folded.split(|c: char| c.is_whitespace() || c == '"').map(|word| word.trim_matches('\''));
+        let mut words: Vec<&str> = parts.filter(|word| !word.is_empty()).collect();
+        // A query of only quotation marks or accents must not match everything.
+        if words.is_empty() {
+            words.extend(if folded.trim().is_empty() { query } else { &folded }.split_whitespace());
         }
-        let to_finder = |word| {
-            let folded = fold(word);
-            // A word of only accents stays as it is, and matches nothing. Folded, it would match everything.
-            Finder::new(if folded.trim().is_empty() { word } else { &folded }).into_owned()
-        };
-        Ok(Self(query.split_whitespace().map(to_finder).collect()))
+        // Long words are rare, so most texts fail at the first one.
+        words.sort_unstable_by_key(|word| (Reverse(word.len()), *word));
+        words.dedup();
+        Ok(Self(words.into_iter().map(|word| Finder::new(word).into_owned()).collect()))
     }
 
     /// Whether the query has no word, and so matches every text.
@@ -61,26 +59,31 @@ impl Words {
         if self.is_empty() {
             return Vec::new();
         }
-        let (text, mut ranges) = (MappedText::new(text), Vec::new());
+        let (mut folded, mut boundaries) = (String::with_capacity(text.len()), Vec::new());
+        fold_segments(text, &mut folded, |boundary| boundaries.push(boundary));
+        let mut is_matched = vec![false; folded.len()];
         for word in &self.0 {
-            let starts = word.find_iter(text.folded.as_bytes());
-            ranges.extend(starts.map(|start| text.original_range(&(start..start + word.needle().len()))));
+            word.find_iter(folded.as_bytes()).for_each(|start| is_matched[start..][..word.needle().len()].fill(true));
         }
-        ranges.sort_unstable_by_key(|range| range.start);
-        ranges.dedup_by(|next, previous| {
-            let touches = next.start <= previous.end;
-            if touches {
-                previous.end = previous.end.max(next.end);
+        let segments = boundaries.iter().zip(boundaries.iter().skip(1));
+        let mut ranges: Vec<Range<usize>> = Vec::new();
+        for (start, end) in segments.filter(|(start, end)| is_matched[start.folded..end.folded].contains(&true)) {
+            match ranges.last_mut() {
+                Some(last) if last.end == start.original => last.end = end.original,
+                _ => ranges.push(start.original..end.original),
             }
-            touches
-        });
+        }
         ranges
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::hint::black_box;
+    use std::time::Duration;
+
     use proptest::prelude::*;
+    use rustix::time::{ClockId, clock_gettime};
 
     use super::*;
     use crate::Payload;
@@ -103,8 +106,76 @@ mod tests {
         let error = |query: String| Words::parse(&query).err();
         assert_eq!(error(format!(" {}\n", "a".repeat(QUERY_BYTES_MAX))), None);
         assert_eq!(error("a".repeat(QUERY_BYTES_MAX + 1)), Some(QueryError::TooLong));
-        assert_eq!(error("a ".repeat(WORDS_MAX)), None);
-        assert_eq!(error("a ".repeat(WORDS_MAX + 1)), Some(QueryError::TooManyWords));
+    }
+
+    #[test]
+    fn finds_what_people_type() {
+        let sentence = "We meet at the “blue door”, don’t be late – it’s number 12 on the left.";
+        for (query, text, expected) in [
+            ("don't", "I don’t", "don’t"),
+            ("don’t", "I don't", "don't"),
+            ("\"blue door\"", "the blue door", "blue door"),
+            ("“blue door”", "the blue door", "blue door"),
+            ("« blue » ‘door’", "the blue door", "blue door"),
+            ("「蓝色」“大门”", "蓝色的大门", "蓝色 大门"),
+            ("\"", "a “b”", "“ ”"),
+            ("ışık toplantı", "Işık TOPLANTI", "Işık TOPLANTI"),
+            ("ISIK istanbul", "ışık İstanbul", "ışık İstanbul"),
+            ("da nang lodz tromso", "Đà Nẵng, Łódź, Tromsø", "Đà Nẵng Łódź Tromsø"),
+            ("coeur aero hamrun thor", "cœur Ærø Ħamrun Þór", "cœur Ærø Ħamrun Þór"),
+            ("hauptstrasse groß", "Hauptstraße GROẞ GROSS", "Hauptstraße GROẞ GROSS"),
+            ("اسبوع", "أسبوع", "أسبوع"),
+            ("جدا", "جدًا", "جدًا"),
+            ("جميل", "جمـــیل", "جمـــیل"),
+            ("12", "١٢", "١٢"),
+            ("שלום", "שָׁלוֹם", "שָׁלוֹם"),
+            ("\u{2764}\u{fe0f}", "I \u{2764}", "\u{2764}"),
+            ("\u{2764}", "I \u{2764}\u{fe0f}", "\u{2764}\u{fe0f}"),
+            ("\u{200e}invoice \u{200b}", "in\u{ad}voice", "in\u{ad}voice"),
+            ("9-17", "9–17", "9–17"),
+            (sentence, sentence, "We meet at the blue door , don’t be late – it’s number 12 on the left."),
+        ] {
+            assert!(Words::parse(query).unwrap().all_occur_in(&fold(text)), "{query}");
+            assert_eq!(matches(query, text).join(" "), expected);
+        }
+        for (query, text) in [("\"", "a"), ("\u{301}", "é"), ("\u{fe0f}", "a"), ("कि", "का"), ("da", "да")] {
+            assert!(!Words::parse(query).unwrap().all_occur_in(&fold(text)), "{query}");
+        }
+    }
+
+    /// Compares one long text with as many bytes in short ones. Quadratic time would give a ratio of 64. The clock is
+    /// the CPU time of this thread, so other load does not count.
+    fn assert_linear_time(prefix: &str, pattern: &str) {
+        const PARTS: usize = 64;
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+        let words = Words::parse(&format!("hello {pattern}")).unwrap();
+        let cost = |text_count: usize| {
+            let text = format!("hello {prefix}{}", pattern.repeat((64 << 10) / text_count / pattern.len()));
+            let start = cpu_time();
+            (0..text_count).for_each(|_| drop(black_box((fold(&text), words.find_ranges(&text)))));
+            cpu_time() - start
+        };
+        assert!((0..5).any(|_| cost(1) < 4 * cost(PARTS)), "{prefix:?} {pattern:?}");
+    }
+
+    #[test]
+    fn chain_of_compositions_takes_linear_time() {
+        assert_linear_time("\u{113c2}", "\u{113c5}");
+    }
+
+    /// Characters that compose, reorder, expand or vanish, and any others.
+    const COSTLY: &str = "([aかﷺ\u{113c2}\u{113c5}\u{16d67}\u{1100}\u{1161}\u{11a8}\u{3099}\u{f73}\u{301}]|\\pM|\\PC)";
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn folding_and_highlighting_take_linear_time(
+            prefix in COSTLY,
+            pattern in proptest::string::string_regex(&format!("{COSTLY}{{1,4}}")).unwrap(),
+        ) {
+            assert_linear_time(&prefix, &pattern);
+        }
     }
 
     /// Few letters of each of six scripts, so that random words often occur.
@@ -116,8 +187,9 @@ mod tests {
             text in proptest::string::string_regex(&format!("{LETTERS}{{0,30}}")).unwrap(),
             query in proptest::string::string_regex(&format!("{LETTERS}{{1,3}}")).unwrap(),
         ) {
-            let occurs = |word: String| !word.is_empty() && fold(&text).contains(&word);
-            let expected = query.split_whitespace().map(fold).all(occurs);
+            let unquoted = fold(&query).replace('"', " ");
+            prop_assume!(!unquoted.trim().is_empty());
+            let expected = unquoted.split_whitespace().all(|word| fold(&text).contains(word));
             let words = Words::parse(&query).unwrap();
             let escaped: String = text.encode_utf16().map(|unit| format!("\\u{unit:04x}")).collect();
             for json in [serde_json::json!({"content": text}).to_string(), format!(r#"{{"content":"{escaped}"}}"#)] {

@@ -100,8 +100,8 @@ async fn results_follow_edits_deletions_and_streams() -> anyhow::Result<()> {
     let page = api.post_ok(PATH, &json!({"uid": "ben", "text": "forty"})).await?;
     ensure!(page["messages"][0]["end"] == 1, "{page}");
 
-    let (status, refusal) = api.post(PATH, &json!({"uid": "ben", "text": "a b c d e f g h i"})).await?;
-    ensure!(status == 400 && refusal["code"] == "invalid_request" && refusal.to_string().contains("8 words"));
+    let (status, refusal) = api.post(PATH, &json!({"uid": "ben", "keyword": "invoice"})).await?;
+    ensure!(status == 400 && refusal["code"] == "invalid_request" && refusal.to_string().contains("into text"));
     Ok(())
 }
 
@@ -145,6 +145,9 @@ async fn users_find_only_what_their_history_shows() -> anyhow::Result<()> {
         let request = json!({"uid": "ann", "channel_id": channel_id, "channel_type": 2});
         ensure!(find(api, request).await? == ["secret 3"], "{channel_id:?}");
     }
+    let page = api.post_ok(PLUGIN_PATH, &json!({"uid": "ann", "channel_type": 2})).await?;
+    ensure!(page["total"] == 3, "this route also searches deleted conversations: {page}");
+    ensure!(api.post_ok(PLUGIN_PATH, &json!({"uid": "kim"})).await?["total"] == 1, "but not those of an erased user");
     Ok(())
 }
 
@@ -163,6 +166,11 @@ async fn cursor_survives_a_restart_and_a_restore() -> anyhow::Result<()> {
     }
     ensure!(find(&api, json!({"uid": "ann", "limit": 4})).await? == expected, "only the newest chats are searched");
     ensure!(find(&api, channel_body(("oldest", 2), &json!({"uid": "ann"}))).await?.len() == 5);
+
+    for path in [PATH, PLUGIN_PATH] {
+        let page = api.post_ok(path, &json!({"uid": "ann", "text": "oldest"})).await?;
+        ensure!(page["incomplete"] == true && page["incomplete_reasons"] == json!(["too_many_chats"]), "{page}");
+    }
 
     let first = api.post_ok(PATH, &json!({"uid": "ann", "limit": 7})).await?;
     ensure!(first["searched_until"] == first["messages"][6]["timestamp"], "{first}");
@@ -255,4 +263,46 @@ async fn user_has_one_search_in_flight() -> anyhow::Result<()> {
     ensure!(status == 503 && refusal.to_string().contains("in flight"), "{refusal}");
     // The supervisor replaces the hung daemon.
     wait_until("the next search", async || Ok((api.post(PATH, &request).await?.0 == 200).then_some(()))).await
+}
+
+#[tokio::test]
+async fn newer_text_replaces_a_search_on_the_plugin_route() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions::default()).await?;
+    let api = node.api().await?;
+    let requests = ["in", "inv"].map(|text| json!({"uid": "ann", "payload": {"content": text}}));
+    node.signal("cluster@0", Signal::SIGSTOP).await?;
+    // The later one waits for the cluster daemon, and is dropped.
+    let page = tokio::select! {
+        page = api.post_ok(PLUGIN_PATH, &requests[0]) => page?,
+        page = api.post_ok(PLUGIN_PATH, &requests[1]) => page?,
+    };
+    ensure!(page["incomplete"] == true && page["incomplete_reasons"] == json!(["replaced"]), "{page}");
+    ensure!(page["messages"] == json!([]), "{page}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn pasted_texts_locations_and_forwarded_chats_are_found() -> anyhow::Result<()> {
+    let fixture = Fixture::start(ExtraConfig::default()).await?;
+    let (api, sentence, long) = (&fixture.api, "one two three four five six seven eight nine", "字".repeat(400));
+    let location = json!({"type": 6, "title": "Harbour Café", "address": "12 Quay Road"});
+    for payload in
+        [text(sentence), text(&long), location, json!({"type": 11, "msgs": [{"payload": text("locker 58")}]})]
+    {
+        send(api, "ann", TEST_GROUP, &payload).await?;
+    }
+    let plugin_search =
+        async |text: &str| api.post_ok(PLUGIN_PATH, &json!({"uid": "ben", "payload": {"content": text}})).await;
+    let chinese = "字".repeat(88);
+    for (query, first_match) in [(sentence, "one"), (&chinese, "字"), ("harbour quay", "Harbour"), ("locker", "locker")]
+    {
+        let page = api.post_ok(PATH, &json!({"uid": "ben", "text": query, "include_excerpts": 1})).await?;
+        let part = &page["excerpts"][0][0][0];
+        ensure!(part["is_match"] == true && part["text"].as_str().is_some_and(|text| text.starts_with(first_match)));
+        ensure!(page["incomplete"].is_null() && plugin_search(query).await?["total"] == 1, "{page}");
+    }
+    send(api, "ann", TEST_GROUP, &text(&"a".repeat(70_000))).await?;
+    let page = plugin_search(&long).await?;
+    ensure!(page["total"] == 1 && page["incomplete_reasons"] == json!(["message_too_large", "text_too_long"]));
+    Ok(())
 }

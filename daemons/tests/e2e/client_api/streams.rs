@@ -166,6 +166,16 @@ async fn users_cannot_read_private_keys() -> anyhow::Result<()> {
             "{path}: {user_view}"
         );
     }
+    let with_private = json!({"uid": "ann", "include_private": 1});
+    for (port, path, request, has_secret) in [
+        (&fixture.api, "/user/messagesync", &channel_body(TEST_GROUP, &json!({"login_uid": "ann", "limit": 9})), false),
+        (&fixture.api, "/message/search", &json!({"uid": "ann"}), false),
+        (&fixture.api, "/message/search", &with_private, true),
+        (&fixture.user_api("ann")?, "/message/search", &with_private, false),
+    ] {
+        let view = port.post_ok(path, request).await?.to_string();
+        ensure!(view.contains("public") && view.contains("secret") == has_secret, "{path} {request}: {view}");
+    }
     let request = channel_body(TEST_GROUP, &json!({"client_msg_no": "answer", "from_msg_event_seq": 1, "limit": 1}));
     let synced = fixture.api.post_ok("/message/eventsync", &request).await?;
     ensure!(

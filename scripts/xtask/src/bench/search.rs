@@ -1,5 +1,5 @@
 //! Benchmark of `/message/search`: a user's year of messages, in Chinese and in English, on a node with many other
-//! messages. It also measures how searches without a pause delay the SENDs of other users.
+//! messages. It also measures how searches without a pause delay the SENDs and the searches of other users.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -69,6 +69,7 @@ impl Bench {
             for language in &LANGUAGES {
                 self.run_series(&format!("search-{}", language.name), |_| measure_searches(node, &address, language))?;
             }
+            self.run_series("search-beside-four", |_| measure_small_search(&address))?;
             self.run_series("search-sendack", |_| self.measure_sendack(node, &address))
         })
     }
@@ -81,6 +82,11 @@ impl Bench {
                 node.post("/channel", &json!({"channel_id": id, "channel_type": 2, "subscribers": members}))?;
             }
         }
+        let payload = json!({"type": 1, "content": "hello"}).to_string().into_bytes();
+        node.post(
+            "/message/send",
+            &json!({"from_uid": "small", "channel_id": "a", "channel_type": 1, "payload": payload}),
+        )?;
         for round in 0..ROUNDS {
             let progress = spinner(&format!("write messages, part {} of {ROUNDS}", round + 1));
             if other_messages > 0 {
@@ -120,6 +126,29 @@ impl Bench {
         Ok(json!({"messages_per_s": loaded["rate_per_s"], "searches": searches, "p99_alone_ms": alone_ms,
             "p99_with_searches_ms": loaded_ms, "p99_ratio": round(loaded_ms / alone_ms)}))
     }
+}
+
+/// Time of a search in one message, while four other users search all their messages.
+fn measure_small_search(address: &str) -> anyhow::Result<Value> {
+    const LONG_SEARCHES: u64 = 4;
+    let search_all = |first_reader: u64| {
+        let (mut client, language) = (HttpClient::connect(address)?, &LANGUAGES[0]);
+        let mut readers = (0..READERS).filter(|reader| reader % LONG_SEARCHES == first_reader);
+        readers.try_for_each(|reader| count_hits(&mut client, language, reader, language.absent_word).map(drop))
+    };
+    let (mut client, mut times_ms) = (HttpClient::connect(address)?, Vec::new());
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..LONG_SEARCHES).map(|reader| scope.spawn(move || search_all(reader))).collect();
+        while times_ms.is_empty() || !threads.iter().any(|thread| thread.is_finished()) {
+            let start = Instant::now();
+            let page = client.post("/message/search", &json!({"uid": "small", "text": "hello"}))?;
+            ensure!(page.contains("message_id"), "no hit: {page}");
+            times_ms.push(start.elapsed().as_secs_f64() * 1e3);
+        }
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a searcher panicked"))?)
+    })?;
+    times_ms.sort_by(f64::total_cmp);
+    Ok(json!({"median_ms": round(times_ms[times_ms.len() / 2]), "longest_ms": round(times_ms[times_ms.len() - 1])}))
 }
 
 /// Waits for the end of the compactions after the writes, because their CPU time would be counted for the searches.

@@ -14,8 +14,7 @@ request! {
         /// The user whose chats are searched.
         #[schema(min_length = 1)]
         uid: String,
-        /// Words that must all occur in the payload's `content` or `name`: at most 8, and 256 bytes. Empty: only the
-        /// filters apply.
+        /// Words that must all occur in the texts of a message: at most 1,024 bytes. Empty: only the filters apply.
         text: String,
         /// One chat; for type 1 the other user. Empty: all conversations of the user.
         channel_id: String,
@@ -35,6 +34,10 @@ request! {
         limit: i64,
         /// `next_cursor` of the previous response. Empty: start with the newest message.
         cursor: String,
+        /// 1: the response has `excerpts`.
+        include_excerpts: i64,
+        /// 1: stream messages have their private keys too. The port for clients ignores it.
+        include_private: i64,
     }
 }
 
@@ -43,10 +46,44 @@ request! {
 pub struct SearchPage {
     /// Newest first. The page may be short or empty although the search is not complete.
     pub messages: Vec<MessageResp>,
-    /// `cursor` for the next request. Empty: the search is complete.
+    /// `cursor` for the next request. Empty: this is the last page.
     pub next_cursor: String,
-    /// All newer messages were searched. 0: the search is complete. Unit: s since 1970.
+    /// All newer messages were searched. 0: this is the last page. Unit: s since 1970.
     pub searched_until: i64,
+    /// For each message, up to three of its texts, each cut around the first match and split into parts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub excerpts: Option<Vec<Vec<Vec<ExcerptPart>>>>,
+    /// A limit has cut the search, so hits may be missing from this page. Missing: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
+    /// Missing unless `incomplete` is true.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub incomplete_reasons: Vec<IncompleteReason>,
+}
+
+/// Reason why hits may be missing from a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum IncompleteReason {
+    /// The limit of time or size was reached before the page was full.
+    PageLimit,
+    /// Only the newest `conversation.userMaxCount` chats were searched.
+    TooManyChats,
+    /// A message was skipped because of its size.
+    MessageTooLarge,
+    /// Only the beginning of the search text was used.
+    TextTooLong,
+    /// A newer search of the user has replaced this one.
+    Replaced,
+}
+
+/// A part of an excerpt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct ExcerptPart {
+    /// Plain text, not HTML.
+    pub text: String,
+    /// Whether to highlight it.
+    pub is_match: bool,
 }
 
 request! {
@@ -72,9 +109,10 @@ pub struct PluginSearchPage {
     pub limit: usize,
     pub page: usize,
     pub messages: Vec<PluginSearchHit>,
-    /// A limit of time or size ended the search before the page was full.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub incomplete_reasons: Vec<IncompleteReason>,
 }
 
 /// A message as the original's search plugin returns it.

@@ -129,6 +129,16 @@ fn merge_field<T: Decode>(request: &mut T, name: &'static str, value: Node) -> R
     })
 }
 
+/// Describes an error of the lenient decoder in the words of the strict one, without the type names of the original.
+pub fn describe_error(err: &DecodeError) -> String {
+    let DecodeError::Mismatch { value, literal, location, type_name } = err else { return err.to_string() };
+    let found = literal.as_deref().unwrap_or_else(|| describe_value(value));
+    match location.split_once('.') {
+        Some((_, name)) => format!("{name}: expected {}, found {found}", describe_type(type_name)),
+        None => format!("expected an object, found {found}"),
+    }
+}
+
 /// Describes a type name of the original's decoder in words.
 fn describe_type(kind: &'static str) -> &'static str {
     match kind {

@@ -34,12 +34,23 @@ pub fn select_stream_messages<'a>(
 /// empty. On the port for clients, private keys are left out.
 pub async fn fill_stream_state(
     node: &dyn Node,
-    mut streams: Vec<(&ChannelKey, &mut MessageResp)>,
+    streams: Vec<(&ChannelKey, &mut MessageResp)>,
     mode: &str,
 ) -> Result<(), NodeError> {
+    fill_stream_state_with(node, streams, mode, true).await
+}
+
+/// Like [`fill_stream_state`]. Without `include_private`, private keys are left out on every port.
+pub(crate) async fn fill_stream_state_with(
+    node: &dyn Node,
+    mut streams: Vec<(&ChannelKey, &mut MessageResp)>,
+    mode: &str,
+    include_private: bool,
+) -> Result<(), NodeError> {
+    let public = !include_private || memory_budget::is_client_request();
     let with_snapshots = matches!(mode.trim().to_lowercase().as_str(), "" | "full");
     let values_max = Some(EVENTS_BYTES_MAX.min(memory_budget::response_bytes_max()) as u64);
-    let mut budget = pb::EventsRequest { of: Vec::new(), values_max, public: memory_budget::is_client_request() };
+    let mut budget = pb::EventsRequest { of: Vec::new(), values_max, public };
     for chunk in streams.chunks_mut(STREAMS_PER_QUERY) {
         let refs = chunk.iter().map(|(channel, message)| stream_ref(channel, &message.client_msg_no)).collect();
         let request = pb::EventsRequest { of: refs, ..budget };

@@ -40,15 +40,15 @@ pub async fn forward(host: &PluginHost, incoming: PluginRequest) -> Response {
     call_route(host, incoming).await.map_or_else(|refusal| error_response(&refusal), to_response)
 }
 
-/// Like [`forward`]. `None`: there is no such plugin, or its host cannot be reached.
-pub async fn forward_if_installed(host: &PluginHost, incoming: PluginRequest) -> Option<Response> {
+/// Like [`forward`]. `None`: the plugin or its host does not run, or the host keeps the request from it.
+pub async fn forward_if_running(host: &PluginHost, incoming: PluginRequest) -> Option<Response> {
     if !host.0.is_running() {
         return None;
     }
     match call_route(host, incoming).await {
         Ok(reply) => Some(to_response(reply)),
         // Only errors of the connection have a source.
-        Err(refusal) if refusal.code() == Code::NotFound || refusal.source().is_some() => None,
+        Err(refusal) if is_plugin_absent(&refusal) || refusal.source().is_some() => None,
         Err(refusal) => Some(error_response(&refusal)),
     }
 }

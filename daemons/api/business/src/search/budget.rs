@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::error::{ApiError, ErrorCode};
-use crate::limits::{SEARCH_BUDGET, SEARCH_BUDGET_WINDOW};
+use crate::limits::{PLUGIN_SEARCH_DELAY_MAX, PLUGIN_SEARCH_WAIT, SEARCH_BUDGET, SEARCH_BUDGET_WINDOW};
 
 /// Charges within this time share an entry, which bounds the entries of a user.
 const RESOLUTION: Duration = Duration::from_secs(1);
@@ -30,12 +30,13 @@ struct Users {
 #[derive(Debug, Default)]
 struct Usage(VecDeque<(Instant, Duration)>);
 
-/// Allows one user to search until it is dropped.
+/// Allows one user to search. When it is dropped, its whole lifetime is charged, except waits for other searches. So
+/// listing the chats and highlighting count too, and disconnecting does not avoid the limit.
 #[derive(Debug)]
 pub struct SearchPermit {
     usage: OwnedMutexGuard<Usage>,
-    /// Start of the call to the cluster that is in flight.
-    call_started: Option<Instant>,
+    started: Instant,
+    waited: Duration,
 }
 
 impl SearchBudgets {
@@ -44,17 +45,34 @@ impl SearchBudgets {
     /// # Errors
     /// Status 503 with `Retry-After`.
     pub async fn acquire(&self, uid: &str, wait: Duration) -> Result<SearchPermit, ApiError> {
-        let usage = self.0.lock().usage_of(uid);
-        let mut usage = timeout(wait, usage.lock_owned()).await.map_err(|_| {
-            ApiError::Coded(ErrorCode::Unavailable, "this user already has a search in flight: wait for it".into())
-        })?;
+        let mut usage = self.lock_usage(uid, wait).await?;
         let Some(delay) = usage.time_until_available(Instant::now()) else {
-            return Ok(SearchPermit { usage, call_started: None });
+            return Ok(SearchPermit::new(usage));
         };
         let (budget_s, window_s) = (SEARCH_BUDGET.as_secs(), SEARCH_BUDGET_WINDOW.as_secs());
         let retry_after_s = delay.as_secs() + 1;
         let text = format!("this user has searched for {budget_s} s within {window_s} s: retry in {retry_after_s} s");
         Err(ApiError::Throttled { text, retry_after_s })
+    }
+
+    /// Like [`Self::acquire`], for callers that never retry. A user over the budget is slowed down instead of refused:
+    /// the search starts when the previous one fits the rate of the budget, or after [`PLUGIN_SEARCH_DELAY_MAX`].
+    pub(super) async fn acquire_delayed(&self, uid: &str) -> Result<SearchPermit, ApiError> {
+        let mut usage = self.lock_usage(uid, PLUGIN_SEARCH_WAIT).await?;
+        if usage.time_until_available(Instant::now()).is_some()
+            && let Some((charged_at, time)) = usage.0.back()
+        {
+            let delay = time.mul_f64(SEARCH_BUDGET_WINDOW.div_duration_f64(SEARCH_BUDGET));
+            sleep_until(*charged_at + delay.min(PLUGIN_SEARCH_DELAY_MAX)).await;
+        }
+        Ok(SearchPermit::new(usage))
+    }
+
+    async fn lock_usage(&self, uid: &str, wait: Duration) -> Result<OwnedMutexGuard<Usage>, ApiError> {
+        let usage = self.0.lock().usage_of(uid);
+        timeout(wait, usage.lock_owned()).await.map_err(|_| {
+            ApiError::Coded(ErrorCode::Unavailable, "this user already has a search in flight: wait for it".into())
+        })
     }
 }
 
@@ -94,27 +112,18 @@ impl Usage {
 }
 
 impl SearchPermit {
-    pub(super) fn begin_call(&mut self) {
-        self.call_started = Some(Instant::now());
+    fn new(usage: OwnedMutexGuard<Usage>) -> Self {
+        Self { usage, started: Instant::now(), waited: Duration::ZERO }
     }
 
-    /// Charges the time that the cluster reports. The wait for a thread is free.
-    pub(super) fn end_call(&mut self, busy_us: u64) {
-        self.call_started = None;
-        self.charge(Duration::from_micros(busy_us));
-    }
-
-    pub(super) fn charge(&mut self, time: Duration) {
-        self.usage.charge(Instant::now(), time);
+    pub(super) fn record_wait(&mut self, time: Duration) {
+        self.waited += time;
     }
 }
 
 impl Drop for SearchPermit {
-    /// Charges a cancelled search, so that disconnecting does not avoid the limit.
     fn drop(&mut self) {
-        if let Some(started) = self.call_started {
-            self.charge(started.elapsed());
-        }
+        self.usage.charge(Instant::now(), self.started.elapsed().saturating_sub(self.waited));
     }
 }
 
@@ -138,19 +147,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn finished_and_cancelled_searches_use_up_the_budget() {
+    async fn whole_request_is_charged_except_its_waits() {
         let budgets = SearchBudgets::default();
-        for is_cancelled in [false, true].repeat(5) {
+        for _ in 0..10 {
             let mut permit = budgets.acquire("ann", Duration::ZERO).await.unwrap();
-            permit.begin_call();
-            advance(Duration::from_secs(1)).await;
-            if !is_cancelled {
-                permit.end_call(1_000_000);
-            }
+            advance(Duration::from_secs(2)).await;
+            permit.record_wait(Duration::from_secs(1));
         }
         let refusal = budgets.acquire("ann", Duration::ZERO).await.unwrap_err();
-        assert!(matches!(refusal, ApiError::Throttled { retry_after_s: 52, .. }), "{refusal}");
-        advance(Duration::from_secs(52)).await;
+        assert!(matches!(refusal, ApiError::Throttled { retry_after_s: 43, .. }), "{refusal}");
+        advance(Duration::from_secs(43)).await;
         assert!(budgets.acquire("ann", Duration::ZERO).await.is_ok());
 
         advance(SEARCH_BUDGET_WINDOW).await;

@@ -10,7 +10,6 @@ mod advice;
 mod channel_names;
 mod delivery;
 pub(super) mod edit_mark;
-mod excerpt;
 mod forms;
 mod list;
 mod lookup;

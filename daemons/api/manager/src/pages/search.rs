@@ -40,6 +40,7 @@ texts! {
     find_help = "Search for users, channels and processes by name, and for messages by id or client message number.",
         "用户、频道和进程按名称查找；消息按 ID 或发送者的编号查找。";
     find_by_client_msg_no = "Look for a message with this number", "查找此编号的消息";
+    find_in_texts(text) = "Search message texts for “{text}”", "在消息内容中搜索 “{text}”";
     find_by_sender = "Find messages by sender and time", "按发送者和时间查找消息";
     find_user_online = "user, online", "用户，在线";
     find_user = "user", "用户";
@@ -67,6 +68,7 @@ struct SearchPage<'a> {
     ctx: &'a PageContext,
     t: Lang,
     heading: String,
+    search: &'a str,
     /// URL of the message with this number. Empty: there is no search text, or something was found.
     message_href: String,
     hits: Vec<Hit>,
@@ -125,7 +127,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         (_, false) => t.find_prefix_heading(names::inline_name(&search)),
     };
     let message_href = if search.is_empty() { String::new() } else { path(&["messages", &search]) };
-    ctx.render(&SearchPage { ctx: &ctx, t, heading, message_href, hits, has_more, is_incomplete }, &[])
+    ctx.render(&SearchPage { ctx: &ctx, t, heading, search: &search, message_href, hits, has_more, is_incomplete }, &[])
 }
 
 /// Removes results that link to the same page. A user can be found twice, because the user's allow and deny lists are

@@ -17,8 +17,7 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use wk_business::access::{self, authenticate_user, authorize_write, retain_readable};
-use wk_business::channel_log::ChannelView;
+use wk_business::access::{authenticate_user, authorize_write, retain_readable};
 use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
@@ -31,13 +30,12 @@ use wk_business::error::{ApiError, ErrorCode};
 use wk_business::infra::memory_budget;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::UnavailableReason;
-use wk_business::{history, offline_commands, plugins, sending};
+use wk_business::{offline_commands, plugins, sending};
 use wk_config::Secret;
 use wk_token::UserTokenKeys;
-use wk_types::channel::CMD_SUFFIX;
-use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
 
+use super::access::{authorize_channel_read, read_history};
 use super::body::StrictJson;
 use super::query::Query;
 use super::system::{self, RouteQuery};
@@ -45,7 +43,7 @@ use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse
 use crate::http::readiness::readiness;
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
-    CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX, LIST_MEMBER_CACHE_TTL, MEMBER_CACHE_TTL,
+    CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX, LIST_MEMBER_CACHE_TTL,
 };
 
 mod failed_logins;
@@ -206,23 +204,6 @@ async fn readyz(State(api): State<Api>, query: system::ReadyQuery) -> Response {
     system::brief_readiness_response(&query.restrict(readiness, &api.runtime_dir))
 }
 
-/// Calls [`access::authorize_read`], after the backend was asked for the members if `datasource.pull` is set.
-pub(super) async fn authorize_channel_read(
-    api: &Api,
-    uid: &str,
-    channel_id: &str,
-    channel_type: u8,
-) -> Result<ChannelView, ApiError> {
-    if let Some(puller) = api
-        .member_puller
-        .as_ref()
-        .filter(|_| (1..=ID_BYTES_MAX).contains(&channel_id.len()) && !channel_id.ends_with(CMD_SUFFIX))
-    {
-        puller.refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), MEMBER_CACHE_TTL).await;
-    }
-    access::authorize_read(&*api.node, uid, channel_id, channel_type).await
-}
-
 /// Limits the requested number of entries to [`CLIENT_PAGE_SIZE_MAX`]. A request for 0 gets this maximum.
 fn clamp_page_size(requested: i64) -> i64 {
     if requested == 0 { CLIENT_PAGE_SIZE_MAX.into() } else { requested.min(CLIENT_PAGE_SIZE_MAX.into()) }
@@ -260,9 +241,7 @@ async fn sync_messages(
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: MessageSync = parse_body(&body).await?;
-    let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
-    let request = MessageSync { login_uid: uid.clone(), uid, limit: clamp_page_size(params.limit), ..params };
-    ok(&history::sync_for_view(&*api.node, request, &view).await?)
+    read_history(&api, MessageSync { login_uid: uid, limit: clamp_page_size(params.limit), ..params }).await
 }
 
 async fn list_updates(

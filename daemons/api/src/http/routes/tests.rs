@@ -371,6 +371,7 @@ fn test_server_with_pool(config: Config, thread_pool: ThreadPool) -> TestServer 
         read_permits: ReadPermits::new(ApiMetrics::new(&Metrics::new()).conversations_truncated),
         plugins: PluginHost::new(NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
         search_budgets: SearchBudgets::default(),
+        type_ahead: Default::default(),
         webhooks: EndpointService::default(),
         authenticator: Arc::new(Authenticator::open(&config_with_operators(), action_text::in_english)),
         metrics_history: History::default(),

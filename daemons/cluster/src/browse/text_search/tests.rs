@@ -2,10 +2,8 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 use wk_link::record::{Message, StoredMessage, encode_row};
 use wk_store::{Batch, ChannelNumber, Options, keys};
-use wk_types::Bucket;
 
 use super::*;
-use crate::channel::rows::ChannelRow;
 use crate::limits::SEARCHED_PAYLOAD_BYTES_MAX;
 
 const START_S: i64 = 1_700_000_000;
@@ -51,8 +49,18 @@ impl Fixture {
     }
 
     fn page(&self, request: &pb::TextSearchRequest) -> pb::TextSearchReply {
-        TextSearch::new(&self.db, request).unwrap().run(|| false).unwrap()
+        search(&self.db, request, u32::MAX)
     }
+}
+
+/// Ends the search after this many batches of messages.
+fn search(db: &DataDb, request: &pb::TextSearchRequest, batches_max: u32) -> pb::TextSearchReply {
+    let mut search = TextSearch::new(db.clone(), request.clone()).unwrap();
+    while search.is_opening() {
+        search.step().unwrap();
+    }
+    (0..batches_max).all(|_| search.step().unwrap());
+    search.take_page()
 }
 
 fn text(content: &str) -> String {
@@ -140,6 +148,18 @@ fn no_cursor_reaches_hidden_messages_or_other_channels() {
 }
 
 #[test]
+fn channels_are_opened_in_several_steps() {
+    let logs: Vec<_> = (0..).take(2 * OPEN_BATCH_CHANNELS + 1).map(|offset_s| vec![(offset_s, text("a"))]).collect();
+    let (fixture, all) = (Fixture::new(&logs), request(words("a"), 1000));
+    let page = fixture.page(&all);
+    assert_eq!(page.hits.len(), logs.len());
+    let to_searched =
+        |hit: &pb::TextHit| pb::SearchedChannel { channel: hit.message.clone().unwrap().channel, hidden_seq: 0 };
+    let channels = page.hits.iter().map(to_searched).collect();
+    assert_eq!(fixture.page(&pb::TextSearchRequest { all_channels: false, channels, ..all }), page);
+}
+
+#[test]
 fn large_hits_end_the_page_early() {
     let fixture = Fixture::new(&[(0..100).map(|offset_s| (offset_s, text(&"a".repeat(60_000)))).collect()]);
     let request = request(words("a"), 100);
@@ -169,10 +189,7 @@ proptest! {
             prop_assert_eq!(found.collect::<Vec<_>>(), hits.collect::<Vec<_>>());
         }
 
-        let interrupted = |db: &DataDb, request: &pb::TextSearchRequest| {
-            let batches = std::cell::Cell::new(0);
-            TextSearch::new(db, request).unwrap().run(|| batches.replace(batches.get() + 1) + 1 == batches_max).unwrap()
-        };
+        let interrupted = |db: &DataDb, request: &pb::TextSearchRequest| search(db, request, batches_max);
         let on_two_nodes = |request: &pb::TextSearchRequest| {
             let part = |rest| interrupted(&fixture.db.with_scope(|bucket| bucket.index() % 2 == rest), request);
             merge_text_search(request, vec![part(0), part(1)])

@@ -31,6 +31,7 @@ const PAGE_ROWS: u32 = 20;
 const MINUTE_MS: i64 = 60_000;
 
 texts! {
+    messages_menu = "Messages", "消息";
     messages_title = "Find a message", "查找消息";
     messages_lead =
         "Search by sender, client message number, channel or time. If trace.messages is true, recently refused \
@@ -99,7 +100,7 @@ impl MessageRow {
             at_ms: message.stored_ms,
             href: message.url(),
             from: message.from_uid.clone(),
-            to: names::inline_name(&message.channel.id),
+            to: message.recipient_name(),
             summary: t.messages_stored(message.seq),
             is_refused: false,
         }

@@ -5,16 +5,18 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use wk_business::dto::{MessageResp, RequestedId};
 use wk_business::node::NodeError;
+use wk_business::node::queries::to_channel_key;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
+use wk_types::sync_filter::user_facing_id;
 
 use super::channel_names::resolve_channels;
 use super::edit_mark::EditMark;
 use super::{MessageQuery, multi_channel};
 use crate::limits::ID_SEARCH_TIMEOUT;
-use crate::pages::{Pages, path};
+use crate::pages::{Pages, names, path};
 
 /// Maximum number of messages that are shown for one rounded id.
 const CANDIDATES_MAX: u32 = 20;
@@ -44,6 +46,12 @@ pub(super) struct MessageInfo {
 }
 
 impl MessageInfo {
+    /// Name of the channel, or of the other user in a personal chat.
+    pub(super) fn recipient_name(&self) -> String {
+        let channel = to_channel_key(&self.channel);
+        names::inline_name(user_facing_id(&self.from_uid, &channel.id, channel.kind))
+    }
+
     /// Returns the URL of the channel, with this message as the newest one.
     pub(super) fn channel_url(&self) -> String {
         format!(

@@ -5,21 +5,21 @@ use askama::Template;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use wk_business::audit_actions::{Action, TextSearch};
+use wk_business::dto::ExcerptPart;
 use wk_business::infra::text::format_minute;
 use wk_business::node::NodeError;
-use wk_business::search::{self, decode_cursor, encode_cursor};
+use wk_business::search::{self, decode_cursor, encode_cursor, excerpts};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
-use wk_words::{QUERY_BYTES_MAX, WORDS_MAX, Words};
+use wk_words::{QUERY_BYTES_MAX, Words};
 
 use super::MessageQuery;
 use super::channel_names::resolve_channels;
-use super::excerpt::{Part, excerpts};
 use super::lookup::MessageInfo;
 use super::multi_channel::conversation_channels;
+use crate::pages::Pages;
 use crate::pages::context::PageContext;
 use crate::pages::lang::{Lang, texts};
-use crate::pages::{Pages, names};
 
 /// Number of hits on a page.
 const PAGE_HITS: u32 = 20;
@@ -33,9 +33,10 @@ texts! {
     text_search_only_conversations =
         "There are too many channels to search them all, so only the conversations of the sender were searched.",
         "频道过多，无法逐一查找，因此只查找了发送者的会话。";
+    text_search_skipped_large = "Messages of more than 64 KiB were not searched.", "未搜索超过 64 KiB 的消息。";
     text_search_forbidden = "Your account may not search message texts.", "您的账号无权搜索消息内容。";
-    text_search_limits(words, bytes) = "Enter 1 to {words} words, with at most {bytes} bytes in total.",
-        "请输入 1 至 {words} 个词，总长不超过 {bytes} 字节（一个汉字占 3 字节）。";
+    text_search_limits(bytes) = "Enter a text of at most {bytes} bytes.",
+        "请输入搜索内容，长度不超过 {bytes} 字节（一个汉字占 3 字节）。";
     text_search_invalid_cursor = "This link is incomplete. Click Find to start with the newest messages.",
         "此链接不完整。请点击“查找”，从最新的消息开始。";
     text_search_busy = "The node is busy with other searches. Wait a few seconds, then reload this page.",
@@ -59,11 +60,12 @@ struct Results {
     /// Position where the search can continue. `None`: it is complete.
     next: Option<pb::SearchKey>,
     is_limited_to_conversations: bool,
+    skipped_large: bool,
 }
 
 struct Hit {
     message: MessageInfo,
-    excerpts: Vec<Vec<Part>>,
+    excerpts: Vec<Vec<ExcerptPart>>,
 }
 
 #[derive(Template)]
@@ -82,7 +84,7 @@ impl Failure {
     fn status_and_text(self, t: Lang) -> (StatusCode, String) {
         match self {
             Self::Forbidden => (StatusCode::FORBIDDEN, t.text_search_forbidden().into()),
-            Self::InvalidWords => (StatusCode::BAD_REQUEST, t.text_search_limits(WORDS_MAX, QUERY_BYTES_MAX)),
+            Self::InvalidWords => (StatusCode::BAD_REQUEST, t.text_search_limits(QUERY_BYTES_MAX)),
             Self::InvalidCursor => (StatusCode::BAD_REQUEST, t.text_search_invalid_cursor().into()),
             Self::TooManyChannels => (StatusCode::BAD_REQUEST, t.message_needs_channel_lead().into()),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, t.text_search_busy().into()),
@@ -108,10 +110,6 @@ impl Hit {
         let message = MessageInfo::from_search_hit(found)?;
         let records = StoredMessage::read_all(&found.record).ok()?;
         Some(Self { message, excerpts: excerpts(records.first()?.message.payload, words) })
-    }
-
-    fn channel_name(&self) -> String {
-        names::inline_name(&self.message.channel.id)
     }
 }
 
@@ -176,7 +174,7 @@ async fn audit_and_search(
     let client_msg_no = params.client_msg_no.trim();
     let hits = reply.hits.iter().filter_map(|hit| Hit::new(hit.message.as_ref()?, &words));
     let hits = hits.filter(|hit| client_msg_no.is_empty() || hit.message.client_msg_no == client_msg_no).collect();
-    Ok(Results { hits, next: reply.next, is_limited_to_conversations })
+    Ok(Results { hits, next: reply.next, is_limited_to_conversations, skipped_large: reply.skipped_large })
 }
 
 /// Records a search. Unlike other actions, it is not logged: no log line may have the words.

@@ -1,27 +1,26 @@
 //! Cuts the text of a found message around its first match, and splits it into parts to highlight.
 
+use std::ops::Range;
+
 use wk_words::{Payload, Words};
 
+use crate::dto::ExcerptPart;
+
+/// Maximum number of excerpts of one message. A forwarded chat can have many texts.
+const EXCERPTS_MAX: usize = 3;
 /// Length of an excerpt. Unit: characters.
 const EXCERPT_CHARS_MAX: usize = 300;
 /// Context before the first match, if the text has to be cut there. Unit: characters.
 const CONTEXT_CHARS: usize = 60;
 
-/// A part of an excerpt. It is plain text, so the template must escape it.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Part {
-    pub(super) text: String,
-    pub(super) is_match: bool,
+/// Returns excerpts of the texts of a payload, those with a match first.
+pub fn excerpts(payload: &[u8], words: &Words) -> Vec<Vec<ExcerptPart>> {
+    let mut texts: Vec<_> = Payload::parse(payload).into_texts().map(|text| (words.find_ranges(&text), text)).collect();
+    texts.sort_by_key(|(matches, _)| matches.is_empty());
+    texts.iter().take(EXCERPTS_MAX).map(|(matches, text)| excerpt(text, matches)).collect()
 }
 
-/// Returns an excerpt of each searchable text of a payload.
-pub(super) fn excerpts(payload: &[u8], words: &Words) -> Vec<Vec<Part>> {
-    let payload = Payload::parse(payload);
-    [payload.content, payload.name].iter().filter(|text| !text.is_empty()).map(|text| excerpt(text, words)).collect()
-}
-
-fn excerpt(text: &str, words: &Words) -> Vec<Part> {
-    let matches = words.find_ranges(text);
+fn excerpt(text: &str, matches: &[Range<usize>]) -> Vec<ExcerptPart> {
     let first_match = matches.first().map_or(0, |range| range.start);
     let offsets = || text.char_indices().map(|(offset, _)| offset);
     let context_start = offsets().rev().filter(|offset| *offset <= first_match).nth(CONTEXT_CHARS).unwrap_or(0);
@@ -30,7 +29,7 @@ fn excerpt(text: &str, words: &Words) -> Vec<Part> {
 
     let mut parts = Vec::new();
     let mut push = |text: Option<&str>, is_match| {
-        parts.extend(text.filter(|text| !text.is_empty()).map(|text| Part { text: text.to_owned(), is_match }));
+        parts.extend(text.filter(|text| !text.is_empty()).map(|text| ExcerptPart { text: text.to_owned(), is_match }));
     };
     push((start > 0).then_some("…"), false);
     let mut position = start;
@@ -52,7 +51,7 @@ mod tests {
 
     /// Returns the excerpts with each match in brackets.
     fn marked(payload: &Value, query: &str) -> Vec<String> {
-        let mark = |part: Part| if part.is_match { format!("[{}]", part.text) } else { part.text };
+        let mark = |part: ExcerptPart| if part.is_match { format!("[{}]", part.text) } else { part.text };
         let excerpts = excerpts(payload.to_string().as_bytes(), &Words::parse(query).unwrap());
         excerpts.into_iter().map(|parts| parts.into_iter().map(mark).collect()).collect()
     }

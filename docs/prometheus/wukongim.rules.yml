@@ -139,6 +139,14 @@ groups:
           summary: "A receiver of alerts of {{ $labels.instance }} accepts none"
           description: "`wkctl alerts` says why."
 
+      - alert: WuKongIMPluginFailing
+        expr: wk_plugin_host_failing_plugins{job="wukongim"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A plugin of {{ $labels.instance }} reports a problem"
+          description: "`wkctl plugins` shows it."
+
       # These stay 0. A restart of the process sets them back.
       - alert: WuKongIMBug
         expr: |

@@ -398,3 +398,18 @@ tests:
     alert_rule_test:
       - {eval_time: 19m, alertname: WuKongIMShardsUneven}
       - {eval_time: 39m, alertname: WuKongIMShardsUneven}
+
+  - name: a plugin reports a problem, and recovers
+    interval: 1m
+    input_series:
+      - {series: 'wk_plugin_host_failing_plugins{job="wukongim", instance="im:5300"}', values: "1x6 0"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: WuKongIMPluginFailing}
+      - eval_time: 6m
+        alertname: WuKongIMPluginFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300"}
+            exp_annotations:
+              summary: A plugin of im:5300 reports a problem
+              description: "`wkctl plugins` shows it."
+      - {eval_time: 7m, alertname: WuKongIMPluginFailing}

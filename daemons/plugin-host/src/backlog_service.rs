@@ -25,6 +25,7 @@ use crate::host::Host;
 use crate::limits::BACKLOG_COUNT_TIMEOUT;
 use crate::persist_hook::{PersistSubscription, parse_consumer_name};
 use crate::registry::Method;
+use crate::search_index;
 
 #[derive(Debug)]
 pub(crate) struct BacklogService(pub(crate) Host);
@@ -140,6 +141,9 @@ impl Webhooks for BacklogService {
         request: Request<pb::ForgetDeadRequest>,
     ) -> Result<Response<pb::ForgetDeadReply>, Status> {
         let request = request.into_inner();
+        search_index::before_skipping(&self.0, parse_consumer_name(&request.name).unwrap_or_default())
+            .await
+            .map_err(to_status)?;
         let removed = dead_letters::delete(self.cluster(), &request).await.map_err(to_status)?;
         if removed == 0 {
             self.find_subscription(&request.name)?;
@@ -149,6 +153,9 @@ impl Webhooks for BacklogService {
 
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Result<Response<pb::SkipReply>, Status> {
         let name = request.into_inner().name;
+        search_index::before_skipping(&self.0, parse_consumer_name(&name).unwrap_or_default())
+            .await
+            .map_err(to_status)?;
         let Lag { messages, oldest_timestamp_s } =
             self.find_subscription(&name)?.live_feeds.skip_backlog().await.map_err(to_status)?;
         tracing::info!(plugin = name, messages, "the backlog of the plugin was skipped");

@@ -22,7 +22,8 @@ use wk_types::NodeId;
 use crate::bindings::Bindings;
 use crate::conn::{CallError, Conn, RequestIds};
 use crate::limits::{
-    CALL_DRAIN_TIMEOUT, CONFIGURE_TIMEOUT, FORCED_CLOSE_WINDOW, FORCED_CLOSES_MAX, STOP_REQUEST_TIMEOUT,
+    CALL_DRAIN_TIMEOUT, CONFIGURE_TIMEOUT, FORCED_CLOSE_WINDOW, FORCED_CLOSES_MAX, REPORTED_CHARS_MAX,
+    STOP_REQUEST_TIMEOUT,
 };
 use crate::metrics::PluginMetrics;
 use crate::node_api::NodeApi;
@@ -31,8 +32,11 @@ use crate::plugin_record::{PluginRecord, RecordStore, Settings, plugin_no_error}
 use crate::programs::{Programs, group_leader};
 use crate::registry::{Registry, RegistryConfig};
 use crate::requests::Streams;
-use crate::settings;
+use crate::settings::{self, ChangeRefusal};
 use crate::socket::SocketAddress;
+
+/// Method of plugins that want to see a configuration before it is stored.
+const CONFIG_CHECK_METHOD: &str = "ConfigCheck";
 
 /// The plugin host. Cheap to clone. All clones share the state.
 #[derive(Debug, Clone)]
@@ -50,6 +54,8 @@ struct Inner {
     subscriptions: Mutex<BTreeMap<String, Arc<PersistSubscription>>>,
     /// Held while a record is written, so that an older one cannot replace a newer one.
     save_lock: tokio::sync::Mutex<()>,
+    /// Held during a change of settings, so that it replaces the settings against which it was checked.
+    configure_lock: tokio::sync::Mutex<()>,
     /// Increases when a plugin changes, or becomes ready for calls.
     changes: watch::Sender<u64>,
     request_ids: Arc<RequestIds>,
@@ -86,6 +92,10 @@ pub(crate) enum HostError {
     NotFound,
     #[error("{0}")]
     Invalid(String),
+    #[error(transparent)]
+    Change(#[from] ChangeRefusal),
+    #[error("the plugin has not checked the settings")]
+    Unchecked(#[source] CallError),
     #[error("the record cannot be stored")]
     Store(#[from] io::Error),
 }
@@ -108,6 +118,7 @@ impl Host {
                 bindings,
                 subscriptions,
                 save_lock,
+                configure_lock: tokio::sync::Mutex::default(),
                 changes,
                 request_ids,
                 tasks,
@@ -289,40 +300,60 @@ impl Host {
     pub(crate) async fn update_record(
         &self,
         plugin_no: &str,
-        update: impl FnOnce(&mut PluginRecord) -> Result<(), HostError>,
+        update: impl FnOnce(&mut PluginRecord),
     ) -> Result<(), HostError> {
         {
             let mut registry = self.registry();
             let record = &mut registry.get_mut(plugin_no).ok_or(HostError::NotFound)?.record;
-            update(record)?;
+            update(record);
             record.updated_at_ms = unix_ms();
         }
         self.notify_changed();
         Ok(self.save(plugin_no).await?)
     }
 
-    /// Replaces the configuration of a plugin. Returns whether the plugin has received it. A plugin without a
-    /// connection gets it when it registers.
-    pub(crate) async fn configure(&self, plugin_no: &str, new_settings: Settings) -> Result<bool, HostError> {
-        let mut to_push = Settings::new();
-        self.update_record(plugin_no, |record| {
-            let stored = settings::restore_secrets(record.config.as_ref(), new_settings, &record.template);
-            let (values, mismatches) = settings::coerce_to_template(&stored, &record.template);
-            if let Some(mismatch) = mismatches.first() {
-                return Err(HostError::Invalid(mismatch.to_string()));
-            }
-            (to_push, record.config) = (values, Some(stored));
-            Ok(())
-        })
-        .await?;
-        let Some(conn) = self.registry().get(plugin_no).and_then(|plugin| plugin.active_conn().cloned()) else {
-            return Ok(false);
+    /// Replaces the configuration of a plugin, unless the plugin refuses it. A plugin without a connection gets it when
+    /// it registers.
+    pub(crate) async fn configure(
+        &self,
+        plugin_no: &str,
+        new_settings: Settings,
+        may_read_texts: bool,
+    ) -> Result<pb::ConfigureReply, HostError> {
+        let _guard = self.inner.configure_lock.lock().await;
+        let record = self.registry().get(plugin_no).ok_or(HostError::NotFound)?.record.clone();
+        let change =
+            settings::plan_change(&record.config.unwrap_or_default(), new_settings, &record.template, may_read_texts)?;
+        let json = &to_json(&change.for_plugin);
+        let call = |path: &'static str| async move {
+            let conn = self.registry().get(plugin_no)?.active_conn()?.clone();
+            Some(conn.call(path, json.clone(), Instant::now() + CONFIGURE_TIMEOUT).await)
         };
-        let result = conn.call("/plugin/config_update", to_json(&to_push), Instant::now() + CONFIGURE_TIMEOUT).await;
-        if let Err(err) = &result {
+        if record.methods.iter().any(|method| method == CONFIG_CHECK_METHOD) {
+            match call("/plugin/config_check").await {
+                Some(Err(CallError::Failed(reason))) => {
+                    return Err(HostError::Invalid(format!("the plugin refuses this change: {}", to_line(&reason))));
+                }
+                Some(Err(err)) => return Err(HostError::Unchecked(err)),
+                Some(Ok(_)) | None => {}
+            }
+        }
+        self.update_record(plugin_no, |record| record.config = Some(change.to_store)).await?;
+        tracing::info!(plugin_no, changed = ?change.names, "plugin configured");
+        let result = call("/plugin/config_update").await;
+        if let Some(Err(err)) = &result {
             tracing::warn!(plugin_no, %err, "plugin does not accept its new configuration");
         }
-        Ok(result.is_ok())
+        Ok(pb::ConfigureReply { pushed: matches!(result, Some(Ok(_))), changed: change.names })
+    }
+
+    /// Records the problem that a plugin reports. An empty text ends it.
+    pub(crate) fn set_problem(&self, plugin_no: &str, conn: &Conn, text: &str) {
+        let problem = to_line(text);
+        if self.registry().set_problem(conn, &problem) {
+            tracing::debug!(plugin_no, problem, "plugin reports its state");
+            self.notify_changed();
+        }
     }
 
     /// Ends all connections and waits for their tasks.
@@ -409,6 +440,11 @@ fn initial_config(record: &PluginRecord) -> Option<Settings> {
         );
     }
     (!values.is_empty()).then_some(values)
+}
+
+/// Makes the text of a plugin safe for terminals and alerts.
+fn to_line(text: &str) -> String {
+    text.trim().chars().take(REPORTED_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 fn to_json(settings: &Settings) -> Bytes {

@@ -11,8 +11,8 @@
 //! - *Calls*: [`send_hook`] passes messages to plugins before they are stored, and [`persist_hook`] afterwards.
 //!   [`bindings`] lists the users for whom plugins answer, and [`receive_hook`] passes the messages for these users to
 //!   their plugins. [`route`] forwards HTTP requests. [`calls`] finds the plugin and keeps statistics,
-//!   [`circuit_breaker`] pauses failing plugins, [`keyed_queues`] keeps calls in order, and [`receive_limiter`] limits
-//!   the rate.
+//!   [`circuit_breaker`] pauses failing plugins, [`keyed_queues`] keeps calls in order, [`receive_queue`] serves
+//!   senders in turn, and [`receive_limiter`] limits the rate. [`search_index`] knows what the search plugin lacks.
 //! - *Interfaces*: [`links`] connects to the workers, and [`rpc`] serves the api and operators. [`backlog_service`]
 //!   lets operators manage messages that plugins have not accepted. [`requests`] handles requests from plugins, mostly
 //!   by calling the HTTP API through [`node_api`].
@@ -44,10 +44,12 @@ mod plugin_record;
 pub mod programs;
 mod receive_hook;
 mod receive_limiter;
+mod receive_queue;
 mod registry;
 mod requests;
 mod route;
 mod rpc;
+mod search_index;
 mod send_hook;
 pub mod service;
 mod settings;

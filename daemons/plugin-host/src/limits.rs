@@ -58,6 +58,8 @@ pub(crate) const PERSIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 *
 pub(crate) const BACKLOG_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Messages that plugins have accepted are kept this long for a replay, unless `webhook.replayFor` is set.
 pub(crate) const REPLAY_RETENTION_DEFAULT: Duration = Duration::from_secs(60 * 60);
+/// The node answers searches itself while a message has waited longer than this for the search plugin. Unit: s.
+pub(crate) const SEARCH_INDEX_LAG_S_MAX: i64 = 5;
 /// Maximum number of messages in a batch.
 pub(crate) const PERSIST_MESSAGES_MAX: usize = 100;
 /// Maximum size of a batch. A single message may be larger. Unit: bytes.
@@ -79,8 +81,17 @@ pub(crate) const RECEIVE_IN_PROGRESS_MAX: usize = 1_800;
 /// Minimum interval between two messages to the same user. The Go kit handles messages in parallel, so the second one
 /// could overtake the first.
 pub(crate) const RECEIVE_INTERVAL_MIN: Duration = Duration::from_millis(5);
-/// Maximum number of `Receive` messages that are queued for all plugins. Further ones are dropped.
+/// Part of [`RECEIVE_IN_PROGRESS_MAX`] that is reserved for senders with few messages in progress.
+pub(crate) const RECEIVE_IN_PROGRESS_RESERVE: usize = 200;
+/// A sender with this many messages in progress cannot use that reserve.
+pub(crate) const RECEIVE_SENDER_SHARE: usize = 10;
+/// Interval at which waiting `Receive` messages are tried again. No event announces the end of a warm-up or of
+/// `plugin.receiveTime`.
+pub(crate) const RECEIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum number of `Receive` messages that are queued for all plugins. Beyond it, the heaviest sender loses messages.
 pub(crate) const RECEIVE_QUEUED_MAX: usize = 10_000;
+/// Like [`RECEIVE_QUEUED_MAX`], for their total size. Unit: bytes.
+pub(crate) const RECEIVE_QUEUED_BYTES_MAX: usize = 32 << 20;
 /// Number of recent `Receive` messages that are remembered, so that duplicates can be ignored.
 pub(crate) const RECEIVE_DEDUP_CAPACITY: usize = 20_000;
 
@@ -106,6 +117,8 @@ pub(crate) const STREAM_ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Deadline of the request to a plugin to change its configuration.
 pub(crate) const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Length at which a problem or a refusal of a plugin is cut. Unit: characters.
+pub(crate) const REPORTED_CHARS_MAX: usize = 300;
 
 /// A program file counts as complete if it has not changed for this time.
 pub(crate) const FILE_STABLE_AFTER: Duration = Duration::from_millis(500);

@@ -8,6 +8,10 @@ use crate::registry::Method;
 pub(crate) struct PluginMetrics {
     /// Number of registered plugins.
     pub(crate) registered_plugins: IntGauge,
+    /// Number of plugins that report a problem.
+    pub(crate) failing_plugins: IntGauge,
+    /// Number of messages for bound users that reached no plugin.
+    pub(crate) dropped_messages: IntCounter,
     /// Number of calls to plugins, by [`Method`] and result.
     pub(crate) calls: CounterGrid,
     /// Duration of the calls, by [`Method`].
@@ -24,6 +28,11 @@ impl PluginMetrics {
         let method = ("method", methods.as_slice());
         Self {
             registered_plugins: metrics.gauge("wk_plugin_host_plugins", "Plugins that run and have registered."),
+            failing_plugins: metrics.gauge("wk_plugin_host_failing_plugins", "Plugins that run, but report a problem."),
+            dropped_messages: metrics.counter(
+                "wk_plugin_host_dropped_messages_total",
+                "Messages for bound users that were dropped: the queue was full, or no plugin was ready (Receive).",
+            ),
             calls: metrics.counter_grid(
                 "wk_plugin_host_calls_total",
                 "Calls to plugins, by outcome.",

@@ -23,7 +23,7 @@ use wk_journal::{
 };
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::wkplugin as plugin_pb;
+use wk_proto::{search_plugin, wkplugin as plugin_pb};
 use wk_rpc::ClusterDataClient;
 use wk_rpc::limits::RECONNECT_BACKOFF;
 
@@ -34,12 +34,13 @@ use crate::limits::{
     PERSIST_TIMEOUT,
 };
 use crate::registry::Method;
+use crate::search_index;
 
 /// Name of the cursors that keep already delivered messages in the journal, so that operators can replay them.
 const RETENTION_CONSUMER: &str = "plugins/kept";
 
 /// Returns the consumer name of a plugin, under which its cursors and dead letters are stored.
-fn consumer_name(plugin_no: &str) -> String {
+pub(crate) fn consumer_name(plugin_no: &str) -> String {
     format!("plugin:{plugin_no}")
 }
 
@@ -238,7 +239,14 @@ async fn subscribe(
     plugin_no: &str,
     stop: &CancellationToken,
 ) -> Result<PersistSubscription, wk_rpc::CallError> {
+    let is_search_plugin = plugin_no == search_plugin::PLUGIN_NO;
+    if is_search_plugin {
+        search_index::before_subscribing(host, &consumer_name(plugin_no)).await?;
+    }
     let registration = consumers.register(&consumer_name(plugin_no)).await?;
+    if is_search_plugin {
+        search_index::after_subscribing(host).await?;
+    }
     let unfinished = consumers.unfinished_replay(&replay_consumer_name(plugin_no)).await?;
     let scope = TaskScope { tasks: TaskTracker::new(), stop: stop.child_token() };
     let consumer =
@@ -337,7 +345,7 @@ fn to_failure(err: &CallError) -> Failure {
 }
 
 /// Converts a stored message for plugins.
-fn to_plugin_message(channel: &cluster::ChannelRef, stored: &StoredMessage<'_>) -> plugin_pb::Message {
+pub(crate) fn to_plugin_message(channel: &cluster::ChannelRef, stored: &StoredMessage<'_>) -> plugin_pb::Message {
     let message = &stored.message;
     plugin_pb::Message {
         message_id: message.message_id,

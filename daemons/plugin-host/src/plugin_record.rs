@@ -49,6 +49,9 @@ pub(crate) struct TemplateField {
     pub(crate) kind: String,
     /// Label for operators.
     pub(crate) label: String,
+    /// The value decides which texts of users leave the node, or who gets them.
+    #[serde(default, rename = "exposesTexts")]
+    pub(crate) exposes_texts: bool,
 }
 
 impl Default for PluginRecord {
@@ -81,7 +84,12 @@ impl PluginRecord {
         self.reply_sync = info.reply_sync;
         self.template = fields
             .into_iter()
-            .map(|field| TemplateField { name: field.name, kind: field.r#type, label: field.label })
+            .map(|field| TemplateField {
+                name: field.name,
+                kind: field.r#type,
+                label: field.label,
+                exposes_texts: field.exposes_texts,
+            })
             .collect();
         let changed = *self != previous;
         if changed {

@@ -6,25 +6,24 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_link::item::{Body as _, OfflineNotice};
 use wk_proto::wkplugin as plugin_pb;
 use wk_telemetry::{Damaged, LogRateLimiter, OkOrReport as _};
 
-use crate::calls::ReadyPlugin;
+use crate::calls::{CallStats, ReadyPlugin};
 use crate::envelope::Envelope;
 use crate::host::Host;
-use crate::keyed_queues::KeyedQueues;
 use crate::limits::{
-    RECEIVE_DEDUP_CAPACITY, RECEIVE_INTERVAL_MIN, RECEIVE_QUEUED_MAX, RECEIVE_READY_TIMEOUT, RECEIVE_REPLY_TIMEOUT,
+    RECEIVE_DEDUP_CAPACITY, RECEIVE_INTERVAL_MIN, RECEIVE_POLL_INTERVAL, RECEIVE_READY_TIMEOUT, RECEIVE_REPLY_TIMEOUT,
 };
+use crate::receive_queue::{QueuedMessage, ReceiveQueue};
 use crate::registry::Method;
 
 /// Type of a message frame that contains a [`plugin_pb::RecvPacket`] and needs no answer.
@@ -33,20 +32,12 @@ const RECEIVE_MESSAGE_KIND: u32 = 3;
 static DROP_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
 static OVERFLOW_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
 
-/// A message to one user.
-#[derive(Debug)]
-struct QueuedMessage {
-    packet: Bytes,
-    deadline: Instant,
-}
-
 /// Messages that plugins should answer. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ReceiveHookHandler {
     host: Host,
-    /// Waiting messages for each user, so that the plugin gets them in order.
-    user_queues: Arc<KeyedQueues<String, QueuedMessage>>,
-    queued: Arc<AtomicUsize>,
+    /// Lock order: before the registry.
+    queue: Arc<Mutex<ReceiveQueue>>,
     /// Recent messages. A push worker may report them again after a crash, and they are then ignored.
     recent: Arc<Mutex<RecentMessages>>,
 }
@@ -77,14 +68,14 @@ impl RecentMessages {
 /// Result of the search for the plugin that answers for a user.
 enum PluginLookup {
     Ready(ReadyPlugin, bool),
-    /// A plugin is bound to the user, but it is not ready yet.
-    NotReady,
+    /// This plugin is bound to the user, but it is not ready yet.
+    NotReady(String),
     NotBound,
 }
 
 impl ReceiveHookHandler {
     pub(crate) fn new(host: Host) -> Self {
-        Self { host, user_queues: Arc::default(), queued: Arc::default(), recent: Arc::default() }
+        Self { host, queue: Arc::default(), recent: Arc::default() }
     }
 
     /// Handles a message. Returns false when it cannot be decoded.
@@ -104,10 +95,10 @@ impl ReceiveHookHandler {
             if !self.recent.lock().insert(notice.message.message_id, uid) {
                 continue;
             }
-            if self.queued.load(Ordering::Relaxed) >= RECEIVE_QUEUED_MAX {
-                log_drop("the queue is full");
-                continue;
-            }
+            let plugin_no = match self.find_plugin(uid) {
+                PluginLookup::Ready(ReadyPlugin { plugin_no, .. }, _) | PluginLookup::NotReady(plugin_no) => plugin_no,
+                PluginLookup::NotBound => continue,
+            };
             let packet = plugin_pb::RecvPacket {
                 from_uid: notice.message.from_uid.to_owned(),
                 to_uid: uid.to_owned(),
@@ -115,63 +106,74 @@ impl ReceiveHookHandler {
                 channel_type: notice.channel_type.0.into(),
                 payload: Bytes::copy_from_slice(notice.message.payload),
             };
-            self.queued.fetch_add(1, Ordering::Relaxed);
-            if let Some(first) = self
-                .user_queues
-                .start_or_enqueue(uid.to_owned(), QueuedMessage { packet: packet.encode_to_vec().into(), deadline })
-            {
-                let (handler, uid) = (self.clone(), uid.to_owned());
-                self.host.tasks().spawn(async move { handler.drain_queue(uid, first).await });
-            }
+            self.enqueue(QueuedMessage { packet, plugin_no, deadline });
         }
         true
     }
 
-    async fn drain_queue(self, uid: String, first: QueuedMessage) {
-        let mut next = Some(first);
-        while let Some(message) = next {
+    fn enqueue(&self, message: QueuedMessage) {
+        self.update_stats(&message, |stats| stats.waiting += 1);
+        let (uid, mut queue) = (message.packet.to_uid.clone(), self.queue.lock());
+        if queue.push(message) {
             // Cancel-safe: when the host ends, remaining messages are dropped.
-            tokio::select! {
-                () = self.deliver(&uid, message) => {}
-                () = self.host.wait_shutdown() => return,
-            }
-            self.queued.fetch_sub(1, Ordering::Relaxed);
-            sleep(RECEIVE_INTERVAL_MIN).await;
-            next = self.user_queues.next(&uid);
+            self.host
+                .tasks()
+                .spawn(self.host.shutdown_token().run_until_cancelled_owned(self.clone().deliver_all(uid)));
+        }
+        while let Some(evicted) = queue.evict() {
+            self.count_drop(&evicted, "the queue is full");
         }
     }
 
-    async fn deliver(&self, uid: &str, mut message: QueuedMessage) {
-        let (mut changes, mut is_reserved) = (self.host.watch_changes(), false);
-        loop {
+    /// Delivers the messages for a user, until there are none.
+    async fn deliver_all(self, uid: String) {
+        let mut changes = self.host.watch_changes();
+        while !self.queue.lock().close_if_empty(&uid) {
             changes.mark_unchanged();
-            match self.find_plugin(uid) {
-                PluginLookup::NotBound => return,
-                PluginLookup::Ready(target, reply_sync) if reply_sync || is_reserved => {
-                    return self.send(&target, message.packet, reply_sync).await;
-                }
-                PluginLookup::Ready(target, _) => {
-                    let (now, time_per_message) = (Instant::now(), self.host.config().receive_time);
-                    let send_at = self
-                        .host
-                        .registry()
-                        .get_mut(&target.plugin_no)
-                        .map_or(now, |plugin| plugin.receive_limiter.reserve(now, time_per_message));
-                    is_reserved = true;
-                    if send_at > now {
-                        sleep_until(send_at).await;
-                        message.deadline = message.deadline.max(send_at + RECEIVE_READY_TIMEOUT);
+            match self.find_plugin(&uid) {
+                PluginLookup::Ready(target, reply_sync) => {
+                    if let Some(message) = self.next_message(&uid, &target.plugin_no, reply_sync) {
+                        self.update_stats(&message, |stats| stats.waiting = stats.waiting.saturating_sub(1));
+                        self.send(&target, message.packet.encode_to_vec().into(), reply_sync).await;
+                        sleep(RECEIVE_INTERVAL_MIN).await;
+                        continue;
                     }
-                    continue;
                 }
-                PluginLookup::NotReady => {}
+                lookup => {
+                    let (now, is_unbound) = (Instant::now(), matches!(lookup, PluginLookup::NotBound));
+                    while let Some(message) =
+                        self.queue.lock().pop(&uid, |message| is_unbound || message.deadline <= now)
+                    {
+                        self.count_drop(&message, "no plugin is ready");
+                    }
+                }
             }
-            // Also poll, because there is no notification when a plugin's warm-up time ends.
-            let poll_at = (Instant::now() + Duration::from_millis(200)).min(message.deadline);
-            timeout_at(poll_at, changes.changed()).await.ok();
-            if Instant::now() >= message.deadline {
-                return log_drop("no plugin is ready");
-            }
+            timeout(RECEIVE_POLL_INTERVAL, changes.changed()).await.ok();
+        }
+    }
+
+    /// Takes the next message for which the plugin has capacity.
+    fn next_message(&self, uid: &str, plugin_no: &str, reply_sync: bool) -> Option<QueuedMessage> {
+        let (mut queue, mut registry, now) = (self.queue.lock(), self.host.registry(), Instant::now());
+        let (limiter, end) = (&mut registry.get_mut(plugin_no)?.receive_limiter, now + self.host.config().receive_time);
+        queue.pop(uid, |message| reply_sync || limiter.try_start(&message.packet.from_uid, now, end))
+    }
+
+    fn count_drop(&self, message: &QueuedMessage, reason: &str) {
+        self.host.metrics().dropped_messages.inc();
+        self.update_stats(message, |stats| {
+            stats.waiting = stats.waiting.saturating_sub(1);
+            stats.dropped += 1;
+        });
+        if let Some(suppressed) = DROP_LOG.check() {
+            let (plugin_no, from_uid) = (&message.plugin_no, &message.packet.from_uid);
+            tracing::warn!(plugin_no, from_uid, reason, suppressed, "a message for the plugin of a user was dropped");
+        }
+    }
+
+    fn update_stats(&self, message: &QueuedMessage, update: impl FnOnce(&mut CallStats)) {
+        if let Some(plugin) = self.host.registry().get_mut(&message.plugin_no) {
+            update(plugin.stats_mut(Method::Receive));
         }
     }
 
@@ -181,14 +183,14 @@ impl ReceiveHookHandler {
         let bindings = self.host.bindings().get();
         let Some(bound_plugin_nos) = bindings.get(uid) else { return PluginLookup::NotBound };
         let registry = self.host.registry();
-        let mut is_bound = false;
+        let mut bound = None;
         let mut best: Option<(i32, ReadyPlugin, bool)> = None;
         for plugin in registry.iter().filter(|plugin| plugin.record.enabled && plugin.implements(Method::Receive)) {
             let record = &plugin.record;
             if !bound_plugin_nos.contains(&record.no) {
                 continue;
             }
-            is_bound = true;
+            bound = Some(&record.no);
             if let Ok(conn) = plugin.ready_conn(Instant::now())
                 && best.as_ref().is_none_or(|(priority, ..)| record.priority > *priority)
             {
@@ -201,8 +203,7 @@ impl ReceiveHookHandler {
         }
         match best {
             Some((_, target, reply_sync)) => PluginLookup::Ready(target, reply_sync),
-            None if is_bound => PluginLookup::NotReady,
-            None => PluginLookup::NotBound,
+            None => bound.cloned().map_or(PluginLookup::NotBound, PluginLookup::NotReady),
         }
     }
 
@@ -238,12 +239,6 @@ impl Host {
                 "a plugin is slower than plugin.receiveTime and has dropped a message: raise this setting"
             );
         }
-    }
-}
-
-fn log_drop(reason: &str) {
-    if let Some(suppressed) = DROP_LOG.check() {
-        tracing::warn!(reason, suppressed, "a message for the plugin of a user was dropped");
     }
 }
 

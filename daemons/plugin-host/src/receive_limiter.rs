@@ -2,51 +2,61 @@
 //! own limit. Plugins do not report when they have finished a message. So each message counts as in progress for a
 //! fixed time, the longest that it may take.
 
-use std::collections::VecDeque;
-use std::time::Duration;
+use std::collections::{HashMap, VecDeque};
 
 use tokio::time::Instant;
 
-use crate::limits::RECEIVE_IN_PROGRESS_MAX;
+use crate::limits::{RECEIVE_IN_PROGRESS_MAX, RECEIVE_IN_PROGRESS_RESERVE, RECEIVE_SENDER_SHARE};
 
-/// Start times of the recent messages to a plugin.
+/// The messages that one plugin has in progress.
 #[derive(Debug, Default)]
 pub(crate) struct ReceiveLimiter {
-    start_times: VecDeque<Instant>,
+    /// End time and sender of each message, oldest first.
+    in_progress: VecDeque<(Instant, String)>,
+    counts_by_sender: HashMap<String, usize>,
 }
 
 impl ReceiveLimiter {
-    /// Reserves capacity for the next message, and returns the time at which to send it. `time_per_message`: longest
-    /// time that a message may take.
-    pub(crate) fn reserve(&mut self, now: Instant, time_per_message: Duration) -> Instant {
-        let is_full = self.start_times.len() >= RECEIVE_IN_PROGRESS_MAX;
-        let oldest = if is_full { self.start_times.pop_front() } else { None };
-        let send_at = oldest.map_or(now, |oldest| now.max(oldest + time_per_message));
-        self.start_times.push_back(send_at);
-        send_at
+    /// Counts a message as in progress until `end`, if its sender may have another one.
+    pub(crate) fn try_start(&mut self, sender: &str, now: Instant, end: Instant) -> bool {
+        self.expire(now);
+        let is_heavy = self.counts_by_sender.get(sender).is_some_and(|count| *count >= RECEIVE_SENDER_SHARE);
+        let limit = RECEIVE_IN_PROGRESS_MAX - if is_heavy { RECEIVE_IN_PROGRESS_RESERVE } else { 0 };
+        if self.in_progress.len() >= limit {
+            return false;
+        }
+        self.in_progress.push_back((end, sender.to_owned()));
+        *self.counts_by_sender.entry(sender.to_owned()).or_default() += 1;
+        true
+    }
+
+    fn expire(&mut self, now: Instant) {
+        let ended = self.in_progress.partition_point(|(end, _)| *end <= now);
+        for (_, sender) in self.in_progress.drain(..ended) {
+            match self.counts_by_sender.get_mut(&sender) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(self.counts_by_sender.remove(&sender)),
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn delays_messages_over_the_in_progress_limit() {
-        let mut limiter = ReceiveLimiter::default();
-        let now = Instant::now();
-        let time_per_message = Duration::from_secs(10);
-        let delays: Vec<_> =
-            (0..2 * RECEIVE_IN_PROGRESS_MAX + 1).map(|_| limiter.reserve(now, time_per_message) - now).collect();
-        assert!(delays[..RECEIVE_IN_PROGRESS_MAX].iter().all(Duration::is_zero), "a burst goes at once");
-        assert!(
-            delays[RECEIVE_IN_PROGRESS_MAX..2 * RECEIVE_IN_PROGRESS_MAX].iter().all(|delay| *delay == time_per_message)
-        );
-        assert_eq!(delays[2 * RECEIVE_IN_PROGRESS_MAX], 2 * time_per_message);
-        assert_eq!(
-            limiter.reserve(now + 5 * time_per_message, time_per_message),
-            now + 5 * time_per_message,
-            "what is done makes room"
-        );
+    #[test]
+    fn one_sender_cannot_use_the_whole_limit() {
+        let (mut limiter, now) = (ReceiveLimiter::default(), Instant::now());
+        let end = now + Duration::from_secs(10);
+        let mut burst = |sender: &str| (0..9_999).take_while(|_| limiter.try_start(sender, now, end)).count();
+        assert_eq!(burst("eve"), RECEIVE_IN_PROGRESS_MAX - RECEIVE_IN_PROGRESS_RESERVE);
+        assert_eq!(burst("ann"), RECEIVE_SENDER_SHARE);
+        let others: usize = (0..100).map(|sender| burst(&sender.to_string())).sum();
+        assert_eq!(others, RECEIVE_IN_PROGRESS_RESERVE - RECEIVE_SENDER_SHARE);
+        assert!(limiter.try_start("eve", end, end));
+        assert_eq!(limiter.counts_by_sender.len(), 1);
     }
 }

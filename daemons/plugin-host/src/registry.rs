@@ -115,6 +115,8 @@ struct Registration<C> {
     pid: Option<u32>,
     ready_at: Instant,
     connected_at_ms: i64,
+    /// See [`Plugin::problem`]. Empty: there is none.
+    problem: String,
 }
 
 impl<C> Plugin<C> {
@@ -164,6 +166,11 @@ impl<C> Plugin<C> {
         methods
             .find_map(|(method, stats)| Some(format!("{}: {}", method.name(), stats.recent_error(now)?)))
             .unwrap_or_default()
+    }
+
+    /// Returns the reason that the active connection has reported for not doing its work.
+    pub(crate) fn problem(&self) -> Option<&str> {
+        Some(&*self.registrations.last()?.problem).filter(|problem| self.record.enabled && !problem.is_empty())
     }
 
     /// False while a plugin with `PersistAfter` has no cursor in the journal yet, and so could miss stored messages.
@@ -254,6 +261,7 @@ impl<C: Clone + PartialEq> Registry<C> {
             pid,
             ready_at: ready_at.unwrap_or(now + self.config.warmup),
             connected_at_ms,
+            problem: String::new(),
         });
         plugin.last_seen_ms = now_ms;
         plugin.record.update_from(info, now_ms) || !is_known
@@ -282,6 +290,13 @@ impl<C: Clone + PartialEq> Registry<C> {
                     .collect::<Vec<_>>()
             })
             .collect()
+    }
+
+    /// Replaces the problem of a connection. Returns whether it has changed.
+    pub(crate) fn set_problem(&mut self, conn: &C, problem: &str) -> bool {
+        let mut registrations = self.plugins.values_mut().flat_map(|plugin| &mut plugin.registrations);
+        let entry = registrations.find(|entry| entry.conn == *conn);
+        entry.is_some_and(|entry| std::mem::replace(&mut entry.problem, problem.to_owned()) != problem)
     }
 
     /// Marks a process as ready for calls.

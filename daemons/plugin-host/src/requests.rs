@@ -9,6 +9,7 @@ mod streams;
 
 use bytes::Bytes;
 use prost::Message;
+use wk_proto::wkplugin as plugin_pb;
 
 use crate::conn::Conn;
 use crate::envelope::Status;
@@ -50,6 +51,10 @@ pub(crate) async fn dispatch(
         "/lock/acquire" => encode(locks::acquire(host, decode(body)?).await?),
         "/lock/release" => locks::release(host, decode(body)?).await.map(|()| Bytes::new()),
         "/api" => encode(api::call(host, caller, decode(body)?).await?),
+        "/plugin/problem" => {
+            host.set_problem(caller, conn, &decode::<plugin_pb::ProblemReq>(body)?.text);
+            Ok(Bytes::new())
+        }
         "/close" => {
             host.unregister(caller, conn);
             Ok(Bytes::new())

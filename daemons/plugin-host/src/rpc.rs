@@ -4,14 +4,17 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_server::{Host as HostService, HostServer};
+use wk_proto::search_plugin;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 
 use crate::conn::{CallError, Conn};
 use crate::host::{Host, HostError};
 use crate::limits::ROUTE_TIMEOUT;
+use crate::persist_hook::consumer_name;
 use crate::plugin_record::Settings;
 use crate::registry::{Method, Plugin, Unavailable};
-use crate::{route, settings};
+use crate::settings::ChangeRefusal;
+use crate::{route, search_index, settings};
 
 impl Host {
     pub(crate) fn into_service(self) -> HostServer<Self> {
@@ -25,10 +28,14 @@ type RpcResult<T> = Result<Response<T>, Status>;
 impl HostService for Host {
     async fn list(&self, request: Request<pb::ListRequest>) -> RpcResult<pb::ListReply> {
         self.refresh_backlog_counts().await;
-        Ok(Response::new(pb::ListReply {
-            plugins: Self::list(self, &request.get_ref().no),
-            socket: self.address().to_string(),
-        }))
+        let mut plugins = Self::list(self, &request.get_ref().no);
+        if let Some(plugin) = plugins.iter_mut().find(|plugin| plugin.no == search_plugin::PLUGIN_NO)
+            && plugin.status() == pb::Status::Running
+            && plugin.last_error.is_empty()
+        {
+            plugin.last_error = search_fallback_reason(self).await.unwrap_or_default();
+        }
+        Ok(Response::new(pb::ListReply { plugins, socket: self.address().to_string() }))
     }
 
     async fn route(&self, request: Request<pb::RouteRequest>) -> RpcResult<pb::RouteReply> {
@@ -43,6 +50,11 @@ impl HostService for Host {
         let target = found
             .map_err(|_| Status::deadline_exceeded("plugin is still preparing itself"))?
             .map_err(unavailable_status)?;
+        if (&*request.no, &*request.method, &*request.path) == (search_plugin::PLUGIN_NO, "POST", search_plugin::PATH)
+            && let Some(reason) = search_fallback_reason(self).await
+        {
+            return Err(Status::not_found(reason));
+        }
         let has_routes = self.registry().get(&request.no).is_some_and(|plugin| plugin.implements(Method::Route));
         let method = request.method.clone();
         let response = route::call_route(self, &target, route::to_plugin_request(request), deadline).await.map_err(
@@ -55,11 +67,10 @@ impl HostService for Host {
     }
 
     async fn configure(&self, request: Request<pb::ConfigureRequest>) -> RpcResult<pb::ConfigureReply> {
-        let pb::ConfigureRequest { no: plugin_no, config } = request.into_inner();
+        let pb::ConfigureRequest { no: plugin_no, config, texts_forbidden } = request.into_inner();
         let config: Settings =
             serde_json::from_str(&config).map_err(|err| Status::invalid_argument(format!("config: {err}")))?;
-        let pushed = Self::configure(self, &plugin_no, config).await.map_err(to_status)?;
-        Ok(Response::new(pb::ConfigureReply { pushed }))
+        Self::configure(self, &plugin_no, config, !texts_forbidden).await.map(Response::new).map_err(to_status)
     }
 
     async fn restart(&self, request: Request<pb::RestartRequest>) -> RpcResult<pb::RestartReply> {
@@ -69,11 +80,7 @@ impl HostService for Host {
 
     async fn enable(&self, request: Request<pb::EnableRequest>) -> RpcResult<pb::EnableReply> {
         let pb::EnableRequest { no: plugin_no, enabled } = request.into_inner();
-        let result = self.update_record(&plugin_no, |record| {
-            record.enabled = enabled;
-            Ok(())
-        });
-        let result = result.await;
+        let result = self.update_record(&plugin_no, |record| record.enabled = enabled).await;
         // If the record cannot be stored, apply the change anyway. The operator may be disabling a plugin that has
         // filled the disk.
         if matches!(result, Ok(()) | Err(HostError::Store(_))) {
@@ -112,10 +119,18 @@ impl HostService for Host {
     }
 }
 
+async fn search_fallback_reason(host: &Host) -> Option<String> {
+    let missing = search_index::missing_messages(host, &consumer_name(search_plugin::PLUGIN_NO)).await?;
+    Some(format!("the node answers /usersearch itself, because the plugin's index lacks {missing}"))
+}
+
 fn to_status(error: HostError) -> Status {
     match error {
         HostError::NotFound => Status::not_found(error.to_string()),
         HostError::Invalid(text) => Status::invalid_argument(text),
+        HostError::Change(ChangeRefusal::TextsForbidden(_)) => Status::permission_denied(error.to_string()),
+        HostError::Change(_) => Status::invalid_argument(error.to_string()),
+        HostError::Unchecked(err) => Status::aborted(format!("nothing was changed, because the check failed: {err}")),
         HostError::Store(err) => Status::internal(format!("the plugin's record cannot be stored: {err}")),
     }
 }
@@ -136,6 +151,7 @@ pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
         (true, Some(_)) => pb::Status::Starting,
         (true, None) => pb::Status::Offline,
     };
+    let problem = plugin.problem();
     pb::Plugin {
         no: record.no.clone(),
         name: record.name.clone(),
@@ -152,7 +168,12 @@ pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
         last_seen_at_ms: plugin.last_seen_ms,
         enabled: record.enabled,
         calls: plugin.stats_to_proto().collect(),
-        last_error: if status == pb::Status::Running { plugin.recent_error(Instant::now()) } else { String::new() },
+        failing: problem.is_some(),
+        last_error: match problem {
+            Some(problem) => problem.to_owned(),
+            None if status == pb::Status::Running => plugin.recent_error(Instant::now()),
+            None => String::new(),
+        },
         ..pb::Plugin::default()
     }
 }

@@ -244,6 +244,8 @@ async fn update_metrics(host: &Host) {
     loop {
         let registered_plugins = host.registry().iter().filter(|plugin| plugin.active_conn().is_some()).count();
         host.metrics().registered_plugins.set(i64::try_from(registered_plugins).unwrap_or(i64::MAX));
+        let failing_plugins = host.registry().iter().filter(|plugin| plugin.problem().is_some()).count();
+        host.metrics().failing_plugins.set(i64::try_from(failing_plugins).unwrap_or(i64::MAX));
         if changes.changed().await.is_err() {
             return;
         }

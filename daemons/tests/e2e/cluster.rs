@@ -16,6 +16,7 @@ use wk_testkit::shards::wait_spread;
 mod auto_ids;
 mod repair;
 mod rolling;
+mod search_index;
 mod spread;
 mod stress;
 

@@ -38,6 +38,7 @@ mod retention;
 mod roll_connections;
 mod roll_worker;
 mod scale;
+mod search_plugin;
 mod secret_files;
 mod start;
 mod stop;

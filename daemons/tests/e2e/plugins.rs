@@ -138,7 +138,10 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
     ensure!(send_until_decided(&mut ann, "darn").await? == 11);
     // The configuration changes while the plugin runs.
     let config = json!({"forbidden": "end"}).to_string();
-    plugin::connect_host(&node).await?.configure(ConfigureRequest { no: filter.plugin_no().into(), config }).await?;
+    plugin::connect_host(&node)
+        .await?
+        .configure(ConfigureRequest { no: filter.plugin_no().into(), config, texts_forbidden: false })
+        .await?;
     ensure!(send_until_decided(&mut ann, "the end").await? == 11);
     ensure!(send_until_decided(&mut ann, "darn").await? == 1);
     // A plugin that hangs delays a sender until the timeout. One that has ended causes no delay.

@@ -33,7 +33,7 @@ pub(crate) async fn set_password(
     )
 }
 
-fn read_password(input: &mut impl io::BufRead) -> Result<String, Failure> {
+pub(crate) fn read_password(input: &mut impl io::BufRead) -> Result<String, Failure> {
     let mut line = String::new();
     input.read_line(&mut line)?;
     let password = line.trim_end_matches(['\n', '\r']);

@@ -2,6 +2,7 @@
 
 mod display;
 
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use wk_types::{Daemon, Exit};
 
 use crate::cli::{OutputFormat, PluginCommand};
 use crate::failure::Failure;
+use crate::manager::read_password;
 use crate::paint::Paint;
 use crate::{daemon_client, json};
 
@@ -85,7 +87,13 @@ pub(crate) async fn run(
                 await_with_timeout(INSTALL_TIMEOUT, host.install(pb::InstallRequest { url: url.clone() })).await?.name;
             json::print_success(output, &format!("{name} is installed"))
         }
-        PluginCommand::Configure { plugin, pairs } => configure(host, plugin, pairs, output).await,
+        PluginCommand::Configure { plugin, pairs, stdin } => {
+            let mut pairs = pairs.clone();
+            if let Some(key) = stdin {
+                pairs.push((key.clone(), read_value(key)?));
+            }
+            configure(host, plugin, &pairs, output).await
+        }
         PluginCommand::Restart { plugin } => {
             let found = find_plugin(&mut host, plugin).await?;
             if !found.no.is_empty() && !found.enabled {
@@ -121,6 +129,14 @@ pub(crate) async fn run(
         | PluginCommand::Skip { .. }
         | PluginCommand::Replay { .. } => Ok(Exit::Bug),
     }
+}
+
+fn read_value(key: &str) -> Result<String, Failure> {
+    if io::stdin().is_terminal() {
+        write!(io::stderr(), "{key}: ")?;
+    }
+    // Some editors begin a file with a byte order mark.
+    Ok(read_password(&mut io::stdin().lock())?.trim_start_matches('\u{feff}').to_owned())
 }
 
 async fn find_plugin(host: &mut PluginHostClient, plugin_id: &str) -> Result<pb::Plugin, Failure> {
@@ -167,7 +183,11 @@ async fn configure(
             config.insert(key.clone(), Value::String(text.clone()));
         }
     }
-    let request = pb::ConfigureRequest { no: plugin.no.clone(), config: Value::Object(config).to_string() };
+    let request = pb::ConfigureRequest {
+        no: plugin.no.clone(),
+        config: Value::Object(config).to_string(),
+        texts_forbidden: false,
+    };
     let is_applied = await_response(host.configure(request)).await?.pushed;
     json::print_success(
         output,

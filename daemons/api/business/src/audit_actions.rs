@@ -60,7 +60,7 @@ actions! {
     RemoveOperator { name: Text },
 
     InstallPlugin { address: Text },
-    ConfigurePlugin { plugin: Plugin },
+    ConfigurePlugin { plugin: Plugin, with: Details },
     RestartPlugin { plugin: Plugin },
     EnablePlugin { plugin: Plugin },
     DisablePlugin { plugin: Plugin },

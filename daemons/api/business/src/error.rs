@@ -30,6 +30,9 @@ pub enum ApiError {
     /// HTTP status 400 with 403 in its body (COMPAT): the caller may not change the cluster.
     #[error("{FORBIDDEN}")]
     Forbidden,
+    /// Like [`Self::Forbidden`], with a text that names the missing right.
+    #[error("{0}")]
+    ForbiddenBecause(String),
     /// 413: the body is over [`crate::limits::BODY_BYTES_MAX`].
     #[error("request body is too large")]
     TooLarge,
@@ -201,6 +204,7 @@ impl IntoResponse for ApiError {
         let (status, body_status, text): (_, u16, Cow<'static, str>) = match self {
             Self::Refused(text) => (StatusCode::BAD_REQUEST, 400, text),
             Self::Forbidden => (StatusCode::BAD_REQUEST, 403, Cow::Borrowed(FORBIDDEN)),
+            Self::ForbiddenBecause(text) => (StatusCode::BAD_REQUEST, 403, text.into()),
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 413, Cow::Borrowed("request body is too large")),
             Self::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, 503, Cow::Borrowed(text)),
             Self::Damaged => (StatusCode::INTERNAL_SERVER_ERROR, 500, Cow::Borrowed(DATA_DAMAGED)),

@@ -81,7 +81,12 @@ pub async fn notify_bindings_changed(host: &PluginHost, plugin_no: &str) {
 /// Converts a refusal of the plugin host. Its text is for people, so the caller gets it unchanged.
 fn to_api_error(refusal: &GrpcStatus) -> ApiError {
     tracing::warn!(code = ?refusal.code(), reason = refusal.message(), "request about plugins failed");
-    ApiError::Refused(Cow::Owned(refusal.message().to_owned()))
+    let text = refusal.message().to_owned();
+    if refusal.code() == Code::PermissionDenied {
+        ApiError::ForbiddenBecause(text)
+    } else {
+        ApiError::Refused(Cow::Owned(text))
+    }
 }
 
 /// `GET /plugins`. `only_ai`: only plugins that answer for users.
@@ -139,19 +144,25 @@ fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo 
         last_seen_at: format_time(plugin.last_seen_at_ms),
         external: plugin.external,
         enabled: plugin.enabled,
+        failing: plugin.failing,
         stats: plugin.calls.into_iter().map(to_call_stats).collect(),
     }
 }
 
 /// `POST /pluginconfig/{no}`.
-pub async fn configure(host: &PluginHost, plugin_no: &str, config: Json) -> Result<ConfigureResult, ApiError> {
+pub async fn configure(
+    host: &PluginHost,
+    plugin_no: &str,
+    config: Json,
+    may_read_texts: bool,
+) -> Result<ConfigureResult, ApiError> {
     let config = if matches!(config.0.as_str(), "" | "null") { "{}".to_owned() } else { config.0 };
-    let request = pb::ConfigureRequest { no: plugin_no.to_owned(), config };
+    let request = pb::ConfigureRequest { no: plugin_no.to_owned(), config, texts_forbidden: !may_read_texts };
     let reply = host
         .call(|mut client| async move { client.configure(request).await })
         .await
         .map_err(|err| to_api_error(&err))?;
-    Ok(ConfigureResult { status: 200, pushed: reply.pushed })
+    Ok(ConfigureResult { status: 200, pushed: reply.pushed, changed: reply.changed })
 }
 
 /// `POST /plugin/uninstall`.

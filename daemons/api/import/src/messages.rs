@@ -3,6 +3,7 @@
 
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
+use wk_proto::search_plugin;
 use wk_types::ChannelType;
 
 use super::convert::SkipReason;
@@ -116,6 +117,7 @@ impl ImportRun {
 
     /// Imports the missing messages.
     pub(super) async fn import_messages(&self, node: u64, mut position: ListPosition) -> Result<(), ImportError> {
+        self.target.write(&[search_plugin::Row::Imported.to_command("1")]).await?;
         while let Some(pairs) = self.next_channel_pairs(node, &mut position).await? {
             try_for_each(pairs, self.concurrency, |(pair, head)| self.import_channel_messages(pair, head)).await?;
             self.save_position(&position).await?;

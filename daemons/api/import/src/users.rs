@@ -10,10 +10,10 @@ use prost::Message as _;
 use serde_json::json;
 use tokio::time::Instant;
 use wk_base::clock::unix_ms;
-use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{How, Kinds, List};
+use wk_proto::{Binding, search_plugin};
 use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{person_channel_id, split_person_id, strip_cmd_suffix};
 use wk_types::limits::ID_BYTES_MAX;
@@ -343,10 +343,12 @@ impl ImportRun {
         let accounts = self.source.get::<Option<Vec<String>>>(&["user", "systemuids"], &[]).await?.unwrap_or_default();
         let plugins: Vec<Plugin> = empty_if_missing(self.source.get::<Option<Vec<Plugin>>>(&["plugins"], &[]).await)?;
         for Plugin { no: plugin_no, version } in plugins {
-            self.progress.record_skipped(
-                "programs of plugins: install them by hand, with `wkctl plugin install`",
-                &format!("{plugin_no} {version}"),
-            );
+            let reason = if plugin_no == search_plugin::PLUGIN_NO {
+                "the search plugin: this node answers /usersearch itself, so remove the plugin from WK_PLUGIN_INSTALL"
+            } else {
+                "programs of plugins: install them by hand, with `wkctl plugin install`"
+            };
+            self.progress.record_skipped(reason, &format!("{plugin_no} {version}"));
         }
         let node = self.source.get::<Node>(&["cluster", "node"], &[]).await.map_or(0, |node| node.id).to_string();
         // COMPAT: the nodes do not send the token to each other. So if a token is set, ask only the node at the given

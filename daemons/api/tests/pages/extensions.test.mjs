@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { createServer } from 'node:http';
 import { after, before, test } from 'node:test';
-import { chmodSync, mkdirSync, writeFileSync } from 'node:fs';
+import { chmodSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { HOSTILE_NAMES, Node, closeBrowser, checkAccessibility, checkAllLayouts, until, visit } from './browser.mjs';
 
@@ -85,6 +85,25 @@ test('a crashing plugin shows its output, escaped', async (t) => {
   await page.getByText('Remove…').click();
   await page.getByRole('dialog').getByRole('button', { name: 'Remove' }).click();
   await page.waitForURL(/extensions$/);
+});
+
+test('a running plugin reports a problem and refuses a setting', async (t) => {
+  symlinkSync(join(process.env.WK_BIN_DIR ?? '', 'wk-assistant'), join(node.folder, 'plugins', 'assistant.wkp'));
+  const page = await visit(t, node, '/web/'), path = '/web/extensions/plugins/wk.plugin.assistant';
+  await page.locator(`a[href="${path}"]`).click();
+  await page.getByRole('heading', { name: 'Plugin wk.plugin.assistant is failing' }).waitFor();
+  const configure = async (/** @type {string} */ address) => {
+    await page.goto(`http://${node.manager}${path}?ask=configure`);
+    await page.fill('[name="set.address"]', address);
+    await page.fill('[name="set.name"]', 'bot');
+    await page.getByRole('button', { name: 'Save' }).click();
+  };
+  await configure('127.0.0.1:8080/v1');
+  await page.getByText('the plugin refuses this change').waitFor();
+  await configure(`http://${node.api}/v1`);
+  await page.getByRole('heading', { name: 'wk.plugin.assistant is ready' }).waitFor();
+  await page.goto(`http://${node.manager}/web/ledger`);
+  await page.getByText('configured plugin wk.plugin.assistant: address, name').waitFor();
 });
 
 test('a read-only operator sees no buttons or dialogs', async (t) => {

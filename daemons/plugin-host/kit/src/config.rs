@@ -18,7 +18,7 @@ pub(crate) struct Config {
 }
 
 /// Checks a configuration, and returns an error text if it is invalid.
-type Validator = dyn Fn(&Value) -> Result<(), String> + Send + Sync;
+pub(crate) type Validator = dyn Fn(&Value) -> Result<(), String> + Send + Sync;
 
 impl Config {
     pub(crate) fn from_default<T: Serialize + DeserializeOwned>(default: &T, secrets: &[&str]) -> Self {
@@ -32,7 +32,7 @@ impl Config {
     }
 
     /// Returns the template that the host shows to operators.
-    pub(crate) fn template(&self) -> ConfigTemplate {
+    pub(crate) fn template(&self, exposing_texts: &[String]) -> ConfigTemplate {
         let field_kind = |name: &String, value: &Value| match value {
             _ if self.secrets.contains(name) => Some("secret"),
             Value::String(_) => Some("string"),
@@ -45,6 +45,7 @@ impl Config {
                 name: String::clone(name),
                 kind: field_kind(name, value)?.to_owned(),
                 label: name.clone(),
+                exposes_texts: exposing_texts.contains(name),
             })
         };
         ConfigTemplate { fields: self.default.as_object().into_iter().flatten().filter_map(to_field).collect() }
@@ -82,7 +83,7 @@ mod tests {
             &TestConfig { name: "Ann".into(), key: String::new(), tries: 3, loud: false },
             &["key"],
         );
-        let kinds: Vec<_> = config.template().fields.into_iter().map(|field| (field.name, field.kind)).collect();
+        let kinds: Vec<_> = config.template(&[]).fields.into_iter().map(|field| (field.name, field.kind)).collect();
         let kinds: Vec<_> = kinds.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).collect();
         assert_eq!(kinds, [("key", "secret"), ("loud", "bool"), ("name", "string"), ("tries", "number")]);
         let value = config.merge_json(br#"{"tries": 5, "name": null, "more": 1}"#).unwrap();

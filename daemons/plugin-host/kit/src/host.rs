@@ -10,13 +10,13 @@ use bytes::Bytes;
 use prost::Message;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
 
 use crate::frame;
 use crate::messages::{
-    Header, LockRequest, LockResponse, MessageIdResponse, RecvPacket, Request, Response, Sending, StreamRef,
-    StreamWriteRequest, UnlockRequest,
+    Header, LockRequest, LockResponse, MessageIdResponse, ProblemRequest, RecvPacket, Request, Response, Sending,
+    StreamRef, StreamWriteRequest, UnlockRequest,
 };
 
 /// Timeout of a request to the server.
@@ -59,6 +59,9 @@ struct State {
     pending_calls: Mutex<PendingCalls>,
     config: Mutex<Value>,
     folder: Mutex<PathBuf>,
+    /// Empty: there is none.
+    problem: Mutex<String>,
+    problem_changed: Notify,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -74,6 +77,8 @@ impl Host {
             pending_calls,
             config: Mutex::new(config),
             folder: Mutex::new(folder),
+            problem: Mutex::default(),
+            problem_changed: Notify::new(),
         }))
     }
 
@@ -177,6 +182,31 @@ impl Host {
     #[must_use]
     pub fn folder(&self) -> PathBuf {
         lock(&self.0.folder).clone()
+    }
+
+    /// Tells operators why the plugin cannot do its work, or with `None` that it works again. `wkctl plugins`, the
+    /// manager and the alerts show the text, so it must contain no secret and no text of a user. The plugin still gets
+    /// its calls. The original server shows nothing.
+    pub fn set_problem(&self, problem: Option<&str>) {
+        problem.unwrap_or_default().clone_into(&mut lock(&self.0.problem));
+        self.0.problem_changed.notify_one();
+    }
+
+    /// Sends the current problem, and then each change. The host forgets it when the connection ends.
+    pub(crate) async fn report_problems(&self) {
+        // `None`: the outcome of the last request is unknown.
+        let mut reported = Some(String::new());
+        loop {
+            let request = ProblemRequest { text: lock(&self.0.problem).clone() };
+            if reported.as_ref() == Some(&request.text) {
+                self.0.problem_changed.notified().await;
+                continue;
+            }
+            reported = self.call::<()>("/plugin/problem", &request).await.ok().map(|()| request.text);
+            if reported.is_none() {
+                sleep(RESPONSE_TIMEOUT).await;
+            }
+        }
     }
 
     pub(crate) fn next_id(&self) -> u64 {

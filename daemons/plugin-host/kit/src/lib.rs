@@ -36,7 +36,7 @@ use serde::de::DeserializeOwned;
 pub use host::{Error, Host, Stream};
 pub use messages::{Conn, Header, RecvPacket, Request, Response, SendPacket, Sending, Stored};
 
-use config::Config;
+use config::{Config, Validator};
 use routes::Routes;
 
 /// Error of a handler. Any error type can be converted.
@@ -64,6 +64,8 @@ pub struct Plugin {
     /// Socket of the host, and the plugin's data folder. `None`: both are taken from the command line.
     place: Option<(PathBuf, PathBuf)>,
     config: Config,
+    /// See [`Plugin::exposes_texts`].
+    exposing_texts: Vec<String>,
     handlers: Handlers,
 }
 
@@ -74,6 +76,7 @@ pub(crate) struct Handlers {
     persist_after: Option<Handler<Vec<Stored>, ()>>,
     receive: Option<Handler<RecvPacket, ()>>,
     routes: Routes,
+    check_config: Option<Arc<Validator>>,
     setup: Option<Handler<(), ()>>,
     configured: Option<Handler<(), ()>>,
     stop: Option<Handler<(), ()>>,
@@ -112,6 +115,7 @@ impl Plugin {
             priority: 0,
             place: None,
             config,
+            exposing_texts: Vec::new(),
             handlers,
         }
     }
@@ -141,6 +145,23 @@ impl Plugin {
     pub fn config<T: Serialize + DeserializeOwned>(mut self, default: &T, secrets: &[&str]) -> Self {
         self.config = Config::from_default(default, secrets);
         self
+    }
+
+    /// Sets a check that runs before a new configuration is stored. An error refuses the change, and is shown to the
+    /// operator. There is no check while the plugin is not connected, nor on the original server.
+    #[must_use]
+    pub fn check_config<T: DeserializeOwned>(mut self, check: impl Fn(T) -> Result + Send + Sync + 'static) -> Self {
+        self.handlers.check_config = Some(Arc::new(move |value| {
+            T::deserialize(value).map_err(Into::into).and_then(&check).map_err(|err| err.to_string())
+        }));
+        self
+    }
+
+    /// Names the fields of the configuration that decide which texts of users leave the node, or who gets them. Only
+    /// operators who may read texts can change these. Addresses and secrets need not be named.
+    #[must_use]
+    pub fn exposes_texts(self, fields: &[&str]) -> Self {
+        Self { exposing_texts: fields.iter().map(|&name| name.to_owned()).collect(), ..self }
     }
 
     /// Adds a handler for requests to `/plugins/<no><path>`. A path segment such as `:name` matches any non-empty

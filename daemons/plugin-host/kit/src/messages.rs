@@ -243,6 +243,8 @@ pub(crate) struct TemplateField {
     pub(crate) kind: String,
     #[prost(string, tag = "3")]
     pub(crate) label: String,
+    #[prost(bool, tag = "100")]
+    pub(crate) exposes_texts: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -315,4 +317,11 @@ pub(crate) struct UnlockRequest {
     pub(crate) name: String,
     #[prost(uint64, tag = "2")]
     pub(crate) number: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ProblemRequest {
+    /// Empty: there is no problem.
+    #[prost(string, tag = "1")]
+    pub(crate) text: String,
 }

@@ -120,7 +120,10 @@ impl Runner {
             let mut last_read_at = Instant::now();
             let mut lanes = HashMap::new();
             let mut heartbeat_at = last_read_at + HEARTBEAT_INTERVAL;
-            let mut registration = Some(Box::pin(self.register(is_set_up)));
+            let mut registration = Box::pin(async {
+                self.register(is_set_up).await;
+                self.host.report_problems().await;
+            });
             loop {
                 // Cancel-safe: bytes are in the buffer or still in the socket.
                 tokio::select! {
@@ -138,8 +141,7 @@ impl Runner {
                         frame_tx.send(Bytes::from_static(&HEARTBEAT)).await.ok();
                         heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
                     }
-                    () = async { registration.as_mut().expect("checked by the guard").await },
-                        if registration.is_some() => registration = None,
+                    () = &mut registration => return Ok(()),
                 }
                 while let Some(frame) = frame::decode(&mut bytes)? {
                     self.handle_frame(frame, &frame_tx, &mut lanes)?;
@@ -156,7 +158,7 @@ impl Runner {
     /// Registers the plugin, and retries until that succeeds. After the first registration it also calls the setup
     /// handler.
     async fn register(&self, is_set_up: &mut bool) {
-        let Plugin { plugin_no, version, priority, config, handlers, .. } = &self.plugin;
+        let Plugin { plugin_no, version, priority, config, exposing_texts, handlers, .. } = &self.plugin;
         let name = std::env::current_exe().ok().and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
         let info = PluginInfo {
             no: plugin_no.clone(),
@@ -166,7 +168,7 @@ impl Runner {
             priority: *priority,
             // Makes the host wait for the answer to `PersistAfter`, so that it knows which messages it must send again.
             persist_after_sync: true,
-            template: Some(config.template()),
+            template: Some(config.template(exposing_texts)),
         };
         loop {
             match self.host.call::<StartResponse>("/plugin/start", &info).await {
@@ -234,15 +236,22 @@ impl Runner {
     /// the request and the queue for its response. It is `None` if the host expects no response.
     fn spawn_handler(&self, path: &str, body: Bytes, reply_to: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
         let (lane, future) = match path {
-            "/stop" => (None, Some(empty_response())),
+            "/stop" => (None, Some(empty_response(Ok(())))),
             "/plugin/config_update" => {
                 let result = self.configure(&body);
                 if result.is_ok() {
                     self.notify_configured();
                 }
+                (None, Some(empty_response(result)))
+            }
+            "/plugin/config_check" => {
+                let check = self.plugin.handlers.check_config.clone();
+                let config = self.plugin.config.merge_json(&body);
                 (
                     None,
-                    Some(Box::pin(async { result.map(|()| Bytes::new()).map_err(Into::into) }) as HandlerFuture<Bytes>),
+                    check.map(|check| -> HandlerFuture<Bytes> {
+                        Box::pin(async move { empty_response(check(&config?)).await })
+                    }),
                 )
             }
             _ => self.plugin.handlers.dispatch(&self.host, path, body),
@@ -296,8 +305,8 @@ fn enqueue_in_lane(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, o
     (previous_done, done_tx)
 }
 
-fn empty_response() -> HandlerFuture<Bytes> {
-    Box::pin(async { Ok(Bytes::new()) })
+fn empty_response(result: std::result::Result<(), String>) -> HandlerFuture<Bytes> {
+    Box::pin(async { Ok(result.map(|()| Bytes::new())?) })
 }
 
 impl Handlers {
@@ -309,6 +318,7 @@ impl Handlers {
             ("Receive", self.receive.is_some()),
             ("Route", !self.routes.is_empty()),
             ("ConfigUpdate", self.configured.is_some()),
+            ("ConfigCheck", self.check_config.is_some()),
         ];
         implemented.into_iter().filter(|(_, implemented)| *implemented).map(|(name, _)| name.to_owned()).collect()
     }

@@ -8,14 +8,17 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use wk_link::record::StoredMessage;
+use wk_proto::cluster::v1 as cluster;
 use wk_proto::wkplugin as plugin_pb;
-use wk_telemetry::LogRateLimiter;
-use wk_types::channel::split_person_id;
+use wk_telemetry::{Damaged, LogRateLimiter, OkOrReport as _};
+use wk_types::channel::{CMD_SUFFIX, person_channel_id, split_person_id, strip_cmd_suffix};
 use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::RequestError;
 use crate::host::Host;
 use crate::limits::{PAGE_BYTES_MAX, PAGE_MESSAGES_DEFAULT, PAGE_MESSAGES_MAX};
+use crate::persist_hook::to_plugin_message;
 
 /// A message that a plugin sends.
 pub(super) struct OutgoingMessage {
@@ -118,25 +121,6 @@ pub(super) async fn send(host: &Host, request: plugin_pb::SendReq) -> Result<plu
     Ok(plugin_pb::SendResp { message_id: message.send(host).await? })
 }
 
-/// Response of `/channel/messagesync`.
-#[derive(Deserialize)]
-struct SyncResponse {
-    messages: Vec<SyncedMessage>,
-}
-
-#[derive(Deserialize)]
-struct SyncedMessage {
-    message_id: i64,
-    message_seq: u64,
-    client_msg_no: String,
-    timestamp: i32,
-    /// Uid of the sender; empty for the system account.
-    from_uid: String,
-    #[serde(default)]
-    topic: String,
-    payload: String,
-}
-
 /// Returns stored messages of channels. Plugins use internal channel ids, such as `a@b` for a personal chat.
 pub(super) async fn channel_messages(
     host: &Host,
@@ -174,34 +158,37 @@ async fn fetch_page(
     query: &plugin_pb::ChannelMessageReq,
     limit: u32,
 ) -> Result<Vec<plugin_pb::Message>, RequestError> {
-    let participants =
-        split_person_id(&query.channel_id).filter(|_| query.channel_type == u32::from(ChannelType::PERSON.0));
-    let (login_uid, channel_id) = participants.unwrap_or((SYSTEM_UID, &query.channel_id));
-    let request = json!({
-        "login_uid": login_uid,
-        "channel_id": channel_id,
-        "channel_type": query.channel_type,
-        // Begin at 1, because 0 would return the newest messages.
-        "start_message_seq": query.start_message_seq.max(1),
-        "limit": limit,
-        "pull_mode": 1,
-    });
-    let response: SyncResponse = host.node_api().post("/channel/messagesync", &request).await?;
-    let to_message = |synced: SyncedMessage| {
-        Ok(plugin_pb::Message {
-            message_id: synced.message_id,
-            message_seq: synced.message_seq,
-            client_msg_no: synced.client_msg_no,
-            timestamp: synced.timestamp.cast_unsigned(),
-            from: sender_or_system(&synced.from_uid),
-            channel_id: query.channel_id.clone(),
-            channel_type: query.channel_type,
-            topic: synced.topic,
-            payload: STANDARD.decode(synced.payload).map_err(|err| RequestError::new(err.to_string()))?.into(),
-            ..plugin_pb::Message::default()
-        })
+    let channel = cluster::ChannelRef { id: normalized_id(query), r#type: query.channel_type };
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let mut request = cluster::ReadRequest {
+        channel: Some(channel),
+        first: query.start_message_seq.max(1),
+        limit,
+        ..Default::default()
     };
-    response.messages.into_iter().map(to_message).collect()
+    // Messages get the id from the query.
+    let requested = cluster::ChannelRef { id: query.channel_id.clone(), r#type: query.channel_type };
+    while request.limit > 0 && bytes < PAGE_BYTES_MAX {
+        let reply =
+            host.cluster().read_messages(request.clone()).await.map_err(|err| RequestError::new(err.to_string()))?;
+        let page = StoredMessage::read_all(&reply.records).ok_or_report(Damaged::Row, "message row");
+        let page = page.ok_or_else(|| RequestError::new("a stored message cannot be read"))?;
+        let converted = page.iter().map(|stored| to_plugin_message(&requested, stored));
+        messages.extend(converted.inspect(|message| bytes += message.encoded_len()));
+        let Some(last) = page.last().filter(|last| last.message_seq < reply.last_seq) else { break };
+        (request.first, request.limit) = (last.message_seq + 1, request.limit.saturating_sub(reply.count));
+    }
+    Ok(messages)
+}
+
+/// COMPAT: the users of a personal chat may be in any order, and one user alone means the chat with the system account.
+fn normalized_id(query: &plugin_pb::ChannelMessageReq) -> String {
+    let id = &query.channel_id;
+    if query.channel_type != u32::from(ChannelType::PERSON.0) {
+        return id.clone();
+    }
+    let (first, second) = split_person_id(id).unwrap_or((SYSTEM_UID, strip_cmd_suffix(id)));
+    person_channel_id(first, second) + if id.ends_with(CMD_SUFFIX) { CMD_SUFFIX } else { "" }
 }
 
 /// Returns the channels of a user's conversations, with their internal ids.

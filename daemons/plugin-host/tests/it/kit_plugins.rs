@@ -126,7 +126,8 @@ async fn plugin_is_configured_restarted_disabled_and_uninstalled() {
     );
     assert_eq!(fixture.get_with_retry(plugin_no, "/name").await.unwrap(), (200, "nobody".into()));
     assert_eq!(fixture.get_with_retry(plugin_no, "/nothing").await.unwrap().0, 404);
-    let request = pb::ConfigureRequest { no: plugin_no.into(), config: r#"{"name": 5}"#.into() };
+    let request =
+        pb::ConfigureRequest { no: plugin_no.into(), config: r#"{"name": 5}"#.into(), texts_forbidden: false };
     assert!(fixture.host.configure(request).await.unwrap().into_inner().pushed);
     assert_eq!(
         fixture.get_with_retry(plugin_no, "/name").await.unwrap().1,

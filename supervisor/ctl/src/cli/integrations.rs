@@ -19,6 +19,9 @@ pub(crate) enum PluginCommand {
         /// Keys to set; an empty value unsets the key
         #[arg(value_name = "KEY=VALUE", value_parser = parse_key_value)]
         pairs: Vec<(String, String)>,
+        /// Reads the value of this key from the first line of the input; use it for secrets
+        #[arg(long, value_name = "KEY")]
+        stdin: Option<String>,
     },
     /// Restarts a plugin, or starts one that was stopped
     Restart {

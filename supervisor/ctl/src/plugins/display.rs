@@ -39,7 +39,7 @@ pub(super) fn plugin_json(plugin: &pb::Plugin, log_lines: &[String]) -> Value {
             "restarts": plugin.restarts,
         "last_error": plugin.last_error, "external": plugin.external,
             "calls": plugin.calls.iter().map(calls_json).collect::<Vec<_>>(),
-        "log": log_lines,
+        "log": log_lines, "failing": plugin.failing,
     })
 }
 
@@ -60,7 +60,7 @@ pub(super) fn render_table(plugins: &[(&pb::Plugin, Vec<String>)], now_ms: i64, 
         };
         table.add_row(vec![
             plugin_name(plugin).to_owned(),
-            state_label(plugin).to_owned(),
+            if plugin.failing { "failing" } else { state_label(plugin) }.to_owned(),
             plugin.version.clone(),
             if plugin.pid == 0 { String::new() } else { format_duration(uptime_ms) },
             plugin.restarts.to_string(),
@@ -77,6 +77,9 @@ pub(super) fn render_table(plugins: &[(&pb::Plugin, Vec<String>)], now_ms: i64, 
         text.push_str(&format!("\n{line}"));
         if !plugin.last_error.is_empty() {
             text.push_str(&format!("\n  ↳ {}", paint.warn(&plugin.last_error)));
+        }
+        for calls in plugin.calls.iter().filter(|calls| calls.dropped > 0) {
+            text.push_str(&format!("\n  ↳ {}: {} dropped, {} waiting", calls.method, calls.dropped, calls.waiting));
         }
         let truncate = |line: &String| {
             screen::width().map_or_else(|| line.clone(), |width| screen::truncate(line, width.saturating_sub(4)))

@@ -73,13 +73,16 @@ request! {
 }
 
 /// Response of `/pluginconfig/{no}`.
-#[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
+#[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 #[schema(as = Configured)]
 pub struct ConfigureResult {
     /// Always 200.
     pub status: u16,
     /// False: the plugin is not connected, and gets the configuration when it connects.
     pub pushed: bool,
+    /// Names of the changed settings, for the audit log.
+    #[serde(skip)]
+    pub changed: Vec<String>,
 }
 
 /// Response of `/plugin/install`.
@@ -158,6 +161,8 @@ pub struct PluginInfo {
     pub external: bool,
     /// False: the operator has disabled it.
     pub enabled: bool,
+    /// The plugin runs, but reports that it cannot do its work. `last_error` has its reason.
+    pub failing: bool,
     /// Statistics of calls since the start of the plugin host.
     pub stats: Vec<PluginCallStats>,
 }

@@ -79,7 +79,7 @@ sentences! {
     RemoveOperator { name } = "removed operator {name}", "移除操作员 {name}";
 
     InstallPlugin { address } = "installed a plugin from {address}", "安装插件，来自 {address}";
-    ConfigurePlugin { plugin } = "configured plugin {plugin}", "配置插件 {plugin}";
+    ConfigurePlugin { plugin, with } = "configured plugin {plugin}{with}", "配置插件 {plugin}{with}";
     RestartPlugin { plugin } = "restarted plugin {plugin}", "重启插件 {plugin}";
     EnablePlugin { plugin } = "enabled plugin {plugin}", "启用插件 {plugin}";
     DisablePlugin { plugin } = "disabled plugin {plugin}", "停用插件 {plugin}";

@@ -149,6 +149,17 @@ const PHRASES: &[(&str, &str)] = &[
     ("it ended with code {}", "已结束，退出码 {}"),
     ("it was ended by signal {}", "被信号 {} 终止"),
     ("it did not answer any more", "不再响应"),
+    // About settings of plugins.
+    ("the plugin refuses this change: {}", "插件拒绝此更改：{}"),
+    ("changing `{}` needs the right to read message texts", "更改 `{}` 需要查看消息内容的权限"),
+    (
+        "a new `{}` needs `{}` again: enter it in the same change, or leave it empty",
+        "更改 `{}` 时需重新输入 `{}`，或将其留空",
+    ),
+    (
+        "`{}` has changed, but still contains ******: enter its credentials again",
+        "`{}` 已更改，但仍含有 ******：请重新输入其中的凭据",
+    ),
     // About calls to plugins.
     ("{}; 1 message waits", "{}；1 条消息等待中"),
     ("{}; {} messages wait", "{}；{} 条消息等待中"),

@@ -67,6 +67,8 @@ struct PendingEntry {
     actor: String,
     path: String,
     body: AuditBody,
+    /// Set if the handler has described the change itself, as an extension of its response.
+    action: Option<Action>,
     /// Result for the caller. Empty: nothing was done.
     result: String,
 }
@@ -76,7 +78,8 @@ impl Drop for PendingEntry {
         if !self.result.is_empty() {
             let body = self.body.0.get().filter(|body| body.len() <= BODY_BYTES_MAX);
             let body = body.and_then(|body| serde_json::from_slice(body).ok()).unwrap_or_default();
-            self.audit_log.record(&self.actor, &describe_action(&self.path, body), &self.result);
+            let action = self.action.take().unwrap_or_else(|| describe_action(&self.path, body));
+            self.audit_log.record(&self.actor, &action, &self.result);
         }
     }
 }
@@ -93,10 +96,12 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
         actor: if is_internal { "a plugin".to_owned() } else { caller.to_owned() },
         path: request.uri().path().to_owned(),
         body: AuditBody::default(),
+        action: None,
         result: RESULT_DISCONNECTED.to_owned(),
     };
     request.extensions_mut().insert(entry.body.clone());
-    let response = next.run(request).await;
+    let mut response = next.run(request).await;
+    entry.action = response.extensions_mut().remove();
     entry.result = match response.status() {
         StatusCode::SERVICE_UNAVAILABLE => String::new(),
         status => status.as_str().to_owned(),
@@ -263,7 +268,7 @@ mod tests {
             let path = "/channel/delete".to_owned();
             let body = AuditBody::default();
             body.set(&Bytes::from_static(br#"{"channel_id":"g1"}"#));
-            PendingEntry { audit_log: audit_log.clone(), actor, path, body, result: result.to_owned() }
+            PendingEntry { audit_log: audit_log.clone(), actor, path, body, action: None, result: result.to_owned() }
         };
         drop([pending(RESULT_DISCONNECTED), pending("")]);
         let entries: Vec<_> =

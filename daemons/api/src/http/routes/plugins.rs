@@ -1,6 +1,7 @@
 //! Routes for plugins (`docs/protocol/http.md` §13). Changes need an operator's right
 //! ([`wk_business::operators::rights`]). COMPAT: on the business port the manager token does not give this right.
 
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
@@ -8,12 +9,14 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
+use wk_business::audit_actions::Action;
 use wk_business::dto::json::raw_member;
 use wk_business::dto::{
     ConfigureResult, InstallPluginRequest, InstalledPlugin, PluginActionRequest, PluginBinding, PluginBindingRequest,
     PluginConfig, PluginInfo, Status, UninstallPluginRequest,
 };
 use wk_business::error::{ApiError, Problem};
+use wk_business::operators::Rights;
 use wk_business::plugins::{self, bindings, proxy};
 
 use super::body::RawBody;
@@ -113,13 +116,21 @@ async fn forward_to_plugin(
     params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")),
     request_body = PluginConfig,
     responses((status = 200, body = ConfigureResult), (status = 400, body = Problem)))]
-async fn configure(State(api): State<Api>, Path(plugin_no): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn configure(
+    State(api): State<Api>,
+    Path(plugin_no): Path<String>,
+    Extension(rights): Extension<Rights>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     let request: PluginConfig = parse_body(&body).await?;
     if request.node_id == 0 {
         return Err(ApiError::bad_request("node_id is required"));
     }
     api.require_local_node(request.node_id)?;
-    ok(&plugins::configure(&api.plugins, &plugin_no, raw_member(&body, "config")).await?)
+    let result =
+        plugins::configure(&api.plugins, &plugin_no, raw_member(&body, "config"), rights.can_read_messages()).await?;
+    let action = Action::ConfigurePlugin { plugin: plugin_no.into(), with: result.changed.join(", ").into() };
+    Ok((Extension(action), ok(&result)?).into_response())
 }
 
 /// Lets a plugin answer for a user, like `/user/update_plugin_no`.

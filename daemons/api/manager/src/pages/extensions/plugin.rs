@@ -5,7 +5,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use wk_base::clock::unix_ms;
 use wk_business::audit_actions::Action;
-use wk_business::dto::{Json, PluginBindingRequest};
+use wk_business::dto::{ConfigureResult, Json, PluginBindingRequest};
 use wk_business::limits::{MANAGER_PAGE_DEADLINE, SCAN_PAGE_MEMBERS};
 use wk_business::plugins::{self, bindings};
 use wk_proto::Binding;
@@ -209,7 +209,14 @@ pub(super) async fn handle_action(
     let plugin = (&*plugin_no).into();
     let uid = form.field("uid").trim();
     let (action, result) = match action_name.as_str() {
-        "configure" => (Action::ConfigurePlugin { plugin }, configure(&pages, t, &plugin_no, &form).await),
+        "configure" => {
+            let outcome = configure(&pages, &plugin_no, &form).await;
+            let with = outcome.as_ref().map(|result| result.changed.join(", ")).unwrap_or_default().into();
+            let describe = |result: ConfigureResult| {
+                if result.pushed { t.plugin_configured(&plugin_no) } else { t.plugin_configured_offline(&plugin_no) }
+            };
+            (Action::ConfigurePlugin { plugin, with }, outcome.map(describe))
+        }
         "restart" => {
             let outcome = plugins::restart(host, plugin_no.clone()).await.map(|_| t.plugin_restarted(&plugin_no));
             (Action::RestartPlugin { plugin }, outcome.map_err(|err| err.to_string()))
@@ -236,11 +243,12 @@ pub(super) async fn handle_action(
     form.audit_and_redirect(&action, &message)
 }
 
-async fn configure(pages: &Pages, t: Lang, plugin_no: &str, form: &PostedForm) -> Result<String, String> {
+async fn configure(pages: &Pages, plugin_no: &str, form: &PostedForm) -> Result<ConfigureResult, String> {
     let plugin = list_plugins(pages, plugin_no).await?.pop().ok_or_else(|| "plugin not found".to_owned())?;
     let config = Json(settings_form::config_from_form(&plugin, |name| form.field(name)));
-    let configured = plugins::configure(&pages.plugins, plugin_no, config).await.map_err(|err| err.to_string())?;
-    Ok(if configured.pushed { t.plugin_configured(plugin_no) } else { t.plugin_configured_offline(plugin_no) })
+    plugins::configure(&pages.plugins, plugin_no, config, form.ctx.can_read_messages())
+        .await
+        .map_err(|err| err.to_string())
 }
 
 async fn bind(pages: &Pages, t: Lang, plugin_no: &str, uid: &str, should_bind: bool) -> Result<String, String> {

@@ -71,6 +71,7 @@ texts! {
     plugin_offline = "not connected", "未连接";
     plugin_stopped = "disabled", "已停止";
     plugin_paused = "paused: too many failed calls", "已暂停：失败的调用过多";
+    plugin_failing = "failing", "出错";
     plugin_heading_ready(name) = "{name} is ready", "{name} 已就绪";
     plugin_heading_starting(name) = "{name} is starting", "{name} 正在启动";
     plugin_heading_not_running(name) = "{name} is not running", "{name} 未运行";
@@ -182,6 +183,7 @@ fn is_paused(plugin: &Plugin) -> bool {
 /// Describes the state of a plugin for a table.
 pub(super) fn plugin_badge(t: Lang, plugin: &Plugin) -> Badge {
     match plugin.status() {
+        Status::Running if plugin.failing => badge("bad", t.plugin_failing()),
         Status::Running if is_paused(plugin) => badge("warn", t.plugin_paused()),
         Status::Running => badge("", t.plugin_ready()),
         Status::Starting => badge("", t.plugin_starting()),
@@ -195,6 +197,7 @@ pub(super) fn plugin_badge(t: Lang, plugin: &Plugin) -> Badge {
 pub(super) fn plugin_heading(t: Lang, plugin: &Plugin) -> Badge {
     let name = plugin_name(plugin);
     match plugin.status() {
+        Status::Running if plugin.failing => badge("bad", t.plugin_fails(name)),
         Status::Running if is_paused(plugin) => badge("warn", t.plugin_heading_paused(name)),
         Status::Running => badge("", t.plugin_heading_ready(name)),
         Status::Starting => badge("", t.plugin_heading_starting(name)),

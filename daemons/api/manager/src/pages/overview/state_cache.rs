@@ -354,7 +354,7 @@ async fn failing_plugins(pages: &Pages) -> Vec<FailingPlugin> {
         .ok()
         .and_then(Result::ok)
         .map_or_else(Vec::new, |reply| reply.plugins);
-    let failing = found.into_iter().filter(|entry| entry.status() == plugin::Status::Error);
+    let failing = found.into_iter().filter(|entry| entry.failing || entry.status() == plugin::Status::Error);
     failing
         .map(|entry| FailingPlugin {
             name: if entry.no.is_empty() { entry.name } else { entry.no },

@@ -1,0 +1,81 @@
+//! Recognizes addresses among the settings of plugins, and masks the credentials in them. The protocol has no type for
+//! addresses, so they are recognized by name and form.
+
+use std::net::IpAddr;
+
+use reqwest::Url;
+
+/// Shown to operators instead of a secret.
+pub(super) const MASK: &str = "******";
+
+/// Last words of names such as `baseUrl` and `smtp_host`.
+const NAME_ENDINGS: [&str; 12] =
+    ["addr", "address", "base", "domain", "endpoint", "host", "hostname", "port", "proxy", "server", "uri", "url"];
+
+pub(super) fn is_address(name: &str, value: &str) -> bool {
+    let has_ending = |ending: &&str| {
+        name.split_at_checked(name.len().saturating_sub(ending.len())).is_some_and(|(start, last)| {
+            last.eq_ignore_ascii_case(ending)
+                && (last.starts_with(char::is_uppercase) || !start.ends_with(char::is_alphabetic))
+        })
+    };
+    let value = value.trim();
+    let authority = value.split('/').next().unwrap_or_default();
+    // The letter or dot distinguishes a host from the hour of a time.
+    let is_host =
+        |host: &str| !host.contains(' ') && host.contains(|c: char| c.is_ascii_alphabetic() || c == '.' || c == ']');
+    NAME_ENDINGS.iter().any(has_ending)
+        || Url::parse(value).is_ok_and(|url| url.has_host())
+        || value.contains("://") && !value.contains(' ')
+        || authority.parse::<IpAddr>().is_ok()
+        || authority.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
+}
+
+/// Whether a value may be a host name or a mail address. A file name looks the same.
+pub(super) fn resembles_host(value: &str) -> bool {
+    !value.trim().contains(' ') && value.split('.').skip(1).any(|label| label.starts_with(char::is_alphabetic))
+}
+
+/// Masks the user with the password, and each value of the query.
+pub(super) fn mask_credentials(address: &str) -> String {
+    let (scheme, rest) = address.split_at(address.find("://").map_or(0, |index| index + "://".len()));
+    // In an invalid URL, the password may contain any character.
+    let is_valid = Url::parse(address).is_ok_and(|url| url.has_host());
+    let authority = if is_valid { rest.split(['/', '?', '#']).next().unwrap_or_default() } else { rest };
+    let user_end = authority.rfind('@').filter(|_| address.contains(':'));
+    let (user, rest) = user_end.map_or(("", rest), |index| (MASK, rest.split_at(index).1));
+    let Some((base, query)) = rest.split_once('?') else { return format!("{scheme}{user}{rest}") };
+    let mask_pair = |pair: &str| pair.split_once('=').map_or_else(|| MASK.into(), |(name, _)| format!("{name}={MASK}"));
+    format!("{scheme}{user}{base}?{}", query.split('&').map(mask_pair).collect::<Vec<_>>().join("&"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_addresses_by_name_or_form() {
+        assert!(["address", "baseUrl", "API_URL", "smtp_host", "port"].iter().all(|name| is_address(name, "a")));
+        assert!(!["report", "database", "model", "地址", ""].iter().any(|name| is_address(name, "a")));
+        for value in [" HTTPS://a.example", "http:a.example", "a.example:80/v1", "192.0.2.1", "[::1]:80"] {
+            assert!(is_address("to", value), "{value}");
+        }
+        for value in ["gpt-4.1", "llama3:8b", "09:30", "See https://a.example for help.", "Sorry."] {
+            assert!(!is_address("to", value) && !resembles_host(value), "{value}");
+        }
+    }
+
+    #[test]
+    fn masks_user_password_and_query() {
+        for (address, expected) in [
+            ("http://me:PASSWORD@host/v1?key=KEY", "http://*@host/v1?key=*"),
+            ("https://TOKEN@host/@cf/m?TOKEN&mail=a@b", "https://*@host/@cf/m?*&mail=*"),
+            ("http://me:p/a?s@s@host/v1", "http://*@host/v1"),
+            ("me:PASSWORD@host:80", "*@host:80"),
+            ("https://host/v1", "https://host/v1"),
+            ("ann@a.example", "ann@a.example"),
+        ] {
+            assert_eq!(mask_credentials(address), expected.replace('*', MASK));
+        }
+    }
+}

@@ -6,6 +6,8 @@ mod endpoint;
 mod failures;
 mod fixture;
 mod limits;
+mod member;
+mod settings;
 
 use std::path::Path;
 use std::process::Stdio;
@@ -18,7 +20,7 @@ use wk_config::Env;
 use wk_testkit::TEST_TIMEOUT;
 use wk_wire::Flags;
 
-use endpoint::event;
+use endpoint::{event, last_event};
 use fixture::{Fixture, KEY, PLUGIN_NO, text};
 
 #[tokio::test]
@@ -29,7 +31,7 @@ async fn phone_gets_each_answer_once_and_the_chat_is_remembered() -> anyhow::Res
     let mut call = endpoint.expect(&["system: Be brief.", "user: hi"]).await?;
     ensure!(call.head.starts_with("POST /v1/chat/completions "), "{}", call.head);
     ensure!(call.head.contains(&format!("authorization: Bearer {KEY}\r\n")), "{}", call.head);
-    ensure!(call.body["stream"] == true && call.body["model"] == "small" && call.body["max_tokens"] == 1000);
+    ensure!(call.body["stream"] == true && call.body["model"] == "small" && call.body["max_tokens"] == 16_000);
     // The first read ends inside a character, and the answer ends without `[DONE]`.
     let second_event = event("好");
     let (first_part, second_part) = second_event.as_bytes().split_at(second_event.find('好').context("no text")? + 1);
@@ -37,7 +39,7 @@ async fn phone_gets_each_answer_once_and_the_chat_is_remembered() -> anyhow::Res
     call.write(first_part).await?;
     fixture.wait_words("ann", "你").await?;
     call.write(second_part).await?;
-    drop(call);
+    call.write(last_event("stop")).await?;
     ensure!(ann.expect("你好").await?.flags == Flags::RED_DOT.get());
 
     // This endpoint ignores `stream`.
@@ -49,6 +51,7 @@ async fn phone_gets_each_answer_once_and_the_chat_is_remembered() -> anyhow::Res
     fixture.configure(&["instructions=", "key="]).await?;
     ann.ask("/new").await?;
     fixture.send("ann", ("bot", 1), &json!({"type": 2, "content": "a picture"})).await?;
+    ann.expect("Sorry, I can only read text, not pictures, voice messages or files.").await?;
     fixture.send("ann", ("bot", 1), &json!({"type": 1000, "content": "a notice"})).await?;
     fixture.send("", ("bot", 1), &text("of the system account")).await?;
     fixture.send("bot", ("bot", 1), &text("to itself")).await?;
@@ -107,7 +110,7 @@ async fn group_shares_only_messages_that_name_the_assistant() -> anyhow::Result<
     for number in 0..60 {
         fixture.send("ann", group, &text(&format!("among us {number}"))).await?;
     }
-    fixture.send("ben", group, &json!({"type": 1, "content": "and me?", "mention": {"uids": ["bot"]}})).await?;
+    fixture.send("ann", group, &json!({"type": 1, "content": "and me?", "mention": {"uids": ["bot"]}})).await?;
     endpoint.expect(&["user: @bot hi", "assistant: hello", "user: and me?"]).await?.answer("you too").await?;
     ben.expect("you too").await?;
     fixture.send("ben", group, &text("@bot /new")).await?;

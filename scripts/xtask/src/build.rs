@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::steps::{cargo, run_verbose};
 
-/// Packages that contain the programs of a release. `scripts/up` builds all but the assistant.
+/// Packages that contain the programs of a release. `scripts/up` builds the same.
 pub(crate) const NODE_PACKAGES: [&str; 7] =
     ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host", "wk-assistant"];
 

@@ -7,16 +7,19 @@ use wk_plugin::Stream;
 
 use crate::failure::{Failure, log};
 use crate::history::History;
+use crate::input::Prompt;
 use crate::limits::PIECES_QUEUED_MAX;
 use crate::memory::Text;
 use crate::relay::{Output, relay};
+use crate::slots::Slot;
 use crate::state::{Config, State};
 
 /// A question that has been counted.
 #[derive(Debug)]
 pub(crate) struct Question {
     pub(crate) history: History,
-    pub(crate) text: String,
+    pub(crate) prompt: Prompt,
+    pub(crate) _slot: Slot,
 }
 
 /// The message with the answer.
@@ -29,13 +32,22 @@ struct Reply<'a> {
 impl Question {
     pub(crate) async fn answer(self, state: Arc<State>) {
         let (history, config) = (&self.history, state.config());
-        let Some(texts) = history.texts(&self.text, &config.settings.apologies()).await else {
-            return state.refund(&history.host, &history.packet.from_uid).await;
+        let Some(texts) = history.texts(&self.prompt, &config.settings.apologies()).await else {
+            return state.refund(&history.host, &history.packet.from_uid, false).await;
         };
         let mut reply = Reply { history, stream: None };
-        if let Err(failure) = reply.generate(&config, &texts).await {
-            state.record_failure(failure);
-            reply.apologize(&config.settings.sorry).await;
+        match reply.generate(&config, &texts).await {
+            Ok(()) => state.reset_failures(&history.host),
+            Err(Failure::Truncated) => {
+                state.reset_failures(&history.host);
+                reply.apologize(&config.settings.sorry_cut).await;
+            }
+            Err(failure) => {
+                let may_be_billed = reply.stream.is_some() || failure.may_be_billed();
+                state.refund(&history.host, &history.packet.from_uid, may_be_billed).await;
+                state.record_failure(&history.host, failure);
+                reply.apologize(&config.settings.sorry).await;
+            }
         }
         if let Some(stream) = reply.stream
             && let Err(err) = stream.close().await
@@ -46,7 +58,7 @@ impl Question {
 
     /// Tells the user to ask again.
     pub(crate) async fn refuse(self, state: Arc<State>) {
-        state.refund(&self.history.host, &self.history.packet.from_uid).await;
+        state.refund(&self.history.host, &self.history.packet.from_uid, false).await;
         notify(&self.history, &state.config().settings.sorry_busy).await;
     }
 }
@@ -79,7 +91,7 @@ impl Output for Reply<'_> {
         let stream = match &self.stream {
             Some(stream) => stream,
             // The model may have taken minutes. An answer after an erasure would stay in the erased chat.
-            None if self.history.is_withdrawn().await => return Ok(false),
+            None if self.history.must_stay_silent().await => return Ok(false),
             None => self.stream.insert(self.history.host.open_stream(&self.history.packet).await?),
         };
         stream.write(text).await?;
@@ -87,10 +99,10 @@ impl Output for Reply<'_> {
     }
 }
 
-/// Replies with a text of the settings, unless it is empty or the question has been withdrawn.
+/// Replies with a text of the settings, unless it is empty or the assistant must stay silent.
 pub(crate) async fn notify(history: &History, text: &str) {
     if !text.is_empty()
-        && !history.is_withdrawn().await
+        && !history.must_stay_silent().await
         && let Err(err) = history.host.reply(&history.packet, text).await
     {
         log(&format!("an apology was not sent: {err}"));

@@ -11,8 +11,9 @@ use crate::answer::{Question, notify};
 use crate::counts::Verdict;
 use crate::failure::log;
 use crate::history::History;
+use crate::input::Input;
 use crate::limits::BIND_RETRY_DELAY;
-use crate::memory::Input;
+use crate::slots::{Admission, Slot};
 use crate::state::State;
 
 /// Cheap to clone.
@@ -44,24 +45,45 @@ impl Assistant {
         Ok(())
     }
 
-    /// Admits a question. The kit holds back the next message of the chat until this returns, in a queue without a
-    /// limit. So this does not wait for the answer.
-    pub(crate) async fn receive(self, host: Host, packet: RecvPacket) -> Result {
-        let settings = &self.state.config().settings;
-        if settings.uid() != Ok(&packet.to_uid) || packet.from_uid == packet.to_uid {
-            return Ok(());
-        }
-        let mut history = History::new(host, packet);
-        match history.input(&history.packet.payload) {
-            Input::Question(text) => match self.state.admit(&history.host, &history.packet.from_uid, settings).await {
-                Verdict::Answer => {
-                    history.locate().await;
-                    self.question_tx.send(Question { history, text }).await?;
+    /// Handles a message. The kit calls this at once, but runs the futures of a chat in order, from a queue without a
+    /// limit. So a future holds the message only if it has a slot, and it does not wait for the answer.
+    pub(crate) fn receive(self, host: Host, packet: RecvPacket) -> impl Future<Output = Result> {
+        let is_for_assistant =
+            self.state.config().settings.uid() == Ok(&packet.to_uid) && packet.from_uid != packet.to_uid;
+        let history = History::new(host, packet);
+        let input = if is_for_assistant { history.input(&history.packet.payload) } else { Input::Other };
+        let admission = match input {
+            Input::NewTopic | Input::Other => Admission::Ignore,
+            _ => self.state.acquire_slot(&history.packet.from_uid),
+        };
+        let work = (!matches!(admission, Admission::Ignore)).then_some((history, input));
+        async move {
+            match (admission, work) {
+                (Admission::Accept(slot), Some((history, input))) => self.admit(history, input, slot).await?,
+                (Admission::Notify(_slot), Some((history, _))) => {
+                    notify(&history, &self.state.config().settings.sorry_busy).await
                 }
-                Verdict::Notify => notify(&history, &settings.sorry_limit).await,
-                Verdict::Ignore => {}
-            },
+                _ => {}
+            }
+            Ok(())
+        }
+    }
+
+    async fn admit(&self, mut history: History, input: Input, slot: Slot) -> Result {
+        let settings = &self.state.config().settings;
+        match input {
+            Input::Question(prompt) => {
+                match self.state.admit(&history.host, &history.packet.from_uid, settings).await {
+                    Verdict::Answer => {
+                        history.locate().await;
+                        self.question_tx.send(Question { history, prompt, _slot: slot }).await?;
+                    }
+                    Verdict::Notify => notify(&history, &settings.sorry_limit).await,
+                    Verdict::Ignore => {}
+                }
+            }
             Input::TooLong => notify(&history, &settings.sorry_long).await,
+            Input::Media => notify(&history, &settings.sorry_media).await,
             Input::NewTopic | Input::Other => {}
         }
         Ok(())

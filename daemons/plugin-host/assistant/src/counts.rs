@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::COUNTED_USERS_MAX;
+use crate::limits::{BILLED_REFUNDS_MAX, COUNTED_USERS_MAX};
 
 /// The counts, as they are stored.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,6 +13,8 @@ pub(crate) struct Counts {
     /// Days since 1970, in UTC.
     day: u64,
     pub(crate) questions: u32,
+    #[serde(default)]
+    billed_refunds: u32,
     /// By the hash of the uid, so that the file does not keep the name of an erased user.
     users: BTreeMap<u64, UserCount>,
 }
@@ -20,6 +22,8 @@ pub(crate) struct Counts {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct UserCount {
     questions: u32,
+    #[serde(default)]
+    billed_refunds: u32,
     /// Whether the user has been told that a limit is reached.
     is_notified: bool,
 }
@@ -50,7 +54,7 @@ impl Counts {
 
     /// Counts a question, unless a limit is reached.
     pub(crate) fn admit(&mut self, uid: &str, limits: DailyLimits) -> Verdict {
-        let mut uncounted = UserCount { questions: 0, is_notified: true };
+        let mut uncounted = UserCount { is_notified: true, ..UserCount::default() };
         let user = if self.users.len() < COUNTED_USERS_MAX {
             self.users.entry(hash(uid)).or_default()
         } else {
@@ -60,17 +64,23 @@ impl Counts {
         if is_reached(user.questions, limits.user) || is_reached(self.questions, limits.all) {
             return if std::mem::replace(&mut user.is_notified, true) { Verdict::Ignore } else { Verdict::Notify };
         }
-        *user = UserCount { questions: user.questions.saturating_add(1), is_notified: false };
+        *user = UserCount { questions: user.questions.saturating_add(1), is_notified: false, ..*user };
         self.questions = self.questions.saturating_add(1);
         Verdict::Answer
     }
 
-    /// Takes back a question that was not sent to the endpoint.
-    pub(crate) fn refund(&mut self, uid: &str) {
-        if let Some(user) = self.users.get_mut(&hash(uid)).filter(|user| user.questions > 0) {
-            user.questions -= 1;
-            self.questions = self.questions.saturating_sub(1);
+    /// Takes back a question that got no answer.
+    pub(crate) fn refund(&mut self, uid: &str, may_be_billed: bool) {
+        let Some(user) = self.users.get_mut(&hash(uid)).filter(|user| user.questions > 0) else { return };
+        if may_be_billed {
+            if user.billed_refunds >= BILLED_REFUNDS_MAX.0 || self.billed_refunds >= BILLED_REFUNDS_MAX.1 {
+                return;
+            }
+            user.billed_refunds += 1;
+            self.billed_refunds += 1;
         }
+        user.questions -= 1;
+        self.questions = self.questions.saturating_sub(1);
     }
 
     /// Returns the number of users with a counted question.
@@ -99,9 +109,9 @@ mod tests {
         let verdicts = ["ann", "ann", "ann", "ann", "ben", "ben", "ben", "eve"].map(|uid| counts.admit(uid, LIMITS));
         assert_eq!(verdicts, [Answer, Answer, Notify, Ignore, Answer, Notify, Ignore, Notify]);
         assert_eq!((counts.questions, counts.user_count()), (3, 2));
-        counts.refund("eve");
+        counts.refund("eve", false);
         assert_eq!(counts.admit("ann", LIMITS), Ignore);
-        counts.refund("ann");
+        counts.refund("ann", false);
         assert_eq!([counts.admit("ann", LIMITS), counts.admit("ann", LIMITS)], [Answer, Notify]);
         assert_eq!(counts.admit("ann", DailyLimits { user: 0, all: 0 }), Answer);
         assert_eq!(serde_json::from_str::<Counts>(&serde_json::to_string(&counts).unwrap()).unwrap(), counts);
@@ -122,5 +132,23 @@ mod tests {
         let mut counts = Counts { users, ..Counts::default() };
         assert_eq!(["ann"; 4].map(|uid| counts.admit(uid, LIMITS)), [Answer, Answer, Answer, Ignore]);
         assert_eq!(counts.users.len(), COUNTED_USERS_MAX);
+    }
+
+    #[test]
+    fn provoked_failures_do_not_avoid_the_limit() {
+        for (may_be_billed, expected) in [(false, 100), (true, BILLED_REFUNDS_MAX.0 + LIMITS.user)] {
+            let (mut counts, mut asked) = (Counts::default(), 0);
+            while asked < 100 && counts.admit("eve", LIMITS) == Answer {
+                counts.refund("eve", may_be_billed);
+                asked += 1;
+            }
+            assert_eq!(asked, expected);
+        }
+    }
+
+    #[test]
+    fn reads_the_counts_of_release_0_4() {
+        let stored = r#"{"day":20000,"questions":2,"users":{"7":{"questions":2,"is_notified":false}}}"#;
+        assert_eq!(serde_json::from_str::<Counts>(stored).unwrap().user_count(), 1);
     }
 }

@@ -1,12 +1,15 @@
-//! Extracts the words from the body of a response: server-sent events with one JSON object in each `data:` line, or one
-//! JSON document if the endpoint ignores `stream`.
+//! Extracts the answer from the events of a response, without the model's reasoning, and decides how it has ended.
 
 use serde_json::Value;
 
-use crate::failure::{Failure, error_code};
-use crate::limits::{ANSWER_BYTES_MAX, LINE_BYTES_MAX, RESPONSE_BYTES_MAX};
+use crate::events::{Event, EventParser};
+use crate::failure::{Failure, error_code, identifier};
+use crate::limits::{ANSWER_BYTES_MAX, RESPONSE_BYTES_MAX};
+use crate::reasoning::ReasoningFilter;
 
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Fields of a message in which a value shows that the model is working.
+const PROGRESS_FIELDS: [&str; 6] =
+    ["content", "reasoning", "reasoning_content", "reasoning_details", "reasoning_text", "thinking"];
 
 #[derive(Default)]
 pub(crate) struct Decoder<'a> {
@@ -14,16 +17,14 @@ pub(crate) struct Decoder<'a> {
     key: &'a str,
     /// 0: no limit.
     tokens_max: u32,
-    /// The incomplete line, or the whole document.
-    buffer: Vec<u8>,
-    /// Whether a line has been read that is not empty. The first such line shows the format.
-    is_event_stream: bool,
+    parser: EventParser,
+    filter: ReasoningFilter,
     response_bytes: usize,
     /// Number of events with text. Each has at least one token.
     tokens: u32,
     answer_bytes: usize,
-    /// Text that [`Self::take_text`] has not returned yet.
-    text: String,
+    /// See [`Self::take_text`].
+    text: Option<String>,
     is_complete: bool,
 }
 
@@ -33,95 +34,97 @@ impl<'a> Decoder<'a> {
     }
 
     /// Decodes the next bytes. They may end anywhere, also inside a character.
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn push(&mut self, mut bytes: &[u8]) -> Result<(), Failure> {
         self.response_bytes += bytes.len();
         if self.response_bytes > RESPONSE_BYTES_MAX {
             return Err(Failure::ResponseTooLarge);
         }
-        let is_line_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
-        for part in bytes.split_inclusive(is_line_end) {
-            if self.is_complete {
-                break;
-            }
-            if self.buffer.len() + part.len() > LINE_BYTES_MAX {
-                return Err(Failure::LineTooLong);
-            }
-            self.buffer.extend_from_slice(part);
-            if part.last().is_some_and(is_line_end) && !self.is_document() {
-                self.decode_buffer()?;
-            }
+        while !self.is_complete
+            && let Some(event) = self.parser.next(&mut bytes)?
+        {
+            self.apply(event)?;
         }
         Ok(())
     }
 
     /// Decodes the rest when the body has ended, or the answer is complete.
     pub(crate) fn finish(&mut self) -> Result<(), Failure> {
-        self.decode_buffer()?;
-        if self.answer_bytes == 0 { Err(Failure::NoText) } else { Ok(()) }
+        if !self.is_complete
+            && let Some(event) = self.parser.finish()
+        {
+            self.apply(event)?;
+        }
+        if self.is_complete {
+            let rest = self.filter.finish();
+            self.append(&rest)?;
+        }
+        match (self.answer_bytes, self.is_complete) {
+            (0, _) => Err(Failure::NoText),
+            (_, false) => Err(Failure::Interrupted(None)),
+            (_, true) => Ok(()),
+        }
     }
 
-    /// Whether the endpoint has said that the answer is complete, or the answer has reached a limit.
+    /// Whether the endpoint has said that the answer is complete.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    pub(crate) fn take_text(&mut self) -> String {
-        std::mem::take(&mut self.text)
+    /// Returns the text since the last call. It is empty if the model has only reasoned. `None`: there is no progress.
+    pub(crate) fn take_text(&mut self) -> Option<String> {
+        self.text.take()
     }
 
-    fn line(&self) -> &[u8] {
-        self.buffer.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.buffer).trim_ascii_start()
-    }
-
-    fn is_document(&self) -> bool {
-        !self.is_event_stream && self.line().starts_with(b"{")
-    }
-
-    fn decode_buffer(&mut self) -> Result<(), Failure> {
-        let line = self.line();
-        // llama.cpp reports errors in a field of their own.
-        if let Some(error) = line.strip_prefix(b"error:") {
-            return Err(Failure::Reported(error_code(&parse(error), self.key)));
+    fn apply(&mut self, event: Event) -> Result<(), Failure> {
+        self.is_complete = !matches!(event, Event::Data(_));
+        let (Event::Data(body) | Event::Document(body)) = event else { return Ok(()) };
+        if body["error"].is_object() || body["error"].is_string() || body["object"] == "error" {
+            return Err(Failure::Reported(error_code(&body, self.key)));
         }
-        let data = line.strip_prefix(b"data:").or_else(|| line.starts_with(b"{").then_some(line));
-        let is_done = data.is_some_and(|data| data.trim_ascii() == b"[DONE]");
-        let (event, is_empty) = (data.map(parse), line.is_empty());
-        self.is_event_stream |= !is_empty;
-        self.is_complete |= is_done;
-        self.buffer.clear();
-        event.map_or(Ok(()), |event| self.apply(&event))
-    }
-
-    fn apply(&mut self, event: &Value) -> Result<(), Failure> {
-        let choice = &event["choices"][0];
-        let finish_reason = choice["finish_reason"].as_str().unwrap_or_default();
-        if event["error"].is_object() || event["error"].is_string() || finish_reason == "error" {
-            return Err(Failure::Reported(error_code(&event["error"], self.key)));
+        let choice = &body["choices"][0];
+        self.read_message(if choice["delta"].is_object() { &choice["delta"] } else { &choice["message"] })?;
+        match choice["finish_reason"].as_str().unwrap_or_default().to_ascii_lowercase().as_str() {
+            "" | "null" => {}
+            "stop" | "stop_sequence" | "eos" | "eos_token" | "end_turn" | "normal" | "complete" => {
+                self.is_complete = true
+            }
+            "length" | "max_tokens" | "model_length" => {
+                return Err(if self.answer_bytes == 0 { Failure::NoText } else { Failure::Truncated });
+            }
+            _ => return Err(Failure::Interrupted(identifier(&choice["finish_reason"], self.key))),
         }
-        let content = choice["delta"]["content"].as_str().or_else(|| choice["message"]["content"].as_str());
-        self.append(content.unwrap_or_default());
-        self.is_complete |= !finish_reason.is_empty();
         Ok(())
     }
 
-    fn append(&mut self, text: &str) {
-        // Models often begin with empty lines after their reasoning.
-        let text = if self.answer_bytes == 0 { text.trim_start() } else { text };
+    fn read_message(&mut self, message: &Value) -> Result<(), Failure> {
+        let has_value = |value: &Value| value.as_str().is_some_and(|text| !text.is_empty()) || value.get(0).is_some();
+        if PROGRESS_FIELDS.iter().any(|name| has_value(&message[name])) {
+            self.text.get_or_insert_default();
+        }
+        let parts = message["content"].as_array().into_iter().flatten().map(|part| match part["type"].as_str() {
+            Some("text" | "output_text") => &part["text"],
+            Some("refusal") => &part["refusal"],
+            _ => part,
+        });
+        let text: String = parts.chain([&message["content"], &message["refusal"]]).filter_map(Value::as_str).collect();
+        let answer = self.filter.push(&text);
+        self.append(&answer)
+    }
+
+    fn append(&mut self, text: &str) -> Result<(), Failure> {
         if text.is_empty() {
-            return;
+            return Ok(());
+        }
+        if self.tokens_max > 0 && self.tokens == self.tokens_max {
+            return Err(Failure::Truncated);
         }
         let free_bytes = ANSWER_BYTES_MAX - self.answer_bytes;
         let fitting = (0..=free_bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default();
-        self.text.push_str(fitting);
+        self.text.get_or_insert_default().push_str(fitting);
         self.answer_bytes += fitting.len();
         self.tokens += 1;
-        self.is_complete |= text.len() >= free_bytes || self.tokens == self.tokens_max;
+        if fitting.len() < text.len() { Err(Failure::Truncated) } else { Ok(()) }
     }
-}
-
-/// Returns null if the bytes are not JSON, so that unknown data is skipped.
-fn parse(json: &[u8]) -> Value {
-    serde_json::from_str(&String::from_utf8_lossy(json)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -129,9 +132,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::limits::LINE_BYTES_MAX;
+
+    fn delta(delta: &Value) -> String {
+        format!("data: {}\n\n", json!({"choices": [{"delta": delta, "finish_reason": null}]}))
+    }
 
     fn event(text: &str) -> String {
-        format!("data: {}\n\n", json!({"choices": [{"delta": {"content": text}, "finish_reason": null}]}))
+        delta(&json!({"content": text}))
+    }
+
+    /// The last event, without a line end.
+    fn end(reason: &str) -> String {
+        format!("data: {}", json!({"choices": [{"finish_reason": reason}]}))
     }
 
     /// Decodes a body in reads of this size. Returns the text and the result.
@@ -139,7 +152,7 @@ mod tests {
         let mut decoder = Decoder::new("", tokens_max);
         let result = body.as_bytes().chunks(read_bytes).try_for_each(|bytes| decoder.push(bytes));
         let result = result.and_then(|()| decoder.finish());
-        (decoder.take_text(), result)
+        (decoder.take_text().unwrap_or_default(), result)
     }
 
     #[test]
@@ -162,8 +175,46 @@ mod tests {
     }
 
     #[test]
-    fn answer_needs_neither_done_nor_a_last_line_end() {
-        assert_eq!(decode((event("a") + &event("b")).trim_end(), 7, 0), ("ab".into(), Ok(())));
+    fn only_the_answer_is_text() {
+        const ANSWER: &str = "We open at nine.";
+        let thought = json!({"type": "thinking", "thinking": [{"type": "text", "text": "hmm"}], "text": "hmm"});
+        let several_lines = format!("{:#}", json!({"choices": [{"delta": {"content": ANSWER}}]}));
+        for body in [
+            ["<th", "ink>hmm</", "think>", ANSWER].map(event).concat(),
+            event("<think>\n\n</think>") + &event(ANSWER),
+            delta(&json!({"content": [thought, {"type": "text", "text": ANSWER}]})),
+            delta(&json!({"reasoning_content": "hmm "})).repeat(1_500) + &event(ANSWER),
+            delta(&json!({"content": null, "refusal": ANSWER})),
+            format!("data: {}\r\n\r\n", several_lines.replace('\n', "\r\ndata: ")),
+        ] {
+            for read_bytes in [1, 7, 1000] {
+                assert_eq!(decode(&(body.clone() + &end("stop")), read_bytes, 9), (ANSWER.into(), Ok(())), "{body}");
+            }
+        }
+    }
+
+    #[test]
+    fn reasoning_is_progress_and_a_keep_alive_is_not() {
+        for (body, is_progress) in [
+            (delta(&json!({"reasoning": "hmm"})), true),
+            (event("<think>hmm"), true),
+            (delta(&json!({"content": "", "reasoning_details": []})) + ": ping\n\n", false),
+        ] {
+            let mut decoder = Decoder::new("", 0);
+            decoder.push(body.as_bytes()).unwrap();
+            assert_eq!(decoder.take_text(), is_progress.then(String::new), "{body}");
+        }
+    }
+
+    #[test]
+    fn answer_is_complete_only_if_the_endpoint_says_so() {
+        let ending = |reason| decode(&(event("Take two") + &end(reason)), 7, 0);
+        for reason in ["insufficient_system_resource", "abort", "content_filter", "error"] {
+            assert_eq!(ending(reason), ("Take two".into(), Err(Failure::Interrupted(Some(reason.into())))));
+        }
+        assert_eq!(ending("").1, Err(Failure::Interrupted(None)));
+        assert_eq!((ending("length").1, ending("STOP").1), (Err(Failure::Truncated), Ok(())));
+        assert_eq!(decode(&(event("<think>hmm") + &end("length")), 7, 0), (String::new(), Err(Failure::NoText)));
         let mut decoder = Decoder::new("", 0);
         decoder.push(b"data: {\"choices\":[{\"delta\":{\"content\":\"a\"},\"finish_reason\":\"stop\"}]}\n").unwrap();
         assert!(decoder.is_complete());
@@ -193,9 +244,10 @@ mod tests {
 
     #[test]
     fn answer_ends_at_its_limits() {
-        assert_eq!(decode(&event("a").repeat(9), 1000, 3), ("aaa".into(), Ok(())));
+        assert_eq!(decode(&event("a").repeat(9), 1000, 3), ("aaa".into(), Err(Failure::Truncated)));
+        assert_eq!(decode(&(event("a").repeat(3) + &end("stop")), 1000, 3), ("aaa".into(), Ok(())));
         let (text, result) = decode(&(event(&"好".repeat(1000)).repeat(20) + &event("a")), 1000, 0);
-        assert_eq!((text, result), ("好".repeat(ANSWER_BYTES_MAX / 3), Ok(())));
+        assert_eq!((text, result), ("好".repeat(ANSWER_BYTES_MAX / 3), Err(Failure::Truncated)));
     }
 
     #[test]

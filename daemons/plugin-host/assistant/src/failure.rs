@@ -2,12 +2,14 @@
 
 use std::fmt;
 use std::io::Write as _;
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::limits::{
-    ANSWER_TIMEOUT, ERROR_CODE_BYTES_MAX, FIRST_WORD_TIMEOUT, LINE_BYTES_MAX, PAUSE_TIMEOUT, RESPONSE_BYTES_MAX,
-};
+use crate::limits::{ERROR_CODE_BYTES_MAX, LINE_BYTES_MAX, RESPONSE_BYTES_MAX};
+
+/// Shortest key that counts as a secret, and the length from which a part of a key does. Unit: bytes.
+const KEY_PART_BYTES: (usize, usize) = (4, 12);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -19,15 +21,42 @@ pub(crate) enum Failure {
     Status(u16, Option<String>),
     /// The body of a successful response reports an error, perhaps with a code.
     Reported(Option<String>),
+    /// The model has stopped before the end of its answer, perhaps with a `finish_reason`.
+    Interrupted(Option<String>),
+    /// The answer has reached a limit of its length.
+    Truncated,
     NoText,
     LineTooLong,
     ResponseTooLarge,
-    NoFirstWord,
-    Pause,
-    NoEnd,
+    /// No word came for this time.
+    Silence(Duration),
+    /// The reasoning or the answer did not end within this time.
+    NoEnd(Duration),
     /// The node did not accept the answer.
     Node(String),
 }
+
+impl Failure {
+    /// Whether the provider may have generated tokens.
+    pub(crate) fn may_be_billed(&self) -> bool {
+        !matches!(
+            self,
+            Self::Setting(_) | Self::Connection(_) | Self::Status(..) | Self::Reported(_) | Self::Silence(_)
+        )
+    }
+
+    /// Whether a content filter has refused this question, which says nothing about the next one.
+    pub(crate) fn depends_on_the_question(&self) -> bool {
+        matches!(self, Self::Interrupted(Some(code)) | Self::Status(_, Some(code)) if code == "content_filter")
+    }
+
+    /// Whether every further question will fail too.
+    pub(crate) fn needs_the_operator(&self) -> bool {
+        matches!(self, Self::Setting(_) | Self::Status(300..=399 | 401..=405, _))
+    }
+}
+
+impl std::error::Error for Failure {}
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -38,21 +67,23 @@ impl fmt::Display for Failure {
             Self::Status(status, code) => {
                 let hint = match status {
                     300..=399 => ": redirects are not followed, so set `address` to the final one",
-                    401 | 403 => ": check `key`",
+                    401 => ": check `key`",
+                    402 | 403 => ": check the credit and the permissions of the account",
                     404 | 405 => ": check `address` and `model`",
                     _ => "",
                 };
                 write!(f, "the endpoint answered {status}{}{hint}", in_brackets(code))
             }
             Self::Reported(code) => write!(f, "the endpoint reported an error{}", in_brackets(code)),
+            Self::Interrupted(reason) => write!(f, "the endpoint did not complete the answer{}", in_brackets(reason)),
+            Self::Truncated => f.write_str("the answer is too long"),
             Self::NoText => f.write_str(
                 "the endpoint answered without text: check `address`, or raise `answerTokens` for a reasoning model",
             ),
             Self::LineTooLong => write!(f, "the endpoint sent a line of more than {} MiB", LINE_BYTES_MAX >> 20),
             Self::ResponseTooLarge => write!(f, "the endpoint sent more than {} MiB", RESPONSE_BYTES_MAX >> 20),
-            Self::NoFirstWord => write!(f, "the endpoint sent no word in {} s", FIRST_WORD_TIMEOUT.as_secs()),
-            Self::Pause => write!(f, "the endpoint paused for {} s", PAUSE_TIMEOUT.as_secs()),
-            Self::NoEnd => write!(f, "the endpoint did not finish in {} s", ANSWER_TIMEOUT.as_secs()),
+            Self::Silence(time) => write!(f, "the endpoint sent no word in {} s", time.as_secs()),
+            Self::NoEnd(time) => write!(f, "the endpoint did not finish in {} s", time.as_secs()),
             Self::Node(reason) => write!(f, "the node did not accept the answer: {reason}"),
         }
     }
@@ -73,16 +104,28 @@ impl From<wk_plugin::Error> for Failure {
     }
 }
 
-/// Returns the code of an error object, such as `insufficient_quota`. Anything that is not such an identifier is left
-/// out, because it may quote the key or a user's text.
-pub(crate) fn error_code(error: &Value, key: &str) -> Option<String> {
-    let is_identifier = |code: &&str| {
-        code.len() <= ERROR_CODE_BYTES_MAX
-            && code.contains('_')
-            && code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-            && (key.is_empty() || !code.contains(key))
-    };
-    ["code", "type"].into_iter().filter_map(|name| error[name].as_str()).find(is_identifier).map(str::to_owned)
+/// Returns the most specific code in the body of an error, such as `insufficient_quota` or `1113`.
+pub(crate) fn error_code(body: &Value, key: &str) -> Option<String> {
+    let body = body.get(0).unwrap_or(body);
+    let error = body.get("error").filter(|error| error.is_object()).unwrap_or(body);
+    let reasons = error["details"].as_array().into_iter().flatten().map(|detail| &detail["reason"]);
+    let codes = reasons.chain(["code", "type", "status"].map(|name| &error[name]));
+    let is_http_status = |code: &String| matches!(code.parse(), Ok(100..600_u16));
+    codes.filter_map(|code| identifier(code, key)).min_by_key(is_http_status)
+}
+
+/// Returns a value if it is a number or a single short word. Anything else may quote the key or a user's text.
+pub(crate) fn identifier(value: &Value, key: &str) -> Option<String> {
+    let text = value.as_str().map(str::to_owned).or_else(|| value.as_i64().map(|number| number.to_string()))?;
+    if !(1..=ERROR_CODE_BYTES_MAX).contains(&text.len()) {
+        return None;
+    }
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte));
+    let quotes_key = key
+        .as_bytes()
+        .windows(key.len().clamp(KEY_PART_BYTES.0, KEY_PART_BYTES.1))
+        .any(|part| text.as_bytes().windows(part.len()).any(|other| other == part));
+    (is_word && !quotes_key).then_some(text)
 }
 
 /// Prints a line, which the host adds to its log.
@@ -104,5 +147,23 @@ mod tests {
         for error in [json!({"code": "a secret_"}), json!({"code": "bad_my_key"}), json!("a_text"), json!([1])] {
             assert_eq!(code(error), None);
         }
+    }
+
+    #[test]
+    fn finds_the_code_of_each_provider() {
+        for (body, expected) in [
+            (
+                json!([{"error": {"status": "INVALID_ARGUMENT", "details": [{"reason": "API_KEY_INVALID"}]}}]),
+                "API_KEY_INVALID",
+            ),
+            (json!({"error": {"code": "Arrearage"}}), "Arrearage"),
+            (json!({"error": {"code": "1113"}}), "1113"),
+            (json!({"code": 30011}), "30011"),
+            (json!({"object": "error", "type": "BadRequestError", "code": 400}), "BadRequestError"),
+            (json!({"error": {"code": 502, "type": "sk-0123456789ab..."}}), "502"),
+        ] {
+            assert_eq!(error_code(&body, "sk-0123456789abcdef").as_deref(), Some(expected));
+        }
+        assert!(!Failure::Status(403, Some("30011".into())).to_string().contains("`key`"));
     }
 }

@@ -6,6 +6,15 @@ use std::time::Duration;
 pub(crate) const RUNNING_MAX: usize = 32;
 /// Maximum number of waiting questions. Further users are told to ask again.
 pub(crate) const WAITING_MAX: usize = 256;
+/// Maximum number of answers in progress for one user, in different chats. Further questions wait.
+pub(crate) const USER_RUNNING_MAX: usize = 2;
+/// Maximum number of unanswered messages of one user. The user is told once to ask again, and further ones are dropped.
+pub(crate) const USER_PENDING_MAX: usize = 10;
+/// Maximum number of refunds in a day for failures that the provider may have billed: for one user, and for all. A user
+/// could provoke such failures to avoid the daily limits.
+pub(crate) const BILLED_REFUNDS_MAX: (u32, u32) = (20, 500);
+/// Number of failed answers in a row at which the assistant reports a problem.
+pub(crate) const FAILURES_BEFORE_PROBLEM: u32 = 3;
 /// After a question has waited for this time, its user is told to ask again.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of such notices in flight. Further ones are dropped.
@@ -21,6 +30,8 @@ pub(crate) const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) const MEMORY_TEXTS_MAX: usize = 20;
 /// Maximum total length of these texts. Unit: characters.
 pub(crate) const MEMORY_CHARS_MAX: usize = 16_000;
+/// Length at which a quoted text is cut. Unit: characters.
+pub(crate) const QUOTE_CHARS_MAX: usize = MEMORY_CHARS_MAX / 2;
 /// Numbers of the newest messages among which a new question is searched, one after the other.
 pub(crate) const LOCATE_PAGE_SIZES: [usize; 2] = [4, 200];
 /// Number of messages in one request for the history.
@@ -38,11 +49,13 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_DELAY_DEFAULT: Duration = Duration::from_secs(1);
 /// Longest delay before the second attempt.
 pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// If the endpoint refuses `answerTokens`, further attempts ask for fewer tokens, down to this number.
+pub(crate) const ANSWER_TOKENS_MIN: u32 = 1_000;
 /// An error response is read up to this size. Unit: bytes.
 pub(crate) const ERROR_BYTES_MAX: usize = 16 << 10;
 /// Longest error code of the endpoint that is logged. Unit: bytes.
 pub(crate) const ERROR_CODE_BYTES_MAX: usize = 48;
-/// Maximum size of a line of the event stream, and of a response that is not a stream. Unit: bytes.
+/// Maximum size of an event, and of a response that is not a stream. Unit: bytes.
 pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a response, including comments and reasoning. A token takes about 300 bytes. Unit: bytes.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -51,11 +64,15 @@ pub(crate) const ANSWER_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of pieces that wait to be written. At this limit, the response is not read further.
 pub(crate) const PIECES_QUEUED_MAX: usize = 64;
 
-/// Timeout for the first word, including all attempts.
+/// Timeout for the first word, including all attempts. Each piece of reasoning restarts it.
 pub(crate) const FIRST_WORD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for each further word. The node ends a stream that is silent for 60 s.
+/// Timeout for the first word of a model that keeps reasoning.
+pub(crate) const REASONING_TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout for each further word.
 pub(crate) const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for the whole answer.
+/// Like [`PAUSE_TIMEOUT`], if the model reasons between two words. The node ends a stream that is silent for 60 s.
+pub(crate) const REASONING_PAUSE_TIMEOUT: Duration = Duration::from_secs(55);
+/// Timeout for the whole answer, from its first word.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Minimum interval between two pieces of an answer.
 pub(crate) const PIECE_INTERVAL: Duration = Duration::from_millis(100);

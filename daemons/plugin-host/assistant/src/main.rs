@@ -1,7 +1,8 @@
 //! The assistant: a plugin that turns a language model into a contact (`docs/plugins.md`).
 //!
-//! [`assistant`] admits a question, [`scheduler`] starts its answer when the [`queue`] allows it, and [`answer`] reads
-//! the chat ([`history`], [`memory`]), asks the model ([`endpoint`], [`decoder`]) and passes the words on ([`relay`]).
+//! [`assistant`] admits a question ([`input`], [`slots`], [`counts`]), and [`scheduler`] starts its answer when the
+//! [`queue`] allows it. [`answer`] reads the chat ([`history`], [`memory`]), asks the model ([`endpoint`],
+//! [`attempt`]), decodes the response ([`events`], [`decoder`], [`reasoning`]) and passes the words on ([`relay`]).
 //!
 //! Invariants
 //! - The chat is the only memory. The plugin stores no text, only the daily counts.
@@ -9,18 +10,23 @@
 
 mod answer;
 mod assistant;
+mod attempt;
 mod binding;
 mod counts;
 mod decoder;
 mod endpoint;
+mod events;
 mod failure;
 mod history;
+mod input;
 mod limits;
 mod memory;
 mod queue;
+mod reasoning;
 mod relay;
 mod scheduler;
 mod settings;
+mod slots;
 mod state;
 
 use std::sync::Arc;
@@ -41,6 +47,8 @@ async fn main() -> Result {
     let plugin = Plugin::new(PLUGIN_NO)
         .version(env!("CARGO_PKG_VERSION"))
         .config(&Settings::default(), &["key"])
+        .exposes_texts(&["name", "extraBody"])
+        .check_config(|settings: Settings| Ok(settings.check()?))
         .setup(move |host, ()| on_setup.clone().set_up(host))
         .configured(move |host, ()| on_change.clone().reconfigure(host))
         .receive(move |host, message| on_message.clone().receive(host, message))

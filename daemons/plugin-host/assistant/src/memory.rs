@@ -1,61 +1,13 @@
-//! Decides which messages are for the assistant, and which of them the model gets.
-
-use serde_json::Value;
+//! Decides which texts of a chat the model gets, and in which form.
 
 use crate::limits::{MEMORY_CHARS_MAX, MEMORY_TEXTS_MAX};
-
-/// `type` of a text message. Pictures, commands, notices and recalled messages have other types.
-const TEXT_TYPE: u8 = 1;
-/// After this text, the model gets none of the earlier ones.
-const NEW_COMMAND: &str = "/new";
-/// Signs before a name. Chinese and Japanese keyboards type the second one.
-const AT_SIGNS: [char; 2] = ['@', '＠'];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    User,
-    Assistant,
-}
+use crate::reasoning::without_reasoning;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Text {
-    pub(crate) role: Role,
+    /// Name of the user for the model, which does not get uids. `None`: the text is an answer.
+    pub(crate) alias: Option<String>,
     pub(crate) content: String,
-}
-
-/// Meaning of a message of a user.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Input {
-    Question(String),
-    TooLong,
-    NewTopic,
-    /// Not a text, or not for the assistant.
-    Other,
-}
-
-impl Input {
-    /// Classifies a payload. In a group, the message has to name the assistant `uid`.
-    pub(crate) fn parse(payload: &[u8], uid: &str, is_group: bool) -> Self {
-        let payload = serde_json::from_slice(payload).unwrap_or_default();
-        let text = text_content(&payload).unwrap_or_default().trim();
-        let around_name = split_at_name(text, uid);
-        let is_listed = payload["mention"]["uids"].as_array().is_some_and(|uids| uids.iter().any(|other| other == uid));
-        let is_new = |text: &str| text.trim().eq_ignore_ascii_case(NEW_COMMAND);
-        // With `mention.uids`, the text has the display name, which only the backend knows.
-        let is_new_after_display_name = is_listed
-            && text.starts_with(AT_SIGNS)
-            && text.split_once(char::is_whitespace).is_some_and(|(_, rest)| is_new(rest));
-        if text.is_empty() || is_group && !is_listed && around_name.is_none() {
-            Self::Other
-        } else if is_new(text) || is_new_after_display_name || around_name.is_some_and(|parts| is_new(&parts.concat()))
-        {
-            Self::NewTopic
-        } else if text.chars().count() > MEMORY_CHARS_MAX {
-            Self::TooLong
-        } else {
-            Self::Question(text.to_owned())
-        }
-    }
 }
 
 /// The texts for one question. They are added from the newest to the oldest.
@@ -66,10 +18,20 @@ pub(crate) struct Memory {
     is_closed: bool,
 }
 
+impl Text {
+    /// A text of a user, after the text that it quotes. The quote is cut if both would not fit.
+    pub(crate) fn question(alias: String, quote: &str, text: &str) -> Self {
+        const SEPARATOR: &str = "\n\n";
+        let free_chars = MEMORY_CHARS_MAX.saturating_sub(text.chars().count() + SEPARATOR.len());
+        let lines: Vec<_> = quote.lines().map(|line| format!("> {line}")).collect();
+        let quote: String = lines.join("\n").chars().take(free_chars).collect();
+        Self { alias: Some(alias), content: if quote.is_empty() { text.to_owned() } else { quote + SEPARATOR + text } }
+    }
+}
+
 impl Memory {
-    pub(crate) fn new(question: String) -> Self {
-        let chars = question.chars().count();
-        Self { newest_first: vec![Text { role: Role::User, content: question }], chars, is_closed: false }
+    pub(crate) fn new(question: Text) -> Self {
+        Self { chars: question.content.chars().count(), newest_first: vec![question], is_closed: false }
     }
 
     /// Whether older texts are left out.
@@ -77,28 +39,26 @@ impl Memory {
         self.is_closed
     }
 
-    pub(crate) fn add_input(&mut self, input: Input) {
-        match input {
-            Input::Question(content) => self.add(Text { role: Role::User, content }),
-            Input::NewTopic => self.is_closed = true,
-            Input::TooLong | Input::Other => {}
-        }
+    pub(crate) fn close(&mut self) {
+        self.is_closed = true;
     }
 
     /// Adds a text of the assistant without its apology, which the model would imitate.
     pub(crate) fn add_answer(&mut self, text: &str, apologies: &[&str]) {
-        let content = apologies.iter().fold(text, |text, apology| text.strip_suffix(apology).unwrap_or(text)).trim();
+        let text = apologies.iter().fold(text, |text, apology| text.strip_suffix(apology).unwrap_or(text)).trim();
+        // COMPAT: release 0.4 has stored answers with their reasoning.
+        let content = without_reasoning(text);
         if !content.is_empty() {
-            self.add(Text { role: Role::Assistant, content: content.to_owned() });
+            self.add(Text { alias: None, content });
         }
     }
 
     /// Returns the texts, oldest first. The first one is from a user, because many models require that.
     pub(crate) fn into_texts(self) -> Vec<Text> {
-        self.newest_first.into_iter().rev().skip_while(|text| text.role == Role::Assistant).collect()
+        self.newest_first.into_iter().rev().skip_while(|text| text.alias.is_none()).collect()
     }
 
-    fn add(&mut self, text: Text) {
+    pub(crate) fn add(&mut self, text: Text) {
         self.chars += text.content.chars().count();
         self.is_closed |= self.chars > MEMORY_CHARS_MAX;
         if !self.is_closed {
@@ -108,106 +68,61 @@ impl Memory {
     }
 }
 
-/// Returns the text of a payload. `None`: the message is not a text.
-pub(crate) fn text_content(payload: &Value) -> Option<&str> {
-    let kind = &payload["type"];
-    let is_text =
-        kind.is_null() || *kind == TEXT_TYPE || kind.as_str().is_some_and(|kind| kind.parse() == Ok(TEXT_TYPE));
-    payload["content"].as_str().filter(|_| is_text)
-}
-
-/// Joins neighbouring texts of the same role, because many models require that the roles alternate.
-pub(crate) fn merge_turns(texts: &[Text]) -> Vec<Text> {
-    let merge = |turn: &[Text]| {
-        let contents: Vec<_> = turn.iter().map(|text| text.content.as_str()).collect();
-        Some(Text { role: turn.first()?.role, content: contents.join("\n\n") })
+/// Returns roles and contents. Neighbouring texts of the same role are joined, because many models require that the
+/// roles alternate. If several users speak, each of their texts begins with the alias.
+pub(crate) fn to_turns(texts: &[Text]) -> Vec<(&'static str, String)> {
+    let mut aliases = texts.iter().filter_map(|text| text.alias.as_ref());
+    let has_several_users = aliases.next().is_some_and(|first| aliases.any(|other| other != first));
+    let content = |text: &Text| match &text.alias {
+        Some(alias) if has_several_users => format!("[{alias}] {}", text.content),
+        _ => text.content.clone(),
     };
-    texts.chunk_by(|a, b| a.role == b.role).filter_map(merge).collect()
-}
-
-/// Returns the text before and after `@uid`. It must not be part of a longer name or of a mail address. Letters of
-/// other scripts may touch it, because Chinese has no spaces.
-fn split_at_name<'a>(text: &'a str, uid: &str) -> Option<[&'a str; 2]> {
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    text.match_indices(AT_SIGNS).find_map(|(index, sign)| {
-        let before = text.get(..index)?;
-        let (name, after) = text.get(index + sign.len()..)?.split_at_checked(uid.len())?;
-        let is_longer = after.strip_prefix(['.', '-']).unwrap_or(after).starts_with(is_name_char);
-        (name.eq_ignore_ascii_case(uid) && !before.ends_with(is_name_char) && !is_longer).then_some([before, after])
-    })
+    let merge = |turn: &[Text]| {
+        let role = if turn.first()?.alias.is_some() { "user" } else { "assistant" };
+        Some((role, turn.iter().map(content).collect::<Vec<_>>().join("\n\n")))
+    };
+    texts.chunk_by(|a, b| a.alias.is_some() == b.alias.is_some()).filter_map(merge).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
-    fn parse(payload: &Value, is_group: bool) -> Input {
-        Input::parse(payload.to_string().as_bytes(), "bot", is_group)
-    }
-
-    fn question(text: &str) -> Input {
-        Input::Question(text.to_owned())
-    }
-
-    fn contents(texts: Vec<Text>) -> Vec<String> {
-        texts.into_iter().map(|text| text.content).collect()
-    }
-
-    #[test]
-    fn only_texts_are_questions() {
-        for kind in [json!(1), json!("1"), Value::Null] {
-            assert_eq!(parse(&json!({"type": kind, "content": " hi\n"}), false), question("hi"));
-        }
-        for kind in [2, 99, 1000, 1999] {
-            assert_eq!(parse(&json!({"type": kind, "content": "hi"}), false), Input::Other);
-        }
-        for payload in [json!({"type": 1, "content": " "}), json!({"type": 1, "content": 7}), json!("hi"), json!([])] {
-            assert_eq!(parse(&payload, false), Input::Other);
-        }
-        assert_eq!(Input::parse(b"\xff", "bot", false), Input::Other);
-        let longest = "好".repeat(MEMORY_CHARS_MAX);
-        assert_eq!(parse(&json!({"content": longest}), false), question(&longest));
-        assert_eq!(parse(&json!({"content": longest + "!"}), false), Input::TooLong);
-    }
-
-    #[test]
-    fn group_messages_have_to_name_the_assistant() {
-        for text in ["@bot hi", "hi @Bot.", "请问＠bot你好", "@ann and @bot, hi"] {
-            assert_eq!(parse(&json!({"content": text}), true), question(text));
-        }
-        for text in ["bot", "@bots", "@bot_2", "@bot-2", "ann@bot", "@bot.example", "@", "@好好", "/new"] {
-            assert_eq!(parse(&json!({"content": text, "mention": {"all": 1}}), true), Input::Other, "{text}");
-        }
-        let listed = |text: &str| parse(&json!({"content": text, "mention": {"uids": ["ann", "bot"]}}), true);
-        assert_eq!(listed("@助手 what is /new"), question("@助手 what is /new"));
-        for text in ["/new", "@bot /new", "/New @bot", "@助手 /new"] {
-            assert_eq!(listed(text), Input::NewTopic, "{text}");
-        }
+    fn question(text: &str) -> Text {
+        Text::question("ann".into(), "", text)
     }
 
     #[test]
     fn keeps_the_newest_texts_that_fit() {
-        let mut memory = Memory::new("0".into());
-        (1..30).for_each(|number| memory.add_input(question(&number.to_string())));
-        assert_eq!(contents(memory.into_texts()), (0..20).rev().map(|number| number.to_string()).collect::<Vec<_>>());
-        let mut memory = Memory::new("好".repeat(MEMORY_CHARS_MAX - 3));
-        ["ab", "cd", "e"].into_iter().for_each(|text| memory.add_input(question(text)));
+        let mut memory = Memory::new(question("0"));
+        (1..30).for_each(|number| memory.add(question(&number.to_string())));
+        assert!(memory.into_texts().into_iter().eq((0..20).rev().map(|number| question(&number.to_string()))));
+        let mut memory = Memory::new(question(&"好".repeat(MEMORY_CHARS_MAX - 3)));
+        ["ab", "cd", "e"].into_iter().for_each(|text| memory.add(question(text)));
         assert_eq!((memory.is_closed(), memory.into_texts().len()), (true, 2));
     }
 
     #[test]
     fn turns_alternate_and_begin_after_the_new_command() {
-        let mut memory = Memory::new("d".into());
+        let mut memory = Memory::new(question("d"));
         memory.add_answer("Sorry.", &["", "Sorry."]);
-        memory.add_input(question("c"));
-        memory.add_answer("b\n\nSorry.", &["Sorry."]);
-        memory.add_input(Input::TooLong);
-        memory.add_input(question("a"));
+        memory.add(question("c"));
+        memory.add_answer("<think>hmm</think>b\n\nSorry.", &["Sorry."]);
+        memory.add(question("a"));
         memory.add_answer("late answer", &[]);
-        memory.add_input(Input::NewTopic);
-        memory.add_input(question("old"));
-        assert_eq!(contents(merge_turns(&memory.into_texts())), ["a", "b", "c\n\nd"]);
+        memory.close();
+        memory.add(question("old"));
+        assert_eq!(
+            to_turns(&memory.into_texts()),
+            [("user", "a".into()), ("assistant", "b".into()), ("user", "c\n\nd".into())]
+        );
+    }
+
+    #[test]
+    fn several_users_have_aliases_and_quotes_fit() {
+        let texts = [question("a"), Text::question("ben".into(), "b\nc", "d")];
+        assert_eq!(to_turns(&texts), [("user", "[ann] a\n\n[ben] > b\n> c\n\nd".into())]);
+        let long = Text::question("ben".into(), &"q".repeat(99), &"a".repeat(MEMORY_CHARS_MAX - 9));
+        assert_eq!(long.content.len(), MEMORY_CHARS_MAX);
     }
 }

@@ -4,9 +4,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::failure::Failure;
-use crate::limits::{ANSWER_TIMEOUT, FIRST_WORD_TIMEOUT, PAUSE_TIMEOUT, PIECE_INTERVAL};
+use crate::limits::{
+    ANSWER_TIMEOUT, FIRST_WORD_TIMEOUT, PAUSE_TIMEOUT, PIECE_INTERVAL, REASONING_PAUSE_TIMEOUT, REASONING_TIMEOUT,
+};
 
-/// Text from the endpoint, or the reason why there will be no more.
+/// Text from the endpoint, or the reason why there will be no more. An empty text: the model is reasoning.
 pub(crate) type Piece = Result<String, Failure>;
 
 /// Receiver of an answer.
@@ -17,28 +19,35 @@ pub(crate) trait Output {
 
 /// Writes the pieces until their channel is closed. The first word is written at once, and later ones are combined.
 pub(crate) async fn relay(mut piece_rx: mpsc::Receiver<Piece>, output: &mut impl Output) -> Result<(), Failure> {
-    let started_at = Instant::now();
-    let end_deadline = started_at + ANSWER_TIMEOUT;
-    let (mut word_deadline, mut silence) = (started_at + FIRST_WORD_TIMEOUT, Failure::NoFirstWord);
+    // Each timer is its start and its timeout.
+    let (mut total, mut silence) = ((Instant::now(), REASONING_TIMEOUT), (Instant::now(), FIRST_WORD_TIMEOUT));
+    let mut has_written = false;
     loop {
-        let Ok(piece) = timeout_at(word_deadline.min(end_deadline), piece_rx.recv()).await else {
-            return Err(if end_deadline < word_deadline { Failure::NoEnd } else { silence });
-        };
+        let end_deadline = total.0 + total.1;
+        let piece = timeout_at((silence.0 + silence.1).min(end_deadline), piece_rx.recv()).await;
+        if Instant::now() >= end_deadline {
+            return Err(Failure::NoEnd(total.1));
+        }
+        let piece = piece.map_err(|_| Failure::Silence(silence.1))?;
         let Some(mut text) = piece.transpose()? else { return Ok(()) };
         let rest = std::iter::from_fn(|| piece_rx.try_recv().ok()).try_for_each(|piece| {
             text.push_str(&piece?);
             Ok::<(), Failure>(())
         });
-        let written_at = Instant::now();
-        if !output.write(&text).await? {
-            return Ok(());
+        let now = Instant::now();
+        if text.is_empty() {
+            silence = if has_written { (silence.0, REASONING_PAUSE_TIMEOUT) } else { (now, FIRST_WORD_TIMEOUT) };
+        } else {
+            if !output.write(&text).await? {
+                return Ok(());
+            }
+            if !std::mem::replace(&mut has_written, true) {
+                total = (now, ANSWER_TIMEOUT);
+            }
+            silence = (now, PAUSE_TIMEOUT);
+            sleep_until(now + PIECE_INTERVAL).await;
         }
-        sleep_until(written_at + PIECE_INTERVAL).await;
         rest?;
-        if written_at >= end_deadline {
-            return Err(Failure::NoEnd);
-        }
-        (word_deadline, silence) = (written_at + PAUSE_TIMEOUT, Failure::Pause);
     }
 }
 
@@ -98,12 +107,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_and_endless_endpoints_time_out() {
         let (result, elapsed, _) = run(vec![word(121_000, "a")]).await;
-        assert_eq!((result, elapsed), (Err(Failure::NoFirstWord), FIRST_WORD_TIMEOUT));
+        assert_eq!((result, elapsed), (Err(Failure::Silence(FIRST_WORD_TIMEOUT)), FIRST_WORD_TIMEOUT));
         let (result, elapsed, _) = run(vec![word(119_000, "a"), word(31_000, "b")]).await;
-        assert_eq!((result, elapsed), (Err(Failure::Pause), Duration::from_secs(119) + PAUSE_TIMEOUT));
+        assert_eq!((result, elapsed), (Err(Failure::Silence(PAUSE_TIMEOUT)), Duration::from_secs(119) + PAUSE_TIMEOUT));
         let (result, elapsed, _) = run(vec![word(29_000, "a"); 20]).await;
-        assert_eq!((result, elapsed), (Err(Failure::NoEnd), ANSWER_TIMEOUT));
+        assert_eq!((result, elapsed), (Err(Failure::NoEnd(ANSWER_TIMEOUT)), Duration::from_secs(29) + ANSWER_TIMEOUT));
         let (result, elapsed, _) = run(vec![word(40, "a"); 10_000]).await;
-        assert_eq!((result, elapsed.as_secs()), (Err(Failure::NoEnd), ANSWER_TIMEOUT.as_secs()));
+        assert_eq!((result, elapsed.as_secs()), (Err(Failure::NoEnd(ANSWER_TIMEOUT)), ANSWER_TIMEOUT.as_secs()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reasoning_counts_as_progress_up_to_a_limit() {
+        let reasoning = |count| vec![word(200, ""); count];
+        let (result, _, written) =
+            run([reasoning(650), vec![word(0, "a")], reasoning(200), vec![word(0, "b")]].concat()).await;
+        assert_eq!((result, written), (Ok(()), vec![(130_000, "a".into()), (170_000, "b".into())]));
+        let (result, elapsed, _) = run(reasoning(10_000)).await;
+        assert_eq!((result, elapsed), (Err(Failure::NoEnd(REASONING_TIMEOUT)), REASONING_TIMEOUT));
     }
 }

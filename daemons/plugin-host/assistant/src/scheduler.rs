@@ -18,33 +18,34 @@ use crate::state::State;
 pub(crate) async fn run(state: Arc<State>, mut question_rx: mpsc::Receiver<Question>) {
     let mut queue = Queue::new();
     let (mut answers, mut notices) = (JoinSet::new(), JoinSet::new());
-    let mut chats_by_task = HashMap::new();
+    let mut origins_by_task = HashMap::new();
     loop {
         let deadline = queue.next_deadline();
         // Cancel-safe: all futures only wait.
-        let decision = tokio::select! {
+        tokio::select! {
             question = question_rx.recv() => match question {
-                Some(question) => queue.push(question.history.chat(), question, Instant::now()),
+                Some(question) => queue.push(question.history.origin(), question, Instant::now()),
                 None => return,
             },
             Some(ended) = answers.join_next_with_id() => {
                 let task = ended.map_or_else(|panic| panic.id(), |(task, ())| task);
-                chats_by_task.remove(&task).and_then(|chat| queue.finish(&chat))
+                if let Some(origin) = origins_by_task.remove(&task) {
+                    queue.finish(&origin);
+                }
             }
-            Some(_) = notices.join_next() => None,
-            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                queue.expire(Instant::now())
+            Some(_) = notices.join_next() => {}
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+        }
+        while let Some(decision) = queue.next_decision(Instant::now()) {
+            match decision {
+                Decision::Start(origin, question) => {
+                    origins_by_task.insert(answers.spawn(question.answer(Arc::clone(&state))).id(), origin);
+                }
+                Decision::Refuse(question) if notices.len() < NOTICES_MAX => {
+                    notices.spawn(question.refuse(Arc::clone(&state)));
+                }
+                Decision::Refuse(_) => log("a question was dropped: too many notices are in flight"),
             }
-        };
-        match decision {
-            Some(Decision::Start(chat, question)) => {
-                chats_by_task.insert(answers.spawn(question.answer(Arc::clone(&state))).id(), chat);
-            }
-            Some(Decision::Refuse(question)) if notices.len() < NOTICES_MAX => {
-                notices.spawn(question.refuse(Arc::clone(&state)));
-            }
-            Some(Decision::Refuse(_)) => log("a question was dropped: too many notices are in flight"),
-            None => {}
         }
         state.running.store(queue.running_count(), Ordering::Relaxed);
         state.waiting.store(queue.waiting_count(), Ordering::Relaxed);

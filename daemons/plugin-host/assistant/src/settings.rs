@@ -1,16 +1,19 @@
 //! Settings that operators change with `wkctl plugin configure`.
 
 use reqwest::Url;
-use reqwest::header::HeaderValue;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value};
 
 use crate::failure::Failure;
 
 /// Id of the plugin. The erasure of users knows it too.
 pub(crate) const PLUGIN_NO: &str = "wk.plugin.assistant";
 const CHAT_PATH: &str = "/chat/completions";
+/// Part of the addresses at which Azure expects the key in a header of its own.
+const AZURE_PATH: &str = "/openai/deployments/";
 
-/// Every value is accepted here and checked when it is used, because the kit drops all settings if one is invalid. The
+/// Every value is accepted here and checked later, because the kit drops all stored settings if one is invalid. The
 /// type has no `Debug`, which would show the key.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -34,6 +37,9 @@ pub(crate) struct Settings {
     /// 0: no limit.
     #[serde(deserialize_with = "limit")]
     pub(crate) answer_tokens: u32,
+    /// Further fields of each request, as a JSON object.
+    #[serde(deserialize_with = "trimmed")]
+    extra_body: String,
     #[serde(deserialize_with = "trimmed")]
     pub(crate) sorry: String,
     #[serde(deserialize_with = "trimmed")]
@@ -42,6 +48,10 @@ pub(crate) struct Settings {
     pub(crate) sorry_limit: String,
     #[serde(deserialize_with = "trimmed")]
     pub(crate) sorry_long: String,
+    #[serde(deserialize_with = "trimmed")]
+    pub(crate) sorry_cut: String,
+    #[serde(deserialize_with = "trimmed")]
+    pub(crate) sorry_media: String,
 }
 
 impl Default for Settings {
@@ -54,16 +64,31 @@ impl Default for Settings {
             instructions: String::new(),
             daily: 50,
             daily_all: 2_000,
-            answer_tokens: 1_000,
+            answer_tokens: 16_000,
+            extra_body: String::new(),
             sorry: "Sorry, I cannot answer right now.".into(),
             sorry_busy: "Sorry, I am busy. Please ask again in a minute.".into(),
             sorry_limit: "Sorry, I cannot answer more questions today.".into(),
             sorry_long: "Sorry, this message is too long for me.".into(),
+            sorry_cut: "[This answer was cut off.]".into(),
+            sorry_media: "Sorry, I can only read text, not pictures, voice messages or files.".into(),
         }
     }
 }
 
 impl Settings {
+    /// Checks the settings that have a value. Missing ones are accepted, so that they can be set one after the other.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if !self.name.is_empty() {
+            self.uid()?;
+        }
+        if !self.address.is_empty() {
+            self.url()?;
+        }
+        self.auth_headers()?;
+        self.extra_body().map(drop)
+    }
+
     /// Returns the uid of the assistant.
     pub(crate) fn uid(&self) -> Result<&str, Failure> {
         match self.name.trim_start_matches('@') {
@@ -86,20 +111,38 @@ impl Settings {
         self.key.trim_start_matches("Bearer ").trim_start()
     }
 
-    /// Returns the value of the header `Authorization`. `None`: there is no key.
-    pub(crate) fn authorization(&self) -> Result<Option<HeaderValue>, Failure> {
-        if self.key().is_empty() {
-            return Ok(None);
+    /// Returns the headers with the key.
+    pub(crate) fn auth_headers(&self) -> Result<HeaderMap, Failure> {
+        let to_value = |prefix: &str| {
+            let value = HeaderValue::try_from(format!("{prefix}{}", self.key()));
+            let mut value = value.map_err(|_| Failure::Setting("`key` contains a control character"))?;
+            value.set_sensitive(true);
+            Ok::<_, Failure>(value)
+        };
+        let mut headers = HeaderMap::new();
+        if !self.key().is_empty() {
+            headers.insert(AUTHORIZATION, to_value("Bearer ")?);
+            if self.address.contains(AZURE_PATH) {
+                headers.insert("api-key", to_value("")?);
+            }
         }
-        let value = HeaderValue::try_from(format!("Bearer {}", self.key()));
-        let mut value = value.map_err(|_| Failure::Setting("`key` contains a control character"))?;
-        value.set_sensitive(true);
-        Ok(Some(value))
+        Ok(headers)
+    }
+
+    pub(crate) fn extra_body(&self) -> Result<Map<String, Value>, Failure> {
+        let fields: Map<_, _> = serde_json::from_str(if self.extra_body.is_empty() { "{}" } else { &self.extra_body })
+            .map_err(|_| {
+                Failure::Setting(r#"`extraBody` must be a JSON object, such as {"reasoning_effort":"low"}"#)
+            })?;
+        if fields.contains_key("messages") {
+            return Err(Failure::Setting("`extraBody` may not contain `messages`"));
+        }
+        Ok(fields)
     }
 
     /// Returns the texts with which the assistant apologizes.
-    pub(crate) fn apologies(&self) -> [&str; 4] {
-        [&self.sorry, &self.sorry_busy, &self.sorry_limit, &self.sorry_long]
+    pub(crate) fn apologies(&self) -> [&str; 6] {
+        [&self.sorry, &self.sorry_busy, &self.sorry_limit, &self.sorry_long, &self.sorry_cut, &self.sorry_media]
     }
 }
 
@@ -115,7 +158,7 @@ fn limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -141,10 +184,12 @@ mod tests {
     #[test]
     fn cleans_key_and_name() {
         for key in [" k1\r\n", "Bearer  k1"] {
-            assert_eq!(with("key", json!(key)).authorization().unwrap().unwrap(), "Bearer k1");
+            assert_eq!(with("key", json!(key)).auth_headers().unwrap()[AUTHORIZATION], "Bearer k1");
         }
-        assert_eq!(with("key", json!(" ")).authorization(), Ok(None));
-        assert!(with("key", json!("k\n1")).authorization().is_err());
+        assert_eq!(with("key", json!(" ")).auth_headers(), Ok(HeaderMap::new()));
+        let azure = Settings { key: "k1".into(), ..with("address", json!("https://a.example/openai/deployments/m")) };
+        assert_eq!(azure.auth_headers().unwrap()["api-key"], "k1");
+        assert!(with("key", json!("k\n1")).check().is_err());
         assert_eq!(with("name", json!(" @助手 ")).uid(), Ok("助手"));
         assert!(with("name", json!("a@b")).uid().is_err() && Settings::default().uid().is_err());
     }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
@@ -13,8 +13,9 @@ use crate::binding::Binding;
 use crate::counts::{Counts, DailyLimits, Verdict};
 use crate::endpoint::Endpoint;
 use crate::failure::{Failure, log};
-use crate::limits::SAVE_TIMEOUT;
+use crate::limits::{FAILURES_BEFORE_PROBLEM, SAVE_TIMEOUT};
 use crate::settings::Settings;
+use crate::slots::{Admission, Slots};
 
 /// File with the daily counts, in the folder of the plugin.
 const COUNTS_FILE: &str = "counts.json";
@@ -32,6 +33,9 @@ pub(crate) struct State {
     counts: tokio::sync::Mutex<Counts>,
     /// The newest failure, and its time in seconds since 1970.
     last_failure: Mutex<Option<(u64, Failure)>>,
+    /// Number of failed answers since the last successful one, or the last change of the settings.
+    failures_in_a_row: AtomicU32,
+    slots: Mutex<Slots>,
 }
 
 /// The settings, and the client that is made from them.
@@ -69,10 +73,29 @@ impl State {
             log(&format!("cannot answer: {problem}"));
         }
         *lock(&self.config) = Arc::new(config);
+        self.reset_failures(host);
     }
 
-    pub(crate) fn record_failure(&self, failure: Failure) {
+    pub(crate) fn acquire_slot(&self, uid: &str) -> Admission {
+        lock(&self.slots).acquire(uid)
+    }
+
+    /// Ends the reported problem, unless the settings have one.
+    pub(crate) fn reset_failures(&self, host: &Host) {
+        self.failures_in_a_row.store(0, Ordering::Relaxed);
+        host.set_problem(self.config().problem().map(|problem| problem.to_string()).as_deref());
+    }
+
+    pub(crate) fn record_failure(&self, host: &Host, failure: Failure) {
         log(&format!("an answer failed: {failure}"));
+        if !failure.depends_on_the_question() {
+            let count = self.failures_in_a_row.fetch_add(1, Ordering::Relaxed).saturating_add(1);
+            if count >= FAILURES_BEFORE_PROBLEM {
+                host.set_problem(Some(&format!("{count} answers in a row have failed: {failure}")));
+            } else if failure.needs_the_operator() {
+                host.set_problem(Some(&failure.to_string()));
+            }
+        }
         *lock(&self.last_failure) = Some((unix_seconds(), failure));
     }
 
@@ -108,9 +131,9 @@ impl State {
     }
 
     /// See [`Counts::refund`].
-    pub(crate) async fn refund(&self, host: &Host, uid: &str) {
+    pub(crate) async fn refund(&self, host: &Host, uid: &str, may_be_billed: bool) {
         let mut counts = self.counts().await;
-        counts.refund(uid);
+        counts.refund(uid, may_be_billed);
         save(&counts, &host.folder()).await;
     }
 }

@@ -89,6 +89,10 @@ impl Call {
     }
 }
 
+pub(super) fn last_event(finish_reason: &str) -> String {
+    format!("data: {}\n\n", json!({"choices": [{"delta": {}, "finish_reason": finish_reason}]}))
+}
+
 pub(super) fn event(text: &str) -> String {
     format!("data: {}\n\n", json!({"choices": [{"delta": {"content": text}}]}))
 }

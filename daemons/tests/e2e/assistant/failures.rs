@@ -7,11 +7,11 @@ use serde_json::json;
 use wk_proto::plugin::v1::Status;
 use wk_testkit::plugin::wait_plugin;
 
-use super::endpoint::{Endpoint, event};
+use super::endpoint::{Endpoint, event, last_event};
 use super::fixture::{Fixture, KEY, PLUGIN_NO, SORRY};
 
 #[tokio::test]
-async fn some_refusals_are_retried_once() -> anyhow::Result<()> {
+async fn some_refusals_are_retried() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
     let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
     let error = json!({"error": {"message": "Use 'max_completion_tokens' instead."}});
@@ -24,7 +24,7 @@ async fn some_refusals_are_retried_once() -> anyhow::Result<()> {
 
     ann.ask("b").await?;
     let call = endpoint.expect(&["user: a", "assistant: 1", "user: b"]).await?;
-    ensure!(call.body["max_completion_tokens"] == 1000 && call.body.get("max_tokens").is_none(), "{}", call.body);
+    ensure!(call.body["max_completion_tokens"] == 16_000 && call.body.get("max_tokens").is_none(), "{}", call.body);
     call.respond("400 Bad Request", &json!({"error": {"type": "exceed_context_size_error"}})).await?;
     endpoint.expect(&["user: b"]).await?.answer("2").await?;
     ann.expect("2").await?;
@@ -35,10 +35,11 @@ async fn some_refusals_are_retried_once() -> anyhow::Result<()> {
     endpoint.next_call().await?.answer("3").await?;
     ann.expect("3").await?;
 
-    for status in ["503 Unavailable\r\nRetry-After: 0", "400 Bad Request"] {
+    // A 400 is retried with half the chat each time, and then with fewer tokens.
+    for (status, attempts) in [("503 Unavailable\r\nRetry-After: 0", 2), ("400 Bad Request", 5)] {
         ann.ask("d").await?;
-        for _ in 0..2 {
-            endpoint.next_call().await?.respond(status, &error).await?;
+        for _ in 0..attempts {
+            endpoint.next_call().await?.respond(status, &json!({})).await?;
         }
         ann.expect(SORRY).await?;
     }
@@ -75,12 +76,7 @@ async fn failures_end_with_an_apology_and_log_no_secrets() -> anyhow::Result<()>
     drop(call);
     ann.expect("cut\n\n抱歉").await?;
 
-    fixture.configure(&["address=localhost/v1"]).await?;
-    fixture
-        .wait_status(&json!({"problem": "the setting `address` must be a URL that begins with https:// or http://"}))
-        .await?;
-    ann.ask("c").await?;
-    ann.expect("抱歉").await?;
+    fixture.wait_status(&json!({"questions_today": 0})).await?;
     let log = fixture.node.wkctl_ok(&["plugin", "log", PLUGIN_NO]).await?;
     ensure!(log.contains("answered 404") && !log.contains(KEY) && !log.contains("ask for 4711"), "{log}");
     Ok(())
@@ -128,4 +124,22 @@ async fn words_stay_when_the_host_dies_in_mid_answer() -> anyhow::Result<()> {
     ann.ask("b").await?;
     endpoint.expect(&["user: a", "assistant: so far", "user: b"]).await?.answer("2").await?;
     ann.expect("2").await.map(drop)
+}
+
+#[tokio::test]
+async fn reasoning_is_removed_and_a_full_context_loses_its_oldest_texts() -> anyhow::Result<()> {
+    let fixture = Fixture::start(&[r#"extraBody={"reasoning_effort":"low","model":null}"#]).await?;
+    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    for (question, reason, mark) in [("a", "content_filter", SORRY), ("b", "length", "[This answer was cut off.]")] {
+        ann.ask(question).await?;
+        let mut call = endpoint.next_call().await?;
+        ensure!(call.body["reasoning_effort"] == "low" && call.body.get("model").is_none(), "{}", call.body);
+        call.begin("<th").await?;
+        call.write(["ink>hmm</", "think>", "Never"].map(event).concat() + &last_event(reason)).await?;
+        ann.expect(&format!("Never\n\n{mark}")).await?;
+    }
+    ann.ask("c").await?;
+    let chat = ["user: a", "assistant: Never", "user: b", "assistant: Never", "user: c"];
+    endpoint.expect(&chat).await?.respond("400 Bad Request", &json!({})).await?;
+    endpoint.expect(&chat[2..]).await.map(drop)
 }

@@ -14,6 +14,7 @@ use super::endpoint::Endpoint;
 pub(super) const PLUGIN_NO: &str = "wk.plugin.assistant";
 pub(super) const KEY: &str = "sk-s3cret";
 pub(super) const SORRY: &str = "Sorry, I cannot answer right now.";
+const OPERATORS: &str = "auth: {users: ['root:pwd:*', 'clerk:pwd:[*:r,node:rw,texts:none]']}";
 
 pub(super) struct Fixture {
     pub(super) node: Node,
@@ -28,7 +29,7 @@ impl Fixture {
     /// Starts the assistant `bot`, with these further settings.
     pub(super) async fn start(settings: &[&str]) -> anyhow::Result<Self> {
         avoid_midnight().await;
-        let node = Node::start(&NodeOptions::default()).await?;
+        let node = Node::start(&NodeOptions { extra_yaml: OPERATORS.into() }).await?;
         let plugins_dir = node.dir().join("plugins");
         std::fs::create_dir_all(&plugins_dir)?;
         std::os::unix::fs::symlink(bin_dir()?.join("wk-assistant"), plugins_dir.join("assistant.wkp"))?;

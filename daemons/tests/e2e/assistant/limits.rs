@@ -4,7 +4,7 @@ use anyhow::ensure;
 use serde_json::json;
 
 use super::endpoint::event;
-use super::fixture::{Fixture, PLUGIN_NO};
+use super::fixture::{Fixture, PLUGIN_NO, text};
 
 const LIMIT_REACHED: &str = "Sorry, I cannot answer more questions today.";
 
@@ -31,21 +31,21 @@ async fn daily_limits_survive_a_restart() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn long_chats_and_answers_are_cut() -> anyhow::Result<()> {
-    let fixture = Fixture::start(&["answerTokens=3"]).await?;
+    let fixture = Fixture::start(&["answerTokens=3", "sorryCut=cut"]).await?;
     let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
     ann.ask("a").await?;
     let mut call = endpoint.next_call().await?;
     ensure!(call.body["max_tokens"] == 3, "{}", call.body);
     call.begin("1").await?;
     call.flood(&event("2")).await?;
-    ann.expect("122").await?;
+    ann.expect("122\n\ncut").await?;
 
     let question = "好".repeat(15_999);
     ann.ask(&question).await?;
     let mut call = endpoint.expect(&[&format!("user: {question}")]).await?;
     call.begin(&"x".repeat(40_000)).await?;
     call.wait_cancelled().await?;
-    ann.expect(&"x".repeat(32 << 10)).await.map(drop)
+    ann.expect(&("x".repeat(32 << 10) + "\n\ncut")).await.map(drop)
 }
 
 #[tokio::test]
@@ -69,4 +69,16 @@ async fn questions_wait_up_to_a_limit() -> anyhow::Result<()> {
     fixture.wait_status(&json!({"questions_today": 32 + 256})).await?;
     calls.swap_remove(0).answer("1").await?;
     endpoint.expect(&["user: waits"]).await.map(drop)
+}
+
+#[tokio::test]
+async fn user_with_many_chats_leaves_room_for_others() -> anyhow::Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    for chat in 0..32 {
+        fixture.send("eve", (&format!("bot|{chat}"), 3), &text("@bot hi")).await?;
+    }
+    let _running = [fixture.endpoint.next_call().await?, fixture.endpoint.next_call().await?];
+    fixture.wait_status(&json!({"running": 2, "waiting": 8})).await?;
+    fixture.ask("ann", "me too").await?;
+    fixture.endpoint.expect(&["user: me too"]).await.map(drop)
 }

@@ -16,6 +16,7 @@ use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::{Webhooks, WebhooksServer};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::search_plugin;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::status::with_code;
 use wk_rpc::{CallError, ClusterDataClient};
@@ -61,6 +62,14 @@ impl BacklogService {
 
     fn cluster(&self) -> &ClusterDataClient {
         self.0.cluster()
+    }
+
+    /// Records that the plugin will never get `count` messages.
+    async fn record_skipped(&self, name: &str, count: u64) -> Result<(), Status> {
+        if count > 0 && parse_consumer_name(name) == Some(search_plugin::PLUGIN_NO) {
+            search_index::mark_incomplete(&self.0).await.map_err(to_status)?;
+        }
+        Ok(())
     }
 
     fn find_subscription(&self, name: &str) -> Result<Arc<PersistSubscription>, Status> {
@@ -141,24 +150,20 @@ impl Webhooks for BacklogService {
         request: Request<pb::ForgetDeadRequest>,
     ) -> Result<Response<pb::ForgetDeadReply>, Status> {
         let request = request.into_inner();
-        search_index::before_skipping(&self.0, parse_consumer_name(&request.name).unwrap_or_default())
-            .await
-            .map_err(to_status)?;
         let removed = dead_letters::delete(self.cluster(), &request).await.map_err(to_status)?;
         if removed == 0 {
             self.find_subscription(&request.name)?;
         }
+        self.record_skipped(&request.name, removed).await?;
         Ok(Response::new(pb::ForgetDeadReply { letters: removed }))
     }
 
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Result<Response<pb::SkipReply>, Status> {
         let name = request.into_inner().name;
-        search_index::before_skipping(&self.0, parse_consumer_name(&name).unwrap_or_default())
-            .await
-            .map_err(to_status)?;
         let Lag { messages, oldest_timestamp_s } =
             self.find_subscription(&name)?.live_feeds.skip_backlog().await.map_err(to_status)?;
         tracing::info!(plugin = name, messages, "the backlog of the plugin was skipped");
+        self.record_skipped(&name, messages).await?;
         Ok(Response::new(pb::SkipReply { waiting: messages, oldest_ms: secs_to_ms(oldest_timestamp_s), notices: 0 }))
     }
 

@@ -39,9 +39,8 @@ pub(crate) async fn after_subscribing(host: &Host) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Call this before messages are withheld from a plugin for good.
-pub(crate) async fn before_skipping(host: &Host, plugin_no: &str) -> Result<(), CallError> {
-    if plugin_no == PLUGIN_NO { set_owner(host, NO_OWNER).await } else { Ok(()) }
+pub(crate) async fn mark_incomplete(host: &Host) -> Result<(), CallError> {
+    set_owner(host, NO_OWNER).await
 }
 
 /// Describes the messages that the index lacks. `None`: it has all, or the plugin builds no index from the journal.

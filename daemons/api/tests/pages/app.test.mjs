@@ -134,6 +134,8 @@ test('two users chat, edit and recall with the published SDK and a login-only ba
 
   // Reading on one device is seen on the other one.
   const laptop = await openApp(t, 'ben');
+  // A list that is still loading would overwrite the next message.
+  await listItem(laptop, 'chats', 'ann: ').waitFor();
   await write(ann, 'are you there?');
   await listItem(laptop, 'chats', /are you there\?$/).waitFor();
 
@@ -270,8 +272,8 @@ test('a search finds parts of texts in own chats, page by page', async (t) => {
   await vic.getByText('21 found').waitFor();
   await listItem(vic, 'hits', 'uma in uma: <b>Café</b> 已添加为好友 0.').click();
   await listItem(vic, 'messages', '好友 20.').waitFor();
-  await search('1 2 3 4 5 6 7 8 9');
-  await vic.locator('#searched', { hasText: '8' }).waitFor();
+  await search('long '.repeat(300));
+  await vic.locator('#searched', { hasText: '1024 bytes' }).waitFor();
 });
 
 test('the conversation list loads further pages', async (t) => {

@@ -130,8 +130,7 @@ test('each search field filters, also on its own', async (t) => {
   };
   assert.deepEqual(await search({ channel: 'team' }), new Set(['team']));
   for (const fields of [{ channel: 'ben ann' }, { from: 'ann', channel: 'ben' }]) {
-    const chat = [...await search(fields)];
-    assert.ok(chat.length === 1 && /^(ann@ben|ben@ann)$/.test(chat[0]), `${JSON.stringify(fields)}: ${chat}`);
+    assert.deepEqual(await search(fields), new Set(['ben']), JSON.stringify(fields));
   }
   assert.deepEqual(await search({ channel: 'nowhere' }), new Set());
   await page.getByRole('heading', { name: 'No matching messages' }).waitFor();

@@ -1,7 +1,7 @@
 //! Pages about messages. One page shows a single message: its path through the node, its receivers, and why it was
 //! refused. Another lists the messages of a sender.
 //!
-//! - [`lookup`] finds one message, and [`list`] finds several. [`text_search`] finds words and shows an [`excerpt`].
+//! - [`lookup`] finds one message, and [`list`] finds several. [`text_search`] finds words and shows excerpts.
 //! - [`channel_names`] finds the channels that a typed name can mean, and [`multi_channel`] searches several channels.
 //! - [`trace`] and [`delivery`] show what happened to a message.
 //! - [`advice`] suggests what to do about a refused message.

@@ -102,7 +102,7 @@ test('times use the time zone of the browser, also inside sentences', async (t) 
 
 test('every page is accessible and usable by keyboard', async (t) => {
   const first = await visit(t, node, '/web/');
-  await waitForCount(first.locator('nav > a'), 9);
+  await waitForCount(first.locator('nav > a'), 10);
   const paths = await first.locator('nav > a').evaluateAll((links) => links.map((link) => new URL(link.href).pathname));
   for (const path of paths) {
     await first.goto(`http://${node.manager}${path}`);

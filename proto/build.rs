@@ -48,12 +48,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".wk.cluster.v1.ImportRequest")
         .bytes(".wk.cluster.v1.EditRequest")
         .bytes(".wk.cluster.v1.EditedReply")
-        .bytes(".wk.cluster.v1.Current")
+        .bytes(".wk.cluster.v1.CurrentMessage")
         .bytes(".wk.cluster.v1.ReadReply")
         .bytes(".wk.cluster.v1.JournalEntry")
-        .bytes(".wk.cluster.v1.Recent")
+        .bytes(".wk.cluster.v1.RecentMessages")
         .bytes(".wk.cluster.v1.FindReply")
-        .bytes(".wk.cluster.v1.Found")
+        .bytes(".wk.cluster.v1.FoundMessage")
         // TLS keys must not appear in logs.
         .skip_debug([".wk.gateway.v1.TlsKeys"])
         // The api stores the state of an import as JSON, and `wkctl import -o json` prints it.

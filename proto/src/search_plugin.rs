@@ -20,7 +20,7 @@ pub enum Row {
 
 impl Row {
     pub fn to_query(self) -> Query {
-        Query { of: Some(query::Of::Row(self.key())) }
+        Query { kind: Some(query::Kind::Row(self.key())) }
     }
 
     pub fn to_command(self, value: &str) -> Command {

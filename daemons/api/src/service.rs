@@ -302,7 +302,7 @@ async fn wait_for_cluster(cluster: &ClusterDataClient) {
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
-        let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
+        let query = pb::Query { kind: Some(pb::query::Kind::Row(row)) };
         match cluster.lookup(vec![query]).await {
             Ok(results) if results.iter().flat_map(|result| &result.error).all(is_damage) => return,
             Err(err) if err.code() == pb::Code::Damaged => return,

@@ -173,7 +173,7 @@ impl Backups {
     ) -> Result<(mpsc::Receiver<PartResult>, impl Future<Output = ()> + use<>), BackupError> {
         let permit = Arc::clone(&self.semaphore).try_acquire_owned().map_err(|_| BackupError::Busy)?;
         let (workspace, shards) = (Workspace::for_local_backup(self.disk_guard(), permit)?, &dispatcher.shards);
-        if !request.have_cluster.is_empty() && *request.have_cluster != *shards.layout().cluster_id {
+        if !request.base_cluster.is_empty() && *request.base_cluster != *shards.layout().cluster_id {
             return Err(BackupError::ForeignBase);
         }
         let data_dir = self.extra_files.data_dir.clone();
@@ -195,8 +195,8 @@ impl Backups {
         let mut sources = workspace.run(move |_| extra_files.list(with_plugins)).await?;
         sources.extend(audit_files.into_iter().chain(db_files));
 
-        let base_names: BTreeSet<&str> = request.have.iter().map(String::as_str).collect();
-        let mut base = BaseBackup { created_at_ms: request.since_ms, files: Vec::new() };
+        let base_names: BTreeSet<&str> = request.base_tables.iter().map(String::as_str).collect();
+        let mut base = BaseBackup { created_at_ms: request.base_time_ms, files: Vec::new() };
         let mut files = Vec::new();
         let mut is_needed = |entry: &FileEntry| {
             let is_in_base = entry.name.starts_with("cluster/") && base_names.contains(entry.name.as_str());

@@ -72,12 +72,12 @@ fn update_damaged_files(gauges: &IntGaugeVec, damage: &DamageRecord) {
 /// while other nodes do the work.
 fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> ComponentHealth {
     let has_work = match reply.distributed {
-        true => reply.nodes.iter().any(|node| node.id == reply.node && node.homes > 0),
-        false => reply.home == reply.node,
+        true => reply.nodes.iter().any(|node| node.id == reply.node && node.home_shards > 0),
+        false => reply.serving_node == reply.node,
     };
     let is_local_problem = has_work && (disk_full.is_some() || !reply.distributed);
     let remote_problem =
-        Some(&reply.nothing_stored).filter(|reason| !reason.is_empty() && !reply.no_majority && !is_local_problem);
+        Some(&reply.write_blocker).filter(|reason| !reason.is_empty() && !reply.no_majority && !is_local_problem);
     match remote_problem {
         Some(reason) => ComponentHealth { is_healthy: false, text: Some(format!("nothing is stored: {reason}")) },
         None => ComponentHealth { is_healthy: disk_full.is_none() || !has_work, text: disk_full },
@@ -86,11 +86,12 @@ fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> Component
 
 /// Whether clients of this node can send and receive messages.
 fn majority_health(reply: &NodesReply) -> ComponentHealth {
-    let no_majority_text = reply.no_majority.then(|| format!("nothing is stored: {}", reply.nothing_stored));
+    let no_majority_text = reply.no_majority.then(|| format!("nothing is stored: {}", reply.write_blocker));
     let local_without_clients = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
     let text = no_majority_text.or_else(|| {
-        local_without_clients
-            .map(|_| format!("this node takes no clients, because node {} does not deliver to them", reply.home))
+        local_without_clients.map(|_| {
+            format!("this node takes no clients, because node {} does not deliver to them", reply.serving_node)
+        })
     });
     ComponentHealth { is_healthy: text.is_none(), text }
 }
@@ -104,8 +105,12 @@ mod tests {
     #[test]
     fn full_disk_is_unhealthy_only_on_serving_node() {
         let disk_full = || Some("the disk is full".to_owned());
-        let reply =
-            |node, reason: &str| NodesReply { node, home: 1, nothing_stored: reason.into(), ..NodesReply::default() };
+        let reply = |node, reason: &str| NodesReply {
+            node,
+            serving_node: 1,
+            write_blocker: reason.into(),
+            ..NodesReply::default()
+        };
         assert_eq!(
             disk_space_health(&reply(1, "node 1 says: full"), disk_full()),
             ComponentHealth { is_healthy: false, text: disk_full() }
@@ -128,9 +133,9 @@ mod tests {
             let nodes = vec![NodeState { id: node_without_clients, no_clients: true, ..NodeState::default() }];
             NodesReply {
                 node: 2,
-                home: 1,
+                serving_node: 1,
                 no_majority,
-                nothing_stored: "node 1 is away".into(),
+                write_blocker: "node 1 is away".into(),
                 nodes,
                 ..NodesReply::default()
             }

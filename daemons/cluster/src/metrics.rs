@@ -227,13 +227,13 @@ impl ClusterMetrics {
 
     /// Publishes the state of the cluster.
     pub fn update(&self, reply: &NodesReply) {
-        self.spare_nodes.set(if reply.nothing_stored.is_empty() { reply.may_fail.into() } else { -1 });
+        self.spare_nodes.set(if reply.write_blocker.is_empty() { reply.may_fail.into() } else { -1 });
         let local = reply.nodes.iter().find(|node| node.id == reply.node);
-        self.home_shards.set(local.map_or(0, |node| node.homes.into()));
-        self.replica_shards.set(local.map_or(0, |node| node.copies.into()));
+        self.home_shards.set(local.map_or(0, |node| node.home_shards.into()));
+        self.replica_shards.set(local.map_or(0, |node| node.replica_shards.into()));
         for (index, _) in PROBLEM_LABELS.iter().enumerate() {
             let matching = reply
-                .troubles
+                .problems
                 .iter()
                 .filter(|problem| usize::try_from(problem.kind).is_ok_and(|kind| kind == index + 1));
             self.problems.at(index).set(i64::try_from(matching.count()).unwrap_or(i64::MAX));

@@ -77,7 +77,7 @@ impl PendingResponse {
             error,
             result,
             features: to_wire_level(feature_level),
-            disk_short: disk_low,
+            disk_low,
             content_epoch,
             changed_ms: last_change.get(),
         }

@@ -34,8 +34,8 @@ use crate::shard::read as shard_read;
 pub fn channel_usage(
     db: &DataDb,
     retention_settings: &RetentionSettings,
-    request: &pb::ExtentRequest,
-) -> Result<pb::ExtentReply, Refusal> {
+    request: &pb::ChannelUsageRequest,
+) -> Result<pb::ChannelUsageReply, Refusal> {
     let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
     let key = pb::RowKey {
         table: pb::Table::Retention.into(),
@@ -46,5 +46,5 @@ pub fn channel_usage(
         .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &key.id))
         .map(RetentionLimits::from);
     let limits = retention_settings.limits_for(channel_type(channel)?, overrides);
-    Ok(pb::ExtentReply { bytes: browse::channel_size_bytes(db, channel)?, limits: Some(limits.into()) })
+    Ok(pb::ChannelUsageReply { bytes: browse::channel_size_bytes(db, channel)?, limits: Some(limits.into()) })
 }

@@ -97,7 +97,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     // Register the hook first, so that the supervisor's `Activate` is not answered before this gateway is ready.
     let mut activate = context.on_activate();
     if let Some(state) = &handover_state {
-        context.resume_after_reexec(state.began_in());
+        context.resume_after_reexec(state.start_term());
     } else if context.check_standby().await.is_some() {
         drop(activate);
         if !crate::follower::run(&context).await? {

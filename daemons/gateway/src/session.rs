@@ -164,7 +164,7 @@ impl Session {
             encrypted: *encrypted,
             aes_key: Bytes::copy_from_slice(aes_key),
             aes_iv: Bytes::copy_from_slice(aes_iv),
-            proven: *has_valid_token,
+            has_token: *has_valid_token,
             since_ms: *login_ms,
             channels: subscribed_channels.iter().flat_map(|all| all.iter()).map(ToString::to_string).collect(),
         }
@@ -187,7 +187,7 @@ impl Session {
             encrypted,
             aes_key,
             aes_iv,
-            proven: has_valid_token,
+            has_token: has_valid_token,
             since_ms: login_ms,
             channels,
         } = session;

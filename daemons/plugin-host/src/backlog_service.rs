@@ -15,7 +15,7 @@ use wk_journal::{Batch, Consumer as _, FailureKind, Lag};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::{Webhooks, WebhooksServer};
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 use wk_proto::search_plugin;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::status::with_code;
@@ -89,7 +89,7 @@ struct DeadLetterResender<'a> {
 #[tonic::async_trait]
 impl Resender for DeadLetterResender<'_> {
     async fn send(&self, dead_letter: &cluster::DeadLetter) -> Result<ResendOutcome, CallError> {
-        let Some(What::Message(position)) = &dead_letter.what else {
+        let Some(Content::Message(position)) = &dead_letter.content else {
             return Ok(ResendOutcome::Refused(
                 "these messages were skipped together: `wkctl plugin replay` sends what is still kept".into(),
             ));
@@ -129,8 +129,11 @@ impl Webhooks for BacklogService {
         Err(Status::unimplemented(UNSUPPORTED_HINT))
     }
 
-    async fn dead(&self, request: Request<cluster::DeadRequest>) -> Result<Response<cluster::DeadReply>, Status> {
-        let cluster::DeadRequest { endpoint, after, limit } = request.into_inner();
+    async fn dead(
+        &self,
+        request: Request<cluster::DeadLettersRequest>,
+    ) -> Result<Response<cluster::DeadLettersReply>, Status> {
+        let cluster::DeadLettersRequest { endpoint, after, limit } = request.into_inner();
         let reply = self.cluster().list_dead_letters(&endpoint, after, limit).await.map_err(to_status)?;
         if reply.count == 0 {
             self.find_subscription(&endpoint)?;

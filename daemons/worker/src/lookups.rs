@@ -56,8 +56,8 @@ impl<C> Lookups<C> {
     pub fn complete(
         &mut self,
         request_id: usize,
-        responses: Option<Vec<pb::Answer>>,
-    ) -> Option<impl ExactSizeIterator<Item = ((C, pb::Query), pb::Answer)> + use<C>> {
+        responses: Option<Vec<pb::QueryResult>>,
+    ) -> Option<impl ExactSizeIterator<Item = ((C, pb::Query), pb::QueryResult)> + use<C>> {
         let queries = self.in_flight.try_remove(request_id)?;
         let Some(responses) = responses.filter(|list| list.len() == queries.len()) else {
             self.to_retry.extend(queries);
@@ -97,12 +97,12 @@ mod tests {
         }
         let (request_id, queries) = lookups.next_request(2).expect("three are wanted");
         assert_eq!(queries.len(), 2);
-        assert!(lookups.complete(request_id, Some(vec![pb::Answer::default()])).is_none(), "an answer is missing");
+        assert!(lookups.complete(request_id, Some(vec![pb::QueryResult::default()])).is_none(), "an answer is missing");
         assert!(lookups.complete(request_id, None).is_none() && lookups.has_outstanding());
         lookups.requeue_failed(|context| *context += 10);
         let (request_id, _) = lookups.next_request(9).expect("all three");
         let responses =
-            lookups.complete(request_id, Some(vec![pb::Answer::default(); 3])).expect("as many as were asked");
+            lookups.complete(request_id, Some(vec![pb::QueryResult::default(); 3])).expect("as many as were asked");
         assert_eq!(responses.map(|((context, _), _)| context).collect::<Vec<_>>(), [3, 11, 12]);
         assert!(!lookups.has_outstanding() && lookups.next_request(9).is_none());
     }

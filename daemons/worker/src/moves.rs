@@ -19,7 +19,7 @@ pub(crate) fn recovered_buckets(table: &Table, previous: &Table, pool: Daemon) -
 
 #[cfg(test)]
 mod tests {
-    use wk_proto::cluster::v1::{ClusterTable, Homes};
+    use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
     use wk_proto::node::v1 as pb;
     use wk_types::{Bucket, Pool};
 
@@ -35,7 +35,7 @@ mod tests {
             pools: vec![pb::PoolSlots { daemon: POOL.to_string(), slots: vec![0], ..Default::default() }],
             ..Default::default()
         };
-        let homes = Homes { daemon: POOL.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), held: true };
+        let homes = PoolHomes { daemon: POOL.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), draining: true };
         let cluster = ClusterTable { epoch: 1, pools: vec![homes], nodes: vec![node(2)], ..Default::default() };
         Table::merged(node(1), cluster, &Table::default())
     }

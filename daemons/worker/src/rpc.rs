@@ -71,9 +71,13 @@ pub(crate) fn affected_channel(command: &Command) -> Option<(String, ChannelType
         Change::Add(change) | Change::Remove(change) => change.list.as_ref()?,
         Change::Clear(list) => list,
         // These are not cached.
-        Change::Conversation(_) | Change::Owe(_) | Change::Paid(_) | Change::Offer(_) | Change::Ack(_) => return None,
-        Change::Events(_) | Change::ForgetEvents(_) | Change::Expire(_) => return None,
-        Change::Spool(_) | Change::Unspool(_) | Change::DeadLetter(_) | Change::RemoveDead(_) => return None,
+        Change::Conversation(_)
+        | Change::AddPendingUpdate(_)
+        | Change::ClearPendingUpdates(_)
+        | Change::RecordCommandSync(_)
+        | Change::AckCommandSync(_) => return None,
+        Change::Events(_) | Change::RemoveEvents(_) | Change::ExpireChannel(_) => return None,
+        Change::Spool(_) | Change::Unspool(_) | Change::DeadLetter(_) | Change::RemoveDeadLetter(_) => return None,
     };
     let channel = list.channel.as_ref()?;
     Some((channel.id.clone(), channel_type(channel.r#type)))

@@ -57,7 +57,7 @@ pub(crate) async fn run(
 }
 
 fn receiver_json(receiver: &pb::AlertReceiver) -> Value {
-    json!({ "name": receiver.name, "kind": receiver.kind, "told_ms": receiver.told_ms, "error": receiver.error })
+    json!({ "name": receiver.name, "kind": receiver.kind, "told_ms": receiver.last_accepted_ms, "error": receiver.error })
 }
 
 fn render_table(receivers: &[pb::AlertReceiver]) -> String {
@@ -66,8 +66,10 @@ fn render_table(receivers: &[pb::AlertReceiver]) -> String {
     }
     let mut table = plain_table(&["RECEIVER", "KIND", "LAST TOLD", "ERROR"], 4);
     for receiver in receivers {
-        let last_notified =
-            i64::try_from(receiver.told_ms).ok().filter(|ms| *ms > 0).map_or_else(|| "-".to_owned(), format_utc);
+        let last_notified = i64::try_from(receiver.last_accepted_ms)
+            .ok()
+            .filter(|ms| *ms > 0)
+            .map_or_else(|| "-".to_owned(), format_utc);
         table.add_row(vec![receiver.name.clone(), receiver.kind.clone(), last_notified, sanitize(&receiver.error)]);
     }
     table_to_string(&table)
@@ -82,7 +84,7 @@ mod tests {
         let receiver = |name: &str, told_ms, error: &str| pb::AlertReceiver {
             name: name.into(),
             kind: "mail".into(),
-            told_ms,
+            last_accepted_ms: told_ms,
             error: error.into(),
         };
         let text = render_table(&[receiver("ops", 1_797_854_400_000, ""), receiver("boss", 0, "mail: 550")]);

@@ -22,7 +22,7 @@ use wk_backup::{Manifest, Reader};
 use wk_base::clock::unix_ms_u64;
 use wk_config::{DiskSpace, Env};
 use wk_proto::cluster::v1::admin_client::AdminClient;
-use wk_proto::cluster::v1::{BackupKeptRequest, BackupPart, BackupRequest};
+use wk_proto::cluster::v1::{BackupPart, BackupRequest, BackupStoredRequest};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
@@ -130,7 +130,7 @@ pub(crate) async fn run(
         return Ok(Exit::Incomplete);
     }
     let record_request =
-        BackupKeptRequest { moment_ms: completed.manifest.created_at_ms, bytes: completed.bytes, full: base.is_none() };
+        BackupStoredRequest { time_ms: completed.manifest.created_at_ms, bytes: completed.bytes, full: base.is_none() };
     if let Err(status) = cluster.backup_kept(record_request).await {
         warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
@@ -150,9 +150,9 @@ fn build_request(args: &BackupArgs, base: Option<&BackupFile>) -> BackupRequest 
         base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect()
     };
     BackupRequest {
-        have: base.map(sst_names).unwrap_or_default(),
-        have_cluster: base.map(|base| base.manifest.cluster.clone()).unwrap_or_default(),
-        since_ms: base.map_or(0, |base| base.manifest.created_at_ms),
+        base_tables: base.map(sst_names).unwrap_or_default(),
+        base_cluster: base.map(|base| base.manifest.cluster.clone()).unwrap_or_default(),
+        base_time_ms: base.map_or(0, |base| base.manifest.created_at_ms),
         bytes_per_s: args.limit.unwrap_or(0),
         no_plugins: args.no_plugins,
         rescue: args.rescue,

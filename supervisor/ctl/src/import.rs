@@ -97,7 +97,7 @@ where
     };
     let mut last_response_at = Instant::now();
     loop {
-        match await_response(api_client.look(pb::LookImportRequest {})).await {
+        match await_response(api_client.look(pb::ImportStatusRequest {})).await {
             // A restarted api may not have read the state of the import yet.
             Ok(state)
                 if state.run == 0

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use wk_config::Env;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{
-    DrainRequest, NodeState, NodesReply, NodesRequest, RemoveRequest, Trouble, UpgradeRequest,
+    DrainRequest, NodeProblem, NodeState, NodesReply, NodesRequest, RemoveRequest, UpgradeRequest,
 };
 use wk_types::features::LEVEL_DISTRIBUTED;
 use wk_types::{Daemon, Exit};
@@ -108,10 +108,10 @@ pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Opt
     let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await.ok()?);
     let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
     let unreachable: Vec<String> =
-        reply.votes.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
+        reply.voters.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
     let text =
         format!("waits up to a minute for node {} to confirm the newest messages", unreachable.join(" and node "));
-    (reply.no_majority || 2 * unreachable.len() >= reply.votes.len())
+    (reply.no_majority || 2 * unreachable.len() >= reply.voters.len())
         .then_some(text)
         .filter(|_| !unreachable.is_empty())
 }
@@ -130,10 +130,10 @@ async fn drain(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat)
     loop {
         let reply = call(client.list(NodesRequest {})).await?;
         let count = movable_shards(&reply, id);
-        if reply.home != id && count == 0 {
+        if reply.serving_node != id && count == 0 {
             return Ok(drained_message(&reply, id));
         }
-        if reply.home == id && started_at.elapsed() > FAILOVER_TIMEOUT {
+        if reply.serving_node == id && started_at.elapsed() > FAILOVER_TIMEOUT {
             let text = format!("node {id} keeps serving until another node has caught up: see `wkctl nodes`");
             return Err(Failure::new(Exit::Temporary, text));
         }
@@ -154,7 +154,7 @@ async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat
     let mut reply = call(client.list(NodesRequest {})).await?;
     let mut deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
-        let loses_replicas = reply.copies > 0 && !is_reachable(&reply, id);
+        let loses_replicas = reply.replication_factor > 0 && !is_reachable(&reply, id);
         let request = RemoveRequest { node: id, address: String::new() };
         let result = timeout(CALL_TIMEOUT, client.remove(request)).await.map_err(|_| no_answer())?;
         let Err(status) = result else { return Ok(loses_replicas) };
@@ -164,7 +164,7 @@ async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat
         reply = call(client.list(NodesRequest {})).await?;
         // The removal may have been stored although its answer was lost.
         let Some(node) = reply.nodes.iter().find(|node| node.id == id) else { return Ok(loses_replicas) };
-        if !reply.distributed || movable_shards(&reply, id) < node.homes {
+        if !reply.distributed || movable_shards(&reply, id) < node.home_shards {
             return Err(status_failure(&status));
         }
         let replica_count = replicas_to_move(&reply, node);
@@ -174,7 +174,7 @@ async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat
         if Instant::now() > deadline {
             return Err(if replica_count > 0 { slow_move_failure(id, replica_count) } else { status_failure(&status) });
         }
-        shards.report(node.homes);
+        shards.report(node.home_shards);
         replicas.report(replica_count);
         sleep(REMOVE_RETRY_DELAY).await;
     }
@@ -182,7 +182,7 @@ async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat
 
 /// Number of replicas that a node must pass on before it is removed.
 fn replicas_to_move(reply: &NodesReply, node: &NodeState) -> u32 {
-    if reply.copies > 0 && is_reachable(reply, node.id) { node.copies } else { 0 }
+    if reply.replication_factor > 0 && is_reachable(reply, node.id) { node.replica_shards } else { 0 }
 }
 
 fn slow_move_failure(id: u32, count: u32) -> Failure {
@@ -215,7 +215,7 @@ impl MoveProgress {
 }
 
 fn shard_count(reply: &NodesReply, id: u32) -> u32 {
-    reply.nodes.iter().find(|node| node.id == id).map_or(0, |node| node.homes)
+    reply.nodes.iter().find(|node| node.id == id).map_or(0, |node| node.home_shards)
 }
 
 /// Number of shards that a drained node has yet to hand over. 0 if no other node can take them.
@@ -229,7 +229,7 @@ fn movable_shards(reply: &NodesReply, id: u32) -> u32 {
 fn drained_message(reply: &NodesReply, id: u32) -> String {
     let text = format!(
         "node {} is the serving node; node {id} is drained until `wkctl nodes resume {id}`, and keeps its replicas",
-        reply.home
+        reply.serving_node
     );
     match shard_count(reply, id) {
         0 => text,
@@ -274,22 +274,22 @@ fn nodes_json(reply: &NodesReply) -> Value {
             "address": node.address,
             "state": state_label(node),
             "drained": node.drained,
-            "serves": node.id == reply.home,
-            "homes": known(node.homes),
-            "copies": known(node.copies),
+            "serves": node.id == reply.serving_node,
+            "homes": known(node.home_shards),
+            "copies": known(node.replica_shards),
             "down": node.down,
             "silent_ms": node.silent_ms,
             "clock_ms": node.clock_ms,
             "version": node.version,
-            "entries_behind": node.behind,
+            "entries_behind": node.lag_entries,
             "groups_missing": node.groups_missing,
             "groups": node.groups,
             "waits_for": node.waits_for,
-            "settings_unlike": node.unlike,
+            "settings_unlike": node.differing_keys,
             "cannot_store": node.cannot_store,
             "damaged": node.damaged,
-            "lacks": node.lacks,
-            "troubles": node.troubles,
+            "lacks": node.lost_entries,
+            "troubles": node.process_problems,
             "takes_clients": !node.no_clients,
         })
     };
@@ -297,11 +297,11 @@ fn nodes_json(reply: &NodesReply) -> Value {
     let value = json!({
         "node": reply.node,
         "features": reply.features,
-        "features_known": reply.features_known,
+        "features_known": reply.features_supported,
         "shards": known(reply.shards),
         "distributed": reply.distributed,
-        "votes": reply.votes,
-        "taken_out": reply.left,
+        "votes": reply.voters,
+        "taken_out": reply.removed,
         "nodes": nodes,
     });
     json::merge(&json::merge(&value, copies::to_json(reply)), cluster_health_json(reply))
@@ -309,20 +309,20 @@ fn nodes_json(reply: &NodesReply) -> Value {
 
 /// State of the cluster, for programs.
 pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
-    let problem_json = |problem: &Trouble| {
+    let problem_json = |problem: &NodeProblem| {
         let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
         json!({ "node": problem.node, "kind": kind, "text": problem.text })
     };
     json!({
-        "outlook": reply.outlook,
+        "outlook": reply.summary,
         "may_fail": reply.may_fail,
-        "nothing_stored": reply.nothing_stored,
-        "troubles": reply.troubles.iter().map(problem_json).collect::<Vec<_>>(),
+        "nothing_stored": reply.write_blocker,
+        "troubles": reply.problems.iter().map(problem_json).collect::<Vec<_>>(),
     })
 }
 
 /// Text about a problem of a node.
-pub(crate) fn format_problem(problem: &Trouble) -> String {
+pub(crate) fn format_problem(problem: &NodeProblem) -> String {
     format!("node {}: {}", problem.node, problem.text)
 }
 
@@ -331,15 +331,15 @@ fn state_label(node: &NodeState) -> &'static str {
         None => "never seen",
         Some(silent_ms) if silent_ms > UNREACHABLE_AFTER_MS => "away",
         Some(_) if !node.damaged.is_empty() => "damaged",
-        Some(_) if !node.whole => "joining",
+        Some(_) if !node.has_all_replicas => "joining",
         Some(_) => "up",
     }
 }
 
 fn role_label(node: &NodeState, reply: &NodesReply) -> &'static str {
-    let lacks_shards = reply.copies > 0 && node.copies < reply.shards;
-    match (node.homes, node.drained) {
-        _ if node.id == reply.home => "serves",
+    let lacks_shards = reply.replication_factor > 0 && node.replica_shards < reply.shards;
+    match (node.home_shards, node.drained) {
+        _ if node.id == reply.serving_node => "serves",
         (0, true) if lacks_shards => "keeps a partial copy, is not to serve",
         (0, false) if lacks_shards => "keeps a partial copy",
         (0, true) => "keeps a copy, is not to serve",
@@ -351,7 +351,7 @@ fn role_label(node: &NodeState, reply: &NodesReply) -> &'static str {
 
 /// How complete the replicas of a node are.
 fn replica_status(node: &NodeState) -> String {
-    match (node.groups_missing, node.behind) {
+    match (node.groups_missing, node.lag_entries) {
         _ if node.silent_ms.is_none() => "unknown".to_owned(),
         _ if !node.damaged.is_empty() => "has a damaged file".to_owned(),
         (0, 0) => "whole".to_owned(),
@@ -363,7 +363,7 @@ fn replica_status(node: &NodeState) -> String {
 
 /// Table of nodes, with advice below it.
 fn render_table(reply: &NodesReply) -> String {
-    if reply.left {
+    if reply.removed {
         return format!(
             "Node {} was removed: stop it, or let it rejoin with an empty data folder and another cluster.nodeId",
             reply.node
@@ -386,41 +386,41 @@ fn render_table(reply: &NodesReply) -> String {
             address,
             state,
             role_label(node, reply).to_owned(),
-            format_count(node.homes),
-            format_count(node.copies),
+            format_count(node.home_shards),
+            format_count(node.replica_shards),
             replica_status(node),
             clock,
             version,
         ]);
     }
     let mut text = table_to_string(&table);
-    reply.troubles.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
+    reply.problems.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
     for node in &reply.nodes {
         let is_reported = |reason: &&String| {
-            reply.troubles.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()))
+            reply.problems.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()))
         };
         for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
             text.push_str(&format!("\nnode {}: {reason}", node.id));
         }
     }
-    for node in reply.nodes.iter().filter(|node| !node.unlike.is_empty()) {
+    for node in reply.nodes.iter().filter(|node| !node.differing_keys.is_empty()) {
         text.push_str(&format!(
             "\nnode {}: its settings differ from those of node {}, the serving node, and would apply after a failover: \
              {}. Write the same in both files, then `wkctl reload --apply` where you changed it",
             node.id,
-            reply.home,
-            node.unlike.join(", ")
+            reply.serving_node,
+            node.differing_keys.join(", ")
         ));
     }
     if reply.nodes.len() == 1 {
         text.push_str("\n\nThis node is alone. How others join it: docs/cluster.md");
         return text;
     }
-    if reply.copies > 0 || reply.shards_moving > 0 {
+    if reply.replication_factor > 0 || reply.shards_moving > 0 {
         text.push_str(&format!("\n\n{}", copies::describe(reply)));
     }
-    if !reply.outlook.is_empty() {
-        text.push_str(&format!("\n\n{}", reply.outlook));
+    if !reply.summary.is_empty() {
+        text.push_str(&format!("\n\n{}", reply.summary));
     }
     // UNTIL 0.5: this hint.
     if reply.features < LEVEL_DISTRIBUTED {
@@ -429,7 +429,7 @@ fn render_table(reply: &NodesReply) -> String {
              distributes the shards over them.",
         );
     }
-    if reply.features < reply.features_known {
+    if reply.features < reply.features_supported {
         text.push_str(
             "\n\nAll nodes support newer features: `wkctl nodes upgrade` enables them. The older release cannot be \
              used after that.",
@@ -447,7 +447,7 @@ mod tests {
         NodeState {
             id,
             address,
-            whole: true,
+            has_all_replicas: true,
             silent_ms: Some(40),
             version: "0.4.0".into(),
             groups: 33,
@@ -459,9 +459,9 @@ mod tests {
     fn distributed(nodes: Vec<NodeState>) -> NodesReply {
         NodesReply {
             node: 1,
-            home: 1,
+            serving_node: 1,
             features: LEVEL_DISTRIBUTED,
-            features_known: LEVEL_DISTRIBUTED,
+            features_supported: LEVEL_DISTRIBUTED,
             shards: 16,
             distributed: true,
             nodes,
@@ -470,7 +470,7 @@ mod tests {
     }
 
     fn with_shards(id: u32, homes: u32) -> NodeState {
-        NodeState { homes, copies: 16, ..node(id) }
+        NodeState { home_shards: homes, replica_shards: 16, ..node(id) }
     }
 
     #[test]
@@ -491,8 +491,8 @@ mod tests {
 
     #[test]
     fn table_shows_limited_copies() {
-        let nodes = (1..=5).map(|id| NodeState { copies: 10, ..node(id) }).collect();
-        let reply = NodesReply { copies: 3, shards_moving: 2, ..distributed(nodes) };
+        let nodes = (1..=5).map(|id| NodeState { replica_shards: 10, ..node(id) }).collect();
+        let reply = NodesReply { replication_factor: 3, shards_moving: 2, ..distributed(nodes) };
         let text = render_table(&reply);
         assert!(text.contains("keeps a partial copy") && text.contains("2 shards are moving"), "{text}");
         let value = nodes_json(&reply);
@@ -504,7 +504,7 @@ mod tests {
     fn removal_waits_only_for_limited_copies_on_a_reachable_node() {
         let count = |copies, silent_ms| {
             let leaving = NodeState { silent_ms, ..with_shards(2, 0) };
-            let reply = NodesReply { copies, ..distributed(vec![node(1), leaving]) };
+            let reply = NodesReply { replication_factor: copies, ..distributed(vec![node(1), leaving]) };
             replicas_to_move(&reply, &reply.nodes[1])
         };
         assert_eq!([count(3, Some(40)), count(0, Some(40)), count(3, Some(9_000))], [16, 0, 0]);
@@ -513,7 +513,7 @@ mod tests {
 
     #[test]
     fn older_daemon_has_no_shard_counts() {
-        let reply = NodesReply { home: 1, features: 7, nodes: vec![node(1), node(2)], ..NodesReply::default() };
+        let reply = NodesReply { serving_node: 1, features: 7, nodes: vec![node(1), node(2)], ..NodesReply::default() };
         let text = render_table(&reply).split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(text.contains("serves - - whole") && text.contains("distributes the shards"), "{text}");
         assert!(nodes_json(&reply)["nodes"][0]["homes"].is_null());
@@ -526,7 +526,7 @@ mod tests {
         for unfit in [
             NodeState { drained: true, ..node(1) },
             NodeState { down: true, ..node(1) },
-            NodeState { whole: false, ..node(1) },
+            NodeState { has_all_replicas: false, ..node(1) },
             NodeState { cannot_store: "the disk is full".into(), ..node(1) },
         ] {
             let reply = reply(unfit);
@@ -553,17 +553,26 @@ mod tests {
             ..node(2)
         };
         let differing_settings = vec!["tokenAuthOn".into(), "webhook.httpAddr".into()];
-        let joining =
-            NodeState { whole: false, groups_missing: 3, drained: true, unlike: differing_settings, ..node(3) };
+        let joining = NodeState {
+            has_all_replicas: false,
+            groups_missing: 3,
+            drained: true,
+            differing_keys: differing_settings,
+            ..node(3)
+        };
         let reply = NodesReply {
             node: 1,
-            home: 1,
+            serving_node: 1,
             features: 5,
-            features_known: 6,
+            features_supported: 6,
             nodes: vec![node(1), unreachable, joining, NodeState { silent_ms: None, ..node(4) }],
-            votes: vec![1, 2, 3],
-            troubles: vec![Trouble { node: 2, text: "is away: it does not answer".into(), ..Trouble::default() }],
-            outlook: "Messages are stored, but no other node may fail now.".into(),
+            voters: vec![1, 2, 3],
+            problems: vec![NodeProblem {
+                node: 2,
+                text: "is away: it does not answer".into(),
+                ..NodeProblem::default()
+            }],
+            summary: "Messages are stored, but no other node may fail now.".into(),
             ..NodesReply::default()
         };
         let text = render_table(&reply);
@@ -589,14 +598,14 @@ mod tests {
         }
         let single_node = NodesReply {
             node: 1,
-            home: 1,
+            serving_node: 1,
             features: 4,
-            features_known: 4,
+            features_supported: 4,
             nodes: vec![node(1)],
             ..NodesReply::default()
         };
         assert!(render_table(&single_node).contains("alone"));
-        assert!(render_table(&NodesReply { left: true, ..single_node }).starts_with("Node 1 was removed"));
+        assert!(render_table(&NodesReply { removed: true, ..single_node }).starts_with("Node 1 was removed"));
         assert_eq!(text.matches("does not answer").count(), 1, "{text}");
         assert_eq!(nodes_json(&reply)["nodes"][1]["state"], "away");
         assert_eq!(nodes_json(&reply)["troubles"][0]["text"], "is away: it does not answer");

@@ -73,11 +73,11 @@ impl StatusExtras {
             lines.push_str(&format!("\n  {}", if is_healthy { text.to_owned() } else { paint.warn(text) }))
         };
         if let Some(reply) = self.multi_node_cluster() {
-            push_line(&reply.outlook, reply.nothing_stored.is_empty() && reply.may_fail > 0);
+            push_line(&reply.summary, reply.write_blocker.is_empty() && reply.may_fail > 0);
             if let Some(local) = reply.nodes.iter().find(|node| reply.distributed && node.id == reply.node) {
-                push_line(&format!("This node has {} of {} shards.", local.homes, reply.shards), true);
+                push_line(&format!("This node has {} of {} shards.", local.home_shards, reply.shards), true);
             }
-            reply.troubles.iter().for_each(|problem| push_line(&nodes::format_problem(problem), false));
+            reply.problems.iter().for_each(|problem| push_line(&nodes::format_problem(problem), false));
         }
         if let Some((text, is_healthy)) = self.backup.map(|last_backup| last_backup.status_line(now_ms)) {
             push_line(&text, is_healthy);
@@ -88,13 +88,13 @@ impl StatusExtras {
 
     /// Information about other nodes. `None` for a single node.
     fn multi_node_cluster(&self) -> Option<&NodesReply> {
-        self.cluster.as_ref().filter(|reply| !reply.outlook.is_empty())
+        self.cluster.as_ref().filter(|reply| !reply.summary.is_empty())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use wk_proto::cluster::v1::{NodeState, Trouble};
+    use wk_proto::cluster::v1::{NodeProblem, NodeState};
 
     use super::*;
 
@@ -102,8 +102,8 @@ mod tests {
     fn shows_the_shards_of_this_node() {
         let reply = NodesReply {
             node: 2,
-            outlook: "All is well.".into(),
-            nodes: vec![NodeState { id: 2, homes: 5, ..NodeState::default() }],
+            summary: "All is well.".into(),
+            nodes: vec![NodeState { id: 2, home_shards: 5, ..NodeState::default() }],
             shards: 16,
             distributed: true,
             ..NodesReply::default()
@@ -114,9 +114,9 @@ mod tests {
 
     #[test]
     fn shows_lost_node_and_nothing_for_single_node() {
-        let lost = Trouble { node: 3, text: "is away".into(), ..Trouble::default() };
+        let lost = NodeProblem { node: 3, text: "is away".into(), ..NodeProblem::default() };
         let reply =
-            NodesReply { outlook: "Messages are stored.".into(), troubles: vec![lost], ..NodesReply::default() };
+            NodesReply { summary: "Messages are stored.".into(), problems: vec![lost], ..NodesReply::default() };
         let extras = StatusExtras {
             backup: Some(LastBackup { created_at_ms: 0, bytes: 7 }),
             cluster: Some(reply),

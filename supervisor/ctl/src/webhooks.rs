@@ -105,8 +105,11 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
 async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: OutputFormat) -> Result<Exit, Failure> {
     let (mut after, mut rows) = (None, Vec::new());
     loop {
-        let request =
-            cluster::DeadRequest { endpoint: webhook.to_owned(), after: after.take(), limit: DEAD_LETTER_PAGE_SIZE };
+        let request = cluster::DeadLettersRequest {
+            endpoint: webhook.to_owned(),
+            after: after.take(),
+            limit: DEAD_LETTER_PAGE_SIZE,
+        };
         let page = await_response(api.dead(request)).await?;
         after = page.letters.last().and_then(|dead_letter| dead_letter.key.clone());
         for dead_letter in &page.letters {
@@ -135,9 +138,9 @@ async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: OutputFor
         let request = pb::RetryDeadRequest { name: webhook.to_owned(), after: total.next.take() };
         let reply = await_response(api.retry_dead(request)).await?;
         total = pb::RetryDeadReply {
-            taken: total.taken + reply.taken,
+            accepted: total.accepted + reply.accepted,
             refused: total.refused + reply.refused,
-            gone: total.gone + reply.gone,
+            deleted: total.deleted + reply.deleted,
             error: if reply.error.is_empty() { total.error } else { reply.error },
             ..reply
         };
@@ -145,15 +148,15 @@ async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: OutputFor
             break;
         }
     }
-    let value = serde_json::json!({ "taken": total.taken, "refused": total.refused, "gone": total.gone,
+    let value = serde_json::json!({ "taken": total.accepted, "refused": total.refused, "gone": total.deleted,
         "down": total.down, "error": total.error });
     print_result(output, &value, &display::format_retry_result(webhook, &total), total.refused == 0 && !total.down)
 }
 
 /// Prints the result of a test.
 pub(crate) fn print_test_result(name: &str, reply: &pb::TestReply, output: OutputFormat) -> Result<Exit, Failure> {
-    let value = serde_json::json!({ "taken": reply.taken, "error": reply.error, "took_ms": reply.took_ms });
-    print_result(output, &value, &display::format_test_result(name, reply), reply.taken)
+    let value = serde_json::json!({ "taken": reply.accepted, "error": reply.error, "took_ms": reply.took_ms });
+    print_result(output, &value, &display::format_test_result(name, reply), reply.accepted)
 }
 
 /// Prints the result. `succeeded` is false if a backend did not accept something, and then the command fails.

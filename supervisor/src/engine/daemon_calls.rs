@@ -59,7 +59,7 @@ pub(crate) async fn reexec(
         // The connection ends when the program is replaced, so the result comes with the next activation.
         Ok(Err(_)) => match timeout(REEXEC_TIMEOUT, activate_with_retry(channel)).await {
             Ok(reply) => {
-                let (completed_id, text) = (reply.exchange, reply.exchange_text.clone());
+                let (completed_id, text) = (reply.reexec_number, reply.reexec_result.clone());
                 event_tx.send(ProcessEvent::Activated(reply)).await;
                 if completed_id == reexec_id {
                     ReexecOutcome::Done { text, config_fingerprint }

@@ -33,7 +33,7 @@ impl ProcessTable {
         {
             let repeat = matches!(process.reexec, Some(ReexecStatus::Requested { .. }));
             if is_graceful
-                && (repeat || process.is_ready() && process.accepts_clients && process.capabilities.hands_over)
+                && (repeat || process.is_ready() && process.accepts_clients && process.capabilities.supports_reexec)
             {
                 process.reexec = Some(ReexecStatus::Requested { repeat });
                 if !repeat {
@@ -67,8 +67,8 @@ impl ProcessTable {
         match () {
             () if request.is_stop_then_start() => Some("the gateway stops with others"),
             () if request.params.now || request.params.fast => Some("--fast and --now do not wait for a reexec"),
-            () if !capabilities.hands_over => Some("the program of the gateway does not support reexec"),
-            () if !capabilities.lasting.iter().all(is_unchanged) => {
+            () if !capabilities.supports_reexec => Some("the program of the gateway does not support reexec"),
+            () if !capabilities.fixed_settings.iter().all(is_unchanged) => {
                 Some("changed addresses and limits need a new process")
             }
             () => None,

@@ -30,8 +30,8 @@
 //! | `writes=PATH` | tries to create this file at the start, and records whether it could |
 //! | `asks` | asks the supervisor for its status when it is ready, and records whether that was refused |
 //! | `unsettled=N` | always reports this many unfinished items |
-//! | `reexec=WHY` | refuses `Reexec` with the reason WHY (`_` is a blank); without this word the call is not implemented |
-//! | `second-best=WHY` | reports that it uses a fallback mechanism named `less`, with the reason WHY |
+//! | `reexec=WHY` | refuses `Reexec` with the reason WHY (`_` is a blank); without this word the call is not
+//! implemented | | `second-best=WHY` | reports that it uses a fallback mechanism named `less`, with the reason WHY |
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -243,10 +243,13 @@ impl Lifecycle for FaultDaemon {
     async fn activate(&self, _: Request<pb::ActivateRequest>) -> Result<Response<pb::ActivateReply>, Status> {
         self.record_event("activate");
         self.activated.send_replace(true);
-        let fallback =
-            |reason: &str| pb::ActivateReply { means: "less".into(), means_why: reason.into(), ..Default::default() };
+        let fallback = |reason: &str| pb::ActivateReply {
+            mechanism: "less".into(),
+            fallback_reason: reason.into(),
+            ..Default::default()
+        };
         let reply = self.fault_value("second-best").map(fallback).unwrap_or_default();
-        Ok(Response::new(pb::ActivateReply { hands_over: self.fault_value("reexec").is_some(), ..reply }))
+        Ok(Response::new(pb::ActivateReply { supports_reexec: self.fault_value("reexec").is_some(), ..reply }))
     }
 
     async fn admit(&self, _: Request<pb::AdmitRequest>) -> Result<Response<pb::AdmitReply>, Status> {

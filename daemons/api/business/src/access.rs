@@ -4,7 +4,7 @@
 use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_rpc::CallError;
 use wk_telemetry::OkOrReport as _;
 use wk_token::{LoginAttempt, TokenRefusal, UserTokenKeys};
@@ -45,7 +45,7 @@ pub async fn authenticate_user(
         return Err(unauthorized());
     }
     let row_query = |table: pb::Table, sub| pb::Query {
-        of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
+        kind: Some(Kind::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
     };
     let ban_query = row_query(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
     let queries = [ban_query]
@@ -147,7 +147,7 @@ pub(crate) async fn is_receiver_of(
 ) -> Result<Vec<bool>, NodeError> {
     let contains = |channel: &ChannelKey, list: pb::List| {
         let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
-        pb::Query { of: Some(Of::Contains(pb::MemberKey { list, member: uid.to_owned() })) }
+        pb::Query { kind: Some(Kind::Contains(pb::MemberKey { list, member: uid.to_owned() })) }
     };
     let mut results = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP / 2) {
@@ -202,9 +202,9 @@ pub async fn send_reason(
     // In a personal chat, the lists of the receiver apply.
     let list_owner = ChannelTarget::new_unvalidated(peer.unwrap_or(&channel.id), channel.kind.0);
     let addressee = addressee(channel.kind, &channel.id, uid).unwrap_or(uid);
-    let row = |id: &str, kind: ChannelType| Of::Row(ChannelTarget::new_unvalidated(id, kind.0).row_key());
+    let row = |id: &str, kind: ChannelType| Kind::Row(ChannelTarget::new_unvalidated(id, kind.0).row_key());
     let contains =
-        |list: pb::ListKey, member: &str| Of::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
+        |list: pb::ListKey, member: &str| Kind::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
     let queries = [
         row(uid, ChannelType::PERSON),
         row(&channel.id, channel.kind),
@@ -214,21 +214,21 @@ pub async fn send_reason(
         contains(ChannelTarget::new_unvalidated(addressee, ChannelType::PERSON.0).list_key(pb::List::Deny), uid),
         contains(list_owner.list_key(pb::List::Subscribers), uid),
         contains(list_owner.list_key(pb::List::Allow), uid),
-        Of::Count(list_owner.list_key(pb::List::Allow)),
+        Kind::Count(list_owner.list_key(pb::List::Allow)),
     ];
-    let found = lookup_all(node, queries.map(|target| pb::Query { of: Some(target) }).into())
+    let found = lookup_all(node, queries.map(|target| pb::Query { kind: Some(target) }).into())
         .await
         .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
     let decode_error = || to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into());
     let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, allowlist_count] =
-        <[pb::Answer; 9]>::try_from(found).map_err(|_| decode_error())?;
+        <[pb::QueryResult; 9]>::try_from(found).map_err(|_| decode_error())?;
     let now_ms = unix_ms();
-    let decode_info = |response: pb::Answer, id: &str| {
+    let decode_info = |response: pb::QueryResult, id: &str| {
         let row = pb::ChannelInfoRow::decode(&*response.value.unwrap_or_default()).ok_or_report_row("channel row", id);
         row.map(|row| row.without_expired(now_ms)).ok_or_else(decode_error)
     };
     let (is_muted, info) = (decode_info(user, uid)?.send_ban, decode_info(info, &channel.id)?);
-    let is_present = |response: pb::Answer| Some(response.number > 0);
+    let is_present = |response: pb::QueryResult| Some(response.number > 0);
     let permission_data = PermissionData {
         channel_flags: Some(ChannelFlags { ban: info.ban, disband: info.disband }),
         system_sender: is_present(sender),
@@ -294,7 +294,7 @@ mod tests {
         let cluster = FakeCluster::default();
         let token = |token: &str| pb::DeviceRow { token: token.into(), ..Default::default() }.encode_to_vec();
         let ban = |until_ms| {
-            let banned = Some(pb::Bar { until_ms, ..pb::Bar::default() });
+            let banned = Some(pb::RestrictionDetails { until_ms, ..pb::RestrictionDetails::default() });
             pb::ChannelInfoRow { ban: true, banned, ..Default::default() }.encode_to_vec()
         };
         put_row(&cluster, pb::Table::Device, "ann", 0, token("phone")).await;
@@ -475,23 +475,27 @@ mod tests {
 
     /// Changes lists and conversations as the owner of the channel does.
     async fn apply_step(cluster: &FakeCluster, group: &ChannelKey, step: Step, state: &mut [UserState; USERS.len()]) {
-        let change_conversation = |uid: &str, how: pb::How| {
+        let change_conversation = |uid: &str, merge_mode: pb::MergeMode| {
             cluster.change_conversation(
                 uid,
                 group,
-                pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Chat.into(), ..Default::default() },
+                pb::ConversationChange {
+                    merge_mode: merge_mode.into(),
+                    kinds: pb::Kinds::Chat.into(),
+                    ..Default::default()
+                },
             );
         };
         match step {
             Step::Send => cluster.store_message(group, "ann"),
             Step::Join(user) => {
                 set_membership(cluster, pb::List::Subscribers, group, USERS[user], true).await;
-                change_conversation(USERS[user], pb::How::Join);
+                change_conversation(USERS[user], pb::MergeMode::Join);
                 (state[user].is_member, state[user].deleted_seq) = (true, 0);
             }
             Step::Leave(user) => {
                 set_membership(cluster, pb::List::Subscribers, group, USERS[user], false).await;
-                change_conversation(USERS[user], pb::How::Leave);
+                change_conversation(USERS[user], pb::MergeMode::Leave);
                 (state[user].is_member, state[user].deleted_seq) = (false, 0);
             }
             Step::Deny(user, is_listed) => {

@@ -108,7 +108,7 @@ impl<'a> ChannelTarget<'a> {
 
     /// Reads the stored row, if there is one. Expired bans and mutes are removed from the result.
     pub async fn read_info(self, node: &dyn Node) -> Result<Option<pb::ChannelInfoRow>, NodeError> {
-        let query = pb::Query { of: Some(pb::query::Of::Row(self.row_key())) };
+        let query = pb::Query { kind: Some(pb::query::Kind::Row(self.row_key())) };
         let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
         if let Some(error) = response.error {
             return Err(wk_rpc::CallError::from(error).into());

@@ -170,7 +170,7 @@ async fn load_entries(
 ) -> Result<Vec<ConversationEntry>, NodeError> {
     let floor = |(_, row): &(ChannelKey, pb::Conversation)| row.read.max(row.deleted);
     let heads = read_recent_messages(node, &rows, |row| head_query(uid, &row.0, floor(row)), 0).await?;
-    let to_entry = |((channel, row), recent): (_, pb::Recent)| ConversationEntry {
+    let to_entry = |((channel, row), recent): (_, pb::RecentMessages)| ConversationEntry {
         channel,
         row,
         head: recent.head.unwrap_or_default(),
@@ -178,8 +178,13 @@ async fn load_entries(
     Ok(rows.into_iter().zip(heads).map(to_entry).collect())
 }
 
-pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadOf {
-    pb::HeadOf { channel: Some(channel_ref(channel)), uid: uid.to_owned(), floor, ..pb::HeadOf::default() }
+pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadQuery {
+    pb::HeadQuery {
+        channel: Some(channel_ref(channel)),
+        uid: uid.to_owned(),
+        after_seq: floor,
+        ..pb::HeadQuery::default()
+    }
 }
 
 /// Reads heads and newest messages of any number of channels, in the same order. Once the response exceeds
@@ -187,9 +192,9 @@ pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadOf {
 pub async fn read_recent_messages<T: Sync>(
     node: &dyn Node,
     channels: &[T],
-    to_head_query: impl Fn(&T) -> pb::HeadOf + Send + Sync,
+    to_head_query: impl Fn(&T) -> pb::HeadQuery + Send + Sync,
     limit: u32,
-) -> Result<Vec<pb::Recent>, NodeError> {
+) -> Result<Vec<pb::RecentMessages>, NodeError> {
     read_remaining_messages(node, channels, Vec::with_capacity(channels.len()), to_head_query, limit).await
 }
 
@@ -197,10 +202,10 @@ pub async fn read_recent_messages<T: Sync>(
 async fn read_remaining_messages<T: Sync>(
     node: &dyn Node,
     channels: &[T],
-    mut found: Vec<pb::Recent>,
-    to_head_query: impl Fn(&T) -> pb::HeadOf + Send + Sync,
+    mut found: Vec<pb::RecentMessages>,
+    to_head_query: impl Fn(&T) -> pb::HeadQuery + Send + Sync,
     limit: u32,
-) -> Result<Vec<pb::Recent>, NodeError> {
+) -> Result<Vec<pb::RecentMessages>, NodeError> {
     let mut bytes = records_bytes(&found);
     while let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty()) {
         let read = || {
@@ -209,7 +214,7 @@ async fn read_remaining_messages<T: Sync>(
                 next_message_limit(limit, bytes),
             )
         };
-        let page = memory_budget::read(read, |page: &Vec<pb::Recent>| records_bytes(page)).await?;
+        let page = memory_budget::read(read, |page: &Vec<pb::RecentMessages>| records_bytes(page)).await?;
         if page.is_empty() {
             return Err(CallError::Mismatch.into());
         }
@@ -219,7 +224,7 @@ async fn read_remaining_messages<T: Sync>(
     Ok(found)
 }
 
-fn records_bytes(page: &[pb::Recent]) -> usize {
+fn records_bytes(page: &[pb::RecentMessages]) -> usize {
     page.iter().map(|recent| recent.records.len()).sum()
 }
 
@@ -295,7 +300,7 @@ pub(crate) async fn newest_views(
 pub async fn clear_unread(node: &dyn Node, request: ClearUnread) -> Result<Status, ApiError> {
     check_uid(&request.uid, UID_EMPTY)?;
     let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
-    advance_read_seq(node, &request.uid, &channel, 0, None, pb::How::Change).await.map(|_| Status::OK)
+    advance_read_seq(node, &request.uid, &channel, 0, None, pb::MergeMode::Change).await.map(|_| Status::OK)
 }
 
 /// `POST /conversations/setUnread`: sets the number of unread messages, or the newest sequence that the user has seen.
@@ -303,7 +308,7 @@ pub async fn clear_unread(node: &dyn Node, request: ClearUnread) -> Result<Statu
 pub async fn set_unread(node: &dyn Node, request: SetUnread) -> Result<Status, ApiError> {
     check_uid(&request.uid, "UID cannot be empty")?;
     let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
-    advance_read_seq(node, &request.uid, &channel, request.unread, request.read_to_msg_seq, pb::How::Change)
+    advance_read_seq(node, &request.uid, &channel, request.unread, request.read_to_msg_seq, pb::MergeMode::Change)
         .await
         .map(|_| Status::OK)
 }
@@ -321,7 +326,7 @@ pub async fn delete_for_user(node: &dyn Node, uid: &str, channel: &ChannelKey) -
         read_head_and_row(node, uid, channel, 0).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?.0.last;
     let deletion = pb::ConversationChange {
         deleted: Some(last_seq),
-        how: user_change_mode(channel).into(),
+        merge_mode: user_change_mode(channel).into(),
         ..pb::ConversationChange::default()
     };
     if last_seq > 0 {
@@ -343,7 +348,7 @@ pub async fn mark_read_for_user(
     else {
         return Ok(None);
     };
-    let query = pb::Query { of: Some(pb::query::Of::Head(head_query(uid, channel, read_seq.max(*deleted_seq)))) };
+    let query = pb::Query { kind: Some(pb::query::Kind::Head(head_query(uid, channel, read_seq.max(*deleted_seq)))) };
     let head = lookup_all(node, vec![query])
         .await
         .map_err(|err| internal_error(GENERIC_FAILURE, &err))?
@@ -355,8 +360,8 @@ pub async fn mark_read_for_user(
 /// Whether a change by the user may create the conversation. In a personal chat it may, because the conversation may
 /// not be stored yet. In other channels, users get the conversation when they become members. In these channels a
 /// change must not create it, because the user may be leaving the channel at this moment.
-fn user_change_mode(channel: &ChannelKey) -> pb::How {
-    if channel.kind == ChannelType::PERSON { pb::How::Change } else { pb::How::IfPresent }
+fn user_change_mode(channel: &ChannelKey) -> pb::MergeMode {
+    if channel.kind == ChannelType::PERSON { pb::MergeMode::Change } else { pb::MergeMode::IfPresent }
 }
 
 fn check_uid(uid: &str, error_text: &'static str) -> Result<(), ApiError> {
@@ -371,7 +376,7 @@ async fn advance_read_seq(
     channel: &ChannelKey,
     unread: i64,
     seen_seq: Option<u32>,
-    how: pb::How,
+    merge_mode: pb::MergeMode,
 ) -> Result<Option<u32>, ApiError> {
     let unread_count = u32::try_from(unread.max(0)).unwrap_or(u32::MAX);
     let (head, row) = read_head_and_row(node, uid, channel, unread_count)
@@ -380,14 +385,19 @@ async fn advance_read_seq(
     let read_seq = seen_seq.map_or_else(|| read_seq_for_unread(&head, unread), |seen_seq| seen_seq.min(head.last));
     // If there is no conversation, `IfPresent` changes nothing.
     let old_read_seq = row.as_ref().map_or(0, |row| row.read);
-    let has_moved = row
-        .map_or(read_seq > 0 && how != pb::How::IfPresent, |row| read_seq > row.read.min(row.seen.unwrap_or(row.read)));
+    let has_moved = row.map_or(read_seq > 0 && merge_mode != pb::MergeMode::IfPresent, |row| {
+        read_seq > row.read.min(row.seen.unwrap_or(row.read))
+    });
     if has_moved {
         propose_change(
             node,
             uid,
             channel,
-            pb::ConversationChange { read: Some(read_seq), how: how.into(), ..pb::ConversationChange::default() },
+            pb::ConversationChange {
+                read: Some(read_seq),
+                merge_mode: merge_mode.into(),
+                ..pb::ConversationChange::default()
+            },
         )
         .await?;
     }
@@ -405,8 +415,8 @@ async fn read_head_and_row(
     if channel.is_cmd() {
         return Ok((pb::Head::default(), None));
     }
-    let head = pb::HeadOf { newest: newest_count, ..head_query("", channel, 0) };
-    let queries = vec![pb::Query { of: Some(pb::query::Of::Head(head)) }, conversation_query(uid, channel)];
+    let head = pb::HeadQuery { newest_count, ..head_query("", channel, 0) };
+    let queries = vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }, conversation_query(uid, channel)];
     let mut responses = lookup_all(node, queries).await?.into_iter();
     let head = responses.next().and_then(|response| response.head).unwrap_or_default();
     Ok((head, responses.next().and_then(|response| response.conversation)))
@@ -420,7 +430,8 @@ async fn propose_change(
 ) -> Result<(), ApiError> {
     // A user on the deny list still has the conversation for commands. This change must not enable it for ordinary
     // messages again.
-    let kinds = if change.how() == pb::How::IfPresent { pb::Kinds::Unspecified } else { pb::Kinds::Chat }.into();
+    let kinds =
+        if change.merge_mode() == pb::MergeMode::IfPresent { pb::Kinds::Unspecified } else { pb::Kinds::Chat }.into();
     let change = pb::ConversationChange { uid: uid.to_owned(), channel: Some(channel_ref(channel)), kinds, ..change };
     let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };
     node.propose(vec![command]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))

@@ -13,7 +13,7 @@ use wk_link::record::StoredMessage;
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::worker::v1::QuitRequest;
 use wk_rpc::CallError;
 use wk_types::channel::{CMD_SUFFIX, person_peer};
@@ -86,19 +86,19 @@ async fn ban_during_erasure(node: &dyn Node, uid: &str) -> Result<(), NodeError>
 
 /// Returns a ban that lasts for the whole erasure. `None`: an existing ban already lasts long enough. A shorter one is
 /// extended, and `own_until_ms` keeps its original end.
-fn erasure_ban(info: &pb::ChannelInfoRow, now_ms: i64) -> Option<pb::Bar> {
+fn erasure_ban(info: &pb::ChannelInfoRow, now_ms: i64) -> Option<pb::RestrictionDetails> {
     let until_ms = now_ms.saturating_add(ERASURE_BAN_MS);
     if !info.ban || has_erasure_ban(info) {
-        return Some(pb::Bar {
+        return Some(pb::RestrictionDetails {
             until_ms,
             since_ms: now_ms,
             reason: ERASURE_BAN_REASON.to_owned(),
-            ..pb::Bar::default()
+            ..pb::RestrictionDetails::default()
         });
     }
     let ban = info.banned.as_ref().filter(|ban| ban.until_ms != 0 && ban.until_ms < until_ms)?;
     let own_until_ms = if ban.own_until_ms == 0 { ban.until_ms } else { ban.own_until_ms };
-    Some(pb::Bar { until_ms, own_until_ms, ..ban.clone() })
+    Some(pb::RestrictionDetails { until_ms, own_until_ms, ..ban.clone() })
 }
 
 /// Undoes [`erasure_ban`]: removes the ban of the erasure, or restores the original end of an earlier ban.
@@ -146,7 +146,11 @@ async fn erase_late_messages(
         let head_query = |channel: &pb::ChannelRef, suffix: &str| {
             let channel = pb::ChannelRef { id: format!("{}{suffix}", channel.id), r#type: channel.r#type };
             pb::Query {
-                of: Some(Of::Head(pb::HeadOf { channel: Some(channel), uid: uid.to_owned(), ..pb::HeadOf::default() })),
+                kind: Some(Kind::Head(pb::HeadQuery {
+                    channel: Some(channel),
+                    uid: uid.to_owned(),
+                    ..pb::HeadQuery::default()
+                })),
             }
         };
         let heads = lookup_all(
@@ -166,7 +170,7 @@ async fn erase_late_messages(
                     response.head.as_ref().map_or(0, |head| head.last),
                 ));
             }
-            let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.own > 0 || is_alone);
+            let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.last_sent_seq > 0 || is_alone);
             if heads.iter().filter_map(|response| response.head.as_ref()).any(is_late) {
                 deleted.messages += erase_in_channel(services, uid, channel).await?;
             }
@@ -259,8 +263,8 @@ async fn erase_authored_messages(services: Services<'_>, uid: &str, channel: pb:
                 let authored = messages.iter().filter(|stored| stored.message.from_uid == uid);
                 seqs.extend(authored.filter_map(|stored| u32::try_from(stored.message_seq).ok()));
             }
-            search.from = reply.next;
-            if search.from.is_none() {
+            search.cursor = reply.next;
+            if search.cursor.is_none() {
                 break;
             }
         }
@@ -268,7 +272,7 @@ async fn erase_authored_messages(services: Services<'_>, uid: &str, channel: pb:
             let request = pb::FindRequest { channel: Some(channel.clone()), seqs: seqs.to_vec(), ..Default::default() };
             deleted += services.node.delete_messages(request).await?;
         }
-        if search.from.is_none() {
+        if search.cursor.is_none() {
             return Ok(deleted);
         }
     }
@@ -288,7 +292,7 @@ async fn remove_from_lists(services: Services<'_>, uid: &str, list_owners: &[(St
         };
         let memberships = lookup_all(
             services.node,
-            lists.iter().map(|list_entry| pb::Query { of: Some(Of::Contains(key(list_entry))) }).collect(),
+            lists.iter().map(|list_entry| pb::Query { kind: Some(Kind::Contains(key(list_entry))) }).collect(),
         )
         .await?;
         for ((target, list), _) in lists.iter().zip(memberships).filter(|(_, response)| response.number > 0) {
@@ -366,8 +370,8 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
         }
         for rows in rows.chunks(COMMAND_BATCH_SIZE) {
             let leave = |channel| {
-                let (channel, how) = (Some(channel_ref(channel)), pb::How::Leave.into());
-                let change = pb::ConversationChange { uid: uid.to_owned(), channel, how, ..Default::default() };
+                let (channel, merge_mode) = (Some(channel_ref(channel)), pb::MergeMode::Leave.into());
+                let change = pb::ConversationChange { uid: uid.to_owned(), channel, merge_mode, ..Default::default() };
                 pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
             };
             services.node.propose(rows.iter().map(|(channel, _)| leave(channel)).collect()).await?;
@@ -380,7 +384,7 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
 async fn remove_from_global_lists(services: Services<'_>, uid: &str) -> Result<u64, NodeError> {
     let member_key =
         pb::MemberKey { list: Some(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids)), member: uid.to_owned() };
-    let is_system = lookup_all(services.node, vec![pb::Query { of: Some(Of::Contains(member_key)) }])
+    let is_system = lookup_all(services.node, vec![pb::Query { kind: Some(Kind::Contains(member_key)) }])
         .await?
         .iter()
         .any(|response| response.number > 0);
@@ -403,10 +407,19 @@ mod tests {
 
     #[test]
     fn erasure_extends_a_ban_and_then_restores_it() {
-        let row_with =
-            |banned: Option<pb::Bar>| pb::ChannelInfoRow { ban: true, banned, send_ban: true, ..Default::default() };
+        let row_with = |banned: Option<pb::RestrictionDetails>| pb::ChannelInfoRow {
+            ban: true,
+            banned,
+            send_ban: true,
+            ..Default::default()
+        };
         let banned_until = |until_ms| {
-            row_with(Some(pb::Bar { until_ms, reason: "spam".into(), by: "ann".into(), ..Default::default() }))
+            row_with(Some(pb::RestrictionDetails {
+                until_ms,
+                reason: "spam".into(),
+                by: "ann".into(),
+                ..Default::default()
+            }))
         };
         let with_erasure_ban = |info: &pb::ChannelInfoRow, now_ms| row_with(erasure_ban(info, now_ms));
         for long_ban in [row_with(None), banned_until(0), banned_until(ERASURE_BAN_MS + 1_000)] {

@@ -128,10 +128,15 @@ impl State {
         let filter = SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types);
         let after_seq = filter.lower_bound(visible_id, kind, row.read).map(|seq| seq.max(row.deleted));
         let counted = Some(row.read.max(row.deleted));
-        let head = self.head(&pb::HeadOf { channel: row.channel.clone(), uid, counted, ..pb::HeadOf::default() });
+        let head = self.head(&pb::HeadQuery {
+            channel: row.channel.clone(),
+            uid,
+            count_after_seq: counted,
+            ..pb::HeadQuery::default()
+        });
         let recent = after_seq.map(|after_seq| {
             let (count, records) = self.records(key, after_seq + 1..=u32::MAX, request.message_limit as usize, true);
-            pb::Recent { head: Some(head), count, records }
+            pb::RecentMessages { head: Some(head), count, records }
         });
         let (last_seq, last_ms) = (head.last, head.last_ms);
         (last_seq > row.deleted).then_some(pb::SyncEntry {
@@ -146,12 +151,12 @@ impl State {
     fn apply(&mut self, command: pb::Command) {
         match command.change {
             Some(Change::Conversation(change)) => self.change_conversation(change),
-            Some(Change::Offer(recorded_sync)) => {
+            Some(Change::RecordCommandSync(recorded_sync)) => {
                 let recorded_syncs = self.recorded_syncs.entry(recorded_sync.uid).or_default();
                 recorded_syncs.push(recorded_sync.channels);
                 recorded_syncs.drain(..recorded_syncs.len().saturating_sub(4));
             }
-            Some(Change::Ack(ack)) => self.acknowledge(&ack),
+            Some(Change::AckCommandSync(ack)) => self.acknowledge(&ack),
             Some(Change::Put(put)) => drop(self.table_rows.insert(row_key(put.key.unwrap_or_default()), put.value)),
             Some(Change::Delete(key)) => drop(self.table_rows.remove(&row_key(key))),
             Some(Change::Add(change)) => self.lists.entry(list_key(change.list)).or_default().extend(change.members),
@@ -163,21 +168,23 @@ impl State {
         }
     }
 
-    fn head(&self, query: &pb::HeadOf) -> pb::Head {
+    fn head(&self, query: &pb::HeadQuery) -> pb::Head {
         let Some(log) = self.logs.get(&ref_key(query.channel.clone())) else { return pb::Head::default() };
         let with_seqs = || (1_u32..).zip(log);
         let own_seq =
             with_seqs().filter(|(_, message)| message.from_uid == query.uid).map(|(seq, _)| seq).max().unwrap_or(0);
-        let floor = query.counted.unwrap_or(query.floor).max(own_seq);
+        let floor = query.count_after_seq.unwrap_or(query.after_seq).max(own_seq);
         pb::Head {
             first: 1,
             last: u32::try_from(log.len()).unwrap(),
             first_ms: log.first().map_or(0, |message| message.time_ms),
             last_ms: log.last().map_or(0, |message| message.time_ms),
-            own: own_seq,
-            gone: u32::try_from(with_seqs().filter(|(seq, message)| *seq > floor && message.is_deleted).count())
-                .unwrap(),
-            from: 0,
+            last_sent_seq: own_seq,
+            missing_count: u32::try_from(
+                with_seqs().filter(|(seq, message)| *seq > floor && message.is_deleted).count(),
+            )
+            .unwrap(),
+            newest_start_seq: 0,
         }
     }
 
@@ -210,13 +217,13 @@ impl State {
     }
 
     fn change_conversation(&mut self, change: pb::ConversationChange) {
-        let how = change.how();
+        let how = change.merge_mode();
         let key = (change.uid.clone(), ref_key(change.channel.clone()));
         let exists = self.conversations.contains_key(&key);
         match how {
-            pb::How::Leave => drop(self.conversations.remove(&key)),
-            pb::How::IfPresent if !exists => {}
-            pb::How::IfMissing
+            pb::MergeMode::Leave => drop(self.conversations.remove(&key)),
+            pb::MergeMode::IfPresent if !exists => {}
+            pb::MergeMode::IfMissing
                 if self.conversations.get(&key).is_some_and(|row| row.kinds & change.kinds == change.kinds) => {}
             _ => {
                 self.clock_ms += 1;
@@ -230,9 +237,9 @@ impl State {
                 let had_commands = row.kinds & pb::Kinds::Commands as i32 != 0;
                 row.kinds |= change.kinds;
                 row.read = row.read.max(change.read());
-                let is_joining = matches!(how, pb::How::Join | pb::How::Enter);
+                let is_joining = matches!(how, pb::MergeMode::Join | pb::MergeMode::Enter);
                 row.deleted = if is_joining { 0 } else { row.deleted.max(change.deleted()) };
-                if !(is_joining || how == pb::How::Stay) || !had_commands {
+                if !(is_joining || how == pb::MergeMode::Stay) || !had_commands {
                     row.commands = row.commands.max(change.commands());
                 }
                 row.updated_at_ms = now;
@@ -240,7 +247,7 @@ impl State {
         }
     }
 
-    fn acknowledge(&mut self, ack: &pb::Ack) {
+    fn acknowledge(&mut self, ack: &pb::AckCommandSync) {
         let Some(recorded_syncs) =
             self.recorded_syncs.get_mut(&ack.uid).filter(|recorded_syncs| !recorded_syncs.is_empty())
         else {
@@ -267,32 +274,34 @@ impl State {
 
 #[tonic::async_trait]
 impl Node for FakeCluster {
-    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, NodeError> {
+    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, NodeError> {
         assert!(queries.len() <= 4096, "the cluster refuses more");
         let state = self.state.lock();
-        let response = |query: pb::Query| match query.of {
-            Some(pb::query::Of::LastSeq(channel)) => {
+        let response = |query: pb::Query| match query.kind {
+            Some(pb::query::Kind::LastSeq(channel)) => {
                 let last = state.logs.get(&ref_key(Some(channel))).map_or(0, Vec::len);
-                pb::Answer { number: u64::try_from(last).unwrap(), ..pb::Answer::default() }
+                pb::QueryResult { number: u64::try_from(last).unwrap(), ..pb::QueryResult::default() }
             }
-            Some(pb::query::Of::Head(head)) => pb::Answer { head: Some(state.head(&head)), ..pb::Answer::default() },
-            Some(pb::query::Of::Conversation(key)) => pb::Answer {
+            Some(pb::query::Kind::Head(head)) => {
+                pb::QueryResult { head: Some(state.head(&head)), ..pb::QueryResult::default() }
+            }
+            Some(pb::query::Kind::Conversation(key)) => pb::QueryResult {
                 conversation: state.conversations.get(&(key.uid, ref_key(key.channel))).cloned(),
-                ..pb::Answer::default()
+                ..pb::QueryResult::default()
             },
-            Some(pb::query::Of::Contains(key)) => {
+            Some(pb::query::Kind::Contains(key)) => {
                 let is_member =
                     state.lists.get(&list_key(key.list)).is_some_and(|members| members.contains(&key.member));
-                pb::Answer { number: is_member.into(), ..pb::Answer::default() }
+                pb::QueryResult { number: is_member.into(), ..pb::QueryResult::default() }
             }
-            Some(pb::query::Of::Count(key)) => {
+            Some(pb::query::Kind::Count(key)) => {
                 let members = state.lists.get(&list_key(Some(key))).map_or(0, BTreeSet::len);
-                pb::Answer { number: u64::try_from(members).unwrap(), ..pb::Answer::default() }
+                pb::QueryResult { number: u64::try_from(members).unwrap(), ..pb::QueryResult::default() }
             }
-            Some(pb::query::Of::Row(key)) => {
-                pb::Answer { value: state.table_rows.get(&row_key(key)).cloned(), ..pb::Answer::default() }
+            Some(pb::query::Kind::Row(key)) => {
+                pb::QueryResult { value: state.table_rows.get(&row_key(key)).cloned(), ..pb::QueryResult::default() }
             }
-            _ => pb::Answer::default(),
+            _ => pb::QueryResult::default(),
         };
         Ok(queries.into_iter().map(response).collect())
     }
@@ -365,13 +374,17 @@ impl Node for FakeCluster {
         Ok(pb::ConversationSyncReply { entries, next })
     }
 
-    async fn recent_messages(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, NodeError> {
+    async fn recent_messages(
+        &self,
+        channels: Vec<pb::HeadQuery>,
+        limit: u32,
+    ) -> Result<Vec<pb::RecentMessages>, NodeError> {
         let state = self.state.lock();
-        let recent = |channel: pb::HeadOf| {
+        let recent = |channel: pb::HeadQuery| {
             let head = state.head(&channel);
             let (count, records) =
-                state.records(&ref_key(channel.channel), channel.floor + 1..=u32::MAX, limit as usize, true);
-            pb::Recent { head: Some(head), count, records }
+                state.records(&ref_key(channel.channel), channel.after_seq + 1..=u32::MAX, limit as usize, true);
+            pb::RecentMessages { head: Some(head), count, records }
         };
         let page_size = if self.page_size == 0 { channels.len() } else { self.page_size };
         Ok(channels.into_iter().take(page_size).map(recent).collect())

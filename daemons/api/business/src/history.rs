@@ -231,7 +231,7 @@ fn resolve_query_channel(
 }
 
 async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeError> {
-    let query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
+    let query = pb::Query { kind: Some(pb::query::Kind::LastSeq(channel_ref(channel))) };
     let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
     match response.error {
         Some(error) => Err(CallError::from(error).into()),

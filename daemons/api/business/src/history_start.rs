@@ -42,10 +42,10 @@ pub fn marker_command(uid: &str) -> pb::Command {
 }
 
 fn row_query(key: pb::RowKey) -> pb::Query {
-    pb::Query { of: Some(pb::query::Of::Row(key)) }
+    pb::Query { kind: Some(pb::query::Kind::Row(key)) }
 }
 
-fn stored_seq(response: pb::Answer) -> u32 {
+fn stored_seq(response: pb::QueryResult) -> u32 {
     let seq = |value: Vec<u8>| decode_seq(&value).ok_or_report(Damaged::Row, "start of a history");
     response.value.and_then(seq).unwrap_or(0)
 }
@@ -154,11 +154,11 @@ mod tests {
             cluster.store_message(&person_channel, "ben");
             for uid in ["kim", "ben"] {
                 // The channel worker changes conversations in this way.
-                let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::IfMissing.into());
+                let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::IfMissing.into());
                 cluster.change_conversation(
                     uid,
                     &person_channel,
-                    pb::ConversationChange { kinds, how, read: Some(read_seq), ..Default::default() },
+                    pb::ConversationChange { kinds, merge_mode, read: Some(read_seq), ..Default::default() },
                 );
             }
         };
@@ -166,7 +166,7 @@ mod tests {
         cluster.change_conversation(
             "kim",
             &person_channel,
-            pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() },
+            pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..Default::default() },
         );
         cluster.propose(vec![hide_command("kim", &person_channel, 3).unwrap(), marker_command("kim")]).await.unwrap();
         assert_eq!(read_all_ways(&cluster, "kim", "ben").await, [const { Vec::<u64>::new() }; 6]);

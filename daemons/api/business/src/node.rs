@@ -76,7 +76,7 @@ impl NodeError {
 #[tonic::async_trait]
 pub trait Node: Send + Sync + 'static {
     /// Point reads. The responses are in the order of the queries.
-    async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError>;
+    async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::QueryResult>, NodeError>;
     /// Messages of a channel.
     async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
     /// Finds single messages of a channel by sequence, id or client number.
@@ -105,9 +105,9 @@ pub trait Node: Send + Sync + 'static {
     /// only the first channels, but at least one.
     async fn recent_messages(
         &self,
-        channels: Vec<cluster::HeadOf>,
+        channels: Vec<cluster::HeadQuery>,
         limit: u32,
-    ) -> Result<Vec<cluster::Recent>, NodeError>;
+    ) -> Result<Vec<cluster::RecentMessages>, NodeError>;
     /// Changes data that no worker owns: positions in conversations, sync records of offline commands and their
     /// acknowledgement. These changes are idempotent.
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
@@ -187,7 +187,7 @@ impl std::fmt::Debug for LiveNode {
 
 #[tonic::async_trait]
 impl Node for LiveNode {
-    async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError> {
+    async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::QueryResult>, NodeError> {
         with_retries(&self.owners, || self.cluster_client.lookup(queries.clone())).await
     }
 
@@ -229,9 +229,9 @@ impl Node for LiveNode {
 
     async fn recent_messages(
         &self,
-        channels: Vec<cluster::HeadOf>,
+        channels: Vec<cluster::HeadQuery>,
         limit: u32,
-    ) -> Result<Vec<cluster::Recent>, NodeError> {
+    ) -> Result<Vec<cluster::RecentMessages>, NodeError> {
         Ok(self.cluster_client.recent_messages(channels, limit).await?)
     }
 
@@ -318,7 +318,7 @@ impl Node for LiveNode {
 
     async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError> {
         if self.cluster_client.feature_level() < LEVEL_CONVERSATIONS {
-            return Ok(vec![cluster::Events::default(); request.of.len()]);
+            return Ok(vec![cluster::Events::default(); request.streams.len()]);
         }
         Ok(self.cluster_client.stream_events_with_limits(request).await?)
     }

@@ -68,7 +68,8 @@ async fn sync_inner(
     let (messages, positions) =
         read_commands(node, pending, limit).await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     if !positions.is_empty() {
-        let record_sync = Change::Offer(pb::Offer { uid: request.uid.clone(), channels: positions });
+        let record_sync =
+            Change::RecordCommandSync(pb::RecordCommandSync { uid: request.uid.clone(), channels: positions });
         match propose(node, request.uid, record_sync).await {
             // Return the commands anyway. Without a sync record, the next request returns them again.
             Err(NodeError::DiskFull) => tracing::debug!("a sync of commands was not recorded"),
@@ -91,7 +92,7 @@ pub async fn acknowledge(node: &dyn Node, request: CommandSyncAck) -> Result<Sta
         return Ok(Status::OK);
     }
     let seq = u32::try_from(request.last_message_seq).unwrap_or(u32::MAX);
-    let ack = Change::Ack(pb::Ack { uid: request.uid.clone(), seq });
+    let ack = Change::AckCommandSync(pb::AckCommandSync { uid: request.uid.clone(), seq });
     propose(node, request.uid, ack).await.map_err(|err| internal_error("消息同步回执失败！", &err))?;
     Ok(Status::OK)
 }

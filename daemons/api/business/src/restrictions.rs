@@ -41,7 +41,7 @@ pub struct ActiveRestriction {
     pub id: String,
     pub channel_type: u32,
     pub kind: RestrictionKind,
-    pub restriction: pb::Bar,
+    pub restriction: pb::RestrictionDetails,
 }
 
 /// `POST /user/ban`, `POST /user/mute`. `operator`: name of an operator; empty: a backend.
@@ -88,7 +88,12 @@ pub fn check_uid(uid: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// A message for the caller that says which value is invalid.
-pub fn new_restriction(seconds: Option<u64>, reason: &str, operator: &str, now_ms: i64) -> Result<pb::Bar, String> {
+pub fn new_restriction(
+    seconds: Option<u64>,
+    reason: &str,
+    operator: &str,
+    now_ms: i64,
+) -> Result<pb::RestrictionDetails, String> {
     let until_ms = match seconds {
         None => 0,
         Some(0) => return Err("seconds is 0: leave it out for one that ends when it is lifted".to_owned()),
@@ -101,7 +106,13 @@ pub fn new_restriction(seconds: Option<u64>, reason: &str, operator: &str, now_m
     if reason.chars().count() > REASON_CHARS_MAX {
         return Err(format!("reason has at most {REASON_CHARS_MAX} signs"));
     }
-    Ok(pb::Bar { until_ms, since_ms: now_ms, reason: reason.to_owned(), by: operator.to_owned(), own_until_ms: 0 })
+    Ok(pb::RestrictionDetails {
+        until_ms,
+        since_ms: now_ms,
+        reason: reason.to_owned(),
+        by: operator.to_owned(),
+        own_until_ms: 0,
+    })
 }
 
 /// Stores a ban or mute; `None` lifts it. A new ban also disconnects the user.
@@ -110,7 +121,7 @@ pub async fn set(
     monitor: &dyn Monitor,
     kind: RestrictionKind,
     uid: &str,
-    restriction: Option<pb::Bar>,
+    restriction: Option<pb::RestrictionDetails>,
 ) -> Result<(), NodeError> {
     let disconnects = kind == RestrictionKind::Ban && restriction.is_some();
     store(node, kind, user_target(uid), restriction).await?;
@@ -131,7 +142,7 @@ pub async fn store(
     node: &dyn Node,
     kind: RestrictionKind,
     target: ChannelTarget<'_>,
-    restriction: Option<pb::Bar>,
+    restriction: Option<pb::RestrictionDetails>,
 ) -> Result<(), NodeError> {
     let _guard = lock_row(target.id()).await;
     let stored = target.read_info(node).await?;
@@ -195,10 +206,10 @@ pub async fn list(
     limit: u32,
     channel_type: Option<u32>,
 ) -> Result<RestrictionPage, NodeError> {
-    let page = Some(pb::AgePage { beside: cursor, newer: false });
+    let page = Some(pb::AgePage { cursor, newer: false });
     let reply = monitor
         .newest_rows(pb::NewestRequest {
-            table: pb::Table::Barred.into(),
+            table: pb::Table::Restricted.into(),
             page,
             limit,
             sub: channel_type,
@@ -207,7 +218,7 @@ pub async fn list(
         .await?;
     let now_ms = unix_ms();
     let entries = reply.rows.into_iter().flat_map(|row| decode_row(row, now_ms)).collect();
-    Ok(RestrictionPage { entries, total: reply.total, next: reply.more.then_some(reply.beside) })
+    Ok(RestrictionPage { entries, total: reply.total, next: reply.more.then_some(reply.next_cursor) })
 }
 
 fn decode_row(row: pb::PutRow, now_ms: i64) -> Vec<ActiveRestriction> {
@@ -216,11 +227,12 @@ fn decode_row(row: pb::PutRow, now_ms: i64) -> Vec<ActiveRestriction> {
     let info = info.unwrap_or_default().without_expired(now_ms);
     let since_ms = info.updated_at_ms;
     // Bans that a backend has set through the original's routes have neither a reason nor an end.
-    let to_entry = |kind, restriction: Option<pb::Bar>| ActiveRestriction {
+    let to_entry = |kind, restriction: Option<pb::RestrictionDetails>| ActiveRestriction {
         id: key.id.clone(),
         channel_type: key.sub,
         kind,
-        restriction: restriction.unwrap_or_else(|| pb::Bar { since_ms, ..pb::Bar::default() }),
+        restriction: restriction
+            .unwrap_or_else(|| pb::RestrictionDetails { since_ms, ..pb::RestrictionDetails::default() }),
     };
     let is_person = key.sub == u32::from(ChannelType::PERSON.0);
     let ban = info.ban.then(|| to_entry(RestrictionKind::Ban, info.banned));
@@ -254,7 +266,8 @@ mod tests {
 
     #[test]
     fn row_decodes_to_unexpired_restrictions() {
-        let muted = Some(pb::Bar { until_ms: 10, reason: "spam".into(), ..pb::Bar::default() });
+        let muted =
+            Some(pb::RestrictionDetails { until_ms: 10, reason: "spam".into(), ..pb::RestrictionDetails::default() });
         let info = pb::ChannelInfoRow { ban: true, send_ban: true, muted, updated_at_ms: 3, ..Default::default() };
         let row = |channel_type| pb::PutRow {
             key: Some(pb::RowKey { id: "ann".into(), sub: channel_type, table: 0 }),

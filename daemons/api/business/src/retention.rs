@@ -151,7 +151,7 @@ pub async fn get_limits(
     channel_type: u8,
 ) -> Result<ChannelRetentionInfo, ApiError> {
     let channel = resolve_channel(node, ids, channel_type)?;
-    let query = pb::Query { of: Some(pb::query::Of::Row(row_key(&channel))) };
+    let query = pb::Query { kind: Some(pb::query::Kind::Row(row_key(&channel))) };
     let to_api_error = |err: NodeError| internal_error(READ_FAILED, &err);
     let response = node.lookup(vec![query]).await.map_err(to_api_error)?.pop().unwrap_or_default();
     if let Some(error) = response.error {

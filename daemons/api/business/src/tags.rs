@@ -57,7 +57,7 @@ pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey
         key: encode_key(&channel),
         channel_id: channel.id.to_string(),
         channel_type: channel.kind.0,
-        created_at: rfc3339(tag.made_at_ms),
+        created_at: rfc3339(tag.created_at_ms),
         last_get_time: rfc3339(tag.used_at_ms),
         node_version: 0,
         get_count: tag.uses,
@@ -73,7 +73,7 @@ pub async fn list(
 ) -> Result<Vec<TagListEntry>, ApiError> {
     let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
     let mut tags = monitor.tags(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
-    tags.sort_by_key(|tag| Reverse(tag.made_at_ms));
+    tags.sort_by_key(|tag| Reverse(tag.created_at_ms));
     let expire_ms = millis_i64(config.monitoring.tag_expire);
     let to_entry = |tag: pb::Tag| {
         let channel = to_channel_key(tag.channel.as_ref()?);
@@ -81,7 +81,7 @@ pub async fn list(
             key: encode_key(&channel),
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,
-            created_at: format_minute(tag.made_at_ms),
+            created_at: format_minute(tag.created_at_ms),
             expire_at: format_minute(tag.used_at_ms.saturating_add(expire_ms)),
             last_get_at: format_minute(tag.used_at_ms),
             node_version: 0,

@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::{How, Kinds, List};
+use wk_proto::cluster::v1::{Kinds, List, MergeMode};
 use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{Recipients, recipients, strip_cmd_suffix};
 use wk_types::{ChannelType, SYSTEM_UID};
@@ -153,7 +153,7 @@ impl ImportRun {
             let change = pb::ConversationChange {
                 channel: Some(channel.clone()),
                 kinds,
-                how: How::IfMissing.into(),
+                merge_mode: MergeMode::IfMissing.into(),
                 ..Default::default()
             };
             conversation_command(uid, change)

@@ -90,16 +90,16 @@ pub(super) fn to_events_change(
         return None;
     }
     let last_seq = keys.iter().map(|key| key.seq).max().unwrap_or(0);
-    let stream_ref = pb::EventsOf { channel: Some(channel.clone()), client_msg_no: old.client_msg_no.clone() };
+    let stream_ref = pb::StreamRef { channel: Some(channel.clone()), client_msg_no: old.client_msg_no.clone() };
     let events = pb::Events {
         revision: revision + 1,
         writer: IMPORT_WRITER_ID,
         last_seq,
         keys,
-        absorbed: Vec::new(),
+        last_applied: Vec::new(),
         omitted: false,
     };
-    Some(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() })
+    Some(pb::EventsChange { stream: Some(stream_ref), events: Some(events), pieces: Vec::new() })
 }
 
 fn to_event_key(old: &responses::EventState) -> pb::EventKey {

@@ -7,7 +7,7 @@ use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::api::v1::ImportPhase;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::{How, Kinds};
+use wk_proto::cluster::v1::{Kinds, MergeMode};
 use wk_telemetry::OkOrReport as _;
 use wk_types::NodeId;
 use wk_types::channel::strip_cmd_suffix;
@@ -182,10 +182,16 @@ impl ImportRun {
         // conversation for it.
         let chats = keys.into_iter().zip(seqs).zip(kinds).filter(|(_, kinds)| kinds & Kinds::Chat as i32 != 0);
         let commands = chats.map(|((pb::ConversationKey { uid, channel }, seq), _)| {
-            let (deleted, mode) = (Some(seq), How::IfPresent.into());
+            let (deleted, mode) = (Some(seq), MergeMode::IfPresent.into());
             conversation_command(
                 &uid,
-                pb::ConversationChange { channel, kinds: Kinds::Chat.into(), deleted, how: mode, ..Default::default() },
+                pb::ConversationChange {
+                    channel,
+                    kinds: Kinds::Chat.into(),
+                    deleted,
+                    merge_mode: mode,
+                    ..Default::default()
+                },
             )
         });
         self.target.write(&commands.collect::<Vec<_>>()).await?;

@@ -372,7 +372,7 @@ impl Import for ImportService {
         Ok(Response::new(pb::StartImportReply { refused: None, state: Some(progress.state()) }))
     }
 
-    async fn look(&self, _: Request<pb::LookImportRequest>) -> Result<Response<pb::ImportState>, Status> {
+    async fn look(&self, _: Request<pb::ImportStatusRequest>) -> Result<Response<pb::ImportState>, Status> {
         let progress = self.0.current.lock().progress.clone();
         Ok(Response::new(progress.state()))
     }

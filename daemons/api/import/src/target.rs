@@ -113,20 +113,20 @@ impl Target {
 
     /// Reads rows, in the order of `keys`.
     pub(super) async fn read_rows(&self, keys: Vec<pb::RowKey>) -> Result<Vec<Option<Vec<u8>>>, TargetError> {
-        let queries = keys.into_iter().map(pb::query::Of::Row).collect();
+        let queries = keys.into_iter().map(pb::query::Kind::Row).collect();
         Ok(self.lookup(queries).await?.into_iter().map(|response| response.value).collect())
     }
 
     /// Reads the kinds (chat, commands) of these conversations ([`pb::Kinds`]), in the same order; 0: the conversation
     /// does not exist.
     pub(super) async fn conversation_kinds(&self, keys: &[pb::ConversationKey]) -> Result<Vec<i32>, TargetError> {
-        let responses = self.lookup(keys.iter().cloned().map(pb::query::Of::Conversation).collect()).await?;
+        let responses = self.lookup(keys.iter().cloned().map(pb::query::Kind::Conversation).collect()).await?;
         Ok(responses.into_iter().map(|response| response.conversation.map_or(0, |row| row.kinds)).collect())
     }
 
     /// Reads the ends of channels, in the order of `channels`.
     pub(super) async fn channel_heads(&self, channels: Vec<pb::ChannelRef>) -> Result<Vec<ChannelHead>, TargetError> {
-        let responses = self.lookup(channels.into_iter().map(pb::query::Of::LastSeq).collect()).await?;
+        let responses = self.lookup(channels.into_iter().map(pb::query::Kind::LastSeq).collect()).await?;
         Ok(responses
             .into_iter()
             .map(|response| ChannelHead {
@@ -137,10 +137,10 @@ impl Target {
             .collect())
     }
 
-    async fn lookup(&self, queries: Vec<pb::query::Of>) -> Result<Vec<pb::Answer>, TargetError> {
+    async fn lookup(&self, queries: Vec<pb::query::Kind>) -> Result<Vec<pb::QueryResult>, TargetError> {
         let mut responses = Vec::with_capacity(queries.len());
         for chunk in queries.chunks(QUERIES_PER_LOOKUP) {
-            let chunk: Vec<pb::Query> = chunk.iter().map(|query| pb::Query { of: Some(query.clone()) }).collect();
+            let chunk: Vec<pb::Query> = chunk.iter().map(|query| pb::Query { kind: Some(query.clone()) }).collect();
             let call = || async {
                 let responses = self.cluster.lookup(chunk.clone()).await?;
                 match responses.iter().find_map(|response| response.error.clone()) {
@@ -208,14 +208,15 @@ impl Target {
     }
 
     /// Reads the stored events of streams, in the same order.
-    pub(super) async fn read_events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, TargetError> {
+    pub(super) async fn read_events(&self, streams: Vec<pb::StreamRef>) -> Result<Vec<pb::Events>, TargetError> {
         self.with_retries(|| self.cluster.stream_events(streams.clone())).await
     }
 
     /// Counts the members of channels, in the same order. Numbers above 1,000 are not exact.
     pub(super) async fn member_counts(&self, channels: Vec<pb::ChannelRef>) -> Result<Vec<u64>, TargetError> {
-        let list =
-            |channel| pb::query::Of::Count(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) });
+        let list = |channel| {
+            pb::query::Kind::Count(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) })
+        };
         Ok(self
             .lookup(channels.into_iter().map(list).collect())
             .await?

@@ -164,7 +164,7 @@ impl ImportRun {
         };
         let channel =
             pb::ChannelRef { id: strip_cmd_suffix(&id).to_owned(), r#type: source_channel.channel_type.into() };
-        let stream_ref = |message: &&Message| pb::EventsOf {
+        let stream_ref = |message: &&Message| pb::StreamRef {
             channel: Some(channel.clone()),
             client_msg_no: message.client_msg_no.clone(),
         };

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::{How, Kinds, List};
+use wk_proto::cluster::v1::{Kinds, List, MergeMode};
 use wk_proto::{Binding, search_plugin};
 use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{person_channel_id, split_person_id, strip_cmd_suffix};
@@ -208,7 +208,7 @@ impl ImportRun {
             let change = pb::ConversationChange {
                 channel: row.channel,
                 kinds: Kinds::Chat.into(),
-                how: How::Leave.into(),
+                merge_mode: MergeMode::Leave.into(),
                 ..Default::default()
             };
             conversation_command(uid, change)
@@ -424,7 +424,8 @@ fn read_position_command(uid: &str, row: &Conversation) -> Option<pb::Command> {
         r#type: row.channel_type.into(),
     };
     let seq = Some(u32::try_from(row.readed_to_msg_seq).unwrap_or(u32::MAX));
-    let change = pb::ConversationChange { channel: Some(channel), how: How::Change.into(), ..Default::default() };
+    let change =
+        pb::ConversationChange { channel: Some(channel), merge_mode: MergeMode::Change.into(), ..Default::default() };
     Some(conversation_command(
         uid,
         match row.r#type {

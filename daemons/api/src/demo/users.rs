@@ -94,7 +94,7 @@ pub(super) async fn remove(node: &dyn Node, session_id: &str) -> Result<(), Node
             let change = pb::ConversationChange {
                 uid: uid.clone(),
                 channel: Some(channel_ref(&channel)),
-                how: pb::How::Leave.into(),
+                merge_mode: pb::MergeMode::Leave.into(),
                 ..pb::ConversationChange::default()
             };
             pb::Command { routing_id: uid, change: Some(Change::Conversation(change)) }

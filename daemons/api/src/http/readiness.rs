@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn follower_readiness_needs_local_gateway_and_remote_workers() {
-        use wk_proto::cluster::v1::{ClusterTable, Homes};
+        use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
         let row = |name: &str, state: pb::State| pb::Instance {
             name: name.into(),
             incarnation: 7,
@@ -272,7 +272,7 @@ mod tests {
             };
             let workers = ["worker.channel", "worker.push", "worker.user"];
             let slots = |daemon: &str| pb::PoolSlots { daemon: daemon.into(), slots: vec![0], ..Default::default() };
-            let homes = |daemon: &str| Homes { daemon: daemon.into(), nodes: vec![1], ..Default::default() };
+            let homes = |daemon: &str| PoolHomes { daemon: daemon.into(), nodes: vec![1], ..Default::default() };
             let pools = workers.into_iter().chain(["api"]).map(homes).collect();
             let serving = pb::Table {
                 pools: workers.map(slots).to_vec(),

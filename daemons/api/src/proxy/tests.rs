@@ -25,7 +25,7 @@ use wk_business::client_info::PeerAddr;
 use wk_business::metrics::ApiMetrics;
 use wk_config::Secret;
 use wk_lifecycle::ServingLease;
-use wk_proto::cluster::v1::{ClusterTable, Homes};
+use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1 as pb;
 use wk_rpc::{NodeTableWatch, ServeOptions, Table};
 use wk_telemetry::Metrics;
@@ -194,7 +194,7 @@ impl Follower {
         };
         let local = pb::Table { epoch: 1, node_id: 1001, ..Default::default() };
         let previous = self.table_tx.borrow().clone();
-        let homes = |node: &ServingNode| Homes { daemon: "api".into(), nodes: vec![node.id], ..Default::default() };
+        let homes = |node: &ServingNode| PoolHomes { daemon: "api".into(), nodes: vec![node.id], ..Default::default() };
         let cluster = ClusterTable {
             pools: serving_node.map(homes).into_iter().collect(),
             epoch: previous.epoch + 1,

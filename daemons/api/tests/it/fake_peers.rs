@@ -190,7 +190,7 @@ impl FakePeers {
         use cluster::request::Op;
         let result = match request.op.unwrap() {
             Op::Lookup(lookup) => OpResult::Lookup(cluster::LookupReply {
-                answers: lookup.queries.iter().map(|q| self.lookup(q)).collect(),
+                results: lookup.queries.iter().map(|q| self.lookup(q)).collect(),
             }),
             Op::Read(read) => OpResult::Read(self.read(&read)),
             Op::AllocIds(alloc) => {
@@ -235,9 +235,9 @@ impl FakePeers {
         cluster::Reply { id: request.id, result: Some(result), ..cluster::Reply::default() }
     }
 
-    fn lookup(&self, query: &cluster::Query) -> cluster::Answer {
-        let number = match query.of.as_ref().unwrap() {
-            cluster::query::Of::LastSeq(channel) => self
+    fn lookup(&self, query: &cluster::Query) -> cluster::QueryResult {
+        let number = match query.kind.as_ref().unwrap() {
+            cluster::query::Kind::LastSeq(channel) => self
                 .state
                 .message_log
                 .lock()
@@ -246,7 +246,7 @@ impl FakePeers {
                 .count() as u64,
             _ => 0,
         };
-        cluster::Answer { number, ..Default::default() }
+        cluster::QueryResult { number, ..Default::default() }
     }
 
     fn read(&self, read: &cluster::ReadRequest) -> cluster::ReadReply {
@@ -426,7 +426,7 @@ impl ChannelAdmin for FakePeers {
     }
 
     async fn events(&self, request: Request<cluster::EventsRequest>) -> Result<Response<cluster::EventsReply>, Status> {
-        let empty = request.get_ref().of.iter().map(|_| cluster::Events::default());
+        let empty = request.get_ref().streams.iter().map(|_| cluster::Events::default());
         Ok(Response::new(cluster::EventsReply { events: empty.collect() }))
     }
 }

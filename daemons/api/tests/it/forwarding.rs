@@ -12,7 +12,7 @@ use wk_api::listen;
 use wk_api::proxy::{Port, Proxy};
 use wk_business::metrics::ApiMetrics;
 use wk_config::Secret;
-use wk_proto::cluster::v1::{ClusterTable, Homes};
+use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1 as node;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_telemetry::Metrics;
@@ -68,7 +68,7 @@ impl Follower {
     fn follow(&self, serving_node: &ApiProcess, node_id: u32) {
         let previous = Arc::clone(&self.table_tx.borrow());
         let serving = serving_node.table(node_id);
-        let pools = vec![Homes { daemon: "api".into(), nodes: vec![serving.node_id], ..Default::default() }];
+        let pools = vec![PoolHomes { daemon: "api".into(), nodes: vec![serving.node_id], ..Default::default() }];
         let cluster = ClusterTable { epoch: previous.epoch + 1, nodes: vec![serving], pools, ..Default::default() };
         let local = node::Table { epoch: 1, node_id: 1001, ..Default::default() };
         self.table_tx.send_replace(Arc::new(Table::merged(local, cluster, &previous)));

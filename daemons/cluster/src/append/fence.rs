@@ -43,8 +43,8 @@ impl Fences {
 }
 
 fn is_same_incarnation(owner: &Owner, current: &Owner) -> bool {
-    (owner.slot, owner.born, owner.generation, owner.incarnation)
-        == (current.slot, current.born, current.generation, current.incarnation)
+    (owner.slot, owner.first_epoch, owner.generation, owner.incarnation)
+        == (current.slot, current.first_epoch, current.generation, current.incarnation)
 }
 
 /// Compares two owners. A *slot* is a position in the pool of workers. In the same slot, the process that started later
@@ -52,7 +52,7 @@ fn is_same_incarnation(owner: &Owner, current: &Owner) -> bool {
 /// epoch a bucket belongs to only one slot.
 fn is_newer(owner: &Owner, current: &Owner) -> bool {
     if owner.slot == current.slot {
-        (owner.born, owner.generation) > (current.born, current.generation)
+        (owner.first_epoch, owner.generation) > (current.first_epoch, current.generation)
     } else {
         owner.epoch > current.epoch
     }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     fn owner(slot: u32, generation: u64, epoch: u64) -> Owner {
-        Owner { slot, generation, epoch, born: 5, incarnation: u64::from(slot) << 32 | generation }
+        Owner { slot, generation, epoch, first_epoch: 5, incarnation: u64::from(slot) << 32 | generation }
     }
 
     #[test]
@@ -109,7 +109,7 @@ mod tests {
         let fences = Fences::default();
         let bucket = Bucket::for_key("g");
         assert!(fences.try_claim(bucket, &owner(0, 7, 5)));
-        let next = Owner { born: 6, ..owner(0, 1, 6) };
+        let next = Owner { first_epoch: 6, ..owner(0, 1, 6) };
         assert!(fences.try_claim(bucket, &next), "first process under the new supervisor");
         assert!(!fences.try_claim(bucket, &owner(0, 7, 6)), "the old process, which has seen the new epoch");
         let impostor = Owner { incarnation: 99, ..next };

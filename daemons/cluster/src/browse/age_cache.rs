@@ -234,12 +234,12 @@ impl AgeCache {
             pb::Table::User => ListKind::Users,
             pb::Table::Device => ListKind::Devices,
             pb::Table::ChannelInfo => ListKind::ChannelSettings,
-            pb::Table::Barred => ListKind::Restricted,
+            pb::Table::Restricted => ListKind::Restricted,
             _ => return Err(Refusal::rejected("rows of this table have no age")),
         };
         let table = keys::table_of_list(list_kind);
         let KeyPage { keys: page_keys, mut sort_keys, total, has_more } = self.select_page(db, list_kind, request)?;
-        let beside = sort_keys.last().copied().unwrap_or(0);
+        let next_cursor = sort_keys.last().copied().unwrap_or(0);
         sort_keys.retain(|_| db.has_scope());
         let to_row_key =
             |(id, sub_id): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() };
@@ -259,7 +259,7 @@ impl AgeCache {
             rows.reverse();
             sort_keys.reverse();
         }
-        Ok(pb::NewestReply { rows, more: has_more, total, beside, sort_keys })
+        Ok(pb::NewestReply { rows, more: has_more, total, next_cursor, sort_keys })
     }
 
     /// Passes the cached channels with messages, and those with settings, to `read_lists`.
@@ -305,7 +305,7 @@ impl AgeCache {
             {
                 total += 1;
                 let distance = |sort_key: i64| if page.newer { sort_key } else { sort_key.saturating_neg() };
-                if page.beside != 0 && distance(entry.sort_key) <= distance(page.beside) {
+                if page.cursor != 0 && distance(entry.sort_key) <= distance(page.cursor) {
                     continue;
                 }
                 let candidate = (distance(entry.sort_key), bucket, index);
@@ -420,12 +420,12 @@ mod tests {
                 if !has_more {
                     break;
                 }
-                page.beside = sort_key(&pages[pages.len() - 1][6]);
+                page.cursor = sort_key(&pages[pages.len() - 1][6]);
             }
             let all = pages.concat();
             assert!(all.len() as u64 == count && all.is_sorted_by(|a, b| sort_key(a) > sort_key(b)), "{all:?}");
             if let Some(third) = pages.get(2) {
-                let previous_page = fetch_page(sub_id, pb::AgePage { beside: sort_key(&third[0]), newer: true });
+                let previous_page = fetch_page(sub_id, pb::AgePage { cursor: sort_key(&third[0]), newer: true });
                 assert_eq!((previous_page.0, previous_page.1), (pages[1].clone(), true));
             }
         }
@@ -442,7 +442,8 @@ mod tests {
     fn lists_active_restrictions_once_newest_first() {
         let (_folder, db) = db();
         let (mut batch, now_ms) = (Batch::new(), unix_ms());
-        let restriction = |since_ms, until_ms| Some(pb::Bar { since_ms, until_ms, ..Default::default() });
+        let restriction =
+            |since_ms, until_ms| Some(pb::RestrictionDetails { since_ms, until_ms, ..Default::default() });
         for n in 0..2_000 {
             put_channel_info(
                 &mut batch,
@@ -481,18 +482,18 @@ mod tests {
         let age_cache = AgeCache::default();
         let fetch_page = |request| {
             let reply = age_cache
-                .list_newest(&db, &pb::NewestRequest { table: pb::Table::Barred.into(), limit: 2, ..request })
+                .list_newest(&db, &pb::NewestRequest { table: pb::Table::Restricted.into(), limit: 2, ..request })
                 .unwrap();
             let ids: Vec<String> = reply.rows.into_iter().map(|row| row.key.unwrap().id).collect();
-            (ids.join(" "), reply.more, reply.total, reply.beside)
+            (ids.join(" "), reply.more, reply.total, reply.next_cursor)
         };
         let (ids, has_more, total, cursor) = fetch_page(pb::NewestRequest::default());
         assert_eq!((ids.as_str(), has_more, total), ("both day", true, 3));
-        let page = Some(pb::AgePage { beside: cursor, newer: false });
+        let page = Some(pb::AgePage { cursor, newer: false });
         let (ids, has_more, ..) = fetch_page(pb::NewestRequest { page, ..Default::default() });
         assert_eq!((ids.as_str(), has_more), ("first", false));
         assert_eq!(fetch_page(pb::NewestRequest { sub: Some(1), ..Default::default() }).0, "both first");
-        let key = pb::RowKey { table: pb::Table::Barred.into(), id: "both".into(), sub: 1 };
+        let key = pb::RowKey { table: pb::Table::Restricted.into(), id: "both".into(), sub: 1 };
         assert!(keys::row(&key).is_err(), "this table cannot be written");
     }
 
@@ -537,7 +538,7 @@ mod tests {
         assert_eq!(fetch_page(pb::NewestRequest::default()), ("new g4998 g4997".into(), true, 5_000));
         let banned = pb::NewestRequest { ban: true, ..Default::default() };
         assert_eq!(fetch_page(banned), ("g4000 g3000 g2000".into(), true, 6));
-        let page = Some(pb::AgePage { beside: list_sort_key(2_001, "g2000", 2), newer: false });
+        let page = Some(pb::AgePage { cursor: list_sort_key(2_001, "g2000", 2), newer: false });
         assert_eq!(fetch_page(pb::NewestRequest { page, ..banned }), ("g1000 g77 g0".into(), false, 6));
         assert_eq!(fetch_page(pb::NewestRequest { sub: Some(3), ..Default::default() }), ("new".into(), false, 1));
     }

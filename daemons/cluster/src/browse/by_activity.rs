@@ -37,7 +37,7 @@ pub fn list_by_activity(
     request: &pb::ChannelsRequest,
 ) -> Result<pb::ChannelsReply, Refusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
-    let buckets = BucketRange::new(bucket, request.through)?;
+    let buckets = BucketRange::new(bucket, request.last_bucket)?;
     if request.prefix.is_empty() {
         return age_cache
             .with_channel_lists(db, LIST_PAGE_TIMEOUT, |lists| list_all(db, lists, request, &buckets, limit))?;
@@ -111,7 +111,7 @@ impl PageBuilder {
             .into_keys()
             .map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type })
             .collect();
-        pb::ChannelsReply { channels, next, sorted: true, partial: false, total: None, of_demo: demo_count, sort_keys }
+        pb::ChannelsReply { channels, next, sorted: true, partial: false, total: None, demo_count, sort_keys }
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) fn merge(request: &pb::ChannelsRequest, replies: Vec<pb::ChannelsRepl
     };
     let Page { entries, end } = Page::merge(replies.iter().map(to_page), request.limit);
     let page = PageBuilder { after: None, limit: 0, selected: entries.into_iter().collect(), has_more: end.is_some() };
-    page.build(replies.iter().map(|reply| reply.of_demo).sum(), true)
+    page.build(replies.iter().map(|reply| reply.demo_count).sum(), true)
 }
 
 /// Passes the channels with messages in these buckets to `on_channel`: time of the newest message ([`i64::MIN`] for a
@@ -345,7 +345,7 @@ mod tests {
         let mut ids = Vec::new();
         let mut request = pb::ChannelsRequest {
             limit,
-            through: Some(u32::from(BUCKETS) - 1),
+            last_bucket: Some(u32::from(BUCKETS) - 1),
             without_demo: true,
             ..Default::default()
         };
@@ -354,7 +354,7 @@ mod tests {
             assert!(!reply.channels.is_empty(), "no page is empty");
             ids.extend(reply.channels.into_iter().map(|channel| channel.id));
             if reply.next.is_empty() {
-                return (ids, reply.of_demo);
+                return (ids, reply.demo_count);
             }
             request.after = reply.next;
         }
@@ -396,7 +396,7 @@ mod tests {
             (0..count).for_each(|n| put_message(&mut batch, &format!("group{n}"), n));
             db.write(&batch).unwrap();
             let (age_cache, request) =
-                (AgeCache::default(), pb::ChannelsRequest { limit: 20, through: Some(1023), ..Default::default() });
+                (AgeCache::default(), pb::ChannelsRequest { limit: 20, last_bucket: Some(1023), ..Default::default() });
             for _ in 0..3 {
                 let started = std::time::Instant::now();
                 let found = list_by_activity(&db, &age_cache, &request).map(|reply| reply.channels.len());

@@ -48,7 +48,7 @@ pub(super) fn list_channels(
         }
         total += 1;
         let sort_key = list_sort_key(i64::from(ChannelRow::decode(value)?.first_time_s) * 1000, id, channel_type);
-        if page.beside != 0 && if page.newer { sort_key <= page.beside } else { sort_key >= page.beside } {
+        if page.cursor != 0 && if page.newer { sort_key <= page.cursor } else { sort_key >= page.cursor } {
             return Ok(true);
         }
         let farthest = if page.newer { selected.last_key_value() } else { selected.first_key_value() };
@@ -76,7 +76,7 @@ pub(super) fn list_channels(
         sorted: true,
         partial: false,
         total: Some(total),
-        of_demo: 0,
+        demo_count: 0,
         sort_keys,
     })
 }
@@ -129,12 +129,12 @@ mod tests {
                 if reply.next.is_empty() {
                     break;
                 }
-                page.beside = sort_key(&pages[pages.len() - 1][6]);
+                page.cursor = sort_key(&pages[pages.len() - 1][6]);
             }
             let all = pages.concat();
             assert!(all.len() as u64 == count && all.is_sorted_by(|a, b| sort_key(a) > sort_key(b)), "{all:?}");
             if let Some(third) = pages.get(2) {
-                let previous_page = fetch_page(channel_type, pb::AgePage { beside: sort_key(&third[0]), newer: true });
+                let previous_page = fetch_page(channel_type, pb::AgePage { cursor: sort_key(&third[0]), newer: true });
                 assert_eq!((previous_page.channels, previous_page.next.is_empty()), (pages[1].clone(), false));
             }
         }

@@ -73,7 +73,7 @@ fn build_reply(
     let sort_keys = page.entries.iter().filter(|_| with_keys).map(|(sort_key, _)| encode_cursor(sort_key)).collect();
     let channels =
         page.entries.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
-    pb::ChannelsReply { channels, next, sorted: true, partial, total: None, of_demo: 0, sort_keys }
+    pb::ChannelsReply { channels, next, sorted: true, partial, total: None, demo_count: 0, sort_keys }
 }
 
 /// Merges the pages of several nodes. The result covers only the buckets that all of them have reached in time.
@@ -81,7 +81,7 @@ pub(super) fn merge(
     request: &pb::ChannelsRequest,
     replies: Vec<pb::ChannelsReply>,
 ) -> Result<pb::ChannelsReply, Refusal> {
-    let all_buckets = BucketRange::new(parse_bucket(request.bucket)?, request.through)?;
+    let all_buckets = BucketRange::new(parse_bucket(request.bucket)?, request.last_bucket)?;
     let (BucketRange(requested), _) = decode_cursor(&request.after, &all_buckets)?;
     let (mut pages, mut last_bucket) = (Vec::new(), *requested.end());
     for reply in replies {

@@ -27,8 +27,8 @@ pub fn list_channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::C
     if request.claimed {
         return import_claims::list_claimed_by_import(db, request, bucket, limit);
     }
-    if request.through.is_some() || !request.prefix.is_empty() {
-        let buckets = BucketRange::new(bucket, request.through)?;
+    if request.last_bucket.is_some() || !request.prefix.is_empty() {
+        let buckets = BucketRange::new(bucket, request.last_bucket)?;
         if let Some(page) = request.by_age {
             return by_age::list_channels(db, request, &buckets, page, limit);
         }
@@ -118,11 +118,11 @@ fn has_subscribers(db: &DataDb, channel_type: u8, id: &str) -> Result<bool, Refu
 /// Rows of a table in one bucket.
 pub fn list_rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply, Refusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
-    if matches!(request.table(), pb::Table::Unspecified | pb::Table::Barred) {
+    if matches!(request.table(), pb::Table::Unspecified | pb::Table::Restricted) {
         return Err(Refusal::rejected("unknown table"));
     }
-    if request.through.is_some() || !request.prefix.is_empty() {
-        return sorted_scan::list_rows(db, request, &BucketRange::new(bucket, request.through)?, limit);
+    if request.last_bucket.is_some() || !request.prefix.is_empty() {
+        return sorted_scan::list_rows(db, request, &BucketRange::new(bucket, request.last_bucket)?, limit);
     }
     let prefix = keys::table_prefix(bucket, request.table());
     let from = match &request.after {

@@ -63,8 +63,8 @@ pub fn merge_newest(request: &pb::NewestRequest, replies: Vec<pb::NewestReply>) 
     let pages = replies.into_iter().map(|reply| (reply.sort_keys.into_iter().zip(reply.rows).collect(), reply.more));
     let (entries, more) = merge_by_age(pages.collect(), newer, request.limit);
     let (sort_keys, rows): (Vec<i64>, _) = entries.into_iter().unzip();
-    let beside = if newer { sort_keys.first() } else { sort_keys.last() }.copied().unwrap_or(0);
-    pb::NewestReply { rows, more, total, beside, sort_keys }
+    let next_cursor = if newer { sort_keys.first() } else { sort_keys.last() }.copied().unwrap_or(0);
+    pb::NewestReply { rows, more, total, next_cursor, sort_keys }
 }
 
 /// # Errors
@@ -73,7 +73,7 @@ pub fn merge_channels(
     request: &pb::ChannelsRequest,
     replies: Vec<pb::ChannelsReply>,
 ) -> Result<pb::ChannelsReply, Refusal> {
-    if request.newest && request.through.is_some() {
+    if request.newest && request.last_bucket.is_some() {
         return Ok(by_activity::merge(request, replies));
     }
     if request.claimed {
@@ -134,7 +134,7 @@ pub fn merge_search(
     if let Some((_, (key, hit))) = page.entries.last() {
         let stored = StoredMessage::read_all(&hit.record).map_err(|_| Refusal::mismatched_reply())?;
         let message_id = stored.first().map_or(0, |stored| stored.message.message_id);
-        cursors.push((*key, pb::Place { message_id, seq: seq_u32(key.seq), channel: hit.channel.clone() }));
+        cursors.push((*key, pb::SearchCursor { message_id, seq: seq_u32(key.seq), channel: hit.channel.clone() }));
     }
     let cursor = cursors.into_iter().find(|(key, _)| mode == SearchMode::Scan && Some(distance(key)) == page.end);
     if sign == 1 {
@@ -147,7 +147,10 @@ pub fn merge_search(
 
 /// A search by id goes through the channels until its time limit. Returns the channel that all nodes have reached, and
 /// removes the messages of later channels from the replies, because the next request finds them again.
-fn align_id_search(request: &pb::SearchRequest, replies: &mut [pb::SearchReply]) -> Result<Option<pb::Place>, Refusal> {
+fn align_id_search(
+    request: &pb::SearchRequest,
+    replies: &mut [pb::SearchReply],
+) -> Result<Option<pb::SearchCursor>, Refusal> {
     let is_single_id = request.ids.is_none_or(|ids| ids.first == ids.last);
     if is_single_id && replies.iter().any(|reply| !reply.messages.is_empty()) {
         return Ok(None);

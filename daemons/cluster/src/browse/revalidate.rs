@@ -18,7 +18,7 @@ use crate::shard::conversation::ConversationRow;
 /// Returns the state of each message. Ends early when the response gets too large.
 pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest) -> Result<pb::CurrentReply, Refusal> {
     let (mut reply, mut bytes) = (pb::CurrentReply::default(), 0);
-    for message in request.copies.iter().take(QUERIES_PER_LOOKUP_MAX) {
+    for message in request.messages.iter().take(QUERIES_PER_LOOKUP_MAX) {
         let state = revalidate_one(db, message)?;
         bytes += state.record.len();
         if bytes > RESPONSE_BYTES_MAX && !reply.messages.is_empty() {
@@ -29,8 +29,8 @@ pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest) -> Result<pb::Curre
     Ok(reply)
 }
 
-fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::Current, StoreError> {
-    let mut state = pb::Current::default();
+fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::CurrentMessage, StoreError> {
+    let mut state = pb::CurrentMessage::default();
     let Some(channel_ref) = &message.channel else { return Ok(state) };
     let Ok((bucket, key)) = row_key(channel_ref) else { return Ok(state) };
     let row = db.get(Cf::Chan, key)?.map(|value| ChannelRow::decode(&value)).transpose()?;
@@ -39,7 +39,7 @@ fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::Current,
     // In most channels the row shows that the message is unchanged.
     if row.last_edit_ms != 0 || message.seq < row.first_seq || message.seq <= u64::from(row.last_tombstone_seq) {
         let Some(value) = db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), message.seq))? else {
-            return Ok(pb::Current { deleted: true, ..state });
+            return Ok(pb::CurrentMessage { deleted: true, ..state });
         };
         if edit_version(&value)? != message.version {
             let mut record = BytesMut::new();

@@ -71,12 +71,12 @@ impl SearchMode {
 }
 
 pub fn search_timeout(request: &pb::SearchRequest) -> Duration {
-    let timeout = Duration::from_millis(request.within_ms.into());
+    let timeout = Duration::from_millis(request.timeout_ms.into());
     if timeout.is_zero() { SEARCH_TIMEOUT } else { timeout.min(SEARCH_TIMEOUT) }
 }
 
 /// Position of a message that was removed, from the time in its id.
-pub fn estimate_search_key(from: &pb::Place) -> pb::SearchKey {
+pub fn estimate_search_key(from: &pb::SearchCursor) -> pb::SearchKey {
     SortKey { time_s: id_time_s(from.message_id), channel: (u16::MAX, 0), seq: 0 }.into()
 }
 
@@ -191,7 +191,7 @@ impl<'a> Search<'a> {
         let (is_single_id, limit) =
             (id_range.first == id_range.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        let after = self.request.from.as_ref().and_then(|cursor| cursor.channel.as_ref());
+        let after = self.request.cursor.as_ref().and_then(|cursor| cursor.channel.as_ref());
         let resume_after = self.for_each_channel_after(after, |log, channel| {
             let range = id_range.first..=id_range.last;
             let hits = match self.request.channel {
@@ -209,7 +209,8 @@ impl<'a> Search<'a> {
             }
             Ok(found.is_empty() || !is_single_id && found.len() < limit && bytes < RESPONSE_BYTES_MAX)
         })?;
-        let next = resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() });
+        let next =
+            resume_after.map(|channel| pb::SearchCursor { channel: Some(channel), ..pb::SearchCursor::default() });
         Ok(pb::SearchReply { next, ..newest_hits(found, limit) })
     }
 
@@ -314,7 +315,7 @@ impl<'a> Search<'a> {
 
     /// Position after which the search begins. `None`: it begins with the newest message.
     fn start_key(&self) -> Result<Option<SortKey>, Refusal> {
-        let (None, Some(cursor)) = (self.request.start, &self.request.from) else {
+        let (None, Some(cursor)) = (self.request.start, &self.request.cursor) else {
             return Ok(self.request.start.map(SortKey::from));
         };
         Ok(Some(self.locate_cursor()?.unwrap_or_else(|| estimate_search_key(cursor).into())))
@@ -322,7 +323,7 @@ impl<'a> Search<'a> {
 
     /// Position of the message that the request names in `from`. `None`: it was removed, or is on another node.
     fn locate_cursor(&self) -> Result<Option<SortKey>, Refusal> {
-        let Some(cursor) = &self.request.from else { return Ok(None) };
+        let Some(cursor) = &self.request.cursor else { return Ok(None) };
         let find_key = |log: MessageLog<'_>| {
             let row = log.get(u64::from(cursor.seq))?;
             let row = row.filter(|(_, row)| {
@@ -428,16 +429,16 @@ fn newest_hits(found: BTreeMap<SortKey, (pb::ChannelRef, SeqRow)>, limit: usize)
     pb::SearchReply { messages, next: None, sort_keys }
 }
 
-fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::Place {
+fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::SearchCursor {
     let message_id =
         decode_message(row).ok_or_report_row("message row", &channel.id).map_or(0, |(_, message)| message.message_id);
-    pb::Place { message_id, seq: seq_u32(*seq), channel: Some(channel.clone()) }
+    pb::SearchCursor { message_id, seq: seq_u32(*seq), channel: Some(channel.clone()) }
 }
 
-pub(super) fn to_search_hit(channel: pb::ChannelRef, seq: u64, row: &[u8]) -> pb::Found {
+pub(super) fn to_search_hit(channel: pb::ChannelRef, seq: u64, row: &[u8]) -> pb::FoundMessage {
     let mut record = BytesMut::with_capacity(12 + row.len());
     StoredMessage::encode_from_row(&mut record, seq, row);
-    pb::Found { channel: Some(channel), record: record.freeze() }
+    pb::FoundMessage { channel: Some(channel), record: record.freeze() }
 }
 
 /// Bucket, row and name of a channel.

@@ -209,7 +209,7 @@ mod tests {
         pb::RowsRequest {
             table: INFO_TABLE.into(),
             prefix: prefix.into(),
-            through: Some(u32::from(BUCKETS) - 1),
+            last_bucket: Some(u32::from(BUCKETS) - 1),
             limit,
             ..Default::default()
         }

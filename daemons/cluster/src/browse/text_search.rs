@@ -49,7 +49,7 @@ pub struct TextSearch {
     /// Logs by the position of their newest unread message.
     sources: BTreeMap<SortKey, Source>,
     /// The newest hits so far: no more than fit into the reply.
-    hits: BTreeMap<SortKey, pb::Found>,
+    hits: BTreeMap<SortKey, pb::FoundMessage>,
     hit_bytes: usize,
     /// Newest position of a hit or log that was dropped because of a limit. The page ends before it.
     dropped: Option<SortKey>,
@@ -185,7 +185,7 @@ impl TextSearch {
         Ok(())
     }
 
-    fn add_hit(&mut self, position: SortKey, hit: pb::Found) {
+    fn add_hit(&mut self, position: SortKey, hit: pb::FoundMessage) {
         self.hit_bytes += hit.record.len();
         self.hits.insert(position, hit);
         while (self.hits.len() > self.request.limit as usize || self.hit_bytes > TEXT_SEARCH_REPLY_BYTES_MAX)
@@ -220,7 +220,7 @@ pub fn merge_text_search(request: &pb::TextSearchRequest, replies: Vec<pb::TextS
 
 /// Builds a reply from the hits down to `next`. The cursor of a full page is its last hit, so that it does not depend
 /// on how far the search has read ahead, or on how many nodes took part.
-fn to_page(hits: BTreeMap<SortKey, pb::Found>, next: Option<SortKey>, limit: u32) -> pb::TextSearchReply {
+fn to_page(hits: BTreeMap<SortKey, pb::FoundMessage>, next: Option<SortKey>, limit: u32) -> pb::TextSearchReply {
     let mut reply = pb::TextSearchReply { next: next.map(Into::into), ..pb::TextSearchReply::default() };
     let mut bytes = 0;
     for (position, message) in hits.into_iter().rev().take_while(|(position, _)| Some(*position) >= next) {

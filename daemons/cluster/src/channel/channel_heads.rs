@@ -11,31 +11,32 @@ use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, UNREAD_TOMBSTONES_MAX};
 
 /// State of a channel's log, as a user sees it.
-pub fn read_head(db: &DataDb, query: &pb::HeadOf) -> Result<pb::Head, Refusal> {
+pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, Refusal> {
     let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::Head::default()) };
     Ok(build_head(db, bucket, &row, query)?)
 }
 
-fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadOf) -> Result<pb::Head, StoreError> {
+fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQuery) -> Result<pb::Head, StoreError> {
     let last_sent_seq =
         if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
     let (first_seq, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
-    let count_after_seq = query.counted.unwrap_or(query.floor).max(last_sent_seq).max(first_seq.saturating_sub(1));
+    let count_after_seq =
+        query.count_after_seq.unwrap_or(query.after_seq).max(last_sent_seq).max(first_seq.saturating_sub(1));
     let missing_count = tombstones::count_from(db, bucket, row, u64::from(count_after_seq) + 1, UNREAD_TOMBSTONES_MAX)?;
-    let newest_start_seq = if query.newest == 0 {
+    let newest_start_seq = if query.newest_count == 0 {
         0
     } else {
-        tombstones::first_seq_of_newest_with_deleted(db, bucket, row, query.newest.into())?
+        tombstones::first_seq_of_newest_with_deleted(db, bucket, row, query.newest_count.into())?
     };
     Ok(pb::Head {
         first: first_seq,
         last: seq_u32(row.last_seq),
         last_ms: row.last_time_ms,
-        own: last_sent_seq,
-        gone: seq_u32(missing_count),
+        last_sent_seq,
+        missing_count: seq_u32(missing_count),
         first_ms,
-        from: seq_u32(newest_start_seq),
+        newest_start_seq: seq_u32(newest_start_seq),
     })
 }
 
@@ -85,9 +86,10 @@ pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::Recen
 pub(crate) const READ_BATCH_ROWS: usize = 256;
 
 /// Bucket and row of each channel. `None`: the channel has no messages.
-fn read_channel_rows(db: &DataDb, queries: &[pb::HeadOf]) -> Result<Vec<Option<(Bucket, ChannelRow)>>, Refusal> {
-    let locate =
-        |query: &pb::HeadOf| row_key(query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?);
+fn read_channel_rows(db: &DataDb, queries: &[pb::HeadQuery]) -> Result<Vec<Option<(Bucket, ChannelRow)>>, Refusal> {
+    let locate = |query: &pb::HeadQuery| {
+        row_key(query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?)
+    };
     let locations = queries.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
     let keys: Vec<&[u8]> = locations.iter().map(|(_, key)| &key[..]).collect();
     let rows = locations.iter().zip(db.multi_get(Cf::Chan, &keys)?);
@@ -100,18 +102,19 @@ fn read_channel_rows(db: &DataDb, queries: &[pb::HeadOf]) -> Result<Vec<Option<(
 /// State of a channel, with its newest messages.
 pub(crate) fn recent_for_channel(
     db: &DataDb,
-    query: &pb::HeadOf,
+    query: &pb::HeadQuery,
     channel_row: Option<(Bucket, ChannelRow)>,
     limit: u32,
-) -> Result<pb::Recent, Refusal> {
+) -> Result<pb::RecentMessages, Refusal> {
     let Some((bucket, row)) = channel_row else {
-        return Ok(pb::Recent { head: Some(pb::Head::default()), ..pb::Recent::default() });
+        return Ok(pb::RecentMessages { head: Some(pb::Head::default()), ..pb::RecentMessages::default() });
     };
-    let mut recent = pb::Recent { head: Some(build_head(db, bucket, &row, query)?), ..pb::Recent::default() };
+    let mut recent =
+        pb::RecentMessages { head: Some(build_head(db, bucket, &row, query)?), ..pb::RecentMessages::default() };
     let seq_range = SeqRange {
         bucket,
         channel_number: row.channel_number,
-        first: row.first_seq.max(u64::from(query.floor) + 1),
+        first: row.first_seq.max(u64::from(query.after_seq) + 1),
         last: row.last_seq,
     };
     if limit > 0 && seq_range.first <= seq_range.last {

@@ -361,7 +361,7 @@ fn entry_with_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb:
         count: len_u32(count),
         records,
         senders: sender_conns,
-        named: sender_channel_ids,
+        sender_channel_ids,
         ..pb::JournalEntry::default()
     })
 }

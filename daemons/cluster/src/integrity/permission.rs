@@ -44,7 +44,7 @@ impl RepairPermissions {
             let peer = reconciler.links().peer_status(id);
             peer.last_state.filter(|_| peer.silence.is_some_and(|silence| silence < silence_max))
         };
-        let is_healthy = |state: &State| state.groups_lacking == 0 && state.cannot_store.is_empty();
+        let is_healthy = |state: &State| state.incomplete_groups == 0 && state.cannot_store.is_empty();
         let others = members.list().iter().map(|member| member.id);
         let others = others.filter(|id| !members.is_down(*id) && !requests.contains_key(id));
         let states: Vec<_> = others.filter_map(|id| Some((id, current_state(id).filter(|s| is_healthy(s))?))).collect();

@@ -42,12 +42,12 @@ impl Admission {
         if is_former_removed && *request.former_cluster == *layout.cluster_id {
             return Ok(pb::JoinReply { removed: true, ..pb::JoinReply::default() });
         }
-        let namesake = id.and_then(|id| members.get(id)).filter(|member| member.join_nonce != request.born);
+        let namesake = id.and_then(|id| members.get(id)).filter(|member| member.join_nonce != request.join_nonce);
         self.emptied.lock().extend(namesake.filter(|_| !request.auto_id).map(|member| member.id));
         if !local.node_group.is_leader() {
             let serving_node = members.serving_node().filter(|serving_node| *serving_node != local.node);
             let ask = serving_node.and_then(|serving_node| links.address_of(serving_node)).unwrap_or_default();
-            return Ok(pb::JoinReply { ask, ..pb::JoinReply::default() });
+            return Ok(pb::JoinReply { redirect: ask, ..pb::JoinReply::default() });
         }
         let accepted = pb::JoinReply { cluster: layout.cluster_id.to_string(), ..pb::JoinReply::default() };
         if request.repair {
@@ -64,13 +64,14 @@ impl Admission {
             return Ok(accepted);
         }
         if request.auto_id {
-            let assigned = self.assign_id(&members, local.node, request.born).ok_or("all 1023 ids have been used")?;
+            let assigned =
+                self.assign_id(&members, local.node, request.join_nonce).ok_or("all 1023 ids have been used")?;
             if id != Some(assigned) {
                 return Ok(pb::JoinReply { assigned_id: assigned.0.into(), ..pb::JoinReply::default() });
             }
         }
         let id = id.ok_or("cluster.nodeId is not in 1..=1023")?;
-        if members.get(id).is_some_and(|member| member.join_nonce == request.born && id != local.node) {
+        if members.get(id).is_some_and(|member| member.join_nonce == request.join_nonce && id != local.node) {
             return Ok(accepted);
         }
         check_joiner(&layout, &members, (local.node, id), &request)?;
@@ -115,7 +116,7 @@ fn check_joiner(
     (local_id, id): (NodeId, NodeId),
     request: &pb::JoinRequest,
 ) -> Result<(), String> {
-    if id == local_id || !members.can_join(id, request.born) {
+    if id == local_id || !members.can_join(id, request.join_nonce) {
         let free_id = members.next_free_id(&[local_id]).map_or_else(|| "another one".to_owned(), |id| id.to_string());
         return Err(format!(
             "another node has or had the id {id}, and a node cannot rejoin with an empty folder: set cluster.nodeId to \
@@ -174,7 +175,7 @@ async fn add_member(
         session_losses: 0,
     };
     let founder = Member { is_synced: true, ..member(local.node, &local_address, 0) };
-    let change = MemberChange::Join { founder, joiner: member(id, address, request.born) };
+    let change = MemberChange::Join { founder, joiner: member(id, address, request.join_nonce) };
     if !local.node_group.propose(change.encode()).await.is_ok_and(|proposed| proposed.response == b"1"[..]) {
         return Ok(false);
     }

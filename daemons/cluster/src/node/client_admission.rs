@@ -37,7 +37,7 @@ fn reaches_majority(
 /// of the node group that was applied here.
 fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerStatus, applied_index: u64) -> bool {
     let is_ready = |state: &State| {
-        state.table.is_some() && !state.begins && state.applied.first().is_none_or(|last| *last <= applied_index)
+        state.table.is_some() && !state.starting && state.applied.first().is_none_or(|last| *last <= applied_index)
     };
     silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_deref().is_some_and(is_ready)
 }
@@ -136,8 +136,7 @@ mod tests {
     #[test]
     fn clients_are_allowed_only_after_node_group_catches_up() {
         let status = |starting, silent_ms| {
-            let state =
-                State { table: Some(Table::default()), begins: starting, applied: vec![9, 70], ..State::default() };
+            let state = State { table: Some(Table::default()), starting, applied: vec![9, 70], ..State::default() };
             PeerStatus {
                 last_state: Some(state.into()),
                 silence: Some(Duration::from_millis(silent_ms)),
@@ -154,7 +153,7 @@ mod tests {
 
     #[test]
     fn delivery_requires_matching_gateway_incarnation() {
-        let serving_state = |incarnation| State { life: incarnation, gateways: [(1, 7)].into(), ..State::default() };
+        let serving_state = |incarnation| State { incarnation, gateways: [(1, 7)].into(), ..State::default() };
         assert!(
             delivers_to(&serving_state(3), LOCAL_ID, 7)
                 && !delivers_to(&serving_state(3), LOCAL_ID, 8)

@@ -60,13 +60,13 @@ impl NodeReporter {
         NodeReport {
             id: member.id,
             is_lost: seen.is_lost,
-            has_restarted: !state.begins && state.oldest_losses == u64::from(member.session_losses),
+            has_restarted: !state.starting && state.oldest_session_losses == u64::from(member.session_losses),
             // A node that is still joining has no processes that use the map.
             has_applied_map: state.epoch >= members.table_epoch()
-                || (!member.is_synced && (state.begins || state.table.is_none())),
+                || (!member.is_synced && (state.starting || state.table.is_none())),
             is_scaling: state.table.iter().flat_map(|table| &table.pools).any(|pool| !pool.next.is_empty()),
             has_other_settings: seen.has_other_settings,
-            refuses_replicas: !state.refuses_copies.is_empty(),
+            refuses_replicas: !state.snapshot_refusal.is_empty(),
             fitness: self.fitness(now, members, member, seen),
             faulty_links: faulty_links.map(NodeId).collect(),
         }
@@ -88,7 +88,7 @@ impl NodeReporter {
         let is_stopping = state.table.as_ref().is_some_and(|table| table.quiescing);
         // With two members only the serving node votes, so that the other one may fail.
         let may_vote = members.voters().len() > 1 || members.serving_node() == Some(member.id);
-        let is_in_sync = member.is_synced && (has_shards || (state.groups_lacking == 0 && !seen.is_lagging));
+        let is_in_sync = member.is_synced && (has_shards || (state.incomplete_groups == 0 && !seen.is_lagging));
         if is_stopping || !may_vote || !is_in_sync {
             Fitness::Unavailable
         } else if !has_workers && (!has_shards || *workers_due_at <= now) {

@@ -78,7 +78,7 @@ impl Placement {
                 let state = if member.id == *local_node { Some(&local_state) } else { peer.last_state.as_ref() };
                 let state = state.cloned().unwrap_or_default();
                 let cannot_start = is_restart_overdue(peer, reconciler.links().raft_lease())
-                    || (state.begins && member.is_synced && self.liveness.known_for(member.id) > RESTART_GRACE);
+                    || (state.starting && member.is_synced && self.liveness.known_for(member.id) > RESTART_GRACE);
                 Observation {
                     is_lost: member.id != *local_node && (self.liveness.is_lost(member.id) || cannot_start),
                     is_lagging: is_lagging(&state.applied, &local_state.applied),
@@ -91,7 +91,7 @@ impl Placement {
         };
         let Some(map) = members.shard_map() else {
             let is_supported = shards.feature_level() >= LEVEL_DISTRIBUTED
-                && observations.iter().all(|seen| seen.state.features >= LEVEL_DISTRIBUTED && !seen.state.begins);
+                && observations.iter().all(|seen| seen.state.features >= LEVEL_DISTRIBUTED && !seen.state.starting);
             return is_supported.then(|| MemberChange::Distribute { shard_count: shards.shard_count() });
         };
         let (planner, reporter) =

@@ -347,10 +347,10 @@ impl LocalNode {
             unix_ms,
             applied,
             state_bytes,
-            refuses_copies: snapshot_refusal,
+            snapshot_refusal,
             cannot_store: storage_problem,
-            groups_lacking: incomplete_groups,
-            lacks: loss_text,
+            incomplete_groups,
+            lost_entries: loss_text,
             lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
             ..pb::State::default()
         };

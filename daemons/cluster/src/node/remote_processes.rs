@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use wk_proto::cluster::v1::{ClusterTable, Homes};
+use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1::{Instance, State as InstanceState, Table};
 use wk_proto::peer::v1::State;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
@@ -42,12 +42,12 @@ impl RemoteProcesses {
         peer_status: impl Fn(NodeId) -> PeerStatus,
     ) -> Self {
         let Some(serving_node) = members.serving_node() else { return Self::default() };
-        let on_serving_node = |daemon: Daemon| Homes {
+        let on_serving_node = |daemon: Daemon| PoolHomes {
             daemon: daemon.to_string(),
             nodes: vec![serving_node.0.into()],
-            ..Homes::default()
+            ..PoolHomes::default()
         };
-        let pools: Vec<Homes> = match members.shard_map() {
+        let pools: Vec<PoolHomes> = match members.shard_map() {
             Some(map) => map.to_proto().collect(),
             None => Pool::ALL.map(Daemon::Worker).map(on_serving_node).into(),
         };
@@ -56,7 +56,7 @@ impl RemoteProcesses {
             epoch: members.table_epoch(),
             pools: pools.into_iter().chain([Daemon::Api, Daemon::PluginHost].map(on_serving_node)).collect(),
             nodes: Vec::new(),
-            met: u64::MAX,
+            applied_epoch: u64::MAX,
             distributed,
         };
         let mut remote = Self { table, ..Self::default() };
@@ -65,8 +65,13 @@ impl RemoteProcesses {
         let others = members.list().iter().filter(|member| member.id != local_id && is_visible(member.id));
         for Member { id, session_losses, is_synced, .. } in others.filter(|member| !members.is_down(member.id)) {
             let PeerStatus { last_state, silence, .. } = peer_status(*id);
-            let Some(State { table: Some(table), losses: reported_losses, met, begins: false, .. }) =
-                last_state.as_deref()
+            let Some(State {
+                table: Some(table),
+                session_losses: reported_losses,
+                applied_epochs,
+                starting: false,
+                ..
+            }) = last_state.as_deref()
             else {
                 remote.unreported_nodes += usize::from(*is_synced || !distributed);
                 continue;
@@ -86,10 +91,11 @@ impl RemoteProcesses {
                 let workers = table.instances.iter_mut().filter(|row| !is_gateway(row));
                 workers.for_each(|row| row.set_state(InstanceState::Suspect));
             }
-            if !met.is_empty() || table.instances.iter().any(is_gateway) {
+            if !applied_epochs.is_empty() || table.instances.iter().any(is_gateway) {
                 let waits_for_it = !is_legacy_serving_node && !members.is_down(local_id);
-                let applied_epoch = met.get(&local_id.0.into()).copied().unwrap_or(0);
-                remote.table.met = remote.table.met.min(if waits_for_it { applied_epoch } else { u64::MAX });
+                let applied_epoch = applied_epochs.get(&local_id.0.into()).copied().unwrap_or(0);
+                remote.table.applied_epoch =
+                    remote.table.applied_epoch.min(if waits_for_it { applied_epoch } else { u64::MAX });
             }
             remote.add_node(*id, table, socket_dir);
         }
@@ -156,8 +162,8 @@ mod tests {
         let table = Table { epoch: 4, node_id: id.0.into(), instances, pools, ..Table::default() };
         let state = State {
             table: Some(table),
-            losses: session_losses,
-            met: HashMap::from([(1, applied_epoch)]),
+            session_losses,
+            applied_epochs: HashMap::from([(1, applied_epoch)]),
             ..State::default()
         };
         PeerStatus { last_state: Some(state.into()), silence: Some(Duration::ZERO), ..PeerStatus::default() }
@@ -189,7 +195,7 @@ mod tests {
         let on_serving_node = build(&members_with(1), 1, 0);
         let gateway = |id: u32| (id, vec![format!("/run/{id}.gateway@0.sock")]);
         assert_eq!(
-            (listed_sockets(&on_serving_node), on_serving_node.table.met, on_serving_node.table.epoch),
+            (listed_sockets(&on_serving_node), on_serving_node.table.applied_epoch, on_serving_node.table.epoch),
             (vec![gateway(2), gateway(3)], 2, 1)
         );
         assert_eq!(on_serving_node.sockets.len(), 2);
@@ -198,7 +204,7 @@ mod tests {
             listed_sockets(&on_follower),
             [(1, vec!["/run/1.gateway@0.sock".to_owned(), "/run/1.worker.user@0.sock".to_owned()])]
         );
-        assert_eq!((on_follower.table.nodes[0].pools.len(), on_follower.table.met), (1, u64::MAX));
+        assert_eq!((on_follower.table.nodes[0].pools.len(), on_follower.table.applied_epoch), (1, u64::MAX));
     }
 
     #[test]
@@ -238,12 +244,15 @@ mod tests {
             remote.table.nodes.iter().map(|node| (node.node_id, node.instances.len())).collect()
         };
         let before = build(&members);
-        assert_eq!((listed(&before), before.table.met), (vec![(2, 2), (3, 2)], 2));
+        assert_eq!((listed(&before), before.table.applied_epoch), (vec![(2, 2), (3, 2)], 2));
         let successors = [1, 3, 3].map(NodeId).to_vec();
         assert!(members.change_map_for_test(wk_node::shard_map::MapChange::Down { node: NodeId(2), successors }));
         let after = build(&members);
-        assert_eq!((listed(&after), after.table.met, after.table.epoch), (vec![(3, 2)], 3, before.table.epoch + 1));
+        assert_eq!(
+            (listed(&after), after.table.applied_epoch, after.table.epoch),
+            (vec![(3, 2)], 3, before.table.epoch + 1)
+        );
         let users = &after.table.pools[0];
-        assert_eq!((&users.nodes[..], &users.next[..], users.held), (&[1, 2, 3][..], &[1, 3, 3][..], false));
+        assert_eq!((&users.nodes[..], &users.next[..], users.draining), (&[1, 2, 3][..], &[1, 3, 3][..], false));
     }
 }

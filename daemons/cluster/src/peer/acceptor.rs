@@ -95,7 +95,7 @@ async fn handshake_inbound(
     let authenticating = async {
         move_to_current_runtime(&mut socket)?;
         handshake::exchange_preamble(&mut socket, false, shared.settings.insecure).await?;
-        set_socket_timeouts(&socket, Purpose::Copy)?;
+        set_socket_timeouts(&socket, Purpose::Snapshot)?;
         let allowed_ids = shared.init_node_ids_at(remote.ip()).await;
         let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &shared.tls {
             Some(tls) => tls.accept(socket).await?,
@@ -142,7 +142,7 @@ async fn serve_peer(shared: Arc<SharedLinkState>, AuthenticatedConn { hello, mut
                 result = server::run(&shared, node, remote.ip(), purpose, conn) => result,
             }
         }
-        Purpose::Copy => snapshot::receive(&shared, conn).await,
+        Purpose::Snapshot => snapshot::receive(&shared, conn).await,
         Purpose::Backup => return shared.forward_server.accept_backup(conn),
         Purpose::Tunnel => return tunnel::forward_inbound(&shared, &hello.target, conn),
         _ => server::run(&shared, node, remote.ip(), purpose, conn).await,
@@ -176,7 +176,7 @@ impl SharedLinkState {
     /// lists at its address; `None`: there is a token, so the address does not matter.
     fn authorize(&self, hello: &pb::Hello, remote: IpAddr, allowed_ids: Option<&[u16]>) -> Result<(), String> {
         let (settings, node) = (&self.settings, hello.node);
-        if hello.life == self.incarnations.local {
+        if hello.incarnation == self.incarnations.local {
             return Err(
                 "this node itself answers there: correct the address, or set it as cluster.serverAddr".to_owned()
             );

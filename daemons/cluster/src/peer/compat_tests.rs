@@ -2,7 +2,7 @@
 //! stay readable.
 
 use prost::Message;
-use wk_proto::peer::v1::{Hello, JoinReply, JoinRequest, Proof, State, Verdict};
+use wk_proto::peer::v1::{HandshakeResult, Hello, JoinReply, JoinRequest, Proof, State};
 
 const GOLDEN_MESSAGES: &str = include_str!("../../testdata/frames/146c57d0.txt");
 
@@ -22,7 +22,7 @@ fn messages_of_earlier_release_keep_all_fields() {
         let len = match name {
             "hello" => reencoded_len::<Hello>(&bytes),
             "proof" => reencoded_len::<Proof>(&bytes),
-            "verdict" => reencoded_len::<Verdict>(&bytes),
+            "verdict" => reencoded_len::<HandshakeResult>(&bytes),
             "state" => reencoded_len::<State>(&bytes),
             "join" => reencoded_len::<JoinRequest>(&bytes),
             "join_reply" => reencoded_len::<JoinReply>(&bytes),

@@ -66,7 +66,7 @@ impl SharedLinkState {
         let node = NodeId(u16::try_from(hello.node).unwrap_or(0));
         let accepted =
             self.incarnations.accepted.lock().get(&node).copied().filter(|_| self.clients.lock().contains_key(&node));
-        if is_duplicate(accepted, hello.life) {
+        if is_duplicate(accepted, hello.incarnation) {
             self.incarnations.record_refusal(node, ip.to_canonical(), Instant::now());
             let address = self.address_of(node).unwrap_or_default();
             return Err(format!(

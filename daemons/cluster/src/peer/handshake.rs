@@ -159,7 +159,7 @@ impl Handshake<'_> {
     ) -> Result<pb::Hello, HandshakeError> {
         let HelloPair { ours, theirs, peer_hello } = hello_pair;
         send(socket, &self.prove(&self.first_key(), DIALER_LABEL, [&ours, &theirs])).await?;
-        let (verdict, _): (pb::Verdict, _) = receive(socket).await?;
+        let (verdict, _): (pb::HandshakeResult, _) = receive(socket).await?;
         let is_authentic = self.verify(ACCEPTOR_LABEL, [&ours, &theirs], &verdict.proof.unwrap_or_default()).is_some();
         match verdict.refusal {
             refusal if !refusal.is_empty() => Err(HandshakeError::Refused(refusal)),
@@ -182,12 +182,13 @@ impl Handshake<'_> {
         let ours = send(socket, &self.hello_with_nonce()?).await?;
         let (proof, _): (pb::Proof, _) = receive(socket).await?;
         let Some(key) = self.verify(DIALER_LABEL, [&theirs, &ours], &proof) else {
-            send(socket, &pb::Verdict { refusal: HandshakeError::TokenMismatch.to_string(), proof: None }).await?;
+            send(socket, &pb::HandshakeResult { refusal: HandshakeError::TokenMismatch.to_string(), proof: None })
+                .await?;
             return Err(HandshakeError::TokenMismatch);
         };
         let decision = if hello.protocol == 0 { Err(HandshakeError::Malformed.to_string()) } else { authorize(&hello) };
         let proof = Some(self.prove(&key, ACCEPTOR_LABEL, [&theirs, &ours]));
-        send(socket, &pb::Verdict { refusal: decision.clone().err().unwrap_or_default(), proof }).await?;
+        send(socket, &pb::HandshakeResult { refusal: decision.clone().err().unwrap_or_default(), proof }).await?;
         decision.map(|()| hello).map_err(HandshakeError::Refused)
     }
 }

@@ -68,7 +68,7 @@ pub async fn find_cluster(
     let nonce = load_or_create_nonce(&config.folder)?;
     let request = || pb::JoinRequest {
         node: node.0.into(),
-        born: nonce,
+        join_nonce: nonce,
         features: features::LEVEL_NEWEST,
         unix_ms: unix_ms(),
         slot_groups: config.slot_groups.into(),
@@ -145,14 +145,14 @@ pub(crate) async fn ask_leader(
     request: impl Fn() -> pb::JoinRequest,
 ) -> Result<pb::JoinReply, String> {
     let reply = links.request_join(address, request()).await.map_err(|err| format!("{address}: {err}"))?;
-    if reply.ask.is_empty() {
+    if reply.redirect.is_empty() {
         return Ok(reply);
     }
-    match links.request_join(&reply.ask, request()).await {
+    match links.request_join(&reply.redirect, request()).await {
         // A leader that has lost its disk does not show that there is no cluster: the first node has one.
-        Ok(second) if second.ask.is_empty() && !second.empty => Ok(second),
-        Ok(_) => Err(format!("{}: does not lead the cluster now", reply.ask)),
-        Err(err) => Err(format!("{}: {err}", reply.ask)),
+        Ok(second) if second.redirect.is_empty() && !second.empty => Ok(second),
+        Ok(_) => Err(format!("{}: does not lead the cluster now", reply.redirect)),
+        Err(err) => Err(format!("{}: {err}", reply.redirect)),
     }
 }
 

@@ -417,8 +417,8 @@ impl SharedLinkState {
         let last_good = connected.into_iter().filter_map(address_entry).collect();
         let silent = self.tracker.lock().silent_nodes(std::time::Instant::now(), self.settings.raft_lease);
         let state = self.processes.add_processes_to(pb::State {
-            life: self.incarnations.local,
-            reached: last_good,
+            incarnation: self.incarnations.local,
+            peer_addresses: last_good,
             unix_ms: self.unix_ms(),
             silent,
             ..state
@@ -461,7 +461,7 @@ impl SharedLinkState {
             node: settings.node.0.into(),
             purpose: purpose.into(),
             lease_ms: raft_lease_ms(settings),
-            life: self.incarnations.local,
+            incarnation: self.incarnations.local,
             ..pb::Hello::default()
         };
         Handshake { hello, token: &settings.token, channel_binding }
@@ -515,7 +515,7 @@ impl SharedLinkState {
             let _guard = handshake_lock.lock().await;
             let hello = handshake.exchange_proofs(&mut conn, hellos).await?;
             if let Some(target) = target {
-                self.incarnations.record_accepted(target, purpose, hello.life);
+                self.incarnations.record_accepted(target, purpose, hello.incarnation);
             }
             Ok((conn, hello))
         };

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use wk_lifecycle::ServingLease;
-use wk_proto::cluster::v1::MetRequest;
+use wk_proto::cluster::v1::AppliedTablesRequest;
 use wk_proto::node::v1::{Instance, Table};
 use wk_proto::peer::v1::State;
 use wk_types::features::LEVEL_DISTRIBUTED;
@@ -39,7 +39,7 @@ struct LocalProcesses {
     /// Gateways on other nodes to which this node delivers.
     remote_gateways: HashMap<u32, Incarnation>,
     /// Last report of each process, by incarnation. It may arrive after the process has ended.
-    epoch_reports: HashMap<Incarnation, MetRequest>,
+    epoch_reports: HashMap<Incarnation, AppliedTablesRequest>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl LocalProcesses {
     }
 
     /// Report of each running process. `None`: it has not reported yet.
-    fn running_reports(&self) -> impl Iterator<Item = Option<&MetRequest>> {
+    fn running_reports(&self) -> impl Iterator<Item = Option<&AppliedTablesRequest>> {
         self.running.iter().map(|incarnation| self.epoch_reports.get(incarnation))
     }
 
@@ -75,27 +75,29 @@ impl LocalProcesses {
     /// Describes the processes of a distributed cluster, in which all of them work for the other nodes too.
     fn describe_distributed(&mut self, mut table: Table, session_losses: u64, state: State) -> State {
         self.update_has_all_reports();
-        let is_working =
-            |report: &MetRequest| report.losses == Some(session_losses) && report.features >= LEVEL_DISTRIBUTED;
+        let is_working = |report: &AppliedTablesRequest| {
+            report.session_losses == Some(session_losses) && report.features >= LEVEL_DISTRIBUTED
+        };
         let is_listed = |instance: &Instance| {
             self.epoch_reports.get(&instance.incarnation).map_or(!self.has_all_reports, is_working)
         };
         table.instances.retain(|instance| is_listed(instance) || !is_gateway(instance));
         table.instances.iter_mut().filter(|instance| !is_listed(instance)).for_each(|row| row.link_socket.clear());
         let working = self.running_reports().flatten().filter(|report| is_working(report));
-        let met = working.map(|report| report.tables.clone()).reduce(|mut lowest, tables| {
+        let applied_epochs = working.map(|report| report.tables.clone()).reduce(|mut lowest, tables| {
             lowest.iter_mut().for_each(|(node, epoch)| *epoch = tables.get(node).map_or(0, |other| *other.min(epoch)));
             lowest
         });
         let epoch = self.running_reports().map(|report| report.map_or(0, |report| report.epoch)).min();
-        let oldest_losses = self.running_reports().filter_map(|report| report.map_or(Some(0), |report| report.losses));
+        let oldest_losses =
+            self.running_reports().filter_map(|report| report.map_or(Some(0), |report| report.session_losses));
         State {
             table: Some(table),
-            losses: session_losses,
-            oldest_losses: oldest_losses.fold(session_losses, u64::min),
-            met: met.unwrap_or_default(),
+            session_losses,
+            oldest_session_losses: oldest_losses.fold(session_losses, u64::min),
+            applied_epochs: applied_epochs.unwrap_or_default(),
             epoch: epoch.unwrap_or(u64::MAX),
-            begins: !self.has_all_reports,
+            starting: !self.has_all_reports,
             ..state
         }
     }
@@ -113,11 +115,13 @@ impl LocalProcesses {
         let gateway = self.gateway_incarnation();
         let gateway_report = gateway.and_then(|incarnation| self.epoch_reports.get(&incarnation));
         let starting = !is_serving && gateway.is_some() && gateway_report.is_none();
-        let is_listed =
-            starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
+        let is_listed = starting
+            || is_serving
+            || gateway_report.is_some_and(|report| report.session_losses == Some(session_losses));
         table.instances.retain(|instance| is_listed || !is_gateway(instance));
-        let met = gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
-        State { table: Some(table), losses: session_losses, met, begins: starting, features, ..state }
+        let applied_epochs =
+            gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
+        State { table: Some(table), session_losses, applied_epochs, starting, features, ..state }
     }
 }
 
@@ -154,13 +158,14 @@ impl ProcessDirectory {
     }
 
     /// Records which tables of other nodes a process has applied.
-    pub fn record_epoch_report(&self, mut report: MetRequest) {
+    pub fn record_epoch_report(&self, mut report: AppliedTablesRequest) {
         let describe = || self.add_processes_to(State { features: LEVEL_DISTRIBUTED, ..State::default() });
         let before = describe();
         let mut local = self.local.lock();
         // A process never returns to its standby, but after a reexec its first report may look like that.
-        report.losses =
-            report.losses.or(local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.losses));
+        report.session_losses = report
+            .session_losses
+            .or(local.epoch_reports.get(&report.incarnation).and_then(|previous| previous.session_losses));
         local.epoch_reports.insert(report.incarnation, report);
         drop(local);
         // All processes report each step of a move, but only the last report changes the state of this node.
@@ -176,14 +181,19 @@ impl ProcessDirectory {
     /// after their newest one, so they would never get the messages that they missed.
     pub(super) fn add_processes_to(&self, state: State) -> State {
         let mut local = self.local.lock();
-        let (troubled_processes, troubles) = local.table.iter().flat_map(process_problems).unzip();
-        let state = State { troubles, troubled_processes, gateways: local.remote_gateways.clone(), ..state };
+        let (troubled_processes, problem_texts) = local.table.iter().flat_map(process_problems).unzip();
+        let state = State {
+            process_problems: problem_texts,
+            problem_processes: troubled_processes,
+            gateways: local.remote_gateways.clone(),
+            ..state
+        };
         match (local.table.clone(), local.lease_info) {
             (Some(table), Some(lease)) if lease.is_distributed => {
                 local.describe_distributed(table, lease.session_losses, state)
             }
             (Some(table), Some(lease)) => local.describe_undistributed(table, lease, state),
-            (table, _) => State { table, begins: true, ..state },
+            (table, _) => State { table, starting: true, ..state },
         }
     }
 
@@ -249,8 +259,7 @@ mod tests {
     /// Returns what this node reports about its gateway: how often its clients were declared lost, its incarnation if
     /// it is listed, and whether the report is still provisional.
     fn summary(processes: &ProcessDirectory) -> (u64, Option<u64>, bool) {
-        let State { table, losses: session_losses, begins: starting, .. } =
-            processes.add_processes_to(State::default());
+        let State { table, session_losses, starting, .. } = processes.add_processes_to(State::default());
         let gateway = table.iter().flat_map(|table| &table.instances).find(|instance| is_gateway(instance));
         (session_losses, gateway.map(|instance| instance.incarnation), starting)
     }
@@ -269,11 +278,11 @@ mod tests {
     }
 
     fn send_report(processes: &ProcessDirectory, incarnation: u64, session_losses: Option<u64>) {
-        processes.record_epoch_report(MetRequest {
+        processes.record_epoch_report(AppliedTablesRequest {
             instance: "gateway@0".into(),
             incarnation,
-            losses: session_losses,
-            ..MetRequest::default()
+            session_losses,
+            ..AppliedTablesRequest::default()
         });
     }
 
@@ -337,9 +346,9 @@ mod tests {
         };
         let report = |incarnation, losses, epoch| {
             let (tables, features) = ([(1, epoch)].into(), LEVEL_DISTRIBUTED);
-            processes.record_epoch_report(MetRequest {
+            processes.record_epoch_report(AppliedTablesRequest {
                 incarnation,
-                losses,
+                session_losses: losses,
                 epoch,
                 tables,
                 features,
@@ -350,7 +359,7 @@ mod tests {
             let state = processes.add_processes_to(State::default());
             let instances = state.table.unwrap().instances.into_iter().filter(|row| !row.link_socket.is_empty());
             let listed: Vec<u64> = instances.map(|row| row.incarnation).collect();
-            (listed, state.epoch, state.met.get(&1).copied(), state.oldest_losses, state.begins)
+            (listed, state.epoch, state.applied_epochs.get(&1).copied(), state.oldest_session_losses, state.starting)
         };
         set_rows(vec![row("gateway@0", 1), row("worker.user@0", 2)]);
         set_losses(1);

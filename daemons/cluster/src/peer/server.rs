@@ -69,7 +69,7 @@ impl ServerConn<'_> {
                 Purpose::Peer => frame.kind != KIND_JOIN,
                 Purpose::Join => frame.kind == KIND_JOIN,
                 // These have their own modules.
-                Purpose::Copy | Purpose::Backup | Purpose::Tunnel | Purpose::Unspecified => false,
+                Purpose::Snapshot | Purpose::Backup | Purpose::Tunnel | Purpose::Unspecified => false,
             };
             match (frame.kind, RpcKind::from_byte(frame.kind)) {
                 _ if !is_allowed => self.refuse(frame).await,
@@ -97,7 +97,7 @@ impl ServerConn<'_> {
         // A message that cannot be decoded is ignored, because it may come from a newer program.
         if let Ok(state) = pb::State::decode(body.as_ref()) {
             self.record_addresses(&state.address);
-            for (node, address) in &state.reached {
+            for (node, address) in &state.peer_addresses {
                 let reported_node = NodeId(u16::try_from(*node).unwrap_or(0));
                 if reported_node != self.shared.settings.node {
                     self.shared.record_reported_address(reported_node, address.clone());

@@ -61,7 +61,7 @@ impl SnapshotLimiter {
 /// Whether a node has announced that it accepts no snapshots now.
 fn refuses_snapshots(shared: &SharedLinkState, target: NodeId) -> bool {
     let status = shared.tracker.lock().peer_status(std::time::Instant::now(), target);
-    status.last_state.is_some_and(|state| !state.refuses_copies.is_empty())
+    status.last_state.is_some_and(|state| !state.snapshot_refusal.is_empty())
 }
 
 /// Sends a snapshot. If too many others are in progress, it fails soon, and a later attempt sends newer rows. Waiting
@@ -78,7 +78,8 @@ pub(super) async fn send(
     let permit = timeout(PERMIT_TIMEOUT, shared.snapshot_limiter.permits.acquire()).await;
     let Ok(Ok(_permit)) = permit else { return Err(NetworkError::Unreachable) };
     let address = shared.address_of(target).ok_or(NetworkError::Unreachable)?;
-    let conn = shared.connect(&address, Some(target), Purpose::Copy).await.map_err(|_| NetworkError::Unreachable)?;
+    let conn =
+        shared.connect(&address, Some(target), Purpose::Snapshot).await.map_err(|_| NetworkError::Unreachable)?;
     let (mut reader, mut writer) = tokio::io::split(conn);
     let (started, mut bytes) = (Instant::now(), 0);
     tracing::info!(node = %target, group = group.0, "sending a snapshot of a group");

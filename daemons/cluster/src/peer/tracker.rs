@@ -57,12 +57,12 @@ impl PeerRecord {
     /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
     /// yet.
     fn detect_restart(&self, next: &pb::State) -> Option<Restart> {
-        let is_restarted = next.life != self.last_state.life;
+        let is_restarted = next.incarnation != self.last_state.incarnation;
         let detect = || {
             is_restarted
                 .then(|| Restart { last_contact: self.silent_since(), absence_ms: self.last_state.back_within_ms })
         };
-        if next.begins { self.restart.or_else(detect) } else { None }
+        if next.starting { self.restart.or_else(detect) } else { None }
     }
 }
 
@@ -77,7 +77,13 @@ fn merge_after_restart(previous: &pb::State, message: pb::State) -> pb::State {
     table
         .iter_mut()
         .for_each(|table| table.instances.retain(|instance| !is_gateway(instance) || was_listed(instance.incarnation)));
-    pb::State { table, losses: previous.losses, met: previous.met.clone(), begins: previous.begins, ..message }
+    pb::State {
+        table,
+        session_losses: previous.session_losses,
+        applied_epochs: previous.applied_epochs.clone(),
+        starting: previous.starting,
+        ..message
+    }
 }
 
 /// Last known state of another node.
@@ -139,8 +145,8 @@ impl PeerTracker {
             self.connect_errors.iter().map(|(node, reason)| (u32::from(node.0), reason.clone())).collect();
         pb::State {
             number: self.last_sent_seq,
-            heard: acks,
-            unreached: connect_errors,
+            last_received: acks,
+            unreachable: connect_errors,
             back_within_ms: self.absence_ms,
             ..local_state
         }
@@ -156,19 +162,25 @@ impl PeerTracker {
         node: NodeId,
         message: pb::State,
     ) -> bool {
-        let acked_seq = message.heard.get(&u32::from(local_id.0)).copied().unwrap_or(0);
+        let acked_seq = message.last_received.get(&u32::from(local_id.0)).copied().unwrap_or(0);
         let acked_at = self.send_times.iter().rfind(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
         let restart = previous.and_then(|peer| peer.detect_restart(&message));
         // Keep the newest confirmation. A new process could not confirm anything yet, so its silence begins now.
-        let is_new_process = previous.is_some_and(|peer| peer.last_state.life != message.life);
+        let is_new_process = previous.is_some_and(|peer| peer.last_state.incarnation != message.incarnation);
         let acked_at = if is_new_process { Some(now) } else { acked_at.max(previous.and_then(|peer| peer.acked_at)) };
         let message = match previous {
-            Some(PeerRecord { last_state: previous, .. }) if message.begins => merge_after_restart(previous, message),
+            Some(PeerRecord { last_state: previous, .. }) if message.starting => merge_after_restart(previous, message),
             _ => message,
         };
         let process_state = |message: &pb::State| {
-            (message.losses, message.oldest_losses, message.epoch, message.begins, message.met.clone())
+            (
+                message.session_losses,
+                message.oldest_session_losses,
+                message.epoch,
+                message.starting,
+                message.applied_epochs.clone(),
+            )
         };
         let changed = previous.is_none_or(|peer| {
             peer.last_state.table != message.table || process_state(&peer.last_state) != process_state(&message)
@@ -315,7 +327,13 @@ mod tests {
         let last = previous.next_message(now, pb::State::default()).number;
         let mut tracker = PeerTracker::for_incarnation(9 << 40);
         tracker.next_message(now, pb::State::default());
-        tracker.record_message(now, local_id, 0, node, pb::State { heard: [(1, last)].into(), ..pb::State::default() });
+        tracker.record_message(
+            now,
+            local_id,
+            0,
+            node,
+            pb::State { last_received: [(1, last)].into(), ..pb::State::default() },
+        );
         assert!(!tracker.is_acked_since(now, now - SECOND, SECOND));
     }
 
@@ -339,11 +357,12 @@ mod tests {
         let mut receive = |message: pb::State| {
             let changed = tracker.record_message(now, NodeId(1), 0, node, message);
             let message = tracker.peer_status(now, node).last_state.unwrap();
-            (changed, message.losses, message.begins, incarnations(&tracker))
+            (changed, message.session_losses, message.starting, incarnations(&tracker))
         };
-        let starting = |table| pb::State { table, begins: true, ..pb::State::default() };
+        let starting = |table| pb::State { table, starting: true, ..pb::State::default() };
         assert_eq!(receive(starting(table(7))), (true, 0, true, vec![7, 7]), "a gateway that was never listed");
-        let message = pb::State { table: table(7), losses: 2, met: [(1, 7)].into(), ..pb::State::default() };
+        let message =
+            pb::State { table: table(7), session_losses: 2, applied_epochs: [(1, 7)].into(), ..pb::State::default() };
         assert_eq!(receive(message), (true, 2, false, vec![7, 7]));
         assert_eq!(receive(starting(None)), (false, 2, false, vec![7, 7]));
         assert_eq!(receive(starting(table(7))), (false, 2, false, vec![7, 7]));
@@ -360,9 +379,9 @@ mod tests {
         let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {
             let now = started + at_s * SECOND;
             let message = pb::State {
-                life: incarnations[process],
+                incarnation: incarnations[process],
                 number: seq,
-                begins: starting,
+                starting,
                 back_within_ms,
                 ..pb::State::default()
             };
@@ -397,7 +416,7 @@ mod tests {
             [true, false, true, false]
         );
         tracker.set_connect_error(node, refused());
-        assert_eq!(tracker.next_message(Instant::now(), pb::State::default()).unreached.len(), 1);
+        assert_eq!(tracker.next_message(Instant::now(), pb::State::default()).unreachable.len(), 1);
         assert_eq!(
             tracker.peer_status(Instant::now(), node),
             PeerStatus { connect_error: "connection refused".into(), ..PeerStatus::default() }

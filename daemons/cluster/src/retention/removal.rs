@@ -100,8 +100,8 @@ impl Remover {
         unused: UnusedChannel,
         since_s: i64,
     ) -> Result<u64, Refusal> {
-        let expire = pb::Expire { channel: Some(unused.channel.clone()), since_ms: since_s * 1000 };
-        let change = pb::command::Change::Expire(expire);
+        let expire = pb::ExpireChannel { channel: Some(unused.channel.clone()), since_ms: since_s * 1000 };
+        let change = pb::command::Change::ExpireChannel(expire);
         self.propose_metadata(vec![pb::Command { routing_id: unused.channel.id.clone(), change: Some(change) }])
             .await?;
         let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(unused.channel.clone()) };

@@ -24,7 +24,7 @@ const STREAM_DURATION_MAX_S: i64 = 3_600;
 /// Stream whose message is being removed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StreamCleanup {
-    stream_ref: pb::EventsOf,
+    stream_ref: pb::StreamRef,
     /// Row of a stream that its backend has not ended. It stays, marked as deleted, so that the next event is refused.
     unfinished_row: Option<pb::StreamRow>,
 }
@@ -37,7 +37,7 @@ impl StreamCleanup {
         row: Option<pb::StreamRow>,
     ) -> Result<Self, StoreError> {
         let base_channel = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
-        let stream_ref = pb::EventsOf { channel: Some(base_channel), client_msg_no: client_msg_no.to_owned() };
+        let stream_ref = pb::StreamRef { channel: Some(base_channel), client_msg_no: client_msg_no.to_owned() };
         let unfinished_row = match row {
             Some(row) if !stream_events::load(db, &stream_ref)?.is_ended_by_backend() => Some(row),
             _ => None,
@@ -57,7 +57,7 @@ impl StreamCleanup {
                 change: Some(Change::Delete(pb::StreamRow::key(client_msg_no))),
             },
         };
-        [pb::Command { routing_id: channel.id, change: Some(Change::ForgetEvents(self.stream_ref.clone())) }, row]
+        [pb::Command { routing_id: channel.id, change: Some(Change::RemoveEvents(self.stream_ref.clone())) }, row]
     }
 }
 

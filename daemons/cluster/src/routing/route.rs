@@ -1,7 +1,7 @@
 //! What a request needs before a node of a cluster can carry it out. Pure functions.
 
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::GroupId;
 use wk_store::keys::chan_decode;
@@ -75,23 +75,23 @@ pub(super) fn shard_of_key(key: &[u8], shard_count: u16) -> u16 {
 
 /// Shard that a query of a lookup reads.
 pub fn shard_of_query(query: &pb::Query, shard_count: u16) -> u16 {
-    let routing_id = match &query.of {
-        Some(Of::Row(key)) => key.id.as_str(),
-        Some(Of::Contains(key)) => list_id(key.list.as_ref()),
-        Some(Of::Count(list)) => list_id(Some(list)),
-        Some(Of::LastSeq(channel)) => &channel.id,
-        Some(Of::Stored(key)) => channel_id(key.channel.as_ref()),
-        Some(Of::Head(head)) => channel_id(head.channel.as_ref()),
-        Some(Of::Conversation(key)) => &key.uid,
+    let routing_id = match &query.kind {
+        Some(Kind::Row(key)) => key.id.as_str(),
+        Some(Kind::Contains(key)) => list_id(key.list.as_ref()),
+        Some(Kind::Count(list)) => list_id(Some(list)),
+        Some(Kind::LastSeq(channel)) => &channel.id,
+        Some(Kind::Stored(key)) => channel_id(key.channel.as_ref()),
+        Some(Kind::Head(head)) => channel_id(head.channel.as_ref()),
+        Some(Kind::Conversation(key)) => &key.uid,
         None => "",
     };
     shard_of(routing_id, shard_count)
 }
 
 fn reads_messages(query: &pb::Query) -> bool {
-    match &query.of {
-        Some(Of::LastSeq(_) | Of::Stored(_) | Of::Head(_)) => true,
-        Some(Of::Row(_) | Of::Contains(_) | Of::Count(_) | Of::Conversation(_)) | None => false,
+    match &query.kind {
+        Some(Kind::LastSeq(_) | Kind::Stored(_) | Kind::Head(_)) => true,
+        Some(Kind::Row(_) | Kind::Contains(_) | Kind::Count(_) | Kind::Conversation(_)) | None => false,
     }
 }
 
@@ -137,7 +137,7 @@ impl Route {
             Op::Read(pb::ReadRequest { channel, .. }) | Op::Edited(pb::EditedRequest { channel, .. }) => {
                 messages(vec![shard(channel)])
             }
-            Op::Find(pb::FindRequest { channel, .. }) | Op::Extent(pb::ExtentRequest { channel }) => {
+            Op::Find(pb::FindRequest { channel, .. }) | Op::ChannelUsage(pb::ChannelUsageRequest { channel }) => {
                 Self::Read(ReadSet::both(vec![shard(channel)]))
             }
             Op::Recent(request) => messages(sorted(request.channels.iter().map(|head| shard(&head.channel)))),
@@ -145,17 +145,17 @@ impl Route {
             Op::LoadCursors(_) => messages(all()),
             Op::Scan(request) => metadata(vec![shard_of(list_id(request.list.as_ref()), shard_count)]),
             Op::Conversations(request) => metadata(vec![shard_of(&request.uid, shard_count)]),
-            Op::Events(request) => metadata(sorted(request.of.iter().map(|stream| shard(&stream.channel)))),
-            Op::Owed(request) => metadata(sorted(request.buckets.iter().copied().map(shard_at))),
+            Op::Events(request) => metadata(sorted(request.streams.iter().map(|stream| shard(&stream.channel)))),
+            Op::PendingUpdates(request) => metadata(sorted(request.buckets.iter().copied().map(shard_at))),
             Op::Newest(request) if request.table() == pb::Table::Unspecified => messages(all()),
-            Op::Newest(_) | Op::Rows(_) | Op::Spool(_) | Op::Dead(_) => metadata(all()),
+            Op::Newest(_) | Op::Rows(_) | Op::Spool(_) | Op::DeadLetters(_) => metadata(all()),
             Op::ConversationSync(_) => with_all_metadata(all()),
             Op::Readers(request) => with_all_metadata(vec![shard(&request.channel)]),
-            Op::Current(request) => with_all_metadata(sorted(request.copies.iter().map(|copy| shard(&copy.channel)))),
-            Op::Channels(request) if request.through.is_none() && !request.claimed => {
+            Op::Current(request) => with_all_metadata(sorted(request.messages.iter().map(|copy| shard(&copy.channel)))),
+            Op::Channels(request) if request.last_bucket.is_none() && !request.claimed => {
                 Self::Read(ReadSet::both(vec![shard_at(request.bucket)]))
             }
-            Op::Search(pb::SearchRequest { channel: channel @ Some(_), from, start, .. }) => {
+            Op::Search(pb::SearchRequest { channel: channel @ Some(_), cursor: from, start, .. }) => {
                 // The message after which the search begins may be in another channel.
                 let from = from.iter().filter(|from| start.is_none() && from.channel.is_some());
                 Self::Read(ReadSet::both(sorted(from.map(|from| shard(&from.channel)).chain([shard(channel)]))))
@@ -179,11 +179,11 @@ mod tests {
         let channel = |id: &str| pb::ChannelRef { id: id.into(), r#type: 2 };
         let shard = |id| wk_types::Bucket::for_key(id).index() % 16;
         let queries = [
-            Of::LastSeq(channel("g____cmd")),
-            Of::Row(pb::RowKey { id: "h".into(), ..pb::RowKey::default() }),
-            Of::Conversation(pb::ConversationKey { uid: "ann".into(), channel: Some(channel("i")) }),
+            Kind::LastSeq(channel("g____cmd")),
+            Kind::Row(pb::RowKey { id: "h".into(), ..pb::RowKey::default() }),
+            Kind::Conversation(pb::ConversationKey { uid: "ann".into(), channel: Some(channel("i")) }),
         ];
-        let queries = queries.into_iter().map(|of| pb::Query { of: Some(of) }).collect();
+        let queries = queries.into_iter().map(|of| pb::Query { kind: Some(of) }).collect();
         let route = |op| Route::of(&op, 16);
         assert_eq!(
             route(Op::Lookup(pb::LookupRequest { queries, partial: false })),

@@ -25,7 +25,7 @@ fn item_shards(op: &Op, shard_count: u16) -> Option<Vec<u16>> {
     Some(match op {
         Op::Lookup(request) => request.queries.iter().map(|query| shard_of_query(query, shard_count)).collect(),
         Op::Recent(request) => request.channels.iter().map(|head| shard(&head.channel)).collect(),
-        Op::Current(request) => request.copies.iter().map(|copy| shard(&copy.channel)).collect(),
+        Op::Current(request) => request.messages.iter().map(|copy| shard(&copy.channel)).collect(),
         Op::Changed(request) => request.keys.iter().map(|key| shard_of_key(key, shard_count)).collect(),
         _ => return None,
     })
@@ -50,7 +50,7 @@ pub fn restrict(op: &Op, shard_count: u16, shards: &[u16]) -> Op {
         Op::Recent(request) => {
             Op::Recent(pb::RecentRequest { channels: select(&request.channels, &mask), limit: request.limit })
         }
-        Op::Current(request) => Op::Current(pb::CurrentRequest { copies: select(&request.copies, &mask) }),
+        Op::Current(request) => Op::Current(pb::CurrentRequest { messages: select(&request.messages, &mask) }),
         Op::Changed(request) => Op::Changed(pb::ChangedRequest {
             keys: select(&request.keys, &mask),
             after_seqs: select(&request.after_seqs, &mask),
@@ -83,8 +83,8 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
         Op::Lookup(request) => {
             let parts =
                 parts.into_iter().map(|part| if request.partial { answer_refused(part, &item_shards) } else { part });
-            let answers = replies!(parts, Lookup).map(|(shards, reply)| (shards, reply.answers));
-            ReplyResult::Lookup(pb::LookupReply { answers: interleave(&item_shards, answers, |_| 0) })
+            let answers = replies!(parts, Lookup).map(|(shards, reply)| (shards, reply.results));
+            ReplyResult::Lookup(pb::LookupReply { results: interleave(&item_shards, answers, |_| 0) })
         }
         Op::Recent(_) => {
             let items = replies!(parts, Recent).map(|(shards, reply)| (shards, reply.channels));
@@ -136,9 +136,9 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
 /// Turns the refusal of a part of a lookup into an error for each of its queries.
 fn answer_refused(Part { shards, outcome }: Part, query_shards: &[u16]) -> Part {
     let reply = outcome.unwrap_or_else(|refusal| {
-        let answer = pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() };
+        let answer = pb::QueryResult { error: Some(refusal.to_proto()), ..pb::QueryResult::default() };
         let count = query_shards.iter().filter(|shard| shards.contains(shard)).count();
-        ReplyResult::Lookup(pb::LookupReply { answers: vec![answer; count] })
+        ReplyResult::Lookup(pb::LookupReply { results: vec![answer; count] })
     });
     Part { shards, outcome: Ok(reply) }
 }
@@ -179,20 +179,20 @@ mod tests {
     #[test]
     fn failed_node_fails_only_its_queries_of_a_partial_lookup() {
         let query =
-            |id: &str| pb::Query { of: Some(pb::query::Of::LastSeq(pb::ChannelRef { id: id.into(), r#type: 2 })) };
+            |id: &str| pb::Query { kind: Some(pb::query::Kind::LastSeq(pb::ChannelRef { id: id.into(), r#type: 2 })) };
         let queries = vec![query("a"), query("b")];
         let [first, second] = [0, 1].map(|index| shard_of_query(&queries[index], 1024));
-        let found = pb::Answer { number: 7, ..pb::Answer::default() };
+        let found = pb::QueryResult { number: 7, ..pb::QueryResult::default() };
         let merged = |partial| {
-            let reply = ReplyResult::Lookup(pb::LookupReply { answers: vec![found.clone()] });
+            let reply = ReplyResult::Lookup(pb::LookupReply { results: vec![found.clone()] });
             let parts = vec![
                 Part { shards: vec![second], outcome: Ok(reply) },
                 Part { shards: vec![first], outcome: Err(Refusal::no_leader()) },
             ];
             merge(&Op::Lookup(pb::LookupRequest { queries: queries.clone(), partial }), 1024, parts)
         };
-        let refused = pb::Answer { error: Some(Refusal::no_leader().to_proto()), ..pb::Answer::default() };
-        assert_eq!(merged(true), Ok(ReplyResult::Lookup(pb::LookupReply { answers: vec![refused, found.clone()] })));
+        let refused = pb::QueryResult { error: Some(Refusal::no_leader().to_proto()), ..pb::QueryResult::default() };
+        assert_eq!(merged(true), Ok(ReplyResult::Lookup(pb::LookupReply { results: vec![refused, found.clone()] })));
         assert_eq!(merged(false), Err(Refusal::no_leader()));
     }
 }

@@ -86,9 +86,9 @@ impl Admin for AdminService {
 
     async fn backup_kept(
         &self,
-        request: Request<pb::BackupKeptRequest>,
-    ) -> Result<Response<pb::BackupKeptReply>, tonic::Status> {
-        let pb::BackupKeptRequest { moment_ms, bytes, full } = request.into_inner();
+        request: Request<pb::BackupStoredRequest>,
+    ) -> Result<Response<pb::BackupStoredReply>, tonic::Status> {
+        let pb::BackupStoredRequest { time_ms: moment_ms, bytes, full } = request.into_inner();
         let backups = Arc::clone(&self.backups);
         let result =
             self.dispatcher.slow_read_pool.read(move || Ok(backups.last_backup().record(moment_ms, bytes))).await;
@@ -96,7 +96,7 @@ impl Admin for AdminService {
             .map_err(|refusal| refusal.to_status())?
             .map_err(|err| tonic::Status::internal(format!("record the backup: {err}")))?;
         tracing::info!(bytes, full, "a backup was made");
-        Ok(Response::new(pb::BackupKeptReply {}))
+        Ok(Response::new(pb::BackupStoredReply {}))
     }
 
     type VerifyStream = ReceiverStream<Result<pb::VerifyProgress, tonic::Status>>;
@@ -126,7 +126,7 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
                 last_log: status.last_index.unwrap_or(0),
                 applied: status.applied.unwrap_or(0),
                 open: true,
-                copies: replica_states(&status, shards.groups().node()),
+                replicas: replica_states(&status, shards.groups().node()),
             }
         })
         .collect();
@@ -140,7 +140,7 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
 }
 
 /// State of each replica of a group, as far as node `local_id` knows it.
-fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::Copy> {
+fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::ReplicaState> {
     let is_leader = status.leader == Some(local_id);
     let replica = |node: NodeId, is_voter| {
         let follower = status.followers.iter().find(|follower| follower.node == node);
@@ -150,7 +150,7 @@ fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::Copy> {
             Some(follower) => (follower.matched_index, follower.since_last_ack),
         };
         let silent_ms = silence.map(millis);
-        pb::Copy { node: node.0.into(), votes: is_voter, has: matched_index, silent_ms }
+        pb::ReplicaState { node: node.0.into(), is_voter, matched_index, silent_ms }
     };
     let voters = status.voters.iter().map(|node| replica(*node, true));
     let mut replicas: Vec<_> = voters.chain(status.learners.iter().map(|node| replica(*node, false))).collect();

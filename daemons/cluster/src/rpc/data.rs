@@ -251,10 +251,10 @@ impl Dispatcher {
                     }
                 });
             }
-            Op::Extent(request) => {
+            Op::ChannelUsage(request) => {
                 let settings = Arc::clone(&self.remover.settings);
                 self.submit_read(&self.slow_read_pool, responder, move |db| {
-                    channel_usage(db, &settings, &request).map(ReplyResult::Extent)
+                    channel_usage(db, &settings, &request).map(ReplyResult::ChannelUsage)
                 });
             }
             Op::Readers(request) => {
@@ -282,7 +282,7 @@ impl Dispatcher {
             Op::LoadCursors(request) => self.load_cursors(&db, responder, request.consumer),
             Op::Search(_) => self.submit_search(&self.search_pool, db, responder, op),
             Op::TextSearch(request) => self.search_text(&db, request, responder),
-            Op::Channels(request) if !request.newest || request.through.is_none() => {
+            Op::Channels(request) if !request.newest || request.last_bucket.is_none() => {
                 self.submit_read(&self.slow_read_pool, responder, move |_| {
                     browse::list_channels(&db, &request).map(ReplyResult::Channels)
                 });
@@ -352,7 +352,7 @@ impl Dispatcher {
     async fn alloc_ids(self: Arc<Self>, responder: PendingResponse, request: pb::AllocIdsRequest) {
         let reply = self.id_service.alloc(&request).await;
         if reply.is_ok() {
-            self.metrics.ids_issued.inc_by(request.made);
+            self.metrics.ids_issued.inc_by(request.created_count);
         }
         responder.finish(reply.map(ReplyResult::AllocIds));
     }
@@ -392,7 +392,7 @@ impl Dispatcher {
             after: request.after,
             limit: request.limit,
             buckets,
-            omit_messages: request.bare,
+            omit_messages: request.without_messages,
             include_changes: request.changes,
         };
         let (shard, groups) = (channel_group.placement().shard, u32::from(self.shards.shard_count()));
@@ -526,17 +526,17 @@ fn request_kind_index(op: &Op) -> usize {
         Op::LoadCursors(_) => 8,
         Op::Conversations(_) => 9,
         Op::Recent(_) => 10,
-        Op::Owed(_) => 11,
+        Op::PendingUpdates(_) => 11,
         Op::Channels(_) => 12,
         Op::Rows(_) => 13,
         Op::Find(_) => 14,
         Op::Search(_) => 15,
         Op::Spool(_) => 16,
         Op::Events(_) => 17,
-        Op::Dead(_) => 18,
+        Op::DeadLetters(_) => 18,
         Op::Clear(_) => 19,
         Op::Delete(_) => 20,
-        Op::Extent(_) => 21,
+        Op::ChannelUsage(_) => 21,
         Op::Import(_) => 22,
         Op::Newest(_) => 23,
         Op::Edit(_) => 24,

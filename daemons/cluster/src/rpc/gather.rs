@@ -126,7 +126,7 @@ impl Dispatcher {
                 _ => Err(Refusal::mismatched_reply()),
             }
         };
-        match (SearchMode::of(&request), request.from.clone()) {
+        match (SearchMode::of(&request), request.cursor.clone()) {
             (SearchMode::Id, _) if request.channel.is_none() => {
                 // The slow second pass must not run on any node if another one has found the message.
                 let started = Instant::now();
@@ -135,7 +135,7 @@ impl Dispatcher {
                     return Ok(reply);
                 }
                 let remaining = browse::search_timeout(&request).saturating_sub(started.elapsed());
-                request.within_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
+                request.timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
                 let reply = search(pb::SearchRequest { assume_synced_clocks: Some(false), ..request }).await?;
                 return Ok(pb::SearchReply { next: None, ..reply });
             }
@@ -145,7 +145,7 @@ impl Dispatcher {
                 request.start = Some(found.unwrap_or_else(|| browse::estimate_search_key(&from)));
             }
             (SearchMode::Locate, _) => return Err(Refusal::rejected("limit is out of range")),
-            _ => request.from = None,
+            _ => request.cursor = None,
         }
         search(request).await
     }

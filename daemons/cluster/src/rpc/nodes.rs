@@ -119,7 +119,7 @@ impl NodesService {
                     // Without a shard map, this node works without the processes of other nodes. With one, their users
                     // would count as offline here, so the links wait until the sockets exist.
                     if !remote.table.distributed {
-                        (remote.table.nodes, remote.table.met) = (Vec::new(), u64::MAX);
+                        (remote.table.nodes, remote.table.applied_epoch) = (Vec::new(), u64::MAX);
                     }
                     if error != last_error {
                         tracing::error!(
@@ -255,10 +255,10 @@ impl NodesService {
                 let mut blockers = persistent_problems(&peer);
                 let differing = self.differing_settings(member.id, serving_node);
                 let state = pb::NodeState {
-                    unlike: differing,
+                    differing_keys: differing,
                     no_clients: unserved_by.is_some() || members.is_down(member.id),
                     down: members.is_down(member.id),
-                    homes: match members.shard_map() {
+                    home_shards: match members.shard_map() {
                         Some(map) => u32::try_from(map.home_count(member.id)).unwrap_or(u32::MAX),
                         None => shard_count * u32::from(member.id == serving_node),
                     },
@@ -294,10 +294,10 @@ impl NodesService {
             .unwrap_or(features::LEVEL_SINGLE_NODE_AUTO);
         let single_node_state = || pb::NodeState {
             id: local_id.0.into(),
-            whole: true,
+            has_all_replicas: true,
             silent_ms: Some(0),
-            homes: shard_count,
-            copies: shard_count,
+            home_shards: shard_count,
+            replica_shards: shard_count,
             version: env!("CARGO_PKG_VERSION").into(),
             ..Default::default()
         };
@@ -309,16 +309,16 @@ impl NodesService {
         let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
         let reply = pb::NodesReply {
             node: local_id.0.into(),
-            home: members.serving_node().unwrap_or(local_id).0.into(),
+            serving_node: members.serving_node().unwrap_or(local_id).0.into(),
             features: active_level,
-            features_known: supported_level,
+            features_supported: supported_level,
             nodes,
-            votes: voter_ids.into_iter().collect(),
-            left: members.is_removed(local_id),
-            troubles: problems,
+            voters: voter_ids.into_iter().collect(),
+            removed: members.is_removed(local_id),
+            problems,
             shards: shard_count,
             distributed: members.shard_map().is_some(),
-            copies: members.replication().map_or(0, |replication| replication.copies.into()),
+            replication_factor: members.replication().map_or(0, |replication| replication.copies.into()),
             shards_moving: self.moving_shard_count(&members),
             ..pb::NodesReply::default()
         };
@@ -403,7 +403,7 @@ impl Nodes for NodesService {
             );
             return Err(tonic::Status::failed_precondition(text));
         }
-        let pb::NodesReply { features: previous, features_known, .. } = self.cluster_status();
+        let pb::NodesReply { features: previous, features_supported: features_known, .. } = self.cluster_status();
         if previous < features_known {
             self.propose(ClusterLayout::raise_features_command(features_known)).await?;
             tracing::info!(
@@ -445,15 +445,18 @@ impl Nodes for NodesService {
         Ok(Response::new(Box::pin(tables.take_until(self.stop_streams.clone().cancelled_owned()))))
     }
 
-    async fn met(&self, request: Request<pb::MetRequest>) -> Result<Response<pb::MetReply>, tonic::Status> {
+    async fn met(
+        &self,
+        request: Request<pb::AppliedTablesRequest>,
+    ) -> Result<Response<pb::AppliedTablesReply>, tonic::Status> {
         if let Some(reconciler) = &self.reconciler {
             reconciler.links().processes().record_epoch_report(request.into_inner());
         }
-        Ok(Response::new(pb::MetReply {}))
+        Ok(Response::new(pb::AppliedTablesReply {}))
     }
 
-    async fn behind(&self, request: Request<pb::BehindRequest>) -> Result<Response<pb::BehindReply>, tonic::Status> {
-        let pb::BehindRequest { instance, node: id, behind_ms } = request.into_inner();
+    async fn behind(&self, request: Request<pb::BacklogRequest>) -> Result<Response<pb::BacklogReply>, tonic::Status> {
+        let pb::BacklogRequest { instance, node: id, backlog_ms: behind_ms } = request.into_inner();
         let members = self.local.cluster_state.members();
         let member = find_member(&members, id)?;
         let is_reported = match self.reconciler.as_ref().filter(|_| members.shard_map().is_some()) {
@@ -469,6 +472,6 @@ impl Nodes for NodesService {
                  again, give the node a faster network, or fewer clients"
             );
         }
-        Ok(Response::new(pb::BehindReply {}))
+        Ok(Response::new(pb::BacklogReply {}))
     }
 }

@@ -98,7 +98,8 @@ impl Dispatcher {
     /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at
     /// every start, so it must not cost a log entry.
     pub(super) fn is_noop_ack(&self, request: &pb::ProposeRequest) -> bool {
-        let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else {
+        let [pb::Command { change: Some(pb::command::Change::AckCommandSync(ack)), .. }] = request.commands.as_slice()
+        else {
             return false;
         };
         unacked_command_syncs(self.shards.db(), &ack.uid).is_ok_and(|unacked| unacked.is_noop_ack(ack.seq))

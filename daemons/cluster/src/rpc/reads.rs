@@ -23,26 +23,26 @@ pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::Loo
     }
     let respond = |query| {
         run_query(db, query)
-            .unwrap_or_else(|refusal| pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() })
+            .unwrap_or_else(|refusal| pb::QueryResult { error: Some(refusal.to_proto()), ..pb::QueryResult::default() })
     };
-    Ok(pb::LookupReply { answers: request.queries.iter().map(respond).collect() })
+    Ok(pb::LookupReply { results: request.queries.iter().map(respond).collect() })
 }
 
 /// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not
 /// delay the lookups that message delivery needs.
 pub(super) fn has_channel_head_query(request: &pb::LookupRequest) -> bool {
-    request.queries.iter().any(|query| matches!(query.of, Some(pb::query::Of::Head(_))))
+    request.queries.iter().any(|query| matches!(query.kind, Some(pb::query::Kind::Head(_))))
 }
 
 /// Answers a request that reads many rows. Messages never wait for it.
 pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
     match op {
         Op::Conversations(request) => shard_read::conversations(db, &request).map(ReplyResult::Conversations),
-        Op::Owed(request) => shard_read::pending_updates(db, &request).map(ReplyResult::Owed),
+        Op::PendingUpdates(request) => shard_read::pending_updates(db, &request).map(ReplyResult::PendingUpdates),
         Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
         Op::Rows(request) => browse::list_rows(db, &request).map(ReplyResult::Rows),
         Op::Current(request) => browse::revalidate(db, &request).map(ReplyResult::Current),
-        Op::Dead(request) => dead_letters::read(db, &request).map(ReplyResult::Dead),
+        Op::DeadLetters(request) => dead_letters::read(db, &request).map(ReplyResult::DeadLetters),
         _ => Err(Refusal::rejected("request is not a read")),
     }
 }
@@ -72,28 +72,32 @@ pub(super) fn search(db: &DataDb, age_cache: &AgeCache, op: &Op, received_at: In
     }
 }
 
-fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::Answer, Refusal> {
-    use pb::query::Of;
-    let number_reply = |number| pb::Answer { number, ..pb::Answer::default() };
-    match query.of.as_ref().ok_or_else(|| Refusal::rejected("query is empty"))? {
-        Of::Row(key) => Ok(pb::Answer { value: shard_read::row(db, key)?.map(Into::into), ..pb::Answer::default() }),
-        Of::Contains(key) => Ok(number_reply(u64::from(shard_read::is_member(db, key)?))),
-        Of::Count(list) => Ok(number_reply(shard_read::member_count(db, list)?)),
-        Of::LastSeq(channel) => {
+fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::QueryResult, Refusal> {
+    use pb::query::Kind;
+    let number_reply = |number| pb::QueryResult { number, ..pb::QueryResult::default() };
+    match query.kind.as_ref().ok_or_else(|| Refusal::rejected("query is empty"))? {
+        Kind::Row(key) => {
+            Ok(pb::QueryResult { value: shard_read::row(db, key)?.map(Into::into), ..pb::QueryResult::default() })
+        }
+        Kind::Contains(key) => Ok(number_reply(u64::from(shard_read::is_member(db, key)?))),
+        Kind::Count(list) => Ok(number_reply(shard_read::member_count(db, list)?)),
+        Kind::LastSeq(channel) => {
             let row = channel_read::read_channel(db, channel)?.1.unwrap_or_default();
-            Ok(pb::Answer {
+            Ok(pb::QueryResult {
                 message_id: row.last_message_id,
                 claimed: row.claimed_by_import,
                 ..number_reply(row.last_seq)
             })
         }
-        Of::Head(head) => Ok(pb::Answer { head: Some(channel_heads::read_head(db, head)?), ..pb::Answer::default() }),
-        Of::Conversation(key) => {
-            Ok(pb::Answer { conversation: shard_read::conversation(db, key)?, ..pb::Answer::default() })
+        Kind::Head(head) => {
+            Ok(pb::QueryResult { head: Some(channel_heads::read_head(db, head)?), ..pb::QueryResult::default() })
         }
-        Of::Stored(key) => {
+        Kind::Conversation(key) => {
+            Ok(pb::QueryResult { conversation: shard_read::conversation(db, key)?, ..pb::QueryResult::default() })
+        }
+        Kind::Stored(key) => {
             let (message_id, seq) = channel_read::find_stored(db, key)?;
-            Ok(pb::Answer { number: seq, message_id, ..pb::Answer::default() })
+            Ok(pb::QueryResult { number: seq, message_id, ..pb::QueryResult::default() })
         }
     }
 }

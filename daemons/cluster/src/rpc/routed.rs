@@ -131,9 +131,9 @@ impl Dispatcher {
         let shard_count = self.shards.shard_count();
         self.submit_read(&self.read_pool, responder, move |db| {
             let mut reply = reads::lookup(db, &request)?;
-            for (query, answer) in request.queries.iter().zip(&mut reply.answers) {
+            for (query, answer) in request.queries.iter().zip(&mut reply.results) {
                 if shards.contains(&shard_of_query(query, shard_count)) {
-                    *answer = pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() };
+                    *answer = pb::QueryResult { error: Some(refusal.to_proto()), ..pb::QueryResult::default() };
                 }
             }
             Ok(ReplyResult::Lookup(reply))

@@ -68,7 +68,7 @@ impl TextSearchPool {
 
 impl SlicedSearch {
     fn new(db: &DataDb, request: pb::TextSearchRequest) -> Result<Self, Refusal> {
-        let time_limit = match Duration::from_millis(request.within_ms.into()) {
+        let time_limit = match Duration::from_millis(request.timeout_ms.into()) {
             Duration::ZERO => TEXT_SEARCH_TIME_LIMIT,
             requested => requested.min(TEXT_SEARCH_TIME_LIMIT),
         };

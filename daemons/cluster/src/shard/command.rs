@@ -76,7 +76,7 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
     let mut pending_uid_count = 0;
     for command in &request.commands {
         let bucket = keys::bucket(&command.routing_id);
-        let count = if matches!(command.change, Some(pb::command::Change::Owe(_))) {
+        let count = if matches!(command.change, Some(pb::command::Change::AddPendingUpdate(_))) {
             &mut pending_uid_count
         } else {
             &mut member_count
@@ -113,13 +113,13 @@ pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], lev
 /// Whether a command needs the feature level [`LEVEL_MESSAGE_CHANGES`].
 fn needs_message_changes_level(command: &pb::Command) -> bool {
     use pb::command::Change;
-    let is_new_mode = |how| matches!(how, pb::How::Enter | pb::How::Stay | pb::How::Suspend);
+    let is_new_mode = |how| matches!(how, pb::MergeMode::Enter | pb::MergeMode::Stay | pb::MergeMode::Suspend);
     match &command.change {
         Some(Change::Add(change) | Change::Remove(change)) => {
             change.list.as_ref().is_some_and(|key| key.list() == pb::List::OpenStreams)
         }
-        Some(Change::Conversation(change)) => is_new_mode(change.how()),
-        Some(Change::Owe(update)) => is_new_mode(update.how()),
+        Some(Change::Conversation(change)) => is_new_mode(change.merge_mode()),
+        Some(Change::AddPendingUpdate(update)) => is_new_mode(update.merge_mode()),
         Some(Change::Events(change)) => {
             change.events.as_ref().is_some_and(|events| events.keys.len() > STREAM_KEYS_MAX)
         }
@@ -145,8 +145,8 @@ pub fn downgrade_to_level(request: &mut pb::ProposeRequest, level: u32) {
 fn retention_level_error(command: &pb::Command) -> Option<&'static str> {
     use pb::command::Change;
     match command.change.as_ref()? {
-        Change::DeadLetter(_) | Change::RemoveDead(_) => Some("dead letters come"),
-        Change::ForgetEvents(_) | Change::Expire(_) => Some("retention comes"),
+        Change::DeadLetter(_) | Change::RemoveDeadLetter(_) => Some("dead letters come"),
+        Change::RemoveEvents(_) | Change::ExpireChannel(_) => Some("retention comes"),
         Change::Put(pb::PutRow { key: Some(key), .. }) | Change::Delete(key) if key.table() == pb::Table::Retention => {
             Some("retention comes")
         }
@@ -184,9 +184,11 @@ fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Resu
 pub fn frees_disk_space(command: &pb::Command) -> bool {
     use pb::command::Change;
     match &command.change {
-        Some(Change::Unspool(_) | Change::RemoveDead(_)) => true,
+        Some(Change::Unspool(_) | Change::RemoveDeadLetter(_)) => true,
         // A dead letter of kind `Passed` replaces the dead letters of many skipped messages, so it saves space too.
-        Some(Change::DeadLetter(dead_letter)) => matches!(dead_letter.what, Some(pb::dead_letter::What::Passed(_))),
+        Some(Change::DeadLetter(dead_letter)) => {
+            matches!(dead_letter.content, Some(pb::dead_letter::Content::Skipped(_)))
+        }
         _ => false,
     }
 }
@@ -227,49 +229,56 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         Change::Conversation(change) => {
             check_bucket(&change.uid)?;
             keys::conversation(&change.uid, require_channel(change.channel.as_ref())?)?;
-            let needs_kinds = !matches!(change.how(), pb::How::Leave | pb::How::IfPresent);
-            if change.how() == pb::How::Unspecified || needs_kinds && change.kinds() == pb::Kinds::Unspecified {
-                return Err(Refusal::rejected("conversation change has no `how` or no `kinds`"));
+            let needs_kinds = !matches!(change.merge_mode(), pb::MergeMode::Leave | pb::MergeMode::IfPresent);
+            if change.merge_mode() == pb::MergeMode::Unspecified
+                || needs_kinds && change.kinds() == pb::Kinds::Unspecified
+            {
+                return Err(Refusal::rejected("conversation change has no `merge_mode` or no `kinds`"));
             }
             Ok(0)
         }
-        Change::Owe(update) => {
+        Change::AddPendingUpdate(update) => {
             let channel = require_channel(update.channel.as_ref())?;
             check_bucket(&channel.id)?;
             keys::pending_update(channel, 0)?;
             update.uids.iter().try_for_each(|uid| keys::check_uid(uid).map(drop))?;
-            let is_supported = !matches!(update.how(), pb::How::Unspecified | pb::How::Change | pb::How::IfPresent);
+            let is_supported = !matches!(
+                update.merge_mode(),
+                pb::MergeMode::Unspecified | pb::MergeMode::Change | pb::MergeMode::IfPresent
+            );
             if is_supported {
                 Ok(update.uids.len())
             } else {
-                Err(Refusal::rejected("this `how` is not allowed in a pending conversation change"))
+                Err(Refusal::rejected("this `merge_mode` is not allowed in a pending conversation change"))
             }
         }
-        Change::Paid(key) => {
+        Change::ClearPendingUpdates(key) => {
             let channel = require_channel(key.channel.as_ref())?;
             keys::pending_update(channel, 0).and_then(|_| check_bucket(&channel.id)).map(|()| 0)
         }
-        Change::Offer(sync) => check_command_sync(sync).and_then(|()| check_bucket(&sync.uid)).map(|()| 0),
+        Change::RecordCommandSync(sync) => check_command_sync(sync).and_then(|()| check_bucket(&sync.uid)).map(|()| 0),
         Change::Events(change) => match stream_events::check_save(change)? {
             stream_bucket if stream_bucket == bucket => Ok(0),
             _ => Err(Refusal::rejected("stream does not belong to the routing id")),
         },
-        Change::Ack(ack) => keys::unacked_command_syncs(&ack.uid).and_then(|_| check_bucket(&ack.uid)).map(|()| 0),
+        Change::AckCommandSync(ack) => {
+            keys::unacked_command_syncs(&ack.uid).and_then(|_| check_bucket(&ack.uid)).map(|()| 0)
+        }
         Change::Spool(row) => spool::check(row).and_then(check_bucket).map(|()| 0),
-        Change::Unspool(key) => spool::key(key).and_then(|_| check_bucket(&key.line)).map(|()| 0),
+        Change::Unspool(key) => spool::key(key).and_then(|_| check_bucket(&key.queue)).map(|()| 0),
         Change::DeadLetter(dead_letter) => dead_letters::check(dead_letter).and_then(check_bucket).map(|()| 0),
-        Change::Expire(expire) => {
+        Change::ExpireChannel(expire) => {
             let channel = require_channel(expire.channel.as_ref())?;
             let is_temporary = channel.r#type == u32::from(ChannelType::TEMP.0);
             check_bucket(&channel.id)?;
             keys::pending_update(channel, 0)?;
             if is_temporary { Ok(0) } else { Err(Refusal::rejected("only temporary channels expire")) }
         }
-        Change::ForgetEvents(stream_ref) => match stream_events::StreamKeys::new(Some(stream_ref))?.bucket() {
+        Change::RemoveEvents(stream_ref) => match stream_events::StreamKeys::new(Some(stream_ref))?.bucket() {
             stream_bucket if stream_bucket == bucket => Ok(0),
             _ => Err(Refusal::rejected("stream does not belong to the routing id")),
         },
-        Change::RemoveDead(key) => dead_letters::key(key).and_then(|_| check_bucket(&key.endpoint)).map(|()| 0),
+        Change::RemoveDeadLetter(key) => dead_letters::key(key).and_then(|_| check_bucket(&key.endpoint)).map(|()| 0),
     }
 }
 
@@ -277,7 +286,7 @@ fn require_channel(channel: Option<&pb::ChannelRef>) -> Result<&pb::ChannelRef, 
     channel.ok_or_else(|| Refusal::rejected("change has no channel"))
 }
 
-fn check_command_sync(sync: &pb::Offer) -> Result<(), Refusal> {
+fn check_command_sync(sync: &pb::RecordCommandSync) -> Result<(), Refusal> {
     if sync.channels.is_empty() || sync.channels.len() > COMMAND_SYNC_CHANNELS_MAX {
         return Err(Refusal::rejected("an offer has 1 to 1000 channels"));
     }
@@ -375,8 +384,8 @@ mod tests {
     }
 
     fn sync_command(uid: &str, channels: Vec<pb::Position>) -> pb::Command {
-        let sync = pb::Offer { uid: uid.into(), channels };
-        pb::Command { routing_id: uid.into(), change: Some(pb::command::Change::Offer(sync)) }
+        let sync = pb::RecordCommandSync { uid: uid.into(), channels };
+        pb::Command { routing_id: uid.into(), change: Some(pb::command::Change::RecordCommandSync(sync)) }
     }
 
     #[test]
@@ -388,9 +397,12 @@ mod tests {
         let channel = Some(pb::ChannelRef { id: "g".into(), r#type: 2 });
         let sync = sync_command("ann", vec![pb::Position { channel, seq: 1 }]);
         assert!(check(vec![sync.clone()]).is_ok() && check_at_initial_level(vec![sync]).is_err());
-        let key = pb::DeadKey { endpoint: "a".into(), time_ms: 1, number: 1 };
+        let key = pb::DeadLetterKey { endpoint: "a".into(), time_ms: 1, number: 1 };
         let remove = pb::ProposeRequest {
-            commands: vec![pb::Command { routing_id: "a".into(), change: Some(pb::command::Change::RemoveDead(key)) }],
+            commands: vec![pb::Command {
+                routing_id: "a".into(),
+                change: Some(pb::command::Change::RemoveDeadLetter(key)),
+            }],
         };
         assert!(remove.commands.iter().all(frees_disk_space) && !frees_disk_space(&add("g", "g", "u")));
         let allowed = |level| check_feature_level(&remove, &[Bucket::for_key("a")], level).is_ok();

@@ -1,7 +1,7 @@
 //! Offline commands that were sent to users and are not acknowledged yet.
 //!
-//! Each response with commands is stored as a sync (`pb::Offer`). An acknowledgement finds its sync by a sequence
-//! number. So only commands that a device has received can be acknowledged, and a restart loses no sync.
+//! Each response with commands is stored as a sync (`pb::RecordCommandSync`). An acknowledgement finds its sync by a
+//! sequence number. So only commands that a device has received can be acknowledged, and a restart loses no sync.
 
 use prost::Message;
 use wk_proto::cluster::v1 as pb;
@@ -14,7 +14,7 @@ const VERSION: u8 = 1;
 /// Value of a user's row: the syncs, the oldest first.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct UnackedCommandSyncs {
-    entries: Vec<pb::Offer>,
+    entries: Vec<pb::RecordCommandSync>,
     /// Sequence number of the last acknowledgement that matched a sync. It is stored so that a repeated acknowledgement
     /// does not consume the next sync. 0: none.
     last_acked_seq: u32,
@@ -36,7 +36,7 @@ impl UnackedCommandSyncs {
         let [VERSION, last_acked_seq @ ..] = *header else { return Err(malformed()) };
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            entries.push(pb::Offer::decode_length_delimited(&mut rest).map_err(|_| malformed())?);
+            entries.push(pb::RecordCommandSync::decode_length_delimited(&mut rest).map_err(|_| malformed())?);
         }
         Ok(Self { entries, last_acked_seq: u32::from_le_bytes(last_acked_seq) })
     }
@@ -48,7 +48,7 @@ impl UnackedCommandSyncs {
 
     /// Adds a sync. An identical sync is stored only once. Syncs repeat when a second device asks, or when a response
     /// was lost.
-    pub fn add(&mut self, mut sync: pb::Offer) {
+    pub fn add(&mut self, mut sync: pb::RecordCommandSync) {
         // The uid is already in the key.
         sync.uid.clear();
         if self.entries.contains(&sync) {
@@ -72,7 +72,7 @@ impl UnackedCommandSyncs {
     /// If several syncs match, it is unknown which one the client has received. Then only their common part is
     /// acknowledged: acknowledging too little repeats commands, acknowledging too much would lose them.
     pub fn acknowledge(&mut self, seq: u32) -> Vec<pb::Position> {
-        let matches_ack = |sync: &pb::Offer| {
+        let matches_ack = |sync: &pb::RecordCommandSync| {
             let largest = sync.channels.iter().map(|position| position.seq).max();
             sync.channels.last().map(|position| position.seq) == Some(seq) || largest == Some(seq)
         };
@@ -103,12 +103,12 @@ fn intersect(left: Vec<pb::Position>, right: Vec<pb::Position>) -> Vec<pb::Posit
 mod tests {
     use super::*;
 
-    fn sync(positions: &[(&str, u32)]) -> pb::Offer {
+    fn sync(positions: &[(&str, u32)]) -> pb::RecordCommandSync {
         let position = |(id, seq): &(&str, u32)| pb::Position {
             channel: Some(pb::ChannelRef { id: (*id).into(), r#type: 2 }),
             seq: *seq,
         };
-        pb::Offer { uid: "ann".into(), channels: positions.iter().map(position).collect() }
+        pb::RecordCommandSync { uid: "ann".into(), channels: positions.iter().map(position).collect() }
     }
 
     fn acked_seqs(unacked: &mut UnackedCommandSyncs, seq: u32) -> Vec<u32> {

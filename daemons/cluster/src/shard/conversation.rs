@@ -6,7 +6,7 @@
 use bytes::BytesMut;
 use wk_link::codec::Body;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::{How, Kinds};
+use wk_proto::cluster::v1::{Kinds, MergeMode};
 use wk_store::StoreError;
 
 use crate::channel::rows::decode_version;
@@ -106,11 +106,11 @@ pub fn apply_change(
     change: &pb::ConversationChange,
     now_ms: i64,
 ) -> Option<ConversationRow> {
-    let mode = change.how();
-    if mode == How::Leave {
+    let mode = change.merge_mode();
+    if mode == MergeMode::Leave {
         return remove_kinds(old?, change.kinds(), now_ms);
     }
-    if mode == How::Suspend {
+    if mode == MergeMode::Suspend {
         let row = old?;
         return remove_kinds(row, Kinds::Chat, now_ms).map(|remaining| ConversationRow {
             deleted_seq: row.deleted_seq,
@@ -119,7 +119,7 @@ pub fn apply_change(
             ..remaining
         });
     }
-    if old.is_none() && mode == How::IfPresent {
+    if old.is_none() && mode == MergeMode::IfPresent {
         return None;
     }
     let before =
@@ -127,17 +127,17 @@ pub fn apply_change(
     let requested_kinds = u8::try_from(change.kinds).unwrap_or(0) & (CHAT_FLAG | COMMANDS_FLAG);
     let (missing_kinds, mut row) = (requested_kinds & !before.kinds, before);
     row.kinds |= requested_kinds;
-    let only_missing = mode == How::IfMissing;
-    let is_added = matches!(mode, How::Join | How::Enter | How::Stay);
-    let is_new_member = mode == How::Enter || mode == How::Stay && old.is_none();
+    let only_missing = mode == MergeMode::IfMissing;
+    let is_added = matches!(mode, MergeMode::Join | MergeMode::Enter | MergeMode::Stay);
+    let is_new_member = mode == MergeMode::Enter || mode == MergeMode::Stay && old.is_none();
     if !only_missing || missing_kinds & CHAT_FLAG != 0 {
         let read_seq = change.read.unwrap_or(0);
         row.read_seq = row.read_seq.max(read_seq);
         row.deleted_seq =
-            if is_new_member || mode == How::Join { 0 } else { row.deleted_seq.max(change.deleted.unwrap_or(0)) };
+            if is_new_member || mode == MergeMode::Join { 0 } else { row.deleted_seq.max(change.deleted.unwrap_or(0)) };
         if is_new_member {
             row.joined_seq = read_seq;
-        } else if mode != How::Stay {
+        } else if mode != MergeMode::Stay {
             row.receipt_seq = row.receipt_seq.max(read_seq);
         }
     }
@@ -173,7 +173,13 @@ fn remove_kinds(row: ConversationRow, kinds: Kinds, updated_at_ms: i64) -> Optio
 mod tests {
     use super::*;
 
-    fn change(mode: How, kinds: Kinds, read_seq: u32, deleted_seq: u32, command_seq: u32) -> pb::ConversationChange {
+    fn change(
+        mode: MergeMode,
+        kinds: Kinds,
+        read_seq: u32,
+        deleted_seq: u32,
+        command_seq: u32,
+    ) -> pb::ConversationChange {
         let positions = (Some(read_seq), Some(deleted_seq), Some(command_seq));
         let (read_seq, deleted_seq, command_seq) = positions;
         pb::ConversationChange {
@@ -181,7 +187,7 @@ mod tests {
             read: read_seq,
             deleted: deleted_seq,
             commands: command_seq,
-            how: mode.into(),
+            merge_mode: mode.into(),
             ..Default::default()
         }
     }
@@ -192,8 +198,8 @@ mod tests {
 
     #[test]
     fn positions_merge_by_maximum_in_any_order() {
-        let slow = change(How::Change, Kinds::Chat, 5, 0, 0);
-        let fast = change(How::Change, Kinds::Chat, 9, 2, 0);
+        let slow = change(MergeMode::Change, Kinds::Chat, 5, 0, 0);
+        let fast = change(MergeMode::Change, Kinds::Chat, 9, 2, 0);
         for order in [[&slow, &fast], [&fast, &slow]] {
             let row = order.iter().fold(None, |row, next| apply_change(row, next, 1));
             assert_eq!(positions(row), Some((1, 9, 2, 0)));
@@ -202,26 +208,30 @@ mod tests {
 
     #[test]
     fn each_change_mode_updates_the_row_correctly() {
-        let row = apply_change(None, &change(How::Join, Kinds::Both, 7, 0, 3), 10);
+        let row = apply_change(None, &change(MergeMode::Join, Kinds::Both, 7, 0, 3), 10);
         assert_eq!(positions(row), Some((3, 7, 0, 3)));
-        let row = apply_change(row, &change(How::Change, Kinds::Chat, 0, 8, 0), 11);
+        let row = apply_change(row, &change(MergeMode::Change, Kinds::Chat, 0, 8, 0), 11);
         assert_eq!(positions(row), Some((3, 7, 8, 3)));
-        assert_eq!(apply_change(row, &change(How::IfMissing, Kinds::Both, 99, 99, 99), 12), row, "nothing is missing");
-        let rejoined = apply_change(row, &change(How::Join, Kinds::Both, 9, 0, 50), 12);
+        assert_eq!(
+            apply_change(row, &change(MergeMode::IfMissing, Kinds::Both, 99, 99, 99), 12),
+            row,
+            "nothing is missing"
+        );
+        let rejoined = apply_change(row, &change(MergeMode::Join, Kinds::Both, 9, 0, 50), 12);
         assert_eq!(
             positions(rejoined),
             Some((3, 9, 0, 3)),
             "a join keeps the position of commands, and resets `deleted`"
         );
-        assert_eq!(apply_change(row, &change(How::Leave, Kinds::Unspecified, 0, 0, 0), 13), None);
-        assert_eq!(apply_change(None, &change(How::IfPresent, Kinds::Chat, 9, 0, 0), 13), None);
-        let denied = apply_change(row, &change(How::Leave, Kinds::Chat, 0, 0, 0), 13);
+        assert_eq!(apply_change(row, &change(MergeMode::Leave, Kinds::Unspecified, 0, 0, 0), 13), None);
+        assert_eq!(apply_change(None, &change(MergeMode::IfPresent, Kinds::Chat, 9, 0, 0), 13), None);
+        let denied = apply_change(row, &change(MergeMode::Leave, Kinds::Chat, 0, 0, 0), 13);
         assert_eq!(positions(denied), Some((2, 0, 0, 3)), "the user still gets commands");
-        assert_eq!(apply_change(denied, &change(How::Leave, Kinds::Chat, 0, 0, 0), 13), denied);
-        assert_eq!(apply_change(denied, &change(How::Leave, Kinds::Commands, 0, 0, 0), 13), None);
-        let commands_only = apply_change(None, &change(How::IfMissing, Kinds::Commands, 9, 9, 4), 13);
+        assert_eq!(apply_change(denied, &change(MergeMode::Leave, Kinds::Chat, 0, 0, 0), 13), denied);
+        assert_eq!(apply_change(denied, &change(MergeMode::Leave, Kinds::Commands, 0, 0, 0), 13), None);
+        let commands_only = apply_change(None, &change(MergeMode::IfMissing, Kinds::Commands, 9, 9, 4), 13);
         assert_eq!(positions(commands_only), Some((2, 0, 0, 4)), "only the requested kind is created");
-        let both = apply_change(commands_only, &change(How::IfMissing, Kinds::Both, 9, 0, 8), 14);
+        let both = apply_change(commands_only, &change(MergeMode::IfMissing, Kinds::Both, 9, 0, 8), 14);
         assert_eq!(positions(both), Some((3, 9, 0, 4)), "the chat was missing");
         assert_eq!(both.map(|row| (row.created_at_ms, row.updated_at_ms)), Some((13, 14)));
     }
@@ -249,17 +259,17 @@ mod tests {
         let positions = |row: Option<ConversationRow>| {
             row.map(|row| (row.read_seq, row.receipt_seq, row.joined_seq, row.deleted_seq))
         };
-        let after_enter = apply_change(None, &change(How::Enter, Kinds::Both, 7, 0, 3), 10);
+        let after_enter = apply_change(None, &change(MergeMode::Enter, Kinds::Both, 7, 0, 3), 10);
         assert_eq!(positions(after_enter), Some((7, 0, 7, 0)));
-        let after_read = apply_change(after_enter, &change(How::Change, Kinds::Chat, 8, 7, 0), 11);
-        let after_stay = apply_change(after_read, &change(How::Stay, Kinds::Both, 20, 0, 9), 12);
+        let after_read = apply_change(after_enter, &change(MergeMode::Change, Kinds::Chat, 8, 7, 0), 11);
+        let after_stay = apply_change(after_read, &change(MergeMode::Stay, Kinds::Both, 20, 0, 9), 12);
         assert_eq!(positions(after_stay), Some((20, 8, 7, 7)), "only the unread count changes");
-        let suspended = apply_change(after_stay, &change(How::Suspend, Kinds::Chat, 0, 0, 0), 13);
+        let suspended = apply_change(after_stay, &change(MergeMode::Suspend, Kinds::Chat, 0, 0, 0), 13);
         assert!(suspended.is_some_and(|row| !row.is_chat()));
-        let resumed = apply_change(suspended, &change(How::IfMissing, Kinds::Both, 0, 0, 0), 14);
+        let resumed = apply_change(suspended, &change(MergeMode::IfMissing, Kinds::Both, 0, 0, 0), 14);
         assert_eq!(positions(resumed), Some((0, 8, 7, 7)));
         assert_eq!(
-            positions(apply_change(resumed, &change(How::Enter, Kinds::Both, 30, 0, 0), 15)),
+            positions(apply_change(resumed, &change(MergeMode::Enter, Kinds::Both, 30, 0, 0), 15)),
             Some((30, 8, 30, 0))
         );
     }

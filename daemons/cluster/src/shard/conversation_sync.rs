@@ -251,14 +251,15 @@ impl<'a> SyncQuery<'a> {
         next: Option<pb::ChannelRef>,
     ) -> Result<pb::ConversationSyncReply, Refusal> {
         let mut entries = Vec::with_capacity(selected.len());
-        let mut head_query = pb::HeadOf { uid: self.request.uid.clone(), ..pb::HeadOf::default() };
+        let mut head_query = pb::HeadQuery { uid: self.request.uid.clone(), ..pb::HeadQuery::default() };
         let (mut bytes, mut message_count) = (0, 0);
         for (candidate, channel_row) in selected {
             let Candidate { ref channel_key, row, threshold_seq, .. } = *candidate;
             let mut entry = candidate.to_entry(seq_u32(channel_row.last_seq), channel_row.last_time_ms)?;
             if with_messages {
                 let (bucket, ..) = chan_decode(channel_key).ok_or_else(malformed_key)?;
-                (head_query.floor, head_query.counted) = (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
+                (head_query.after_seq, head_query.count_after_seq) =
+                    (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
                 let newest =
                     recent_for_channel(self.db, &head_query, Some((bucket, channel_row)), self.request.message_limit)?;
                 message_count += newest.count;

@@ -69,7 +69,7 @@ fn byte_len(value: &[u8]) -> u64 {
 ///
 /// # Errors
 /// The name of the endpoint is empty or too long.
-pub fn key(key: &pb::DeadKey) -> Result<Vec<u8>, Refusal> {
+pub fn key(key: &pb::DeadLetterKey) -> Result<Vec<u8>, Refusal> {
     let mut out = endpoint_prefix(&key.endpoint)?;
     out.extend_from_slice(&key.time_ms.to_be_bytes());
     out.extend_from_slice(&key.number.to_be_bytes());
@@ -100,7 +100,7 @@ fn decode(endpoint: &str, key: &[u8], value: &[u8]) -> Result<pb::DeadLetter, St
     let (&VERSION, body) = value.split_first().ok_or_else(malformed)? else { return Err(malformed()) };
     let (rest, number) = key.split_last_chunk::<8>().ok_or_else(malformed)?;
     let time_ms = u64::from_be_bytes(*rest.last_chunk::<8>().ok_or_else(malformed)?);
-    let key = pb::DeadKey { endpoint: endpoint.to_owned(), time_ms, number: u64::from_be_bytes(*number) };
+    let key = pb::DeadLetterKey { endpoint: endpoint.to_owned(), time_ms, number: u64::from_be_bytes(*number) };
     let dead_letter = pb::DeadLetter::decode(body).map_err(|_| malformed())?;
     Ok(pb::DeadLetter { key: Some(key), ..dead_letter })
 }
@@ -109,7 +109,7 @@ fn decode(endpoint: &str, key: &[u8], value: &[u8]) -> Result<pb::DeadLetter, St
 pub fn check(dead_letter: &pb::DeadLetter) -> Result<&str, Refusal> {
     let dead_key = dead_letter.key.as_ref().ok_or_else(|| Refusal::rejected("letter has no key"))?;
     key(dead_key)?;
-    if dead_letter.what.is_none() {
+    if dead_letter.content.is_none() {
         return Err(Refusal::rejected("letter has no content"));
     }
     if dead_letter.encoded_len() > SPOOL_ROW_BYTES_MAX {
@@ -142,7 +142,7 @@ pub(super) fn put(overlay: &mut Overlay, db: &DataDb, dead_letter: pb::DeadLette
 }
 
 /// Removes a dead letter if it exists.
-pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, dead_key: &pb::DeadKey) -> Result<(), ApplyError> {
+pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, dead_key: &pb::DeadLetterKey) -> Result<(), ApplyError> {
     let (key, usage_key) = (key(dead_key)?, counter_key(&dead_key.endpoint));
     let Some(value) = overlay.get(db, &key)? else { return Ok(()) };
     let mut usage = overlay.get(db, &usage_key)?.map_or(Ok(Usage::default()), |value| Usage::decode(&value))?;
@@ -157,7 +157,7 @@ pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, dead_key: &pb::DeadKey)
 }
 
 /// Dead letters of an endpoint, the oldest first. Ends early when the answer gets too large.
-pub fn read(db: &DataDb, request: &pb::DeadRequest) -> Result<pb::DeadReply, Refusal> {
+pub fn read(db: &DataDb, request: &pb::DeadLettersRequest) -> Result<pb::DeadLettersReply, Refusal> {
     if request.limit > ROWS_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
@@ -166,10 +166,10 @@ pub fn read(db: &DataDb, request: &pb::DeadRequest) -> Result<pb::DeadReply, Ref
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let from = match &request.after {
         // The next possible key after `after`.
-        Some(after) => [key(&pb::DeadKey { endpoint: endpoint.clone(), ..after.clone() })?, vec![0]].concat(),
+        Some(after) => [key(&pb::DeadLetterKey { endpoint: endpoint.clone(), ..after.clone() })?, vec![0]].concat(),
         None => prefix.clone(),
     };
-    let mut reply = pb::DeadReply::default();
+    let mut reply = pb::DeadLettersReply::default();
     let mut bytes = 0;
     let mut outcome = Ok(());
     db.scan(Cf::Meta, &from, &prefix_end(&prefix), Direction::Forward, |key, value| {
@@ -192,23 +192,23 @@ pub fn read(db: &DataDb, request: &pb::DeadRequest) -> Result<pb::DeadReply, Ref
 
 #[cfg(test)]
 mod tests {
-    use pb::dead_letter::What;
+    use pb::dead_letter::Content;
 
     use super::*;
 
     fn dead_letter(time_ms: u64, number: u64, body_bytes: usize) -> pb::DeadLetter {
         pb::DeadLetter {
-            key: Some(pb::DeadKey { endpoint: "crm".into(), time_ms, number }),
+            key: Some(pb::DeadLetterKey { endpoint: "crm".into(), time_ms, number }),
             event: "msg.offline".into(),
             reason: "backend answered 400".into(),
             attempts: 5,
             given_up_ms: 9,
-            what: Some(What::Body(vec![b'x'; body_bytes])),
+            content: Some(Content::Body(vec![b'x'; body_bytes])),
         }
     }
 
-    fn read_numbers(db: &DataDb, after: Option<pb::DeadKey>, limit: u32) -> (Vec<u64>, bool, u64) {
-        let reply = read(db, &pb::DeadRequest { endpoint: "crm".into(), after, limit }).expect("an answer");
+    fn read_numbers(db: &DataDb, after: Option<pb::DeadLetterKey>, limit: u32) -> (Vec<u64>, bool, u64) {
+        let reply = read(db, &pb::DeadLettersRequest { endpoint: "crm".into(), after, limit }).expect("an answer");
         let numbers =
             reply.letters.iter().filter_map(|dead_letter| dead_letter.key.as_ref()).map(|key| key.number).collect();
         (numbers, reply.more, reply.count)
@@ -219,9 +219,10 @@ mod tests {
         let hex = |key: &[u8]| key.iter().map(|b| format!("{b:02x}")).collect::<String>();
         let channel = Some(pb::ChannelRef { id: "g".into(), r#type: 2 });
         let first = dead_letter(258, 3, 2);
-        let second = pb::DeadLetter { what: Some(What::Message(pb::Position { channel, seq: 7 })), ..first.clone() };
+        let second =
+            pb::DeadLetter { content: Some(Content::Message(pb::Position { channel, seq: 7 })), ..first.clone() };
         let third = pb::DeadLetter {
-            what: Some(What::Passed(pb::Passed { group: 1, after: 2, upto: 3, messages: 4, until_ms: 5 })),
+            content: Some(Content::Skipped(pb::SkippedRange { group: 1, after: 2, upto: 3, messages: 4, until_ms: 5 })),
             ..first.clone()
         };
         let row_key = key(first.key.as_ref().expect("a key")).expect("a key");
@@ -256,7 +257,7 @@ mod tests {
             (read_numbers(&db, None, 2), read_numbers(&db, None, 0)),
             ((vec![9, 0], true, 3), (vec![], true, 3))
         );
-        let after = pb::DeadKey { endpoint: String::new(), time_ms: 1, number: 9 };
+        let after = pb::DeadLetterKey { endpoint: String::new(), time_ms: 1, number: 9 };
         assert_eq!(read_numbers(&db, Some(after), 9), (vec![0, 1], false, 3));
         for number in 0..DEAD_LETTERS_MAX {
             assert!(put(&mut overlay, &db, dead_letter(3, number, 0)).is_ok());

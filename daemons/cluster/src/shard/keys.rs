@@ -35,7 +35,7 @@ pub fn bucket(routing_id: &str) -> Bucket {
 /// The table is unknown, or the id is empty or too long.
 pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, Refusal> {
     let table = match key.table() {
-        pb::Table::Unspecified | pb::Table::Barred => return Err(Refusal::rejected("unknown table")),
+        pb::Table::Unspecified | pb::Table::Restricted => return Err(Refusal::rejected("unknown table")),
         table => u8::try_from(i32::from(table)).map_err(|_| Refusal::rejected("unknown table"))?,
     };
     let mut primary_key = Vec::with_capacity(6 + key.id.len());

@@ -109,8 +109,8 @@ pub fn unacked_command_syncs(db: &DataDb, uid: &str) -> Result<UnackedCommandSyn
 }
 
 /// Pending conversation changes of the channels in some buckets.
-pub fn pending_updates(db: &DataDb, request: &pb::OwedRequest) -> Result<pb::OwedReply, Refusal> {
-    let mut reply = pb::OwedReply::default();
+pub fn pending_updates(db: &DataDb, request: &pb::PendingUpdatesRequest) -> Result<pb::PendingUpdatesReply, Refusal> {
+    let mut reply = pb::PendingUpdatesReply::default();
     let mut bytes = 0;
     let mut outcome = Ok(());
     for bucket in &request.buckets {
@@ -118,7 +118,7 @@ pub fn pending_updates(db: &DataDb, request: &pb::OwedRequest) -> Result<pb::Owe
         let prefix = keys::pending_updates_prefix(bucket.ok_or_else(|| Refusal::rejected("bucket is out of range"))?);
         db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
             bytes += value.len();
-            reply.more = !reply.owed.is_empty() && bytes > RESPONSE_BYTES_MAX;
+            reply.more = !reply.updates.is_empty() && bytes > RESPONSE_BYTES_MAX;
             if reply.more {
                 return false;
             }
@@ -127,9 +127,9 @@ pub fn pending_updates(db: &DataDb, request: &pb::OwedRequest) -> Result<pb::Owe
                 .map(|index| u64::from_be_bytes(*index))
                 .ok_or(StoreError::Malformed { what: "owed key" });
             match index.and_then(|index| Ok((index, decode_pending_updates(value)?))) {
-                Ok((index, updates)) => {
-                    reply.owed.extend(updates.into_iter().map(|update| pb::Owed { index, owe: Some(update) }))
-                }
+                Ok((index, updates)) => reply
+                    .updates
+                    .extend(updates.into_iter().map(|update| pb::PendingUpdate { index, update: Some(update) })),
                 Err(error) => outcome = Err(error),
             }
             outcome.is_ok()

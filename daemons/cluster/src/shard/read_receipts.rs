@@ -73,7 +73,7 @@ impl ReadPositionCache {
             return Ok(pb::ReadersReply::default());
         };
         let (members, excluded_hash) =
-            (self.cached_members(db, channel, bucket, &channel_row, now)?, hash_uid(&request.without));
+            (self.cached_members(db, channel, bucket, &channel_row, now)?, hash_uid(&request.excluded_uid));
         let mut reply = pb::ReadersReply::default();
         for seq in request.message_seqs.iter().copied().filter(|seq| u64::from(*seq) >= channel_row.first_seq) {
             let Some(row) =
@@ -92,7 +92,7 @@ impl ReadPositionCache {
                     unread_count += 1;
                 }
             }
-            reply.messages.push(pb::ReadBy { message_seq: seq, read: read_count, unread: unread_count });
+            reply.messages.push(pb::ReadCount { message_seq: seq, read: read_count, unread: unread_count });
         }
         Ok(reply)
     }

@@ -19,19 +19,19 @@ pub struct MemberRow {
 row!(MemberRow, "member row": created_at_ms, updated_at_ms);
 
 /// Adds a pending conversation change to a row. `old`: the current value of the row, if there is one.
-pub fn append_pending_update(old: Option<&[u8]>, update: &pb::Owe) -> Vec<u8> {
+pub fn append_pending_update(old: Option<&[u8]>, update: &pb::AddPendingUpdate) -> Vec<u8> {
     let mut out = old.unwrap_or(&[VERSION]).to_vec();
     out.extend_from_slice(&update.encode_length_delimited_to_vec());
     out
 }
 
 /// Decodes a row with pending conversation changes, the oldest first.
-pub fn decode_pending_updates(value: &[u8]) -> Result<Vec<pb::Owe>, StoreError> {
+pub fn decode_pending_updates(value: &[u8]) -> Result<Vec<pb::AddPendingUpdate>, StoreError> {
     let malformed = || StoreError::Malformed { what: "owed row" };
     let (&VERSION, mut rest) = value.split_first().ok_or_else(malformed)? else { return Err(malformed()) };
     let mut updates = Vec::new();
     while !rest.is_empty() {
-        updates.push(pb::Owe::decode_length_delimited(&mut rest).map_err(|_| malformed())?);
+        updates.push(pb::AddPendingUpdate::decode_length_delimited(&mut rest).map_err(|_| malformed())?);
     }
     Ok(updates)
 }
@@ -83,15 +83,15 @@ mod tests {
     #[test]
     fn golden_rows_of_conversations_v1() {
         let channel = pb::ChannelRef { id: "g1____cmd".into(), r#type: 2 };
-        let join_update = pb::Owe {
+        let join_update = pb::AddPendingUpdate {
             channel: Some(channel.clone()),
-            how: pb::How::Join.into(),
+            merge_mode: pb::MergeMode::Join.into(),
             uids: vec!["ann".into(), "bob".into()],
-            last: 9,
-            last_command: 3,
-            ..pb::Owe::default()
+            last_seq: 9,
+            last_command_seq: 3,
+            ..pb::AddPendingUpdate::default()
         };
-        let leave_update = pb::Owe { how: pb::How::Leave.into(), ..join_update.clone() };
+        let leave_update = pb::AddPendingUpdate { merge_mode: pb::MergeMode::Leave.into(), ..join_update.clone() };
         let pending = append_pending_update(Some(&append_pending_update(None, &join_update)), &leave_update);
         let rows = [
             hex(&keys::conversation("ann", &channel).expect("a conversation")),

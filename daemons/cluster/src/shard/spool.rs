@@ -22,7 +22,7 @@ const ROWS_MAX: u32 = 1_000;
 /// # Errors
 /// The name of the queue is empty or too long.
 pub fn key(key: &pb::SpoolKey) -> Result<Vec<u8>, Refusal> {
-    let mut out = queue_prefix(&key.line)?;
+    let mut out = queue_prefix(&key.queue)?;
     out.extend_from_slice(&key.time_ms.to_be_bytes());
     out.extend_from_slice(&key.number.to_be_bytes());
     Ok(out)
@@ -46,7 +46,7 @@ pub fn check(row: &pb::SpoolRow) -> Result<&str, Refusal> {
     if row.value.len() > SPOOL_ROW_BYTES_MAX {
         Err(Refusal::too_large("row is too large"))
     } else {
-        Ok(&spool_key.line)
+        Ok(&spool_key.queue)
     }
 }
 
@@ -66,7 +66,7 @@ fn put_or_delete(
     spool_key: &pb::SpoolKey,
     value: Option<&[u8]>,
 ) -> Result<(), ApplyError> {
-    let (key, size_key) = (key(spool_key)?, counter_key(&spool_key.line));
+    let (key, size_key) = (key(spool_key)?, counter_key(&spool_key.queue));
     let len = |value: Option<&[u8]>| value.map_or(0, |value| u64::try_from(value.len()).unwrap_or(0));
     let old_bytes = len(overlay.get(db, &key)?.as_deref());
     let bytes = overlay.get(db, &size_key)?.map_or(Ok(0), |value| decode_number(&value))?;
@@ -129,10 +129,10 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
 /// Names and sizes of the requested queues that have rows. All possible node ids are tried, because a queue may belong
 /// to a node that was removed, or to the cluster from which a backup was made.
 fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
-    queue_prefix(&request.line)?;
-    let names: Vec<String> = match request.line.rsplit_once('/').filter(|_| request.all_nodes) {
+    queue_prefix(&request.queue)?;
+    let names: Vec<String> = match request.queue.rsplit_once('/').filter(|_| request.all_nodes) {
         Some((base_name, _)) => NodeId::all().map(|node| format!("{base_name}/{node}")).collect(),
-        None => vec![request.line.clone()],
+        None => vec![request.queue.clone()],
     };
     let sizes = db.multi_get(Cf::Meta, &names.iter().map(|name| counter_key(name)).collect::<Vec<_>>())?;
     let non_empty =
@@ -162,7 +162,7 @@ fn read_queue(
             return false;
         };
         let key = pb::SpoolKey {
-            line: name.to_owned(),
+            queue: name.to_owned(),
             time_ms: u64::from_be_bytes(time_ms),
             number: u64::from_be_bytes(number),
         };
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn golden_keys_v1() {
-        let spool_key = pb::SpoolKey { line: "a/b".into(), time_ms: 258, number: 3 };
+        let spool_key = pb::SpoolKey { queue: "a/b".into(), time_ms: 258, number: 3 };
         let hex = |key: &[u8]| key.iter().map(|b| format!("{b:02x}")).collect::<String>();
         let keys = [hex(&key(&spool_key).expect("a key")), hex(&counter_key("a/b"))];
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/spool.hex").lines().collect();
@@ -193,11 +193,11 @@ mod tests {
         let db = DataDb::open(dir.path(), &wk_store::Options::default()).expect("a database");
         let mut overlay = Overlay::default();
         let row = |time_ms, number, len| {
-            let key = Some(pb::SpoolKey { line: "a/b".into(), time_ms, number });
+            let key = Some(pb::SpoolKey { queue: "a/b".into(), time_ms, number });
             pb::SpoolRow { key, value: vec![1; len] }
         };
         let read_after = |after: Option<pb::SpoolKey>, limit| {
-            let reply = read_oldest(&db, &pb::SpoolRequest { line: "a/b".into(), limit, after, all_nodes: false })
+            let reply = read_oldest(&db, &pb::SpoolRequest { queue: "a/b".into(), limit, after, all_nodes: false })
                 .expect("an answer");
             (reply.rows.iter().map(|row| row.value.len()).collect::<Vec<_>>(), reply.bytes, reply.more)
         };
@@ -228,14 +228,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let db = DataDb::open(dir.path(), &wk_store::Options::default()).expect("a database");
         let mut overlay = Overlay::default();
-        let key = |queue: &str, time_ms| pb::SpoolKey { line: queue.into(), time_ms, number: 0 };
+        let key = |queue: &str, time_ms| pb::SpoolKey { queue: queue.into(), time_ms, number: 0 };
         let keys = [key("e/x/1023", 1), key("e/x/1", 2), key("e/x/1023", 3), key("e/x/7", 4), key("e/y/7", 5)];
         for key in &keys {
             assert!(put(&mut overlay, &db, &pb::SpoolRow { key: Some(key.clone()), value: vec![1; 10] }).is_ok());
         }
         db.write(overlay.batch()).expect("written");
         let read = |all_nodes, after, limit| {
-            let reply = read_oldest(&db, &pb::SpoolRequest { line: "e/x/7".into(), limit, after, all_nodes })
+            let reply = read_oldest(&db, &pb::SpoolRequest { queue: "e/x/7".into(), limit, after, all_nodes })
                 .expect("an answer");
             (reply.rows.into_iter().filter_map(|row| row.key).collect::<Vec<_>>(), reply.bytes, reply.more)
         };

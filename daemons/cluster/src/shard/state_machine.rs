@@ -139,28 +139,28 @@ impl SlotStateMachine {
                 self.overlay.delete(list_keys.count_key());
             }
             Change::Conversation(change) => self.change_conversation(&change, now_ms)?,
-            Change::Owe(update) => self.add_pending_update(&update, index)?,
-            Change::Paid(key) => {
+            Change::AddPendingUpdate(update) => self.add_pending_update(&update, index)?,
+            Change::ClearPendingUpdates(key) => {
                 let channel = key.channel.unwrap_or_default();
                 let (first, last) = (keys::pending_update(&channel, 0)?, keys::pending_update(&channel, key.index)?);
                 for key in self.overlay.keys(&self.db, &first, &prefix_end(&last))? {
                     self.overlay.delete(key);
                 }
             }
-            Change::Offer(sync) => {
+            Change::RecordCommandSync(sync) => {
                 let (key, mut unacked) = self.load_command_syncs(&sync.uid)?;
                 unacked.add(sync);
                 self.overlay.put(key, &unacked.encode());
             }
-            Change::Ack(ack) => self.ack_offline_commands(&ack, now_ms)?,
-            Change::Expire(expire) => self.expire_members(expire, index)?,
-            Change::ForgetEvents(stream_ref) => {
+            Change::AckCommandSync(ack) => self.ack_offline_commands(&ack, now_ms)?,
+            Change::ExpireChannel(expire) => self.expire_members(expire, index)?,
+            Change::RemoveEvents(stream_ref) => {
                 self.overlay.delete_prefix(&self.db, stream_events::StreamKeys::new(Some(&stream_ref))?.prefix())?
             }
             Change::Spool(row) => spool::put(&mut self.overlay, &self.db, &row)?,
             Change::Unspool(key) => spool::remove(&mut self.overlay, &self.db, &key)?,
             Change::DeadLetter(dead_letter) => dead_letters::put(&mut self.overlay, &self.db, dead_letter)?,
-            Change::RemoveDead(key) => dead_letters::remove(&mut self.overlay, &self.db, &key)?,
+            Change::RemoveDeadLetter(key) => dead_letters::remove(&mut self.overlay, &self.db, &key)?,
             Change::Events(change) => {
                 if stream_events::check_revision(&self.overlay, &self.db, &change)?? {
                     stream_events::save(&mut self.overlay, change)?;
@@ -194,7 +194,7 @@ impl SlotStateMachine {
     }
 
     /// Adds pending conversation changes. Changes for the same channel in one log entry share a row, in their order.
-    fn add_pending_update(&mut self, update: &pb::Owe, index: u64) -> Result<(), ApplyError> {
+    fn add_pending_update(&mut self, update: &pb::AddPendingUpdate, index: u64) -> Result<(), ApplyError> {
         let key = keys::pending_update(update.channel.as_ref().unwrap_or(&pb::ChannelRef::default()), index)?;
         let old = self.overlay.get(&self.db, &key)?;
         self.overlay.put(key, &append_pending_update(old.as_deref(), update));
@@ -203,7 +203,7 @@ impl SlotStateMachine {
 
     /// Removes all members of a channel if none was added since `since_ms`. Their conversations are then updated as if
     /// they had left.
-    fn expire_members(&mut self, expire: pb::Expire, index: u64) -> Result<(), ApplyError> {
+    fn expire_members(&mut self, expire: pb::ExpireChannel, index: u64) -> Result<(), ApplyError> {
         let list_keys =
             ListKeys::new(&pb::ListKey { list: pb::List::Subscribers.into(), channel: expire.channel.clone() })?;
         let (prefix, mut uids) = (list_keys.members_prefix(), Vec::new());
@@ -218,7 +218,12 @@ impl SlotStateMachine {
             self.overlay.delete_prefix(&self.db, prefix)?;
             self.overlay.delete(list_keys.count_key());
             self.add_pending_update(
-                &pb::Owe { channel: expire.channel, how: pb::How::Leave.into(), uids, ..Default::default() },
+                &pb::AddPendingUpdate {
+                    channel: expire.channel,
+                    merge_mode: pb::MergeMode::Leave.into(),
+                    uids,
+                    ..Default::default()
+                },
                 index,
             )?;
         }
@@ -235,7 +240,7 @@ impl SlotStateMachine {
     }
 
     /// Moves the user's positions to those in the acknowledged sync. Channels that the user has left are skipped.
-    fn ack_offline_commands(&mut self, ack: &pb::Ack, now_ms: i64) -> Result<(), ApplyError> {
+    fn ack_offline_commands(&mut self, ack: &pb::AckCommandSync, now_ms: i64) -> Result<(), ApplyError> {
         let (key, mut unacked) = self.load_command_syncs(&ack.uid)?;
         let before = unacked.clone();
         for position in unacked.acknowledge(ack.seq) {
@@ -246,7 +251,7 @@ impl SlotStateMachine {
                 uid,
                 channel,
                 commands: command_seq,
-                how: pb::How::IfPresent.into(),
+                merge_mode: pb::MergeMode::IfPresent.into(),
                 ..Default::default()
             };
             self.change_conversation(&change, now_ms)?;

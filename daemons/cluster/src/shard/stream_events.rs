@@ -41,7 +41,7 @@ impl StreamKeys {
     ///
     /// # Errors
     /// The channel or the `client_msg_no` is invalid.
-    pub fn new(stream_ref: Option<&pb::EventsOf>) -> Result<Self, Refusal> {
+    pub fn new(stream_ref: Option<&pb::StreamRef>) -> Result<Self, Refusal> {
         let stream_ref = stream_ref.ok_or_else(|| Refusal::rejected("events of no stream"))?;
         let channel = stream_ref.channel.as_ref().ok_or_else(|| Refusal::rejected("stream has no channel"))?;
         let mut encoded_name =
@@ -106,7 +106,7 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), Refusal> {
 /// # Errors
 /// The first problem that was found.
 pub fn check_save(change: &pb::EventsChange) -> Result<Bucket, Refusal> {
-    let stream_keys = StreamKeys::new(change.of.as_ref())?;
+    let stream_keys = StreamKeys::new(change.stream.as_ref())?;
     let events = change.events.as_ref().ok_or_else(|| Refusal::rejected("save of no events"))?;
     if events.revision == 0 || events.writer == 0 {
         return Err(Refusal::rejected("save without revision or writer"));
@@ -132,7 +132,7 @@ pub(super) fn check_revision(
     db: &DataDb,
     change: &pb::EventsChange,
 ) -> Result<Result<bool, Refusal>, StoreError> {
-    let (Ok(stream_keys), Some(new)) = (StreamKeys::new(change.of.as_ref()), &change.events) else {
+    let (Ok(stream_keys), Some(new)) = (StreamKeys::new(change.stream.as_ref()), &change.events) else {
         return Ok(Err(Refusal::rejected("save of no events")));
     };
     let old = overlay
@@ -151,7 +151,7 @@ pub(super) fn check_revision(
 
 /// Applies a save that [`check_revision`] has accepted.
 pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<(), Refusal> {
-    let stream_keys = StreamKeys::new(change.of.as_ref())?;
+    let stream_keys = StreamKeys::new(change.stream.as_ref())?;
     let mut head = change.events.unwrap_or_default();
     for mut row in std::mem::take(&mut head.keys) {
         for number in 0..std::mem::take(&mut row.pieces) {
@@ -170,11 +170,11 @@ pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<()
 
 /// Stored state of several streams, in the order of the request. Ends early when the answer gets too large.
 pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsReply, Refusal> {
-    if request.of.is_empty() || request.of.len() > usize::try_from(ROWS_PER_READ_MAX).unwrap_or(usize::MAX) {
+    if request.streams.is_empty() || request.streams.len() > usize::try_from(ROWS_PER_READ_MAX).unwrap_or(usize::MAX) {
         return Err(Refusal::rejected("number of streams is out of range"));
     }
     let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
-    for stream_ref in std::mem::take(&mut request.of) {
+    for stream_ref in std::mem::take(&mut request.streams) {
         let mut events = read_stream(db, &StreamKeys::new(Some(&stream_ref))?)?;
         request.apply_limits(&mut events);
         bytes += events.encoded_len();
@@ -187,7 +187,7 @@ pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsRep
 }
 
 /// Stored state of one stream. Empty: it has no events.
-pub fn load(db: &DataDb, stream_ref: &pb::EventsOf) -> Result<pb::Events, StoreError> {
+pub fn load(db: &DataDb, stream_ref: &pb::StreamRef) -> Result<pb::Events, StoreError> {
     StreamKeys::new(Some(stream_ref))
         .map_or_else(|_| Ok(pb::Events::default()), |stream_keys| read_stream(db, &stream_keys))
 }

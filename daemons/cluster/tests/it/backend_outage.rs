@@ -21,7 +21,7 @@ use wk_journal::{
 };
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 use wk_proto::node::v1 as node;
 use wk_rpc::table::Table;
 use wk_rpc::{CallError, ClusterDataClient, NodeTableWatch};
@@ -93,7 +93,7 @@ impl Journal for SimulatedJournal {
                 continue;
             }
             let (client, request) = (self.client.clone(), pb::JournalRequest { wait_ms: 0, ..request.clone() });
-            let (group, bare) = (request.group, request.bare);
+            let (group, bare) = (request.group, request.without_messages);
             let mut reply = self.in_real_time(async move { client.read_journal(request).await }).await?;
             if bare {
                 let stored_at_s = self.stored_at_s.lock();
@@ -307,12 +307,12 @@ async fn list_dead_letters(journal: &SimulatedJournal) -> Vec<pb::DeadLetter> {
 
 /// Whether a dead letter covers the message.
 fn is_dead_lettered(dead_letters: &[pb::DeadLetter], (channel, seq, group, index): &(String, u64, u32, u64)) -> bool {
-    dead_letters.iter().any(|dead_letter| match &dead_letter.what {
-        Some(What::Message(location)) => {
+    dead_letters.iter().any(|dead_letter| match &dead_letter.content {
+        Some(Content::Message(location)) => {
             location.channel.as_ref().is_some_and(|channel_ref| channel_ref.id == *channel)
                 && u64::from(location.seq) == *seq
         }
-        Some(What::Passed(range)) => range.group == *group && range.after < *index && *index <= range.upto,
+        Some(Content::Skipped(range)) => range.group == *group && range.after < *index && *index <= range.upto,
         _ => false,
     })
 }
@@ -373,7 +373,7 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
             *last = *seq;
         }
         let skipped_ranges =
-            dead_letters.iter().filter(|dead_letter| matches!(dead_letter.what, Some(What::Passed(_)))).count();
+            dead_letters.iter().filter(|dead_letter| matches!(dead_letter.content, Some(Content::Skipped(_)))).count();
         let refused_count = dead_letters.len() - skipped_ranges;
         let refused_connections = backend.refused_connections.load(Ordering::Relaxed);
         eprintln!(

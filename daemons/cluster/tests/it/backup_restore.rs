@@ -298,7 +298,7 @@ async fn salvage_repairs_backup_without_manifest() {
 }
 
 fn spool_command(queue: &str, time_ms: i64) -> pb::Command {
-    let key = pb::SpoolKey { line: queue.into(), time_ms: time_ms.cast_unsigned(), number: 1 };
+    let key = pb::SpoolKey { queue: queue.into(), time_ms: time_ms.cast_unsigned(), number: 1 };
     let row = pb::SpoolRow { key: Some(key), value: b"event".to_vec() };
     pb::Command { routing_id: queue.into(), change: Some(pb::command::Change::Spool(row)) }
 }
@@ -338,12 +338,13 @@ async fn restore_redelivers_only_to_lagging_consumers() {
                 client.journal(pb::JournalRequest { group: 0, after, limit: 1000, ..Default::default() }).await.entries;
             assert_eq!((after == 1, entries.is_empty()), (is_pending, !is_pending), "{consumer}");
         }
-        let spool =
-            match client.call(Op::Spool(pb::SpoolRequest { line: queue.into(), limit: 9, ..Default::default() })).await
-            {
-                Ok(ReplyResult::Spool(spool)) => spool,
-                other => unreachable!("{other:?}"),
-            };
+        let spool = match client
+            .call(Op::Spool(pb::SpoolRequest { queue: queue.into(), limit: 9, ..Default::default() }))
+            .await
+        {
+            Ok(ReplyResult::Spool(spool)) => spool,
+            other => unreachable!("{other:?}"),
+        };
         assert_eq!((spool.rows.len(), spool.bytes), if is_pending { (1, 5) } else { (0, 0) });
         node.close().await;
     }
@@ -361,12 +362,12 @@ async fn incremental_backups_restore_with_the_full_backup() {
     let known_files =
         manifest.files.iter().map(|file| file.name.clone()).filter(|name| name.ends_with(".sst")).collect();
     let request = pb::BackupRequest {
-        have: known_files,
-        have_cluster: manifest.cluster.clone(),
-        since_ms: manifest.created_at_ms,
+        base_tables: known_files,
+        base_cluster: manifest.cluster.clone(),
+        base_time_ms: manifest.created_at_ms,
         ..Default::default()
     };
-    let other = pb::BackupRequest { have_cluster: "another".into(), ..request.clone() };
+    let other = pb::BackupRequest { base_cluster: "another".into(), ..request.clone() };
     assert_eq!(backup(&node.socket, other).await.unwrap_err().code(), Code::FailedPrecondition);
     let mut increments = Vec::new();
     for day in 1..=6 {
@@ -381,7 +382,7 @@ async fn incremental_backups_restore_with_the_full_backup() {
 
     let mut admin = AdminClient::new(wk_rpc::dial(&node.socket).await.unwrap());
     let confirmation =
-        pb::BackupKeptRequest { moment_ms: manifest.created_at_ms, bytes: full.len() as u64, full: true };
+        pb::BackupStoredRequest { time_ms: manifest.created_at_ms, bytes: full.len() as u64, full: true };
     admin.backup_kept(confirmation).await.unwrap();
     let status = admin.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.backup_ms, status.backup_bytes), (manifest.created_at_ms, full.len() as u64));

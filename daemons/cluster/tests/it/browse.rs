@@ -19,11 +19,11 @@ async fn find(client: &mut Client, request: pb::FindRequest) -> Vec<(u64, i64)> 
     rows.iter().map(|row| (row.message_seq, row.message.message_id)).collect()
 }
 
-async fn search(client: &mut Client, request: pb::SearchRequest) -> (Vec<(String, i64)>, Option<pb::Place>) {
+async fn search(client: &mut Client, request: pb::SearchRequest) -> (Vec<(String, i64)>, Option<pb::SearchCursor>) {
     let ReplyResult::Search(reply) = client.call_with_retry(Op::Search(request)).await else {
         unreachable!("no answer")
     };
-    let id = |found: &pb::Found| StoredMessage::read_all(&found.record).unwrap()[0].message.message_id;
+    let id = |found: &pb::FoundMessage| StoredMessage::read_all(&found.record).unwrap()[0].message.message_id;
     (reply.messages.iter().map(|found| (found.channel.clone().unwrap().id, id(found))).collect(), reply.next)
 }
 
@@ -149,7 +149,7 @@ async fn search_by_id_resumes_after_time_limit() {
         client.append(append_request(&batches)).await.unwrap();
     }
     for (id, expected) in [(base + 1_234, vec![("g1234".to_owned(), base + 1_234)]), (base + 9_999, Vec::new())] {
-        let mut request = pb::SearchRequest { message_id: id, limit: 1, within_ms: 1, ..Default::default() };
+        let mut request = pb::SearchRequest { message_id: id, limit: 1, timeout_ms: 1, ..Default::default() };
         let (mut found, mut requests) = (Vec::new(), 0);
         loop {
             let (page, next) = search(&mut client, request.clone()).await;
@@ -158,8 +158,8 @@ async fn search_by_id_resumes_after_time_limit() {
             if next.is_none() {
                 break;
             }
-            assert!(requests < 3_000 && next != request.from, "no progress");
-            request.from = next;
+            assert!(requests < 3_000 && next != request.cursor, "no progress");
+            request.cursor = next;
         }
         assert_eq!(found, expected, "after {requests} requests");
     }
@@ -180,7 +180,7 @@ async fn search_pages_return_each_message_once() {
         if next.is_none() {
             break;
         }
-        request.from = next;
+        request.cursor = next;
     }
     let mut results = pages.concat();
     // The order is exact within a channel. Between channels it is only exact to the second.
@@ -193,12 +193,15 @@ async fn search_pages_return_each_message_once() {
     // Page backwards from the last message of a page. Like a client, give its id and sequence but not its channel.
     let last = pages[2].last().unwrap().clone();
     let seq = all.iter().filter(|(channel, id)| *channel == last.0 && *id <= last.1).count();
-    let from = Some(pb::Place { message_id: last.1, seq: u32::try_from(seq).unwrap(), channel: None });
+    let from = Some(pb::SearchCursor { message_id: last.1, seq: u32::try_from(seq).unwrap(), channel: None });
     let (newer, _) =
-        search(&mut client, pb::SearchRequest { from: from.clone(), newer: true, limit: 6, ..Default::default() })
+        search(&mut client, pb::SearchRequest { cursor: from.clone(), newer: true, limit: 6, ..Default::default() })
             .await;
     assert_eq!(newer, pages[2][..6]);
-    assert_eq!(search(&mut client, pb::SearchRequest { from, limit: 7, ..Default::default() }).await.0, pages[3]);
+    assert_eq!(
+        search(&mut client, pb::SearchRequest { cursor: from, limit: 7, ..Default::default() }).await.0,
+        pages[3]
+    );
     results.sort_unstable();
     results.dedup();
     assert_eq!(results.len(), all.len());
@@ -226,8 +229,8 @@ async fn search_resumes_after_channel_limit() {
         if next.is_none() {
             break;
         }
-        assert_ne!(next, request.from, "no progress");
-        request.from = next;
+        assert_ne!(next, request.cursor, "no progress");
+        request.cursor = next;
     }
     assert!(searches > 1, "one channel is left after the first");
     node.close().await;
@@ -267,7 +270,7 @@ async fn list_channels(client: &mut Client, mut request: pb::ChannelsRequest) ->
         let ReplyResult::Channels(reply) = client.call_with_retry(Op::Channels(request.clone())).await else {
             unreachable!("no answer")
         };
-        assert_eq!(reply.sorted, request.through.is_some());
+        assert_eq!(reply.sorted, request.last_bucket.is_some());
         channels.extend(reply.channels.into_iter().map(|channel| channel.id));
         request.after = reply.next;
         if request.after.is_empty() {
@@ -321,7 +324,7 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
         [("", 0, 1), ("u", 0, 2), ("u", 2, 10), ("u", 3, 10), ("x", 0, 10), (ids[2].as_str(), 0, 10)]
     {
         let request =
-            pb::ChannelsRequest { limit, prefix: prefix.into(), r#type, through: Some(1023), ..Default::default() };
+            pb::ChannelsRequest { limit, prefix: prefix.into(), r#type, last_bucket: Some(1023), ..Default::default() };
         let channels = list_channels(&mut client, request).await;
         let mut expected: Vec<String> =
             ids.iter().filter(|id| id.starts_with(prefix) && r#type != 3).cloned().collect();
@@ -329,15 +332,15 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
         assert_eq!(channels, expected, "{prefix:?} of type {type}, pages of {limit}");
     }
     for limit in [1, 2, 10] {
-        let request = pb::ChannelsRequest { limit, through: Some(1023), newest: true, ..Default::default() };
+        let request = pb::ChannelsRequest { limit, last_bucket: Some(1023), newest: true, ..Default::default() };
         let mut channels = list_channels(&mut client, request).await;
         assert_eq!(channels[0], ids[0], "it has the newest message");
         channels.sort_unstable();
         channels.dedup();
         assert_eq!(channels.len(), 5, "pages of {limit}: {channels:?}");
     }
-    let extent = pb::ExtentRequest { channel: Some(group_channel(&ids[0])) };
-    let ReplyResult::Extent(extent) = client.call_with_retry(Op::Extent(extent)).await else {
+    let extent = pb::ChannelUsageRequest { channel: Some(group_channel(&ids[0])) };
+    let ReplyResult::ChannelUsage(extent) = client.call_with_retry(Op::ChannelUsage(extent)).await else {
         unreachable!("no answer")
     };
     assert!(extent.bytes > 0 && extent.limits == Some(pb::RetentionRow::default()), "{extent:?}");
@@ -366,8 +369,13 @@ async fn damaged_channel_row_is_listed_and_counted() {
 
     // Other tests in this process may increase the counter too.
     let total_before = Damaged::Row.total();
-    let by_activity =
-        pb::ChannelsRequest { limit: 10, prefix: "g".into(), through: Some(1023), newest: true, ..Default::default() };
+    let by_activity = pb::ChannelsRequest {
+        limit: 10,
+        prefix: "g".into(),
+        last_bucket: Some(1023),
+        newest: true,
+        ..Default::default()
+    };
     assert_eq!(list_channels(&mut client, by_activity).await, ["g"]);
     assert!(Damaged::Row.total() > total_before);
 

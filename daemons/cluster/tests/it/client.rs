@@ -117,10 +117,10 @@ impl Client {
         }
     }
 
-    pub(crate) async fn lookup(&mut self, query: pb::query::Of) -> pb::Answer {
-        let request = pb::LookupRequest { queries: vec![pb::Query { of: Some(query) }], partial: false };
+    pub(crate) async fn lookup(&mut self, query: pb::query::Kind) -> pb::QueryResult {
+        let request = pb::LookupRequest { queries: vec![pb::Query { kind: Some(query) }], partial: false };
         match self.call(Op::Lookup(request)).await {
-            Ok(ReplyResult::Lookup(reply)) => reply.answers.into_iter().next().expect("one answer"),
+            Ok(ReplyResult::Lookup(reply)) => reply.results.into_iter().next().expect("one answer"),
             other => unreachable!("not a lookup reply: {other:?}"),
         }
     }

@@ -41,7 +41,7 @@ async fn node_with_skewed_clock_is_last_failover_choice() {
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
     wait_for_three_voters(&first).await;
-    let (all, serving_node) = ([&first, &second, &third], async || list_nodes(&third).await.home);
+    let (all, serving_node) = ([&first, &second, &third], async || list_nodes(&third).await.serving_node);
 
     // The serving node hands its work over by itself.
     shift_clock(&first, DAY_MS, &all).await;
@@ -99,7 +99,8 @@ async fn clone_that_replaced_a_member_is_reported() {
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let config = joining_config(folders[1].path(), 1002, first_port);
     let original = Node::open_with(folders[1].path(), &config).await.unwrap();
-    wait_until("a complete copy", async || list_nodes(&first).await.nodes.iter().all(|node| node.whole)).await;
+    wait_until("a complete copy", async || list_nodes(&first).await.nodes.iter().all(|node| node.has_all_replicas))
+        .await;
     original.close().await;
     for part in ["cluster", "raft"] {
         upgrade::copy_folder(&folders[1].path().join(part), &folders[2].path().join(part));
@@ -118,14 +119,14 @@ async fn clone_that_replaced_a_member_is_reported() {
     let is_reported = async || {
         list_nodes(&first)
             .await
-            .troubles
+            .problems
             .iter()
             .any(|problem| problem.node == 1002 && problem.text.contains("two machines"))
     };
     wait_until("a report", &is_reported).await;
-    assert!(!list_nodes(&first).await.outlook.contains("All is well"));
+    assert!(!list_nodes(&first).await.summary.contains("All is well"));
     clone.close().await;
-    wait_until("the return of the original", async || list_nodes(&first).await.troubles.is_empty()).await;
+    wait_until("the return of the original", async || list_nodes(&first).await.problems.is_empty()).await;
     original.close().await;
     first.close().await;
 }

@@ -164,8 +164,8 @@ async fn first_release_data_grows_to_three_nodes() {
     wait_for_three_voters(&first).await;
     wait_until("a whole cluster, as a copy sees it", async || {
         let listing = list_nodes(&second).await;
-        (listing.home, listing.nodes.len()) == (1001, 3)
-            && listing.nodes.iter().all(|node| node.whole && node.waits_for.is_empty())
+        (listing.serving_node, listing.nodes.len()) == (1001, 3)
+            && listing.nodes.iter().all(|node| node.has_all_replicas && node.waits_for.is_empty())
     })
     .await;
 
@@ -236,7 +236,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
             node.engine().dispatcher().shards.groups().list().iter().all(|group| group.status().voters.len() == 3)
         };
         listing.nodes.len() == 3
-            && listing.nodes.iter().all(|node| node.whole)
+            && listing.nodes.iter().all(|node| node.has_all_replicas)
             && has_three_voters(&second)
             && has_three_voters(&third)
     })
@@ -264,7 +264,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     first.kill();
     // The first node dies again after each start. The others must take over, although they hear from each new process.
     let died_at = Instant::now();
-    while list_nodes(&second).await.home == 1001 {
+    while list_nodes(&second).await.serving_node == 1001 {
         assert!(died_at.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
         let (process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
@@ -284,20 +284,21 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     wait_until("the node that is back has all", async || {
         let listing = list_nodes(successor).await;
         let first = listing.nodes.iter().find(|node| node.id == 1001).unwrap();
-        listing.home != 1001 && first.silent_ms.is_some_and(|silence| silence < 1_000) && first.behind == 0
+        listing.serving_node != 1001 && first.silent_ms.is_some_and(|silence| silence < 1_000) && first.lag_entries == 0
     })
     .await;
     wait_for_equal_replicas(&[&second, &third]).await;
 
     let mut nodes_client = NodesClient::new(wk_rpc::dial(&successor.socket).await.unwrap());
-    let serving_node = list_nodes(successor).await.home;
+    let serving_node = list_nodes(successor).await.serving_node;
     // Node 1001 has no workers, so it could not take the shards if it were the serving node of the last two.
     for node in [1001, serving_node] {
         nodes_client.drain(pb::DrainRequest { node, drained: true }).await.unwrap();
     }
-    wait_until("a takeover from the drained node", async || list_nodes(successor).await.home != serving_node).await;
+    wait_until("a takeover from the drained node", async || list_nodes(successor).await.serving_node != serving_node)
+        .await;
     let refusal = nodes_client
-        .remove(pb::RemoveRequest { node: list_nodes(successor).await.home, ..Default::default() })
+        .remove(pb::RemoveRequest { node: list_nodes(successor).await.serving_node, ..Default::default() })
         .await
         .unwrap_err();
     assert!(refusal.message().contains("wkctl nodes drain"), "{refusal}");
@@ -307,7 +308,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     })
     .await;
 
-    let has_two_members = |reply: &pb::NodesReply| reply.nodes.len() == 2 && reply.votes == [reply.home];
+    let has_two_members = |reply: &pb::NodesReply| reply.nodes.len() == 2 && reply.voters == [reply.serving_node];
     let removed_id = list_nodes(successor).await.node;
     // The leader of the node group may still be moving, so the response can be "try again".
     let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
@@ -315,7 +316,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
         !nodes_client.remove(pb::RemoveRequest { node: removed_id, ..Default::default() }).await.is_err_and(must_retry)
     })
     .await;
-    wait_until("it knows that it was taken out", async || list_nodes(successor).await.left).await;
+    wait_until("it knows that it was taken out", async || list_nodes(successor).await.removed).await;
     let survivor = if removed_id == 1002 { &third } else { &second };
     wait_until("the others do without it", async || has_two_members(&list_nodes(survivor).await)).await;
     let late_refusal = nodes_client.drain(pb::DrainRequest { node: 1001, drained: false }).await.unwrap_err();
@@ -370,8 +371,8 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     let third = start().await;
     wait_until("the copy has all again", async || {
         let state = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
-        state.whole
-            && state.behind == 0
+        state.has_all_replicas
+            && state.lag_entries == 0
             && state.groups_missing == 0
             && state.silent_ms.is_some_and(|silence| silence < 1_000)
     })
@@ -402,7 +403,7 @@ async fn nodes_with_same_static_list_form_a_cluster() {
     let opened: Vec<Node> = join_all(opening).await.into_iter().map(Result::unwrap).collect();
     write_messages(&opened[0], 1).await;
     wait_for_equal_replicas(&opened.iter().collect::<Vec<_>>()).await;
-    assert_eq!(list_nodes(&opened[2]).await.home, 1001);
+    assert_eq!(list_nodes(&opened[2]).await.serving_node, 1001);
     for node in opened.into_iter().rev() {
         node.close().await;
     }
@@ -477,7 +478,7 @@ async fn join_failure_explains_the_fix() {
     let links = PeerLinks::open(link_settings, "").unwrap();
     let request = JoinRequest {
         node: 1002,
-        born: 1,
+        join_nonce: 1,
         features: features::LEVEL_NEWEST,
         unix_ms: wk_base::clock::unix_ms() - 60_000,
         slot_groups: SLOT_GROUPS.into(),

@@ -119,7 +119,8 @@ impl Fixture {
         let (uid, ChannelKey { id, kind }) = (format!("u{user}"), channel(channel_index));
         let last = u32::try_from(self.messages[channel_index].len()).expect("a short log");
         let (both, chat) = (pb::Kinds::Both.into(), pb::Kinds::Chat.into());
-        let base_change = pb::ConversationChange { kinds: chat, how: pb::How::IfPresent.into(), ..Default::default() };
+        let base_change =
+            pb::ConversationChange { kinds: chat, merge_mode: pb::MergeMode::IfPresent.into(), ..Default::default() };
         let change = match step {
             Step::Write | Step::Command => {
                 let message = TestMessage::new(self.next_id, &uid, "", b"x");
@@ -179,7 +180,7 @@ impl Fixture {
                 );
             }
             Step::EndStream => {
-                let stream_ref = pb::EventsOf {
+                let stream_ref = pb::StreamRef {
                     channel: Some(pb::ChannelRef { id: id.to_string(), r#type: kind.0.into() }),
                     client_msg_no: "s".into(),
                 };
@@ -194,19 +195,20 @@ impl Fixture {
                     writer: 9,
                     last_seq: 1,
                     keys: vec![key],
-                    absorbed: Vec::new(),
+                    last_applied: Vec::new(),
                     omitted: false,
                 };
-                return self.propose(
-                    &id,
-                    Change::Events(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() }),
-                );
+                let change = pb::EventsChange { stream: Some(stream_ref), events: Some(events), pieces: Vec::new() };
+                return self.propose(&id, Change::Events(change));
             }
-            Step::Join => {
-                pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..base_change }
-            }
-            Step::Leave => pb::ConversationChange { kinds: 0, how: pb::How::Leave.into(), ..base_change },
-            Step::Deny => pb::ConversationChange { how: pb::How::Leave.into(), ..base_change },
+            Step::Join => pb::ConversationChange {
+                kinds: both,
+                merge_mode: pb::MergeMode::Join.into(),
+                read: Some(last / 2),
+                ..base_change
+            },
+            Step::Leave => pb::ConversationChange { kinds: 0, merge_mode: pb::MergeMode::Leave.into(), ..base_change },
+            Step::Deny => pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..base_change },
             Step::Read(seq) => pb::ConversationChange { read: Some(seq.min(last)), ..base_change },
             Step::Hide => pb::ConversationChange { deleted: Some(last), ..base_change },
             Step::Acknowledge(seq) => {
@@ -244,7 +246,13 @@ fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::Syn
             (0, Some(row.commands))
         };
         let (floor, counted) = (after_seq.unwrap_or(0), Some(row.read.max(row.deleted)));
-        let channels = vec![pb::HeadOf { channel: Some(channel), uid: uid.into(), floor, counted, newest: 0 }];
+        let channels = vec![pb::HeadQuery {
+            channel: Some(channel),
+            uid: uid.into(),
+            after_seq: floor,
+            count_after_seq: counted,
+            newest_count: 0,
+        }];
         let recents = read_recent(db, &pb::RecentRequest { channels, limit: request.message_limit });
         let recent = recents.expect("heads are read").channels.remove(0);
         let head = recent.head.expect("each channel has a head");
@@ -343,8 +351,8 @@ fn messages_of_an_erased_user_are_hidden_from_the_next_one() {
     let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
     let chat = ChannelKey::new(person_channel_id("u0", "u1"), ChannelType::PERSON);
     for uid in ["u0", "u1"] {
-        let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Join.into());
-        fixture.change(uid, &chat, pb::ConversationChange { kinds, how, ..Default::default() });
+        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Join.into());
+        fixture.change(uid, &chat, pb::ConversationChange { kinds, merge_mode, ..Default::default() });
     }
     (1..=3).for_each(|id| fixture.append(&chat.id, chat.kind, &TestMessage::new(id, "u1", "", b"x")));
     let log_sub = channel_row_subkey("u0", chat.kind, &chat.id).unwrap();
@@ -362,8 +370,8 @@ fn long_list_continues_in_the_next_reply() {
     let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
     let group = |number: u32| ChannelKey::new(format!("g{number:05}"), ChannelType::GROUP);
     for number in 0..=ROWS_PER_READ_MAX {
-        let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Join.into());
-        fixture.change("u0", &group(number), pb::ConversationChange { kinds, how, ..Default::default() });
+        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Join.into());
+        fixture.change("u0", &group(number), pb::ConversationChange { kinds, merge_mode, ..Default::default() });
     }
     for number in [0, ROWS_PER_READ_MAX - 1, ROWS_PER_READ_MAX] {
         fixture.append(&group(number).id, ChannelType::GROUP, &TestMessage::new(i64::from(number) + 1, "u1", "", b"x"));
@@ -386,12 +394,12 @@ async fn serves_users_with_few_and_many_conversations() {
     let conversation_count = INLINE_ROWS_MAX + 1;
     let join = |uid: &str, channel_index: u32| {
         let (uid, channel) = (uid.to_owned(), Some(group_channel(&format!("g{channel_index}"))));
-        let (kinds, how) = (pb::Kinds::Both.into(), pb::How::Join.into());
+        let (kinds, merge_mode) = (pb::Kinds::Both.into(), pb::MergeMode::Join.into());
         let change = Change::Conversation(pb::ConversationChange {
             uid: uid.clone(),
             channel,
             kinds,
-            how,
+            merge_mode,
             ..Default::default()
         });
         pb::Command { routing_id: uid, change: Some(change) }

@@ -4,19 +4,19 @@
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 
 use crate::client::{Client, TestMessage, append_request, group_channel};
 use crate::node::{Node, node_config};
 
-fn conversation_change(uid: &str, channel: &str, how: pb::How) -> pb::ConversationChange {
+fn conversation_change(uid: &str, channel: &str, merge_mode: pb::MergeMode) -> pb::ConversationChange {
     pb::ConversationChange {
         uid: uid.into(),
         channel: Some(group_channel(channel)),
         kinds: pb::Kinds::Both.into(),
-        how: how.into(),
+        merge_mode: merge_mode.into(),
         ..Default::default()
     }
 }
@@ -52,9 +52,9 @@ async fn conversations(
     (reply.conversations.into_iter().map(row).collect(), reply.more)
 }
 
-async fn pending_updates(client: &mut Client) -> Vec<pb::Owed> {
-    match client.call(Op::Owed(pb::OwedRequest { buckets: (0..1024).collect() })).await {
-        Ok(ReplyResult::Owed(reply)) => reply.owed,
+async fn pending_updates(client: &mut Client) -> Vec<pb::PendingUpdate> {
+    match client.call(Op::PendingUpdates(pb::PendingUpdatesRequest { buckets: (0..1024).collect() })).await {
+        Ok(ReplyResult::PendingUpdates(reply)) => reply.updates,
         other => unreachable!("no debts: {other:?}"),
     }
 }
@@ -66,14 +66,18 @@ async fn members_of_many_shards_join_in_one_request() {
     let mut client = Client::connect(&node.socket).await;
     let uids: Vec<String> = (0..2000).map(|n| format!("u{n}")).collect();
     let join_command = |uid: &String| {
-        conversation_command(pb::ConversationChange { read: Some(7), ..conversation_change(uid, "g", pb::How::Join) })
+        conversation_command(pb::ConversationChange {
+            read: Some(7),
+            ..conversation_change(uid, "g", pb::MergeMode::Join)
+        })
     };
     propose(&mut client, uids.iter().map(join_command).collect()).await;
     for uid in ["u0", "u77", "u1999"] {
         assert_eq!(conversations(&mut client, uid, None, 10).await, (vec![("g".into(), [7, 0, 0])], false));
     }
     for channel in ["a", "b____cmd", "c"] {
-        propose(&mut client, vec![conversation_command(conversation_change("u0", channel, pb::How::IfMissing))]).await;
+        propose(&mut client, vec![conversation_command(conversation_change("u0", channel, pb::MergeMode::IfMissing))])
+            .await;
     }
     let channel_ids =
         |(rows, more): (Vec<(String, [u32; 3])>, bool)| (rows.into_iter().map(|row| row.0).collect::<Vec<_>>(), more);
@@ -83,7 +87,7 @@ async fn members_of_many_shards_join_in_one_request() {
     );
     assert_eq!(channel_ids(conversations(&mut client, "u0", Some("c"), 3).await), (vec!["g".into()], false));
     let query_for = |uid: &str, channel: &str| {
-        Of::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group_channel(channel)) })
+        Kind::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group_channel(channel)) })
     };
     let found = client.lookup(query_for("u0", "b____cmd")).await.conversation.expect("a conversation");
     assert_eq!((found.channel, found.kinds), (Some(group_channel("b")), pb::Kinds::Both.into()));
@@ -96,29 +100,33 @@ async fn pending_update_survives_restart_until_cleared() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let pending = |how: pb::How, uid: &str| pb::Owe {
+    let pending = |merge_mode: pb::MergeMode, uid: &str| pb::AddPendingUpdate {
         channel: Some(group_channel("g")),
-        how: how.into(),
+        merge_mode: merge_mode.into(),
         uids: vec![uid.into()],
-        last: 5,
+        last_seq: 5,
         ..Default::default()
     };
     let both = vec![
-        command("g", Change::Owe(pending(pb::How::Leave, "a"))),
-        command("g", Change::Owe(pending(pb::How::Join, "b"))),
+        command("g", Change::AddPendingUpdate(pending(pb::MergeMode::Leave, "a"))),
+        command("g", Change::AddPendingUpdate(pending(pb::MergeMode::Join, "b"))),
     ];
     let first = propose(&mut client, both).await;
-    let second = propose(&mut client, vec![command("g", Change::Owe(pending(pb::How::Join, "c")))]).await;
-    let third = propose(&mut client, vec![command("g", Change::Owe(pending(pb::How::Leave, "c")))]).await;
+    let second =
+        propose(&mut client, vec![command("g", Change::AddPendingUpdate(pending(pb::MergeMode::Join, "c")))]).await;
+    let third =
+        propose(&mut client, vec![command("g", Change::AddPendingUpdate(pending(pb::MergeMode::Leave, "c")))]).await;
     let all = pending_updates(&mut client).await;
     assert_eq!(all.iter().map(|update| update.index).collect::<Vec<_>>(), [first, first, second, third]);
-    assert_eq!(all[1].owe, Some(pending(pb::How::Join, "b")));
+    assert_eq!(all[1].update, Some(pending(pb::MergeMode::Join, "b")));
     drop(client);
     node.close().await;
 
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let clear = |index| command("g", Change::Paid(pb::OwedKey { channel: Some(group_channel("g")), index }));
+    let clear = |index| {
+        command("g", Change::ClearPendingUpdates(pb::ClearPendingUpdates { channel: Some(group_channel("g")), index }))
+    };
     propose(&mut client, vec![clear(second)]).await;
     assert_eq!(pending_updates(&mut client).await, all[3..]);
     propose(&mut client, vec![clear(third)]).await;
@@ -134,16 +142,18 @@ async fn sync_ack_advances_commands_of_existing_conversations() {
     propose(
         &mut client,
         vec![
-            conversation_command(conversation_change("ann", "a", pb::How::Join)),
-            conversation_command(conversation_change("ann", "b", pb::How::Join)),
+            conversation_command(conversation_change("ann", "a", pb::MergeMode::Join)),
+            conversation_command(conversation_change("ann", "b", pb::MergeMode::Join)),
         ],
     )
     .await;
     let position = |channel: &str, seq| pb::Position { channel: Some(group_channel(channel)), seq };
-    let sync =
-        pb::Offer { uid: "ann".into(), channels: vec![position("a____cmd", 4), position("left", 9), position("b", 2)] };
-    propose(&mut client, vec![command("ann", Change::Offer(sync))]).await;
-    let ack = || command("ann", Change::Ack(pb::Ack { uid: "ann".into(), seq: 2 }));
+    let sync = pb::RecordCommandSync {
+        uid: "ann".into(),
+        channels: vec![position("a____cmd", 4), position("left", 9), position("b", 2)],
+    };
+    propose(&mut client, vec![command("ann", Change::RecordCommandSync(sync))]).await;
+    let ack = || command("ann", Change::AckCommandSync(pb::AckCommandSync { uid: "ann".into(), seq: 2 }));
     propose(&mut client, vec![ack(), ack()]).await;
     let rows = conversations(&mut client, "ann", None, 10).await.0;
     assert_eq!(rows, [("a".into(), [0, 0, 4]), ("b".into(), [0, 0, 2])]);
@@ -167,14 +177,19 @@ async fn head_reports_last_sent_seq_of_every_sender() {
     client.append(append_request(&[("g", vec![TestMessage::new(21, "____system", "", b"x")])])).await.unwrap();
     for (uid, last_sent_seq) in [("u0", 16), ("u1", 17), ("u4", 20), ("u5", 13), ("u7", 15), ("nobody", 0), ("", 0)] {
         let head = client
-            .lookup(Of::Head(pb::HeadOf { channel: Some(group_channel("g")), uid: uid.into(), ..Default::default() }))
+            .lookup(Kind::Head(pb::HeadQuery {
+                channel: Some(group_channel("g")),
+                uid: uid.into(),
+                ..Default::default()
+            }))
             .await
             .head
             .unwrap();
-        assert_eq!((head.first, head.last, head.own), (1, 21, last_sent_seq), "{uid}");
+        assert_eq!((head.first, head.last, head.last_sent_seq), (1, 21, last_sent_seq), "{uid}");
         assert!(head.last_ms > 0);
     }
-    let none = client.lookup(Of::Head(pb::HeadOf { channel: Some(group_channel("none")), ..Default::default() })).await;
+    let none =
+        client.lookup(Kind::Head(pb::HeadQuery { channel: Some(group_channel("none")), ..Default::default() })).await;
     assert_eq!(none.head, Some(pb::Head::default()));
     node.close().await;
 }
@@ -193,10 +208,10 @@ async fn recent_messages_stop_at_response_size_limit() {
             .await
             .unwrap();
     }
-    let head = |channel: &str, floor| pb::HeadOf {
+    let head = |channel: &str, floor| pb::HeadQuery {
         channel: Some(group_channel(channel)),
         uid: "ann".into(),
-        floor,
+        after_seq: floor,
         ..Default::default()
     };
     let channels = [head("g0", 2), head("none", 0), head("g1", 0), head("g2", 0), head("g1", 3)];
@@ -207,10 +222,10 @@ async fn recent_messages_stop_at_response_size_limit() {
         assert!(responses.is_empty() != (reply.channels.len() == 2), "the first answer has room for six messages");
         responses.extend(reply.channels);
     }
-    let seqs = |recent: &pb::Recent| {
+    let seqs = |recent: &pb::RecentMessages| {
         StoredMessage::read_all(&recent.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>()
     };
     assert_eq!(responses.iter().map(seqs).collect::<Vec<_>>(), [vec![3], vec![], vec![1, 2, 3], vec![1, 2, 3], vec![]]);
-    assert_eq!(responses.iter().map(|recent| recent.head.unwrap().own).collect::<Vec<_>>(), [3, 0, 3, 3, 3]);
+    assert_eq!(responses.iter().map(|recent| recent.head.unwrap().last_sent_seq).collect::<Vec<_>>(), [3, 0, 3, 3, 3]);
     node.close().await;
 }

@@ -10,7 +10,7 @@ use wk_cluster::config::Config;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::{Cf, Direction, keys};
@@ -42,8 +42,9 @@ async fn write_data(nodes: &[Node]) -> Vec<i64> {
         append_on_leader(&mut clients, &channel(index).id, *id).await;
     }
     let join = |index| {
-        let (uid, kinds, how) = ("bob".to_owned(), pb::Kinds::Chat.into(), pb::How::Change.into());
-        let change = pb::ConversationChange { uid, channel: Some(channel(index)), kinds, how, ..Default::default() };
+        let (uid, kinds, merge_mode) = ("bob".to_owned(), pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
+        let change =
+            pb::ConversationChange { uid, channel: Some(channel(index)), kinds, merge_mode, ..Default::default() };
         pb::Command { routing_id: "bob".into(), change: Some(Change::Conversation(change)) }
     };
     write(&mut clients[0], Op::Propose(pb::ProposeRequest { commands: (0..CHANNELS + 1).map(join).collect() })).await;
@@ -53,10 +54,10 @@ async fn write_data(nodes: &[Node]) -> Vec<i64> {
 /// Requests of every kind that reads messages. Lists have several pages.
 fn read_requests(ids: &[i64]) -> Vec<Op> {
     let all = || (0..CHANNELS).map(channel);
-    let head_of = |channel| pb::HeadOf { channel: Some(channel), uid: "ann".into(), ..Default::default() };
+    let head_of = |channel| pb::HeadQuery { channel: Some(channel), uid: "ann".into(), ..Default::default() };
     let queries = all().flat_map(|channel| {
         let conversation = pb::ConversationKey { uid: "bob".into(), channel: Some(channel.clone()) };
-        [Of::LastSeq(channel.clone()), Of::Conversation(conversation), Of::Head(head_of(channel))]
+        [Kind::LastSeq(channel.clone()), Kind::Conversation(conversation), Kind::Head(head_of(channel))]
     });
     let copy = |channel| pb::MessageCopy { channel: Some(channel), seq: 1, receivers: vec!["ann".into()], version: 0 };
     let sync = |page_size, last_seq: usize| {
@@ -64,18 +65,18 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
         let (uid, kinds) = ("bob".to_owned(), pb::Kinds::Chat.into());
         Op::ConversationSync(pb::ConversationSyncRequest { uid, kinds, page_size, last_msg_seqs, ..Default::default() })
     };
-    let channels = pb::ChannelsRequest { through: Some(1023), limit: 3, ..Default::default() };
+    let channels = pb::ChannelsRequest { last_bucket: Some(1023), limit: 3, ..Default::default() };
     let search = pb::SearchRequest { limit: 7, ..Default::default() };
     let text_search = pb::TextSearchRequest { filter: Some(Default::default()), limit: 7, ..Default::default() };
     let searched = |channel| pb::SearchedChannel { channel: Some(channel), hidden_seq: 1 };
-    let oldest = Some(pb::Place { message_id: ids[1], seq: 1, channel: None });
+    let oldest = Some(pb::SearchCursor { message_id: ids[1], seq: 1, channel: None });
     let mut requests = vec![
         Op::Lookup(pb::LookupRequest {
-            queries: queries.map(|of| pb::Query { of: Some(of) }).collect(),
+            queries: queries.map(|of| pb::Query { kind: Some(of) }).collect(),
             partial: false,
         }),
         Op::Recent(pb::RecentRequest { channels: all().map(head_of).collect(), limit: 2 }),
-        Op::Current(pb::CurrentRequest { copies: all().map(copy).collect() }),
+        Op::Current(pb::CurrentRequest { messages: all().map(copy).collect() }),
         Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into() }),
         Op::Channels(channels.clone()),
         Op::Channels(pb::ChannelsRequest { newest: true, ..channels.clone() }),
@@ -85,13 +86,13 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
         Op::Newest(pb::NewestRequest { limit: 3, ..Default::default() }),
         Op::Newest(pb::NewestRequest {
             limit: 3,
-            page: Some(pb::AgePage { beside: 1, newer: true }),
+            page: Some(pb::AgePage { cursor: 1, newer: true }),
             ..Default::default()
         }),
         Op::TextSearch(pb::TextSearchRequest { all_channels: true, ..text_search.clone() }),
         Op::TextSearch(pb::TextSearchRequest { channels: all().map(searched).collect(), ..text_search }),
         Op::Search(search.clone()),
-        Op::Search(pb::SearchRequest { payload: b"ex".to_vec(), from: oldest, newer: true, ..search.clone() }),
+        Op::Search(pb::SearchRequest { payload: b"ex".to_vec(), cursor: oldest, newer: true, ..search.clone() }),
         Op::Search(pb::SearchRequest { ids: Some(pb::IdRange { first: ids[2], last: ids[6] }), ..search.clone() }),
     ];
     requests.extend([sync(100, 1), sync(100, ROUNDS), sync(5, 1), sync(5, ROUNDS)]);
@@ -99,7 +100,7 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
         requests.extend([
             Op::Read(pb::ReadRequest { channel: channel.clone(), limit: 10, ..Default::default() }),
             Op::Find(pb::FindRequest { channel: channel.clone(), message_ids: vec![message_id], ..Default::default() }),
-            Op::Readers(pb::ReadersRequest { channel, message_seqs: vec![1], without: String::new() }),
+            Op::Readers(pb::ReadersRequest { channel, message_seqs: vec![1], excluded_uid: String::new() }),
             Op::Search(pb::SearchRequest { message_id, ..search.clone() }),
         ]);
     }
@@ -111,7 +112,7 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
     match (request, reply) {
         (Op::Search(request), ReplyResult::Search(reply)) => {
             reply.sort_keys.clear();
-            reply.next.clone().map(|next| Op::Search(pb::SearchRequest { from: Some(next), ..request }))
+            reply.next.clone().map(|next| Op::Search(pb::SearchRequest { cursor: Some(next), ..request }))
         }
         (Op::TextSearch(request), ReplyResult::TextSearch(reply)) => {
             reply.busy_us = 0;
@@ -124,7 +125,7 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
         }
         (Op::Newest(request), ReplyResult::Newest(reply)) => {
             reply.sort_keys.clear();
-            let page = Some(pb::AgePage { beside: reply.beside, ..request.page.unwrap_or_default() });
+            let page = Some(pb::AgePage { cursor: reply.next_cursor, ..request.page.unwrap_or_default() });
             reply.more.then_some(Op::Newest(pb::NewestRequest { page, ..request }))
         }
         (_, ReplyResult::ConversationSync(reply)) => {
@@ -165,7 +166,7 @@ async fn assert_same_replies(nodes: &[Node], requests: &[Op], expected: &[(Op, R
 async fn set_copies(node: &Node, copies: u32) {
     let mut client = NodesClient::new(wk_rpc::dial(&node.socket).await.unwrap());
     wait_until("the number is accepted", async || {
-        client.set_copies(pb::SetCopiesRequest { copies, confirmed: true }).await.is_ok()
+        client.set_copies(pb::SetCopiesRequest { replication_factor: copies, confirmed: true }).await.is_ok()
     })
     .await;
     wait_until("the replicas have moved", async || list_nodes(node).await.shards_moving == 0).await;
@@ -199,7 +200,7 @@ async fn every_node_answers_alike_with_three_copies() {
         configs.push(config);
     }
     wait_until("each node has a shard", async || {
-        list_nodes(&nodes[0]).await.nodes.iter().all(|node| node.homes == 1 && node.whole)
+        list_nodes(&nodes[0]).await.nodes.iter().all(|node| node.home_shards == 1 && node.has_all_replicas)
     })
     .await;
     let requests = read_requests(&write_data(&nodes).await);
@@ -211,7 +212,7 @@ async fn every_node_answers_alike_with_three_copies() {
     assert_same_replies(&nodes, &requests, &expected).await;
     let status = list_nodes(&nodes[2]).await;
     assert!(
-        status.may_fail == 1 && status.nodes.iter().all(|node| node.whole && node.groups_missing == 0),
+        status.may_fail == 1 && status.nodes.iter().all(|node| node.has_all_replicas && node.groups_missing == 0),
         "{status:?}"
     );
 
@@ -245,7 +246,7 @@ async fn every_node_answers_alike_with_three_copies() {
     set_copies(&nodes[4], 0).await;
     wait_for_equal_replicas(&nodes.iter().collect::<Vec<_>>()).await;
     assert_same_replies(&nodes, &requests, &expected).await;
-    assert!(list_nodes(&nodes[0]).await.troubles.is_empty());
+    assert!(list_nodes(&nodes[0]).await.problems.is_empty());
     for node in nodes.into_iter().rev() {
         node.close().await;
     }

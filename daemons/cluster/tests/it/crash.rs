@@ -171,7 +171,7 @@ async fn read_journal(client: &mut Client) -> HashSet<(String, u64)> {
                 buckets: vec![],
                 wait_ms: 0,
                 after_each: vec![],
-                bare: false,
+                without_messages: false,
                 changes: false,
             };
             let reply = client.journal(request).await;

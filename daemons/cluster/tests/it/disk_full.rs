@@ -46,7 +46,7 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
         })
     })
     .await;
-    assert!(state().await.is_some_and(|node| !node.whole));
+    assert!(state().await.is_some_and(|node| !node.has_all_replicas));
     let data_files = std::fs::read_dir(folders[1].path().join("cluster/data")).unwrap();
     assert!(
         !data_files.flatten().any(|file| file.file_name().to_string_lossy().starts_with("copy-")),
@@ -55,8 +55,10 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
 
     second.close().await;
     let second = Node::open_with(folders[1].path(), &join_config).await.unwrap();
-    wait_until("a whole copy", async || state().await.is_some_and(|node| node.whole && node.waits_for.is_empty()))
-        .await;
+    wait_until("a whole copy", async || {
+        state().await.is_some_and(|node| node.has_all_replicas && node.waits_for.is_empty())
+    })
+    .await;
     for node in [second, first] {
         node.close().await;
     }
@@ -74,10 +76,10 @@ async fn full_disk_triggers_failover() {
     let is_refused =
         async || client.append(append_request(&[("g", vec![TestMessage::new(1, "ann", "", b"text")])])).await.is_err();
     wait_until("a full disk", is_refused).await;
-    assert_eq!(list_nodes(&second).await.home, 1001, "no other node can serve yet");
+    assert_eq!(list_nodes(&second).await.serving_node, 1001, "no other node can serve yet");
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
 
-    wait_until("a node that has room serves", async || list_nodes(&third).await.home != 1001).await;
+    wait_until("a node that has room serves", async || list_nodes(&third).await.serving_node != 1001).await;
     wait_for_serving_node(&[&second, &third]).await;
     write_messages_to(&[&second.socket, &third.socket], 1).await;
     let peer_state = third.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).last_state.unwrap();
@@ -85,10 +87,10 @@ async fn full_disk_triggers_failover() {
 
     // When the serving node is drained, the node with the full disk must not take over.
     let mut nodes_client = NodesClient::new(wk_rpc::dial(&second.socket).await.unwrap());
-    let serving_node = list_nodes(&second).await.home;
+    let serving_node = list_nodes(&second).await.serving_node;
     nodes_client.drain(DrainRequest { node: serving_node, drained: true }).await.unwrap();
     wait_until("the last node with room serves", async || {
-        ![serving_node, 1001].contains(&list_nodes(&second).await.home)
+        ![serving_node, 1001].contains(&list_nodes(&second).await.serving_node)
     })
     .await;
     write_messages(wait_for_serving_node(&[&second, &third]).await, 101).await;

@@ -29,7 +29,7 @@ async fn node_recovers_lost_log_from_peers() {
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     wait_until("three nodes that count", async || {
         let all = list_nodes(&first).await.nodes;
-        all.len() == 3 && all.iter().all(|node| node.whole && node.waits_for.is_empty())
+        all.len() == 3 && all.iter().all(|node| node.has_all_replicas && node.waits_for.is_empty())
     })
     .await;
     for node in [third, second, first] {
@@ -71,8 +71,8 @@ async fn diverged_node_is_reset_from_snapshots() {
 
     // The first node stays down. It is the only one that has the entries which the other two lack.
     let (second, third) = tokio::join!(open(1), open(2));
-    wait_until("another node that serves", async || list_nodes(&second).await.home != 1001).await;
-    let serving_node = if list_nodes(&second).await.home == 1002 { &second } else { &third };
+    wait_until("another node that serves", async || list_nodes(&second).await.serving_node != 1001).await;
+    let serving_node = if list_nodes(&second).await.serving_node == 1002 { &second } else { &third };
     write_messages_to(&[&second.socket, &third.socket], 1_201).await;
 
     let mut first = open(0).await;
@@ -87,8 +87,10 @@ async fn diverged_node_is_reset_from_snapshots() {
         wait_until("a copy like that of the others", async || has_diverged(&first) || is_in_sync()).await;
     }
     wait_for_equal_replicas(&[&first, &second, &third]).await;
-    wait_until("three nodes that count", async || list_nodes(serving_node).await.nodes.iter().all(|node| node.whole))
-        .await;
+    wait_until("three nodes that count", async || {
+        list_nodes(serving_node).await.nodes.iter().all(|node| node.has_all_replicas)
+    })
+    .await;
     let groups = first.engine().dispatcher().shards.groups().list();
     assert!(groups.iter().any(|group| group.diverged_at_ms() == Some(77)));
     drop(groups);

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use wk_link::record::{StoredMessage, encode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 
@@ -77,7 +77,7 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(claimed_channels(&mut client).await, ["empty", "g", "g____cmd"]);
-    let progress = client.lookup(Of::LastSeq(group_channel("g"))).await;
+    let progress = client.lookup(Kind::LastSeq(group_channel("g"))).await;
     assert_eq!((progress.number, progress.message_id, progress.claimed), (200, old_message(200).id, true));
     // A client sends a new message and repeats an imported one. Only the new one is refused, with sequence 0.
     let mixed = client
@@ -137,7 +137,7 @@ async fn imported_stream_events_are_removed_with_their_message() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let stream_ref = pb::EventsOf { channel: Some(group_channel("g")), client_msg_no: old_message(2).client_msg_no };
+    let stream_ref = pb::StreamRef { channel: Some(group_channel("g")), client_msg_no: old_message(2).client_msg_no };
     let key = pb::EventKey {
         key: "main".into(),
         text: "all of it".into(),
@@ -145,7 +145,7 @@ async fn imported_stream_events_are_removed_with_their_message() {
         ..Default::default()
     };
     let events = pb::Events { revision: 1, writer: 1, keys: vec![key], ..Default::default() };
-    let save = pb::EventsChange { of: Some(stream_ref.clone()), events: Some(events), pieces: Vec::new() };
+    let save = pb::EventsChange { stream: Some(stream_ref.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
     let stream = pb::StreamRow {
         channel: Some(group_channel("g")),
@@ -160,7 +160,7 @@ async fn imported_stream_events_are_removed_with_their_message() {
     assert_eq!(import(&mut client, import_request("g", 0, 1..=3, false)).await, Ok((true, 3)));
     let mut stored_text = async || {
         let Ok(ReplyResult::Events(reply)) = client
-            .call(Op::Events(pb::EventsRequest { of: vec![stream_ref.clone()], public: false, values_max: None }))
+            .call(Op::Events(pb::EventsRequest { streams: vec![stream_ref.clone()], public: false, values_max: None }))
             .await
         else {
             unreachable!("no answer")
@@ -199,6 +199,6 @@ async fn invalid_import_is_refused_atomically() {
         let refused = import(&mut client, request.clone()).await;
         assert_eq!(refused.map_err(|error| error.code()), Err(code), "{request:?}");
     }
-    assert_eq!(client.lookup(Of::LastSeq(group_channel("g"))).await, pb::Answer::default(), "not even claimed");
+    assert_eq!(client.lookup(Kind::LastSeq(group_channel("g"))).await, pb::QueryResult::default(), "not even claimed");
     node.close().await;
 }

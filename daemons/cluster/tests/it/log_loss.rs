@@ -31,7 +31,7 @@ async fn send(client: &mut Client, ids: std::ops::Range<i64>) {
 }
 
 async fn last_seq(client: &mut Client) -> u64 {
-    client.lookup(pb::query::Of::LastSeq(group_channel("g"))).await.number
+    client.lookup(pb::query::Kind::LastSeq(group_channel("g"))).await.number
 }
 
 fn copy_folder(from: &Path, to: &Path) {
@@ -176,7 +176,7 @@ async fn full_disk_refuses_appends_and_names_the_disk() {
     };
     assert_eq!(error.code(), Code::DiskFull);
     assert!(error.detail.contains("disk of") && error.detail.contains("storage.diskReserve"), "{error:?}");
-    assert_eq!(client.lookup(pb::query::Of::LastSeq(group_channel("none"))).await.number, 0, "reads go on");
+    assert_eq!(client.lookup(pb::query::Kind::LastSeq(group_channel("none"))).await.number, 0, "reads go on");
     drop(client);
     node.close().await;
 }

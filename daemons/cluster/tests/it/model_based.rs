@@ -147,8 +147,11 @@ impl Scenario<'_> {
         let (uid, channel) = (self.uid(user), self.channel(channel, false));
         let change = pb::ConversationChange { uid: uid.clone(), channel: Some(channel), ..change };
         let mut changes = vec![Change::Conversation(change.clone())];
-        if self.bug == Some(InjectedBug::OverwritePosition) && change.how() == pb::How::Change {
-            changes.insert(0, Change::Conversation(pb::ConversationChange { how: pb::How::Leave.into(), ..change }));
+        if self.bug == Some(InjectedBug::OverwritePosition) && change.merge_mode() == pb::MergeMode::Change {
+            changes.insert(
+                0,
+                Change::Conversation(pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..change }),
+            );
         }
         self.propose(uid, changes);
     }
@@ -192,7 +195,7 @@ impl Scenario<'_> {
                     kinds: kinds.into(),
                     read: (!is_command).then_some(previous_seq),
                     commands: is_command.then_some(previous_seq),
-                    how: pb::How::IfMissing.into(),
+                    merge_mode: pb::MergeMode::IfMissing.into(),
                     ..Default::default()
                 };
                 self.change_conversation(user, channel, change);
@@ -206,18 +209,18 @@ impl Scenario<'_> {
             Event::Delete(channel, user) => self.read(user, channel, 0, self.model.last_seq(channel)),
             Event::ReceiveCommand(channel, user, remaining) => {
                 let commands = self.model.last_command_seq(channel).saturating_sub(remaining);
-                let how = pb::How::IfPresent.into();
+                let merge_mode = pb::MergeMode::IfPresent.into();
                 self.change_conversation(
                     user,
                     channel,
-                    pb::ConversationChange { commands: Some(commands), how, ..Default::default() },
+                    pb::ConversationChange { commands: Some(commands), merge_mode, ..Default::default() },
                 );
                 self.model.change(user, channel, (0, 0, commands), false);
             }
             Event::Sync(user, device, limit) => self.sync(user, device, limit)?,
             Event::Ack(user, device) => {
                 let (uid, seq) = (self.uid(user), self.device_acks[user][device]);
-                self.propose(uid.clone(), vec![Change::Ack(pb::Ack { uid, seq })]);
+                self.propose(uid.clone(), vec![Change::AckCommandSync(pb::AckCommandSync { uid, seq })]);
                 self.model.acknowledge(user, seq);
             }
             Event::Apply(ref batch_sizes) => {
@@ -235,11 +238,17 @@ impl Scenario<'_> {
     }
 
     fn read(&mut self, user: usize, channel: usize, read: u32, deleted: u32) {
-        let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Change.into());
+        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
         self.change_conversation(
             user,
             channel,
-            pb::ConversationChange { kinds, read: Some(read), deleted: Some(deleted), how, ..Default::default() },
+            pb::ConversationChange {
+                kinds,
+                read: Some(read),
+                deleted: Some(deleted),
+                merge_mode,
+                ..Default::default()
+            },
         );
         self.model.change(user, channel, (read, deleted, 0), true);
     }
@@ -250,13 +259,13 @@ impl Scenario<'_> {
         let (channel_ref, uids) = (self.channel(channel, false), vec![self.uid(user)]);
         let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref.clone()) });
         let change = pb::ListChange { list, members: uids.clone() };
-        let how = if is_join { pb::How::Join } else { pb::How::Leave }.into();
-        let pending = Change::Owe(pb::Owe {
+        let merge_mode = if is_join { pb::MergeMode::Join } else { pb::MergeMode::Leave }.into();
+        let pending = Change::AddPendingUpdate(pb::AddPendingUpdate {
             channel: Some(channel_ref.clone()),
-            how,
+            merge_mode,
             uids,
-            last,
-            last_command,
+            last_seq: last,
+            last_command_seq: last_command,
             ..Default::default()
         });
         let index = self
@@ -280,22 +289,25 @@ impl Scenario<'_> {
         for (update, index) in updates.into_iter().zip(indexes) {
             let channel = self.channel(update.channel, false);
             let bucket = u32::from(wk_types::Bucket::for_key(&channel.id).index());
-            let stored = read::pending_updates(&self.harness.db, &pb::OwedRequest { buckets: vec![bucket] })
+            let stored = read::pending_updates(&self.harness.db, &pb::PendingUpdatesRequest { buckets: vec![bucket] })
                 .expect("debts")
-                .owed;
-            let stored = stored.into_iter().find(|stored| stored.index == index).and_then(|stored| stored.owe);
+                .updates;
+            let stored = stored.into_iter().find(|stored| stored.index == index).and_then(|stored| stored.update);
             prop_assert!(stored.is_some(), "a debt is gone");
             let pending = stored.unwrap_or_default();
-            prop_assert_eq!((&pending.uids[..], pending.last), (&[self.uid(update.user)][..], update.last_seq));
+            prop_assert_eq!((&pending.uids[..], pending.last_seq), (&[self.uid(update.user)][..], update.last_seq));
             let change = pb::ConversationChange {
                 kinds: pb::Kinds::Both.into(),
-                read: Some(pending.last),
-                commands: Some(pending.last_command),
-                how: pending.how,
+                read: Some(pending.last_seq),
+                commands: Some(pending.last_command_seq),
+                merge_mode: pending.merge_mode,
                 ..Default::default()
             };
             self.change_conversation(update.user, update.channel, change);
-            self.propose(channel.id.clone(), vec![Change::Paid(pb::OwedKey { channel: Some(channel), index })]);
+            self.propose(
+                channel.id.clone(),
+                vec![Change::ClearPendingUpdates(pb::ClearPendingUpdates { channel: Some(channel), index })],
+            );
         }
         self.model.apply_pending(count);
         Ok(())
@@ -309,10 +321,10 @@ impl Scenario<'_> {
             let key = pb::ConversationKey { uid: self.uid(user), channel: Some(self.channel(channel, false)) };
             let row = read::conversation(&self.harness.db, &key).expect("a conversation");
             let Some(row) = row.filter(|row| row.kinds & pb::Kinds::Commands as i32 != 0) else { continue };
-            let query = pb::HeadOf {
+            let query = pb::HeadQuery {
                 channel: Some(self.channel(channel, true)),
                 uid: String::new(),
-                floor: row.commands,
+                after_seq: row.commands,
                 ..Default::default()
             };
             let newest = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
@@ -337,7 +349,8 @@ impl Scenario<'_> {
         let channels = synced
             .iter()
             .map(|(channel, seq)| pb::Position { channel: Some(self.channel(*channel, false)), seq: *seq });
-        let record_sync = Change::Offer(pb::Offer { uid: uid.clone(), channels: channels.collect() });
+        let record_sync =
+            Change::RecordCommandSync(pb::RecordCommandSync { uid: uid.clone(), channels: channels.collect() });
         self.propose(uid, vec![record_sync]);
         self.model.record_sync(user, synced);
         self.device_acks[user][device] = last;
@@ -365,10 +378,12 @@ impl Scenario<'_> {
                     channel_ref,
                     uid
                 );
-                let head =
-                    read_head(db, &pb::HeadOf { channel: Some(channel_ref), uid: uid.clone(), ..Default::default() })
-                        .expect("a head");
-                let floor = row.read.max(row.deleted).max(head.own).max(head.first.saturating_sub(1));
+                let head = read_head(
+                    db,
+                    &pb::HeadQuery { channel: Some(channel_ref), uid: uid.clone(), ..Default::default() },
+                )
+                .expect("a head");
+                let floor = row.read.max(row.deleted).max(head.last_sent_seq).max(head.first.saturating_sub(1));
                 prop_assert_eq!(head.last, self.model.last_seq(*channel));
                 prop_assert_eq!(
                     head.last.saturating_sub(floor),

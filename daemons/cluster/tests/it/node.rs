@@ -19,7 +19,7 @@ use wk_link::codec::Reader;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_raft::RaftOptions;
@@ -181,8 +181,8 @@ async fn appends_are_idempotent_and_can_be_read() {
     assert_eq!(seqs(client.read(request_for(2, 0, 2, false)).await), [2, 3]);
     assert_eq!(seqs(client.read(request_for(9, 0, 2, false)).await), [0_u64; 0]);
 
-    assert_eq!(client.lookup(Of::LastSeq(group_channel("g1"))).await.number, 4);
-    assert_eq!(client.lookup(Of::LastSeq(group_channel("nobody"))).await.number, 0);
+    assert_eq!(client.lookup(Kind::LastSeq(group_channel("g1"))).await.number, 4);
+    assert_eq!(client.lookup(Kind::LastSeq(group_channel("nobody"))).await.number, 0);
     let key = |id: i64, from: &str, msg_no: &str, channel: &str| pb::StoredKey {
         channel: Some(group_channel(channel)),
         message_id: id,
@@ -194,16 +194,16 @@ async fn appends_are_idempotent_and_can_be_read() {
     for (expected, query) in
         [((11, 1), with_payload(b"a")), ((22, 3), with_payload(b"other")), ((0, 0), with_payload(b"third"))]
     {
-        let response = client.lookup(Of::Stored(query)).await;
+        let response = client.lookup(Kind::Stored(query)).await;
         assert_eq!((response.message_id, response.number), expected, "by payload");
     }
     for (expected, id, msg_no) in [((11, 1), 11, "n1"), ((22, 3), 22, "n1"), ((12, 2), 12, "n2"), ((0, 0), 99, "n2")] {
-        let response = client.lookup(Of::Stored(key(id, "ann", msg_no, "g1"))).await;
+        let response = client.lookup(Kind::Stored(key(id, "ann", msg_no, "g1"))).await;
         assert_eq!((response.message_id, response.number), expected, "by id");
     }
-    let by_id = client.lookup(Of::Stored(key(13, "", "", "g2"))).await;
+    let by_id = client.lookup(Kind::Stored(key(13, "", "", "g2"))).await;
     assert_eq!((by_id.message_id, by_id.number), (13, 1));
-    assert_eq!(client.lookup(Of::Stored(key(13, "", "", "g1"))).await.number, 0);
+    assert_eq!(client.lookup(Kind::Stored(key(13, "", "", "g1"))).await.number, 0);
     node.close().await;
 }
 
@@ -268,7 +268,7 @@ async fn invalid_channel_does_not_fail_the_others() {
 }
 
 fn owner(generation: u64) -> pb::Owner {
-    pb::Owner { slot: 0, generation, epoch: 1, born: 1, incarnation: 100 + generation }
+    pb::Owner { slot: 0, generation, epoch: 1, first_epoch: 1, incarnation: 100 + generation }
 }
 
 #[tokio::test]
@@ -361,7 +361,7 @@ async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
         buckets,
         wait_ms,
         after_each: vec![],
-        bare: false,
+        without_messages: false,
         changes: false,
     };
     let empty = client.journal(request_for(0, 0, vec![])).await;
@@ -383,7 +383,7 @@ async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
     let entry = &polled.entries[0];
     assert_eq!((entry.index, entry.count, entry.channel.clone()), (stored[0].index, 2, Some(group_channel("g"))));
     assert!(polled.upto >= entry.index);
-    let bare = client.journal(pb::JournalRequest { bare: true, ..request_for(0, 0, vec![]) }).await.entries;
+    let bare = client.journal(pb::JournalRequest { without_messages: true, ..request_for(0, 0, vec![]) }).await.entries;
     assert!(bare.len() == 1 && bare[0].records.is_empty() && bare[0].timestamp > 0, "without messages: {bare:?}");
     assert_eq!((bare[0].index, bare[0].count, &bare[0].channel), (entry.index, 2, &entry.channel));
     let bucket = u32::from(wk_types::Bucket::for_key("g").index());
@@ -446,11 +446,11 @@ async fn metadata_and_ids_survive_a_restart() {
 
     let node = Node::open(folder.path(), 4).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    assert_eq!(client.lookup(Of::Row(key)).await.value.as_deref(), Some(&b"row"[..]));
+    assert_eq!(client.lookup(Kind::Row(key)).await.value.as_deref(), Some(&b"row"[..]));
     for (channel, members) in [("g", 3), ("h", 2), ("i", 1)] {
-        assert_eq!(client.lookup(Of::Count(subscribers(channel))).await.number, members);
+        assert_eq!(client.lookup(Kind::Count(subscribers(channel))).await.number, members);
     }
-    let member = |uid: &str| Of::Contains(pb::MemberKey { list: Some(subscribers("g")), member: uid.into() });
+    let member = |uid: &str| Kind::Contains(pb::MemberKey { list: Some(subscribers("g")), member: uid.into() });
     assert_eq!((client.lookup(member("b")).await.number, client.lookup(member("x")).await.number), (1, 0));
     let scan = |after: &str| Op::Scan(pb::ScanRequest { list: Some(subscribers("g")), after: after.into(), limit: 2 });
     let uids = |result: ReplyResult| match result {

@@ -102,7 +102,7 @@ async fn lost_node_is_replaced_under_load() {
     let fourth = join(3, 1004).await;
     wait_until("a new node in place of the lost one", async || {
         let all = list_nodes(&first).await.nodes;
-        all.iter().map(|node| node.id).eq([1001, 1002, 1004]) && all.iter().all(|node| node.whole)
+        all.iter().map(|node| node.id).eq([1001, 1002, 1004]) && all.iter().all(|node| node.has_all_replicas)
     })
     .await;
     wait_for_three_voters(&first).await;

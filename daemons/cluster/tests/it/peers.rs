@@ -422,7 +422,7 @@ async fn duplicate_node_id_is_refused_while_original_is_up() {
         links.set_peers(vec![PeerAddress { node: NodeId(1), address: local.listen_addr().to_string() }]);
         links
     };
-    let incarnation = || local.peer_status(NodeId(2)).last_state.map_or(0, |state| state.life);
+    let incarnation = || local.peer_status(NodeId(2)).last_state.map_or(0, |state| state.incarnation);
     let is_refused =
         |links: &PeerLinks| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same id");
     let node = start(any_port());

@@ -172,15 +172,18 @@ impl Machines {
             list: Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g")) }),
             members: vec![uid.clone()],
         };
-        let conversation = |how: pb::How, read| {
-            let kinds =
-                if matches!(how, pb::How::Suspend | pb::How::IfPresent) { pb::Kinds::Chat } else { pb::Kinds::Both }
-                    .into();
+        let conversation = |merge_mode: pb::MergeMode, read| {
+            let kinds = if matches!(merge_mode, pb::MergeMode::Suspend | pb::MergeMode::IfPresent) {
+                pb::Kinds::Chat
+            } else {
+                pb::Kinds::Both
+            }
+            .into();
             Change::Conversation(pb::ConversationChange {
                 uid: uid.clone(),
                 channel: Some(group_channel("g")),
                 kinds,
-                how: how.into(),
+                merge_mode: merge_mode.into(),
                 read,
                 ..Default::default()
             })
@@ -189,13 +192,13 @@ impl Machines {
         let changes = match step {
             Step::Join => vec![
                 Change::Add(list()),
-                conversation(if member.is_some() { pb::How::Stay } else { pb::How::Enter }, Some(last)),
+                conversation(if member.is_some() { pb::MergeMode::Stay } else { pb::MergeMode::Enter }, Some(last)),
             ],
             Step::Read(_) if member.is_some_and(|member| member.is_denied) => return,
-            Step::Leave => vec![Change::Remove(list()), conversation(pb::How::Leave, None)],
-            Step::Deny => vec![conversation(pb::How::Suspend, None)],
-            Step::Allow => vec![conversation(pb::How::IfMissing, None)],
-            Step::Read(seq) => vec![conversation(pb::How::IfPresent, Some(seq.min(last)))],
+            Step::Leave => vec![Change::Remove(list()), conversation(pb::MergeMode::Leave, None)],
+            Step::Deny => vec![conversation(pb::MergeMode::Suspend, None)],
+            Step::Allow => vec![conversation(pb::MergeMode::IfMissing, None)],
+            Step::Read(seq) => vec![conversation(pb::MergeMode::IfPresent, Some(seq.min(last)))],
             Step::Write => {
                 let mut command = begin_append(TRACK_SENDERS_VERSION, model.now_ms, 0);
                 command
@@ -238,7 +241,7 @@ fn request(seqs: impl IntoIterator<Item = u32>, excluded: &str) -> pb::ReadersRe
     pb::ReadersRequest {
         channel: Some(group_channel("g")),
         message_seqs: seqs.into_iter().collect(),
-        without: excluded.into(),
+        excluded_uid: excluded.into(),
     }
 }
 
@@ -303,12 +306,12 @@ async fn counts_readers_of_person_and_group_channels() {
     let mut client = Client::connect(&node.socket).await;
     let person_channel = pb::ChannelRef { id: "bob@ann".into(), r#type: 1 };
     let conversation = |uid: &str, channel: &pb::ChannelRef, read| {
-        let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Change.into());
+        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
         let change = pb::ConversationChange {
             uid: uid.into(),
             channel: Some(channel.clone()),
             kinds,
-            how,
+            merge_mode,
             read,
             ..Default::default()
         };

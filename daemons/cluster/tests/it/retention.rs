@@ -7,7 +7,7 @@ use wk_cluster::config::Config;
 use wk_cluster::retention::{RetentionLimits, RetentionSettings};
 use wk_link::record::{ChannelBatch, StoredMessage};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_types::ChannelType;
@@ -53,8 +53,13 @@ pub(crate) fn clear_op(channel: &str, before: Option<pb::clear_request::Before>)
 }
 
 async fn head(client: &mut Client, channel: &str, uid: &str, floor: u32) -> pb::Head {
-    let query = pb::HeadOf { channel: Some(group_channel(channel)), uid: uid.into(), floor, ..Default::default() };
-    client.lookup(Of::Head(query)).await.head.unwrap()
+    let query = pb::HeadQuery {
+        channel: Some(group_channel(channel)),
+        uid: uid.into(),
+        after_seq: floor,
+        ..Default::default()
+    };
+    client.lookup(Kind::Head(query)).await.head.unwrap()
 }
 
 #[tokio::test]
@@ -79,23 +84,23 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
         let from_uid = "u0".into();
         let client_msg_no = "no3".into();
         let payload = payload.map(<[u8]>::to_vec);
-        Of::Stored(pb::StoredKey { channel: Some(group_channel("g")), message_id, from_uid, client_msg_no, payload })
+        Kind::Stored(pb::StoredKey { channel: Some(group_channel("g")), message_id, from_uid, client_msg_no, payload })
     };
     for (payload, id, expected_id) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {
         assert_eq!(client.lookup(stored_query(payload, id)).await.message_id, expected_id);
     }
     // `gone` counts only deletions above the floor, and above the user's newest own message.
-    assert_eq!(head(&mut client, "g", "", 0).await.gone, 4);
-    assert_eq!(head(&mut client, "g", "", 4).await.gone, 2);
+    assert_eq!(head(&mut client, "g", "", 0).await.missing_count, 4);
+    assert_eq!(head(&mut client, "g", "", 4).await.missing_count, 2);
     assert_eq!(
         head(&mut client, "g", "u0", 0).await,
-        pb::Head { own: 9, gone: 1, ..head(&mut client, "g", "", 0).await }
+        pb::Head { last_sent_seq: 9, missing_count: 1, ..head(&mut client, "g", "", 0).await }
     );
-    let query = pb::HeadOf {
+    let query = pb::HeadQuery {
         channel: Some(group_channel("g")),
         uid: String::new(),
-        floor: 7,
-        counted: Some(3),
+        after_seq: 7,
+        count_after_seq: Some(3),
         ..Default::default()
     };
     let recent = Op::Recent(pb::RecentRequest { channels: vec![query], limit: 2 });
@@ -105,7 +110,7 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
         .iter()
         .map(|row| row.message_seq)
         .collect::<Vec<_>>();
-    assert_eq!((found, reply.channels[0].head.unwrap().gone), (vec![9, 11], 3));
+    assert_eq!((found, reply.channels[0].head.unwrap().missing_count), (vec![9, 11], 3));
     node.close().await;
 }
 
@@ -144,7 +149,7 @@ async fn cleared_channel_continues_its_sequence() {
     assert!(remove_messages(&mut client, clear_op("g", None)).await.unwrap() >= 22);
     assert_eq!(read_seqs(&mut client, "g").await, [0_u64; 0]);
     let head = head(&mut client, "g", "", 0).await;
-    assert_eq!((head.first, head.gone), (head.last + 1, 0));
+    assert_eq!((head.first, head.missing_count), (head.last + 1, 0));
     node.close().await;
 }
 
@@ -177,9 +182,9 @@ async fn clearing_commands_keeps_stream_events_of_the_chat() {
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", [1]).await;
     write(&mut client, "g____cmd", 2..=4).await;
-    let query = pb::EventsOf { channel: Some(group_channel("g")), client_msg_no: "no1".into() };
+    let query = pb::StreamRef { channel: Some(group_channel("g")), client_msg_no: "no1".into() };
     let events = pb::Events { revision: 1, writer: 1, ..Default::default() };
-    let save = pb::EventsChange { of: Some(query.clone()), events: Some(events), pieces: Vec::new() };
+    let save = pb::EventsChange { stream: Some(query.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
     // The time in id 1 makes the stream message look very old.
     let stream =
@@ -189,7 +194,7 @@ async fn clearing_commands_keeps_stream_events_of_the_chat() {
     }
     let mut revision = async || {
         let Ok(ReplyResult::Events(reply)) = client
-            .call(Op::Events(pb::EventsRequest { of: vec![query.clone()], public: false, values_max: None }))
+            .call(Op::Events(pb::EventsRequest { streams: vec![query.clone()], public: false, values_max: None }))
             .await
         else {
             unreachable!()
@@ -331,18 +336,19 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
         assert_eq!(send(&mut client, n).await, n.cast_unsigned());
     }
     consume_journal(&mut client, u16::MAX).await;
-    let last_seq_query = Of::LastSeq(channel("t____cmd").unwrap());
+    let last_seq_query = Kind::LastSeq(channel("t____cmd").unwrap());
     let removal = async {
         while client.lookup(last_seq_query.clone()).await.number != 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, removal).await.unwrap();
-    assert_eq!(client.lookup(Of::Count(list().unwrap())).await.number, 0);
-    let pending = Op::Owed(pb::OwedRequest { buckets: vec![wk_types::Bucket::for_key("t").index().into()] });
-    let Ok(ReplyResult::Owed(pending)) = client.call(pending).await else { unreachable!("no answer") };
-    let update = pending.owed[0].owe.clone().unwrap();
-    assert_eq!((update.how(), update.uids), (pb::How::Leave, vec!["ann".to_owned(), "ben".to_owned()]));
+    assert_eq!(client.lookup(Kind::Count(list().unwrap())).await.number, 0);
+    let pending =
+        Op::PendingUpdates(pb::PendingUpdatesRequest { buckets: vec![wk_types::Bucket::for_key("t").index().into()] });
+    let Ok(ReplyResult::PendingUpdates(pending)) = client.call(pending).await else { unreachable!("no answer") };
+    let update = pending.updates[0].update.clone().unwrap();
+    assert_eq!((update.merge_mode(), update.uids), (pb::MergeMode::Leave, vec!["ann".to_owned(), "ben".to_owned()]));
     drop(client);
     node.close().await;
     // Repeated messages are now stored as new ones, with sequences that no user has acknowledged. Restart with the

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_message, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_types::ChannelType;
 use wk_types::hash::hash_payload;
 
@@ -52,7 +52,7 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
         let from_uid = "ann".into();
         let client_msg_no = "n1".into();
         let payload = Some(payload.to_vec());
-        Of::Stored(pb::StoredKey {
+        Kind::Stored(pb::StoredKey {
             channel: Some(group_channel("g1")),
             message_id: 9,
             from_uid,

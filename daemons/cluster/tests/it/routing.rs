@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use wk_cluster::config::Config;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::request::Op;
 
 use crate::client::{Client, group_channel};
@@ -37,7 +37,7 @@ async fn write_on_one_node_is_read_at_once_on_the_others() {
         nodes.push(Node::open_with(folder, &Config { stable_after: Duration::ZERO, ..config }).await.unwrap());
     }
     wait_until("the two shards are on two nodes", async || {
-        list_nodes(&nodes[0]).await.nodes.iter().filter(|node| node.homes == 1).count() == 2
+        list_nodes(&nodes[0]).await.nodes.iter().filter(|node| node.home_shards == 1).count() == 2
     })
     .await;
     let mut clients = join_all(nodes.iter().map(|node| Client::connect(&node.socket))).await;
@@ -48,11 +48,11 @@ async fn write_on_one_node_is_read_at_once_on_the_others() {
         let commands = vec![pb::Command { routing_id: id.clone(), change: Some(put) }];
         write(&mut clients[writer], Op::Propose(pb::ProposeRequest { commands })).await;
         for client in &mut clients {
-            assert_eq!(client.lookup(Of::Row(key.clone())).await.value.as_deref(), Some(&[round][..]));
+            assert_eq!(client.lookup(Kind::Row(key.clone())).await.value.as_deref(), Some(&[round][..]));
         }
         append_on_leader(&mut clients, &id, i64::from(round) + 1).await;
         for client in &mut clients {
-            assert_eq!(client.lookup(Of::LastSeq(group_channel(&id))).await.number, 1);
+            assert_eq!(client.lookup(Kind::LastSeq(group_channel(&id))).await.number, 1);
         }
         write(&mut clients[writer], clear_op(&id, None)).await;
         for client in &mut clients {

@@ -10,7 +10,7 @@ use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::{DataDb, Options};
@@ -68,7 +68,7 @@ pub(crate) async fn check_messages(client: &mut Client) {
 
 async fn head(client: &mut Client, uid: &str) -> pb::Head {
     client
-        .lookup(Of::Head(pb::HeadOf { channel: Some(group_channel("g1")), uid: uid.into(), ..Default::default() }))
+        .lookup(Kind::Head(pb::HeadQuery { channel: Some(group_channel("g1")), uid: uid.into(), ..Default::default() }))
         .await
         .head
         .expect("a head")
@@ -84,9 +84,9 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
     let mut client = Client::connect(&node.socket).await;
     check_messages(&mut client).await;
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g1")) };
-    assert_eq!(client.lookup(Of::Count(list)).await.number, 3);
+    assert_eq!(client.lookup(Kind::Count(list)).await.number, 3);
     let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: "g1".into(), sub: 2 };
-    assert_eq!(client.lookup(Of::Row(key)).await.value.as_deref(), Some(&b"row"[..]));
+    assert_eq!(client.lookup(Kind::Row(key)).await.value.as_deref(), Some(&b"row"[..]));
     let bucket = u32::from(wk_types::Bucket::for_key("g1").index());
     assert!(client.load_cursors().await.cursors.iter().any(|cursor| (cursor.bucket, cursor.index) == (bucket, 7)));
 
@@ -96,7 +96,7 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
         uid: "u1".into(),
         channel,
         kinds: pb::Kinds::Chat.into(),
-        how: pb::How::Join.into(),
+        merge_mode: pb::MergeMode::Join.into(),
         ..Default::default()
     };
     let join = || {
@@ -115,7 +115,7 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
     assert_eq!(client.call(Op::Import(claim)).await.unwrap_err().code(), Code::NotReady);
     assert_eq!(client.edit(edit.clone()).await.unwrap_err().code(), Code::NotReady);
     client.append(append_request(&[("g1", vec![TestMessage::new(100, "u1", "", b"old")])])).await.unwrap();
-    assert_eq!(head(&mut client, "u1").await.own, 0);
+    assert_eq!(head(&mut client, "u1").await.last_sent_seq, 0);
     assert_eq!(node.features(), features::LEVEL_INITIAL);
     drop(client);
     node.close().await;
@@ -131,7 +131,7 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
     assert!(matches!(client.call(join()).await, Ok(ReplyResult::Propose(_))));
     client.append(append_request(&[("g1", vec![TestMessage::new(101, "u1", "", b"new")])])).await.unwrap();
     let head = head(&mut client, "u1").await;
-    assert_eq!((head.own, head.first), (head.last, 1));
+    assert_eq!((head.last_sent_seq, head.first), (head.last, 1));
     let edited = client.edit(edit).await.unwrap();
     assert_eq!((edited.result(), edited.version), (pb::EditResult::Done, 1));
     node.close().await;
@@ -190,7 +190,7 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
     let read_request =
         pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 9, newest: false };
     let conversation_query =
-        Of::Conversation(pb::ConversationKey { uid: "ben".into(), channel: Some(group_channel("team")) });
+        Kind::Conversation(pb::ConversationKey { uid: "ben".into(), channel: Some(group_channel("team")) });
     // The second message was edited once by the old release. Each round edits it again.
     for (version, feature_raise_delay, expected_change) in
         [(1, 3600, pb::MessageChange::Unspecified), (2, 0, pb::MessageChange::BackendEdit)]
@@ -246,7 +246,7 @@ async fn release_0_4_data_opens_and_continues() {
     let row = |seq| rows.iter().find(|row| row.message_seq == seq).map(|row| row.message.client_msg_no);
     assert_eq!((read.last_seq, [1, 101, 301].map(row)), (302, ["team-1", "team-101", "large"].map(Some)));
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("team")) };
-    assert_eq!(client.lookup(Of::Count(list)).await.number, 3);
+    assert_eq!(client.lookup(Kind::Count(list)).await.number, 3);
     let stored = client.append(append_request(&[("team", vec![TestMessage::new(1, "ann", "", b"new")])])).await;
     assert_eq!(stored.unwrap()[0].message_seqs, [303]);
     node.close().await;

@@ -143,10 +143,10 @@ impl ParsedHandover {
             user,
             push,
             inboxes,
-            conns_made: conn_ids_issued,
+            conn_ids_assigned: conn_ids_issued,
             last_message_id: _,
-            sealed: dropped_tls_conns,
-            began_in: _,
+            tls_handshakes: dropped_tls_conns,
+            start_term: _,
         } = state;
         let clients = reactor::ConnsHandover::unpack(clients, conn_ids_issued, reactor_count)?;
         Some(Self {
@@ -255,10 +255,10 @@ impl Gateway {
             user: Some(user),
             push: Some(push),
             inboxes: server.pack(),
-            conns_made: frozen.conn_ids_issued,
+            conn_ids_assigned: frozen.conn_ids_issued,
             last_message_id: self.id_allocator.last_id(),
-            began_in: Some(self.context.start_term()),
-            sealed: u32::try_from(frozen.dropped_tls_conns).unwrap_or(u32::MAX),
+            start_term: Some(self.context.start_term()),
+            tls_handshakes: u32::try_from(frozen.dropped_tls_conns).unwrap_or(u32::MAX),
         };
         self.context.fail_point(ReexecStep::SaveState).map_err(|failure| failure.error_chain())?;
         let bytes = handover.encode_to_vec();
@@ -275,10 +275,11 @@ mod tests {
 
     #[test]
     fn decode_accepts_unknown_fields_but_not_a_newer_format() {
-        let mut bytes = pb::Handover { format: STATE_FORMAT, conns_made: 7, ..Default::default() }.encode_to_vec();
+        let mut bytes =
+            pb::Handover { format: STATE_FORMAT, conn_ids_assigned: 7, ..Default::default() }.encode_to_vec();
         // Field 900, which this release does not know.
         bytes.extend_from_slice(&[0xa0, 0x38, 1]);
-        assert_eq!(decode(&bytes, &(1..=STATE_FORMAT)).unwrap().conns_made, 7);
+        assert_eq!(decode(&bytes, &(1..=STATE_FORMAT)).unwrap().conn_ids_assigned, 7);
         let next = pb::Handover { format: STATE_FORMAT + 1, ..Default::default() }.encode_to_vec();
         assert!(decode(&next, &(1..=STATE_FORMAT)).unwrap_err().error_chain().contains("has format"));
         assert!(decode(b"something else", &(1..=STATE_FORMAT)).is_err());

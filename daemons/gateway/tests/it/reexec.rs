@@ -300,7 +300,8 @@ fn serve(env: &Env, driver: Reactor) {
     hubs.attach_uplink(&uplink);
     if let Some(inherited) = &mut inherited {
         let clients =
-            reactor::ConnsHandover::unpack(handover.clients, handover.conns_made, reactors.sub_reactors.len()).unwrap();
+            reactor::ConnsHandover::unpack(handover.clients, handover.conn_ids_assigned, reactors.sub_reactors.len())
+                .unwrap();
         let hubs_handover =
             hubs::HubsHandover::unpack(handover.hub.unwrap(), &clients.locations(), reactors.sub_reactors.len())
                 .unwrap();
@@ -333,7 +334,7 @@ fn serve(env: &Env, driver: Reactor) {
             let state = pb::Handover {
                 began_us: generation + 1,
                 clients: std::mem::take(&mut frozen.clients),
-                conns_made: frozen.conn_ids_issued,
+                conn_ids_assigned: frozen.conn_ids_issued,
                 hub: Some(hubs.pack()),
                 user: Some(Senders { slots: vec![SenderState { ring, ..Default::default() }] }),
                 last_message_id: ids.last_id(),

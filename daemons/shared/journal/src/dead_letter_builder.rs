@@ -1,7 +1,7 @@
 //! Creates dead letters: records of messages that could not be delivered to a consumer.
 
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 
 use crate::consumer::{Failure, Message};
 use crate::seek::RangeSummary;
@@ -26,7 +26,7 @@ pub(crate) fn for_refused(
 ) -> pb::DeadLetter {
     let seq = u32::try_from(message.seq).unwrap_or(u32::MAX);
     let position = pb::Position { channel: Some(pb::ChannelRef::clone(&message.channel)), seq };
-    pb::DeadLetter { attempts, ..build(policy, message, failure, What::Message(position), now_ms) }
+    pb::DeadLetter { attempts, ..build(policy, message, failure, Content::Message(position), now_ms) }
 }
 
 /// Creates one dead letter for a range of messages that were skipped as too old.
@@ -39,19 +39,24 @@ pub(crate) fn for_skipped(
     now_ms: i64,
 ) -> pb::DeadLetter {
     let EntryRange { group, after, upto, summary } = range;
-    let skipped =
-        pb::Passed { group, after, upto, messages: summary.messages, until_ms: secs_to_ms(summary.last_timestamp_s) };
-    build(policy, first, failure, What::Passed(skipped), now_ms)
+    let skipped = pb::SkippedRange {
+        group,
+        after,
+        upto,
+        messages: summary.messages,
+        until_ms: secs_to_ms(summary.last_timestamp_s),
+    };
+    build(policy, first, failure, Content::Skipped(skipped), now_ms)
 }
 
 fn build(
     policy: &DeadLetterPolicy,
     message: &Message,
     failure: &Failure,
-    subject: What,
+    subject: Content,
     now_ms: i64,
 ) -> pb::DeadLetter {
-    let key = pb::DeadKey {
+    let key = pb::DeadLetterKey {
         endpoint: policy.endpoint.clone(),
         time_ms: secs_to_ms(message.timestamp_s),
         number: u64::try_from(message.id).unwrap_or(0),
@@ -62,7 +67,7 @@ fn build(
         reason: failure.reason.clone(),
         attempts: 0,
         given_up_ms: u64::try_from(now_ms).unwrap_or(0),
-        what: Some(subject),
+        content: Some(subject),
     }
 }
 

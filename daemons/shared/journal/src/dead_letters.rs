@@ -4,7 +4,7 @@
 use tokio::time::Instant;
 use wk_proto::api::v1 as api;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 use wk_rpc::{CallError, ClusterDataClient};
 
 use crate::limits::{DEAD_LETTER_PAGE_SIZE, DEAD_LETTER_RETRY_TIMEOUT};
@@ -13,23 +13,23 @@ use crate::limits::{DEAD_LETTER_PAGE_SIZE, DEAD_LETTER_RETRY_TIMEOUT};
 #[tonic::async_trait]
 pub trait DeadLetterStore: Send + Sync + 'static {
     /// Returns dead letters of an endpoint after a key, oldest first.
-    async fn read(&self, request: pb::DeadRequest) -> Result<pb::DeadReply, CallError>;
+    async fn read(&self, request: pb::DeadLettersRequest) -> Result<pb::DeadLettersReply, CallError>;
     /// Stores dead letters. A dead letter replaces one with the same key.
     async fn put(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError>;
     /// Removes dead letters.
-    async fn remove(&self, keys: &[pb::DeadKey]) -> Result<(), CallError>;
+    async fn remove(&self, keys: &[pb::DeadLetterKey]) -> Result<(), CallError>;
     /// Returns messages of a channel.
     async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError>;
 
     /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
-    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        Ok(vec![pb::Current::default(); copies.len()])
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
+        Ok(vec![pb::CurrentMessage::default(); copies.len()])
     }
 }
 
 #[tonic::async_trait]
 impl DeadLetterStore for ClusterDataClient {
-    async fn read(&self, request: pb::DeadRequest) -> Result<pb::DeadReply, CallError> {
+    async fn read(&self, request: pb::DeadLettersRequest) -> Result<pb::DeadLettersReply, CallError> {
         self.list_dead_letters(&request.endpoint, request.after, request.limit).await
     }
 
@@ -37,7 +37,7 @@ impl DeadLetterStore for ClusterDataClient {
         self.put_dead_letters(dead_letters).await
     }
 
-    async fn remove(&self, keys: &[pb::DeadKey]) -> Result<(), CallError> {
+    async fn remove(&self, keys: &[pb::DeadLetterKey]) -> Result<(), CallError> {
         self.remove_dead_letters(keys).await
     }
 
@@ -45,7 +45,7 @@ impl DeadLetterStore for ClusterDataClient {
         self.find_messages(request).await
     }
 
-    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         self.current_versions(copies).await
     }
 }
@@ -85,7 +85,7 @@ pub async fn retry(
 ) -> Result<api::RetryDeadReply, CallError> {
     let deadline = Instant::now() + DEAD_LETTER_RETRY_TIMEOUT;
     let page = store
-        .read(pb::DeadRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE })
+        .read(pb::DeadLettersRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE })
         .await?;
     let (mut reply, mut has_more) = (api::RetryDeadReply::default(), page.more);
     let mut to_remove = Vec::new();
@@ -108,11 +108,11 @@ pub async fn retry(
         last_key = Some(key.clone());
         match outcome {
             ResendOutcome::Accepted => {
-                reply.taken += 1;
+                reply.accepted += 1;
                 to_remove.push(key);
             }
             ResendOutcome::Obsolete => {
-                reply.gone += 1;
+                reply.deleted += 1;
                 to_remove.push(key);
             }
             ResendOutcome::Unavailable(reason) => {
@@ -124,7 +124,7 @@ pub async fn retry(
             ResendOutcome::Refused(reason) => {
                 reply.refused += 1;
                 reply.error.clone_from(&reason);
-                if !matches!(dead_letter.what, Some(What::Passed(_))) {
+                if !matches!(dead_letter.content, Some(Content::Skipped(_))) {
                     refused.push(pb::DeadLetter {
                         reason,
                         attempts: dead_letter.attempts.saturating_add(1),
@@ -147,12 +147,12 @@ pub async fn retry(
 /// # Errors
 /// Some dead letters may remain.
 pub async fn delete(store: &dyn DeadLetterStore, request: &api::ForgetDeadRequest) -> Result<u64, CallError> {
-    let page_request = |limit| pb::DeadRequest { endpoint: request.name.clone(), after: None, limit };
+    let page_request = |limit| pb::DeadLettersRequest { endpoint: request.name.clone(), after: None, limit };
     let mut remaining = store.read(page_request(0)).await?.count;
     let mut deleted = 0;
     loop {
         let page = store.read(page_request(DEAD_LETTER_PAGE_SIZE)).await?;
-        let is_in_range = |key: &pb::DeadKey| {
+        let is_in_range = |key: &pb::DeadLetterKey| {
             request.upto.as_ref().is_none_or(|upto| (key.time_ms, key.number) <= (upto.time_ms, upto.number))
         };
         let keys = page.letters.into_iter().filter_map(|dead_letter| dead_letter.key).filter(is_in_range);

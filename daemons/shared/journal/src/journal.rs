@@ -21,8 +21,8 @@ pub trait Journal: Send + Sync + 'static {
     }
 
     /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
-    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        Ok(vec![pb::Current::default(); copies.len()])
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
+        Ok(vec![pb::CurrentMessage::default(); copies.len()])
     }
 
     /// System time. Unit: ms since 1970.
@@ -57,7 +57,7 @@ impl Journal for ClusterDataClient {
         self.last_change_ms()
     }
 
-    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         self.current_versions(copies).await
     }
 

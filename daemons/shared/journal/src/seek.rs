@@ -15,7 +15,7 @@ const FIRST_READ_ENTRIES: u32 = 4;
 
 /// Creates a request for entries without their messages.
 pub(crate) fn metadata_request(group: u32, after: u64, limit: u32) -> pb::JournalRequest {
-    pb::JournalRequest { group, after, limit, bare: true, changes: true, ..pb::JournalRequest::default() }
+    pb::JournalRequest { group, after, limit, without_messages: true, changes: true, ..pb::JournalRequest::default() }
 }
 
 /// Returns the newest index between `after` and `upto` whose messages are older than `time_ms`, or `after` when there

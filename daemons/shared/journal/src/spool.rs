@@ -207,7 +207,7 @@ impl Spool {
     /// [`CallError`].
     pub async fn read_after(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
         let request = pb::SpoolRequest {
-            line: self.queue_name.clone(),
+            queue: self.queue_name.clone(),
             limit,
             after: after.map(|position| self.key(position)),
             all_nodes: true,
@@ -217,8 +217,8 @@ impl Spool {
             let key = row.key.unwrap_or_default();
             let bytes = u64::try_from(row.value.len()).unwrap_or(0);
             let position = (key.time_ms, key.number);
-            if key.line != self.queue_name {
-                self.foreign_queues.lock().insert(position, key.line);
+            if key.queue != self.queue_name {
+                self.foreign_queues.lock().insert(position, key.queue);
             }
             Row { position, bytes, items: decode(&row.value.into()) }
         };
@@ -239,7 +239,7 @@ impl Spool {
             let queue_name = self.foreign_queues.lock().get(position).unwrap_or(&self.queue_name).clone();
             pb::Command {
                 routing_id: queue_name.clone(),
-                change: Some(Change::Unspool(pb::SpoolKey { line: queue_name, ..self.key(*position) })),
+                change: Some(Change::Unspool(pb::SpoolKey { queue: queue_name, ..self.key(*position) })),
             }
         };
         self.cluster.propose(positions.iter().map(command).collect()).await?;
@@ -269,7 +269,7 @@ impl Spool {
     }
 
     fn key(&self, (time_ms, number): RowPosition) -> pb::SpoolKey {
-        pb::SpoolKey { line: self.queue_name.clone(), time_ms, number }
+        pb::SpoolKey { queue: self.queue_name.clone(), time_ms, number }
     }
 }
 

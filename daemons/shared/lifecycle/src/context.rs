@@ -363,12 +363,12 @@ impl Context {
         let fixed_settings =
             if supports_reexec { fixed_settings(self.config(), self.instance().daemon) } else { Vec::new() };
         ActivateReply {
-            means: name,
-            means_why: fallback_reason,
-            exchange: reexec_number,
-            exchange_text: reexec_result,
-            hands_over: supports_reexec,
-            lasting: fixed_settings,
+            mechanism: name,
+            fallback_reason,
+            reexec_number,
+            reexec_result,
+            supports_reexec,
+            fixed_settings,
         }
     }
 

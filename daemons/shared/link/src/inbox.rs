@@ -284,7 +284,7 @@ impl Inbox {
         pb::InboxState {
             received: *received,
             first: *base,
-            places: codes,
+            item_states: codes,
             failed: failed.iter().copied().collect(),
             ..Default::default()
         }
@@ -298,7 +298,7 @@ impl Inbox {
             2 => Some(PositionState::Awaited),
             _ => None,
         };
-        let states = state.places.iter().map(from_code).collect::<Option<VecDeque<PositionState>>>()?;
+        let states = state.item_states.iter().map(from_code).collect::<Option<VecDeque<PositionState>>>()?;
         // `first` is 0 in an inbox that has not received anything.
         let end = state.first.max(1).checked_add(states.len() as u64)?;
         (state.received.checked_add(1)? == end).then(|| Self {

@@ -248,7 +248,7 @@ impl LinkServer {
             blameless,
             died_handling,
             kinds: Kinds::SUPPORTED.bits(),
-            unheard: !inbox.has_preamble(),
+            needs_preamble: !inbox.has_preamble(),
         }
     }
 
@@ -464,7 +464,7 @@ async fn serve_stream(
             }
             message = reader.message(), if has_capacity => match message?.and_then(|m| m.message) {
                 Some(pb::up::Message::Batch(batch)) => {
-                    let items = peer.inner.inbox.lock().on_batch(batch.first, &batch.items, batch.ask);
+                    let items = peer.inner.inbox.lock().on_batch(batch.first, &batch.items, batch.report_now);
                     let mut items = items.map_err(io::Error::other)?;
                     if batch.clock_ms > 0 {
                         let clock_offset_ms = batch.clock_ms.cast_signed().saturating_sub(monotonic_ms().cast_signed());

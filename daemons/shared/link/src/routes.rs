@@ -167,7 +167,8 @@ mod tests {
 
     fn table(slots: &[u16], next: &[u16]) -> Table {
         let to_u32s = |slots: &[u16]| slots.iter().copied().map(u32::from).collect();
-        let pool = pb::PoolSlots { daemon: POOL.to_string(), slots: to_u32s(slots), next: to_u32s(next), held: false };
+        let pool =
+            pb::PoolSlots { daemon: POOL.to_string(), slots: to_u32s(slots), next: to_u32s(next), draining: false };
         Table::from(pb::Table { epoch: 1, node_id: 1, pools: vec![pool], ..pb::Table::default() })
     }
 

@@ -142,13 +142,13 @@ impl ShardMap {
     }
 
     /// Homes of the pools, for the table of the processes.
-    pub fn to_proto(&self) -> impl Iterator<Item = pb::Homes> {
+    pub fn to_proto(&self) -> impl Iterator<Item = pb::PoolHomes> {
         let ids = |nodes: &[NodeId]| nodes.iter().map(|node| u32::from(node.0)).collect();
-        self.pools().map(move |(pool, homes)| pb::Homes {
+        self.pools().map(move |(pool, homes)| pb::PoolHomes {
             daemon: Daemon::Worker(pool).to_string(),
             nodes: ids(&homes.nodes),
             next: ids(&homes.next_nodes),
-            held: homes.draining,
+            draining: homes.draining,
         })
     }
 

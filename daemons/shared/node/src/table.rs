@@ -52,7 +52,7 @@ pub fn build(
         daemon: pool.daemon.name().into(),
         slots: sorted_u32(pool.slots),
         next: sorted_u32(pool.next_slots),
-        held: pool.draining,
+        draining: pool.draining,
     });
     pb::Table {
         epoch: header.epoch,

@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
-use wk_proto::cluster::v1::MetRequest;
+use wk_proto::cluster::v1::AppliedTablesRequest;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
@@ -48,7 +48,7 @@ struct State {
     /// Highest epoch that was reported to the supervisor.
     reported_to_supervisor: u64,
     /// Last report to the cluster daemon, and its incarnation at that time.
-    reported_to_cluster: (Incarnation, MetRequest),
+    reported_to_cluster: (Incarnation, AppliedTablesRequest),
     /// See [`crate::NodeTableWatch::report_working`]. `None`: the process stands by.
     session_losses: Option<u64>,
     /// Number of connections to a supervisor. A report to an earlier supervisor does not count for the current one.
@@ -155,7 +155,7 @@ struct DueReports {
     /// Epoch for the supervisor.
     to_supervisor: Option<u64>,
     /// Report for the cluster daemon, with its row.
-    to_cluster: Option<(InstanceRow, MetRequest)>,
+    to_cluster: Option<(InstanceRow, AppliedTablesRequest)>,
 }
 
 impl EpochReporter {
@@ -192,11 +192,11 @@ impl EpochReporter {
         let sources = state.acked_sources(table.epoch);
         let to_supervisor =
             Some(sources.local.min(table.remote_acked_epoch())).filter(|epoch| *epoch > state.reported_to_supervisor);
-        let report = MetRequest {
+        let report = AppliedTablesRequest {
             instance: self.instance.clone(),
             incarnation: self.incarnation,
             tables: sources.remote.iter().map(|(node_id, epoch)| (u32::from(node_id.0), *epoch)).collect(),
-            losses: state.session_losses,
+            session_losses: state.session_losses,
             epoch: sources.cluster,
             features: LEVEL_NEWEST,
         };

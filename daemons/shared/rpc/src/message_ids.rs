@@ -87,7 +87,7 @@ impl IdAllocator {
                 owner: shared.owner,
                 side: shared.source as u32,
                 last: shared.generator.last(),
-                made: generated_count,
+                created_count: generated_count,
                 ..Default::default()
             };
             match cluster.alloc_ids(request).await {

@@ -183,7 +183,7 @@ async fn replay_group(
             buckets,
             after_each,
             wait_ms: 0,
-            bare: false,
+            without_messages: false,
             changes: false,
         };
         let reply = cluster.read_journal(request).await?;

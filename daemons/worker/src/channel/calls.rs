@@ -37,7 +37,7 @@ pub enum Call {
     /// Cursors to save.
     SaveCursors(Vec<pb::Cursor>),
     /// Streams to read, each with its index in memory.
-    LoadStreams(Vec<(usize, pb::EventsOf)>),
+    LoadStreams(Vec<(usize, pb::StreamRef)>),
     /// Index of a stream in memory, and the text for its message.
     CompleteMessage(usize, StreamEnd),
     /// Id of a request, and commands that save streams.
@@ -48,7 +48,7 @@ pub enum Call {
 #[derive(Debug)]
 pub enum Reply {
     /// Id and responses; `None`: the whole lookup failed.
-    Lookup(usize, Option<Vec<pb::Answer>>),
+    Lookup(usize, Option<Vec<pb::QueryResult>>),
     /// Index and epoch of a channel, and its members; `None`: they cannot be read.
     Members(usize, u32, Option<Vec<String>>),
     /// System accounts; `None`: they cannot be read.

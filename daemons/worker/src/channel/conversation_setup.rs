@@ -21,7 +21,7 @@ use wk_types::ChannelType;
 use wk_types::channel::strip_cmd_suffix;
 
 use super::handler::{ChannelWorker, Output};
-use super::permissions::{QueryContext, QueryKind};
+use super::permissions::{Kind, QueryContext};
 use super::state::Channel;
 use crate::conversations::cluster::seq_to_u32;
 use crate::conversations::rules;
@@ -146,8 +146,8 @@ impl ChannelWorker {
             pb::ChannelRef { id: strip_cmd_suffix(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
         for uid in &uids {
             let key = pb::ConversationKey { uid: (*uid).to_owned(), channel: Some(channel_ref.clone()) };
-            let query = pb::Query { of: Some(pb::query::Of::Conversation(key)) };
-            self.lookups.enqueue(QueryContext::new(index, QueryKind::Conversation((*uid).into())), query);
+            let query = pb::Query { kind: Some(pb::query::Kind::Conversation(key)) };
+            self.lookups.enqueue(QueryContext::new(index, Kind::Conversation((*uid).into())), query);
         }
         channel.pending_queries += u32::try_from(uids.len()).unwrap_or(0);
         channel.conversation_state = ConversationState::Pending(Box::new(PendingConversations {
@@ -231,7 +231,7 @@ impl ChannelWorker {
 }
 
 /// Records whether a user has the conversation. A missing response counts as yes, so that no message waits forever.
-pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: Option<&pb::Answer>) {
+pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: Option<&pb::QueryResult>) {
     let required_kinds = i32::from(rules::kinds_for_channel(&channel.key.id));
     let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
     pending.pending_queries = pending.pending_queries.saturating_sub(1);

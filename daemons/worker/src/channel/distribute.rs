@@ -184,7 +184,7 @@ impl ChannelWorker {
         self.counts.replayed += u64::try_from(rows.len()).unwrap_or(0);
         let cursor_generation = tracker.generation();
         let senders = entry.senders.iter().map(|conn| ConnId(*conn)).chain(std::iter::repeat(ConnId::NONE));
-        let sender_channel_ids = entry.named.iter().map(String::as_str).chain(std::iter::repeat(""));
+        let sender_channel_ids = entry.sender_channel_ids.iter().map(String::as_str).chain(std::iter::repeat(""));
         for ((row, sender_conn), sender_channel_id) in rows.into_iter().zip(senders).zip(sender_channel_ids) {
             let (message, sender_channel_id) = (encode_message(&row.message), sender_channel_id.into());
             let (seq, timestamp_s) = (row.message_seq, row.timestamp_s);

@@ -359,7 +359,7 @@ impl ChannelPool {
             slot: u32::from(self.caller.instance.slot),
             generation: self.generation,
             epoch,
-            born: self.background.first_epoch.unwrap_or(epoch),
+            first_epoch: self.background.first_epoch.unwrap_or(epoch),
             incarnation: self.incarnation,
         }
     }

@@ -26,19 +26,19 @@ pub struct QueryContext {
     channel_index: usize,
     epoch: u32,
     version: u32,
-    kind: QueryKind,
+    kind: Kind,
 }
 
 impl QueryContext {
     /// Query whose response stays valid when rows change.
-    pub(super) fn new(channel_index: usize, kind: QueryKind) -> Self {
+    pub(super) fn new(channel_index: usize, kind: Kind) -> Self {
         Self { channel_index, epoch: 0, version: 0, kind }
     }
 }
 
 /// Subject of a query.
 #[derive(Debug, Clone)]
-pub(super) enum QueryKind {
+pub(super) enum Kind {
     /// Permission data about the channel or a sender.
     Permission(MissingData, Box<str>),
     /// Whether the message with this id is stored. If the flag is true, an earlier attempt with another id counts too.
@@ -203,12 +203,7 @@ impl ChannelWorker {
             channel.pending_queries += 1;
             let version = if is_channel_level { channel_version } else { peer_version };
             self.lookups.enqueue(
-                QueryContext {
-                    channel_index: index,
-                    epoch,
-                    version,
-                    kind: QueryKind::Permission(missing_item, uid.into()),
-                },
+                QueryContext { channel_index: index, epoch, version, kind: Kind::Permission(missing_item, uid.into()) },
                 query,
             );
         }
@@ -227,8 +222,8 @@ impl ChannelWorker {
             payload: by_payload.then(|| message.payload.to_vec()),
         };
         channel.pending_queries += 1;
-        let query = pb::Query { of: Some(pb::query::Of::Stored(key)) };
-        self.lookups.enqueue(QueryContext::new(index, QueryKind::Dedup(incoming.message_id, by_payload)), query);
+        let query = pb::Query { kind: Some(pb::query::Kind::Stored(key)) };
+        self.lookups.enqueue(QueryContext::new(index, Kind::Dedup(incoming.message_id, by_payload)), query);
     }
 
     /// Sends all collected queries, at most [`LOOKUP_QUERIES_MAX`] in each request.
@@ -240,7 +235,7 @@ impl ChannelWorker {
     }
 
     /// Handles the responses to a lookup; `None`: the whole lookup failed, and the next tick retries it.
-    pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::Answer>>) {
+    pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::QueryResult>>) {
         for ((context, query), response) in self.lookups.complete(request_id, responses).into_iter().flatten() {
             if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
                 self.lookups.retry_later(context, query);
@@ -254,7 +249,7 @@ impl ChannelWorker {
     pub(super) fn retry_lookups(&mut self) {
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
-            if let (QueryKind::Permission(missing_item, uid), Some(channel)) =
+            if let (Kind::Permission(missing_item, uid), Some(channel)) =
                 (&context.kind, self.channels.get(context.channel_index))
             {
                 let is_channel_level = matches!(*missing_item, MissingData::CHANNEL_FLAGS | MissingData::HAS_ALLOWLIST);
@@ -270,11 +265,11 @@ impl ChannelWorker {
 }
 
 /// Applies one response. If it is an error, the messages that need the data are refused.
-fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::Answer) {
+fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::QueryResult) {
     let response = answer.error.is_none().then_some(answer);
     channel.pending_queries = channel.pending_queries.saturating_sub(1);
     match &context.kind {
-        QueryKind::Dedup(id, by_payload) => {
+        Kind::Dedup(id, by_payload) => {
             let found = response
                 .filter(|stored| stored.number != 0 && (*by_payload || stored.message_id == *id))
                 .map(|stored| (stored.message_id, stored.number));
@@ -287,8 +282,8 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::An
                 incoming.dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
             }
         }
-        QueryKind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
-        QueryKind::Permission(missing_item, uid) => {
+        Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
+        Kind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.
             if channel.permissions.epoch == context.epoch {
                 match &answer.error {
@@ -300,7 +295,13 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::An
     }
 }
 
-fn cache_permission(channel: &mut Channel, missing_item: MissingData, uid: &str, version: u32, response: &pb::Answer) {
+fn cache_permission(
+    channel: &mut Channel,
+    missing_item: MissingData,
+    uid: &str,
+    version: u32,
+    response: &pb::QueryResult,
+) {
     match missing_item {
         MissingData::CHANNEL_FLAGS => {
             let row = response.value.as_deref().map(pb::ChannelInfoRow::decode).transpose();
@@ -361,7 +362,7 @@ fn permission_query(
     uid: &str,
     missing_item: MissingData,
 ) -> Option<pb::Query> {
-    use pb::query::Of;
+    use pb::query::Kind;
     // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the
     // receiver's uid.
     let list = |list: pb::List| {
@@ -373,20 +374,20 @@ fn permission_query(
         Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(list_owner, channel_type)) })
     };
     let contains = |list_kind: pb::List| {
-        Some(Of::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }))
+        Some(Kind::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }))
     };
     let subject = match missing_item {
         // The info row is stored under the internal id, including the command suffix.
-        MissingData::CHANNEL_FLAGS => Of::Row(pb::RowKey {
+        MissingData::CHANNEL_FLAGS => Kind::Row(pb::RowKey {
             table: pb::Table::ChannelInfo.into(),
             id: channel_id.to_owned(),
             sub: u32::from(channel_type.0),
         }),
-        MissingData::HAS_ALLOWLIST => Of::Count(list(pb::List::Allow)?),
+        MissingData::HAS_ALLOWLIST => Kind::Count(list(pb::List::Allow)?),
         MissingData::ON_DENYLIST => contains(pb::List::Deny)?,
         MissingData::BLOCKED_BY_ADDRESSEE => {
             let channel = Some(channel_ref(addressee(channel_type, channel_id, uid)?, ChannelType::PERSON));
-            Of::Contains(pb::MemberKey {
+            Kind::Contains(pb::MemberKey {
                 list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }),
                 member: uid.to_owned(),
             })
@@ -394,5 +395,5 @@ fn permission_query(
         MissingData::MEMBER => contains(pb::List::Subscribers)?,
         _ => contains(pb::List::Allow)?,
     };
-    Some(pb::Query { of: Some(subject) })
+    Some(pb::Query { kind: Some(subject) })
 }

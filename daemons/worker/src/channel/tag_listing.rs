@@ -56,7 +56,7 @@ fn describe_tag(channel: &Channel, now: Now, total_bytes: &mut usize) -> Option<
         channel: Some(ChannelRef { id: channel.key.id.to_string(), r#type: channel.key.kind.0.into() }),
         uids: uids.collect(),
         count: u32::try_from(tag.uid_count).unwrap_or(u32::MAX),
-        made_at_ms: unix_ms(channel.tag_built_ms),
+        created_at_ms: unix_ms(channel.tag_built_ms),
         used_at_ms: unix_ms(channel.tag_used_ms),
         uses: channel.tag_uses,
     })

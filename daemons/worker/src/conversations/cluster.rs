@@ -23,11 +23,14 @@ pub trait ClusterClient: Clone + Debug + Send + Sync + 'static {
     /// See [`ClusterDataClient::propose`].
     fn propose(&self, commands: Vec<pb::Command>) -> impl Future<Output = Result<u64, CallError>> + Send;
     /// See [`ClusterDataClient::lookup`].
-    fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::Answer>, CallError>> + Send;
+    fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::QueryResult>, CallError>> + Send;
     /// See [`ClusterDataClient::scan_list`].
     fn scan(&self, request: pb::ScanRequest) -> impl Future<Output = Result<pb::ScanReply, CallError>> + Send;
     /// See [`ClusterDataClient::pending_updates`].
-    fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send;
+    fn pending_updates(
+        &self,
+        buckets: Vec<u32>,
+    ) -> impl Future<Output = Result<pb::PendingUpdatesReply, CallError>> + Send;
     /// See [`ClusterDataClient::list_channels`].
     fn list_channels(
         &self,
@@ -48,7 +51,7 @@ impl ClusterClient for ClusterDataClient {
         Self::propose(self, commands)
     }
 
-    fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::Answer>, CallError>> + Send {
+    fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::QueryResult>, CallError>> + Send {
         Self::lookup(self, queries)
     }
 
@@ -56,7 +59,10 @@ impl ClusterClient for ClusterDataClient {
         Self::scan_list(self, request)
     }
 
-    fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send {
+    fn pending_updates(
+        &self,
+        buckets: Vec<u32>,
+    ) -> impl Future<Output = Result<pb::PendingUpdatesReply, CallError>> + Send {
         Self::pending_updates(self, buckets)
     }
 
@@ -92,7 +98,7 @@ pub async fn are_members(
 ) -> Result<Vec<bool>, CallError> {
     let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel.cloned() });
     let query = |uid: &String| pb::Query {
-        of: Some(pb::query::Of::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })),
+        kind: Some(pb::query::Kind::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })),
     };
     let mut is_member = Vec::with_capacity(uids.len());
     for chunk in uids.chunks(LOOKUP_QUERIES_MAX) {
@@ -112,7 +118,7 @@ pub async fn read_last_seqs(
     cluster: &impl ClusterClient,
     channels: &[pb::ChannelRef],
 ) -> Result<Vec<(u32, u32)>, CallError> {
-    let query = |id: String, r#type| pb::Query { of: Some(pb::query::Of::LastSeq(pb::ChannelRef { id, r#type })) };
+    let query = |id: String, r#type| pb::Query { kind: Some(pb::query::Kind::LastSeq(pb::ChannelRef { id, r#type })) };
     let queries_for = |channel: &pb::ChannelRef| {
         [query(channel.id.clone(), channel.r#type), query(format!("{}{CMD_SUFFIX}", channel.id), channel.r#type)]
     };

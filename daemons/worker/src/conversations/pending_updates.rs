@@ -155,9 +155,9 @@ impl<C: ClusterClient> PendingUpdates<C> {
             updates = self.adapt_for_read_receipts(updates).await?;
         }
         if shared.bug != Some(InjectedBug::NoPendingUpdate) {
-            let to_command = |update: &pb::Owe| pb::Command {
+            let to_command = |update: &pb::AddPendingUpdate| pb::Command {
                 routing_id: channel_id(update).to_owned(),
-                change: Some(Change::Owe(update.clone())),
+                change: Some(Change::AddPendingUpdate(update.clone())),
             };
             commands.extend(updates.iter().map(to_command));
         }
@@ -202,7 +202,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
     }
 
     /// Fills in the last sequences of the channels.
-    async fn fill_last_seqs(&self, updates: &mut [pb::Owe]) -> Result<(), Status> {
+    async fn fill_last_seqs(&self, updates: &mut [pb::AddPendingUpdate]) -> Result<(), Status> {
         for update in updates {
             let Some(channel) =
                 update.channel.as_ref().filter(|channel| rules::channel_type(channel) != ChannelType::PERSON)
@@ -211,16 +211,19 @@ impl<C: ClusterClient> PendingUpdates<C> {
             };
             let seqs =
                 read_last_seqs(&self.0.cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
-            (update.last, update.last_command) = seqs.first().copied().unwrap_or_default();
+            (update.last_seq, update.last_command_seq) = seqs.first().copied().unwrap_or_default();
         }
         Ok(())
     }
 
     /// Applies [`rules::adapt_for_read_receipts`]. Call it before the lists change.
-    async fn adapt_for_read_receipts(&self, updates: Vec<pb::Owe>) -> Result<Vec<pb::Owe>, Status> {
+    async fn adapt_for_read_receipts(
+        &self,
+        updates: Vec<pb::AddPendingUpdate>,
+    ) -> Result<Vec<pb::AddPendingUpdate>, Status> {
         let mut converted = Vec::with_capacity(updates.len());
         for update in updates {
-            let added = if update.how() == pb::How::Join { &update.uids[..] } else { &[] };
+            let added = if update.merge_mode() == pb::MergeMode::Join { &update.uids[..] } else { &[] };
             let is_member =
                 are_members(&self.0.cluster, update.channel.as_ref(), added).await.map_err(|err| to_status(&err))?;
             converted.extend(rules::adapt_for_read_receipts(update, &is_member));
@@ -229,11 +232,17 @@ impl<C: ClusterClient> PendingUpdates<C> {
     }
 
     /// Writes the conversation changes that were stored as pending under one index, then removes the records of them.
-    async fn write_updates(&self, updates: &[pb::Owe], raft_index: u64, deadline: Instant) -> Result<(), Status> {
+    async fn write_updates(
+        &self,
+        updates: &[pb::AddPendingUpdate],
+        raft_index: u64,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         let commands: Vec<pb::Command> = updates.iter().flat_map(rules::to_commands).collect();
         apply_changes(&self.0.cluster, &commands, deadline).await?;
         let Some(update) = updates.first() else { return Ok(()) };
-        let clear = Change::Paid(pb::OwedKey { channel: update.channel.clone(), index: raft_index });
+        let clear =
+            Change::ClearPendingUpdates(pb::ClearPendingUpdates { channel: update.channel.clone(), index: raft_index });
         propose_with_retry(
             &self.0.cluster,
             vec![pb::Command { routing_id: channel_id(update).to_owned(), change: Some(clear) }],
@@ -248,12 +257,14 @@ impl<C: ClusterClient> PendingUpdates<C> {
         loop {
             let result = self.0.cluster.pending_updates(buckets.iter().copied().map(u32::from).collect()).await;
             let found = result.map_err(|err| to_status(&err))?;
-            let pool_records: Vec<&pb::Owed> =
-                found.owed.iter().filter(|record| self.is_for_this_pool(record)).collect();
+            let pool_records: Vec<&pb::PendingUpdate> =
+                found.updates.iter().filter(|record| self.is_for_this_pool(record)).collect();
             // The records of one entry are removed together.
-            let same_entry = |a: &&pb::Owed, b: &&pb::Owed| a.index == b.index && channel_of(a) == channel_of(b);
+            let same_entry =
+                |a: &&pb::PendingUpdate, b: &&pb::PendingUpdate| a.index == b.index && channel_of(a) == channel_of(b);
             for records in pool_records.chunk_by(same_entry) {
-                let updates: Vec<pb::Owe> = records.iter().filter_map(|record| record.owe.clone()).collect();
+                let updates: Vec<pb::AddPendingUpdate> =
+                    records.iter().filter_map(|record| record.update.clone()).collect();
                 self.write_updates(&updates, records.first().map_or(0, |record| record.index), deadline).await?;
             }
             if !found.more {
@@ -271,7 +282,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
     }
 
     /// Lists of users belong to the user worker, all others to the channel worker.
-    fn is_for_this_pool(&self, record: &pb::Owed) -> bool {
+    fn is_for_this_pool(&self, record: &pb::PendingUpdate) -> bool {
         let is_person = channel_of(record).is_some_and(|channel| rules::channel_type(channel) == ChannelType::PERSON);
         is_person == (self.0.instance.daemon == Daemon::Worker(Pool::User))
     }
@@ -340,11 +351,11 @@ impl<C: ClusterClient> PendingUpdates<C> {
     }
 }
 
-fn channel_of(record: &pb::Owed) -> Option<&pb::ChannelRef> {
-    record.owe.as_ref()?.channel.as_ref()
+fn channel_of(record: &pb::PendingUpdate) -> Option<&pb::ChannelRef> {
+    record.update.as_ref()?.channel.as_ref()
 }
 
-fn channel_id(update: &pb::Owe) -> &str {
+fn channel_id(update: &pb::AddPendingUpdate) -> &str {
     update.channel.as_ref().map_or("", |channel| &channel.id)
 }
 

@@ -13,8 +13,8 @@ use tokio::time::{Duration, Instant, sleep};
 use tonic::Status;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::query::Of;
-use wk_proto::cluster::v1::{Code, How, Kinds, List};
+use wk_proto::cluster::v1::query::Kind;
+use wk_proto::cluster::v1::{Code, Kinds, List, MergeMode};
 use wk_proto::worker::v1::RebuildConversationsReply as Progress;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
@@ -127,7 +127,7 @@ impl<C: ClusterClient> RebuildJob<C> {
         if cluster.feature_level() < LEVEL_CONVERSATIONS {
             return Err(with_code(Code::NotReady, "the cluster has no conversations yet"));
         }
-        let marker_query = |bucket: &u16| pb::Query { of: Some(Of::Row(marker_key(*bucket))) };
+        let marker_query = |bucket: &u16| pb::Query { kind: Some(Kind::Row(marker_key(*bucket))) };
         let markers = cluster.lookup(owned.iter().map(marker_query).collect()).await.map_err(|err| to_status(&err))?;
         let (marked, remaining): (Vec<_>, Vec<_>) =
             owned.iter().copied().zip(markers).partition(|(_, response)| response.value.is_some());
@@ -337,12 +337,12 @@ impl<'a> ExpectedConversation<'a> {
         let id = person_peer(&self.channel.id, &self.uid).unwrap_or_default().to_owned();
         let list =
             pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };
-        pb::Query { of: Some(Of::Contains(pb::MemberKey { list: Some(list), member: self.uid.clone() })) }
+        pb::Query { kind: Some(Kind::Contains(pb::MemberKey { list: Some(list), member: self.uid.clone() })) }
     }
 
     fn query(&self) -> pb::Query {
         pb::Query {
-            of: Some(Of::Conversation(pb::ConversationKey {
+            kind: Some(Kind::Conversation(pb::ConversationKey {
                 uid: self.uid.clone(),
                 channel: Some(self.channel.clone()),
             })),
@@ -352,12 +352,12 @@ impl<'a> ExpectedConversation<'a> {
     fn to_command(&self) -> pb::Command {
         let (read, commands) = (Some(self.last_seqs.0), Some(self.last_seqs.1));
         let positions = pb::ConversationChange { read, commands, ..pb::ConversationChange::default() };
-        rules::conversation_command(&self.uid, self.channel.clone(), self.kinds, How::IfMissing, positions)
+        rules::conversation_command(&self.uid, self.channel.clone(), self.kinds, MergeMode::IfMissing, positions)
     }
 }
 
 /// True when the user lacks a conversation of these kinds.
-fn is_missing(response: &pb::Answer, kinds: Kinds) -> bool {
+fn is_missing(response: &pb::QueryResult, kinds: Kinds) -> bool {
     let expected_kinds = i32::from(kinds);
     response.error.is_none()
         && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected_kinds != expected_kinds)

@@ -4,7 +4,7 @@
 use smallvec::SmallVec;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::{How, Kinds, List};
+use wk_proto::cluster::v1::{Kinds, List, MergeMode};
 use wk_types::ChannelType;
 use wk_types::channel::{
     CMD_SUFFIX, Recipients, SYSTEM_UID, person_channel_id, recipients, split_person_id, strip_cmd_suffix,
@@ -22,11 +22,11 @@ pub fn kinds_for_members(channel_type: ChannelType) -> Kinds {
 }
 
 /// Conversation changes that follow from changes of lists, in order. Their positions are not filled in.
-pub fn pending_updates(commands: &[pb::Command]) -> Vec<pb::Owe> {
+pub fn pending_updates(commands: &[pb::Command]) -> Vec<pb::AddPendingUpdate> {
     commands.iter().filter_map(pending_update).collect()
 }
 
-fn pending_update(command: &pb::Command) -> Option<pb::Owe> {
+fn pending_update(command: &pb::Command) -> Option<pb::AddPendingUpdate> {
     let (change, is_add) = match command.change.as_ref()? {
         Change::Add(change) => (change, true),
         Change::Remove(change) => (change, false),
@@ -37,50 +37,57 @@ fn pending_update(command: &pb::Command) -> Option<pb::Owe> {
     let list = change.list.as_ref()?;
     let channel = list.channel.clone()?;
     let channel_type = channel_type(&channel);
-    let how = match (list.list(), is_add, channel_type == ChannelType::PERSON) {
-        (List::Subscribers, true, false) => How::Join,
-        (List::Subscribers, false, false) | (List::Deny, true, false) => How::Leave,
+    let merge_mode = match (list.list(), is_add, channel_type == ChannelType::PERSON) {
+        (List::Subscribers, true, false) => MergeMode::Join,
+        (List::Subscribers, false, false) | (List::Deny, true, false) => MergeMode::Leave,
         // COMPAT: nothing is marked as read.
-        (List::Deny, false, false) | (List::Allow, true, true) => How::IfMissing,
+        (List::Deny, false, false) | (List::Allow, true, true) => MergeMode::IfMissing,
         _ => return None,
     };
     let is_noop = kinds_for_members(channel_type) == Kinds::Unspecified || change.members.is_empty();
     // A member on the deny list still gets the commands of the channel.
     let kinds = if list.list() == List::Deny && is_add { Kinds::Chat } else { Kinds::Unspecified };
     let uids = change.members.clone();
-    (!is_noop).then(|| pb::Owe {
+    (!is_noop).then(|| pb::AddPendingUpdate {
         channel: Some(channel),
-        how: how.into(),
+        merge_mode: merge_mode.into(),
         uids,
         kinds: kinds.into(),
-        ..pb::Owe::default()
+        ..pb::AddPendingUpdate::default()
     })
 }
 
 /// Converts a change for feature level 7, which keeps read receipts and hidden history apart from unread counts.
 /// `is_member` tells for each of its users whether they were on the member list before the change; it is needed only
-/// for [`How::Join`].
-pub fn adapt_for_read_receipts(mut update: pb::Owe, is_member: &[bool]) -> Vec<pb::Owe> {
-    match (update.how(), update.kinds()) {
-        (How::Join, _) => {
+/// for [`MergeMode::Join`].
+pub fn adapt_for_read_receipts(mut update: pb::AddPendingUpdate, is_member: &[bool]) -> Vec<pb::AddPendingUpdate> {
+    match (update.merge_mode(), update.kinds()) {
+        (MergeMode::Join, _) => {
             let mut is_member = is_member.iter();
             let (staying, entering) =
                 std::mem::take(&mut update.uids).into_iter().partition(|_| is_member.next() == Some(&true));
-            let to_update = |(how, uids): (How, Vec<String>)| {
-                (!uids.is_empty()).then(|| pb::Owe { how: how.into(), uids, ..update.clone() })
+            let to_update = |(merge_mode, uids): (MergeMode, Vec<String>)| {
+                (!uids.is_empty()).then(|| pb::AddPendingUpdate {
+                    merge_mode: merge_mode.into(),
+                    uids,
+                    ..update.clone()
+                })
             };
-            [(How::Stay, staying), (How::Enter, entering)].into_iter().filter_map(to_update).collect()
+            [(MergeMode::Stay, staying), (MergeMode::Enter, entering)].into_iter().filter_map(to_update).collect()
         }
-        (How::Leave, Kinds::Chat) => vec![pb::Owe { how: How::Suspend.into(), ..update }],
+        (MergeMode::Leave, Kinds::Chat) => {
+            vec![pb::AddPendingUpdate { merge_mode: MergeMode::Suspend.into(), ..update }]
+        }
         _ => vec![update],
     }
 }
 
 /// Commands that make the pending conversation changes in `update`.
-pub fn to_commands(update: &pb::Owe) -> Vec<pb::Command> {
+pub fn to_commands(update: &pb::AddPendingUpdate) -> Vec<pb::Command> {
     let channel = update.channel.clone().unwrap_or_default();
     let channel_type = channel_type(&channel);
-    let read = matches!(update.how(), How::Join | How::Enter | How::Stay).then_some(update.last);
+    let read =
+        matches!(update.merge_mode(), MergeMode::Join | MergeMode::Enter | MergeMode::Stay).then_some(update.last_seq);
     let kinds = if update.kinds() == Kinds::Unspecified { kinds_for_members(channel_type) } else { update.kinds() };
     let uids = update.uids.iter().filter(|uid| *uid != SYSTEM_UID);
     uids.filter_map(|uid| {
@@ -91,9 +98,12 @@ pub fn to_commands(update: &pb::Owe) -> Vec<pb::Command> {
             }
             channel.id = person_channel_id(&channel.id, uid);
         }
-        let positions =
-            pb::ConversationChange { read, commands: Some(update.last_command), ..pb::ConversationChange::default() };
-        Some(conversation_command(uid, channel, kinds, update.how(), positions))
+        let positions = pb::ConversationChange {
+            read,
+            commands: Some(update.last_command_seq),
+            ..pb::ConversationChange::default()
+        };
+        Some(conversation_command(uid, channel, kinds, update.merge_mode(), positions))
     })
     .collect()
 }
@@ -103,14 +113,14 @@ pub fn conversation_command(
     uid: &str,
     channel: pb::ChannelRef,
     kinds: Kinds,
-    how: How,
+    merge_mode: MergeMode,
     positions: pb::ConversationChange,
 ) -> pb::Command {
     let change = pb::ConversationChange {
         uid: uid.to_owned(),
         channel: Some(channel),
         kinds: kinds.into(),
-        how: how.into(),
+        merge_mode: merge_mode.into(),
         ..positions
     };
     pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
@@ -155,7 +165,7 @@ pub fn first_message_command(uid: &str, id: &str, channel_type: ChannelType, rea
         Kinds::Commands => pb::ConversationChange { commands: Some(read_seq), ..pb::ConversationChange::default() },
         _ => pb::ConversationChange { read: Some(read_seq), ..pb::ConversationChange::default() },
     };
-    conversation_command(uid, channel, kinds_for_channel(id), How::IfMissing, positions)
+    conversation_command(uid, channel, kinds_for_channel(id), MergeMode::IfMissing, positions)
 }
 
 /// Type of a channel; 0 if the number is invalid.
@@ -178,16 +188,19 @@ mod tests {
     }
 
     /// How, kinds, channel, user, and the positions of read messages and commands.
-    type Row = (How, Kinds, String, String, Option<u32>, Option<u32>);
+    type Row = (MergeMode, Kinds, String, String, Option<u32>, Option<u32>);
 
     /// Conversations that follow from a command.
     fn resulting_rows(command: pb::Command) -> Vec<Row> {
-        let updates =
-            pending_updates(&[command]).into_iter().map(|update| pb::Owe { last: 7, last_command: 3, ..update });
+        let updates = pending_updates(&[command]).into_iter().map(|update| pb::AddPendingUpdate {
+            last_seq: 7,
+            last_command_seq: 3,
+            ..update
+        });
         let commands: Vec<pb::Command> = updates.flat_map(|update| to_commands(&update)).collect();
         let row = |command: pb::Command| match command.change {
             Some(Change::Conversation(change)) if command.routing_id == change.uid => (
-                change.how(),
+                change.merge_mode(),
                 change.kinds(),
                 change.channel.expect("a channel").id,
                 change.uid,
@@ -201,35 +214,37 @@ mod tests {
 
     #[test]
     fn list_changes_create_and_remove_conversations() {
-        let single_row = |how, kinds, id: &str, read| vec![(how, kinds, id.to_owned(), "u1".to_owned(), read, Some(3))];
+        let single_row = |merge_mode, kinds, id: &str, read| {
+            vec![(merge_mode, kinds, id.to_owned(), "u1".to_owned(), read, Some(3))]
+        };
         assert_eq!(
             resulting_rows(list_command(List::Subscribers, 2, true, &["u1"])),
-            single_row(How::Join, Kinds::Both, "u9", Some(7))
+            single_row(MergeMode::Join, Kinds::Both, "u9", Some(7))
         );
         assert_eq!(
             resulting_rows(list_command(List::Subscribers, 7, true, &["u1"])),
-            single_row(How::Join, Kinds::Chat, "u9", Some(7))
+            single_row(MergeMode::Join, Kinds::Chat, "u9", Some(7))
         );
         assert_eq!(
             resulting_rows(list_command(List::Subscribers, 8, true, &["u1"])),
-            single_row(How::Join, Kinds::Commands, "u9", Some(7))
+            single_row(MergeMode::Join, Kinds::Commands, "u9", Some(7))
         );
         assert_eq!(
             resulting_rows(list_command(List::Subscribers, 2, false, &["u1"])),
-            single_row(How::Leave, Kinds::Both, "u9", None)
+            single_row(MergeMode::Leave, Kinds::Both, "u9", None)
         );
         assert_eq!(
             resulting_rows(list_command(List::Deny, 2, true, &["u1"])),
-            single_row(How::Leave, Kinds::Chat, "u9", None)
+            single_row(MergeMode::Leave, Kinds::Chat, "u9", None)
         );
         assert_eq!(
             resulting_rows(list_command(List::Deny, 2, false, &["u1"])),
-            single_row(How::IfMissing, Kinds::Both, "u9", None)
+            single_row(MergeMode::IfMissing, Kinds::Both, "u9", None)
         );
         let pair = person_channel_id("u1", "u9");
         assert_eq!(
             resulting_rows(list_command(List::Allow, 1, true, &["u1", "u9", SYSTEM_UID])),
-            single_row(How::IfMissing, Kinds::Chat, &pair, None)
+            single_row(MergeMode::IfMissing, Kinds::Chat, &pair, None)
         );
         for command in [
             list_command(List::Subscribers, 9, true, &["u1"]),

@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::query::Of;
-use wk_proto::cluster::v1::{How, List};
+use wk_proto::cluster::v1::query::Kind;
+use wk_proto::cluster::v1::{List, MergeMode};
 use wk_proto::node::v1 as node;
 use wk_rpc::{CallError, NodeTableWatch, Table};
 use wk_types::{Bucket, Daemon, InstanceName, Pool};
@@ -46,7 +46,7 @@ struct ClusterState {
     last_seqs: BTreeMap<(String, u32), u64>,
     lists: BTreeMap<(i32, String), BTreeSet<String>>,
     conversations: BTreeMap<(String, String), ConversationRow>,
-    pending_updates: BTreeMap<(String, u64), Vec<pb::Owe>>,
+    pending_updates: BTreeMap<(String, u64), Vec<pb::AddPendingUpdate>>,
     rebuild_markers: BTreeSet<u32>,
 }
 
@@ -68,12 +68,12 @@ impl ClusterState {
                 Change::Remove(change) => {
                     self.lists.entry(list(&change.list)).or_default().retain(|uid| !change.members.contains(uid));
                 }
-                Change::Owe(update) => self
+                Change::AddPendingUpdate(update) => self
                     .pending_updates
                     .entry((update.channel.clone().expect("a channel").id, self.index))
                     .or_default()
                     .push(update),
-                Change::Paid(key) => {
+                Change::ClearPendingUpdates(key) => {
                     let id = key.channel.expect("a channel").id;
                     self.pending_updates.retain(|(channel, index), _| *channel != id || *index > key.index);
                 }
@@ -90,38 +90,39 @@ impl ClusterState {
         let key = (change.uid.clone(), change.channel.clone().expect("a channel").id);
         let (read, commands) = (change.read.unwrap_or(0), change.commands.unwrap_or(0));
         let old = self.conversations.get(&key).copied();
-        let row = match (change.how(), old) {
-            (How::Leave, _) => {
+        let row = match (change.merge_mode(), old) {
+            (MergeMode::Leave, _) => {
                 self.conversations.remove(&key);
                 return;
             }
-            (How::Join, Some(old)) => (old.0 | change.kinds, old.1.max(read), old.2),
+            (MergeMode::Join, Some(old)) => (old.0 | change.kinds, old.1.max(read), old.2),
             (_, Some(old)) => (old.0 | change.kinds, old.1, old.2),
             (_, None) => (change.kinds, read, commands),
         };
         self.conversations.insert(key, row);
     }
 
-    fn respond(&self, query: &pb::Query) -> pb::Answer {
-        match query.of.as_ref().expect("a query") {
-            Of::LastSeq(channel) => {
+    fn respond(&self, query: &pb::Query) -> pb::QueryResult {
+        match query.kind.as_ref().expect("a query") {
+            Kind::LastSeq(channel) => {
                 let last_seq = self.last_seqs.get(&(channel.id.clone(), channel.r#type)).copied().unwrap_or(0);
-                pb::Answer { number: last_seq, ..pb::Answer::default() }
+                pb::QueryResult { number: last_seq, ..pb::QueryResult::default() }
             }
-            Of::Conversation(key) => {
+            Kind::Conversation(key) => {
                 let row = self.conversations.get(&(key.uid.clone(), key.channel.clone().expect("a channel").id));
                 let conversation = row.map(|row| pb::Conversation { kinds: row.0, ..pb::Conversation::default() });
-                pb::Answer { conversation, ..pb::Answer::default() }
+                pb::QueryResult { conversation, ..pb::QueryResult::default() }
             }
-            Of::Contains(key) => {
+            Kind::Contains(key) => {
                 let list = key.list.clone().expect("a list");
                 let members = self.lists.get(&(list.list, list.channel.expect("a channel").id));
                 let is_member = members.is_some_and(|members| members.contains(&key.member));
-                pb::Answer { number: u64::from(is_member), ..pb::Answer::default() }
+                pb::QueryResult { number: u64::from(is_member), ..pb::QueryResult::default() }
             }
-            Of::Row(key) => {
-                pb::Answer { value: self.rebuild_markers.contains(&key.sub).then(|| vec![1]), ..pb::Answer::default() }
-            }
+            Kind::Row(key) => pb::QueryResult {
+                value: self.rebuild_markers.contains(&key.sub).then(|| vec![1]),
+                ..pb::QueryResult::default()
+            },
             other => unreachable!("{other:?}"),
         }
     }
@@ -155,7 +156,7 @@ impl ClusterClient for FakeCluster {
         self.call(|state| state.apply(&commands)).await
     }
 
-    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
+    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, CallError> {
         self.call(|state| queries.iter().map(|query| state.respond(query)).collect()).await
     }
 
@@ -167,18 +168,18 @@ impl ClusterClient for FakeCluster {
         Ok(pb::ScanReply { members: self.call(members).await?, more: false })
     }
 
-    async fn pending_updates(&self, buckets: Vec<u32>) -> Result<pb::OwedReply, CallError> {
+    async fn pending_updates(&self, buckets: Vec<u32>) -> Result<pb::PendingUpdatesReply, CallError> {
         let found = |state: &mut ClusterState| {
             // `buckets` is sorted.
             let is_requested = |id: &str| buckets.binary_search(&u32::from(Bucket::for_key(id).index())).is_ok();
             let matching = state.pending_updates.iter().filter(|((id, _), _)| is_requested(id));
             matching
                 .flat_map(|((_, index), updates)| {
-                    updates.iter().map(|update| pb::Owed { index: *index, owe: Some(update.clone()) })
+                    updates.iter().map(|update| pb::PendingUpdate { index: *index, update: Some(update.clone()) })
                 })
                 .collect()
         };
-        Ok(pb::OwedReply { owed: self.call(found).await?, more: false })
+        Ok(pb::PendingUpdatesReply { updates: self.call(found).await?, more: false })
     }
 
     async fn list_channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, CallError> {

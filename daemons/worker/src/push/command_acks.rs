@@ -11,7 +11,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use wk_link::item::Deliver;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::{How, Kinds};
+use wk_proto::cluster::v1::{Kinds, MergeMode};
 use wk_types::channel::strip_cmd_suffix;
 use wk_types::{ChannelKey, MessageId};
 use wk_wire::Flags;
@@ -130,7 +130,7 @@ pub fn to_cluster_command(((uid, channel_key), seq): &(CursorKey, u32)) -> pb::C
         // command.
         _ => pb::ConversationChange { read: Some(*seq), ..pb::ConversationChange::default() },
     };
-    rules::conversation_command(uid, channel, Kinds::Unspecified, How::IfPresent, change)
+    rules::conversation_command(uid, channel, Kinds::Unspecified, MergeMode::IfPresent, change)
 }
 
 #[cfg(test)]
@@ -171,12 +171,15 @@ mod tests {
         due.sort_unstable();
         let row = |command: pb::Command| match command.change {
             Some(pb::command::Change::Conversation(c)) => {
-                (c.how(), c.channel.expect("a channel").id, c.read, c.commands)
+                (c.merge_mode(), c.channel.expect("a channel").id, c.read, c.commands)
             }
             other => unreachable!("{other:?}"),
         };
         let rows: Vec<_> = due.iter().map(to_cluster_command).map(row).collect();
-        assert_eq!(rows, [(How::IfPresent, "g".into(), Some(3), None), (How::IfPresent, "g".into(), None, Some(9))]);
+        assert_eq!(
+            rows,
+            [(MergeMode::IfPresent, "g".into(), Some(3), None), (MergeMode::IfPresent, "g".into(), None, Some(9))]
+        );
         // The write failed, and a newer position was confirmed meanwhile.
         acks.add(&uid, command(11, "g____cmd"));
         acks.requeue(due);

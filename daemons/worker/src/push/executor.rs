@@ -58,7 +58,7 @@ pub enum Reply {
     /// Cursors in command channels that could not be written.
     FailedCursorUpdates(CursorUpdates),
     /// State of the messages that are due for a resend. `None`: the call has failed.
-    CurrentMessages(Option<Vec<pb::Current>>),
+    CurrentMessages(Option<Vec<pb::CurrentMessage>>),
 }
 
 /// Number of ticks between two counts of the frames that wait for a RECVACK.

@@ -67,7 +67,7 @@ impl UserAdminService {
         flags: &[DeviceFlag],
     ) -> Result<(pb::ChannelInfoRow, bool, Vec<Option<pb::DeviceRow>>), Status> {
         let row_query = |table: pb::Table, sub: u32| pb::Query {
-            of: Some(pb::query::Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
+            kind: Some(pb::query::Kind::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
         };
         let mut queries =
             vec![row_query(pb::Table::ChannelInfo, u32::from(ChannelType::PERSON.0)), row_query(pb::Table::User, 0)];

@@ -177,7 +177,7 @@ struct StoredRestrictions {
 
 impl StoredRestrictions {
     fn from_row(row: &pb::ChannelInfoRow) -> Self {
-        let expiry_ms = |restriction: &Option<pb::Bar>| {
+        let expiry_ms = |restriction: &Option<pb::RestrictionDetails>| {
             restriction
                 .as_ref()
                 .map(|restriction| restriction.until_ms)
@@ -342,5 +342,5 @@ pub fn row_query(uid: &str, kind: RowKind) -> pb::Query {
         RowKind::User => (pb::Table::User, 0),
     };
     let key = pb::RowKey { table: table.into(), id: uid.to_owned(), sub };
-    pb::Query { of: Some(pb::query::Of::Row(key)) }
+    pb::Query { kind: Some(pb::query::Kind::Row(key)) }
 }

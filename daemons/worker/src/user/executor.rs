@@ -48,7 +48,7 @@ pub enum Control {
 #[derive(Debug)]
 pub enum Reply {
     /// Id of a lookup, and its responses.
-    Lookup(usize, Option<Vec<pb::Answer>>),
+    Lookup(usize, Option<Vec<pb::QueryResult>>),
     /// Result of a write to the file of reported connections.
     FileWrite(io::Result<()>),
 }
@@ -227,7 +227,7 @@ async fn run_write(file_write: FileWrite) -> io::Result<()> {
 }
 
 /// Responses to all queries; `None`: a request has failed, and all are retried.
-async fn lookup(cluster: &ClusterDataClient, queries: &[pb::Query]) -> Option<Vec<pb::Answer>> {
+async fn lookup(cluster: &ClusterDataClient, queries: &[pb::Query]) -> Option<Vec<pb::QueryResult>> {
     let mut responses = Vec::with_capacity(queries.len());
     for chunk in queries.chunks(LOOKUP_QUERIES_MAX) {
         let result = cluster.lookup_partial(chunk.to_vec()).await;

@@ -43,7 +43,7 @@ impl UserWorker {
             client_msg_no: send.client_msg_no.to_owned(),
             payload: None,
         };
-        let query = pb::Query { of: Some(pb::query::Of::Stored(key)) };
+        let query = pb::Query { kind: Some(pb::query::Kind::Stored(key)) };
         self.lookups
             .enqueue(QueryContext { uid: send.uid.into(), kind: QueryKind::Dedup(settle_token), version: 0 }, query);
     }
@@ -59,7 +59,7 @@ impl UserWorker {
     pub fn on_lookup_done(
         &mut self,
         request_id: usize,
-        responses: Option<Vec<pb::Answer>>,
+        responses: Option<Vec<pb::QueryResult>>,
         now: Now,
         output: &mut impl Output,
     ) {
@@ -82,7 +82,7 @@ impl UserWorker {
         &mut self,
         context: QueryContext,
         query: pb::Query,
-        response: &pb::Answer,
+        response: &pb::QueryResult,
         now: Now,
         output: &mut impl Output,
     ) {
@@ -108,11 +108,11 @@ impl UserWorker {
             QueryKind::Dedup(settle_token) => {
                 // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with
                 // another id counts as not stored here; the append detects it later.
-                let is_same_message = |of: &pb::query::Of| {
+                let is_same_message = |of: &pb::query::Kind| {
                     matches!(of,
-                    pb::query::Of::Stored(key) if key.message_id == response.message_id)
+                    pb::query::Kind::Stored(key) if key.message_id == response.message_id)
                 };
-                let found = (response.number != 0 && query.of.as_ref().is_some_and(is_same_message))
+                let found = (response.number != 0 && query.kind.as_ref().is_some_and(is_same_message))
                     .then_some((response.message_id, response.number));
                 let dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
                 let queue = self.queues.get_mut(&*context.uid);

@@ -72,26 +72,27 @@ impl FakeCluster {
 }
 
 impl State {
-    fn query(&self, query: pb::Query) -> pb::Answer {
-        use pb::query::Of;
-        match query.of.unwrap() {
-            Of::Row(key) => {
-                pb::Answer { value: self.rows.get(&(key.table, key.id, key.sub)).cloned(), ..pb::Answer::default() }
-            }
-            Of::Contains(member) => {
-                let is_member = self.list(&member.list.unwrap()).is_some_and(|set| set.contains(&member.member));
-                pb::Answer { number: u64::from(is_member), ..pb::Answer::default() }
-            }
-            Of::Count(list) => pb::Answer {
-                number: self.list(&list).map_or(0, |s| u64::try_from(s.len()).unwrap()),
-                ..pb::Answer::default()
+    fn query(&self, query: pb::Query) -> pb::QueryResult {
+        use pb::query::Kind;
+        match query.kind.unwrap() {
+            Kind::Row(key) => pb::QueryResult {
+                value: self.rows.get(&(key.table, key.id, key.sub)).cloned(),
+                ..pb::QueryResult::default()
             },
-            Of::Stored(key) => {
+            Kind::Contains(member) => {
+                let is_member = self.list(&member.list.unwrap()).is_some_and(|set| set.contains(&member.member));
+                pb::QueryResult { number: u64::from(is_member), ..pb::QueryResult::default() }
+            }
+            Kind::Count(list) => pb::QueryResult {
+                number: self.list(&list).map_or(0, |s| u64::try_from(s.len()).unwrap()),
+                ..pb::QueryResult::default()
+            },
+            Kind::Stored(key) => {
                 let channel = key.channel.unwrap();
                 let seq = self.seq(&(channel.id, channel.r#type), key.message_id).unwrap_or(0);
-                pb::Answer { number: seq, message_id: key.message_id, ..pb::Answer::default() }
+                pb::QueryResult { number: seq, message_id: key.message_id, ..pb::QueryResult::default() }
             }
-            Of::LastSeq(_) | Of::Head(_) | Of::Conversation(_) => pb::Answer::default(),
+            Kind::LastSeq(_) | Kind::Head(_) | Kind::Conversation(_) => pb::QueryResult::default(),
         }
     }
 
@@ -194,7 +195,7 @@ impl State {
                 count,
                 records: records.freeze(),
                 senders,
-                named: sender_channel_ids.clone(),
+                sender_channel_ids: sender_channel_ids.clone(),
                 ..Default::default()
             }
         });
@@ -263,7 +264,7 @@ impl State {
             Op::Lookup(req) => {
                 self.lookups += 1;
                 ReplyResult::Lookup(pb::LookupReply {
-                    answers: req.queries.into_iter().map(|query| self.query(query)).collect(),
+                    results: req.queries.into_iter().map(|query| self.query(query)).collect(),
                 })
             }
             Op::Propose(req) => {
@@ -303,7 +304,7 @@ impl State {
             }
             Op::Read(req) => ReplyResult::Read(self.read(&req)),
             Op::Events(req) => {
-                ReplyResult::Events(pb::EventsReply { events: vec![pb::Events::default(); req.of.len()] })
+                ReplyResult::Events(pb::EventsReply { events: vec![pb::Events::default(); req.streams.len()] })
             }
             Op::Edit(req) => {
                 if let Some(payload) = self.competing_edits.pop() {

@@ -79,7 +79,7 @@ async fn start_stream_in(id: &str, channel_type: u32, payload: &[u8]) -> Fixture
 impl Fixture {
     /// Ends a stream with this text. Returns the message id and version in the edit notice for clients.
     async fn end_stream_by_client_msg_no(&self, client_msg_no: &str, text: &str) -> Option<(i64, u32)> {
-        let stream = pb::EventsOf { channel: Some(self.channel.clone()), client_msg_no: client_msg_no.into() };
+        let stream = pb::StreamRef { channel: Some(self.channel.clone()), client_msg_no: client_msg_no.into() };
         let completed =
             complete_message(&self.client, &StreamEnd { stream, text: text.into(), failed: false }).await.unwrap()?;
         // Other clients get the message as it is stored.

@@ -14,7 +14,7 @@ use crate::json;
 
 pub(super) async fn show(client: &mut NodesClient<Channel>, output: OutputFormat) -> Result<Exit, Failure> {
     let reply = call(client.list(NodesRequest {})).await?;
-    let name = if reply.copies == 0 { "all".to_owned() } else { reply.copies.to_string() };
+    let name = if reply.replication_factor == 0 { "all".to_owned() } else { reply.replication_factor.to_string() };
     json::print(output, &to_json(&reply), vec![name.as_str()], || describe(&reply))
 }
 
@@ -25,7 +25,8 @@ pub(super) async fn set(client: &mut NodesClient<Channel>, number: Copies, confi
         Copies::Five => 5,
         Copies::All => 0,
     };
-    let result = timeout(CALL_TIMEOUT, client.set_copies(SetCopiesRequest { copies, confirmed })).await;
+    let result =
+        timeout(CALL_TIMEOUT, client.set_copies(SetCopiesRequest { replication_factor: copies, confirmed })).await;
     let may_fail = match result.map_err(|_| no_answer())? {
         Ok(response) => response.into_inner().may_fail,
         Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -39,14 +40,14 @@ pub(super) async fn set(client: &mut NodesClient<Channel>, number: Copies, confi
 }
 
 pub(super) fn to_json(reply: &NodesReply) -> Value {
-    json!({ "copies": (reply.copies > 0).then_some(reply.copies), "shards_moving": reply.shards_moving })
+    json!({ "copies": (reply.replication_factor > 0).then_some(reply.replication_factor), "shards_moving": reply.shards_moving })
 }
 
 /// Describes the setting, and whether replicas are moving.
 pub(super) fn describe(reply: &NodesReply) -> String {
-    let setting = describe_setting(reply.copies, Some(reply.nodes.len()));
+    let setting = describe_setting(reply.replication_factor, Some(reply.nodes.len()));
     match reply.shards_moving {
-        0 if reply.copies == 0 => setting,
+        0 if reply.replication_factor == 0 => setting,
         0 => format!("{setting} All replicas are in place."),
         1 => format!("{setting} The replicas of 1 shard are moving."),
         count => format!("{setting} The replicas of {count} shards are moving."),
@@ -90,7 +91,12 @@ mod tests {
     use crate::cli::Cli;
 
     fn five_nodes(copies: u32, shards_moving: u32) -> NodesReply {
-        NodesReply { copies, shards_moving, nodes: vec![NodeState::default(); 5], ..NodesReply::default() }
+        NodesReply {
+            replication_factor: copies,
+            shards_moving,
+            nodes: vec![NodeState::default(); 5],
+            ..NodesReply::default()
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::EndpointState;
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 
 use crate::humanize::{format_duration, format_utc};
 use crate::paint::Paint;
@@ -40,7 +40,7 @@ pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
         "notices": endpoint.notices,
         "oldest_ms": endpoint.oldest_ms,
         "keep_for_ms": endpoint.keep_for_ms,
-        "dead": endpoint.dead,
+        "dead": endpoint.dead_letters,
         "replay": endpoint.replay.as_ref().map(replay_json),
     })
 }
@@ -80,7 +80,7 @@ pub(super) fn render_table(endpoints: &[pb::Endpoint], now_ms: u64, paint: Paint
             endpoint.name.clone(),
             state_with_duration(endpoint, now_ms),
             lag,
-            endpoint.dead.to_string(),
+            endpoint.dead_letters.to_string(),
         ]);
     }
     let colorize = |(line, endpoint): (&str, &pb::Endpoint)| match endpoint.state() {
@@ -149,8 +149,11 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
         }
         _ => {}
     }
-    if endpoint.dead > 0 {
-        lines.push(format!("\n{name} has {}: events that it never accepted", pluralize(endpoint.dead, "dead letter")));
+    if endpoint.dead_letters > 0 {
+        lines.push(format!(
+            "\n{name} has {}: events that it never accepted",
+            pluralize(endpoint.dead_letters, "dead letter")
+        ));
         lines.push(format!("  Which, and why:                     wkctl webhook dead {name}"));
         lines.push(format!("  Send them again after a fix:        wkctl webhook retry-dead {name}"));
     }
@@ -196,7 +199,7 @@ pub(crate) fn sanitize(text: &str) -> String {
 
 pub(super) fn format_test_result(name: &str, reply: &pb::TestReply) -> String {
     let (took, error) = (format_duration(reply.took_ms), sanitize(&reply.error));
-    match reply.taken {
+    match reply.accepted {
         true if error.is_empty() => format!("{name} accepted it in {took}"),
         true => format!("{name} accepted it in {took}, but not for all: {error}"),
         false => format!("{name} did not accept it ({took}): {error}"),
@@ -239,16 +242,16 @@ pub(super) fn format_replay_result(name: &str, requested_ms: u64, reply: &pb::Re
 
 pub(super) fn format_retry_result(name: &str, total: &pb::RetryDeadReply) -> String {
     let error = sanitize(&total.error);
-    let deleted_text = if total.gone > 0 { format!(", {} had been deleted", total.gone) } else { String::new() };
+    let deleted_text = if total.deleted > 0 { format!(", {} had been deleted", total.deleted) } else { String::new() };
     match total {
         total if total.down => {
-            format!("{} accepted, then {name} accepted no more: {error}; the others are kept", total.taken)
+            format!("{} accepted, then {name} accepted no more: {error}; the others are kept", total.accepted)
         }
         total if total.refused > 0 => {
-            format!("{} accepted{deleted_text}, {} refused again: {error}", total.taken, total.refused)
+            format!("{} accepted{deleted_text}, {} refused again: {error}", total.accepted, total.refused)
         }
-        total if total.taken + total.gone == 0 => format!("{name} has no dead letters"),
-        total => format!("{} accepted{deleted_text}; none is left", total.taken),
+        total if total.accepted + total.deleted == 0 => format!("{name} has no dead letters"),
+        total => format!("{} accepted{deleted_text}; none is left", total.accepted),
     }
 }
 
@@ -263,16 +266,16 @@ pub(super) fn dead_letter_json(dead_letter: &cluster::DeadLetter) -> Value {
         "attempts": dead_letter.attempts,
         "given_up_ms": dead_letter.given_up_ms,
     });
-    let (name, content) = match &dead_letter.what {
-        Some(What::Message(position)) => {
+    let (name, content) = match &dead_letter.content {
+        Some(Content::Message(position)) => {
             let channel = position.channel.clone().unwrap_or_default();
             (
                 "message",
                 json!({ "channel_id": channel.id, "channel_type": channel.r#type, "message_seq": position.seq }),
             )
         }
-        Some(What::Body(body)) => ("body", json!(String::from_utf8_lossy(body))),
-        Some(What::Passed(skipped_range)) => {
+        Some(Content::Body(body)) => ("body", json!(String::from_utf8_lossy(body))),
+        Some(Content::Skipped(skipped_range)) => {
             ("passed_over", json!({ "messages": skipped_range.messages, "until_ms": skipped_range.until_ms }))
         }
         None => ("body", Value::Null),
@@ -289,15 +292,15 @@ pub(super) fn dead_letter_number(dead_letter: &cluster::DeadLetter) -> u64 {
 
 /// Table cells of a dead letter.
 pub(super) fn dead_letter_row(dead_letter: &cluster::DeadLetter) -> Vec<String> {
-    let description = match &dead_letter.what {
-        Some(What::Message(position)) => {
+    let description = match &dead_letter.content {
+        Some(Content::Message(position)) => {
             let channel = position.channel.clone().unwrap_or_default();
             format!("message {} of channel {} (type {})", position.seq, sanitize(&channel.id), channel.r#type)
         }
-        Some(What::Body(body)) => {
+        Some(Content::Body(body)) => {
             describe_notice(body).map_or_else(|| truncate_body(&String::from_utf8_lossy(body)), |text| sanitize(&text))
         }
-        Some(What::Passed(skipped_range)) => {
+        Some(Content::Skipped(skipped_range)) => {
             let count_text = if skipped_range.messages > 0 {
                 pluralize(skipped_range.messages, "message")
             } else {
@@ -383,7 +386,7 @@ mod tests {
             error: "backend answered 503\x1b[2J".into(),
             waiting: 12_345,
             oldest_ms: NOW_MS - 2 * HOUR_MS,
-            dead: 2,
+            dead_letters: 2,
             keep_for_ms: 168 * HOUR_MS,
             ..Default::default()
         }
@@ -440,16 +443,16 @@ mod tests {
             "oldest_ms": NOW_MS - 2 * HOUR_MS, "keep_for_ms": 168 * HOUR_MS, "dead": 2, "replay": null,
         });
         assert_eq!(endpoint_json(&down_endpoint()), golden);
-        let key = Some(cluster::DeadKey { endpoint: "crm".into(), time_ms: 1, number: 2 });
+        let key = Some(cluster::DeadLetterKey { endpoint: "crm".into(), time_ms: 1, number: 2 });
         let channel = Some(cluster::ChannelRef { id: "g1".into(), r#type: 2 });
-        let content = Some(What::Message(cluster::Position { channel, seq: 7 }));
+        let content = Some(Content::Message(cluster::Position { channel, seq: 7 }));
         let dead_letter = cluster::DeadLetter {
             key,
             event: "msg.notify".into(),
             reason: "no".into(),
             attempts: 5,
             given_up_ms: 3,
-            what: content,
+            content,
         };
         let golden = json!({
             "time_ms": 1, "number": 2, "event": "msg.notify", "reason": "no", "attempts": 5, "given_up_ms": 3,
@@ -465,10 +468,11 @@ mod tests {
             text.contains("1970-01-01 00:00:00Z  msg.notify  message 7 of channel g1 (type 2)  5         no"),
             "{text}"
         );
-        let body = cluster::DeadLetter { what: Some(What::Body("ä".repeat(99).into_bytes())), ..dead_letter };
+        let body = cluster::DeadLetter { content: Some(Content::Body("ä".repeat(99).into_bytes())), ..dead_letter };
         assert_eq!(dead_letter_row(&body)[2].chars().count(), BODY_CHARS_MAX + 1);
         let describe = |text: &str| {
-            dead_letter_row(&cluster::DeadLetter { what: Some(What::Body(text.into())), ..body.clone() })[2].clone()
+            dead_letter_row(&cluster::DeadLetter { content: Some(Content::Body(text.into())), ..body.clone() })[2]
+                .clone()
         };
         let offline = r#"{"message_seq":8,"channel_id":"g1","channel_type":2,"to_uids":["ann","ben"]}"#;
         assert_eq!(describe(offline), "message 8 of channel g1 (type 2), for 2 users offline");
@@ -482,7 +486,7 @@ mod tests {
     #[test]
     fn formats_command_results() {
         let totals = |taken, refused, down| pb::RetryDeadReply {
-            taken,
+            accepted: taken,
             refused,
             down,
             error: "no".into(),

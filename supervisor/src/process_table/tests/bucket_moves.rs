@@ -10,7 +10,7 @@ impl Simulation {
     fn pool_state(&self, daemon: Daemon) -> (usize, usize, bool) {
         let table = self.table.node_table(self.now, 1001, |n, _| (format!("s/{n}"), format!("h/{n}")));
         let pool = table.pools.iter().find(|p| p.daemon == daemon.name()).unwrap();
-        (pool.slots.len(), pool.next.len(), pool.held)
+        (pool.slots.len(), pool.next.len(), pool.draining)
     }
 
     fn scale(&mut self, daemon: Daemon, slots: u16) {

@@ -13,7 +13,7 @@ fn ready_node(outcome: Option<ReexecOutcome>) -> Simulation {
     sim.reexec_outcome = outcome;
     sim.send_event(
         slot0(Daemon::Gateway),
-        ProcessEvent::Activated(ActivateReply { hands_over: true, ..Default::default() }),
+        ProcessEvent::Activated(ActivateReply { supports_reexec: true, ..Default::default() }),
     );
     sim
 }
@@ -117,8 +117,11 @@ fn cancelled_reexec_result_does_not_apply_to_next_roll() {
 #[test]
 fn predicts_whether_clients_are_disconnected() {
     let mut sim = ready_node(None);
-    let capabilities =
-        ActivateReply { hands_over: true, lasting: vec!["addr=a".into(), "tlsAddr=".into()], ..Default::default() };
+    let capabilities = ActivateReply {
+        supports_reexec: true,
+        fixed_settings: vec!["addr=a".into(), "tlsAddr=".into()],
+        ..Default::default()
+    };
     sim.send_event(slot0(Daemon::Gateway), ProcessEvent::Activated(capabilities));
     let config =
         |addr: &str| BTreeMap::from([("addr".to_owned(), addr.to_owned()), ("tlsAddr".to_owned(), String::new())]);

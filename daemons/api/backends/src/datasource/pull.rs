@@ -349,8 +349,11 @@ mod tests {
         assert_eq!(pull_with(json!([]), unset.clone()).await, DatasourceOutcome::NotFound);
         assert_eq!(team.read_info(&*cluster).await.unwrap(), None, "it is asked again soon");
 
-        let restriction =
-            Some(wk_proto::cluster::v1::Bar { reason: "spam".into(), by: "ann".into(), ..Default::default() });
+        let restriction = Some(wk_proto::cluster::v1::RestrictionDetails {
+            reason: "spam".into(),
+            by: "ann".into(),
+            ..Default::default()
+        });
         let closed_row = wk_proto::cluster::v1::ChannelInfoRow {
             ban: true,
             disband: true,

@@ -83,8 +83,11 @@ pub(super) async fn refresh_body(
         version: 0,
         receivers: receivers.clone(),
     };
-    let Some(current) =
-        dead_letters.current_versions(&[query]).await?.pop().filter(|current| *current != pb::Current::default())
+    let Some(current) = dead_letters
+        .current_versions(&[query])
+        .await?
+        .pop()
+        .filter(|current| *current != pb::CurrentMessage::default())
     else {
         return unchanged();
     };

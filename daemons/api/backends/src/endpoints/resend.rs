@@ -7,7 +7,7 @@ use wk_journal::dead_letters::{DeadLetterStore, ResendOutcome, Resender};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::cluster::v1::MessageChange;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 use wk_rpc::CallError;
 use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
@@ -25,20 +25,20 @@ pub(super) struct DeadLetterResender<'a> {
 #[tonic::async_trait]
 impl Resender for DeadLetterResender<'_> {
     async fn send(&self, dead_letter: &cluster::DeadLetter) -> Result<ResendOutcome, CallError> {
-        let (body, for_agent) = match &dead_letter.what {
-            Some(What::Body(body)) => {
+        let (body, for_agent) = match &dead_letter.content {
+            Some(Content::Body(body)) => {
                 match offline_dead_letters::refresh_body(self.dead_letters, &dead_letter.event, body).await? {
                     Some(body) => (body.into(), false),
                     None => return Ok(ResendOutcome::Obsolete),
                 }
             }
-            Some(What::Message(position)) => {
+            Some(Content::Message(position)) => {
                 match message_body(self.dead_letters, position, dead_letter.event == MSG_UPDATED).await? {
                     Some(found) => found,
                     None => return Ok(ResendOutcome::Obsolete),
                 }
             }
-            Some(What::Passed(_)) | None => {
+            Some(Content::Skipped(_)) | None => {
                 return Ok(ResendOutcome::Refused(
                     "these messages were skipped together: your backend can read them with /channel/messagesync".into(),
                 ));

@@ -90,8 +90,8 @@ impl Webhooks for EndpointService {
         let state = self.state()?;
         let mut endpoints = state.endpoints.list().await.map_err(to_status)?;
         for endpoint in &mut endpoints {
-            let count_request = cluster::DeadRequest { endpoint: endpoint.name.clone(), after: None, limit: 0 };
-            endpoint.dead = match state.dead_letters.read(count_request).await {
+            let count_request = cluster::DeadLettersRequest { endpoint: endpoint.name.clone(), after: None, limit: 0 };
+            endpoint.dead_letters = match state.dead_letters.read(count_request).await {
                 Ok(reply) => reply.count,
                 // For 10 minutes after an upgrade from a release without dead letters, the cluster refuses this
                 // request.
@@ -109,10 +109,13 @@ impl Webhooks for EndpointService {
         let result = state.endpoints.send(&name, MSG_NOTIFY, Bytes::from_static(b"[]"), false).await;
         let elapsed_ms = millis(started.elapsed());
         let error = result.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default();
-        Ok(Response::new(pb::TestReply { taken: result.is_ok(), error, took_ms: elapsed_ms }))
+        Ok(Response::new(pb::TestReply { accepted: result.is_ok(), error, took_ms: elapsed_ms }))
     }
 
-    async fn dead(&self, request: Request<cluster::DeadRequest>) -> Result<Response<cluster::DeadReply>, Status> {
+    async fn dead(
+        &self,
+        request: Request<cluster::DeadLettersRequest>,
+    ) -> Result<Response<cluster::DeadLettersReply>, Status> {
         let request = request.into_inner();
         let (state, name) = (self.state()?, request.endpoint.clone());
         let mut reply = state.dead_letters.read(request).await.map_err(to_status)?;
@@ -120,7 +123,7 @@ impl Webhooks for EndpointService {
             self.state_for(&name)?;
         }
         for dead_letter in &mut reply.letters {
-            if let Some(cluster::dead_letter::What::Body(body)) = &mut dead_letter.what {
+            if let Some(cluster::dead_letter::Content::Body(body)) = &mut dead_letter.content {
                 *body = offline_dead_letters::refresh_body(&*state.dead_letters, &dead_letter.event, body)
                     .await
                     .map_err(to_status)?

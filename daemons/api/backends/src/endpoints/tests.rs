@@ -12,7 +12,7 @@ use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::cluster::v1::dead_letter::What;
+use wk_proto::cluster::v1::dead_letter::Content;
 use wk_rpc::CallError;
 
 use super::{EndpointService, Endpoints};
@@ -64,14 +64,14 @@ struct FakeDeadLetterStore {
 
 #[tonic::async_trait]
 impl DeadLetterStore for FakeDeadLetterStore {
-    async fn read(&self, request: cluster::DeadRequest) -> Result<cluster::DeadReply, CallError> {
+    async fn read(&self, request: cluster::DeadLettersRequest) -> Result<cluster::DeadLettersReply, CallError> {
         let dead_letters = self.dead_letters.lock();
         let after = request.after.map_or((0, 0), |key| (key.time_ms, key.number));
         let remaining: Vec<_> =
             dead_letters.iter().filter(|(key, _)| **key > after).map(|(_, dead_letter)| dead_letter.clone()).collect();
         let limit = usize::try_from(request.limit).unwrap();
         let count = if request.endpoint == "crm" { dead_letters.len() as u64 } else { 0 };
-        Ok(cluster::DeadReply {
+        Ok(cluster::DeadLettersReply {
             more: remaining.len() > limit,
             letters: remaining.into_iter().take(limit).collect(),
             count,
@@ -89,7 +89,7 @@ impl DeadLetterStore for FakeDeadLetterStore {
         Ok(())
     }
 
-    async fn remove(&self, keys: &[cluster::DeadKey]) -> Result<(), CallError> {
+    async fn remove(&self, keys: &[cluster::DeadLetterKey]) -> Result<(), CallError> {
         self.dead_letters
             .lock()
             .retain(|stored_key, _| !keys.iter().any(|key| (key.time_ms, key.number) == *stored_key));
@@ -117,20 +117,20 @@ impl DeadLetterStore for FakeDeadLetterStore {
     }
 }
 
-fn dead_letter(time_ms: u64, content: What) -> cluster::DeadLetter {
-    let key = Some(cluster::DeadKey { endpoint: "crm".into(), time_ms, number: 0 });
+fn dead_letter(time_ms: u64, content: Content) -> cluster::DeadLetter {
+    let key = Some(cluster::DeadLetterKey { endpoint: "crm".into(), time_ms, number: 0 });
     cluster::DeadLetter {
         key,
         event: "msg.notify".into(),
         reason: "400".into(),
         attempts: 5,
         given_up_ms: 1,
-        what: Some(content),
+        content: Some(content),
     }
 }
 
-fn message_at(seq: u32) -> What {
-    What::Message(cluster::Position { channel: Some(cluster::ChannelRef { id: "g".into(), r#type: 2 }), seq })
+fn message_at(seq: u32) -> Content {
+    Content::Message(cluster::Position { channel: Some(cluster::ChannelRef { id: "g".into(), r#type: 2 }), seq })
 }
 
 async fn start_service(
@@ -145,23 +145,24 @@ async fn start_service(
     (service, backend, store)
 }
 
-async fn retry(service: &EndpointService, after: Option<cluster::DeadKey>) -> pb::RetryDeadReply {
+async fn retry(service: &EndpointService, after: Option<cluster::DeadLetterKey>) -> pb::RetryDeadReply {
     service.retry_dead(Request::new(pb::RetryDeadRequest { name: "crm".into(), after })).await.unwrap().into_inner()
 }
 
 #[tokio::test]
 async fn accepted_dead_letters_are_removed() {
-    let skipped_range = What::Passed(cluster::Passed { group: 0, after: 1, upto: 9, messages: 3, until_ms: 9 });
+    let skipped_range =
+        Content::Skipped(cluster::SkippedRange { group: 0, after: 1, upto: 9, messages: 3, until_ms: 9 });
     let dead_letters = vec![
         dead_letter(1, message_at(7)),
         dead_letter(2, message_at(6)),
-        dead_letter(3, What::Body(b"{}".to_vec())),
+        dead_letter(3, Content::Body(b"{}".to_vec())),
         dead_letter(4, skipped_range),
     ];
     let (service, backend, store) = start_service(dead_letters).await;
     let reply = retry(&service, None).await;
     assert_eq!(
-        (reply.taken, reply.gone, reply.refused, reply.next, reply.down),
+        (reply.accepted, reply.deleted, reply.refused, reply.next, reply.down),
         (2, 1, 1, None, false),
         "{}",
         reply.error
@@ -205,11 +206,11 @@ async fn wkctl_actions_are_recorded_in_the_audit_log() {
 
 #[tokio::test]
 async fn retry_keeps_refused_letters_and_stops_when_down() {
-    let body = || What::Body(b"{}".to_vec());
+    let body = || Content::Body(b"{}".to_vec());
     let (service, backend, store) = start_service((1..=4).map(|time_ms| dead_letter(time_ms, body())).collect()).await;
     backend.failures.lock().extend([FailureKind::Refused, FailureKind::Unavailable]);
     let reply = retry(&service, None).await;
-    assert_eq!((reply.taken, reply.refused, reply.down, reply.error.as_str()), (0, 1, true, "Unavailable"));
+    assert_eq!((reply.accepted, reply.refused, reply.down, reply.error.as_str()), (0, 1, true, "Unavailable"));
     let attempts: Vec<_> = store
         .dead_letters
         .lock()
@@ -217,19 +218,19 @@ async fn retry_keeps_refused_letters_and_stops_when_down() {
         .map(|dead_letter| (dead_letter.attempts, dead_letter.reason.clone()))
         .collect();
     assert_eq!(attempts[..2], [(6, "Refused".into()), (5, "400".into())]);
-    assert_eq!((retry(&service, None).await.taken, store.dead_letters.lock().len()), (4, 0));
+    assert_eq!((retry(&service, None).await.accepted, store.dead_letters.lock().len()), (4, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn retry_pages_through_many_dead_letters() {
     let count = u64::from(wk_journal::limits::DEAD_LETTER_PAGE_SIZE) + 5;
     let (service, backend, store) =
-        start_service((1..=count).map(|time_ms| dead_letter(time_ms, What::Body(Vec::new()))).collect()).await;
+        start_service((1..=count).map(|time_ms| dead_letter(time_ms, Content::Body(Vec::new()))).collect()).await;
     backend.failures.lock().push_back(FailureKind::Refused);
     let first = retry(&service, None).await;
     assert!(first.next.is_some());
     let second = retry(&service, first.next).await;
-    assert_eq!((second.taken, second.next), (5, None), "the refused one is not tried twice");
+    assert_eq!((second.accepted, second.next), (5, None), "the refused one is not tried twice");
     assert_eq!(store.dead_letters.lock().len(), 1);
 }
 
@@ -242,8 +243,8 @@ async fn unknown_endpoint_error_lists_configured_names() {
         (unknown.code(), unknown.message()),
         (tonic::Code::NotFound, r#"there is no webhook "cmr"; there are crm, default"#)
     );
-    assert!(test_endpoint("crm").await.unwrap().into_inner().taken);
+    assert!(test_endpoint("crm").await.unwrap().into_inner().accepted);
     assert_eq!(backend.received.lock()[0], ("msg.notify".into(), "[]".into(), false));
     let listed = service.list(Request::new(pb::ListRequest {})).await.unwrap().into_inner().endpoints;
-    assert_eq!(listed.iter().map(|endpoint| endpoint.dead).collect::<Vec<_>>(), [1, 0]);
+    assert_eq!(listed.iter().map(|endpoint| endpoint.dead_letters).collect::<Vec<_>>(), [1, 0]);
 }

@@ -169,7 +169,7 @@ impl RunningWebhooks {
             state: state.into(),
             since_ms: health.failing_since_ms,
             error,
-            away: health.is_unreachable,
+            unreachable: health.is_unreachable,
             gone: endpoint.is_gone(),
             requests,
             refused,

@@ -59,7 +59,7 @@ pub(super) async fn run(WebhookContext { cluster, consumers, identity, config, o
 /// its processes.
 fn has_same_webhook_settings(node: &pb::NodeState) -> bool {
     let is_single_node = node.address.is_empty();
-    is_single_node || !node.processes.is_empty() && !node.unlike.iter().any(|key| key.starts_with("webhook."))
+    is_single_node || !node.processes.is_empty() && !node.differing_keys.iter().any(|key| key.starts_with("webhook."))
 }
 
 /// Adds endpoints to the saved ones of this node, so that their data are found when they are removed.
@@ -131,7 +131,7 @@ async fn load_endpoint_names(
     nodes: &[NodeId],
 ) -> Result<BTreeMap<NodeId, BTreeSet<String>>, CallError> {
     let responses = cluster
-        .lookup(nodes.iter().map(|node| pb::Query { of: Some(pb::query::Of::Row(row_key(*node))) }).collect())
+        .lookup(nodes.iter().map(|node| pb::Query { kind: Some(pb::query::Kind::Row(row_key(*node))) }).collect())
         .await?;
     let mut by_node = BTreeMap::new();
     for (node, response) in nodes.iter().zip(responses) {
@@ -175,10 +175,10 @@ mod tests {
 
     #[test]
     fn cleanup_waits_for_nodes_with_different_settings() {
-        let node = |processes, unlike: &str| pb::NodeState {
+        let node = |processes, differing_key: &str| pb::NodeState {
             address: "10.0.0.2:11110".into(),
             processes: vec![wk_proto::node::v1::Instance::default(); processes],
-            unlike: vec![unlike.to_owned()],
+            differing_keys: vec![differing_key.to_owned()],
             ..pb::NodeState::default()
         };
         assert!(

@@ -137,7 +137,7 @@ impl Endpoint {
             bytes: u64::try_from(request.body.len()).unwrap_or(u64::MAX),
             took_ms: millis(started.elapsed()),
             error: result.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default(),
-            again: request.replay_id.is_some(),
+            is_replay: request.replay_id.is_some(),
         });
         match &result {
             Ok(()) => {

@@ -111,7 +111,7 @@ impl Consumer for NotifyConsumer {
         }
         if message.change == MessageChange::Delete {
             // The message cannot be read again, and the body has no text.
-            dead_letter.what = Some(pb::dead_letter::What::Body([b"[", &message.body[..], b"]"].concat()));
+            dead_letter.content = Some(pb::dead_letter::Content::Body([b"[", &message.body[..], b"]"].concat()));
         }
     }
 

@@ -117,11 +117,11 @@ async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<Chann
     let row_query = |kind| {
         let key =
             pb::RowKey { table: pb::Table::ChannelInfo.into(), id: filter.channel_id.clone(), sub: u32::from(kind) };
-        pb::Query { of: Some(pb::query::Of::Row(key)) }
+        pb::Query { kind: Some(pb::query::Kind::Row(key)) }
     };
     let stored = lookup_all(node, types.clone().map(row_query).collect()).await?;
     let has_row: Vec<bool> = stored.iter().map(|response| response.value.is_some()).collect();
-    let decode_info = |response: &pb::Answer| {
+    let decode_info = |response: &pb::QueryResult| {
         let value = response.value.as_deref().unwrap_or_default();
         let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", &filter.channel_id);
         row.unwrap_or_default().without_expired(unix_ms())
@@ -142,19 +142,19 @@ async fn build_entries(node: &dyn Node, found: &[ChannelRow]) -> Result<Vec<Chan
     for chunk in found.chunks(QUERIES_PER_LOOKUP / 4) {
         let queries_for = |(channel, _): &ChannelRow| {
             let count = |list: pb::List| {
-                pb::query::Of::Count(pb::ListKey { list: list.into(), channel: Some(channel.clone()) })
+                pb::query::Kind::Count(pb::ListKey { list: list.into(), channel: Some(channel.clone()) })
             };
-            let head = pb::HeadOf { channel: Some(channel.clone()), ..pb::HeadOf::default() };
-            [count(pb::List::Subscribers), count(pb::List::Allow), count(pb::List::Deny), pb::query::Of::Head(head)]
+            let head = pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
+            [count(pb::List::Subscribers), count(pb::List::Allow), count(pb::List::Deny), pb::query::Kind::Head(head)]
         };
-        let queries = chunk.iter().flat_map(queries_for).map(|target| pb::Query { of: Some(target) }).collect();
+        let queries = chunk.iter().flat_map(queries_for).map(|target| pb::Query { kind: Some(target) }).collect();
         let responses = lookup_all(node, queries).await?;
         entries.extend(chunk.iter().zip(responses.chunks(4)).map(|(row, responses)| to_entry(row, responses)));
     }
     Ok(entries)
 }
 
-fn to_entry((channel, row): &ChannelRow, responses: &[pb::Answer]) -> ChannelListEntry {
+fn to_entry((channel, row): &ChannelRow, responses: &[pb::QueryResult]) -> ChannelListEntry {
     let count = |index: usize| responses.get(index).map_or(0, |response| response.number);
     let head = responses.get(3).and_then(|response| response.head).unwrap_or_default();
     let to_sort_key = |ms| if ms == 0 { 0 } else { sort_key_for(ms, &channel.id, channel.r#type) };
@@ -223,7 +223,7 @@ async fn read_page_by_age(
     channel_type: u32,
     paging: Paging,
 ) -> Result<(Vec<pb::ChannelRef>, u64, bool), NodeError> {
-    let age_page = Some(pb::AgePage { beside: paging.cursor, newer: paging.newer });
+    let age_page = Some(pb::AgePage { cursor: paging.cursor, newer: paging.newer });
     let limit = u32::try_from(paging.limit).unwrap_or(u32::MAX);
     let type_filter = Some(channel_type).filter(|kind| *kind != 0);
     match services
@@ -239,7 +239,7 @@ async fn read_page_by_age(
             let last_bucket = Some(u32::from(BUCKETS) - 1);
             let request = pb::ChannelsRequest {
                 limit,
-                through: last_bucket,
+                last_bucket,
                 r#type: channel_type,
                 by_age: age_page,
                 ..Default::default()
@@ -252,11 +252,12 @@ async fn read_page_by_age(
 }
 
 async fn read_heads(node: &dyn Node, channels: &[pb::ChannelRef]) -> Result<Vec<pb::Head>, NodeError> {
-    let head_query = |channel: &pb::ChannelRef| pb::HeadOf { channel: Some(channel.clone()), ..pb::HeadOf::default() };
+    let head_query =
+        |channel: &pb::ChannelRef| pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
     let mut heads = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP) {
         let queries =
-            chunk.iter().map(|channel| pb::Query { of: Some(pb::query::Of::Head(head_query(channel))) }).collect();
+            chunk.iter().map(|channel| pb::Query { kind: Some(pb::query::Kind::Head(head_query(channel))) }).collect();
         heads.extend(lookup_all(node, queries).await?.into_iter().map(|response| response.head.unwrap_or_default()));
     }
     Ok(heads)

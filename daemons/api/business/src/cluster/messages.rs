@@ -33,9 +33,9 @@ pub async fn search(
 ) -> Result<CountedList<MessageListEntry>, ApiError> {
     let _permit = services.permits.acquire_for_scan().await;
     let deadline = Instant::now() + SEARCH_TIME_LIMIT;
-    if let Some(position) = &filter.from {
+    if let Some(position) = &filter.cursor {
         let message_id = resolve_cursor_id(services, &filter, cursor_id, position.seq).await?;
-        filter.from = Some(pb::Place { message_id, ..position.clone() });
+        filter.cursor = Some(pb::SearchCursor { message_id, ..position.clone() });
     }
     filter.message_id = id.literal;
     filter.ids = id_range(id.primary_range());
@@ -91,7 +91,7 @@ async fn resolve_cursor_id(
         ..Default::default()
     };
     let reply = services.monitor.search_messages(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
-    let candidate_id = |found: &pb::Found| {
+    let candidate_id = |found: &pb::FoundMessage| {
         let records = StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?;
         let stored = records.first().filter(|stored| seq == 0 || stored.message_seq == u64::from(seq))?;
         Some(stored.message.message_id)
@@ -155,14 +155,14 @@ async fn find(
         if reply.next.is_none() || filter.limit == 0 || Instant::now() >= deadline {
             return Ok(data);
         }
-        filter.from = reply.next;
+        filter.cursor = reply.next;
     }
 }
 
 /// Adds the message id to a start position that has only a sequence. If there is no such message, removes the start
 /// position.
 async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -> Result<(), NodeError> {
-    let Some(position) = filter.from.as_mut().filter(|position| position.message_id == 0) else { return Ok(()) };
+    let Some(position) = filter.cursor.as_mut().filter(|position| position.message_id == 0) else { return Ok(()) };
     let request =
         pb::FindRequest { channel: filter.channel.clone(), seqs: vec![position.seq], ..pb::FindRequest::default() };
     let found = if filter.channel.is_some() && position.seq > 0 {
@@ -172,12 +172,12 @@ async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -
     };
     match StoredMessage::read_all(&found).ok().and_then(|found| found.first().map(|stored| stored.message.message_id)) {
         Some(message_id) => position.message_id = message_id,
-        None => filter.from = None,
+        None => filter.cursor = None,
     }
     Ok(())
 }
 
-fn to_entry(found: &pb::Found) -> Option<MessageListEntry> {
+fn to_entry(found: &pb::FoundMessage) -> Option<MessageListEntry> {
     let (channel, records) =
         (found.channel.as_ref()?, StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?);
     let stored = records.first()?;

@@ -24,7 +24,7 @@ impl<'a> NewestFirstReader<'a> {
     pub(super) fn new(services: Services<'a>, filter: pb::NewestRequest, paging: Paging) -> Self {
         // One row more than the page holds, which shows that there are more pages.
         let limit = u32::try_from(paging.limit).unwrap_or(u32::MAX).saturating_add(1);
-        let age_page = Some(pb::AgePage { beside: paging.cursor, newer: paging.newer });
+        let age_page = Some(pb::AgePage { cursor: paging.cursor, newer: paging.newer });
         let next_request = Some(pb::NewestRequest { page: age_page, limit, ..filter });
         Self { services, table: filter.table(), next_request, has_started: false, fallback_scan: None }
     }
@@ -41,7 +41,7 @@ impl<'a> NewestFirstReader<'a> {
             match self.services.monitor.newest_rows(request).await {
                 Ok(reply) => {
                     self.has_started = true;
-                    let page = request.page.map(|page| pb::AgePage { beside: reply.beside, ..page });
+                    let page = request.page.map(|page| pb::AgePage { cursor: reply.next_cursor, ..page });
                     // Read more rows each time, because few of them match the filters.
                     let limit =
                         request.limit.saturating_mul(2).min(u32::try_from(LIST_PAGE_SIZE_MAX).unwrap_or(u32::MAX));

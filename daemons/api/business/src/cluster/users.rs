@@ -69,7 +69,7 @@ pub async fn list_users(
 
 async fn read_row(services: Services<'_>, table: pb::Table, uid: &str) -> Result<Option<Vec<u8>>, NodeError> {
     let key = pb::RowKey { table: table.into(), id: uid.to_owned(), sub: 0 };
-    let query = pb::Query { of: Some(pb::query::Of::Row(key)) };
+    let query = pb::Query { kind: Some(pb::query::Kind::Row(key)) };
     Ok(lookup_all(services.node, vec![query]).await?.pop().and_then(|response| response.value))
 }
 

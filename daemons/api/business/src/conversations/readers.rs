@@ -92,11 +92,11 @@ async fn count_readers_in(
     let readers_request = pb::ReadersRequest {
         channel: Some(channel_ref(channel)),
         message_seqs: request.message_seqs,
-        without: request.login_uid,
+        excluded_uid: request.login_uid,
     };
     let reply =
         node.count_readers(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
-    let to_count = |message: pb::ReadBy| MessageReadCount {
+    let to_count = |message: pb::ReadCount| MessageReadCount {
         message_seq: message.message_seq,
         readed_count: message.read,
         unread_count: message.unread,
@@ -179,7 +179,7 @@ async fn read_positions(
     channel: &ChannelKey,
     uids: Vec<String>,
 ) -> Result<(Vec<Reader>, u32), NodeError> {
-    let last_seq_query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
+    let last_seq_query = pb::Query { kind: Some(pb::query::Kind::LastSeq(channel_ref(channel))) };
     let queries = [last_seq_query].into_iter().chain(uids.iter().map(|uid| conversation_query(uid, channel))).collect();
     let (online, responses) = join!(node.online_conns(uids.clone()), lookup_all(node, queries));
     let online = online.inspect_err(|err| tracing::debug!(%err, "cannot read which members are online")).ok();
@@ -190,7 +190,7 @@ async fn read_positions(
         uids.into_iter().zip(responses.map(|response| response.conversation.filter(is_chat))).collect();
     let floor = |row: &Option<pb::Conversation>| row.as_ref().map_or(last_seq, |row| row.read.max(row.deleted));
     let heads = read_recent_messages(node, &rows, |(uid, row)| head_query(uid, channel, floor(row)), 0).await?;
-    let to_reader = |((uid, row), recent): ((String, Option<pb::Conversation>), pb::Recent)| {
+    let to_reader = |((uid, row), recent): ((String, Option<pb::Conversation>), pb::RecentMessages)| {
         let head = recent.head.unwrap_or_default();
         Reader {
             online: online.as_ref().map(|online| online.contains(&uid).into()),
@@ -205,7 +205,7 @@ async fn read_positions(
 
 /// Newest sequence that a member has read or written since joining. 0: none.
 fn read_receipt_seq(row: &pb::Conversation, head: &pb::Head) -> u32 {
-    let newest = row.seen.unwrap_or(row.read).max(head.own);
+    let newest = row.seen.unwrap_or(row.read).max(head.last_sent_seq);
     if newest > row.joined { newest } else { 0 }
 }
 

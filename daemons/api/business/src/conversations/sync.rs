@@ -35,8 +35,11 @@ fn wants_unread(request: &ConversationSync) -> bool {
 }
 
 /// Query for the messages of a conversation above `after_seq`, and for the number of unread messages.
-fn messages_query(uid: &str, channel: &ChannelKey, position: ReadPosition, after_seq: u32) -> pb::HeadOf {
-    pb::HeadOf { counted: Some(position.read_seq.max(position.deleted_seq)), ..head_query(uid, channel, after_seq) }
+fn messages_query(uid: &str, channel: &ChannelKey, position: ReadPosition, after_seq: u32) -> pb::HeadQuery {
+    pb::HeadQuery {
+        count_after_seq: Some(position.read_seq.max(position.deleted_seq)),
+        ..head_query(uid, channel, after_seq)
+    }
 }
 
 /// Range of conversations on a page. Page 0 has all of them.
@@ -214,7 +217,7 @@ async fn with_stream_state(
 fn to_conversation(
     uid: &str,
     entry: ConversationEntry,
-    recent: &pb::Recent,
+    recent: &pb::RecentMessages,
 ) -> Result<(ChannelKey, Conversation), NodeError> {
     let mut recents = decode_messages(&entry.channel, &recent.records)?;
     recents.reverse();
@@ -355,7 +358,7 @@ pub async fn sync_messages(
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,
             messages,
-            user_last_msg_seq: recent.head.unwrap_or_default().own.into(),
+            user_last_msg_seq: recent.head.unwrap_or_default().last_sent_seq.into(),
         });
     }
     Ok(response)

@@ -86,7 +86,7 @@ impl Harness {
                 self.cluster.change_conversation(
                     uid,
                     &base,
-                    pb::ConversationChange { how: pb::How::IfMissing.into(), ..change.clone() },
+                    pb::ConversationChange { merge_mode: pb::MergeMode::IfMissing.into(), ..change.clone() },
                 );
             }
         }
@@ -104,17 +104,22 @@ impl Harness {
             Step::Join(user, channel) => {
                 let (uid, channel) = (USERS[user], &channels[channel]);
                 let commands = Some(self.cluster.last_seq(&ConversationModel::command_channel(channel)));
-                let how = if self.model.join(uid, channel) { pb::How::Enter } else { pb::How::Stay };
-                let (read, how) = (Some(self.cluster.last_seq(channel)), how.into());
-                let change =
-                    pb::ConversationChange { kinds: pb::Kinds::Both.into(), read, commands, how, ..Default::default() };
+                let merge_mode = if self.model.join(uid, channel) { pb::MergeMode::Enter } else { pb::MergeMode::Stay };
+                let (read, merge_mode) = (Some(self.cluster.last_seq(channel)), merge_mode.into());
+                let change = pb::ConversationChange {
+                    kinds: pb::Kinds::Both.into(),
+                    read,
+                    commands,
+                    merge_mode,
+                    ..Default::default()
+                };
                 self.cluster.change_conversation(uid, channel, change);
             }
             Step::Leave(user, channel) => {
                 self.cluster.change_conversation(
                     USERS[user],
                     &channels[channel],
-                    pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() },
+                    pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..Default::default() },
                 );
                 self.model.leave(USERS[user], &channels[channel]);
             }
@@ -278,7 +283,7 @@ async fn sync_channels_returns_every_requested_channel() {
             kinds: 1,
             read: Some(1),
             deleted: Some(2),
-            how: pb::How::Change.into(),
+            merge_mode: pb::MergeMode::Change.into(),
             ..Default::default()
         },
     );
@@ -364,12 +369,13 @@ async fn mark_read_returns_unread_count_only_if_position_moved() {
 #[tokio::test]
 async fn later_page_omits_command_only_conversations() {
     let harness = Harness::new(0);
-    let change = |channel: &str, how: pb::How, kinds: pb::Kinds| {
-        let change = pb::ConversationChange { how: how.into(), kinds: kinds.into(), ..Default::default() };
+    let change = |channel: &str, merge_mode: pb::MergeMode, kinds: pb::Kinds| {
+        let change =
+            pb::ConversationChange { merge_mode: merge_mode.into(), kinds: kinds.into(), ..Default::default() };
         harness.cluster.change_conversation("u1", &group(channel), change);
     };
     for channel in ["a", "b"] {
-        change(channel, pb::How::Join, pb::Kinds::Both);
+        change(channel, pb::MergeMode::Join, pb::Kinds::Both);
         harness.cluster.store_message(&group(channel), "u2");
     }
     let page = async |page: i64| {
@@ -379,15 +385,15 @@ async fn later_page_omits_command_only_conversations() {
         found.into_iter().map(|conversation| conversation.channel_id).collect::<Vec<_>>()
     };
     assert_eq!([page(1).await, page(2).await], [["b"], ["a"]]);
-    change("a", pb::How::Leave, pb::Kinds::Unspecified);
-    change("a", pb::How::IfMissing, pb::Kinds::Commands);
+    change("a", pb::MergeMode::Leave, pb::Kinds::Unspecified);
+    change("a", pb::MergeMode::IfMissing, pb::Kinds::Commands);
     assert_eq!(page(2).await, [""; 0]);
 }
 
 /// Lets u1 join a group, which then gets a message.
 fn join_with_message(harness: &Harness, channel: &str, read: u32) {
     let change = pb::ConversationChange {
-        how: pb::How::Join.into(),
+        merge_mode: pb::MergeMode::Join.into(),
         kinds: pb::Kinds::Both.into(),
         read: Some(read),
         ..Default::default()
@@ -405,8 +411,11 @@ async fn newest_conversations_are_listed_beyond_the_limit() {
     let harness = Harness::new(100_000);
     join_with_message(&harness, "a", 0);
     for index in 0..CONVERSATIONS_MAX {
-        let change =
-            pb::ConversationChange { how: pb::How::Join.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
+        let change = pb::ConversationChange {
+            merge_mode: pb::MergeMode::Join.into(),
+            kinds: pb::Kinds::Both.into(),
+            ..Default::default()
+        };
         harness.cluster.change_conversation("u1", &group(&format!("m{index}")), change);
     }
     join_with_message(&harness, "z", 0);
@@ -453,7 +462,7 @@ async fn second_page_is_empty_after_list_shrinks() {
     harness.cluster.change_conversation(
         "u1",
         &group("b"),
-        pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() },
+        pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..Default::default() },
     );
     assert_eq!([page(1).await, page(2).await], ["a", ""]);
 }

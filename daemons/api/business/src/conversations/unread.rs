@@ -15,13 +15,13 @@ impl ReadPosition {
     /// Number of messages above the floor that were not deleted. The floor is the highest sequence that
     /// was read, deleted, written by the user, or trimmed.
     pub fn unread_count(self, head: &Head) -> u32 {
-        let floor = self.read_seq.max(self.deleted_seq).max(head.own).max(head.first.saturating_sub(1));
-        head.last.saturating_sub(floor).saturating_sub(head.gone)
+        let floor = self.read_seq.max(self.deleted_seq).max(head.last_sent_seq).max(head.first.saturating_sub(1));
+        head.last.saturating_sub(floor).saturating_sub(head.missing_count)
     }
 
     /// Read position that is reported to clients. A user who writes a message has read those before it.
     pub(crate) fn reported_read_seq(self, head: &Head) -> u32 {
-        self.read_seq.max(head.own)
+        self.read_seq.max(head.last_sent_seq)
     }
 
     /// Newest sequence that is hidden from the user.
@@ -35,7 +35,9 @@ impl ReadPosition {
 /// unread. A negative number counts as 0.
 pub(crate) fn read_seq_for_unread(head: &Head, unread: i64) -> u32 {
     match u32::try_from(unread.max(0)) {
-        Ok(unread) if unread <= head.last => (head.last - unread).min(head.from.checked_sub(1).unwrap_or(u32::MAX)),
+        Ok(unread) if unread <= head.last => {
+            (head.last - unread).min(head.newest_start_seq.checked_sub(1).unwrap_or(u32::MAX))
+        }
         _ => head.last.saturating_sub(1),
     }
 }
@@ -45,7 +47,7 @@ mod tests {
     use super::*;
 
     fn head(first: u32, last: u32, own_seq: u32, deleted_count: u32) -> Head {
-        Head { first, last, own: own_seq, gone: deleted_count, ..Head::default() }
+        Head { first, last, last_sent_seq: own_seq, missing_count: deleted_count, ..Head::default() }
     }
 
     #[test]
@@ -92,7 +94,7 @@ mod tests {
     fn set_unread_skips_sequence_gaps() {
         // Messages 1 to 100, and 10,101 to 10,105.
         let read = |unread, first_unread| {
-            read_seq_for_unread(&Head { from: first_unread, ..head(1, 10_105, 0, 10_000) }, unread)
+            read_seq_for_unread(&Head { newest_start_seq: first_unread, ..head(1, 10_105, 0, 10_000) }, unread)
         };
         assert_eq!(
             [read(0, 0), read(5, 10_101), read(7, 99), read(105, 1), read(9_000, 1)],

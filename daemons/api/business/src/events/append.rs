@@ -166,7 +166,7 @@ fn refusal_error(refusal: EventRefusal) -> ApiError {
 
 /// Finds the channel, sender and id of a stream message by its client number. `None`: there is no such message.
 pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
-    let query = pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) };
+    let query = pb::Query { kind: Some(pb::query::Kind::Row(pb::StreamRow::key(client_msg_no))) };
     let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
     match response.error {
         Some(error) => Err(wk_rpc::CallError::from(error).into()),

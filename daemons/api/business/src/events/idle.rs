@@ -103,9 +103,9 @@ async fn load_open_streams(
 ) -> Result<Vec<(String, pb::StreamRow, pb::Events)>, NodeError> {
     let queries = client_msg_nos
         .iter()
-        .map(|client_msg_no| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) })
+        .map(|client_msg_no| pb::Query { kind: Some(pb::query::Kind::Row(pb::StreamRow::key(client_msg_no))) })
         .collect();
-    let decode_row = |(client_msg_no, response): (&String, pb::Answer)| {
+    let decode_row = |(client_msg_no, response): (&String, pb::QueryResult)| {
         let row = pb::StreamRow::decode(&*response.value?).ok_or_report_row("stream row", client_msg_no)?;
         Some((client_msg_no.clone(), row))
     };
@@ -117,11 +117,14 @@ async fn load_open_streams(
         .collect();
     let streams = rows
         .iter()
-        .map(|(client_msg_no, row)| pb::EventsOf { channel: row.channel.clone(), client_msg_no: client_msg_no.clone() })
+        .map(|(client_msg_no, row)| pb::StreamRef {
+            channel: row.channel.clone(),
+            client_msg_no: client_msg_no.clone(),
+        })
         .collect();
     let states = rows
         .into_iter()
-        .zip(node.stored_events(pb::EventsRequest { of: streams, values_max: Some(0), public: false }).await?);
+        .zip(node.stored_events(pb::EventsRequest { streams, values_max: Some(0), public: false }).await?);
     Ok(states
         .filter(|(_, events)| !events.has_ended())
         .map(|((client_msg_no, row), events)| (client_msg_no, row, events))

@@ -50,10 +50,10 @@ pub(crate) async fn fill_stream_state_with(
     let public = !include_private || memory_budget::is_client_request();
     let with_snapshots = matches!(mode.trim().to_lowercase().as_str(), "" | "full");
     let values_max = Some(EVENTS_BYTES_MAX.min(memory_budget::response_bytes_max()) as u64);
-    let mut budget = pb::EventsRequest { of: Vec::new(), values_max, public };
+    let mut budget = pb::EventsRequest { streams: Vec::new(), values_max, public };
     for chunk in streams.chunks_mut(STREAMS_PER_QUERY) {
         let refs = chunk.iter().map(|(channel, message)| stream_ref(channel, &message.client_msg_no)).collect();
-        let request = pb::EventsRequest { of: refs, ..budget };
+        let request = pb::EventsRequest { streams: refs, ..budget };
         let found = memory_budget::read(
             || read_current_state(node, request.clone()),
             |all: &Vec<pb::Events>| all.iter().map(value_bytes).sum(),
@@ -117,10 +117,10 @@ fn value_bytes(events: &pb::Events) -> usize {
     usize::try_from(events.value_bytes()).unwrap_or(usize::MAX)
 }
 
-fn stream_ref(channel: &ChannelKey, client_msg_no: &str) -> pb::EventsOf {
+fn stream_ref(channel: &ChannelKey, client_msg_no: &str) -> pb::StreamRef {
     // A message may be in a command log, but its events are stored under the channel itself.
     let channel = pb::ChannelRef { id: channel.routing_id().to_owned(), r#type: channel.kind.0.into() };
-    pb::EventsOf { channel: Some(channel), client_msg_no: client_msg_no.to_owned() }
+    pb::StreamRef { channel: Some(channel), client_msg_no: client_msg_no.to_owned() }
 }
 
 /// Reads the current state of streams. Streams that have not ended are read from the owner of their channel.
@@ -132,7 +132,7 @@ async fn read_current_state(node: &dyn Node, request: pb::EventsRequest) -> Resu
         return Ok(states);
     }
     let request_for = |indexes: &[usize]| pb::EventsRequest {
-        of: indexes.iter().filter_map(|index| request.of.get(*index).cloned()).collect(),
+        streams: indexes.iter().filter_map(|index| request.streams.get(*index).cloned()).collect(),
         ..request
     };
     let live = node.live_stream_state(request_for(&open)).await;
@@ -165,7 +165,7 @@ pub async fn read_stream_status(
     client_msg_no: &str,
 ) -> Result<pb::Events, NodeError> {
     let request =
-        pb::EventsRequest { of: vec![stream_ref(channel, client_msg_no)], values_max: Some(0), public: false };
+        pb::EventsRequest { streams: vec![stream_ref(channel, client_msg_no)], values_max: Some(0), public: false };
     Ok(read_current_state(node, request).await?.pop().unwrap_or_default())
 }
 
@@ -260,7 +260,7 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
         let channel = resolve_channel(node, &request).await?;
         let stored = node
             .stored_events(pb::EventsRequest {
-                of: vec![stream_ref(&channel, client_msg_no)],
+                streams: vec![stream_ref(&channel, client_msg_no)],
                 ..pb::EventsRequest::default()
             })
             .await?

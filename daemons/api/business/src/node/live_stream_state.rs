@@ -12,9 +12,9 @@ use crate::node::owners::Owners;
 /// Reads the current state of these streams, in the same order. A result has no `keys` if the owner has nothing newer,
 /// or did not respond in time. The caller then uses the stored state, which is at most one second old.
 pub async fn fetch_live_stream_state(owners: &Owners, request: pb::EventsRequest) -> Vec<pb::Events> {
-    let pb::EventsRequest { of: streams, values_max, public } = request;
+    let pb::EventsRequest { streams, values_max, public } = request;
     let mut results = vec![pb::Events::default(); streams.len()];
-    let mut channels: BTreeMap<String, (Vec<usize>, Vec<pb::EventsOf>)> = BTreeMap::new();
+    let mut channels: BTreeMap<String, (Vec<usize>, Vec<pb::StreamRef>)> = BTreeMap::new();
     for (index, stream) in streams.into_iter().enumerate() {
         let (indexes, refs) =
             channels.entry(stream.channel.as_ref().map_or_else(String::new, |channel| channel.id.clone())).or_default();
@@ -24,7 +24,7 @@ pub async fn fetch_live_stream_state(owners: &Owners, request: pb::EventsRequest
     // The owners are asked in parallel, so they share the budget.
     let values_max = values_max.map(|bytes| bytes / channels.len().max(1) as u64);
     let calls = join_all(channels.into_iter().map(|(channel, (indexes, refs))| async move {
-        (indexes, fetch_for_channel(owners, &channel, pb::EventsRequest { of: refs, values_max, public }).await)
+        (indexes, fetch_for_channel(owners, &channel, pb::EventsRequest { streams: refs, values_max, public }).await)
     }));
     for (indexes, events) in calls.await {
         for (index, events) in indexes.into_iter().zip(events) {
@@ -38,11 +38,11 @@ pub async fn fetch_live_stream_state(owners: &Owners, request: pb::EventsRequest
 
 /// Streams of one channel.
 async fn fetch_for_channel(owners: &Owners, channel: &str, mut request: pb::EventsRequest) -> Vec<pb::Events> {
-    let mut results = Vec::with_capacity(request.of.len());
-    while !request.of.is_empty() {
+    let mut results = Vec::with_capacity(request.streams.len());
+    while !request.streams.is_empty() {
         match timeout(LIVE_STREAMS_DEADLINE, owners.live_stream_state(channel, request.clone())).await {
-            Ok(Ok(mut events)) if !events.is_empty() && events.len() <= request.of.len() => {
-                request.of.drain(..events.len());
+            Ok(Ok(mut events)) if !events.is_empty() && events.len() <= request.streams.len() => {
+                request.streams.drain(..events.len());
                 events.iter_mut().for_each(|events| request.apply_limits(events));
                 results.extend(events);
             }

@@ -49,14 +49,14 @@ pub trait Monitor: Send + Sync + 'static {
     async fn raft_groups(&self) -> Result<cluster::StatusReply, NodeError>;
     /// Entries of one of these logs.
     async fn raft_log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError>;
-    /// Rows of a table in one bucket. With `through`, rows of many buckets, sorted by id.
+    /// Rows of a table in one bucket. With `last_bucket`, rows of many buckets, sorted by id.
     async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError>;
     /// Channels, selected like the rows in [`Monitor::rows`].
     async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError>;
     /// The newest rows of a table, or channels with messages.
     async fn newest_rows(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError>;
     /// Size of the messages of a channel, and the limits that apply to it.
-    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError>;
+    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ChannelUsageReply, NodeError>;
     /// Messages of all channels.
     async fn search_messages(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError>;
     /// Metrics of every process that responds.
@@ -152,13 +152,13 @@ impl Monitor for LiveMonitor {
     }
 
     async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError> {
-        let wants_sorted = request.through.is_some();
+        let wants_sorted = request.last_bucket.is_some();
         let reply = self.cluster_client.list_rows(request).await?;
         if wants_sorted && !reply.sorted { Err(NodeError::ClusterOutdated) } else { Ok(reply) }
     }
 
     async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError> {
-        let wants_sorted = request.through.is_some();
+        let wants_sorted = request.last_bucket.is_some();
         let reply = self.cluster_client.list_channels(request).await?;
         if wants_sorted && !reply.sorted { Err(NodeError::ClusterOutdated) } else { Ok(reply) }
     }
@@ -171,7 +171,7 @@ impl Monitor for LiveMonitor {
         }
     }
 
-    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ExtentReply, NodeError> {
+    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ChannelUsageReply, NodeError> {
         Ok(self.cluster_client.channel_disk_usage(channel).await?)
     }
 

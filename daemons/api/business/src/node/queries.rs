@@ -18,11 +18,11 @@ pub fn to_channel_key(channel: &pb::ChannelRef) -> ChannelKey {
 
 pub(crate) fn conversation_query(uid: &str, channel: &ChannelKey) -> pb::Query {
     let key = pb::ConversationKey { uid: uid.to_owned(), channel: Some(channel_ref(channel)) };
-    pb::Query { of: Some(pb::query::Of::Conversation(key)) }
+    pb::Query { kind: Some(pb::query::Kind::Conversation(key)) }
 }
 
 /// Looks up all queries. Fails if one of the responses is an error.
-pub async fn lookup_all(node: &dyn Node, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, NodeError> {
+pub async fn lookup_all(node: &dyn Node, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, NodeError> {
     let mut responses = node.lookup(queries).await?;
     match responses.iter_mut().find_map(|response| response.error.take()) {
         Some(error) => Err(CallError::from(error).into()),

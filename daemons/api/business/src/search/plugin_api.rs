@@ -117,7 +117,7 @@ impl<'a> PluginQuery<'a> {
             if remaining.is_zero() || total == page_end || size_bytes(&hits) > PLUGIN_SEARCH_BYTES_MAX {
                 break;
             }
-            request.within_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
+            request.timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
             request.limit = u32::try_from((page_end - total).min(PLUGIN_SEARCH_LIMIT_MAX)).unwrap_or(1);
             let reply = run_for_user(node, permit, request.clone()).await?;
             let skipped = page_start.saturating_sub(total);

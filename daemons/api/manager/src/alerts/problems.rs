@@ -94,7 +94,7 @@ fn backlog_start_ms(key: &ProblemKey, sample: &HealthSample) -> i64 {
 /// Returns the problem of a node that has lost the majority: it cannot store messages, and the other nodes may not
 /// know.
 pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Option<Problem> {
-    let text = t.translate(&reply.nothing_stored);
+    let text = t.translate(&reply.write_blocker);
     let title = t.nothing_is_stored().to_owned();
     reply.no_majority.then(|| Problem {
         key: ProblemKey::NoQuorum.to_string(),
@@ -155,8 +155,8 @@ mod tests {
 
     #[test]
     fn problem_key_is_the_same_on_every_reporting_node() {
-        use wk_proto::cluster::v1::{Trouble, TroubleKind};
-        let crashing = |node| Trouble {
+        use wk_proto::cluster::v1::{NodeProblem, TroubleKind};
+        let crashing = |node| NodeProblem {
             node,
             kind: TroubleKind::Process.into(),
             process: "gateway@0".into(),
@@ -168,8 +168,12 @@ mod tests {
             ..Snapshot::default()
         };
         let keys = |local_node, status: &Snapshot| {
-            let reply =
-                NodesReply { node: local_node, home: local_node, troubles: vec![crashing(1)], ..NodesReply::default() };
+            let reply = NodesReply {
+                node: local_node,
+                serving_node: local_node,
+                problems: vec![crashing(1)],
+                ..NodesReply::default()
+            };
             let found = collect_problems(
                 Lang::English,
                 NodeId(u16::try_from(local_node).unwrap()),
@@ -187,7 +191,7 @@ mod tests {
             |local_node| collect_problems(Lang::English, NodeId(local_node), Some(&status(None)), None, &sample);
         assert_eq!((problems_on(1), problems_on(1)[0].node), (problems_on(2), 0), "all nodes have the same settings");
         let lost =
-            NodesReply { no_majority: true, nothing_stored: "nodes 2 and 3 are away".into(), ..NodesReply::default() };
+            NodesReply { no_majority: true, write_blocker: "nodes 2 and 3 are away".into(), ..NodesReply::default() };
         assert_eq!(quorum_loss(Lang::English, LOCAL_NODE, &lost).unwrap().text, "nodes 2 and 3 are away");
         assert_eq!(quorum_loss(Lang::English, LOCAL_NODE, &NodesReply::default()), None);
     }

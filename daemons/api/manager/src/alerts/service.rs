@@ -33,7 +33,7 @@ impl alerts_server::Alerts for Alerts {
             let name = settings.name.clone();
             let kind = settings.effective_kind().name().to_owned();
             let delivered_ms = state.delivered_ms.unsigned_abs();
-            pb::AlertReceiver { name, kind, told_ms: delivered_ms, error: state.error }
+            pb::AlertReceiver { name, kind, last_accepted_ms: delivered_ms, error: state.error }
         };
         Ok(Response::new(pb::ListAlertsReply { receivers: self.0.receivers.iter().map(receiver).collect() }))
     }
@@ -42,6 +42,6 @@ impl alerts_server::Alerts for Alerts {
         let (receiver, started) = (self.find_receiver(&request.into_inner().name)?, Instant::now());
         let result = self.0.send(receiver, &message::build_test_alert(&self.0.context, unix_ms())).await;
         let took_ms = millis(started.elapsed());
-        Ok(Response::new(pb::TestReply { taken: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))
+        Ok(Response::new(pb::TestReply { accepted: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))
     }
 }

@@ -165,7 +165,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         lead,
         class,
         problems: node_problems::list_problems(t, &nodes),
-        serving_node: nodes.home,
+        serving_node: nodes.serving_node,
         nodes: &nodes,
         backup: reply.as_ref().map(|reply| describe_last_backup(t, reply.backup_ms, unix_ms())).unwrap_or_default(),
         rows: rows_by_kind(t, replication.as_ref().map_or(&[][..], |replication| &replication.logs)),
@@ -194,12 +194,16 @@ async fn count_clients(pages: &Pages) -> BTreeMap<u32, u64> {
 /// Describes the shards and copies of a node. `None`: the cluster daemon has not reported them.
 fn describe_shards(t: Lang, reply: &pb::NodesReply, id: u32) -> Option<String> {
     let node = reply.nodes.iter().find(|node| node.id == id).filter(|_| reply.shards > 0)?;
-    Some(t.cluster_shards(node.homes, reply.shards, node.copies))
+    Some(t.cluster_shards(node.home_shards, reply.shards, node.replica_shards))
 }
 
 /// Describes the number of copies, and the shards that are moving. `None`: the cluster daemon has not reported them.
 fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
-    let mut text = if reply.copies == 0 { t.cluster_copies_all().to_owned() } else { t.cluster_copies(reply.copies) };
+    let mut text = if reply.replication_factor == 0 {
+        t.cluster_copies_all().to_owned()
+    } else {
+        t.cluster_copies(reply.replication_factor)
+    };
     if reply.shards_moving > 0 {
         text = format!("{text} {}", t.cluster_shards_moving(reply.shards_moving, reply.shards));
     }
@@ -219,14 +223,15 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
         return (t.cluster_unavailable().into(), t.cluster_unavailable_lead().into(), css_class(Health::Leaderless));
     };
     let problem = node_problems::list_problems(t, nodes).into_iter().next();
-    let joining: Vec<String> = nodes.nodes.iter().filter(|node| !node.whole).map(|node| node.id.to_string()).collect();
+    let joining: Vec<String> =
+        nodes.nodes.iter().filter(|node| !node.has_all_replicas).map(|node| node.id.to_string()).collect();
     let (title, lead) = match (replication.health, problem) {
         (Health::Leaderless, _) => (
             t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()),
             t.cluster_leaderless_lead().into(),
         ),
         (_, Some(problem)) => {
-            return (problem.title, problem.text, if nodes.nothing_stored.is_empty() { "warn" } else { "bad" });
+            return (problem.title, problem.text, if nodes.write_blocker.is_empty() { "warn" } else { "bad" });
         }
         _ if replication.is_single_node() => (t.cluster_single_node().into(), t.cluster_single_node_lead().into()),
         _ if !joining.is_empty() => {
@@ -319,14 +324,14 @@ mod tests {
 
     #[test]
     fn heading_names_the_worst_problem() {
-        let node_down = pb::Trouble {
+        let node_down = pb::NodeProblem {
             node: 3,
             kind: pb::TroubleKind::Away.into(),
             text: "is away".into(),
-            ..pb::Trouble::default()
+            ..pb::NodeProblem::default()
         };
-        let degraded = pb::NodesReply { node: 1, home: 1, troubles: vec![node_down], ..Default::default() };
-        let healthy = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
+        let degraded = pb::NodesReply { node: 1, serving_node: 1, problems: vec![node_down], ..Default::default() };
+        let healthy = pb::NodesReply { node: 1, serving_node: 1, may_fail: 1, ..Default::default() };
         let joining = pb::NodesReply { nodes: vec![pb::NodeState { id: 2, ..Default::default() }], ..healthy.clone() };
         let moving = pb::NodesReply { shards_moving: 2, ..healthy.clone() };
         let heading = |entries, nodes| {
@@ -345,7 +350,7 @@ mod tests {
 
     #[test]
     fn shards_are_shown_only_if_reported() {
-        let node = pb::NodeState { id: 2, homes: 5, copies: 16, ..Default::default() };
+        let node = pb::NodeState { id: 2, home_shards: 5, replica_shards: 16, ..Default::default() };
         let reply = pb::NodesReply { shards: 16, nodes: vec![node], ..Default::default() };
         assert_eq!(describe_shards(EN, &reply, 2).as_deref(), Some("Home of 5 of 16 shards, copies of 16"));
         assert_eq!(describe_shards(EN, &pb::NodesReply { shards: 0, ..reply }, 2), None);
@@ -354,7 +359,10 @@ mod tests {
     #[test]
     fn copies_and_moving_shards_are_shown_only_if_reported() {
         let describe = |shards, copies, shards_moving| {
-            describe_copies(EN, &pb::NodesReply { shards, copies, shards_moving, ..Default::default() })
+            describe_copies(
+                EN,
+                &pb::NodesReply { shards, replication_factor: copies, shards_moving, ..Default::default() },
+            )
         };
         assert_eq!(describe(16, 0, 0).as_deref(), Some("Every node keeps all messages."));
         assert!(describe(16, 3, 2).unwrap().ends_with("3 nodes. Shards whose replicas are moving: 2 of 16."));

@@ -175,11 +175,11 @@ impl MessageQuery {
         (!id.is_empty()).then_some(pb::ChannelRef { id, r#type: kind.into() })
     }
 
-    fn cursor(&self) -> Option<pb::Place> {
+    fn cursor(&self) -> Option<pb::SearchCursor> {
         let channel =
             (!self.after.is_empty()).then(|| pb::ChannelRef { id: self.after.clone(), r#type: self.after_type.into() });
         // Without a channel, the position is a time.
-        (channel.is_some() || self.after_id != 0).then_some(pb::Place {
+        (channel.is_some() || self.after_id != 0).then_some(pb::SearchCursor {
             message_id: self.after_id,
             seq: self.after_seq,
             channel,
@@ -325,7 +325,7 @@ fn sender_and_channel_links(t: Lang, refusal: &RefusedMessage) -> Vec<(&'static 
 }
 
 /// Returns the URL that continues the search after a position.
-fn continue_url(search_text: &str, params: &MessageQuery, cursor: &pb::Place) -> String {
+fn continue_url(search_text: &str, params: &MessageQuery, cursor: &pb::SearchCursor) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
     if !params.from.is_empty() {
         query.append_pair("from", &params.from);
@@ -336,7 +336,7 @@ fn continue_url(search_text: &str, params: &MessageQuery, cursor: &pb::Place) ->
 /// Adds a position to a URL, in the format of [`MessageQuery`].
 fn append_cursor<'a, 'b>(
     query: &'a mut form_urlencoded::Serializer<'b, String>,
-    cursor: &pb::Place,
+    cursor: &pb::SearchCursor,
 ) -> &'a mut form_urlencoded::Serializer<'b, String> {
     let channel = cursor.channel.clone().unwrap_or_default();
     query.append_pair("after", &channel.id).append_pair("after_type", &channel.r#type.to_string());
@@ -348,7 +348,7 @@ fn append_cursor<'a, 'b>(
 
 /// Returns the approximate percentage of channels that come before this position. The search goes through the channels
 /// bucket by bucket.
-fn percent_searched(cursor: &pb::Place) -> u32 {
+fn percent_searched(cursor: &pb::SearchCursor) -> u32 {
     let id = cursor.channel.as_ref().map_or("", |channel| &channel.id);
     u32::from(Bucket::for_key(strip_cmd_suffix(id)).index()) * 100 / u32::from(BUCKETS)
 }
@@ -483,13 +483,14 @@ mod tests {
 
     #[test]
     fn search_cursor_round_trips_through_the_url() {
-        let cursor = pb::Place { message_id: 9, seq: 4, channel: Some(pb::ChannelRef { id: "a&b".into(), r#type: 2 }) };
+        let cursor =
+            pb::SearchCursor { message_id: 9, seq: 4, channel: Some(pb::ChannelRef { id: "a&b".into(), r#type: 2 }) };
         let params = MessageQuery { from: "ann".into(), ..MessageQuery::default() };
         let url = continue_url("n/1", &params, &cursor);
         assert_eq!(url, "/web/messages/n%2F1?from=ann&after=a%26b&after_type=2&after_id=9&after_seq=4");
         let params = Query::<MessageQuery>::try_from_uri(&url.parse().unwrap()).unwrap().0;
         assert_eq!((params.cursor(), params.from.as_str()), (Some(cursor), "ann"));
-        let time_cursor = pb::Place { message_id: 9, ..pb::Place::default() };
+        let time_cursor = pb::SearchCursor { message_id: 9, ..pb::SearchCursor::default() };
         let params = Query::<MessageQuery>::try_from_uri(
             &continue_url("n", &MessageQuery::default(), &time_cursor).parse().unwrap(),
         )
@@ -499,7 +500,7 @@ mod tests {
         let title = heading(
             EN,
             "n",
-            &SearchResult::Unfinished(pb::Place { message_id: 1 << 60, ..pb::Place::default() }),
+            &SearchResult::Unfinished(pb::SearchCursor { message_id: 1 << 60, ..pb::SearchCursor::default() }),
             TraceOutcome::default(),
             true,
             RefusalContext::default(),

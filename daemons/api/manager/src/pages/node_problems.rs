@@ -1,7 +1,7 @@
 //! Describes the problems of the cluster's nodes, for pages and alerts. The cluster daemon decides what is a problem
 //! (`wk.cluster.v1.NodesReply`). Does no I/O.
 
-use wk_proto::cluster::v1::{NodesReply, Trouble, TroubleKind};
+use wk_proto::cluster::v1::{self as pb, NodesReply, TroubleKind};
 
 use super::lang::{Lang, texts};
 use super::problem_key::ProblemKey;
@@ -41,8 +41,8 @@ pub(crate) struct NodeProblem {
 /// Says how many nodes may fail before messages stop.
 pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
     match reply.may_fail {
-        _ if !reply.nothing_stored.is_empty() => {
-            format!("{}: {}", t.nothing_is_stored(), t.translate(&reply.nothing_stored))
+        _ if !reply.write_blocker.is_empty() => {
+            format!("{}: {}", t.nothing_is_stored(), t.translate(&reply.write_blocker))
         }
         0 => t.no_node_may_fail().into(),
         1 => t.one_node_may_fail().into(),
@@ -53,13 +53,13 @@ pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
 /// Returns the problems, the worst first. Leaves out the process and disk problems of the answering node, because that
 /// node reports them separately in more detail.
 pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
-    let is_local = |trouble: &&Trouble| {
-        trouble.node == reply.node
-            && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore | TroubleKind::Damaged)
+    let is_local = |report: &&pb::NodeProblem| {
+        report.node == reply.node
+            && matches!(report.kind(), TroubleKind::Process | TroubleKind::CannotStore | TroubleKind::Damaged)
     };
     let mut problems: Vec<NodeProblem> = Vec::new();
-    for trouble in reply.troubles.iter().filter(|trouble| !is_local(trouble)) {
-        let problem = describe_problem(t, reply, trouble);
+    for report in reply.problems.iter().filter(|report| !is_local(report)) {
+        let problem = describe_problem(t, reply, report);
         match problems.iter_mut().find(|existing| (existing.node, &existing.key) == (problem.node, &problem.key)) {
             Some(existing) => existing.text = format!("{}; {}", existing.text, problem.text),
             None => problems.push(problem),
@@ -68,9 +68,9 @@ pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
     problems
 }
 
-fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProblem {
-    let (node, details) = (trouble.node, t.translate(&trouble.text));
-    let (key, title, text) = match trouble.kind() {
+fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> NodeProblem {
+    let (node, details) = (report.node, t.translate(&report.text));
+    let (key, title, text) = match report.kind() {
         TroubleKind::Away => (ProblemKey::NodeUnreachable, t.node_unreachable(node), describe_tolerance(t, reply)),
         // A node that rejoins is `Cut` for a while. This state has the same key as `Away`, so that both count as one
         // problem until the node has recovered.
@@ -81,8 +81,8 @@ fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProbl
         TroubleKind::NoClients => (ProblemKey::NoClients, t.node_refuses_clients(node), details),
         TroubleKind::Process => {
             // UNTIL 0.5: the first word of the text. A cluster daemon of 0.3 does not name the process separately.
-            let process = match trouble.process.as_str() {
-                "" => trouble.text.split(' ').next().unwrap_or_default(),
+            let process = match report.process.as_str() {
+                "" => report.text.split(' ').next().unwrap_or_default(),
                 process => process,
             };
             let (key, title) = (ProblemKey::Process(process.to_owned()), t.node_problem(node, details));
@@ -90,7 +90,7 @@ fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProbl
         }
         TroubleKind::Waits | TroubleKind::Unspecified => (ProblemKey::NodeBlocked, t.node_blocked(node), details),
     };
-    let is_urgent = !matches!(trouble.kind(), TroubleKind::Cut | TroubleKind::Waits | TroubleKind::Unspecified);
+    let is_urgent = !matches!(report.kind(), TroubleKind::Cut | TroubleKind::Waits | TroubleKind::Unspecified);
     NodeProblem { node, key, is_urgent, title, text }
 }
 
@@ -100,20 +100,20 @@ mod tests {
 
     #[test]
     fn lists_remote_problems_once_and_skips_local_ones() {
-        let trouble = |node, kind: TroubleKind, text: &str| Trouble {
+        let report = |node, kind: TroubleKind, text: &str| pb::NodeProblem {
             node,
             kind: kind.into(),
             text: text.into(),
-            ..Trouble::default()
+            ..pb::NodeProblem::default()
         };
-        let troubles = vec![
-            trouble(3, TroubleKind::Away, "is away"),
-            trouble(1, TroubleKind::Process, "gateway@0 keeps crashing"),
-            trouble(2, TroubleKind::Process, "gateway@0 keeps crashing"),
-            trouble(2, TroubleKind::Waits, "its clock is wrong"),
-            trouble(2, TroubleKind::Waits, "it has no room"),
+        let reports = vec![
+            report(3, TroubleKind::Away, "is away"),
+            report(1, TroubleKind::Process, "gateway@0 keeps crashing"),
+            report(2, TroubleKind::Process, "gateway@0 keeps crashing"),
+            report(2, TroubleKind::Waits, "its clock is wrong"),
+            report(2, TroubleKind::Waits, "it has no room"),
         ];
-        let reply = NodesReply { node: 1, home: 1, troubles, ..NodesReply::default() };
+        let reply = NodesReply { node: 1, serving_node: 1, problems: reports, ..NodesReply::default() };
         let problems = list_problems(Lang::English, &reply);
         let titles: Vec<_> =
             problems.iter().map(|problem| (problem.node, problem.key.clone(), problem.title.as_str())).collect();
@@ -127,7 +127,7 @@ mod tests {
         );
         assert_eq!(problems[0].text, "Messaging continues, but stops if one more node fails.");
         assert_eq!(problems[2].text, "its clock is wrong; it has no room");
-        let no_quorum = NodesReply { nothing_stored: "node 3 is away".into(), ..reply };
+        let no_quorum = NodesReply { write_blocker: "node 3 is away".into(), ..reply };
         assert_eq!(list_problems(Lang::English, &no_quorum)[0].text, "Messages cannot be stored: node 3 is away");
     }
 }

@@ -271,7 +271,7 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
 /// Lists the processes of the other nodes, as those nodes report them. Nodes that do not answer are left out.
 fn remote_nodes(t: Lang, reply: &NodesReply) -> Vec<RemoteNode> {
     let is_unreachable =
-        |id: u32| reply.troubles.iter().any(|trouble| trouble.node == id && trouble.kind() == TroubleKind::Away);
+        |id: u32| reply.problems.iter().any(|report| report.node == id && report.kind() == TroubleKind::Away);
     let remote_nodes = reply.nodes.iter().filter(|node| node.id != reply.node && !is_unreachable(node.id));
     let row = |process: &Instance| {
         let (name, crash_loop) = (process.name.clone(), process.crash_loop);

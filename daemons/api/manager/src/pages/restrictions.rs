@@ -4,7 +4,7 @@
 use wk_base::clock::unix_ms;
 use wk_business::infra::text::format_minute;
 use wk_business::restrictions::{self, RestrictionKind};
-use wk_proto::cluster::v1::Bar;
+use wk_proto::cluster::v1::RestrictionDetails;
 
 use super::context::PostedForm;
 use super::lang::{Lang, texts};
@@ -31,12 +31,12 @@ texts! {
 ///
 /// # Errors
 /// A text for people that says what is wrong with the form.
-pub(super) fn parse_restriction(form: &PostedForm) -> Result<Bar, String> {
+pub(super) fn parse_restriction(form: &PostedForm) -> Result<RestrictionDetails, String> {
     new_restriction(form.field("hours"), form.field("reason"), &form.ctx.operator.name)
 }
 
 /// Creates a ban or mute. Without hours it has no end.
-fn new_restriction(hours: &str, reason: &str, author: &str) -> Result<Bar, String> {
+fn new_restriction(hours: &str, reason: &str, author: &str) -> Result<RestrictionDetails, String> {
     let parsed_hours = match hours {
         "" => None,
         text => Some(text.parse::<u32>().map_err(|_| format!("{text:?} is not a number of hours"))?),
@@ -45,7 +45,7 @@ fn new_restriction(hours: &str, reason: &str, author: &str) -> Result<Bar, Strin
 }
 
 /// `muted until 2026-12-22 17:30 UTC, 23 h left`.
-pub(super) fn describe_expiry(t: Lang, kind: RestrictionKind, restriction: &Bar, now_ms: i64) -> String {
+pub(super) fn describe_expiry(t: Lang, kind: RestrictionKind, restriction: &RestrictionDetails, now_ms: i64) -> String {
     let label = if kind == RestrictionKind::Ban { t.restricted_banned() } else { t.restricted_muted() };
     match restriction.until_ms {
         0 => t.restricted_indefinitely(label),
@@ -58,7 +58,12 @@ pub(super) fn describe_expiry(t: Lang, kind: RestrictionKind, restriction: &Bar,
 }
 
 /// Adds reason and author to [`describe_expiry`], if they are known.
-pub(super) fn describe_restriction(t: Lang, kind: RestrictionKind, restriction: &Bar, now_ms: i64) -> String {
+pub(super) fn describe_restriction(
+    t: Lang,
+    kind: RestrictionKind,
+    restriction: &RestrictionDetails,
+    now_ms: i64,
+) -> String {
     let text = describe_expiry(t, kind, restriction, now_ms);
     let text =
         if restriction.reason.is_empty() { text } else { t.restricted_because(text, inline_name(&restriction.reason)) };
@@ -72,12 +77,20 @@ mod tests {
     #[test]
     fn description_has_expiry_reason_and_author() {
         let t = Lang::English;
-        let one_day = Bar { until_ms: 86_400_000, reason: "spam".into(), by: "ann".into(), ..Bar::default() };
+        let one_day = RestrictionDetails {
+            until_ms: 86_400_000,
+            reason: "spam".into(),
+            by: "ann".into(),
+            ..RestrictionDetails::default()
+        };
         assert_eq!(
             describe_restriction(t, RestrictionKind::Ban, &one_day, 0),
             "banned until 1970-01-02 00:00 UTC, 24 h left, reason: spam (by ann)"
         );
-        assert_eq!(describe_restriction(t, RestrictionKind::Mute, &Bar::default(), 0), "muted indefinitely");
+        assert_eq!(
+            describe_restriction(t, RestrictionKind::Mute, &RestrictionDetails::default(), 0),
+            "muted indefinitely"
+        );
         assert!(
             new_restriction("24", "spam", "ann").unwrap().until_ms > unix_ms()
                 && new_restriction("", "", "").unwrap().until_ms == 0

@@ -167,8 +167,7 @@ fn user_hits(t: Lang, found: FoundUsers) -> impl Iterator<Item = Hit> {
 /// Returns channels whose id begins with `prefix`, and whether there are more. `None`: the cluster does not answer.
 async fn find_channels(monitor: &dyn Monitor, prefix: &str) -> Option<(Vec<ChannelRef>, bool)> {
     let (limit, last_bucket) = (u32::try_from(HITS_MAX).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
-    let request =
-        ChannelsRequest { limit, prefix: prefix.to_owned(), through: last_bucket, ..ChannelsRequest::default() };
+    let request = ChannelsRequest { limit, prefix: prefix.to_owned(), last_bucket, ..ChannelsRequest::default() };
     let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.channels(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "channels cannot be listed")).ok()?;
     let has_more = !reply.next.is_empty();

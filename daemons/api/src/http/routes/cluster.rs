@@ -207,8 +207,11 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
     let channel = (!text("channel_id").is_empty())
         .then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
     let (id, offset_id) = (query.maybe_rounded_id("message_id")?, query.maybe_rounded_id("offset_message_id")?);
-    let position =
-        pb::Place { message_id: offset_id.literal, seq: query.strict_number("offset_message_seq")?, channel: None };
+    let position = pb::SearchCursor {
+        message_id: offset_id.literal,
+        seq: query.strict_number("offset_message_seq")?,
+        channel: None,
+    };
     let is_first_page = position.message_id == 0 && position.seq == 0;
     let limit = match query::lenient_count(query.first("limit")) {
         0 => 20,
@@ -221,7 +224,7 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
         // An unescaped `+` in a query is decoded as a space.
         payload: decode_base64(&query.first("payload").replace(' ', "+"))?,
         newer: !is_first_page && query.first("pre") == "1",
-        from: (!is_first_page).then_some(position),
+        cursor: (!is_first_page).then_some(position),
         limit,
         ..pb::SearchRequest::default()
     };

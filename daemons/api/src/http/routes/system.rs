@@ -36,7 +36,7 @@ pub(super) struct Health {
     responses((status = 200, body = Health), (status = 500, body = Health)))]
 pub(super) async fn health(State(api): State<Api>) -> Response {
     let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
-    let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
+    let query = pb::Query { kind: Some(pb::query::Kind::Row(row)) };
     let message = match timeout(HEALTH_DEADLINE, api.node.lookup(vec![query])).await {
         Ok(Ok(results)) => match results.first().and_then(|result| result.error.as_ref()) {
             Some(error) => cluster_error_text(error.code()),

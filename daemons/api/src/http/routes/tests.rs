@@ -90,18 +90,18 @@ impl FakeNode {
 
 #[tonic::async_trait]
 impl Node for FakeNode {
-    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, NodeError> {
+    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, NodeError> {
         self.fail_if_set()?;
         if self.is_unresponsive.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
         let rows = self.rows.lock();
-        let resolve = |query: pb::Query| match query.of {
-            Some(pb::query::Of::Row(key)) => {
-                pb::Answer { value: rows.get(&(key.id, key.sub)).cloned(), ..Default::default() }
+        let resolve = |query: pb::Query| match query.kind {
+            Some(pb::query::Kind::Row(key)) => {
+                pb::QueryResult { value: rows.get(&(key.id, key.sub)).cloned(), ..Default::default() }
             }
-            Some(pb::query::Of::LastSeq(_)) => pb::Answer { number: 2, ..Default::default() },
-            _ => pb::Answer::default(),
+            Some(pb::query::Kind::LastSeq(_)) => pb::QueryResult { number: 2, ..Default::default() },
+            _ => pb::QueryResult::default(),
         };
         Ok(queries.into_iter().map(resolve).collect())
     }
@@ -204,8 +204,8 @@ impl Node for FakeNode {
 
     async fn count_readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
         self.fail_if_set()?;
-        let members = if request.without.is_empty() { 3 } else { 2 };
-        let read_by = |message_seq| pb::ReadBy { message_seq, read: 1, unread: members - 1 };
+        let members = if request.excluded_uid.is_empty() { 3 } else { 2 };
+        let read_by = |message_seq| pb::ReadCount { message_seq, read: 1, unread: members - 1 };
         Ok(pb::ReadersReply {
             messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(read_by).collect(),
         })
@@ -221,9 +221,13 @@ impl Node for FakeNode {
         Ok(pb::ConversationsReply::default())
     }
 
-    async fn recent_messages(&self, channels: Vec<pb::HeadOf>, _: u32) -> Result<Vec<pb::Recent>, NodeError> {
+    async fn recent_messages(
+        &self,
+        channels: Vec<pb::HeadQuery>,
+        _: u32,
+    ) -> Result<Vec<pb::RecentMessages>, NodeError> {
         self.fail_if_set()?;
-        Ok(channels.iter().map(|_| pb::Recent::default()).collect())
+        Ok(channels.iter().map(|_| pb::RecentMessages::default()).collect())
     }
 
     async fn propose(&self, commands: Vec<pb::Command>) -> Result<(), NodeError> {
@@ -298,7 +302,7 @@ impl Node for FakeNode {
 
     async fn stored_events(
         &self,
-        pb::EventsRequest { of: streams, .. }: pb::EventsRequest,
+        pb::EventsRequest { streams, .. }: pb::EventsRequest,
     ) -> Result<Vec<pb::Events>, NodeError> {
         self.fail_if_set()?;
         Ok(vec![pb::Events::default(); streams.len()])

@@ -34,7 +34,8 @@ pub(crate) fn session_loss_change(
     Member { id, session_losses, .. }: &Member,
     peer: &PeerStatus,
 ) -> Option<MemberChange> {
-    let has_new_sessions = peer.last_state.as_ref().is_none_or(|state| state.losses == u64::from(*session_losses));
+    let has_new_sessions =
+        peer.last_state.as_ref().is_none_or(|state| state.session_losses == u64::from(*session_losses));
     has_new_sessions.then(|| MemberChange::LoseSessions { node: *id, session_losses: session_losses + 1 })
 }
 

@@ -12,7 +12,7 @@ use crate::node::members::{MemberChange, Members, voter_count};
 
 /// Checks a new number of copies. Returns it, and how many nodes may fail with it.
 fn check_copies(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8, u32), Status> {
-    let copies = u8::try_from(request.copies).ok().filter(|copies| [0, 3, 5].contains(copies));
+    let copies = u8::try_from(request.replication_factor).ok().filter(|copies| [0, 3, 5].contains(copies));
     let copies = copies.ok_or_else(|| Status::invalid_argument("the number of copies must be 3, 5 or all"))?;
     if members.shard_map().is_none() {
         return Err(Status::failed_precondition(match members.list() {
@@ -94,7 +94,7 @@ mod tests {
     fn only_fewer_copies_need_a_confirmation() {
         let mut members = Members::distributed_for_test(6, &[1]);
         let check = |members: &Members, copies, confirmed| {
-            check_copies(members, pb::SetCopiesRequest { copies, confirmed })
+            check_copies(members, pb::SetCopiesRequest { replication_factor: copies, confirmed })
                 .map_err(|status| status.message().to_owned())
         };
         assert!(check(&members, 3, false).unwrap_err().contains("Then one node may fail"));

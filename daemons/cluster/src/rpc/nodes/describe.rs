@@ -24,7 +24,7 @@ fn snapshot_percent(peer_state: &State, local_state: &State) -> u64 {
 pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: NodeId) -> Vec<String> {
     let outbound = (!peer.connect_error.is_empty())
         .then(|| format!("is unreachable at {}: {}", member.address, peer.connect_error));
-    let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreached.get(&u32::from(local_id.0)));
+    let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreachable.get(&u32::from(local_id.0)));
     outbound.into_iter().chain(inbound.map(|reason| format!("cannot reach node {local_id}: {reason}"))).collect()
 }
 
@@ -45,7 +45,7 @@ pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<String> {
     let clock_problem = (peer.clock_offset_ms.abs() > CLOCK_SKEW_MS_MAX)
         .then(|| "its clock is wrong, or ours: set both by NTP".to_owned());
     let snapshot_refusal =
-        peer.last_state.as_ref().map(|reported| reported.refuses_copies.clone()).filter(|reason| !reason.is_empty());
+        peer.last_state.as_ref().map(|reported| reported.snapshot_refusal.clone()).filter(|reason| !reason.is_empty());
     clock_problem.into_iter().chain(snapshot_refusal).collect()
 }
 
@@ -135,7 +135,7 @@ pub(super) fn node_state(
     let shard_groups = reported.applied.get(1..).unwrap_or_default();
     let copies = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
     // Until the node is complete, it cannot replace the serving node.
-    let is_synced = member.is_synced && groups_without_vote == 0 && reported.groups_lacking == 0;
+    let is_synced = member.is_synced && groups_without_vote == 0 && reported.incomplete_groups == 0;
     if !reported.damaged.is_empty() {
         // The damage is their cause, and is reported with its remedy.
         blockers.clear();
@@ -149,21 +149,21 @@ pub(super) fn node_state(
     pb::NodeState {
         id: member.id.0.into(),
         address: if reported.address.is_empty() { member.address.to_string() } else { reported.address },
-        whole: is_synced,
+        has_all_replicas: is_synced,
         silent_ms: peer.silence.map(millis),
         clock_ms: peer.clock_offset_ms,
         version: reported.version,
-        behind: lag_entries,
+        lag_entries,
         groups_missing: u32::try_from(missing_groups).unwrap_or(u32::MAX),
         groups: u32::try_from(used_groups.len()).unwrap_or(u32::MAX),
         waits_for: blockers,
         drained: member.drained,
-        copies: u32::try_from(copies).unwrap_or(u32::MAX),
+        replica_shards: u32::try_from(copies).unwrap_or(u32::MAX),
         cannot_store: reported.cannot_store,
-        lacks: reported.lacks,
+        lost_entries: reported.lost_entries,
         damaged: reported.damaged,
-        troubles: reported.troubles,
-        troubled_processes: reported.troubled_processes,
+        process_problems: reported.process_problems,
+        problem_processes: reported.problem_processes,
         processes: reported.table.into_iter().flat_map(|table| table.instances).map(keep_public_fields).collect(),
         ..pb::NodeState::default()
     }
@@ -221,16 +221,16 @@ mod tests {
             &status(State { applied: vec![10, 15], version: "1".into(), state_bytes: 2 << 30, ..State::default() }),
         );
         assert_eq!(
-            (half_synced.behind, half_synced.groups_missing, half_synced.groups, half_synced.silent_ms),
+            (half_synced.lag_entries, half_synced.groups_missing, half_synced.groups, half_synced.silent_ms),
             (35, 1, 3, Some(80))
         );
         assert_eq!(half_synced.waits_for, ["is syncing its replicas: 40 %"]);
         let partitioned =
-            State { unreached: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
+            State { unreachable: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
         let partitioned =
             PeerStatus { clock_offset_ms: -9_000, connect_error: "no answer".into(), ..status(partitioned) };
         let non_voter = describe(&Member { is_synced: true, ..member.clone() }, 2, &status(State::default()));
-        assert!(!non_voter.whole && non_voter.waits_for == ["is becoming a voter"]);
+        assert!(!non_voter.has_all_replicas && non_voter.waits_for == ["is becoming a voter"]);
         let partitioned = describe(&Member { is_synced: true, ..member.clone() }, 0, &partitioned);
         assert_eq!(
             partitioned.waits_for,

@@ -77,10 +77,10 @@ pub(super) fn incomplete_replicas(status: &pb::NodesReply, leaving: Option<NodeI
     if !status.nodes.iter().all(is_reachable) {
         return None;
     }
-    if let Some(voter) = status.votes.iter().find(|id| status.nodes.iter().all(|node| node.id != **id)) {
+    if let Some(voter) = status.voters.iter().find(|id| status.nodes.iter().all(|node| node.id != **id)) {
         return Some(format!("the votes of the removed node {voter} are still moving"));
     }
-    if let Some(node) = status.nodes.iter().find(|node| !node.whole && !is_leaving(node)) {
+    if let Some(node) = status.nodes.iter().find(|node| !node.has_all_replicas && !is_leaving(node)) {
         return Some(format!("the replicas of node {} are not complete yet", node.id));
     }
     (status.shards_moving > 0).then(|| format!("the replicas of {} shards are still moving", status.shards_moving))
@@ -122,10 +122,11 @@ mod tests {
 
     #[test]
     fn removal_waits_for_votes_and_replicas_unless_a_node_is_away() {
-        let node = |id, whole, silent_ms| pb::NodeState { id, whole, silent_ms, ..pb::NodeState::default() };
+        let node =
+            |id, whole, silent_ms| pb::NodeState { id, has_all_replicas: whole, silent_ms, ..pb::NodeState::default() };
         let waits = |third, votes: &[u32], leaving: Option<u16>| {
             let nodes = vec![node(1, true, Some(0)), node(2, true, Some(0)), third];
-            let status = pb::NodesReply { nodes, votes: votes.to_vec(), ..pb::NodesReply::default() };
+            let status = pb::NodesReply { nodes, voters: votes.to_vec(), ..pb::NodesReply::default() };
             incomplete_replicas(&status, leaving.map(NodeId)).is_some()
         };
         assert!(!waits(node(3, true, Some(0)), &[1, 2, 3], None));
@@ -149,7 +150,7 @@ mod tests {
         assert!(members.apply(MemberChange::Join { founder: member(one), joiner: member(two) }));
         let decide = |members: &Members, local_id, id, session_losses, since_last: Option<u64>| {
             let peer = PeerStatus {
-                last_state: Some(State { losses: session_losses, ..State::default() }.into()),
+                last_state: Some(State { session_losses, ..State::default() }.into()),
                 ..PeerStatus::default()
             };
             slow_node_reconnect(members, local_id, members.get(id).unwrap(), &peer, since_last.map(Duration::from_secs))

@@ -51,7 +51,7 @@ impl NodesService {
             .ok_or_else(|| Status::invalid_argument("the address must be host:port, as `wkctl nodes` shows it"))?;
         let (members, status) = (self.local.cluster_state.members(), self.cluster_status());
         let target = status.nodes.iter().find(|node| address.is_same(&node.address));
-        if status.left && target.is_none() {
+        if status.removed && target.is_none() {
             return Ok(());
         }
         let target = target.map(|node| find_member(&members, node.id)).transpose()?;
@@ -125,7 +125,7 @@ impl NodesService {
 
     /// Whether no node that reports to this one is connected to the node `id`.
     fn is_silent_for_all(&self, members: &Members, id: NodeId) -> bool {
-        let reaches = |state: &wk_proto::peer::v1::State| state.reached.contains_key(&id.0.into());
+        let reaches = |state: &wk_proto::peer::v1::State| state.peer_addresses.contains_key(&id.0.into());
         let mut witnesses = members.list().iter().filter(|member| self.is_reachable(member.id));
         members.serving_node().is_some_and(|serving_node| self.is_reachable(serving_node))
             && !witnesses

@@ -1,7 +1,7 @@
 use super::*;
 
-fn stream_ref(client_msg_no: &str) -> pb::EventsOf {
-    pb::EventsOf { channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }), client_msg_no: client_msg_no.into() }
+fn stream_ref(client_msg_no: &str) -> pb::StreamRef {
+    pb::StreamRef { channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }), client_msg_no: client_msg_no.into() }
 }
 
 fn event_key(name: &str, text: &str, pieces: u32) -> pb::EventKey {
@@ -20,9 +20,13 @@ fn change(revision: u64, writer: u64, keys: Vec<pb::EventKey>, pieces: &[(&str, 
         number: *number,
         text: (*text).into(),
     };
-    let absorbed = vec![pb::Absorbed { api: 5, number: revision, digest: 6 }];
-    let events = pb::Events { revision, writer, last_seq: 1, keys, absorbed, omitted: false };
-    pb::EventsChange { of: Some(stream_ref("no")), events: Some(events), pieces: pieces.iter().map(piece).collect() }
+    let last_applied = vec![pb::LastAppliedEvent { api: 5, number: revision, digest: 6 }];
+    let events = pb::Events { revision, writer, last_seq: 1, keys, last_applied, omitted: false };
+    pb::EventsChange {
+        stream: Some(stream_ref("no")),
+        events: Some(events),
+        pieces: pieces.iter().map(piece).collect(),
+    }
 }
 
 struct Fixture {
@@ -52,8 +56,7 @@ impl Fixture {
 
     fn read(&self) -> pb::Events {
         let streams = vec![stream_ref("no"), stream_ref("n"), stream_ref("none")];
-        let mut events =
-            read(&self.db, pb::EventsRequest { of: streams, public: false, values_max: None }).unwrap().events;
+        let mut events = read(&self.db, pb::EventsRequest { streams, public: false, values_max: None }).unwrap().events;
         assert_eq!((events.len(), &events[1..]), (3, &[pb::Events::default(), pb::Events::default()][..]));
         events.remove(0)
     }
@@ -77,7 +80,7 @@ fn text_pieces_are_merged_when_the_key_ends() {
     };
     let stored = fixture.read();
     assert_eq!(texts(&stored), [("m".into(), "x".into(), 1), ("main".into(), "ab".into(), 2)]);
-    assert_eq!((stored.revision, stored.writer, stored.last_seq, stored.absorbed.len()), (2, 9, 1, 1));
+    assert_eq!((stored.revision, stored.writer, stored.last_seq, stored.last_applied.len()), (2, 9, 1, 1));
     assert_eq!(fixture.save(&change(3, 9, vec![event_key("main", "ab", 2)], &[])), Ok(Some(())));
     assert_eq!(texts(&fixture.read()), [("m".into(), "x".into(), 1), ("main".into(), "ab".into(), 0)]);
 }
@@ -110,7 +113,7 @@ fn rejects_invalid_saves() {
         refusal_code(&change(1, 9, vec![event_key("k", "", 0); STREAM_SAVE_KEYS_MAX + 1], &[])),
         pb::Code::TooLarge
     );
-    assert_eq!(refusal_code(&pb::EventsChange { of: None, ..change(1, 9, vec![], &[]) }), pb::Code::Rejected);
+    assert_eq!(refusal_code(&pb::EventsChange { stream: None, ..change(1, 9, vec![], &[]) }), pb::Code::Rejected);
     assert_eq!(check_save(&change(1, 9, vec![event_key("k", "x", 1)], &[("l", 3, "y")])), Ok(Bucket::for_key("g1")));
 }
 

@@ -43,7 +43,7 @@ impl LocalMembers {
     /// Slots, next slots and the draining flag of the channel pool.
     fn channel_pool(&self) -> (Vec<u32>, Vec<u32>, bool) {
         let pool = self.table().pools.into_iter().find(|p| p.daemon == "worker.channel").unwrap();
-        (pool.slots, pool.next, pool.held)
+        (pool.slots, pool.next, pool.draining)
     }
 
     /// Adds another channel worker that is ready.

@@ -323,8 +323,12 @@ impl Scenario<'_> {
     fn check_channel(&self, channel: usize) -> Result<(), TestCaseError> {
         let (id, model) = (self.channel_id(channel), &self.channels[channel]);
         for (user, floor) in (0..USERS).zip([0, model.last.0 / 2, model.last.0.saturating_sub(5)]) {
-            let query =
-                pb::HeadOf { channel: Some(group_channel(&id)), uid: self.uid(user), floor, ..Default::default() };
+            let query = pb::HeadQuery {
+                channel: Some(group_channel(&id)),
+                uid: self.uid(user),
+                after_seq: floor,
+                ..Default::default()
+            };
             let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
                 .expect("messages");
             let (head, records) = (
@@ -340,9 +344,9 @@ impl Scenario<'_> {
                     .map(|(seq, (id, _, timestamp_s))| (u64::from(*seq), *id, *timestamp_s))
                     .collect::<Vec<_>>()
             );
-            prop_assert_eq!((head.last, head.own), (model.last.0, model.last_sent_seqs[user]));
-            let floor = floor.max(head.own).max(head.first.saturating_sub(1));
-            let unread = head.last.saturating_sub(floor).saturating_sub(head.gone);
+            prop_assert_eq!((head.last, head.last_sent_seq), (model.last.0, model.last_sent_seqs[user]));
+            let floor = floor.max(head.last_sent_seq).max(head.first.saturating_sub(1));
+            let unread = head.last.saturating_sub(floor).saturating_sub(head.missing_count);
             prop_assert_eq!(
                 usize::try_from(unread).expect("few"),
                 messages_after(floor).count(),

@@ -124,11 +124,11 @@ impl Scenario<'_> {
             Event::Read(channel, user, remaining) => {
                 let last = self.model.last_seq(&self.channel(*channel));
                 let remaining = *remaining.min(&last);
-                let how = pb::How::Change.into();
+                let merge_mode = pb::MergeMode::Change.into();
                 self.change_conversation(
                     *channel,
                     *user,
-                    pb::ConversationChange { read: Some(last - remaining), how, ..Default::default() },
+                    pb::ConversationChange { read: Some(last - remaining), merge_mode, ..Default::default() },
                 );
                 self.model.set_unread(&self.uid(*user), &self.channel(*channel), remaining);
             }
@@ -137,7 +137,7 @@ impl Scenario<'_> {
                 self.change_conversation(
                     *channel,
                     *user,
-                    pb::ConversationChange { deleted, how: pb::How::Change.into(), ..Default::default() },
+                    pb::ConversationChange { deleted, merge_mode: pb::MergeMode::Change.into(), ..Default::default() },
                 );
                 self.model.delete_conversation(&self.uid(*user), &self.channel(*channel));
             }
@@ -165,7 +165,7 @@ impl Scenario<'_> {
         let first = (self.first_seqs[channel] + count).min(self.model.last_seq(&key) + 1);
         if self.skip_first_seq_update {
             self.harness.apply(&[]);
-            let query = pb::HeadOf { channel: Some(self.channel_ref(channel)), ..Default::default() };
+            let query = pb::HeadQuery { channel: Some(self.channel_ref(channel)), ..Default::default() };
             let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
                 .expect("messages");
             let mut batch = Batch::new();
@@ -225,18 +225,18 @@ impl Scenario<'_> {
                 let row = wk_cluster::shard::read::conversation(&self.harness.db, &key)
                     .expect("a conversation")
                     .expect("everybody is a member");
-                let query = pb::HeadOf {
+                let query = pb::HeadQuery {
                     channel: key.channel,
                     uid: uid.clone(),
-                    floor: row.deleted,
-                    counted: Some(row.read.max(row.deleted)),
+                    after_seq: row.deleted,
+                    count_after_seq: Some(row.read.max(row.deleted)),
                     ..Default::default()
                 };
                 let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
                     .expect("messages");
                 let head = found.channels[0].head.expect("a head");
-                let floor = row.read.max(row.deleted).max(head.own).max(head.first.saturating_sub(1));
-                let unread = head.last.saturating_sub(floor).saturating_sub(head.gone);
+                let floor = row.read.max(row.deleted).max(head.last_sent_seq).max(head.first.saturating_sub(1));
+                let unread = head.last.saturating_sub(floor).saturating_sub(head.missing_count);
                 let records = StoredMessage::read_all(&found.channels[0].records).expect("records");
                 let mut visible_seqs: Vec<u32> =
                     records.iter().map(|row| u32::try_from(row.message_seq).expect("small")).collect();
@@ -265,7 +265,7 @@ fn run_scenario(harness: &Mutex<Harness>, events: &[Event], skip_first_seq_updat
         scenario.change_conversation(
             channel,
             user,
-            pb::ConversationChange { how: pb::How::Join.into(), ..Default::default() },
+            pb::ConversationChange { merge_mode: pb::MergeMode::Join.into(), ..Default::default() },
         );
         scenario.model.join(&scenario.uid(user), &scenario.channel(channel));
     }

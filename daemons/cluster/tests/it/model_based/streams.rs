@@ -94,7 +94,7 @@ fn stored_texts(stored: &pb::Events) -> Texts {
 
 /// Number of the last event that is stored.
 fn last_stored_event(stored: &pb::Events) -> usize {
-    usize::try_from(stored.absorbed.first().map_or(0, |absorbed| absorbed.number)).expect("small")
+    usize::try_from(stored.last_applied.first().map_or(0, |last_applied| last_applied.number)).expect("small")
 }
 
 /// A stream with the worker that owns it.
@@ -114,7 +114,7 @@ struct Stream {
 
 impl Stream {
     /// Creates a save with the changes since the stored state.
-    fn build_save(&self, stream_ref: pb::EventsOf) -> pb::EventsChange {
+    fn build_save(&self, stream_ref: pb::StreamRef) -> pb::EventsChange {
         let (mut keys, mut pieces) = (Vec::new(), Vec::new());
         for (key, (text, is_closed)) in &self.texts {
             let name = KEYS[*key].to_owned();
@@ -135,16 +135,16 @@ impl Stream {
             }
         }
         let number = u64::try_from(self.events.len()).expect("few");
-        let absorbed = vec![pb::Absorbed { api: API_INCARNATION, number, digest: number }];
+        let last_applied = vec![pb::LastAppliedEvent { api: API_INCARNATION, number, digest: number }];
         let events = pb::Events {
             revision: self.stored.revision + 1,
             writer: self.incarnation,
             last_seq: 0,
             keys,
-            absorbed,
+            last_applied,
             omitted: false,
         };
-        pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces }
+        pb::EventsChange { stream: Some(stream_ref), events: Some(events), pieces }
     }
 }
 
@@ -159,9 +159,9 @@ struct Scenario<'a> {
 }
 
 impl Scenario<'_> {
-    fn stream_ref(&self, stream: usize) -> pb::EventsOf {
+    fn stream_ref(&self, stream: usize) -> pb::StreamRef {
         let channel = pb::ChannelRef { id: format!("g-{}", self.run_id), r#type: 2 };
-        pb::EventsOf { channel: Some(channel), client_msg_no: format!("text{stream}") }
+        pb::StreamRef { channel: Some(channel), client_msg_no: format!("text{stream}") }
     }
 
     fn propose(&mut self, save: pb::EventsChange) {
@@ -172,7 +172,7 @@ impl Scenario<'_> {
     }
 
     fn stored(&self, stream: usize) -> pb::Events {
-        let request = pb::EventsRequest { of: vec![self.stream_ref(stream)], public: false, values_max: None };
+        let request = pb::EventsRequest { streams: vec![self.stream_ref(stream)], public: false, values_max: None };
         read(&self.harness.db, request).expect("events").events.remove(0)
     }
 

@@ -25,7 +25,7 @@ async fn refused_message_is_dead_lettered_and_others_arrive() {
         (dead_letter.attempts, dead_letter.reason.as_str(), dead_letter.key.unwrap().endpoint.as_str()),
         (12, "no", "e")
     );
-    assert!(matches!(dead_letter.what, Some(pb::dead_letter::What::Message(position)) if position.seq == 1));
+    assert!(matches!(dead_letter.content, Some(pb::dead_letter::Content::Message(position)) if position.seq == 1));
     fixture.shutdown().await;
 }
 
@@ -88,7 +88,8 @@ async fn expired_messages_are_skipped_as_one_dead_letter() {
     fixture.journal.wait_saved(0, 100).await;
     assert_eq!(fixture.consumer.accepted_ids(), (4..=10).flat_map(|hour| [hour, hour + 100]).collect::<Vec<u8>>());
     let dead_letters = fixture.journal.dead_letters.lock().clone();
-    let [pb::DeadLetter { what: Some(pb::dead_letter::What::Passed(skipped)), .. }] = dead_letters.as_slice() else {
+    let [pb::DeadLetter { content: Some(pb::dead_letter::Content::Skipped(skipped)), .. }] = dead_letters.as_slice()
+    else {
         unreachable!("{dead_letters:?}")
     };
     assert_eq!((skipped.messages, skipped.upto), (6, 30));
@@ -194,7 +195,7 @@ async fn oldest_messages_are_skipped_while_disk_is_low() {
     fixture.wait_until(|fixture| !fixture.journal.dead_letters.lock().is_empty()).await;
     fixture.journal.disk_low.store(false, Ordering::Relaxed);
     let dead_letter = fixture.journal.dead_letters.lock()[0].clone();
-    let Some(pb::dead_letter::What::Passed(skipped)) = dead_letter.what else { unreachable!("{dead_letter:?}") };
+    let Some(pb::dead_letter::Content::Skipped(skipped)) = dead_letter.content else { unreachable!("{dead_letter:?}") };
     assert!(
         skipped.after == 0 && (9..=11).contains(&skipped.upto) && dead_letter.reason.contains("disk"),
         "{skipped:?}"

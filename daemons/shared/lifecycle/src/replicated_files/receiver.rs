@@ -109,7 +109,7 @@ impl FileReceiver {
         let options =
             DialOptions { keep_alive: Some((KEEP_ALIVE_TIMEOUT, KEEP_ALIVE_TIMEOUT)), response_timeout: None };
         let channel = dial_with(socket, options).await.map_err(io::Error::other)?;
-        let request = pb::FollowFilesRequest { have: self.received.clone() };
+        let request = pb::FollowFilesRequest { known_files: self.received.clone() };
         let mut parts = FilesClient::new(channel).follow(request).await.map_err(io::Error::other)?.into_inner();
         while let Some(part) = parts.message().await.map_err(io::Error::other)? {
             self.apply(part)?;
@@ -127,8 +127,8 @@ impl FileReceiver {
                 _ => Ok(()),
             };
         };
-        let is_complete = part.at + part.data.len() as u64 == state.bytes;
-        if part.at == 0 {
+        let is_complete = part.offset + part.data.len() as u64 == state.bytes;
+        if part.offset == 0 {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.files.folder))?;
             // Discard an incomplete file first, because it may have the same temporary name.
             self.partial = None;
@@ -136,7 +136,7 @@ impl FileReceiver {
         }
         match self.partial.take_if(|(name, _)| *name == part.name) {
             Some((name, file)) => {
-                file.as_file().write_all_at(&part.data, part.at)?;
+                file.as_file().write_all_at(&part.data, part.offset)?;
                 if is_complete {
                     file.commit()?;
                 } else {
@@ -148,10 +148,10 @@ impl FileReceiver {
                 // whole file is requested again after an error.
                 let previous = self.received.remove(&part.name);
                 let file = OpenOptions::new().write(true).open(&path)?;
-                if file.metadata()?.len() < part.at {
+                if file.metadata()?.len() < part.offset {
                     return Err(io::Error::other("a file is shorter than it was"));
                 }
-                file.write_all_at(&part.data, part.at)?;
+                file.write_all_at(&part.data, part.offset)?;
                 if let Some(previous) = previous.filter(|_| !is_complete) {
                     self.received.insert(part.name.clone(), previous);
                 }

@@ -38,7 +38,7 @@ impl files_server::Files for FilesService {
         let (out, parts) = mpsc::channel(4);
         let sender = FileSender {
             files: self.0.clone(),
-            peer_files: request.into_inner().have,
+            peer_files: request.into_inner().known_files,
             listings: HashMap::new(),
             charts_sent_at: None,
         };
@@ -113,7 +113,7 @@ impl FileSender {
             let mut data = vec![0; usize::try_from(state.bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES)];
             file.read_exact_at(&mut data, offset)?;
             let next_offset = offset + data.len() as u64;
-            send(out, pb::FilePart { name: name.clone(), state: Some(state), at: offset, data: data.into() }).await?;
+            send(out, pb::FilePart { name: name.clone(), state: Some(state), offset, data: data.into() }).await?;
             offset = next_offset;
             if offset == state.bytes {
                 break;

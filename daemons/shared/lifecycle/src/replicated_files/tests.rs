@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant, sleep};
 use tonic::service::Routes;
-use wk_proto::cluster::v1::{ClusterTable, Homes};
+use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1 as pb;
 use wk_rpc::{NodeTableWatch, ServeOptions, Table};
 use wk_types::Daemon;
@@ -87,7 +87,7 @@ fn write_file(data: &Path, name: &str, content: &str) {
 fn table(previous: &Table, serving: &FakeServingNode) -> Arc<Table> {
     let local = pb::Table { epoch: 1, node_id: 1002, ..Default::default() };
     let serving = serving.node_table();
-    let pools = vec![Homes { daemon: "api".into(), nodes: vec![serving.node_id], ..Default::default() }];
+    let pools = vec![PoolHomes { daemon: "api".into(), nodes: vec![serving.node_id], ..Default::default() }];
     // Another follower, whose api must not be taken for the source.
     let mut other = pb::Table { node_id: 1000, ..serving.clone() };
     for row in &mut other.instances {
@@ -188,7 +188,7 @@ fn rejects_names_outside_the_folder() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["", "/etc/x", "../x", "erased/../../x"] {
         let state = Some(wk_proto::link::v1::FileState { bytes: 1, ..Default::default() });
-        let part = wk_proto::link::v1::FilePart { name: name.into(), state, at: 0, data: "x".into() };
+        let part = wk_proto::link::v1::FilePart { name: name.into(), state, offset: 0, data: "x".into() };
         assert!(FileReceiver::new(replicated_files(1002, dir.path())).apply(part).is_err(), "{name}");
     }
     assert_eq!(

@@ -20,7 +20,12 @@ impl SenderHandover {
     /// Restores the state from the output of [`LinkSet::pack`]. `None`: it is invalid.
     pub fn unpack(state: pb::Senders, window: Window) -> Option<Self> {
         let link = |state: pb::SenderState| {
-            let pb::SenderState { slot, met: incarnation, greeted: has_preamble, ring: outbox } = state;
+            let pb::SenderState {
+                slot,
+                receiver_incarnation: incarnation,
+                preamble_received: has_preamble,
+                ring: outbox,
+            } = state;
             Some((
                 ProcessAddr::from_raw(u16::try_from(slot).ok()?),
                 LastReceiver { incarnation, has_preamble },
@@ -52,8 +57,8 @@ impl Link {
         let LastReceiver { incarnation, has_preamble } = *last_receiver.lock();
         pb::SenderState {
             slot: addr.to_raw().into(),
-            met: incarnation,
-            greeted: has_preamble,
+            receiver_incarnation: incarnation,
+            preamble_received: has_preamble,
             ring: Some(outbox.lock().pack()),
         }
     }

@@ -107,7 +107,7 @@ async fn run_stream(
     let supported = Kinds::from_bits(welcome.kinds);
     shared.set_supported_kinds(link, supported);
     let poisoned = link.outbox.lock().on_stream_open(welcome.received, restart);
-    let has_preamble = previous.has_preamble && restart == Restart::NotRestarted && !welcome.unheard;
+    let has_preamble = previous.has_preamble && restart == Restart::NotRestarted && !welcome.needs_preamble;
     *link.last_receiver.lock() = LastReceiver { incarnation: row.incarnation, has_preamble };
     if let Some(item) = poisoned {
         spawn_quarantine(shared, link, item);
@@ -238,8 +238,17 @@ async fn send_preamble(
             put_item(&mut items, *kind as u8, 0, *bucket, body);
         }
         let count = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
-        send(tx, pb::up::Message::Batch(pb::Batch { first: 0, count, items: items.freeze(), ask: false, clock_ms: 0 }))
-            .await?;
+        send(
+            tx,
+            pb::up::Message::Batch(pb::Batch {
+                first: 0,
+                count,
+                items: items.freeze(),
+                report_now: false,
+                clock_ms: 0,
+            }),
+        )
+        .await?;
     }
     Ok(())
 }
@@ -250,7 +259,7 @@ async fn send(tx: &mpsc::Sender<pb::Up>, message: pb::up::Message) -> Result<(),
 
 fn to_proto(Batch { first, count, items, wants_ack }: Batch, link: &Link) -> pb::Batch {
     let clock_ms = if link.addr.is_local() { 0 } else { monotonic_ms() };
-    pb::Batch { first, count, items, ask: wants_ack, clock_ms }
+    pb::Batch { first, count, items, report_now: wants_ack, clock_ms }
 }
 
 /// Detects a link that makes no progress.

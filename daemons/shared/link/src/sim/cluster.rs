@@ -253,7 +253,7 @@ impl Simulator {
             epoch: node.map().epoch,
             pools: node.map().to_proto().collect(),
             nodes: listed.map(|(_, report)| report.table.clone()).collect(),
-            met: u64::MAX,
+            applied_epoch: u64::MAX,
             distributed: true,
         };
         let local_table = node.table(id);

@@ -2,7 +2,7 @@
 
 use wk_base::clock::monotonic_ms;
 use wk_link::outbox::{Batch, Completion, Outbox};
-use wk_proto::cluster::v1::{ClusterTable, Homes};
+use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::link::v1 as link;
 use wk_types::NodeId;
 
@@ -16,18 +16,19 @@ fn table(local_node: u32, epoch: u64, home: u32, rows: &[(u32, &FakeReceiver)]) 
 }
 
 /// Creates the homes of one shard, which moves to `next` unless that is empty.
-fn homes(home: u32, next: &[u32], is_draining: bool) -> Homes {
-    Homes { daemon: RECEIVER.to_string(), nodes: vec![home], next: next.to_vec(), held: is_draining }
+fn homes(home: u32, next: &[u32], is_draining: bool) -> PoolHomes {
+    PoolHomes { daemon: RECEIVER.to_string(), nodes: vec![home], next: next.to_vec(), draining: is_draining }
 }
 
-fn table_with_homes(local_node: u32, epoch: u64, homes: Option<Homes>, rows: &[(u32, &FakeReceiver)]) -> Table {
+fn table_with_homes(local_node: u32, epoch: u64, homes: Option<PoolHomes>, rows: &[(u32, &FakeReceiver)]) -> Table {
     let pool = pb::PoolSlots { daemon: RECEIVER.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
     let node = |id: u32| {
         let instances = rows.iter().filter(|(node, _)| *node == id).map(|(_, receiver)| receiver.row.clone()).collect();
         pb::Table { epoch: 1, node_id: id, instances, pools: vec![pool.clone()], ..pb::Table::default() }
     };
     let nodes = rows.iter().filter(|(id, _)| *id != local_node).map(|(id, _)| node(*id)).collect();
-    let cluster = ClusterTable { epoch, pools: Vec::from_iter(homes), nodes, met: u64::MAX, distributed: true };
+    let cluster =
+        ClusterTable { epoch, pools: Vec::from_iter(homes), nodes, applied_epoch: u64::MAX, distributed: true };
     Table::merged(node(local_node), cluster, &Table::default())
 }
 
@@ -74,7 +75,7 @@ async fn remote_times_are_converted_to_the_local_clock() {
                 first,
                 count,
                 items,
-                ask: wants_ack,
+                report_now: wants_ack,
                 clock_ms: accepted_ms + 10,
             })),
         }
@@ -158,7 +159,7 @@ async fn reexec_resumes_remote_links_without_duplicates() {
     remote.handler.wait_for_items(3).await;
     let handover = loop {
         let state = old_sender.links.pack().expect("nothing moves");
-        if state.slots.iter().all(|link| link.greeted) {
+        if state.slots.iter().all(|link| link.preamble_received) {
             break SenderHandover::unpack(state, Window::default()).expect("a state");
         }
         tokio::task::yield_now().await;

@@ -75,7 +75,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`], and [`CallError::Mismatch`] when the number of responses differs.
-    pub async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
+    pub async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, CallError> {
         self.send_lookup(pb::LookupRequest { queries, partial: false }, self.read_deadline(LOOKUP_DEADLINE)).await
     }
 
@@ -84,14 +84,18 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// See [`Self::lookup`].
-    pub async fn lookup_partial(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
+    pub async fn lookup_partial(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, CallError> {
         self.send_lookup(pb::LookupRequest { queries, partial: true }, LOOKUP_DEADLINE).await
     }
 
-    async fn send_lookup(&self, request: pb::LookupRequest, timeout: Duration) -> Result<Vec<pb::Answer>, CallError> {
+    async fn send_lookup(
+        &self,
+        request: pb::LookupRequest,
+        timeout: Duration,
+    ) -> Result<Vec<pb::QueryResult>, CallError> {
         let count = request.queries.len();
         let reply: Result<pb::LookupReply, CallError> = call!(self, Lookup(request), timeout);
-        let responses = reply?.answers;
+        let responses = reply?.results;
         if responses.len() == count { Ok(responses) } else { Err(CallError::Mismatch) }
     }
 
@@ -155,10 +159,10 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`], also when only one channel could not be read.
-    pub async fn channel_heads(&self, channels: Vec<pb::HeadOf>) -> Result<Vec<pb::Head>, CallError> {
-        let queries = channels.into_iter().map(|head| pb::Query { of: Some(pb::query::Of::Head(head)) }).collect();
+    pub async fn channel_heads(&self, channels: Vec<pb::HeadQuery>) -> Result<Vec<pb::Head>, CallError> {
+        let queries = channels.into_iter().map(|head| pb::Query { kind: Some(pb::query::Kind::Head(head)) }).collect();
         let responses = self.lookup(queries).await?;
-        let head = |response: pb::Answer| {
+        let head = |response: pb::QueryResult| {
             response.error.map_or_else(|| response.head.ok_or(CallError::Mismatch), |error| Err(error.into()))
         };
         responses.into_iter().map(head).collect()
@@ -169,7 +173,11 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn recent_messages(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, CallError> {
+    pub async fn recent_messages(
+        &self,
+        channels: Vec<pb::HeadQuery>,
+        limit: u32,
+    ) -> Result<Vec<pb::RecentMessages>, CallError> {
         let reply: Result<pb::RecentReply, CallError> =
             call_with_retry!(self, Recent(pb::RecentRequest { channels, limit }), CONTROL_DEADLINE);
         Ok(reply?.channels)
@@ -208,8 +216,8 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn pending_updates(&self, buckets: Vec<u32>) -> Result<pb::OwedReply, CallError> {
-        call_with_retry!(self, Owed(pb::OwedRequest { buckets }), CONTROL_DEADLINE)
+    pub async fn pending_updates(&self, buckets: Vec<u32>) -> Result<pb::PendingUpdatesReply, CallError> {
+        call_with_retry!(self, PendingUpdates(pb::PendingUpdatesRequest { buckets }), CONTROL_DEADLINE)
     }
 
     /// Returns the channels of a bucket that have messages, subscribers or a row of their own.
@@ -298,8 +306,8 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`]. A cluster daemon without support for the request refuses it.
-    pub async fn channel_disk_usage(&self, channel: pb::ChannelRef) -> Result<pb::ExtentReply, CallError> {
-        call_with_retry!(self, Extent(pb::ExtentRequest { channel: Some(channel) }), CONTROL_DEADLINE)
+    pub async fn channel_disk_usage(&self, channel: pb::ChannelRef) -> Result<pb::ChannelUsageReply, CallError> {
+        call_with_retry!(self, ChannelUsage(pb::ChannelUsageRequest { channel: Some(channel) }), CONTROL_DEADLINE)
     }
 
     /// Returns messages of all channels that match a filter, newest first.
@@ -364,21 +372,25 @@ impl ClusterDataClient {
     pub async fn list_dead_letters(
         &self,
         endpoint: &str,
-        after: Option<pb::DeadKey>,
+        after: Option<pb::DeadLetterKey>,
         limit: u32,
-    ) -> Result<pb::DeadReply, CallError> {
+    ) -> Result<pb::DeadLettersReply, CallError> {
         self.check_dead_letter_support()?;
-        call_with_retry!(self, Dead(pb::DeadRequest { endpoint: endpoint.to_owned(), after, limit }), CONTROL_DEADLINE)
+        call_with_retry!(
+            self,
+            DeadLetters(pb::DeadLettersRequest { endpoint: endpoint.to_owned(), after, limit }),
+            CONTROL_DEADLINE
+        )
     }
 
     /// Removes dead letters.
     ///
     /// # Errors
     /// [`CallError`]. The call can be repeated. `NotReady` for 10 minutes after an upgrade.
-    pub async fn remove_dead_letters(&self, keys: &[pb::DeadKey]) -> Result<(), CallError> {
+    pub async fn remove_dead_letters(&self, keys: &[pb::DeadLetterKey]) -> Result<(), CallError> {
         self.check_dead_letter_support()?;
-        let command = |key: &pb::DeadKey| {
-            let change = Some(pb::command::Change::RemoveDead(key.clone()));
+        let command = |key: &pb::DeadLetterKey| {
+            let change = Some(pb::command::Change::RemoveDeadLetter(key.clone()));
             pb::Command { routing_id: key.endpoint.clone(), change }
         };
         for keys in keys.chunks(DEAD_LETTER_BATCH_LEN_MAX) {
@@ -399,8 +411,8 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn stream_events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, CallError> {
-        self.stream_events_with_limits(pb::EventsRequest { of: streams, ..pb::EventsRequest::default() }).await
+    pub async fn stream_events(&self, streams: Vec<pb::StreamRef>) -> Result<Vec<pb::Events>, CallError> {
+        self.stream_events_with_limits(pb::EventsRequest { streams, ..pb::EventsRequest::default() }).await
     }
 
     /// Like [`Self::stream_events`], with only the values that the request wants.
@@ -411,15 +423,15 @@ impl ClusterDataClient {
         &self,
         mut request: pb::EventsRequest,
     ) -> Result<Vec<pb::Events>, CallError> {
-        let mut all = Vec::with_capacity(request.of.len());
-        while !request.of.is_empty() {
+        let mut all = Vec::with_capacity(request.streams.len());
+        while !request.streams.is_empty() {
             let reply: Result<pb::EventsReply, CallError> =
                 call_with_retry!(self, Events(request.clone()), CONTROL_DEADLINE);
             let mut events = reply?.events;
-            if events.is_empty() || events.len() > request.of.len() {
+            if events.is_empty() || events.len() > request.streams.len() {
                 return Err(CallError::Mismatch);
             }
-            request.of.drain(..events.len());
+            request.streams.drain(..events.len());
             events.iter_mut().for_each(|events| request.apply_limits(events));
             all.extend(events);
         }
@@ -430,7 +442,7 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`]. The copies must not be sent then; try again later.
-    pub async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    pub async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         let mut all = Vec::with_capacity(copies.len());
         while let Some(rest) = copies.get(all.len()..).filter(|rest| !rest.is_empty()) {
             let mut entry_count = 0;
@@ -439,15 +451,15 @@ impl ClusterDataClient {
                 entry_count += 1 + copy.receivers.len();
                 is_first || entry_count <= CURRENT_REQUEST_ENTRIES_MAX
             };
-            let request = pb::CurrentRequest { copies: rest.iter().take_while(fits).cloned().collect() };
-            let requested = request.copies.len();
+            let request = pb::CurrentRequest { messages: rest.iter().take_while(fits).cloned().collect() };
+            let requested = request.messages.len();
             let reply: Result<pb::CurrentReply, CallError> = call_with_retry!(self, Current(request), CONTROL_DEADLINE);
             match reply {
                 Ok(reply) if (1..=requested).contains(&reply.messages.len()) => all.extend(reply.messages),
                 Ok(_) => return Err(CallError::Mismatch),
                 // UNTIL 0.5: remove this arm. An older cluster daemon does not know the request, so the copies are sent
                 // as they are.
-                Err(err) if err.code() == pb::Code::Rejected => all.resize(copies.len(), pb::Current::default()),
+                Err(err) if err.code() == pb::Code::Rejected => all.resize(copies.len(), pb::CurrentMessage::default()),
                 Err(err) => return Err(err),
             }
         }

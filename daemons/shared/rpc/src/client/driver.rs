@@ -68,7 +68,7 @@ async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(
     while let Some(reply) = replies.message().await.map_err(|e| e.to_string())? {
         // Replies can overtake each other, but the feature level never decreases.
         shared.feature_level.fetch_max(from_wire_level(reply.features), Ordering::Relaxed);
-        shared.disk_low.store(reply.disk_short, Ordering::Relaxed);
+        shared.disk_low.store(reply.disk_low, Ordering::Relaxed);
         shared.content_epoch.fetch_max(reply.content_epoch, Ordering::Relaxed);
         shared.last_change_ms.fetch_max(reply.changed_ms, Ordering::Relaxed);
         let waiter = shared.state.lock().pending.take(reply.id);

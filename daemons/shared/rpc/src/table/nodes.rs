@@ -55,7 +55,7 @@ impl From<pb::Table> for Node {
             let slots = |list: Vec<u32>| list.into_iter().filter_map(|s| u16::try_from(s).ok()).collect();
             Some((
                 pool.daemon.parse().ok()?,
-                PoolSlots { slots: slots(pool.slots), next_slots: slots(pool.next), draining: pool.held },
+                PoolSlots { slots: slots(pool.slots), next_slots: slots(pool.next), draining: pool.draining },
             ))
         };
         Self {
@@ -135,9 +135,9 @@ impl Cluster {
     pub(super) fn for_node(local_node: NodeId, table: cluster::ClusterTable) -> Self {
         let node = |id: u32| NodeId(u16::try_from(id).ok().filter(|id| *id != local_node.0).unwrap_or(0));
         let nodes = |ids: Vec<u32>| ids.into_iter().map(node).collect();
-        let homes_entry = |pool: cluster::Homes| {
+        let homes_entry = |pool: cluster::PoolHomes| {
             let daemon = pool.daemon.parse().ok()?;
-            Some((daemon, Homes { nodes: nodes(pool.nodes), next_nodes: nodes(pool.next), draining: pool.held }))
+            Some((daemon, Homes { nodes: nodes(pool.nodes), next_nodes: nodes(pool.next), draining: pool.draining }))
         };
         let others = table.nodes.into_iter().map(|table| (node(table.node_id), Node::from(table)));
         Self {
@@ -145,7 +145,7 @@ impl Cluster {
             homes: table.pools.into_iter().filter_map(homes_entry).collect(),
             is_distributed: table.distributed,
             other_nodes: others.filter(|(id, _)| id.0 != 0).collect(),
-            remote_acked_epoch: table.met,
+            remote_acked_epoch: table.applied_epoch,
         }
     }
 

@@ -1,13 +1,17 @@
 use super::*;
-use wk_proto::cluster::v1::Homes as PbHomes;
+use wk_proto::cluster::v1::PoolHomes as PbHomes;
 use wk_types::Pool;
 
 const USER: Daemon = Daemon::Worker(Pool::User);
 
 /// Table of a node with this number of user workers, now and after a move.
 fn node(id: u32, epoch: u64, [slots, next]: [u32; 2]) -> pb::Table {
-    let pool =
-        pb::PoolSlots { daemon: USER.to_string(), slots: (0..slots).collect(), next: (0..next).collect(), held: false };
+    let pool = pb::PoolSlots {
+        daemon: USER.to_string(),
+        slots: (0..slots).collect(),
+        next: (0..next).collect(),
+        draining: false,
+    };
     let row =
         |slot| pb::Instance { name: format!("{USER}@{slot}"), incarnation: u64::from(id), ..pb::Instance::default() };
     pb::Table {
@@ -26,7 +30,7 @@ fn cluster(epoch: u64, serving_node: u32, up_nodes: &[u32]) -> ClusterTable {
         epoch,
         pools: vec![pool_nodes],
         nodes: up_nodes.iter().map(|id| node(*id, 5, [1, 0])).collect(),
-        met: u64::MAX,
+        applied_epoch: u64::MAX,
         distributed: false,
     }
 }
@@ -112,7 +116,7 @@ fn workers_are_active_on_serving_node_gateways_on_all() {
 
 /// Nodes 1 to 3 with one user worker each, as node 1 sees them.
 fn distributed(nodes: &[u32], next: &[u32], held: bool, up_nodes: &[u32]) -> Table {
-    let homes = PbHomes { daemon: USER.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), held };
+    let homes = PbHomes { daemon: USER.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), draining: held };
     let api = PbHomes { daemon: Daemon::Api.to_string(), nodes: vec![3], ..PbHomes::default() };
     let cluster_table = ClusterTable { pools: vec![homes, api], distributed: true, ..cluster(3, 1, up_nodes) };
     Table::merged(node(1, 4, [1, 0]), cluster_table, &Table::default())

@@ -9,7 +9,7 @@ use tokio::sync::watch as tokio_watch;
 use tokio::task::JoinHandle;
 use wk_base::clock::millis;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
-use wk_proto::cluster::v1::{BehindRequest, ClusterTable, TableRequest};
+use wk_proto::cluster::v1::{BacklogRequest, ClusterTable, TableRequest};
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_types::{Incarnation, InstanceName, NodeId};
@@ -250,7 +250,8 @@ impl NodeTableWatch {
     pub async fn report_lag(&self, node: NodeId, duration: std::time::Duration) {
         let Some(cluster) = self.get().instance(CLUSTER_INSTANCE).map(|row| row.link_socket.clone()) else { return };
         let behind_ms = millis(duration);
-        let report = BehindRequest { instance: self.shared.instance.clone(), node: node.0.into(), behind_ms };
+        let report =
+            BacklogRequest { instance: self.shared.instance.clone(), node: node.0.into(), backlog_ms: behind_ms };
         let call = async {
             NodesClient::new(dial(cluster).await.map_err(|e| e.to_string())?)
                 .behind(report)

@@ -51,7 +51,7 @@ fn third_slot_moves_about_a_third_of_the_buckets() {
     let stable = table::Table::from(pb.clone());
     assert!(Bucket::all().all(|b| !stable.is_bucket_moving(USER, b)) && !stable.is_moving(USER));
     pb.pools[0].next = vec![0, 1, 2];
-    pb.pools[0].held = true;
+    pb.pools[0].draining = true;
     let moving = table::Table::from(pb);
     assert!(moving.is_pool_draining(USER));
     let moving_count = Bucket::all().filter(|b| moving.is_bucket_moving(USER, *b)).count();

@@ -155,44 +155,44 @@ struct FakeCluster {
 }
 
 impl FakeCluster {
-    fn respond(&self, query: &pb::Query) -> pb::Answer {
-        use pb::query::Of;
+    fn respond(&self, query: &pb::Query) -> pb::QueryResult {
+        use pb::query::Kind as QueryKind;
         let list_name = |list_key: &pb::ListKey| match list_key.list() {
             pb::List::Deny => "deny",
             pb::List::Allow => "allow",
             _ => "member",
         };
         let channel_id = |list_key: &pb::ListKey| list_key.channel.clone().expect("a channel").id;
-        match query.of.as_ref().expect("a query") {
-            Of::Row(key) => {
+        match query.kind.as_ref().expect("a query") {
+            QueryKind::Row(key) => {
                 let is_banned = |suffix: &str| self.rows.contains(&format!("ban {}{suffix}", key.id));
-                let temporary_ban =
-                    is_banned(" for 1 s").then(|| pb::Bar { until_ms: NOW.unix_ms + 1_000, ..Default::default() });
+                let temporary_ban = is_banned(" for 1 s")
+                    .then(|| pb::RestrictionDetails { until_ms: NOW.unix_ms + 1_000, ..Default::default() });
                 let row = pb::ChannelInfoRow {
                     ban: is_banned("") || temporary_ban.is_some(),
                     banned: temporary_ban,
                     ..Default::default()
                 };
-                pb::Answer { value: Some(row.encode_to_vec()), ..Default::default() }
+                pb::QueryResult { value: Some(row.encode_to_vec()), ..Default::default() }
             }
-            Of::Contains(key) => {
+            QueryKind::Contains(key) => {
                 let list = key.list.as_ref().expect("a list");
                 let is_member = self.rows.contains(&format!("{} {} {}", list_name(list), channel_id(list), key.member));
-                pb::Answer { number: u64::from(is_member), ..Default::default() }
+                pb::QueryResult { number: u64::from(is_member), ..Default::default() }
             }
-            Of::Count(list) => {
+            QueryKind::Count(list) => {
                 let prefix = format!("{} {} ", list_name(list), channel_id(list));
                 let count = self.rows.iter().filter(|row| row.starts_with(&prefix)).count();
-                pb::Answer { number: u64::try_from(count).expect("small"), ..Default::default() }
+                pb::QueryResult { number: u64::try_from(count).expect("small"), ..Default::default() }
             }
-            Of::Stored(key) => {
+            QueryKind::Stored(key) => {
                 let channel = key.channel.clone().expect("a channel").id;
                 let found = self.seq_of(&channel, key.message_id);
-                pb::Answer { message_id: key.message_id, number: found.unwrap_or(0), ..Default::default() }
+                pb::QueryResult { message_id: key.message_id, number: found.unwrap_or(0), ..Default::default() }
             }
-            Of::Conversation(key) => {
+            QueryKind::Conversation(key) => {
                 let row = self.conversations.get(&(key.uid.clone(), key.channel.clone().expect("a channel").id));
-                pb::Answer {
+                pb::QueryResult {
                     conversation: row.map(|kinds| pb::Conversation { kinds: *kinds, ..Default::default() }),
                     ..Default::default()
                 }

@@ -127,8 +127,8 @@ impl ActiveStream {
     }
 
     /// Name under which the cluster stores it.
-    pub(super) fn storage_key(&self) -> pb::EventsOf {
-        pb::EventsOf { channel: Some(self.channel_ref()), client_msg_no: self.client_msg_no.to_string() }
+    pub(super) fn storage_key(&self) -> pb::StreamRef {
+        pb::StreamRef { channel: Some(self.channel_ref()), client_msg_no: self.client_msg_no.to_string() }
     }
 
     fn channel_ref(&self) -> pb::ChannelRef {

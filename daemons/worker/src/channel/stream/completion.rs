@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use wk_link::item::{EditNotice, Encoder, Receivers};
 use wk_link::record::{Message, StoredMessage, encode_message};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::query::Of;
+use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::{Code, EditResult};
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_telemetry::OkOrReport as _;
@@ -29,7 +29,7 @@ const EDIT_REQUEST_ID: &str = "stream.end";
 /// Stream that ends with its next save.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamEnd {
-    pub stream: pb::EventsOf,
+    pub stream: pb::StreamRef,
     /// Complete text of the message. Empty: there is no text, but the stream still ends.
     pub text: String,
     /// The stream ends with an error or a cancellation.
@@ -144,9 +144,9 @@ async fn write_text(
 /// Id and sequence of the message with which `/message/send` started this stream. `None`: there is none.
 async fn find_message(
     cluster: &ClusterDataClient,
-    stream: &pb::EventsOf,
+    stream: &pb::StreamRef,
 ) -> Result<Option<(MessageId, u64)>, CallError> {
-    let row = lookup(cluster, Of::Row(pb::StreamRow::key(&stream.client_msg_no))).await?;
+    let row = lookup(cluster, Kind::Row(pb::StreamRow::key(&stream.client_msg_no))).await?;
     let row = row
         .value
         .and_then(|value| pb::StreamRow::decode(&*value).ok_or_report_row("stream row", &stream.client_msg_no));
@@ -158,7 +158,7 @@ async fn find_message(
     let pb::StreamRow { channel, from_uid, message_id, .. } = row;
     let key =
         pb::StoredKey { channel, message_id, from_uid, client_msg_no: stream.client_msg_no.clone(), payload: None };
-    let seq = lookup(cluster, Of::Stored(key)).await?.number;
+    let seq = lookup(cluster, Kind::Stored(key)).await?.number;
     Ok((seq > 0).then_some((message_id, seq)))
 }
 
@@ -166,7 +166,7 @@ async fn find_message(
 /// `client_msg_no`, and has replaced the row.
 async fn find_by_client_msg_no(
     cluster: &ClusterDataClient,
-    stream: &pb::EventsOf,
+    stream: &pb::StreamRef,
 ) -> Result<Option<(MessageId, u64)>, CallError> {
     let request = pb::FindRequest {
         channel: stream.channel.clone(),
@@ -179,12 +179,12 @@ async fn find_by_client_msg_no(
     Ok(backend_message.map(|stored| (stored.message.message_id, stored.message_seq)))
 }
 
-async fn lookup(cluster: &ClusterDataClient, subject: Of) -> Result<pb::Answer, CallError> {
-    let response = cluster.lookup(vec![pb::Query { of: Some(subject) }]).await?.pop().unwrap_or_default();
+async fn lookup(cluster: &ClusterDataClient, subject: Kind) -> Result<pb::QueryResult, CallError> {
+    let response = cluster.lookup(vec![pb::Query { kind: Some(subject) }]).await?.pop().unwrap_or_default();
     if let Some(error) = response.error { Err(error.into()) } else { Ok(response) }
 }
 
-fn encode_notice(stream: &pb::EventsOf, message_id: MessageId, message_seq: u64, reply: &pb::EditReply) -> Bytes {
+fn encode_notice(stream: &pb::StreamRef, message_id: MessageId, message_seq: u64, reply: &pb::EditReply) -> Bytes {
     let channel = stream.channel.clone().unwrap_or_default();
     let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
     let is_one_to_one = matches!(channel_type, ChannelType::PERSON | ChannelType::AGENT);

@@ -58,7 +58,7 @@ impl Output for PoolOutput<'_> {
         self.worker.enqueue_event(channel, body, self.now);
     }
 
-    fn load_streams(&mut self, streams: Vec<(usize, pb::EventsOf)>) {
+    fn load_streams(&mut self, streams: Vec<(usize, pb::StreamRef)>) {
         self.links.calls.push(Call::LoadStreams(streams));
     }
 
@@ -158,7 +158,7 @@ impl ChannelPool {
     /// stored one is current.
     pub(in crate::channel) fn read_streams(&self, mut request: pb::EventsRequest) -> pb::EventsReply {
         let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
-        for stream in std::mem::take(&mut request.of) {
+        for stream in std::mem::take(&mut request.streams) {
             let channel = stream.channel.clone().unwrap_or_default();
             let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
             let mut events =

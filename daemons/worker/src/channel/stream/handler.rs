@@ -31,7 +31,7 @@ pub trait Output {
     /// Sends an event to all receivers of the channel, behind the messages that are being distributed.
     fn push_event(&mut self, channel: &ChannelKey, event: &EventOut<'_>);
     /// Reads the stored state of these streams. The result is passed to [`Streams::on_loaded`].
-    fn load_streams(&mut self, streams: Vec<(usize, pb::EventsOf)>);
+    fn load_streams(&mut self, streams: Vec<(usize, pb::StreamRef)>);
     /// Writes the text of an ending stream into its message. [`Streams::on_completed`] gets the result.
     fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd);
     /// Sends one save request to the cluster. [`Streams::on_save_reply`] gets the result.
@@ -244,7 +244,7 @@ impl Streams {
         };
         for (index, mut stored) in indexes.into_iter().zip(stored) {
             if self.bug == Some(InjectedBug::EventsAppliedTwice) {
-                stored.events.absorbed.clear();
+                stored.events.last_applied.clear();
             }
             if let Some(stream) = self.active_streams.get_mut(index) {
                 stream.on_loaded(stored);

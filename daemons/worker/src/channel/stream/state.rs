@@ -4,7 +4,7 @@
 //! later. Any other event creates a [`KeyChange`], which becomes part of the state when it is saved.
 
 use wk_link::item::{Event, EventRefusal};
-use wk_proto::cluster::v1::{Absorbed, EventKey, EventPiece, EventStatus, Events, EventsChange, EventsOf};
+use wk_proto::cluster::v1::{EventKey, EventPiece, EventStatus, Events, EventsChange, LastAppliedEvent, StreamRef};
 use wk_proto::events::{FINISH_EVENT_KEY, MAIN_EVENT_KEY, is_private};
 use wk_types::Incarnation;
 use wk_types::limits::{STREAM_BYTES_MAX, STREAM_KEYS_MAX};
@@ -47,7 +47,7 @@ impl KeyState {
 #[derive(Debug, Clone)]
 pub(super) struct KeyChange {
     row: EventKey,
-    event_ref: Absorbed,
+    event_ref: LastAppliedEvent,
 }
 
 impl KeyChange {
@@ -76,7 +76,7 @@ pub(super) struct StreamState {
     last_seq: u64,
     keys: Vec<KeyState>,
     /// Last event of each api. The latest one is at the end.
-    last_applied: Vec<Absorbed>,
+    last_applied: Vec<LastAppliedEvent>,
     /// The backend has continued the stream after a timeout, and that is not saved yet.
     resumed: bool,
 }
@@ -88,7 +88,7 @@ impl StreamState {
             let (text, piece_count) = (std::mem::take(&mut row.text), std::mem::take(&mut row.pieces));
             KeyState { saved_bytes: text.len(), text, piece_count, row, ..KeyState::default() }
         };
-        let Events { revision, last_seq, keys, absorbed: last_applied, .. } = events;
+        let Events { revision, last_seq, keys, last_applied, .. } = events;
         Self { revision, last_seq, keys: keys.into_iter().map(to_key_state).collect(), last_applied, resumed: false }
     }
 
@@ -263,7 +263,12 @@ impl StreamState {
     }
 
     /// Builds a save with all unsaved changes and with `key_change`.
-    pub(super) fn build_save(&self, stream: EventsOf, writer: Incarnation, key_change: Option<KeyChange>) -> StateSave {
+    pub(super) fn build_save(
+        &self,
+        stream: StreamRef,
+        writer: Incarnation,
+        key_change: Option<KeyChange>,
+    ) -> StateSave {
         let (mut keys, mut pieces) = (Vec::new(), Vec::new());
         for key in &self.keys {
             let changed = (key.version != key.saved_version).then_some(&key.row);
@@ -290,11 +295,10 @@ impl StreamState {
                 keys.push(key_change.row.clone());
             }
         }
-        let events =
-            Events { revision: self.revision + 1, writer, last_seq, keys, absorbed: last_applied, omitted: false };
+        let events = Events { revision: self.revision + 1, writer, last_seq, keys, last_applied, omitted: false };
         let key_versions = self.keys.iter().map(|key| key.version).collect();
         StateSave {
-            change: EventsChange { of: Some(stream), events: Some(events), pieces },
+            change: EventsChange { stream: Some(stream), events: Some(events), pieces },
             key_versions,
             key_change,
             resumed: self.resumed,
@@ -344,13 +348,13 @@ fn end_key(row: &mut EventKey, status: EventStatus, fields: payload::EndFields, 
     }
 }
 
-fn event_ref(api_incarnation: Incarnation, event: &Event<'_>) -> Absorbed {
-    Absorbed { api: api_incarnation, number: event.event_number, digest: event.request_hash }
+fn event_ref(api_incarnation: Incarnation, event: &Event<'_>) -> LastAppliedEvent {
+    LastAppliedEvent { api: api_incarnation, number: event.event_number, digest: event.request_hash }
 }
 
 /// Records the last event of an api. With more than [`STREAM_SENDERS_MAX`] api processes, the oldest is dropped. It
 /// ended long ago, so its events are no longer repeated.
-fn record_applied(last_applied: &mut Vec<Absorbed>, applied: Absorbed) {
+fn record_applied(last_applied: &mut Vec<LastAppliedEvent>, applied: LastAppliedEvent) {
     match last_applied.last_mut() {
         Some(latest) if latest.api == applied.api => *latest = applied,
         _ => {

@@ -12,11 +12,11 @@ pub use super::active_stream::StoredStream;
 /// Reads the stored state of these streams, in their order.
 pub async fn load_streams(
     cluster: &ClusterDataClient,
-    streams: Vec<pb::EventsOf>,
+    streams: Vec<pb::StreamRef>,
 ) -> Result<Vec<StoredStream>, CallError> {
     let row_queries = streams
         .iter()
-        .map(|key| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(&key.client_msg_no))) })
+        .map(|key| pb::Query { kind: Some(pb::query::Kind::Row(pb::StreamRow::key(&key.client_msg_no))) })
         .collect();
     let (events, responses) = tokio::try_join!(cluster.stream_events(streams.clone()), cluster.lookup(row_queries))?;
     let mut stored = Vec::with_capacity(streams.len());
@@ -37,20 +37,20 @@ pub async fn load_streams(
 /// has not ended.
 async fn mark_in_other_channel(
     cluster: &ClusterDataClient,
-    streams: &[pb::EventsOf],
+    streams: &[pb::StreamRef],
     stored: &mut [StoredStream],
 ) -> Result<(), CallError> {
-    let other_key = |(key, stored): (&pb::EventsOf, &StoredStream)| {
+    let other_key = |(key, stored): (&pb::StreamRef, &StoredStream)| {
         let channel =
             stored.stream_row.as_ref()?.channel.clone().filter(|channel| Some(channel) != key.channel.as_ref())?;
-        Some(pb::EventsOf { channel: Some(channel), client_msg_no: key.client_msg_no.clone() })
+        Some(pb::StreamRef { channel: Some(channel), client_msg_no: key.client_msg_no.clone() })
     };
-    let others: Vec<(usize, pb::EventsOf)> =
+    let others: Vec<(usize, pb::StreamRef)> =
         streams.iter().zip(&*stored).enumerate().filter_map(|(index, pair)| Some((index, other_key(pair)?))).collect();
     if others.is_empty() {
         return Ok(());
     }
-    let (indexes, others): (Vec<usize>, Vec<pb::EventsOf>) = others.into_iter().unzip();
+    let (indexes, others): (Vec<usize>, Vec<pb::StreamRef>) = others.into_iter().unzip();
     let is_running: HashMap<usize, bool> = indexes
         .into_iter()
         .zip(cluster.stream_events(others).await?.iter().map(|events| !events.all_keys_terminal()))

@@ -114,7 +114,7 @@ struct FakeOutput {
     /// Number, refusal, sequence, status, sender.
     responses: Vec<(u64, Option<EventRefusal>, u64, String, String)>,
     pushed: Vec<(String, String)>,
-    loads: Vec<Vec<(usize, pb::EventsOf)>>,
+    loads: Vec<Vec<(usize, pb::StreamRef)>>,
     saves: Vec<(usize, Vec<pb::Command>)>,
     /// Streams whose messages wait for their text.
     completing: Vec<usize>,
@@ -148,7 +148,7 @@ impl Output for FakeOutput {
         assert_eq!(&*channel.id, "g");
         self.pushed.push((event.kind.into(), String::from_utf8(event.data.to_vec()).expect("JSON")));
     }
-    fn load_streams(&mut self, streams: Vec<(usize, pb::EventsOf)>) {
+    fn load_streams(&mut self, streams: Vec<(usize, pb::StreamRef)>) {
         self.loads.push(streams);
     }
     fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd) {
@@ -455,7 +455,7 @@ fn pending_completion_does_not_block_other_streams() {
     fixture.send(Event { id: "end", ..event(0, "stream.close", "") });
     fixture.send(Event { id: "x", client_msg_no: "other", ..event(0, "custom", "1") });
     let client_msg_no = |commands: &[pb::Command]| match &commands[0].change {
-        Some(pb::command::Change::Events(change)) => change.of.as_ref().expect("a stream").client_msg_no.clone(),
+        Some(pb::command::Change::Events(change)) => change.stream.as_ref().expect("a stream").client_msg_no.clone(),
         other => unreachable!("{other:?}"),
     };
     let others = std::mem::take(&mut fixture.out.saves);

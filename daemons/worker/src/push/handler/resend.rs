@@ -70,7 +70,7 @@ impl PushWorker {
 
     /// Resends the messages that were compared, with their current payloads. `None`: the cluster did not answer, and
     /// the next scan tries again.
-    pub fn resend(&mut self, stored_messages: Option<&[pb::Current]>, now: Now, output: &mut impl Output) {
+    pub fn resend(&mut self, stored_messages: Option<&[pb::CurrentMessage]>, now: Now, output: &mut impl Output) {
         let in_flight = std::mem::take(&mut self.resends.in_flight);
         let Some(stored_messages) = stored_messages else { return self.resends.due.clear() };
         let mut frame = Vec::new();

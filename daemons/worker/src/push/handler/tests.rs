@@ -77,7 +77,7 @@ const POLICY: RetryPolicy =
     RetryPolicy { interval_ms: 60, scan_interval_ms: 10, resends_max: 5, suspend_after_ms: None };
 
 /// Answers the comparison of the due frames with this state of their messages.
-fn resend(push_worker: &mut PushWorker, current: &pb::Current, now_ms: u64, out: &mut FakeOutput) {
+fn resend(push_worker: &mut PushWorker, current: &pb::CurrentMessage, now_ms: u64, out: &mut FakeOutput) {
     let copies = push_worker.resends_to_check().expect("due frames");
     push_worker.resend(Some(&vec![current.clone(); copies.len()]), at(now_ms), out);
 }
@@ -381,7 +381,7 @@ fn resends_until_recvack() {
     push.tick(at(1030), 0, &mut out);
     assert_eq!(out.resent, []);
     push.tick(at(1060), 0, &mut out);
-    resend(&mut push, &pb::Current::default(), 1060, &mut out);
+    resend(&mut push, &pb::CurrentMessage::default(), 1060, &mut out);
     // Same bytes; the unstored message (flag noPersist) is never repeated.
     assert_eq!(out.resent, [(receiver, out.sent[0].1.clone())]);
     // Acknowledge a wrong id, then the right id, then the right id again when no frame waits any more.

@@ -86,9 +86,11 @@ impl FakeOutput {
     /// Answers the oldest lookup; `row` gives the value of each row, `stored` the result of a stored query.
     fn respond(&mut self, worker: &mut UserWorker, row: impl Fn(&pb::RowKey) -> Option<Vec<u8>>, stored: (i64, u64)) {
         let (request_id, queries) = self.lookups.remove(0);
-        let responses = queries.iter().map(|query| match query.of.as_ref().expect("a query") {
-            pb::query::Of::Row(key) => pb::Answer { value: row(key), ..pb::Answer::default() },
-            pb::query::Of::Stored(_) => pb::Answer { message_id: stored.0, number: stored.1, ..pb::Answer::default() },
+        let responses = queries.iter().map(|query| match query.kind.as_ref().expect("a query") {
+            pb::query::Kind::Row(key) => pb::QueryResult { value: row(key), ..pb::QueryResult::default() },
+            pb::query::Kind::Stored(_) => {
+                pb::QueryResult { message_id: stored.0, number: stored.1, ..pb::QueryResult::default() }
+            }
             other => unreachable!("{other:?}"),
         });
         worker.on_lookup_done(request_id, Some(responses.collect()), NOW, self);
@@ -333,7 +335,7 @@ fn refuses_muted_unknown_and_expired_sends() {
 #[test]
 fn ban_and_mute_expiry_follows_wall_clock() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
-    let until = |until_ms| Some(pb::Bar { until_ms, ..pb::Bar::default() });
+    let until = |until_ms| Some(pb::RestrictionDetails { until_ms, ..pb::RestrictionDetails::default() });
     let restricted = |_: &pb::RowKey| {
         let row = pb::ChannelInfoRow {
             ban: true,
@@ -411,7 +413,7 @@ fn lookup_failure_is_retried_and_rejection_refuses() {
     let error = pb::Error { code: pb::Code::Rejected.into(), ..pb::Error::default() };
     fixture.worker.on_lookup_done(
         request_id,
-        Some(vec![pb::Answer { error: Some(error), ..pb::Answer::default() }]),
+        Some(vec![pb::QueryResult { error: Some(error), ..pb::QueryResult::default() }]),
         NOW,
         &mut fixture.out,
     );

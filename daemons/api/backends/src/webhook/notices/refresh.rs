@@ -63,8 +63,8 @@ pub(crate) fn resolve_channel(
 }
 
 /// Returns the notice as it must be sent now. Without receivers, nothing is sent for it. `None`: it stays as it is.
-pub(super) fn apply_changes(body: &[u8], current: &pb::Current) -> Option<Bytes> {
-    let old = OfflineNotice::decode(body).ok().filter(|_| *current != pb::Current::default())?;
+pub(super) fn apply_changes(body: &[u8], current: &pb::CurrentMessage) -> Option<Bytes> {
+    let old = OfflineNotice::decode(body).ok().filter(|_| *current != pb::CurrentMessage::default())?;
     let stored_message = Some(&current.record)
         .filter(|record| !record.is_empty())
         .and_then(|record| StoredMessage::read(&mut Reader::new(record)).ok_or_report(Damaged::Row, "message row"))

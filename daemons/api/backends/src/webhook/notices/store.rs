@@ -21,7 +21,7 @@ pub(super) trait NoticeStore: Send + Sync + 'static {
     fn last_change_ms(&self) -> i64;
 
     /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
-    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError>;
+    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError>;
 
     /// Whether the disk is nearly full, so that the oldest rows have to be removed.
     fn is_disk_low(&self) -> bool {
@@ -68,7 +68,7 @@ impl NoticeStore for ClusterStore {
         self.cluster.last_change_ms()
     }
 
-    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         self.cluster.current_versions(queries).await
     }
 

@@ -53,8 +53,8 @@ impl NoticeStore for MemoryStore {
         0
     }
 
-    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
-        Ok(vec![pb::Current::default(); queries.len()])
+    async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
+        Ok(vec![pb::CurrentMessage::default(); queries.len()])
     }
 
     async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
@@ -109,8 +109,10 @@ impl NoticeStore for MemoryStore {
 
     async fn put_dead_letters(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
         self.check_available()?;
-        let body = |dead_letter: pb::DeadLetter| match dead_letter.what {
-            Some(pb::dead_letter::What::Body(body)) if body.len() < 3 << 20 => serde_json::from_slice(&body).unwrap(),
+        let body = |dead_letter: pb::DeadLetter| match dead_letter.content {
+            Some(pb::dead_letter::Content::Body(body)) if body.len() < 3 << 20 => {
+                serde_json::from_slice(&body).unwrap()
+            }
             _ => unreachable!("the cluster refuses this letter"),
         };
         self.dead_letters.lock().extend(dead_letters.into_iter().map(body));

@@ -130,7 +130,7 @@ fn synced_event_payload_is_snapshot_or_status() {
 #[test]
 fn budget_omits_excess_values_and_ignores_private_keys() {
     let private = pb::EventKey { private: true, ..key("tool", EventStatus::Open, 0, "a long secret") };
-    let mut budget = pb::EventsRequest { of: Vec::new(), values_max: Some(5), public: true };
+    let mut budget = pb::EventsRequest { streams: Vec::new(), values_max: Some(5), public: true };
     let results = ["abc", "abc", "a"].map(|text| {
         let mut events = pb::Events {
             keys: vec![key("main", EventStatus::Open, 0, text), private.clone()],

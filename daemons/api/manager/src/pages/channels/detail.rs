@@ -60,7 +60,7 @@ struct ChannelData {
     /// Sequence of the newest message.
     last_seq: u32,
     /// `None`: the cluster daemon is of an older release, which does not report it.
-    storage_info: Option<pb::ExtentReply>,
+    storage_info: Option<pb::ChannelUsageReply>,
     rows: Vec<HistoryRow>,
     /// Sequence of the oldest message on the page. Empty: there are no older messages.
     older_cursor: String,
@@ -241,11 +241,11 @@ async fn read_users(node: &dyn Node, request: &ReadRequest<'_>) -> Result<(Vec<R
 
 /// Creates the queries for the head, the row, and the length of each list.
 fn lookup_queries(name: &ChannelName) -> Vec<pb::Query> {
-    use pb::query::Of;
-    let head = pb::HeadOf { channel: Some(name.to_ref()), ..Default::default() };
+    use pb::query::Kind;
+    let head = pb::HeadQuery { channel: Some(name.to_ref()), ..Default::default() };
     let row = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: name.id.clone(), sub: name.kind.0.into() };
-    let lists = USER_LISTS.iter().map(|(_, list)| Of::Count(list_key(name, *list)));
-    [Of::Head(head), Of::Row(row)].into_iter().chain(lists).map(|query| pb::Query { of: Some(query) }).collect()
+    let lists = USER_LISTS.iter().map(|(_, list)| Kind::Count(list_key(name, *list)));
+    [Kind::Head(head), Kind::Row(row)].into_iter().chain(lists).map(|query| pb::Query { kind: Some(query) }).collect()
 }
 
 fn list_key(name: &ChannelName, list: pb::List) -> pb::ListKey {
@@ -271,7 +271,7 @@ pub(super) fn message_count(head: &pb::Head) -> u64 {
     if head.last == 0 {
         0
     } else {
-        (u64::from(head.last) + 1).saturating_sub(head.first.into()).saturating_sub(head.gone.into())
+        (u64::from(head.last) + 1).saturating_sub(head.first.into()).saturating_sub(head.missing_count.into())
     }
 }
 
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn message_count_excludes_deleted() {
-        let head = |first, last, gone| pb::Head { first, last, gone, ..Default::default() };
+        let head = |first, last, gone| pb::Head { first, last, missing_count: gone, ..Default::default() };
         assert_eq!(
             [head(0, 0, 0), head(1, 1, 0), head(5, 9, 2), head(10, 9, 0)].map(|head| message_count(&head)),
             [0, 1, 3, 0]
@@ -301,7 +301,7 @@ mod tests {
             more_users: false,
             message_count: 0,
             last_seq: 89,
-            storage_info: Some(pb::ExtentReply { bytes: 0, limits: Some(limits) }),
+            storage_info: Some(pb::ChannelUsageReply { bytes: 0, limits: Some(limits) }),
             rows: Vec::new(),
             older_cursor: String::new(),
         };

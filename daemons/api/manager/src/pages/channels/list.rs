@@ -108,7 +108,7 @@ async fn read_page(
         after: decode_cursor(after),
         limit: PAGE_ROWS,
         prefix: search.to_owned(),
-        through: Some(u32::from(BUCKETS) - 1),
+        last_bucket: Some(u32::from(BUCKETS) - 1),
         r#type: kind.into(),
         newest: true,
         without_demo: search.is_empty() && !include_demo,
@@ -124,7 +124,7 @@ async fn read_page(
     };
     let pair = parse_user_pair(search).filter(|_| after.is_empty() && [0, 1].contains(&kind));
     let names = pair.into_iter().chain(reply.channels.into_iter().map(ChannelName::from_ref)).collect::<Vec<_>>();
-    let (partial, hidden_demo_count) = (reply.partial, reply.of_demo);
+    let (partial, hidden_demo_count) = (reply.partial, reply.demo_count);
     let mut rows = load_rows(pages, names).await?;
     // The search text was two names. Show their channel only if it has messages.
     rows.retain(|row| row.name.user_pair().is_none() || row.last_ms > 0);
@@ -167,18 +167,18 @@ fn decode_cursor(text: &str) -> Vec<u8> {
 
 /// Reads the data of all rows with one request.
 async fn load_rows(pages: &Pages, names: Vec<ChannelName>) -> Result<Vec<ChannelRow>, NodeError> {
-    use pb::query::Of;
+    use pb::query::Kind;
     let queries_for = |name: &ChannelName| {
-        let head = pb::HeadOf { channel: Some(name.to_ref()), ..Default::default() };
+        let head = pb::HeadQuery { channel: Some(name.to_ref()), ..Default::default() };
         let members = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(name.to_ref()) };
         let row = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: name.id.clone(), sub: name.kind.0.into() };
-        [Of::Head(head), Of::Count(members), Of::Row(row)].map(|query| pb::Query { of: Some(query) })
+        [Kind::Head(head), Kind::Count(members), Kind::Row(row)].map(|query| pb::Query { kind: Some(query) })
     };
     if names.is_empty() {
         return Ok(Vec::new());
     }
     let responses = pages.node.lookup(names.iter().flat_map(queries_for).collect()).await?;
-    let row = |(name, responses): (ChannelName, &[pb::Answer])| {
+    let row = |(name, responses): (ChannelName, &[pb::QueryResult])| {
         let [head, members, row] = responses else { return None };
         let channel_head = head.head.unwrap_or_default();
         Some(ChannelRow {

@@ -75,21 +75,21 @@ impl Replication {
         let (mut logs, mut tolerated_failures) = (Vec::new(), usize::MAX);
         // A replica of messages that is just arriving or leaving is open, but may know no leader.
         let is_kept = |group: &pb::Group| {
-            group.kind != "channel" || group.copies.iter().any(|replica| replica.node == reply.node_id)
+            group.kind != "channel" || group.replicas.iter().any(|replica| replica.node == reply.node_id)
         };
         for group in reply.groups.iter().filter(|group| group.open && is_kept(group)) {
-            let replicas = &group.copies;
+            let replicas = &group.replicas;
             let (mut health, mut lag) = (Health::InSync, 0);
             for replica in replicas {
                 let (replica_lag, state) = (
-                    group.last_log.saturating_sub(replica.has.unwrap_or(group.last_log)),
+                    group.last_log.saturating_sub(replica.matched_index.unwrap_or(group.last_log)),
                     replica_health(group, replica),
                 );
                 let node = nodes.entry(replica.node).or_insert_with(|| Node { id: replica.node, ..Node::default() });
                 node.lag = node.lag.max(replica_lag);
                 (health, lag) = (health.max(state), lag.max(replica_lag));
             }
-            let voters = replicas.iter().filter(|replica| replica.votes);
+            let voters = replicas.iter().filter(|replica| replica.is_voter);
             let (voter_count, reachable) = (
                 voters.clone().count(),
                 voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count(),
@@ -125,8 +125,8 @@ impl Replication {
     }
 }
 
-fn replica_health(group: &pb::Group, replica: &pb::Copy) -> Health {
-    match (replica.silent_ms, replica.has) {
+fn replica_health(group: &pb::Group, replica: &pb::ReplicaState) -> Health {
+    match (replica.silent_ms, replica.matched_index) {
         (Some(silent_ms), _) if silent_ms >= UNREACHABLE_AFTER_MS => Health::Unreachable,
         (_, Some(entries)) if group.last_log.saturating_sub(entries) > IN_FLIGHT_ENTRIES_MAX => Health::Behind,
         _ => Health::InSync,
@@ -137,13 +137,13 @@ fn replica_health(group: &pb::Group, replica: &pb::Copy) -> Health {
 pub(super) mod tests {
     use super::*;
 
-    fn replica(node: u32, entries: u64, silent_ms: u64) -> pb::Copy {
-        pb::Copy { node, votes: true, has: Some(entries), silent_ms: Some(silent_ms) }
+    fn replica(node: u32, entries: u64, silent_ms: u64) -> pb::ReplicaState {
+        pb::ReplicaState { node, is_voter: true, matched_index: Some(entries), silent_ms: Some(silent_ms) }
     }
 
-    fn group(id: u64, leader: u64, replicas: Vec<pb::Copy>) -> pb::Group {
+    fn group(id: u64, leader: u64, replicas: Vec<pb::ReplicaState>) -> pb::Group {
         let kind = ["node", "slot", "channel"][usize::try_from(id).unwrap().min(2)].to_owned();
-        pb::Group { id, kind, term: 2, leader, last_log: 5_000, applied: 5_000, open: true, copies: replicas }
+        pb::Group { id, kind, term: 2, leader, last_log: 5_000, applied: 5_000, open: true, replicas }
     }
 
     /// Status of three nodes. The third node has `entries` entries in each log, and has not answered for `silent_ms`.
@@ -205,7 +205,7 @@ pub(super) mod tests {
     #[test]
     fn non_voting_replica_counts_as_in_sync() {
         let mut reply = three_nodes(5_000, 0);
-        reply.groups[1].copies[2].votes = false;
+        reply.groups[1].replicas[2].is_voter = false;
         assert_eq!(Replication::from_status(&reply).health, Health::InSync);
     }
 }

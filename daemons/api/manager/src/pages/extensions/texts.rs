@@ -127,7 +127,7 @@ pub(super) fn plugin_name(plugin: &Plugin) -> &str {
 /// Describes the state of a webhook for a table.
 pub(super) fn webhook_badge(t: Lang, endpoint: &Endpoint, now_ms: i64) -> Badge {
     match endpoint.state() {
-        EndpointState::Down if endpoint.away => {
+        EndpointState::Down if endpoint.unreachable => {
             badge("bad", t.webhook_down(t.duration(elapsed_ms(now_ms, endpoint.since_ms))))
         }
         EndpointState::Down => badge("bad", t.webhook_refuses(t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
@@ -155,7 +155,7 @@ pub(super) fn describe_backlog(t: Lang, events: u64, notices: u64) -> String {
 pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Badge, &'static str) {
     let name = &endpoint.name;
     match endpoint.state() {
-        EndpointState::Down if endpoint.away => (
+        EndpointState::Down if endpoint.unreachable => (
             badge("bad", t.webhook_heading_down(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
             t.webhook_retained_advice(),
         ),
@@ -171,7 +171,7 @@ pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Bad
             badge("warn", t.webhook_heading_refuses_some(name, endpoint.refused, endpoint.requests)),
             t.webhook_resend_advice(),
         ),
-        _ if endpoint.dead > 0 => (badge("warn", t.webhook_heading_dead(name)), t.webhook_dead_advice()),
+        _ if endpoint.dead_letters > 0 => (badge("warn", t.webhook_heading_dead(name)), t.webhook_dead_advice()),
         _ => (badge("", t.webhook_heading_ok(name)), ""),
     }
 }
@@ -263,7 +263,7 @@ pub(super) fn format_ms(t: Lang, ms: u64) -> String {
 
 /// Describes the result of sending dead letters again.
 pub(super) fn describe_retry(t: Lang, name: &str, totals: &RetryDeadReply) -> String {
-    let (delivered, error) = (t.count(totals.taken.into()), shorten(&t.translate(&totals.error)));
+    let (delivered, error) = (t.count(totals.accepted.into()), shorten(&t.translate(&totals.error)));
     if totals.down {
         t.webhook_retry_aborted(delivered, name, error)
     } else if totals.refused > 0 {
@@ -285,7 +285,14 @@ mod tests {
 
     fn endpoint(state: EndpointState, away: bool) -> Endpoint {
         let since_ms = 100_000_000 - 1_320_000;
-        Endpoint { name: "crm".into(), state: state.into(), since_ms, oldest_ms: since_ms, away, ..Endpoint::default() }
+        Endpoint {
+            name: "crm".into(),
+            state: state.into(),
+            since_ms,
+            oldest_ms: since_ms,
+            unreachable: away,
+            ..Endpoint::default()
+        }
     }
 
     fn heading_for(webhooks: &[Endpoint], plugins: &[Plugin]) -> (String, &'static str) {
@@ -320,7 +327,7 @@ mod tests {
             "crm has refused all requests for 22 min"
         );
         assert_eq!(
-            heading_for(&[Endpoint { dead: 3, ..ok }], std::slice::from_ref(&broken)),
+            heading_for(&[Endpoint { dead_letters: 3, ..ok }], std::slice::from_ref(&broken)),
             ("b.wkp is not running".into(), "bad")
         );
         let unknown = ExtensionsHealth { webhooks: None, plugins: Some(&[]), hook_down: false, no_hooks: true };

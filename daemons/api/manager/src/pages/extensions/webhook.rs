@@ -13,7 +13,7 @@ use wk_config::events::{MSG_NOTIFY, MSG_UPDATED};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::cluster::v1 as cluster;
-use wk_proto::cluster::v1::dead_letter::What as DeadLetterContent;
+use wk_proto::cluster::v1::dead_letter::Content as DeadLetterContent;
 
 use super::texts::{self, Badge};
 use super::{FetchResult, fetch, list_webhooks};
@@ -205,8 +205,11 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
 
 /// Reads the dead letters after `cursor`, oldest first.
 async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> FetchResult<DeadLetterPage> {
-    let request =
-        cluster::DeadRequest { endpoint: name.to_owned(), after: parse_cursor(name, cursor), limit: DEAD_LETTER_ROWS };
+    let request = cluster::DeadLettersRequest {
+        endpoint: name.to_owned(),
+        after: parse_cursor(name, cursor),
+        limit: DEAD_LETTER_ROWS,
+    };
     let reply = fetch(async { Ok(pages.webhooks.dead(Request::new(request)).await?.into_inner()) }).await?;
     let last = reply.letters.last().and_then(|dead_letter| dead_letter.key.as_ref()).filter(|_| reply.more);
     let next = last.map(|key| format!("{}.{}", key.time_ms, key.number)).unwrap_or_default();
@@ -217,13 +220,17 @@ async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> 
 }
 
 /// Parses `<time>.<number>`, the format of [`DeadLetterPage::next`].
-fn parse_cursor(endpoint: &str, text: &str) -> Option<cluster::DeadKey> {
+fn parse_cursor(endpoint: &str, text: &str) -> Option<cluster::DeadLetterKey> {
     let (time, number) = text.split_once('.')?;
-    Some(cluster::DeadKey { endpoint: endpoint.to_owned(), time_ms: time.parse().ok()?, number: number.parse().ok()? })
+    Some(cluster::DeadLetterKey {
+        endpoint: endpoint.to_owned(),
+        time_ms: time.parse().ok()?,
+        number: number.parse().ok()?,
+    })
 }
 
 fn dead_letter_row(t: Lang, dead_letter: cluster::DeadLetter) -> DeadLetterRow {
-    let (description, href) = match dead_letter.what {
+    let (description, href) = match dead_letter.content {
         Some(DeadLetterContent::Message(position)) => {
             let channel = position.channel.unwrap_or_default();
             (
@@ -231,7 +238,7 @@ fn dead_letter_row(t: Lang, dead_letter: cluster::DeadLetter) -> DeadLetterRow {
                 path(&["channels", &channel.r#type.to_string(), &channel.id]),
             )
         }
-        Some(DeadLetterContent::Passed(expired)) => (t.webhook_dead_expired(t.count(expired.messages)), String::new()),
+        Some(DeadLetterContent::Skipped(expired)) => (t.webhook_dead_expired(t.count(expired.messages)), String::new()),
         // Do not show the body: it may contain texts of users.
         Some(DeadLetterContent::Body(_)) | None => (t.webhook_dead_notice().to_owned(), String::new()),
     };
@@ -274,7 +281,7 @@ pub(super) async fn handle_action(
 async fn send_test_event(pages: &Pages, t: Lang, name: &str) -> Result<String, Status> {
     let reply = pages.webhooks.test(Request::new(pb::TestRequest { name: name.to_owned() })).await?.into_inner();
     let duration = texts::format_ms(t, reply.took_ms);
-    Ok(if reply.taken {
+    Ok(if reply.accepted {
         t.webhook_test_ok(name, duration)
     } else {
         t.webhook_test_failed(name, shorten(&t.translate(&reply.error)))
@@ -310,15 +317,15 @@ async fn retry(pages: &Pages, name: &str) -> Result<pb::RetryDeadReply, Status> 
         let reply = match pages.webhooks.retry_dead(Request::new(request)).await {
             Ok(reply) => reply.into_inner(),
             // Report the letters that were already sent.
-            Err(status) if totals.taken + totals.refused > 0 => {
+            Err(status) if totals.accepted + totals.refused > 0 => {
                 return Ok(pb::RetryDeadReply { error: status.message().to_owned(), down: true, ..totals });
             }
             Err(status) => return Err(status),
         };
         totals = pb::RetryDeadReply {
-            taken: totals.taken + reply.taken,
+            accepted: totals.accepted + reply.accepted,
             refused: totals.refused + reply.refused,
-            gone: totals.gone + reply.gone,
+            deleted: totals.deleted + reply.deleted,
             error: if reply.error.is_empty() { totals.error } else { reply.error },
             ..reply
         };
@@ -335,7 +342,7 @@ mod tests {
     #[test]
     fn dead_letter_row_links_channel_and_hides_body() {
         let channel = Some(cluster::ChannelRef { id: "a/b".into(), r#type: 2 });
-        let dead_letter = |what| cluster::DeadLetter { what: Some(what), ..cluster::DeadLetter::default() };
+        let dead_letter = |what| cluster::DeadLetter { content: Some(what), ..cluster::DeadLetter::default() };
         let message = dead_letter_row(
             Lang::English,
             dead_letter(DeadLetterContent::Message(cluster::Position { channel, seq: 7 })),

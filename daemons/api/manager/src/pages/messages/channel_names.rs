@@ -18,10 +18,11 @@ pub(super) async fn resolve_channels(node: &dyn Node, params: &MessageQuery) -> 
         return Ok(vec![channel]);
     }
     let candidates = candidate_channels(params.channel.trim(), params.from.trim());
-    let head = |channel: &pb::ChannelRef| pb::HeadOf { channel: Some(channel.clone()), ..pb::HeadOf::default() };
-    let heads = candidates.iter().map(|channel| pb::Query { of: Some(pb::query::Of::Head(head(channel))) }).collect();
+    let head = |channel: &pb::ChannelRef| pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
+    let heads =
+        candidates.iter().map(|channel| pb::Query { kind: Some(pb::query::Kind::Head(head(channel))) }).collect();
     let heads = lookup_all(node, heads).await?;
-    let has_messages = |response: &pb::Answer| response.head.as_ref().is_some_and(|head| head.last > 0);
+    let has_messages = |response: &pb::QueryResult| response.head.as_ref().is_some_and(|head| head.last > 0);
     Ok(candidates
         .into_iter()
         .zip(heads)

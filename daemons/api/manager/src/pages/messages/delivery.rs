@@ -98,10 +98,10 @@ impl WebhookDelivery {
         is_subscribed.then(|| Self {
             text: if is_pending { t.backend_pending(&endpoint.name) } else { t.backend_notified(&endpoint.name) },
             href: path(&["extensions", "webhooks", &endpoint.name]),
-            dead_letters: if endpoint.dead == 0 {
+            dead_letters: if endpoint.dead_letters == 0 {
                 String::new()
             } else {
-                t.backend_dead_letters(t.count(endpoint.dead))
+                t.backend_dead_letters(t.count(endpoint.dead_letters))
             },
         })
     }
@@ -173,7 +173,7 @@ mod tests {
     fn webhook_is_notified_unless_older_events_wait() {
         let status_text = |events: &[&str], oldest_ms| {
             let events = events.iter().map(|event| (*event).to_owned()).collect();
-            let endpoint = Endpoint { name: "crm".into(), events, oldest_ms, dead: 2, ..Endpoint::default() };
+            let endpoint = Endpoint { name: "crm".into(), events, oldest_ms, dead_letters: 2, ..Endpoint::default() };
             WebhookDelivery::for_endpoint(Lang::English, &endpoint, 5_000).map(|delivery| delivery.text)
         };
         let (notified, pending) = ("crm was notified".to_owned(), "crm has not been notified yet".to_owned());

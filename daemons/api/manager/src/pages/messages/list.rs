@@ -222,7 +222,7 @@ async fn search_stored(
     pages: &Pages,
     filter: &Filter<'_>,
     params: &MessageQuery,
-) -> Result<(Vec<MessageInfo>, Option<pb::Place>), NodeError> {
+) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
     let (request, deadline) = (search_request(filter, params), Instant::now() + ID_SEARCH_TIMEOUT);
     let channels = if filter.channel.is_empty() { Vec::new() } else { resolve_channels(&*pages.node, params).await? };
     match channels.as_slice() {
@@ -238,18 +238,19 @@ async fn search_stored(
 
 fn search_request(filter: &Filter<'_>, params: &MessageQuery) -> pb::SearchRequest {
     // An id contains the time of its message, so a time can be expressed as a made-up id.
-    let cursor_at = |ms: i64| pb::Place { message_id: first_id(ms - 1, NodeId(0), 0), ..pb::Place::default() };
+    let cursor_at =
+        |ms: i64| pb::SearchCursor { message_id: first_id(ms - 1, NodeId(0), 0), ..pb::SearchCursor::default() };
     pb::SearchRequest {
         from_uid: filter.from.to_owned(),
         client_msg_no: filter.client_msg_no.to_owned(),
-        from: params.cursor().or_else(|| (filter.before_ms != i64::MAX).then(|| cursor_at(filter.before_ms))),
+        cursor: params.cursor().or_else(|| (filter.before_ms != i64::MAX).then(|| cursor_at(filter.before_ms))),
         limit: PAGE_ROWS,
         ..pb::SearchRequest::default()
     }
 }
 
 /// Returns the URL of the same search after a position.
-fn older_url(params: &MessageQuery, cursor: &pb::Place) -> String {
+fn older_url(params: &MessageQuery, cursor: &pb::SearchCursor) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
     let utc_offset_minutes = params.utc_offset_minutes.to_string();
     let fields = [
@@ -320,8 +321,11 @@ mod tests {
             utc_offset_minutes: -60,
             ..MessageQuery::default()
         };
-        assert_eq!(search_request(&filter, &params).from.map(|cursor| time_ms(cursor.message_id)), Some(before_ms - 1));
-        let cursor = pb::Place { message_id: 7, seq: 2, channel: None };
+        assert_eq!(
+            search_request(&filter, &params).cursor.map(|cursor| time_ms(cursor.message_id)),
+            Some(before_ms - 1)
+        );
+        let cursor = pb::SearchCursor { message_id: 7, seq: 2, channel: None };
         let url = older_url(&params, &cursor);
         assert!(url.starts_with("/web/messages?from=ann&until=2026-12-21T17%3A28&zone=-60&after="), "{url}");
     }

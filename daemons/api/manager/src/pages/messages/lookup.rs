@@ -89,7 +89,7 @@ impl MessageInfo {
         format!("{}?{}", path(&["messages", &self.id.to_string()]), query.finish())
     }
 
-    pub(super) fn from_search_hit(hit: &pb::Found) -> Option<Self> {
+    pub(super) fn from_search_hit(hit: &pb::FoundMessage) -> Option<Self> {
         parse_message(hit.channel.as_ref()?, &hit.record)
     }
 }
@@ -102,7 +102,7 @@ pub(super) enum SearchResult {
     Ambiguous(Vec<MessageInfo>),
     NotFound,
     /// Time ran out. The search can continue after this position.
-    Unfinished(pb::Place),
+    Unfinished(pb::SearchCursor),
     /// The search needs a channel or a sender.
     NeedsChannel,
     Unavailable,
@@ -174,15 +174,15 @@ async fn find_by_id(
     pages: &Pages,
     requested_id: RequestedId,
     channel: Option<pb::ChannelRef>,
-    after: Option<pb::Place>,
+    after: Option<pb::SearchCursor>,
 ) -> SearchResult {
     let request = pb::SearchRequest {
         channel,
         message_id: requested_id.literal,
         ids: (!requested_id.is_exact()).then_some(pb::IdRange { first: requested_id.first, last: requested_id.last }),
-        from: after,
+        cursor: after,
         limit: CANDIDATES_MAX,
-        within_ms: u32::try_from(ID_SEARCH_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
+        timeout_ms: u32::try_from(ID_SEARCH_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
         ..pb::SearchRequest::default()
     };
     let reply = match pages.monitor.search_messages(request).await {
@@ -208,7 +208,7 @@ async fn find_by_client_msg_no(
     let request = pb::SearchRequest {
         client_msg_no: client_msg_no.to_owned(),
         from_uid: params.from.trim().to_owned(),
-        from: params.cursor(),
+        cursor: params.cursor(),
         limit: CANDIDATES_MAX,
         ..pb::SearchRequest::default()
     };
@@ -225,7 +225,7 @@ pub(super) async fn search(
     mut request: pb::SearchRequest,
     min_count: usize,
     deadline: Instant,
-) -> Result<(Vec<MessageInfo>, Option<pb::Place>), NodeError> {
+) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
     let (mut found, can_use_conversations) = (Vec::new(), request.channel.is_none() && !request.from_uid.is_empty());
     if can_use_conversations && has_many_channels(pages).await {
         return multi_channel::search_conversations(pages, &request, deadline).await;
@@ -235,7 +235,7 @@ pub(super) async fn search(
         // Search all channels for half of the time. If there are too many, the rest of the time is for the sender's
         // conversations.
         let remaining_ms = if can_use_conversations { remaining_ms / 2 } else { remaining_ms }.max(SEARCH_MS_MIN);
-        request.within_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
+        request.timeout_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
         let reply = match pages.monitor.search_messages(request.clone()).await {
             Err(err) if can_use_conversations && result_from_error(&err) == SearchResult::NeedsChannel => {
                 return multi_channel::search_conversations(pages, &request, deadline).await;
@@ -247,7 +247,7 @@ pub(super) async fn search(
         if found.len() >= min_count || request.limit == 0 || reply.next.is_none() || Instant::now() >= deadline {
             return Ok((found, reply.next));
         }
-        request.from = reply.next;
+        request.cursor = reply.next;
     }
 }
 
@@ -258,7 +258,7 @@ async fn has_many_channels(pages: &Pages) -> bool {
     result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.total > CHANNELS_MAX))
 }
 
-fn to_search_result(mut found: Vec<MessageInfo>, next: Option<pb::Place>) -> SearchResult {
+fn to_search_result(mut found: Vec<MessageInfo>, next: Option<pb::SearchCursor>) -> SearchResult {
     match (found.len(), next) {
         (0, Some(next)) => SearchResult::Unfinished(next),
         (0, None) => SearchResult::NotFound,
@@ -323,7 +323,7 @@ pub(super) mod tests {
 
     #[test]
     fn unfinished_search_is_not_reported_as_missing() {
-        let cursor = || Some(pb::Place { seq: 3, ..pb::Place::default() });
+        let cursor = || Some(pb::SearchCursor { seq: 3, ..pb::SearchCursor::default() });
         assert_eq!(
             (to_search_result(vec![], None), to_search_result(vec![], cursor())),
             (SearchResult::NotFound, SearchResult::Unfinished(cursor().unwrap()))

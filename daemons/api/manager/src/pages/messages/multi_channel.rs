@@ -23,7 +23,7 @@ pub(super) async fn search_conversations(
     pages: &Pages,
     request: &pb::SearchRequest,
     deadline: Instant,
-) -> Result<(Vec<MessageInfo>, Option<pb::Place>), NodeError> {
+) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
     let channels = conversation_channels(pages, &request.from_uid).await?;
     search_channels(pages, request, channels.into_iter().take(CONVERSATIONS_MAX), deadline).await
 }
@@ -41,13 +41,13 @@ pub(super) async fn search_channels(
     request: &pb::SearchRequest,
     channels: impl Iterator<Item = pb::ChannelRef>,
     deadline: Instant,
-) -> Result<(Vec<MessageInfo>, Option<pb::Place>), NodeError> {
+) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
     let (mut found, mut cutoff_s) = (Vec::new(), None);
     for channel in channels {
         let remaining_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let request = pb::SearchRequest {
             channel: Some(channel),
-            within_ms: u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1),
+            timeout_ms: u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1),
             ..request.clone()
         };
         let reply = pages.monitor.search_messages(request).await?;
@@ -60,7 +60,11 @@ pub(super) async fn search_channels(
 /// Returns the newest messages, about `limit`, and the position of the next page. `found` may be incomplete for the
 /// second `cutoff_s` and earlier. A page ends between two seconds, because within a second the messages of different
 /// channels have no order.
-fn paginate(mut found: Vec<MessageInfo>, cutoff_s: Option<i64>, limit: usize) -> (Vec<MessageInfo>, Option<pb::Place>) {
+fn paginate(
+    mut found: Vec<MessageInfo>,
+    cutoff_s: Option<i64>,
+    limit: usize,
+) -> (Vec<MessageInfo>, Option<pb::SearchCursor>) {
     let second = |message: &MessageInfo| message.stored_ms.div_euclid(1000);
     found.sort_by_key(|message| Reverse((message.stored_ms, message.id)));
     let Some(cutoff_s) = cutoff_s.max(found.get(limit).map(second)) else { return (found, None) };
@@ -70,7 +74,10 @@ fn paginate(mut found: Vec<MessageInfo>, cutoff_s: Option<i64>, limit: usize) ->
     let end_s = if complete_count > 0 { cutoff_s + 1 } else { cutoff_s };
     found.retain(|message| second(message) >= end_s);
     // An id contains the time of its message, so a time can be expressed as a made-up id.
-    (found, Some(pb::Place { message_id: first_id(end_s * 1000 - 1, NodeId(0), 0), ..pb::Place::default() }))
+    (
+        found,
+        Some(pb::SearchCursor { message_id: first_id(end_s * 1000 - 1, NodeId(0), 0), ..pb::SearchCursor::default() }),
+    )
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ impl From<NodeError> for Failure {
 }
 
 impl Hit {
-    fn new(found: &pb::Found, words: &Words) -> Option<Self> {
+    fn new(found: &pb::FoundMessage, words: &Words) -> Option<Self> {
         // This call reports a damaged record.
         let message = MessageInfo::from_search_hit(found)?;
         let records = StoredMessage::read_all(&found.record).ok()?;

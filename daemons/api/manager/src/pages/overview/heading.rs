@@ -179,12 +179,12 @@ mod tests {
 
     #[test]
     fn local_failure_outranks_unreachable_node() {
-        use wk_proto::cluster::v1::{NodeState, Trouble, TroubleKind};
+        use wk_proto::cluster::v1::{NodeProblem, NodeState, TroubleKind};
         let node_down =
-            Trouble { node: 3, kind: TroubleKind::Away.into(), text: "is away".into(), ..Trouble::default() };
+            NodeProblem { node: 3, kind: TroubleKind::Away.into(), text: "is away".into(), ..NodeProblem::default() };
         let three_nodes =
-            NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
-        let with_node_down = NodesReply { troubles: vec![node_down], ..three_nodes.clone() };
+            NodesReply { node: 1, serving_node: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
+        let with_node_down = NodesReply { problems: vec![node_down], ..three_nodes.clone() };
         let heading_for =
             |status: &Snapshot, nodes| build_heading(EN, Some(status), &LastHourStats::default(), Some(nodes));
         assert_eq!(heading_for(&snapshot(&[]), &three_nodes).title, "All clients are served by 3 nodes");

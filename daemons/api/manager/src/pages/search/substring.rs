@@ -52,7 +52,7 @@ async fn scan_users(
     let mut found = BTreeSet::new();
     loop {
         let last_bucket = Some(u32::from(BUCKETS) - 1);
-        let request = RowsRequest { table, after, limit: PAGE_SIZE, through: last_bucket, ..RowsRequest::default() };
+        let request = RowsRequest { table, after, limit: PAGE_SIZE, last_bucket, ..RowsRequest::default() };
         let Ok(Ok(reply)) = timeout_at(deadline, monitor.rows(request)).await else { return (found, true) };
         after = reply.rows.last().and_then(|row| row.key.clone());
         found.extend(
@@ -75,7 +75,7 @@ async fn scan_channels(
         let request = ChannelsRequest {
             after,
             limit: PAGE_SIZE,
-            through: Some(u32::from(BUCKETS) - 1),
+            last_bucket: Some(u32::from(BUCKETS) - 1),
             ..ChannelsRequest::default()
         };
         let Ok(Ok(reply)) = timeout_at(deadline, monitor.channels(request)).await else { return (found, true) };

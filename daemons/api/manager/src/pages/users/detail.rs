@@ -232,16 +232,16 @@ async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserDa
 }
 
 async fn load_stored(pages: &Pages, uid: &str) -> Result<StoredUser, NodeError> {
-    use cluster::query::Of;
+    use cluster::query::Kind;
     let target = ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0);
-    let count = |list| Of::Count(target.list_key(list));
+    let count = |list| Kind::Count(target.list_key(list));
     let row = cluster::RowKey { table: cluster::Table::User.into(), id: uid.to_owned(), sub: 0 };
     let system = cluster::MemberKey {
         list: Some(ChannelTarget::GLOBAL.list_key(cluster::List::SystemUids)),
         member: uid.to_owned(),
     };
-    let lookups = [Of::Row(row), Of::Contains(system), count(cluster::List::Deny), count(cluster::List::Allow)];
-    let queries = lookups.into_iter().map(|query| cluster::Query { of: Some(query) }).collect();
+    let lookups = [Kind::Row(row), Kind::Contains(system), count(cluster::List::Deny), count(cluster::List::Allow)];
+    let queries = lookups.into_iter().map(|query| cluster::Query { kind: Some(query) }).collect();
     let (found, info, tokens) =
         join!(lookup_all(&*pages.node, queries), target.read_info(&*pages.node), read_devices(pages.services(), uid));
     let found = found?;
@@ -272,11 +272,11 @@ async fn load_conversations(pages: &Pages, uid: &str) -> Result<Vec<Conversation
         let list = ChannelTarget::new_unvalidated(&owner_and_title(entry).0, entry.channel.kind.0)
             .list_key(cluster::List::Deny);
         cluster::Query {
-            of: Some(cluster::query::Of::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })),
+            kind: Some(cluster::query::Kind::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })),
         }
     };
     let denied = lookup_all(&*pages.node, entries.iter().map(deny_list_query).collect()).await?;
-    let to_row = |(entry, denied): (&conversations::ConversationEntry, cluster::Answer)| ConversationRow {
+    let to_row = |(entry, denied): (&conversations::ConversationEntry, cluster::QueryResult)| ConversationRow {
         title: owner_and_title(entry).1,
         href: path(&["channels", &entry.channel.kind.0.to_string(), &entry.channel.id]),
         unread: entry.position().unread_count(&entry.head),
@@ -431,7 +431,7 @@ fn describe_logout(t: Lang, cause: LogoutCause) -> &'static str {
 
 /// Describes further properties of the user as sentences.
 fn user_notes(t: Lang, stored: &StoredUser, info: &cluster::ChannelInfoRow, now_ms: i64) -> Vec<String> {
-    let describe = |kind, restriction: &Option<cluster::Bar>| {
+    let describe = |kind, restriction: &Option<cluster::RestrictionDetails>| {
         describe_restriction(t, kind, &restriction.clone().unwrap_or_default(), now_ms)
     };
     let mut notes = Vec::new();

@@ -43,7 +43,7 @@ async fn stored_users(
     let table = Table::User.into();
     let after = (!after.is_empty()).then(|| RowKey { table, id: after.to_owned(), sub: 0 });
     let (limit, last_bucket) = (u32::try_from(users_max).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
-    let request = RowsRequest { table, bucket: 0, after, limit, prefix: prefix.to_owned(), through: last_bucket };
+    let request = RowsRequest { table, bucket: 0, after, limit, prefix: prefix.to_owned(), last_bucket };
     let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.rows(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "users cannot be listed")).ok()?;
     Some((reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).collect(), reply.more))

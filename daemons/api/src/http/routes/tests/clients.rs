@@ -196,9 +196,12 @@ async fn request_cannot_impersonate_another_user() {
         403
     );
     // Conversations and offline commands are always those of the authenticated user.
-    let change =
-        |how: pb::How| pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
-    client_port.node.change_conversation("ann", &room, change(pb::How::Join));
+    let change = |merge_mode: pb::MergeMode| pb::ConversationChange {
+        merge_mode: merge_mode.into(),
+        kinds: pb::Kinds::Both.into(),
+        ..Default::default()
+    };
+    client_port.node.change_conversation("ann", &room, change(pb::MergeMode::Join));
     client_port.set_list_member(pb::List::Subscribers, &room, ("ann", true)).await;
     client_port.node.store_message(&ChannelKey::new("room____cmd", ChannelType::GROUP), "ben");
     for (path, params) in
@@ -225,7 +228,7 @@ async fn stored_conversation_grants_no_access() {
         client_port.node.change_conversation(
             "eve",
             channel,
-            pb::ConversationChange { how: pb::How::IfMissing.into(), kinds, ..Default::default() },
+            pb::ConversationChange { merge_mode: pb::MergeMode::IfMissing.into(), kinds, ..Default::default() },
         );
         client_port.node.store_message(channel, "ann");
         client_port.node.store_message(&ChannelKey::new(format!("{}____cmd", channel.id), channel.kind), "ann");

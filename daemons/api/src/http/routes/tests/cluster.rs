@@ -61,13 +61,13 @@ pub(super) fn fake_rows(request: &pb::RowsRequest) -> pb::RowsReply {
     };
     let is_selected = |row: &pb::PutRow| {
         let key = row.key.as_ref().unwrap();
-        is_in_range(request.bucket, request.through, &request.prefix, &key.id)
+        is_in_range(request.bucket, request.last_bucket, &request.prefix, &key.id)
             && after.is_none_or(|after| (key.id.as_str(), key.sub) > after)
     };
     pb::RowsReply {
         rows: (1..=3).map(row).filter(is_selected).collect(),
         more: false,
-        sorted: request.through.is_some(),
+        sorted: request.last_bucket.is_some(),
     }
 }
 
@@ -85,11 +85,11 @@ pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
     };
     let channel_row = || pb::PutRow { key: Some(pb::RowKey { table: 0, id: "g1".into(), sub: 2 }), value: Vec::new() };
     let rows_request =
-        pb::RowsRequest { table: request.table, through: Some(u32::from(wk_types::BUCKETS)), ..Default::default() };
+        pb::RowsRequest { table: request.table, last_bucket: Some(u32::from(wk_types::BUCKETS)), ..Default::default() };
     let mut rows = if request.table == 0 { vec![channel_row()] } else { fake_rows(&rows_request).rows };
     let total = rows.len() as u64;
     rows.retain(|row| {
-        page.beside == 0 || if page.newer { sort_key(row) > page.beside } else { sort_key(row) < page.beside }
+        page.cursor == 0 || if page.newer { sort_key(row) > page.cursor } else { sort_key(row) < page.cursor }
     });
     rows.sort_by_key(|row| if page.newer { sort_key(row) } else { -sort_key(row) });
     let more = rows.len() > limit;
@@ -98,16 +98,16 @@ pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
     if page.newer {
         rows.reverse();
     }
-    pb::NewestReply { rows, more, total, beside: next_key, ..Default::default() }
+    pb::NewestReply { rows, more, total, next_cursor: next_key, ..Default::default() }
 }
 
 pub(super) fn fake_channels(request: &pb::ChannelsRequest) -> pb::ChannelsReply {
     let channel = pb::ChannelRef { id: "g1".into(), r#type: 2 };
-    let is_selected =
-        is_in_range(request.bucket, request.through, &request.prefix, &channel.id) && [0, 2].contains(&request.r#type);
+    let is_selected = is_in_range(request.bucket, request.last_bucket, &request.prefix, &channel.id)
+        && [0, 2].contains(&request.r#type);
     pb::ChannelsReply {
         channels: is_selected.then_some(channel).into_iter().collect(),
-        sorted: request.through.is_some(),
+        sorted: request.last_bucket.is_some(),
         total: request.by_age.map(|_| 1),
         ..Default::default()
     }
@@ -125,13 +125,13 @@ pub(super) fn fake_search(request: &pb::SearchRequest) -> pb::SearchReply {
     if request.message_id > 2 || !["", "n"].contains(&request.client_msg_no.as_str()) {
         return pb::SearchReply::default();
     }
-    let id = request.from.as_ref().map_or(2, |position| position.message_id - 1);
+    let id = request.cursor.as_ref().map_or(2, |position| position.message_id - 1);
     let message = found_message(id, id.cast_unsigned());
-    let next = (id > 1).then(|| pb::Place { message_id: id, seq: 2, channel: message.channel.clone() });
+    let next = (id > 1).then(|| pb::SearchCursor { message_id: id, seq: 2, channel: message.channel.clone() });
     pb::SearchReply { messages: vec![message], next, ..Default::default() }
 }
 
-fn found_message(id: i64, seq: u64) -> pb::Found {
+fn found_message(id: i64, seq: u64) -> pb::FoundMessage {
     let message = Message {
         message_id: id,
         flags: 0,
@@ -146,7 +146,7 @@ fn found_message(id: i64, seq: u64) -> pb::Found {
     };
     let mut record = BytesMut::new();
     StoredMessage::encode_from_row(&mut record, seq, &encode_row(60, &encode_message(&message)));
-    pb::Found { channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }), record: record.freeze() }
+    pb::FoundMessage { channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }), record: record.freeze() }
 }
 
 async fn get_json(server: &TestServer, path: &str) -> serde_json::Value {

@@ -103,8 +103,8 @@ impl Monitor for FakeMonitor {
     async fn nodes(&self) -> Result<pb::NodesReply, NodeError> {
         Ok(pb::NodesReply {
             node: 1,
-            home: 1,
-            nodes: vec![pb::NodeState { id: 1, whole: true, ..Default::default() }],
+            serving_node: 1,
+            nodes: vec![pb::NodeState { id: 1, has_all_replicas: true, ..Default::default() }],
             ..Default::default()
         })
     }
@@ -133,8 +133,8 @@ impl Monitor for FakeMonitor {
         }
     }
 
-    async fn channel_disk_usage(&self, _: pb::ChannelRef) -> Result<pb::ExtentReply, NodeError> {
-        Ok(pb::ExtentReply { bytes: 340, limits: Some(pb::RetentionRow::default()) })
+    async fn channel_disk_usage(&self, _: pb::ChannelRef) -> Result<pb::ChannelUsageReply, NodeError> {
+        Ok(pb::ChannelUsageReply { bytes: 340, limits: Some(pb::RetentionRow::default()) })
     }
 
     async fn search_messages(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, NodeError> {

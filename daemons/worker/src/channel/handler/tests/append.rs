@@ -48,9 +48,9 @@ fn replay_with_reused_client_msg_no_is_stored() {
     fixture.send_with(2, ("u2@u1", ChannelType::PERSON), "u1", 0, true).flush();
     // The cluster finds another message under the same `client_msg_no`.
     for (request_id, queries) in std::mem::take(&mut fixture.out.lookups) {
-        let other = pb::Answer { message_id: 1, number: 1, ..Default::default() };
+        let other = pb::QueryResult { message_id: 1, number: 1, ..Default::default() };
         let respond = |query: &pb::Query| {
-            if matches!(query.of, Some(pb::query::Of::Stored(_))) {
+            if matches!(query.kind, Some(pb::query::Kind::Stored(_))) {
                 other.clone()
             } else {
                 fixture.cluster.respond(query)

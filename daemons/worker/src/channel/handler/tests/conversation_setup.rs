@@ -1,7 +1,7 @@
 //! Conversations that the first message of a channel creates.
 
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::{How, Kinds};
+use wk_proto::cluster::v1::{Kinds, MergeMode};
 
 use super::*;
 use crate::limits::{CONVERSATION_BATCH_MAX, CONVERSATIONS_IN_FLIGHT};
@@ -22,7 +22,7 @@ impl Fixture {
     fn requested_conversations(&self) -> Vec<(String, Kinds, Option<u32>, Option<u32>)> {
         let commands = self.out.conversations.iter().flat_map(|(_, commands)| commands);
         let row = |command: &pb::Command| match &command.change {
-            Some(Change::Conversation(change)) if change.how() == How::IfMissing => {
+            Some(Change::Conversation(change)) if change.merge_mode() == MergeMode::IfMissing => {
                 (change.uid.clone(), change.kinds(), change.read, change.commands)
             }
             other => unreachable!("{other:?}"),

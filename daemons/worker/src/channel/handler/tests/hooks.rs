@@ -134,13 +134,13 @@ fn duplicate_send_reuses_hook_response() {
     fixture.out.acks.clear();
     fixture.send_with_msg_no(5, "n1", b"damn").flush();
     let (request_id, queries) = fixture.out.lookups.pop().expect("a lookup");
-    let payload = queries
-        .iter()
-        .find_map(|query| if let Some(pb::query::Of::Stored(key)) = &query.of { key.payload.clone() } else { None });
+    let payload = queries.iter().find_map(|query| {
+        if let Some(pb::query::Kind::Stored(key)) = &query.kind { key.payload.clone() } else { None }
+    });
     assert_eq!(payload.as_deref(), Some(&b"damn"[..]));
     fixture
         .worker
-        .on_lookup_done(request_id, Some(vec![pb::Answer { message_id: 1, number: 1, ..Default::default() }]));
+        .on_lookup_done(request_id, Some(vec![pb::QueryResult { message_id: 1, number: 1, ..Default::default() }]));
     fixture.run_until_idle();
     assert_eq!((fixture.out.acks.clone(), fixture.hook_request_ids()), (vec![(5, 1, 1, Reason::SUCCESS)], vec![1, 2]));
 }

@@ -16,7 +16,7 @@ fn node_table_with_running(pool: &str, slots: &[u32], next: &[u32], draining: bo
         |daemon: &str| node::PoolSlots { daemon: daemon.into(), slots: vec![0], ..node::PoolSlots::default() };
     let mut pools = vec![single_slot("worker.channel"), single_slot("worker.push")];
     pools.retain(|other| other.daemon != pool);
-    pools.push(node::PoolSlots { daemon: pool.into(), slots: slots.to_vec(), next: next.to_vec(), held: draining });
+    pools.push(node::PoolSlots { daemon: pool.into(), slots: slots.to_vec(), next: next.to_vec(), draining });
     let instances = running
         .iter()
         .map(|slot| node::Instance { name: format!("{pool}@{slot}"), ..node::Instance::default() })

@@ -19,7 +19,7 @@ fn cached_tag_is_listed_until_invalidated() {
     };
     let found = tags(&fixture, Some("g1"));
     assert_eq!((found[0].uids.join(","), found[0].count, found[0].uses), ("u1,u2".to_owned(), 2, 2));
-    assert_eq!((found[0].made_at_ms, found[0].used_at_ms), (NOW.unix_ms, NOW.unix_ms));
+    assert_eq!((found[0].created_at_ms, found[0].used_at_ms), (NOW.unix_ms, NOW.unix_ms));
     assert_eq!((tags(&fixture, None), tags(&fixture, Some("g2"))), (found, Vec::new()));
     fixture.worker.invalidate("g1", GROUP, &MemberChange::Unknown);
     assert!(tags(&fixture, None).is_empty());

@@ -38,7 +38,7 @@ pub(super) fn journal_entry_from(
         count: u32::try_from(ids.len()).expect("few"),
         records: records.freeze(),
         senders: vec![44; ids.len()],
-        named: sender_channel_ids.iter().map(|n| (*n).to_owned()).collect(),
+        sender_channel_ids: sender_channel_ids.iter().map(|n| (*n).to_owned()).collect(),
         ..pb::JournalEntry::default()
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct RefreshResult {
     unit_count: usize,
     /// Positions of the compared notices in the batch, in ascending order.
     indexes: Vec<usize>,
-    current: Result<Vec<pb::Current>, CallError>,
+    current: Result<Vec<pb::CurrentMessage>, CallError>,
 }
 
 impl NoticeQueue {

@@ -157,12 +157,12 @@ impl NoticeQueue {
             // The key is derived from the event, so that storing it again after a crash is idempotent.
             let body_hash = digest(&SHA256, &body).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
             pb::DeadLetter {
-                key: Some(pb::DeadKey { endpoint: self.endpoint.name().to_owned(), time_ms, number: body_hash }),
+                key: Some(pb::DeadLetterKey { endpoint: self.endpoint.name().to_owned(), time_ms, number: body_hash }),
                 event: self.event.to_owned(),
                 reason: abandoned.reason.clone(),
                 attempts: abandoned.attempts,
                 given_up_ms,
-                what: Some(pb::dead_letter::What::Body(body.to_vec())),
+                content: Some(pb::dead_letter::Content::Body(body.to_vec())),
             }
         };
         bodies.into_iter().map(dead_letter).collect()

@@ -3,11 +3,22 @@
 use std::error::Error;
 use std::path::Path;
 
-const FILES: [&str; 16] = [
+const FILES: &[&str] = &[
     "wk/api/v1/api.proto",
-    "wk/cluster/v1/cluster.proto",
+    "wk/cluster/v1/admin.proto",
+    "wk/cluster/v1/conversations.proto",
+    "wk/cluster/v1/data.proto",
     "wk/cluster/v1/homes.proto",
+    "wk/cluster/v1/ids.proto",
+    "wk/cluster/v1/journal.proto",
     "wk/cluster/v1/locks.proto",
+    "wk/cluster/v1/messages.proto",
+    "wk/cluster/v1/metadata.proto",
+    "wk/cluster/v1/nodes.proto",
+    "wk/cluster/v1/queries.proto",
+    "wk/cluster/v1/spool.proto",
+    "wk/cluster/v1/streams.proto",
+    "wk/cluster/v1/types.proto",
     "wk/gateway/v1/gateway.proto",
     "wk/gateway/v1/handover.proto",
     "wk/lifecycle/v1/lifecycle.proto",
@@ -15,6 +26,7 @@ const FILES: [&str; 16] = [
     "wk/link/v1/handover.proto",
     "wk/link/v1/link.proto",
     "wk/node/v1/node.proto",
+    "wk/peer/v1/peer.proto",
     "wk/plugin/v1/plugin.proto",
     "wk/supervisor/v1/supervisor.proto",
     "wk/worker/v1/worker.proto",
@@ -22,17 +34,15 @@ const FILES: [&str; 16] = [
     "wkplugin/plugin.proto",
 ];
 
-/// Protocol between nodes.
-const PEER_FILE: &str = "wk/peer/v1/peer.proto";
 const SERDE_ATTRIBUTES: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 const DESERIALIZE_ATTRIBUTES: &str = "#[derive(serde::Deserialize)] #[serde(default)]";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    for file in FILES.into_iter().chain([PEER_FILE]) {
+    for file in FILES {
         println!("cargo::rerun-if-changed={file}");
         assert!(Path::new(file).exists(), "{file} is missing");
     }
-    let files = protox::compile(FILES.into_iter().chain([PEER_FILE]), ["."])?;
+    let files = protox::compile(FILES, ["."])?;
     // Fields with payloads are `Bytes`, so that they are not copied between the socket and the parser.
     tonic_prost_build::configure()
         .bytes(".wk.link.v1")

@@ -1,5 +1,5 @@
 //! Stores messages from another server with their sequence numbers, as `ImportRequest` in
-//! `proto/wk/cluster/v1/cluster.proto` describes.
+//! `proto/wk/cluster/v1/messages.proto` describes.
 
 use bytes::Bytes;
 use wk_link::codec::Reader;

@@ -274,7 +274,7 @@ impl ClusterDataClient {
     }
 
     /// Imports messages of another server into the log of a channel, or prepares the channel for the import. See the
-    /// request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::LEVEL_IMPORT`].
+    /// request in `proto/wk/cluster/v1/messages.proto`. Features: [`wk_types::features::LEVEL_IMPORT`].
     ///
     /// # Errors
     /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a message
@@ -283,7 +283,7 @@ impl ClusterDataClient {
         call!(self, Import(request), CONTROL_DEADLINE)
     }
 
-    /// Replaces the payload of a message. See the request in `proto/wk/cluster/v1/cluster.proto`. Features:
+    /// Replaces the payload of a message. See the request in `proto/wk/cluster/v1/messages.proto`. Features:
     /// [`wk_types::features::LEVEL_EDITS`].
     ///
     /// # Errors

@@ -120,7 +120,7 @@ impl Events {
 }
 
 impl StreamRow {
-    /// Key of the row of the message with this client number.
+    /// Key of the row of the message with this `client_msg_no`.
     pub fn key(client_msg_no: &str) -> RowKey {
         RowKey { table: Table::Stream.into(), id: client_msg_no.to_owned(), sub: 0 }
     }

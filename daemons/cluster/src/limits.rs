@@ -94,13 +94,14 @@ pub const ROWS_PER_READ_MAX: u32 = 10_000;
 /// Maximum number of deletions that are subtracted from an unread count, the newest ones first. Messages of older
 /// deletions still count as unread.
 pub const UNREAD_TOMBSTONES_MAX: usize = 1_000;
-/// Maximum number of messages that a search by sender and client number reads, if it does not know the payload. These
-/// messages have the same client number, but different payloads. An append knows the payload, so it has no such limit.
+/// Maximum number of messages that a search by sender and `client_msg_no` reads, if it does not know the payload. These
+/// messages have the same `client_msg_no`, but different payloads. An append knows the payload, so it has no such
+/// limit.
 pub const SAME_MSG_NO_ROWS_MAX: usize = 64;
-/// Maximum number of messages that are compared to find one by its id, or by the client number of an unknown sender.
+/// Maximum number of messages that are compared to find one by its id, or by the `client_msg_no` of an unknown sender.
 pub const LOOKUP_ROWS_MAX: usize = 100_000;
-/// Maximum number of messages that a search by id or client number compares on a slow-reader thread, which takes a few
-/// ms. Longer searches move to the search thread.
+/// Maximum number of messages that a search by id or `client_msg_no` compares on a slow-reader thread, which takes a
+/// few ms. Longer searches move to the search thread.
 pub const QUICK_LOOKUP_ROWS_MAX: usize = 2_000;
 const _: () = assert!(QUICK_LOOKUP_ROWS_MAX < LOOKUP_ROWS_MAX, "longer searches use the search thread");
 /// Maximum number of messages that one search returns.

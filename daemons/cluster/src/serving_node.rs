@@ -5,7 +5,7 @@ use std::io;
 
 use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::{millis, monotonic_ms, until_next_tick};
-use wk_lifecycle::{Context, ServingLease};
+use wk_lifecycle::{Context, NodeLease};
 use wk_types::Incarnation;
 
 use crate::limits::{
@@ -21,7 +21,7 @@ use crate::service::NODE_RAFT_COMPONENT;
 struct LeaseWriter {
     context: Context,
     failover: Failover,
-    last_written: ServingLease,
+    last_written: NodeLease,
     started: Instant,
     /// Gateway of this node to which the workers of all nodes deliver messages, and the last time when this was known.
     served_gateway: Option<(Incarnation, Instant)>,
@@ -38,13 +38,13 @@ pub async fn maintain_lease_file(
     failover: Option<&Failover>,
     on_waiting: impl Fn(String),
 ) -> io::Result<()> {
-    let Some(failover) = failover.cloned() else { return ServingLease::write(None, context.runtime_dir()) };
+    let Some(failover) = failover.cloned() else { return NodeLease::write(None, context.runtime_dir()) };
     // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
     // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
-    let previous_expiry_ms = ServingLease::read(context.runtime_dir()).map_or(0, |lease| lease.expires_at_ms);
+    let previous_expiry_ms = NodeLease::read(context.runtime_dir()).map_or(0, |lease| lease.expires_at_ms);
     let expires_at_ms = previous_expiry_ms
         .min(monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES));
-    let initial = ServingLease { expires_at_ms, ..ServingLease::default() };
+    let initial = NodeLease { expires_at_ms, ..NodeLease::default() };
     let mut writer = LeaseWriter {
         context: context.clone(),
         failover,
@@ -83,13 +83,13 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
     if node_is_stopping {
         failover.begin_leaving();
     }
-    let mut lease = ServingLease::read(context.runtime_dir()).unwrap_or_default();
+    let mut lease = NodeLease::read(context.runtime_dir()).unwrap_or_default();
     if lease.serving_node == failover.reconciler().links().node().0
         && lease.expires_at_ms > monotonic_ms()
         && !failover.is_leaving()
     {
         lease.expires_at_ms = lease.expires_at_ms.max(monotonic_ms_after(RESTART_GRACE));
-        if let Err(err) = ServingLease::write(Some(&lease), context.runtime_dir()) {
+        if let Err(err) = NodeLease::write(Some(&lease), context.runtime_dir()) {
             tracing::warn!(%err, "clients may be disconnected while the cluster daemon is down");
         }
     }
@@ -118,8 +118,8 @@ impl LeaseWriter {
         let reconciler = self.failover.reconciler().clone();
         let (local_id, raft_lease) = (reconciler.links().node(), reconciler.links().raft_lease());
         let confirmed_term = self.failover.confirm_serving().await;
-        let (lease, is_down) = (reconciler.serving_lease(), reconciler.is_down());
-        let lease = ServingLease {
+        let (lease, is_down) = (reconciler.node_lease(), reconciler.is_down());
+        let lease = NodeLease {
             can_deliver: self.is_gateway_served(&reconciler) && !reconciler.is_raft_log_slow(),
             can_answer: reconciler.can_answer_requests(),
             is_catching_up: !self.catch_up.poll(&reconciler),
@@ -127,10 +127,10 @@ impl LeaseWriter {
         };
         let lease = match confirmed_term {
             // The other nodes have taken over its work and dropped its sessions.
-            _ if is_down => ServingLease { expires_at_ms: 0, ..lease },
+            _ if is_down => NodeLease { expires_at_ms: 0, ..lease },
             // A failover has happened since the confirmation.
             Ok(serving_term) if serving_term != lease.serving_term => return Ok(Err("has lost its term".to_owned())),
-            Ok(_) => ServingLease {
+            Ok(_) => NodeLease {
                 expires_at_ms: self.failover.serving_lease_duration().map_or(u64::MAX, monotonic_ms_after),
                 can_deliver: lease.can_deliver || !lease.is_distributed,
                 ..lease
@@ -138,19 +138,19 @@ impl LeaseWriter {
             // The time limit in the file stays as it was, and expires if this node does not serve again.
             Err(reason) if lease.serving_node == local_id.0 => return Ok(Err(reason)),
             // The node was removed from the cluster, so its clients must connect to another node.
-            Err(_) if reconciler.is_removed() => ServingLease { expires_at_ms: 0, ..lease },
+            Err(_) if reconciler.is_removed() => NodeLease { expires_at_ms: 0, ..lease },
             // The node is cut off from the majority, so its clients must connect to another node.
             Err(_) if !reconciler.reaches_majority(raft_lease * NO_QUORUM_GRACE_LEASES, self.started.elapsed()) => {
-                ServingLease { expires_at_ms: 0, ..lease }
+                NodeLease { expires_at_ms: 0, ..lease }
             }
             // The local daemons keep their clients and their work.
             Err(_) if reconciler.is_serving_node_ready() => {
-                ServingLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_GRACE_LEASES), ..lease }
+                NodeLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_GRACE_LEASES), ..lease }
             }
-            Err(_) => ServingLease { expires_at_ms: self.last_written.expires_at_ms, ..lease },
+            Err(_) => NodeLease { expires_at_ms: self.last_written.expires_at_ms, ..lease },
         };
         if lease != self.last_written {
-            ServingLease::write(Some(&lease), self.context.runtime_dir())?;
+            NodeLease::write(Some(&lease), self.context.runtime_dir())?;
             reconciler.links().processes().record_lease(&lease, local_id);
             if reconciler.is_removed() {
                 self.context.set_problem(NODE_RAFT_COMPONENT, Some(removed_message(local_id)));

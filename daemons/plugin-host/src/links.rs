@@ -184,7 +184,7 @@ impl WorkerLinks {
     pub(crate) async fn sync_bindings(&self, host: &Host) {
         let mut backoff = RECONNECT_BACKOFF;
         while let Err(err) = host.bindings().load(host.cluster()).await {
-            tracing::debug!(%err, "users of plugins are not known yet");
+            tracing::debug!(%err, "plugin bindings are not known yet");
             tokio::time::sleep(backoff.next_delay()).await;
         }
         let mut bindings = host.bindings().subscribe();

@@ -401,7 +401,7 @@ mod tests {
             seq,
             id: 1,
             timestamp_s: 1,
-            lane: 0,
+            batch_key: 0,
             body,
             change: wk_proto::cluster::v1::MessageChange::Unspecified,
             version: 0,

@@ -54,12 +54,12 @@ impl SendHookHandler {
             self.responder.send_verdict(&self.channel_links, requester, HookDecision::Allow);
         } else if let Some(first) = self.queues.start_or_enqueue(conn, (requester, item.body.clone())) {
             let handler = self.clone();
-            self.host.tasks().spawn(async move { handler.drain_lane(conn, first).await });
+            self.host.tasks().spawn(async move { handler.drain_queue(conn, first).await });
         }
         true
     }
 
-    async fn drain_lane(self, conn: ConnId, first: (RequestOrigin, Bytes)) {
+    async fn drain_queue(self, conn: ConnId, first: (RequestOrigin, Bytes)) {
         let mut next = Some(first);
         while let Some((requester, body)) = next {
             let decision = match HookRequest::decode(&body) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::shards::wait_spread;
@@ -85,7 +85,7 @@ async fn list_nodes(node: &Node) -> anyhow::Result<Vec<Value>> {
 
 /// Whether this node serves.
 fn is_serving(node: &Node, id: u16) -> bool {
-    ServingLease::read(&node.runtime_dir()).is_some_and(|lease| lease.is_held_by(id))
+    NodeLease::read(&node.runtime_dir()).is_some_and(|lease| lease.is_held_by(id))
 }
 
 /// Starts the nodes 1001 to 1003, and waits until each has all data and some shards. The first one serves.

@@ -6,7 +6,7 @@ const MESSAGES_MAX = 2000;
 const TEXT = 1, RECALL = 1999;
 
 export class Conversation {
-  /** Stored messages by sequence; pending ones by client number. */
+  /** Stored messages by sequence; pending ones by `client_msg_no`. */
   #log = new Map(); #pending = new Map(); #streams = new Map(); #olderUnread = 0;
   /** Newest versions of edited messages, by sequence. An edit may arrive before its message. */
   #edits = new Map();

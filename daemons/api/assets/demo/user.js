@@ -58,7 +58,7 @@ export class User {
 
   // Writing.
 
-  /** Stores a message in a conversation: now, or when there is a connection. Returns its client number. */
+  /** Stores a message in a conversation: now, or when there is a connection. Returns its `client_msg_no`. */
   sendMessage(key, payload) {
     const message = { no: randomId(), key, from: this.uid, time: Date.now() / 1000, payload };
     this.#outbox.push(message);

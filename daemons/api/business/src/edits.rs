@@ -122,7 +122,7 @@ struct EditTarget {
     /// Refusal for a request that can only be a retry of the last edit. It applies if the request turns out to be a new
     /// one.
     error_unless_retry: Option<ApiError>,
-    /// Client number and state of the message's stream.
+    /// `client_msg_no` and state of the message's stream.
     stream: Option<(String, pb::Events)>,
 }
 

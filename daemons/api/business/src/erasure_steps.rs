@@ -380,7 +380,7 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
     }
 }
 
-/// Removes the user from the system accounts, and from the users of plugins.
+/// Removes the user from the system accounts, and its bindings to plugins.
 async fn remove_from_global_lists(services: Services<'_>, uid: &str) -> Result<u64, NodeError> {
     let member_key =
         pb::MemberKey { list: Some(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids)), member: uid.to_owned() };

@@ -27,7 +27,7 @@ enum LookupKey {
     ClientMsgNo(String),
 }
 
-/// `POST /messages`: finds messages by sequence, then by id, then by client number. Missing messages are left out.
+/// `POST /messages`: finds messages by sequence, then by id, then by `client_msg_no`. Missing messages are left out.
 pub async fn find_all(node: &dyn Node, request: FindMessages) -> Result<SyncedMessages, ApiError> {
     if request.channel_id.trim().is_empty() {
         return Err(ApiError::bad_request(ID_EMPTY));
@@ -60,7 +60,7 @@ pub async fn find_all(node: &dyn Node, request: FindMessages) -> Result<SyncedMe
     Ok(SyncedMessages { messages, ..SyncedMessages::default() })
 }
 
-/// `POST /message`: finds a message by id or by client number. If both are given, both must match.
+/// `POST /message`: finds a message by id or by `client_msg_no`. If both are given, both must match.
 pub async fn find_one(node: &dyn Node, request: FindMessage) -> Result<Option<MessageResp>, ApiError> {
     let kind = ChannelType(request.channel_type);
     if request.channel_id.trim().is_empty() {
@@ -95,7 +95,7 @@ pub async fn find_one(node: &dyn Node, request: FindMessage) -> Result<Option<Me
     Ok(found.into_iter().find(|message| client_msg_no.is_empty() || message.client_msg_no == client_msg_no))
 }
 
-/// `GET /message/byclientmsgno`: returns the newest message with this client number. A person channel is named by its
+/// `GET /message/byclientmsgno`: returns the newest message with this `client_msg_no`. A person channel is named by its
 /// internal id.
 pub async fn find_by_client_msg_no(
     node: &dyn Node,
@@ -129,8 +129,8 @@ fn find_request(channel: &ChannelKey, keys: &[LookupKey]) -> pb::FindRequest {
     request
 }
 
-/// Finds messages, in the order of `keys`. `keys` must have the sequences first, then the ids, then the client numbers.
-/// Reading stops once the response has [`SYNC_BYTES_MAX`].
+/// Finds messages, in the order of `keys`. `keys` must have the sequences first, then the ids, then the
+/// `client_msg_no`s. Reading stops once the response has [`SYNC_BYTES_MAX`].
 async fn find(node: &dyn Node, channel: &ChannelKey, keys: &[LookupKey]) -> Result<Vec<MessageResp>, NodeError> {
     let mut rest = keys;
     let mut found = Vec::new();

@@ -79,7 +79,7 @@ pub trait Node: Send + Sync + 'static {
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::QueryResult>, NodeError>;
     /// Messages of a channel.
     async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
-    /// Finds single messages of a channel by sequence, id or client number.
+    /// Finds single messages of a channel by sequence, id or `client_msg_no`.
     async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError>;
     /// Searches the texts of messages. Dropping the future ends the search.
     async fn search_text(&self, _: cluster::TextSearchRequest) -> Result<cluster::TextSearchReply, NodeError> {
@@ -124,7 +124,7 @@ pub trait Node: Send + Sync + 'static {
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError>;
     /// Messages of a channel that were edited after a time.
     async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError>;
-    /// Deletes single messages by sequence, id or client number. Returns how many were deleted.
+    /// Deletes single messages by sequence, id or `client_msg_no`. Returns how many were deleted.
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
     /// Deletes the oldest messages of a channel. Returns their number.
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError>;

@@ -104,8 +104,8 @@ pub async fn send(node: &dyn Node, request: MessageSend) -> Result<SendResponse,
     send_idempotent(node, request, new_client_msg_no()).await
 }
 
-/// Like [`send`]. `default_msg_no` is used as the client number if the request has none. A retry uses the same number,
-/// so that the message is stored once.
+/// Like [`send`]. `default_msg_no` is used as the `client_msg_no` if the request has none. A retry uses the same
+/// number, so that the message is stored once.
 ///
 /// # Errors
 /// Same as [`send`].
@@ -165,7 +165,7 @@ fn subscribers_response(client_msg_no: String, (message_id, reason): (MessageId,
 
 /// `POST /message/sendbatch`: sends one person message to each user. An invalid uid or a refused message fails only for
 /// that user. Users whose message was not started within [`SENDBATCH_TIME_LIMIT`] fail too. `base_msg_no`: base of the
-/// client numbers of the messages. A retry uses the same one.
+/// `client_msg_no`s of the messages. A retry uses the same one.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request.
@@ -221,8 +221,8 @@ pub async fn send_batch(
     Ok(response)
 }
 
-/// Validates a request, in the same order as the original server, and builds internal ids. `default_msg_no`: client
-/// number, if the request has none.
+/// Validates a request, in the same order as the original server, and builds internal ids. `default_msg_no`:
+/// `client_msg_no`, if the request has none.
 fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<DeliveryPlan, ApiError> {
     let refuse = |text| Err(ApiError::bad_request(text));
     if request.payload.0.is_empty() {
@@ -339,7 +339,7 @@ fn header_flags(header: &SendHeader) -> u8 {
     u8::from(header.no_persist == 1) | u8::from(header.red_dot == 1) << 1 | u8::from(header.sync_once == 1) << 2
 }
 
-/// Creates a client number for a message without one: 32 hexadecimal digits and `0`.
+/// Creates a `client_msg_no` for a message without one: 32 hexadecimal digits and `0`.
 pub fn new_client_msg_no() -> String {
     let mut bytes = [0_u8; 16];
     // Without randomness this number may repeat, but the message id stays unique.
@@ -349,7 +349,7 @@ pub fn new_client_msg_no() -> String {
     format!("{}0", hex(&bytes))
 }
 
-/// Client number of the message at `index` of a batch. It contains the index, because a batch may list a user
+/// `client_msg_no` of the message at `index` of a batch. It contains the index, because a batch may list a user
 /// twice.
 fn batch_client_msg_no(base_msg_no: &str, index: usize) -> String {
     format!("{base_msg_no:.24}{index:08x}0")

@@ -24,7 +24,7 @@ use tonic::service::Routes;
 use wk_business::client_info::PeerAddr;
 use wk_business::metrics::ApiMetrics;
 use wk_config::Secret;
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1 as pb;
 use wk_rpc::{NodeTableWatch, ServeOptions, Table};
@@ -102,8 +102,8 @@ impl Drop for ServingNode {
 
 /// Writes the file in which the cluster daemon says whether clients can log in.
 fn write_serving_lease(folder: &Path, can_deliver: bool, expires_at_ms: u64) {
-    ServingLease::write(
-        Some(&ServingLease { serving_node: 1002, expires_at_ms, can_deliver, ..ServingLease::default() }),
+    NodeLease::write(
+        Some(&NodeLease { serving_node: 1002, expires_at_ms, can_deliver, ..NodeLease::default() }),
         folder,
     )
     .unwrap();

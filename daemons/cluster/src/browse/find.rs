@@ -1,4 +1,4 @@
-//! Finds messages of one channel by sequence number, id or client number.
+//! Finds messages of one channel by sequence number, id or `client_msg_no`.
 
 use bytes::BytesMut;
 use wk_link::record::StoredMessage;

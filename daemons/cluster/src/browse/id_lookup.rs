@@ -1,8 +1,8 @@
 //! Finds messages of a channel by id.
 //!
-//! Only messages without a client number have an index row by id. The others are found by a binary search, because ids
-//! and sequence numbers both grow with time. Only messages that were in flight together may be out of order. Ids are
-//! compared only with other ids, because the clock may have been wrong when they were created
+//! Only messages without a `client_msg_no` have an index row by id. The others are found by a binary search, because
+//! ids and sequence numbers both grow with time. Only messages that were in flight together may be out of order. Ids
+//! are compared only with other ids, because the clock may have been wrong when they were created
 //! (`docs/cluster-internals.md` §6).
 //!
 //! If the clocks of the nodes differed, the ids of a channel are not in order, but those of each node are. So a second
@@ -29,12 +29,12 @@ const BINARY_SEARCH_COST_ROWS: usize = 64;
 /// Logs of at most this length are read without a binary search.
 const LINEAR_SCAN_ROWS_MAX: usize = 16;
 
-/// Result of a search for several ids or client numbers.
+/// Result of a search for several ids or `client_msg_no`s.
 #[derive(Debug, Default)]
 pub(super) struct Lookup<K> {
     /// Sequence numbers of the messages that were found.
     pub(super) found: HashMap<K, u64>,
-    /// Number of ids or client numbers that were searched, counted from the start of the request.
+    /// Number of ids or `client_msg_no`s that were searched, counted from the start of the request.
     pub(super) keys_searched: usize,
     /// Whether the search ended at its limit. Then messages that were not found may still exist.
     pub(super) is_truncated: bool,
@@ -182,7 +182,7 @@ impl MessageLog<'_> {
         usize::try_from((self.row.last_seq + 1).saturating_sub(self.row.first_seq)).unwrap_or(usize::MAX)
     }
 
-    /// Finds messages without a client number, which have an index row.
+    /// Finds messages without a `client_msg_no`, which have an index row.
     fn find_indexed(&self, ids: &[i64]) -> Result<HashMap<i64, u64>, StoreError> {
         let index_keys: Vec<_> = ids.iter().map(|id| keys::idx_message_id(self.bucket, *id)).collect();
         let mut found = HashMap::new();

@@ -159,7 +159,7 @@ impl MessageLog<'_> {
         self.db.range_bytes(Cf::Msg, &key(from), &key(to))
     }
 
-    /// Newest message with this sender and client number.
+    /// Newest message with this sender and `client_msg_no`.
     pub(crate) fn find_by_client_msg_no(&self, uid: &str, client_msg_no: &str) -> Result<Option<SeqRow>, StoreError> {
         let msg_no_hash = keys::ClientMsgHash::hash_msg_no(uid, client_msg_no);
         let prefix = keys::idx_client_msg_no_prefix(self.bucket, ChannelNumber(self.row.channel_number), msg_no_hash);

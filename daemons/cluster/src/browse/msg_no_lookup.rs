@@ -1,6 +1,6 @@
-//! Finds messages by client number. An index finds a message by its sender and client number. If the sender is unknown,
-//! each member of the channel is tried. Messages of other senders are found by reading the log, in one pass for all
-//! numbers.
+//! Finds messages by `client_msg_no`. An index finds a message by its sender and `client_msg_no`. If the sender is
+//! unknown, each member of the channel is tried. Messages of other senders are found by reading the log, in one pass
+//! for all numbers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,7 +21,7 @@ const TRIED_SENDERS_MAX: usize = 1_000;
 /// faster.
 const CHUNK_ROWS: u64 = 4_096;
 
-/// Newest messages with these client numbers, of any sender. At most `scan_limit` messages are compared, the newest
+/// Newest messages with these `client_msg_no`s, of any sender. At most `scan_limit` messages are compared, the newest
 /// ones first.
 pub(super) fn find_by_client_msg_nos<'a>(
     log: &MessageLog<'_>,

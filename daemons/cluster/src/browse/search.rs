@@ -48,7 +48,7 @@ impl From<pb::SearchKey> for SortKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SearchMode {
     Id,
-    /// Through the index of client numbers.
+    /// Through the index of `client_msg_no`s.
     ClientMsgNo,
     /// By reading the messages in their sort order.
     Scan,
@@ -214,7 +214,7 @@ impl<'a> Search<'a> {
         Ok(pb::SearchReply { next, ..newest_hits(found, limit) })
     }
 
-    /// Finds messages by client number, at most one in each channel.
+    /// Finds messages by `client_msg_no`, at most one in each channel.
     fn by_client_msg_no(&self) -> Result<pb::SearchReply, Refusal> {
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
         self.for_each_channel(|log, channel| {

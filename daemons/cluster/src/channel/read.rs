@@ -43,8 +43,8 @@ pub fn channel_type(channel: &pb::ChannelRef) -> Result<u8, Refusal> {
 }
 
 /// Finds a stored message, and returns its id and sequence number. Returns zeros if it is not found. A query without a
-/// client number searches by message id. A query with a client number and a payload ignores the id, because the message
-/// may be stored under the id of an earlier attempt.
+/// `client_msg_no` searches by message id. A query with a `client_msg_no` and a payload ignores the id, because the
+/// message may be stored under the id of an earlier attempt.
 pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Refusal> {
     let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok((0, 0)) };

@@ -119,7 +119,7 @@ impl ChannelRow {
             if version == VERSION {
                 return Ok(row);
             }
-            let (first_time_s, last_tombstone_seq) = (reader.u32("first_s")?, reader.u32("gone_seq")?);
+            let (first_time_s, last_tombstone_seq) = (reader.u32("first_time_s")?, reader.u32("last_tombstone_seq")?);
             let senders = Some(RecentSenders::read(reader)?);
             let last_edit_ms = if version == EDITED_VERSION { reader.i64("edited_ms")? } else { 0 };
             Ok(Self { first_time_s, last_tombstone_seq, senders, last_edit_ms, ..row })
@@ -205,7 +205,7 @@ fn read_sender_conns(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
 }
 
 fn read_sender_channel_ids(reader: &mut Reader<'_>) -> Result<Vec<Box<str>>, DecodeError> {
-    (0..reader.u32("names")?).map(|_| Ok(reader.text("named")?.into())).collect()
+    (0..reader.u32("sender_channel_ids")?).map(|_| Ok(reader.text("sender_channel_id")?.into())).collect()
 }
 
 /// Position of a consumer in a group's journal.
@@ -274,11 +274,11 @@ pub fn decode_location(value: &[u8]) -> Result<(u64, u64), StoreError> {
     }
 }
 
-/// Decodes an index row by client number: the sequence number.
+/// Decodes an index row by `client_msg_no`: the sequence number.
 pub fn decode_seq(value: &[u8]) -> Result<u64, StoreError> {
     <[u8; 8]>::try_from(value)
         .map(u64::from_be_bytes)
-        .map_err(|_| StoreError::Malformed { what: "client number index" })
+        .map_err(|_| StoreError::Malformed { what: "client_msg_no index" })
 }
 
 /// Sequence numbers without a message. They end at the number in the key of their index row.

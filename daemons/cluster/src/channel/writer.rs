@@ -27,7 +27,7 @@ use crate::limits::{CHANNEL_ID_BYTES_MAX, MESSAGE_BYTES_MAX, MESSAGE_SEQ_MAX};
 pub(crate) use edit::check_edit;
 pub(crate) use import::check_import;
 
-/// Key by which a duplicate is recognized. `None`: it has no client number, so its id is used.
+/// Key by which a duplicate is recognized. `None`: it has no `client_msg_no`, so its id is used.
 fn dedup_key((message, bytes): &DecodedMessage<'_>) -> Option<ClientMsgHash> {
     let hash = || match original_payload_hash(message, bytes) {
         Some(payload_hash) => ClientMsgHash {
@@ -56,15 +56,15 @@ fn is_same_payload(stored: &DecodedMessage<'_>, candidate: &DecodedMessage<'_>) 
 /// on where the batch began.
 #[derive(Debug, Default)]
 pub(super) struct BatchOverlay {
-    /// (channel number, client number) → sequence.
+    /// (channel number, `client_msg_no`) → sequence.
     seq_by_hash: HashMap<(u64, ClientMsgHash), u64>,
     /// (bucket, message id) → (channel number, sequence).
     location_by_id: HashMap<(u16, i64), (u64, u64)>,
-    /// (channel number, sequence) → encoded message, if it has a client number or was edited.
+    /// (channel number, sequence) → encoded message, if it has a `client_msg_no` or was edited.
     messages: HashMap<(u64, u64), Bytes>,
     /// (channel number, sequence) → deleted message, or skipped numbers that end at this sequence.
     tombstones: BTreeMap<(u64, u64), Tombstone>,
-    /// (channel number, client number) → stored sequence, or `None` if there is none. Read in advance by
+    /// (channel number, `client_msg_no`) → stored sequence, or `None` if there is none. Read in advance by
     /// [`MessageWriter::prefetch`].
     prefetched: HashMap<(u64, ClientMsgHash), Option<u64>>,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
@@ -144,7 +144,7 @@ pub(super) struct CheckedFrame<'f> {
     hashes: Vec<Option<ClientMsgHash>>,
 }
 
-/// Index row by client number: its key in [`BatchOverlay::prefetched`], and its database key.
+/// Index row by `client_msg_no`: its key in [`BatchOverlay::prefetched`], and its database key.
 type PrefetchKey = ((u64, ClientMsgHash), [u8; IDX_CLIENT_MSG_NO_BYTES]);
 
 impl CheckedFrame<'_> {
@@ -209,7 +209,7 @@ impl MessageWriter<'_> {
     }
 
     /// Prefetches rows in two batch reads: first the channel rows that are not cached, then the index rows of all
-    /// client numbers. This saves a separate read for each message. It is only an optimization: rows that are missing
+    /// `client_msg_no`s. This saves a separate read for each message. It is only an optimization: rows that are missing
     /// here are read later.
     ///
     /// # Errors
@@ -394,7 +394,7 @@ impl MessageWriter<'_> {
         Ok(gap.min(MESSAGE_SEQ_MAX.saturating_sub(row.last_seq + u64::from(u16::MAX))))
     }
 
-    /// Writes the index row of a message: by client number if there is one, otherwise by id.
+    /// Writes the index row of a message: by `client_msg_no` if there is one, otherwise by id.
     fn put_index(
         &mut self,
         bucket: Bucket,
@@ -419,7 +419,7 @@ impl MessageWriter<'_> {
             seq.to_be_bytes(),
         );
         self.overlay.seq_by_hash.insert((channel_number, hash), seq);
-        // A possible duplicate with this client number is compared with these bytes.
+        // A possible duplicate with this `client_msg_no` is compared with these bytes.
         self.overlay.messages.insert((channel_number, seq), self.command.slice_ref(bytes));
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::unix_ms;
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_proto::peer::v1 as pb;
 use wk_raft::Group;
 use wk_store::GroupId;
@@ -127,11 +127,11 @@ impl Reconciler {
     }
 
     /// The serving node, and the addresses of this node for clients.
-    pub fn serving_lease(&self) -> ServingLease {
+    pub fn node_lease(&self) -> NodeLease {
         let Inner { local, peer_config, .. } = &*self.inner;
         let members = local.cluster_state.members();
         let session_losses = members.get(local.node).map_or(0, |member| member.session_losses);
-        ServingLease {
+        NodeLease {
             serving_node: members.serving_node().unwrap_or(local.node).0,
             serving_term: members.serving_term(),
             expires_at_ms: 0,

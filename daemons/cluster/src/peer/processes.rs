@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_proto::cluster::v1::AppliedTablesRequest;
 use wk_proto::node::v1::{Instance, Table};
 use wk_proto::peer::v1::State;
@@ -146,7 +146,7 @@ impl ProcessDirectory {
     }
 
     /// Records the state that was just written to the file for the other local daemons. `local_id`: this node.
-    pub fn record_lease(&self, lease: &ServingLease, local_id: NodeId) {
+    pub fn record_lease(&self, lease: &NodeLease, local_id: NodeId) {
         let lease_info = Some(LeaseInfo {
             is_serving: lease.serving_node == local_id.0,
             is_distributed: lease.is_distributed,
@@ -274,7 +274,7 @@ mod tests {
     }
 
     fn set_lease(processes: &ProcessDirectory, serving_node: u16, session_losses: u32) {
-        processes.record_lease(&ServingLease { serving_node, session_losses, ..ServingLease::default() }, LOCAL_ID);
+        processes.record_lease(&NodeLease { serving_node, session_losses, ..NodeLease::default() }, LOCAL_ID);
     }
 
     fn send_report(processes: &ProcessDirectory, incarnation: u64, session_losses: Option<u64>) {
@@ -341,7 +341,7 @@ mod tests {
         };
         let set_rows = |instances| processes.set_table(Table { instances, ..Table::default() });
         let set_losses = |session_losses| {
-            let lease = ServingLease { is_distributed: true, session_losses, ..ServingLease::default() };
+            let lease = NodeLease { is_distributed: true, session_losses, ..NodeLease::default() };
             processes.record_lease(&lease, LOCAL_ID);
         };
         let report = |incarnation, losses, epoch| {

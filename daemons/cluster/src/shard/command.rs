@@ -128,7 +128,7 @@ fn needs_message_changes_level(command: &pb::Command) -> bool {
 }
 
 /// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows.
-/// A private key of a stream stays private.
+/// A hidden part of a stream stays hidden.
 pub fn downgrade_to_level(request: &mut pb::ProposeRequest, level: u32) {
     for command in request.commands.iter_mut().filter(|_| level < LEVEL_MESSAGE_CHANGES) {
         if let Some(pb::command::Change::Events(pb::EventsChange { events: Some(events), .. })) = &mut command.change {

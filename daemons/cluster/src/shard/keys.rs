@@ -15,7 +15,7 @@ use crate::limits::CHANNEL_ID_BYTES_MAX;
 /// Table of counters. The numbers of the row tables are those of `pb::Table`: 1..=15, and 0x22 for streams.
 pub(super) const TABLE_COUNTS: u8 = 0x30;
 /// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The
-/// tables are 0x11..=0x14, and 0x27 for users of plugins.
+/// tables are 0x11..=0x14, and 0x27 for plugin bindings.
 const LIST_TABLE_BASE: u8 = 0x10;
 /// Conversations of a user. Key: uid, channel type, channel id.
 const TABLE_CONVERSATIONS: u8 = 0x20;

@@ -2,8 +2,8 @@
 //!
 //! All integers are big endian and of fixed width, and come first, so that keys are sorted by their fields. Each data
 //! key begins with the bucket. So the data of a shard are a few contiguous ranges, which snapshots, moves and backups
-//! require. No key contains a node id. Golden vectors: `testdata/keys/v2`. In format 1 the key by client number had no
-//! payload hash. No release wrote format 1, so such a database is refused.
+//! require. No key contains a node id. Golden vectors: `testdata/keys/v2`. In format 1 the key by `client_msg_no` had
+//! no payload hash. No release wrote format 1, so such a database is refused.
 
 use wk_types::Bucket;
 pub use wk_types::hash::hash_payload;
@@ -26,11 +26,11 @@ impl std::fmt::Display for GroupId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelNumber(pub u64);
 
-/// Hashes in the key of an index row by client number. The payload is included, because the same number with another
+/// Hashes in the key of an index row by `client_msg_no`. The payload is included, because the same number with another
 /// payload is another message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClientMsgHash {
-    /// [`hash64`] of sender and client number.
+    /// [`hash64`] of sender and `client_msg_no`.
     pub msg_no_hash: u64,
     /// [`hash_payload`] of the payload.
     pub payload_hash: u64,
@@ -100,10 +100,10 @@ const IDX_SENDER_SEQ: u8 = 4;
 const IDX_TOMBSTONE: u8 = 5;
 const IDX_EDITED: u8 = 6;
 
-/// Length of the common prefix of all keys with one client number: bucket, kind, channel number, hash of sender and
+/// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
 const IDX_CLIENT_MSG_PREFIX_BYTES: usize = 19;
-/// Length of a key by client number: the prefix and the hash of the payload. Unit: bytes.
+/// Length of a key by `client_msg_no`: the prefix and the hash of the payload. Unit: bytes.
 pub const IDX_CLIENT_MSG_NO_BYTES: usize = IDX_CLIENT_MSG_PREFIX_BYTES + 8;
 
 /// Key of a `sys` row: kind, group.
@@ -156,7 +156,8 @@ pub fn msg_decode(key: &[u8]) -> Option<(Bucket, ChannelNumber, u64)> {
     key.finish(fields)
 }
 
-/// Key of the index row message id → (channel number, sequence number). Only messages without a client number have one.
+/// Key of the index row message id → (channel number, sequence number). Only messages without a `client_msg_no` have
+/// one.
 pub fn idx_message_id(bucket: Bucket, message_id: i64) -> [u8; 11] {
     let mut key = [0; 11];
     Writer(&mut key).u16(bucket.index()).u8(IDX_MESSAGE_ID).u64(message_id.cast_unsigned());
@@ -175,7 +176,7 @@ pub fn idx_client_msg_no(bucket: Bucket, channel: ChannelNumber, hash: ClientMsg
     key
 }
 
-/// Prefix of the keys of all messages with one client number. `msg_no_hash`: [`ClientMsgHash::msg_no_hash`].
+/// Prefix of the keys of all messages with one `client_msg_no`. `msg_no_hash`: [`ClientMsgHash::msg_no_hash`].
 pub fn idx_client_msg_no_prefix(
     bucket: Bucket,
     channel: ChannelNumber,

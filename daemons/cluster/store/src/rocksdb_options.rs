@@ -147,7 +147,7 @@ fn data_family_options(cf: Cf, options: &Options) -> DbOptions {
     }
     cf_options.set_block_based_table_factory(&table);
     if cf == Cf::Idx {
-        // Most lookups by client number find nothing. The filter answers them without a search in the memtable.
+        // Most lookups by `client_msg_no` find nothing. The filter answers them without a search in the memtable.
         cf_options.set_memtable_prefix_bloom_ratio(IDX_MEMTABLE_BLOOM_RATIO);
         cf_options.set_memtable_whole_key_filtering(true);
     }

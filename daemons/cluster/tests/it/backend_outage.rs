@@ -193,7 +193,7 @@ impl Consumer for FakeBackend {
                 .ok()
                 .and_then(|text| text.parse().ok())
                 .unwrap_or(0),
-            lane: 0,
+            batch_key: 0,
             body: stored.message.client_msg_no.to_owned().into(),
             change: pb::MessageChange::Unspecified,
             version: 0,

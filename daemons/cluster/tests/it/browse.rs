@@ -57,7 +57,7 @@ async fn finds_messages_by_seq_id_and_client_msg_no() {
         channel: Some(group_channel("g1")),
         seqs: vec![7, 999, 1],
         message_ids: vec![g1_ids[99], 5, g1_ids[0], all[0].1, g1_ids[50]],
-        // Both users have used each client number, so the newer message must be found.
+        // Both users have used each `client_msg_no`, so the newer message must be found.
         client_msg_nos: vec!["no3".into(), "none".into()],
         ranges: Vec::new(),
     };

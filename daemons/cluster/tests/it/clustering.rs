@@ -174,7 +174,7 @@ async fn first_release_data_grows_to_three_nodes() {
         Instance { name: "cluster@0".into(), link_socket: first.socket.display().to_string(), ..Instance::default() };
     let table = Table::from(node::Table { epoch: 1, instances: vec![cluster], ..node::Table::default() });
     let table = NodeTableWatch::from_channel(watch::channel(Arc::new(table)).1);
-    let session_losses = |node: &Node| node.engine().reconciler().unwrap().serving_lease().session_losses;
+    let session_losses = |node: &Node| node.engine().reconciler().unwrap().node_lease().session_losses;
     join_all([1003, 1003, 1001].map(|id| table.report_lag(NodeId(id), Duration::from_secs(10)))).await;
     wait_until("node 1003 learning that its clients count as lost", async || session_losses(&third) == 1).await;
     assert_eq!([&first, &second].map(session_losses), [0, 0]);

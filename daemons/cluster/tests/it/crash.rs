@@ -21,7 +21,7 @@ struct PendingAppend {
     messages: Vec<TestMessage>,
 }
 
-/// Key of an acknowledged message: its channel, and its client number or id.
+/// Key of an acknowledged message: its channel, and its `client_msg_no` or id.
 type MessageKey = (String, String);
 
 fn message_key(append: &PendingAppend, message: &TestMessage) -> MessageKey {

@@ -111,7 +111,7 @@ async fn report_no_processes(reconciler: wk_cluster::node::Reconciler) {
     let (links, mut members_rx) = (reconciler.links(), reconciler.subscribe_members());
     links.processes().set_table(wk_proto::node::v1::Table::default());
     loop {
-        links.processes().record_lease(&reconciler.serving_lease(), links.node());
+        links.processes().record_lease(&reconciler.node_lease(), links.node());
         members_rx.changed().await.expect("the reconciler has the sender");
     }
 }
@@ -144,7 +144,7 @@ async fn appends_are_idempotent_and_can_be_read() {
     );
     assert_eq!(repeated[1].duplicates, [true]);
 
-    // A message with the same sender, client number and payload is a duplicate, even with another id or within one
+    // A message with the same sender, `client_msg_no` and payload is a duplicate, even with another id or within one
     // batch. With another payload it is a new message.
     let mixed = [
         TestMessage::new(21, "ann", "n1", b"a"),
@@ -156,7 +156,7 @@ async fn appends_are_idempotent_and_can_be_read() {
     assert_eq!(mixed[0].message_ids, [11, 22, 23, 23]);
     assert_eq!(mixed[0].message_seqs, [1, 3, 4, 4]);
     assert_eq!(mixed[0].duplicates, [true, false, false, true]);
-    // Repeat both messages with this client number. The older one must be recognised too.
+    // Repeat both messages with this `client_msg_no`. The older one must be recognised too.
     let replayed = [TestMessage::new(11, "ann", "n1", b"a"), TestMessage::new(22, "ann", "n1", b"other")];
     let replayed = client.append(append_request(&[("g1", replayed.to_vec())])).await.unwrap();
     assert_eq!(

@@ -78,7 +78,7 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
     assert_eq!(remove_messages(&mut client, Op::Delete(request.clone())).await, Ok(4));
     assert_eq!(remove_messages(&mut client, Op::Delete(request)).await, Ok(0), "they are gone");
     assert_eq!(read_seqs(&mut client, "g").await, [1, 2, 6, 7, 8, 9]);
-    // Deleted messages are still recognised as duplicates, with or without a client number.
+    // Deleted messages are still recognised as duplicates, with or without a `client_msg_no`.
     assert_eq!(write(&mut client, "g", [3, 4, 10, 11]).await, [(3, 3), (4, 4), (10, 10), (11, 11)]);
     let stored_query = |payload: Option<&[u8]>, message_id| {
         let from_uid = "u0".into();

@@ -49,8 +49,8 @@ fn cross_thread_tests_pass_on_three_threads() {
 
 const CHANNELS: u8 = 24;
 
-/// One request: for each channel, the client number and payload of each message. There are few possible values, so many
-/// messages are duplicates.
+/// One request: for each channel, the `client_msg_no` and payload of each message. There are few possible values, so
+/// many messages are duplicates.
 type Request = Vec<(u8, Vec<(u8, u8)>)>;
 
 fn request_sequence() -> impl Strategy<Value = Vec<Request>> {

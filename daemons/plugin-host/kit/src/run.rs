@@ -118,7 +118,7 @@ impl Runner {
             frame_tx.send(frame::encode_connect(self.host.next_id(), &self.plugin.plugin_no)).await.ok();
             let mut bytes = BytesMut::new();
             let mut last_read_at = Instant::now();
-            let mut lanes = HashMap::new();
+            let mut queues = HashMap::new();
             let mut heartbeat_at = last_read_at + HEARTBEAT_INTERVAL;
             let mut registration = Box::pin(async {
                 self.register(is_set_up).await;
@@ -144,7 +144,7 @@ impl Runner {
                     () = &mut registration => return Ok(()),
                 }
                 while let Some(frame) = frame::decode(&mut bytes)? {
-                    self.handle_frame(frame, &frame_tx, &mut lanes)?;
+                    self.handle_frame(frame, &frame_tx, &mut queues)?;
                 }
             }
         };
@@ -214,7 +214,7 @@ impl Runner {
         }
     }
 
-    fn handle_frame(&self, frame: Frame, frame_tx: &mpsc::Sender<Bytes>, lanes: &mut Lanes) -> io::Result<()> {
+    fn handle_frame(&self, frame: Frame, frame_tx: &mpsc::Sender<Bytes>, queues: &mut TaskQueues) -> io::Result<()> {
         match frame {
             Frame::Connack { status: STATUS_OK } | Frame::Other => {}
             Frame::Connack { .. } => return Err(io::ErrorKind::ConnectionRefused.into()),
@@ -225,17 +225,23 @@ impl Runner {
                     3 => "/plugin/receive",
                     _ => return Ok(()),
                 };
-                self.spawn_handler(path, body, None, lanes);
+                self.spawn_handler(path, body, None, queues);
             }
-            Frame::Request { id, path, body } => self.spawn_handler(&path, body, Some((id, frame_tx.clone())), lanes),
+            Frame::Request { id, path, body } => self.spawn_handler(&path, body, Some((id, frame_tx.clone())), queues),
         }
         Ok(())
     }
 
     /// Runs the handler of a request in a separate task, so that a panic ends only this task. `reply_to` has the id of
     /// the request and the queue for its response. It is `None` if the host expects no response.
-    fn spawn_handler(&self, path: &str, body: Bytes, reply_to: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
-        let (lane, future) = match path {
+    fn spawn_handler(
+        &self,
+        path: &str,
+        body: Bytes,
+        reply_to: Option<(u64, mpsc::Sender<Bytes>)>,
+        queues: &mut TaskQueues,
+    ) {
+        let (queue, future) = match path {
             "/stop" => (None, Some(empty_response(Ok(())))),
             "/plugin/config_update" => {
                 let result = self.configure(&body);
@@ -262,7 +268,7 @@ impl Runner {
             }
             return;
         };
-        let ordering = lane.map(|lane| enqueue_in_lane(lanes, lane));
+        let ordering = queue.map(|queue| enqueue(queues, queue));
         let (busy_tx, stop_tx) = (self.busy_tx.clone(), (path == "/stop").then(|| self.stop_tx.clone()));
         tokio::spawn(async move {
             let _busy_tx = busy_tx;
@@ -291,17 +297,17 @@ impl Runner {
     }
 }
 
-/// A *lane* is a sequence of tasks that must run in order. For each lane, this map has a receiver that completes when
-/// the lane's last task has ended.
-type Lanes = HashMap<String, oneshot::Receiver<()>>;
+/// The tasks of one queue run in order. For each queue, this map has a receiver that completes when
+/// the queue's last task has ended.
+type TaskQueues = HashMap<String, oneshot::Receiver<()>>;
 
-/// Adds a task to a lane. Returns a receiver that completes when the previous task has ended, and a sender that the new
-/// task must drop when it ends.
-fn enqueue_in_lane(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
-    lanes.retain(|_, last| matches!(last.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
+/// Adds a task to a queue. Returns a receiver that completes when the previous task has ended, and a sender that the
+/// new task must drop when it ends.
+fn enqueue(queues: &mut TaskQueues, queue: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
+    queues.retain(|_, last| matches!(last.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
     let (done_tx, done_rx) = oneshot::channel();
-    // If the lane has no previous task, return a receiver that completes at once.
-    let previous_done = lanes.insert(lane, done_rx).unwrap_or_else(|| oneshot::channel().1);
+    // If the queue has no previous task, return a receiver that completes at once.
+    let previous_done = queues.insert(queue, done_rx).unwrap_or_else(|| oneshot::channel().1);
     (previous_done, done_tx)
 }
 
@@ -323,7 +329,7 @@ impl Handlers {
         implemented.into_iter().filter(|(_, implemented)| *implemented).map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Returns the lane of a request, and the future that handles it. Requests in the same lane are handled in order.
+    /// Returns the queue of a request, and the future that handles it. Requests in the same queue are handled in order.
     /// The future is `None` if the plugin has no handler for the request, or if the request cannot be decoded.
     fn dispatch(&self, host: &Host, path: &str, body: Bytes) -> (Option<String>, Option<HandlerFuture<Bytes>>) {
         let host = host.clone();
@@ -336,10 +342,10 @@ impl Handlers {
             }
             "/plugin/persist_after" => {
                 let Ok(batch) = MessageBatch::decode(body) else { return (None, None) };
-                let lane = batch.messages.first().map(|message| message.channel_id.clone());
+                let queue = batch.messages.first().map(|message| message.channel_id.clone());
                 let future = self.persist_after.as_ref().map(|handler| handler(host, batch.messages));
                 (
-                    lane,
+                    queue,
                     future.map(|future| -> HandlerFuture<Bytes> {
                         Box::pin(async { future.await.map(|()| Bytes::new()) })
                     }),
@@ -347,10 +353,10 @@ impl Handlers {
             }
             "/plugin/receive" => {
                 let Ok(message) = RecvPacket::decode(body) else { return (None, None) };
-                let lane = Some(format!("{}\n{}", message.to_uid, message.reply_channel_id()));
+                let queue = Some(format!("{}\n{}", message.to_uid, message.reply_channel_id()));
                 let future = self.receive.as_ref().map(|handler| handler(host, message));
                 (
-                    lane,
+                    queue,
                     future.map(|future| -> HandlerFuture<Bytes> {
                         Box::pin(async { future.await.map(|()| Bytes::new()) })
                     }),

@@ -62,8 +62,8 @@ pub struct Message {
     pub change: pb::MessageChange,
     /// Time at which the message was stored, or changed. Unit: s since 1970.
     pub timestamp_s: i64,
-    /// The consumer uses lanes to keep messages apart: all messages of a batch have the same lane.
-    pub lane: u8,
+    /// The consumer uses batch keys to keep messages apart: all messages of a batch have the same batch key.
+    pub batch_key: u8,
     /// Data for the consumer, in a format of its own.
     pub body: Bytes,
 }
@@ -74,7 +74,7 @@ impl Message {
         entry: &pb::JournalEntry,
         channel: &Arc<pb::ChannelRef>,
         stored: &StoredMessage<'_>,
-        lane: u8,
+        batch_key: u8,
         body: Bytes,
     ) -> Self {
         let (channel, change) = (Arc::clone(channel), entry.change());
@@ -86,7 +86,7 @@ impl Message {
             version: stored.version(),
             change,
             timestamp_s,
-            lane,
+            batch_key,
             body,
         }
     }

@@ -65,8 +65,8 @@ pub(crate) struct Feed {
     last_disk_skip_at: Option<Instant>,
     progress: GroupProgress,
     change_epoch: ChangeEpoch,
-    /// The last batch has left messages of other lanes behind, which have waited long enough.
-    has_overdue_lanes: bool,
+    /// The last batch has left messages of other batch keys behind, which have waited long enough.
+    has_overdue_batch_keys: bool,
 }
 
 impl Feed {
@@ -97,7 +97,7 @@ impl Feed {
             last_disk_skip_at: None,
             progress: GroupProgress { read_index, ..GroupProgress::default() },
             change_epoch: ChangeEpoch::default(),
-            has_overdue_lanes: false,
+            has_overdue_batch_keys: false,
         }
     }
 
@@ -107,7 +107,7 @@ impl Feed {
             while let Some(retry) = self.retries.try_join_next() {
                 self.on_retry_finished(retry).await;
             }
-            let is_ready = std::mem::take(&mut self.has_overdue_lanes)
+            let is_ready = std::mem::take(&mut self.has_overdue_batch_keys)
                 || self.queue.unblocked_count() >= self.sizer.size()
                 || self.next_due_retry().is_some();
             if self.resume_at.is_some() || !is_ready {
@@ -236,13 +236,13 @@ impl Feed {
         };
         let last_timestamp_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
         let started_at = Instant::now();
-        let (outcome, Batch { positions, has_other_lanes, .. }) =
+        let (outcome, Batch { positions, has_other_batch_keys, .. }) =
             (self.shared.send_unless_stopped(&batch, &self.stop).await, batch);
         match outcome {
             None => {}
             Some(Ok(())) => {
                 self.sizer.record_success(positions.len(), started_at.elapsed());
-                self.has_overdue_lanes = has_other_lanes;
+                self.has_overdue_batch_keys = has_other_batch_keys;
                 let new_cursor = self.queue.complete(&positions);
                 self.on_accepted(positions.len(), last_timestamp_s, new_cursor);
             }

@@ -27,15 +27,15 @@ struct QueueItem {
 /// Messages that are sent together.
 #[derive(Debug)]
 pub struct Batch<'a> {
-    /// At least one message. They are in commit order, and all of one lane.
+    /// At least one message. They are in commit order, and all of one batch key.
     pub messages: Vec<&'a Message>,
     /// True: send the batch over a separate connection, because its only message has already failed in a batch of its
     /// own.
     pub isolated: bool,
     /// Positions of the messages in the queue.
     pub(crate) positions: Vec<usize>,
-    /// True when the batch has left out earlier or later messages because they belong to another lane.
-    pub(crate) has_other_lanes: bool,
+    /// True when the batch has left out earlier or later messages because they belong to another batch key.
+    pub(crate) has_other_batch_keys: bool,
 }
 
 impl<'a> Batch<'a> {
@@ -45,13 +45,13 @@ impl<'a> Batch<'a> {
             messages: messages.iter().collect(),
             isolated: false,
             positions: (0..messages.len()).collect(),
-            has_other_lanes: false,
+            has_other_batch_keys: false,
         }
     }
 
-    /// Lane of the messages.
-    pub fn lane(&self) -> u8 {
-        self.messages.first().map_or(0, |message| message.lane)
+    /// Batch key of the messages.
+    pub fn key(&self) -> u8 {
+        self.messages.first().map_or(0, |message| message.batch_key)
     }
 }
 
@@ -120,11 +120,11 @@ impl Queue {
         }
     }
 
-    /// Returns the next batch: the oldest messages of one lane within the limits. A single message may exceed the size
-    /// limit. Blocked channels are left out, and so are messages behind one of their channel in another lane. `None`:
-    /// there is nothing to send.
+    /// Returns the next batch: the oldest messages of one batch key within the limits. A single message may exceed the
+    /// size limit. Blocked channels are left out, and so are messages behind one of their channel in another batch key.
+    /// `None`: there is nothing to send.
     pub(crate) fn next_batch(&self, messages_max: usize, bytes_max: usize) -> Option<Batch<'_>> {
-        let lane = self.first_unblocked()?.lane;
+        let batch_key = self.first_unblocked()?.batch_key;
         let capacity = messages_max.min(self.unblocked_count());
         let (mut messages, mut positions, mut deferred) =
             (Vec::with_capacity(capacity), Vec::with_capacity(capacity), HashSet::new());
@@ -135,7 +135,7 @@ impl Queue {
             if !messages.is_empty() && (messages.len() >= messages_max || bytes + message.body.len() + 1 > bytes_max) {
                 break;
             }
-            if message.lane != lane {
+            if message.batch_key != batch_key {
                 deferred.insert(channel_key(message));
             } else if deferred.is_empty() || !deferred.contains(&channel_key(message)) {
                 bytes += message.body.len() + 1;
@@ -143,7 +143,7 @@ impl Queue {
                 positions.push(position);
             }
         }
-        Some(Batch { messages, isolated: false, positions, has_other_lanes: !deferred.is_empty() })
+        Some(Batch { messages, isolated: false, positions, has_other_batch_keys: !deferred.is_empty() })
     }
 
     /// Removes messages that were accepted, or became dead letters. Returns the new cursor, if it moved.
@@ -207,11 +207,11 @@ impl Queue {
 
     /// Returns the positions of up to `count_max` messages with which to test the consumer after a failure.
     /// Each is the oldest of a channel that is not blocked. Each `round` selects different channels.
-    pub(crate) fn probe_candidates(&self, lane: u8, count_max: usize, round: usize) -> Vec<usize> {
+    pub(crate) fn probe_candidates(&self, batch_key: u8, count_max: usize, round: usize) -> Vec<usize> {
         let (mut seen, mut firsts) = (HashSet::new(), Vec::new());
         for (position, item) in self.items.iter().enumerate().filter(|(_, item)| !item.is_blocked) {
             let Some(message) = &item.message else { continue };
-            if seen.insert(channel_key(message)) && message.lane == lane {
+            if seen.insert(channel_key(message)) && message.batch_key == batch_key {
                 firsts.push(position);
             }
         }
@@ -222,12 +222,12 @@ impl Queue {
     /// Like [`Self::probe_candidates`], but ignores the order within channels and skips the position `except`. A change
     /// still never overtakes its message. Returns two messages, which advance with each `round`, and the newest one,
     /// which may be accepted even if many older ones are refused.
-    pub(crate) fn fallback_probes(&self, lane: u8, except: Option<usize>, round: usize) -> Vec<usize> {
+    pub(crate) fn fallback_probes(&self, batch_key: u8, except: Option<usize>, round: usize) -> Vec<usize> {
         let mut seen = HashSet::new();
         let to_candidate = |(position, item): (usize, &QueueItem)| {
             let message = item.message.as_ref()?;
             let is_first = seen.insert(message.id) || message.change == MessageChange::Unspecified;
-            (is_first && Some(position) != except && message.lane == lane).then_some(position)
+            (is_first && Some(position) != except && message.batch_key == batch_key).then_some(position)
         };
         let candidates: Vec<usize> = self.items.iter().enumerate().filter_map(to_candidate).collect();
         let next = candidates.iter().skip(2 * round % candidates.len().max(1)).take(2);
@@ -237,7 +237,7 @@ impl Queue {
     /// Creates a batch of one message.
     pub(crate) fn single_batch(&self, position: usize, isolated: bool) -> Option<Batch<'_>> {
         let message = self.items.get(position)?.message.as_ref()?;
-        Some(Batch { messages: vec![message], isolated, positions: vec![position], has_other_lanes: false })
+        Some(Batch { messages: vec![message], isolated, positions: vec![position], has_other_batch_keys: false })
     }
 
     /// Removes placeholders from the front. Returns the new cursor, if it moved.
@@ -288,7 +288,7 @@ mod tests {
             seq: 1,
             id: *id,
             timestamp_s: 1,
-            lane: 0,
+            batch_key: 0,
             body: vec![0; 10].into(),
             change: MessageChange::Unspecified,
             version: 0,
@@ -377,11 +377,11 @@ mod tests {
     }
 
     #[test]
-    fn batches_by_lane_and_keeps_changes_after_their_message() {
+    fn batches_by_key_and_keeps_changes_after_their_message() {
         let changes = |channel, ids| {
             messages(channel, ids)
                 .into_iter()
-                .map(|new| Message { lane: 1, change: MessageChange::Delete, ..new })
+                .map(|new| Message { batch_key: 1, change: MessageChange::Delete, ..new })
                 .collect()
         };
         let mut queue = Queue::default();
@@ -399,8 +399,9 @@ mod tests {
             (vec![1, 4], vec![1, 4, 4])
         );
         let mut sent = Vec::new();
-        while let Some((lane, positions)) = queue.next_batch(9, 1_000).map(|batch| (batch.lane(), batch.positions)) {
-            sent.push((lane, ids(&queue, positions.clone()), queue.complete(&positions)));
+        while let Some((batch_key, positions)) = queue.next_batch(9, 1_000).map(|batch| (batch.key(), batch.positions))
+        {
+            sent.push((batch_key, ids(&queue, positions.clone()), queue.complete(&positions)));
         }
         assert_eq!(sent, [(1, vec![1, 4], Some(1)), (0, vec![2, 3], Some(2)), (1, vec![2], Some(5))]);
     }

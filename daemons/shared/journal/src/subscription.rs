@@ -107,9 +107,9 @@ pub(crate) struct SubscriptionState {
     pub(crate) consumer: Arc<dyn Consumer>,
     pub(crate) config: ConsumerConfig,
     progress: Vec<Mutex<GroupProgress>>,
-    /// Number of the newest request. Requests are numbered across all lanes.
+    /// Number of the newest request. Requests are numbered across all batch keys.
     last_request_seq: AtomicU64,
-    /// For each lane, the number of the newest successful request.
+    /// For each batch key, the number of the newest successful request.
     last_accepted_seq: [AtomicU64; 256],
 }
 
@@ -134,12 +134,12 @@ impl SubscriptionState {
     }
 
     async fn send(&self, batch: &Batch<'_>) -> SendResult {
-        let lane_seq = &self.last_accepted_seq[usize::from(batch.lane())];
+        let batch_key_seq = &self.last_accepted_seq[usize::from(batch.key())];
         let (seq, last_accepted) =
-            (self.last_request_seq.fetch_add(1, Ordering::Relaxed) + 1, lane_seq.load(Ordering::Relaxed));
+            (self.last_request_seq.fetch_add(1, Ordering::Relaxed) + 1, batch_key_seq.load(Ordering::Relaxed));
         match self.consumer.consume(batch).await {
             Ok(()) => {
-                lane_seq.fetch_max(seq, Ordering::Relaxed);
+                batch_key_seq.fetch_max(seq, Ordering::Relaxed);
                 Ok(())
             }
             Err(failure) => Err((

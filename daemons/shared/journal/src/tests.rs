@@ -59,13 +59,13 @@ impl MemoryJournal {
         START_TIME_S + i64::try_from(self.started_at.elapsed().as_secs()).unwrap()
     }
 
-    /// Adds an entry with these messages to a channel of the group. The channel type is the lane.
-    fn append(&self, group: u32, index: u64, lane: u32, ids: &[u8]) {
-        self.append_to("g", (group, index, lane), ids);
+    /// Adds an entry with these messages to a channel of the group. The channel type is the batch key.
+    fn append(&self, group: u32, index: u64, batch_key: u32, ids: &[u8]) {
+        self.append_to("g", (group, index, batch_key), ids);
     }
 
-    fn append_to(&self, channel: &str, (group, index, lane): (u32, u64, u32), ids: &[u8]) {
-        let channel = pb::ChannelRef { id: channel.into(), r#type: lane };
+    fn append_to(&self, channel: &str, (group, index, batch_key): (u32, u64, u32), ids: &[u8]) {
+        let channel = pb::ChannelRef { id: channel.into(), r#type: batch_key };
         let (count, timestamp) = (u32::try_from(ids.len()).unwrap(), self.now_s());
         let entry = pb::JournalEntry {
             index,
@@ -197,13 +197,13 @@ impl FakeConsumer {
 impl Consumer for FakeConsumer {
     fn decode_entry(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone()?);
-        let lane = u8::try_from(channel.r#type).ok()?;
+        let batch_key = u8::try_from(channel.r#type).ok()?;
         let message = |id: &u8| Message {
             channel: Arc::clone(&channel),
             seq: entry.index,
             id: i64::from(*id),
             timestamp_s: entry.timestamp,
-            lane,
+            batch_key,
             body: vec![*id].into(),
             change: pb::MessageChange::Unspecified,
             version: 0,
@@ -229,7 +229,7 @@ impl Consumer for FakeConsumer {
         if (1..ids.len()).contains(&self.batch_len_max.load(Ordering::Relaxed)) {
             return fail(FailureKind::Overloaded);
         }
-        self.accepted.lock().push((batch.lane(), ids));
+        self.accepted.lock().push((batch.key(), ids));
         Ok(())
     }
 }
@@ -366,7 +366,7 @@ async fn hung_group_does_not_block_other_groups() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lanes_never_share_a_batch() {
+async fn batch_keys_never_share_a_batch() {
     let journal = MemoryJournal::new(1);
     journal.append(0, 1, 2, &[1]);
     journal.append(0, 2, 11, &[2, 3]);

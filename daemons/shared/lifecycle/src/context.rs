@@ -1,7 +1,7 @@
 //! [`Context`]: the interface between a daemon's service function and its process.
 
+mod node_lease;
 mod phase;
-mod serving_node;
 
 use std::fmt;
 use std::net::TcpListener;
@@ -32,9 +32,9 @@ use crate::launch::Launch;
 use crate::notify::Notifier;
 use crate::reexec::{ReexecCommand, ReexecState, fixed_settings};
 
+pub(crate) use node_lease::exit_superseded;
+pub use node_lease::{NodeLease, run_after_standby};
 pub use phase::Phase;
-pub(crate) use serving_node::exit_superseded;
-pub use serving_node::{ServingLease, run_after_standby};
 
 /// Numbers of items in flight: `wk.lifecycle.v1.InFlightReply`.
 pub type InFlight = InFlightReply;
@@ -101,11 +101,11 @@ pub(crate) struct Inner {
     status: Mutex<String>,
     node_table: OnceLock<NodeTableWatch>,
     /// Lease under which this daemon began to work.
-    start_lease: OnceLock<ServingLease>,
+    start_lease: OnceLock<NodeLease>,
     /// Serving term in which this daemon began work that only the serving node does.
     singleton_term: OnceLock<u64>,
     /// Most recently read lease.
-    last_lease: Mutex<Option<ServingLease>>,
+    last_lease: Mutex<Option<NodeLease>>,
     /// State for a reexec to another program in this process, and for its rollback.
     pub(crate) reexec_state: Arc<ReexecState>,
     /// Number and result of the last reexec.

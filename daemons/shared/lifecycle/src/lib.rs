@@ -32,7 +32,7 @@ mod run;
 mod stop_signal;
 
 pub use args::{Args, with_cli};
-pub use context::{Context, InFlight, IoBackend, Phase, ServingLease, run_after_standby};
+pub use context::{Context, InFlight, IoBackend, NodeLease, Phase, run_after_standby};
 pub use exit::{Exit, Failure, OrExit};
 pub use fd::{FdError, NamedFds, UnnamedFds, read_sealed};
 pub use health::Component;

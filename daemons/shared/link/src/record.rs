@@ -152,7 +152,10 @@ impl<'a> ChannelBatch<'a> {
         let mut conns = if is_valid { r } else { Reader::new(&[]) };
         let mut channel_ids = Reader::new(conns.rest().get(usize::from(self.count) * 8..).unwrap_or_default());
         (0..self.count).map(move |_| {
-            (conns.u64("sender").map_or(ConnId::NONE, ConnId), channel_ids.text("named").unwrap_or_default())
+            (
+                conns.u64("sender").map_or(ConnId::NONE, ConnId),
+                channel_ids.text("sender_channel_id").unwrap_or_default(),
+            )
         })
     }
 }

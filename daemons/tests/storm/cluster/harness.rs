@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::client::ReplyResult;
 use wk_rpc::{ClusterDataClient, Op};
@@ -237,9 +237,8 @@ impl TestCluster {
     async fn serving_nodes(&self) -> Vec<usize> {
         let is_healthy = async |api: &Api| api.get("/health").await.is_ok_and(|(code, _)| code == 200);
         let healthy = join_all(self.apis.iter().map(is_healthy)).await;
-        let is_serving = |n: usize| {
-            ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|lease| lease.is_held_by(node_id(n)))
-        };
+        let is_serving =
+            |n: usize| NodeLease::read(&self.nodes[n].runtime_dir()).is_some_and(|lease| lease.is_held_by(node_id(n)));
         (0..self.nodes.len()).filter(|n| healthy[*n] && is_serving(*n)).collect()
     }
 

@@ -19,11 +19,11 @@ use super::endpoint::Endpoint;
 use super::sender::WebhookRequest;
 use crate::limits::WEBHOOK_CONCURRENCY;
 
-/// Bit of the lane for messages of agent channels, if the endpoint has a separate URL for them. Messages of different
-/// lanes are never sent in the same request.
-const AGENT_LANE_BIT: u8 = 1;
-/// Bit of the lane for `msg.updated`.
-const UPDATE_LANE_BIT: u8 = 2;
+/// Bit of the batch key for messages of agent channels, if the endpoint has a separate URL for them. Messages of
+/// different batch keys are never sent in the same request.
+const AGENT_KEY_BIT: u8 = 1;
+/// Bit of the batch key for `msg.updated`.
+const UPDATE_KEY_BIT: u8 = 2;
 
 /// Element of `msg.updated`.
 #[derive(Serialize)]
@@ -70,14 +70,14 @@ impl Consumer for NotifyConsumer {
     fn decode_entry(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone().unwrap_or_default());
         let for_agent = self.endpoint.settings.agent_url.is_some() && channel_type(&channel) == ChannelType::AGENT;
-        let lane = (u8::from(for_agent) * AGENT_LANE_BIT)
-            | (u8::from(entry.change() != MessageChange::Unspecified) * UPDATE_LANE_BIT);
+        let batch_key = (u8::from(for_agent) * AGENT_KEY_BIT)
+            | (u8::from(entry.change() != MessageChange::Unspecified) * UPDATE_KEY_BIT);
         let to_message = |stored_message: &StoredMessage<'_>| {
             Some(Message::new(
                 entry,
                 &channel,
                 stored_message,
-                lane,
+                batch_key,
                 encode_message(&channel, stored_message, entry.change())?.into(),
             ))
         };
@@ -88,8 +88,8 @@ impl Consumer for NotifyConsumer {
         // The semaphore is never closed. If it were, the request would be sent without a permit.
         let _permit = self.permits.acquire().await.ok();
         let started = Instant::now();
-        let (for_agent, replay_id) = (batch.lane() & AGENT_LANE_BIT != 0, self.replay_id.as_deref());
-        let event = if batch.lane() & UPDATE_LANE_BIT == 0 { MSG_NOTIFY } else { MSG_UPDATED };
+        let (for_agent, replay_id) = (batch.key() & AGENT_KEY_BIT != 0, self.replay_id.as_deref());
+        let event = if batch.key() & UPDATE_KEY_BIT == 0 { MSG_NOTIFY } else { MSG_UPDATED };
         let request =
             WebhookRequest { event, body: encode_array(batch), for_agent, replay_id, isolated: batch.isolated };
         let result = self.endpoint.send(&request).await;

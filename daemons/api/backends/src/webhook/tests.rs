@@ -83,7 +83,7 @@ async fn messages_are_sent_as_a_json_array() {
     let (endpoint, metrics) = endpoint(&backend);
     let consumer = NotifyConsumer::new(Arc::clone(&endpoint), None, metrics.clone());
     let messages = consumer.decode_entry(&journal_entry(2, &[1, 2])).unwrap();
-    assert_eq!((messages[0].seq, messages[0].id, messages[0].timestamp_s, messages[0].lane), (5, 1, 9, 0));
+    assert_eq!((messages[0].seq, messages[0].id, messages[0].timestamp_s, messages[0].batch_key), (5, 1, 9, 0));
     consumer.consume(&Batch::new(&messages)).await.unwrap();
     let replay_consumer = NotifyConsumer::new(endpoint, Some("1".into()), metrics.clone());
     replay_consumer.consume(&Batch::new(&consumer.decode_entry(&journal_entry(11, &[3])).unwrap())).await.unwrap();

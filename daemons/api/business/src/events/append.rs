@@ -126,7 +126,7 @@ fn warn_if_prefix_missing(event_type: &str, client_msg_no: &str) {
     }
 }
 
-/// Whether the channel has no message with this client number. False if that is not known in time.
+/// Whether the channel has no message with this `client_msg_no`. False if that is not known in time.
 pub async fn is_message_missing(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> bool {
     let found =
         timeout(DIAGNOSTIC_TIMEOUT, find_by_client_msg_no(node, &channel.id, channel.kind, client_msg_no)).await;
@@ -164,7 +164,7 @@ fn refusal_error(refusal: EventRefusal) -> ApiError {
     })
 }
 
-/// Finds the channel, sender and id of a stream message by its client number. `None`: there is no such message.
+/// Finds the channel, sender and id of a stream message by its `client_msg_no`. `None`: there is no such message.
 pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
     let query = pb::Query { kind: Some(pb::query::Kind::Row(pb::StreamRow::key(client_msg_no))) };
     let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
@@ -176,7 +176,7 @@ pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<
     }
 }
 
-/// Stores the channel, sender and id of a stream message under its client number, so that events need not name sender
+/// Stores the channel, sender and id of a stream message under its `client_msg_no`, so that events need not name sender
 /// and message. `needs_idle_timeout`: phones get the message only at its end, so the node ends it if the backend does
 /// not ([`super::idle`]).
 ///

@@ -25,7 +25,7 @@ use crate::limits::{IDLE_STREAMS_CONCURRENCY, IDLE_STREAMS_PAGE_SIZE, IDLE_STREA
 use crate::node::queries::lookup_all;
 use crate::node::{Node, NodeError};
 
-/// Revision of each open stream by its client number, and the time at which that revision was first seen.
+/// Revision of each open stream by its `client_msg_no`, and the time at which that revision was first seen.
 type Activity = HashMap<String, (u64, Instant)>;
 
 /// Whether the node writes the text of a stream into this payload.
@@ -96,7 +96,7 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
     }
 }
 
-/// Returns the client number, row and state of those streams that have not ended.
+/// Returns the `client_msg_no`, row and state of those streams that have not ended.
 async fn load_open_streams(
     node: &dyn Node,
     client_msg_nos: &[String],

@@ -319,7 +319,7 @@ async fn is_text_replaced(
 }
 
 /// Finds the channel of a stream. Without a sender, the id is already an internal one, or the sender is looked up by
-/// the client number.
+/// the `client_msg_no`.
 async fn resolve_channel(node: &dyn Node, request: &EventSync) -> Result<ChannelKey, NodeError> {
     let kind = ChannelType(request.channel_type);
     let id = &request.channel_id;

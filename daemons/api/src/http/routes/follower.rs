@@ -16,7 +16,7 @@ use wk_business::error::ApiError;
 use wk_business::limits::BODY_BYTES_MAX;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::diagnostics;
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
@@ -126,7 +126,7 @@ async fn readyz_brief(State(state): State<FollowerState>, query: ReadyQuery) -> 
 }
 
 fn readiness(state: &FollowerState, query: &ReadyQuery) -> Readiness {
-    let accepts_clients = ServingLease::read(&state.runtime_dir).is_some_and(|lease| lease.accepts_clients());
+    let accepts_clients = NodeLease::read(&state.runtime_dir).is_some_and(|lease| lease.accepts_clients());
     query.restrict(follower_readiness(accepts_clients, &state.table.get()), &state.runtime_dir)
 }
 
@@ -141,14 +141,14 @@ async fn metrics(State(state): State<FollowerState>) -> Response {
 }
 
 /// Returns the lease of this node, while it accepts clients.
-fn serving_lease(runtime_dir: &Path) -> Result<ServingLease, ApiError> {
-    let lease = ServingLease::read(runtime_dir).filter(ServingLease::accepts_clients);
+fn node_lease(runtime_dir: &Path) -> Result<NodeLease, ApiError> {
+    let lease = NodeLease::read(runtime_dir).filter(NodeLease::accepts_clients);
     lease.ok_or(ApiError::Unavailable("this node takes no clients now: ask another one"))
 }
 
 /// Returns the addresses for clients of this node, while it accepts any.
 fn addresses(state: &FollowerState, query: &RouteQuery) -> Result<Addresses, ApiError> {
-    serving_lease(&state.runtime_dir)?;
+    node_lease(&state.runtime_dir)?;
     if query.wants_intranet() {
         return Ok(Addresses { tcp_addr: state.config.intranet.tcp_addr.clone(), ..Addresses::default() });
     }
@@ -183,13 +183,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut config = wk_config::Config::default();
         (config.external.tcp_addr, config.intranet.tcp_addr) = ("10.0.0.1:5100".into(), "192.168.0.1:5100".into());
-        ServingLease::write(
-            Some(&ServingLease {
-                serving_node: 1001,
-                expires_at_ms: u64::MAX,
-                can_deliver: true,
-                ..ServingLease::default()
-            }),
+        NodeLease::write(
+            Some(&NodeLease { serving_node: 1001, expires_at_ms: u64::MAX, can_deliver: true, ..NodeLease::default() }),
             folder.path(),
         )
         .unwrap();

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use wk_business::dto::{Addresses, BatchAddresses, MigrationState};
 use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::node::{NodeError, diagnostics};
-use wk_lifecycle::ServingLease;
+use wk_lifecycle::NodeLease;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
 use wk_types::Daemon;
@@ -105,7 +105,7 @@ impl ReadyQuery {
     pub(super) fn restrict(&self, readiness: Readiness, runtime_dir: &Path) -> Readiness {
         // A single node has no lease file. A file that cannot be read proves nothing.
         let is_whole =
-            || ServingLease::try_read(runtime_dir).is_ok_and(|lease| lease.is_none_or(|lease| !lease.is_catching_up));
+            || NodeLease::try_read(runtime_dir).is_ok_and(|lease| lease.is_none_or(|lease| !lease.is_catching_up));
         if self.copy.is_some() && readiness.status == "ready" && !is_whole() {
             return Readiness::starting(Daemon::Cluster, "joins the cluster, or catches up with it: see `wkctl nodes`");
         }

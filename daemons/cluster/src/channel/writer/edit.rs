@@ -134,7 +134,7 @@ impl MessageWriter<'_> {
         }
         match self.db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), seq))? {
             Some(value) => read_edit(decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?.1),
-            // The message is in the same batch, and has neither a client number nor an edit.
+            // The message is in the same batch, and has neither a `client_msg_no` nor an edit.
             None => Ok(Some(None)),
         }
     }

@@ -95,7 +95,7 @@ fn decode_member(r: &mut Reader<'_>) -> Result<Member, DecodeError> {
     Ok(Member {
         id: NodeId(r.u16("node")?),
         address: r.text("address")?.into(),
-        join_nonce: r.u64("born")?,
+        join_nonce: r.u64("join_nonce")?,
         is_synced: false,
         drained: false,
         session_losses: 0,

@@ -25,7 +25,7 @@ const CHANNELS: usize = 2;
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// Channel, and whether the message has a client number.
+    /// Channel, and whether the message has a `client_msg_no`.
     Send(usize, bool),
     /// Repeats an earlier message.
     Resend(usize),

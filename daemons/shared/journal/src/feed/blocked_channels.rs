@@ -21,8 +21,8 @@ use crate::subscription::SendResult;
 /// A blocked channel, whose oldest message failed alone.
 pub(super) struct BlockedChannel {
     pub(super) channel: Arc<pb::ChannelRef>,
-    /// Lane of the message.
-    lane: u8,
+    /// Batch key of the message.
+    batch_key: u8,
     poison_detector: PoisonDetector,
     /// Time of the next retry.
     resume_at: Instant,
@@ -59,15 +59,15 @@ impl Feed {
     /// The whole group waits if too many channels are blocked, or if the consumer has accepted nothing since the
     /// previous such failure.
     pub(super) async fn on_single_failure(&mut self, failure: &Failure, request_seqs: RequestSeqs) {
-        let Some((channel, lane)) =
-            self.queue.first_unblocked().map(|message| (Arc::clone(&message.channel), message.lane))
+        let Some((channel, batch_key)) =
+            self.queue.first_unblocked().map(|message| (Arc::clone(&message.channel), message.batch_key))
         else {
             return;
         };
         let last_failure_seq = self
             .blocked_channels
             .iter()
-            .filter(|blocked| blocked.lane == lane)
+            .filter(|blocked| blocked.batch_key == batch_key)
             .map(|blocked| blocked.poison_detector.last_failure_seq())
             .max();
         if self.blocked_channels.len() >= BLOCKED_CHANNELS_MAX
@@ -80,7 +80,7 @@ impl Feed {
         let now = Instant::now();
         self.blocked_channels.push(BlockedChannel {
             channel,
-            lane,
+            batch_key,
             poison_detector: PoisonDetector::new(self.shared.config.dead_letter_policy.refusals_max, now),
             resume_at: now,
             is_in_flight: false,
@@ -163,8 +163,8 @@ impl Feed {
     /// accepted none of them.
     async fn probe_finds_outage(&mut self, index: usize) -> bool {
         let Some(blocked) = self.blocked_channels.get(index) else { return false };
-        let (lane, round) = (blocked.lane, self.probe_rounds);
-        let probes = self.queue.probe_candidates(lane, PROBE_MESSAGES_MAX, round);
+        let (batch_key, round) = (blocked.batch_key, self.probe_rounds);
+        let probes = self.queue.probe_candidates(batch_key, PROBE_MESSAGES_MAX, round);
         let has_probes = !probes.is_empty();
         if self.send_probes(probes).await {
             return false;
@@ -174,7 +174,7 @@ impl Feed {
         let newer =
             self.blocked_channels.get(index).filter(|blocked| blocked.poison_detector.should_probe(Instant::now()));
         let newer = newer.map_or_else(Vec::new, |blocked| {
-            self.queue.fallback_probes(lane, self.queue.first_in_channel(&blocked.channel), round)
+            self.queue.fallback_probes(batch_key, self.queue.first_in_channel(&blocked.channel), round)
         });
         let has_tried = has_probes || !newer.is_empty();
         if self.send_probes(newer).await {

@@ -221,7 +221,7 @@ impl Deliver<'_> {
     /// Value of `sender_conn` for a stream message whose text is complete. Only clients that do not support EVENTs get
     /// it now, because the others already have it.
     pub const STREAM_FINISHED: ConnId = ConnId(u64::MAX - 1);
-    /// Prefix of the client number of the unstored command that tells phones of a user's edit. Offline receivers are
+    /// Prefix of the `client_msg_no` of the unstored command that tells phones of a user's edit. Offline receivers are
     /// not reported for it, and connections that get `message_updated` do not get it.
     pub const EDIT_COMMAND_PREFIX: &'static str = "wk.edit.";
 }

@@ -245,7 +245,7 @@ impl ClusterDataClient {
         call_with_retry!(self, Newest(request), SEARCH_DEADLINE)
     }
 
-    /// Returns messages of one channel by sequence number, id or client number.
+    /// Returns messages of one channel by sequence number, id or `client_msg_no`.
     ///
     /// # Errors
     /// [`CallError`].
@@ -253,7 +253,7 @@ impl ClusterDataClient {
         call_with_retry!(self, Find(request), CONTROL_DEADLINE)
     }
 
-    /// Removes messages of one channel by sequence number, id or client number. Returns their number. Features:
+    /// Removes messages of one channel by sequence number, id or `client_msg_no`. Returns their number. Features:
     /// [`wk_types::features::LEVEL_RETENTION`].
     ///
     /// # Errors

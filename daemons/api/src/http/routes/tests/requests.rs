@@ -219,8 +219,8 @@ async fn whole_copy_is_required_only_on_request() {
     let statuses = async || [server.get("/readyz").await.0, server.get("/readyz?copy=whole").await.0];
     assert_eq!(statuses().await, [200, 200], "a single node");
     for (is_catching_up, expected) in [(true, [200, 503]), (false, [200, 200])] {
-        let lease = wk_lifecycle::ServingLease { is_catching_up, ..Default::default() };
-        wk_lifecycle::ServingLease::write(Some(&lease), folder.path()).unwrap();
+        let lease = wk_lifecycle::NodeLease { is_catching_up, ..Default::default() };
+        wk_lifecycle::NodeLease::write(Some(&lease), folder.path()).unwrap();
         assert_eq!(statuses().await, expected);
     }
     for unknown in ["/readyz?copy=half", "/readyz?copy=", "/readyz?copy"] {

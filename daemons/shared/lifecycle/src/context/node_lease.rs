@@ -30,9 +30,9 @@ const LEASE_FILE: &str = "home";
 /// Interval at which the lease file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lease that names the serving node of the cluster, and the role of this node.
+/// Lease under which the daemons of this node work. It also names the serving node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ServingLease {
+pub struct NodeLease {
     /// Id of the serving node.
     pub serving_node: u16,
     /// Counter that increases each time the serving node changes.
@@ -59,13 +59,13 @@ pub struct ServingLease {
     pub is_removed: bool,
 }
 
-impl ServingLease {
+impl NodeLease {
     /// Reads the lease file. `None`: this node is alone, or the lease file cannot be read now.
     pub fn read(runtime_dir: &Path) -> Option<Self> {
         Self::try_read(runtime_dir).ok().flatten()
     }
 
-    /// Like [`ServingLease::read`], but returns an error when the lease file cannot be read.
+    /// Like [`NodeLease::read`], but returns an error when the lease file cannot be read.
     ///
     /// # Errors
     /// The lease file exists and cannot be read.
@@ -168,9 +168,9 @@ impl ServingLease {
 impl Context {
     /// Returns the lease; `None`: this node is alone. While its file cannot be read, for example because no descriptor
     /// is free, the last content stays valid until its lease expires.
-    pub fn current_lease(&self) -> Option<ServingLease> {
+    pub fn current_lease(&self) -> Option<NodeLease> {
         let mut last_lease = self.inner.last_lease.lock();
-        match ServingLease::try_read(self.runtime_dir()) {
+        match NodeLease::try_read(self.runtime_dir()) {
             Ok(lease) => *last_lease = lease,
             Err(err) => tracing::debug!(%err, "cannot read the lease of the serving node: retrying soon"),
         }
@@ -199,7 +199,7 @@ impl Context {
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn check_standby(&self) -> Option<ServingLease> {
+    pub async fn check_standby(&self) -> Option<NodeLease> {
         if !self.config().cluster.is_multi_node() {
             return None;
         }
@@ -211,7 +211,7 @@ impl Context {
     ///
     /// # Errors
     /// The lease, if this daemon has to stand by.
-    pub fn try_begin_work(&self) -> Result<(), Box<ServingLease>> {
+    pub fn try_begin_work(&self) -> Result<(), Box<NodeLease>> {
         self.restart_if_node_id_changed();
         let lease = match self.current_lease() {
             Some(lease) if !lease.permits(self.instance().daemon, self.config().cluster.node_id.id) => {
@@ -343,28 +343,21 @@ mod tests {
     use super::*;
     use crate::launch::Launch;
 
-    fn new_lease(serving_node: u16, serving_term: u64, expires_at_ms: u64) -> ServingLease {
+    fn new_lease(serving_node: u16, serving_term: u64, expires_at_ms: u64) -> NodeLease {
         let client_addrs =
             Addresses { tcp: "10.0.0.1:5100".into(), ws: "ws://10.0.0.1:5200".into(), ..Addresses::default() };
-        ServingLease {
-            serving_node,
-            serving_term,
-            expires_at_ms,
-            client_addrs,
-            can_deliver: true,
-            ..ServingLease::default()
-        }
+        NodeLease { serving_node, serving_term, expires_at_ms, client_addrs, can_deliver: true, ..NodeLease::default() }
     }
 
     #[test]
     fn lease_file_round_trips_and_is_removed() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(ServingLease::read(folder.path()), None);
-        ServingLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
-        assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
-        ServingLease::write(None, folder.path()).unwrap();
-        ServingLease::write(None, folder.path()).unwrap();
-        assert_eq!(ServingLease::read(folder.path()), None);
+        assert_eq!(NodeLease::read(folder.path()), None);
+        NodeLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
+        assert_eq!(NodeLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
+        NodeLease::write(None, folder.path()).unwrap();
+        NodeLease::write(None, folder.path()).unwrap();
+        assert_eq!(NodeLease::read(folder.path()), None);
     }
 
     #[test]
@@ -372,11 +365,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let earlier_text = "1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n3\n9\n0\n1\n";
         fs::write(folder.path().join(LEASE_FILE), earlier_text).unwrap();
-        assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
-        let lease =
-            ServingLease { is_distributed: true, can_answer: true, is_catching_up: true, ..new_lease(1001, 3, 9) };
-        ServingLease::write(Some(&lease), folder.path()).unwrap();
-        assert_eq!(ServingLease::read(folder.path()), Some(lease));
+        assert_eq!(NodeLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
+        let lease = NodeLease { is_distributed: true, can_answer: true, is_catching_up: true, ..new_lease(1001, 3, 9) };
+        NodeLease::write(Some(&lease), folder.path()).unwrap();
+        assert_eq!(NodeLease::read(folder.path()), Some(lease));
         let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
         assert!(text.starts_with(earlier_text), "that release reads the same there: {text}");
     }
@@ -385,16 +377,16 @@ mod tests {
     fn failover_ends_only_daemons_that_need_the_serving_node() {
         let daemons = [Daemon::Gateway, Daemon::Api, Daemon::Worker(wk_types::Pool::User), Daemon::PluginHost];
         let start = new_lease(7, 3, monotonic_ms() + 60_000);
-        let continuing = |lease: &ServingLease| daemons.map(|daemon| lease.continues(&start, daemon, 7));
-        let distributed = ServingLease { is_distributed: true, ..start.clone() };
+        let continuing = |lease: &NodeLease| daemons.map(|daemon| lease.continues(&start, daemon, 7));
+        let distributed = NodeLease { is_distributed: true, ..start.clone() };
         assert_eq!(continuing(&distributed), [true; 4], "raising the feature level restarts nothing");
         for (serving_node, serving_term) in [(8, 4), (7, 5)] {
-            let after_failover = |lease: &ServingLease| ServingLease { serving_node, serving_term, ..lease.clone() };
+            let after_failover = |lease: &NodeLease| NodeLease { serving_node, serving_term, ..lease.clone() };
             assert_eq!(continuing(&after_failover(&distributed)), [true, true, true, false]);
             assert_eq!(continuing(&after_failover(&start)), [true, false, false, false]);
         }
-        assert_eq!(continuing(&ServingLease { session_losses: 1, ..distributed.clone() }), [false; 4]);
-        assert_eq!(continuing(&ServingLease { expires_at_ms: 1, ..distributed }), [false; 4]);
+        assert_eq!(continuing(&NodeLease { session_losses: 1, ..distributed.clone() }), [false; 4]);
+        assert_eq!(continuing(&NodeLease { expires_at_ms: 1, ..distributed }), [false; 4]);
     }
 
     #[tokio::test]
@@ -405,7 +397,7 @@ mod tests {
         let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(config), folder.path()).unwrap();
         let context = Context::new(launch, &[], None);
         context.activate_and_allow_clients().await;
-        let write_lease = |lease: &ServingLease| ServingLease::write(Some(lease), folder.path()).unwrap();
+        let write_lease = |lease: &NodeLease| NodeLease::write(Some(lease), folder.path()).unwrap();
         let valid_until = monotonic_ms() + 60_000;
 
         write_lease(&new_lease(8, 1, 0));

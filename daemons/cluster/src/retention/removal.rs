@@ -13,7 +13,7 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
-use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION};
+use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 
 use super::plan::{PlannedTrim, first_seq_not_before};
 use super::streams::StreamCleanup;
@@ -163,7 +163,7 @@ impl Remover {
 
     fn check_feature_level(&self) -> Result<(), Refusal> {
         if self.shards.feature_level() < LEVEL_RETENTION {
-            return Err(Refusal::not_ready("deletion comes 10 minutes after the upgrade"));
+            return Err(Refusal::not_ready(level_required("deletions", LEVEL_RETENTION)));
         }
         Ok(())
     }

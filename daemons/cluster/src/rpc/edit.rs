@@ -8,7 +8,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_store::keys::{hash_payload, hash64};
 use wk_store::{DataDb, StoreError};
-use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
+use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES, level_required};
 
 use super::Dispatcher;
 use crate::browse::MessageLog;
@@ -26,9 +26,7 @@ impl Dispatcher {
     /// Proposes the new row of a message. The state machine decides whether the message still has the expected version.
     async fn propose_edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, Refusal> {
         if self.shards.feature_level() < LEVEL_EDITS {
-            return Err(Refusal::not_ready(
-                "edits come 10 minutes after the upgrade, with several nodes by `wkctl nodes upgrade`",
-            ));
+            return Err(Refusal::not_ready(level_required("edits", LEVEL_EDITS)));
         }
         self.appender.write_gate().check()?;
         let change = if self.shards.feature_level() < LEVEL_MESSAGE_CHANGES {

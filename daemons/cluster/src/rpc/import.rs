@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
-use wk_types::features::LEVEL_IMPORT;
+use wk_types::features::{LEVEL_IMPORT, level_required};
 
 use super::Dispatcher;
 use crate::channel::command::{Import, decode_imported, encode_import};
@@ -22,7 +22,7 @@ impl Dispatcher {
     /// Proposes an import as an entry of its own, after everything that is already queued for the group.
     async fn propose_import(&self, request: &pb::ImportRequest) -> Result<pb::ImportReply, Refusal> {
         if self.shards.feature_level() < LEVEL_IMPORT {
-            return Err(Refusal::not_ready("imports come 10 minutes after the upgrade"));
+            return Err(Refusal::not_ready(level_required("imports", LEVEL_IMPORT)));
         }
         let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("import has no channel"))?;
         let import = Import {

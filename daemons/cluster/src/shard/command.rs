@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use wk_link::codec::{Reader, put_text};
 use wk_proto::cluster::v1 as pb;
-use wk_types::features::{LEVEL_INITIAL, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION};
+use wk_types::features::{LEVEL_INITIAL, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 use wk_types::limits::STREAM_KEYS_MAX;
 use wk_types::{Bucket, ChannelType};
 
@@ -98,15 +98,15 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
 /// # Errors
 /// The request needs a newer feature.
 pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], level: u32) -> Result<(), Refusal> {
-    let retention_error = || request.commands.iter().find_map(retention_level_error);
+    let retention_feature = || request.commands.iter().find_map(retention_level_feature);
     if level < LEVEL_MESSAGE_CHANGES && request.commands.iter().any(needs_message_changes_level) {
-        return Err(Refusal::not_ready("this change needs feature level 7, which comes after the upgrade"));
+        return Err(Refusal::not_ready(level_required("this change", LEVEL_MESSAGE_CHANGES)));
     }
     match level {
         ..=LEVEL_INITIAL => check_initial_level(request, buckets),
         LEVEL_RETENTION.. => Ok(()),
-        _ => retention_error()
-            .map_or(Ok(()), |what| Err(Refusal::not_ready(format!("{what} 10 minutes after the upgrade")))),
+        _ => retention_feature()
+            .map_or(Ok(()), |feature| Err(Refusal::not_ready(level_required(feature, LEVEL_RETENTION)))),
     }
 }
 
@@ -141,17 +141,17 @@ pub fn downgrade_to_level(request: &mut pb::ProposeRequest, level: u32) {
     }
 }
 
-/// Start of the error message for a command that needs the features of retention. `None`: it does not need them.
-fn retention_level_error(command: &pb::Command) -> Option<&'static str> {
+/// Name of the feature of [`LEVEL_RETENTION`] that a command uses, if any.
+fn retention_level_feature(command: &pb::Command) -> Option<&'static str> {
     use pb::command::Change;
     match command.change.as_ref()? {
-        Change::DeadLetter(_) | Change::RemoveDeadLetter(_) => Some("dead letters come"),
-        Change::RemoveEvents(_) | Change::ExpireChannel(_) => Some("retention comes"),
+        Change::DeadLetter(_) | Change::RemoveDeadLetter(_) => Some("dead letters"),
+        Change::RemoveEvents(_) | Change::ExpireChannel(_) => Some("retention"),
         Change::Put(pb::PutRow { key: Some(key), .. }) | Change::Delete(key) if key.table() == pb::Table::Retention => {
-            Some("retention comes")
+            Some("retention")
         }
         Change::Add(change) | Change::Remove(change) if change.list.as_ref()?.list() == pb::List::Plugins => {
-            Some("users of plugins come")
+            Some("plugin bindings")
         }
         _ => None,
     }
@@ -167,7 +167,7 @@ fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Resu
         Some(Change::Delete(key)) => is_known_table(Some(key)),
         change => {
             matches!(change, Some(Change::Add(_) | Change::Remove(_) | Change::Clear(_)))
-                && retention_level_error(command).is_none()
+                && retention_level_feature(command).is_none()
         }
     };
     if request.commands.len() > LEGACY_COMMANDS_MAX {

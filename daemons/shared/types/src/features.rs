@@ -34,6 +34,11 @@ pub const fn from_wire_level(wire_level: u32) -> u32 {
     wire_level.saturating_add(LEVEL_INITIAL)
 }
 
+/// Error text for a request that needs a higher level than the data have.
+pub fn level_required(feature: &str, level: u32) -> String {
+    format!("feature level {level} is required for {feature}: run `wkctl nodes upgrade` when all nodes are upgraded")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
-use wk_types::features::LEVEL_RETENTION;
+use wk_types::features::{LEVEL_RETENTION, level_required};
 
 use super::{CallError, ClusterDataClient, Op, ReplyResult};
 use crate::limits::{CONTROL_DEADLINE, ID_LEASE_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
@@ -403,7 +403,7 @@ impl ClusterDataClient {
         if self.feature_level() >= LEVEL_RETENTION {
             return Ok(());
         }
-        let detail = "dead letters come 10 minutes after the upgrade".to_owned();
+        let detail = level_required("dead letters", LEVEL_RETENTION);
         Err(CallError::Refused { code: pb::Code::NotReady, detail, retry_after: Duration::ZERO })
     }
 

@@ -23,8 +23,8 @@ pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDe
 pub use frame::{FrameOut, Receipt};
 pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
 pub use message::{
-    ApiSendack, ChannelSend, ChannelSendWithDevice, Deliver, LongSendack, PersonRulesChanged, Receivers, RecvOut,
-    Recvack, Send, Sendack,
+    ApiSendack, Audience, ChannelSend, ChannelSendWithDevice, Deliver, LongSendack, PersonRulesChanged, Receivers,
+    RecvOut, Recvack, Send, Sendack,
 };
 pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
 

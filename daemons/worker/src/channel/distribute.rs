@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use slab::Slab;
-use wk_link::item::{self, Body as _, Receivers};
+use wk_link::item::{self, Audience, Body as _, Receivers};
 use wk_link::record::{Message, StoredMessage, encode_message};
 use wk_link::sender::LostItem;
 use wk_link::{Kind, RetainUntil};
@@ -130,7 +130,7 @@ impl ChannelWorker {
             OutgoingMessage {
                 seq,
                 timestamp_s,
-                sender_conn: conn,
+                audience: Audience::AllExcept(conn),
                 sender_channel_id,
                 journal_index,
                 cursor_generation,
@@ -148,7 +148,7 @@ impl ChannelWorker {
             channel_index,
             OutgoingMessage {
                 timestamp_s,
-                sender_conn: conn,
+                audience: Audience::AllExcept(conn),
                 sender_channel_id,
                 receivers,
                 deferred_ack,
@@ -194,7 +194,7 @@ impl ChannelWorker {
             let outgoing = OutgoingMessage {
                 seq,
                 timestamp_s,
-                sender_conn,
+                audience: Audience::AllExcept(sender_conn),
                 sender_channel_id,
                 receivers,
                 journal_index: entry.index,
@@ -272,7 +272,7 @@ impl ChannelWorker {
             _ => {}
         }
         let retain_until = if outgoing.deferred_ack.is_some() { RetainUntil::Confirmed } else { RetainUntil::Settled };
-        let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.sender_conn));
+        let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.audience.sender_conn()));
         let slot = self.distribution.in_flight.insert(InFlightMessage {
             bucket,
             journal_index: outgoing.journal_index,
@@ -283,11 +283,13 @@ impl ChannelWorker {
             item_to_settle: outgoing.item_to_settle,
         });
         if let Ok(message) = Message::decode(&outgoing.message) {
-            let is_new = outgoing.journal_index > 0 && outgoing.sender_conn.is_none() && !outgoing.edited;
+            let is_new = outgoing.journal_index > 0
+                && outgoing.audience == Audience::AllExcept(ConnId::NONE)
+                && !outgoing.edited;
             let is_streaming = is_new && self.completes_streams && is_streaming_message(&message);
             for part in &tag.parts {
                 let deliver = item::Deliver {
-                    sender_conn: if is_streaming { item::Deliver::STREAM_STARTED } else { outgoing.sender_conn },
+                    audience: if is_streaming { Audience::StreamStart } else { outgoing.audience },
                     message_seq: outgoing.seq,
                     timestamp_s: outgoing.timestamp_s,
                     channel_type: channel.key.kind,

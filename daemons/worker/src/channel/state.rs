@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use wk_link::Kind;
-use wk_link::item::ChannelSend;
+use wk_link::item::{Audience, ChannelSend};
 use wk_link::record::Message;
 use wk_proto::cluster::v1::Code;
 use wk_types::permission::{ChannelFlags, MissingData};
@@ -152,8 +152,7 @@ pub struct OutgoingMessage {
     pub seq: MessageSeq,
     /// Time when the message was stored. Unit: s since 1970.
     pub timestamp_s: i64,
-    /// Connection of the sender, which gets no copy.
-    pub sender_conn: ConnId,
+    pub audience: Audience,
     /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
     pub sender_channel_id: Box<str>,
     /// Receivers that replace the members of the channel.
@@ -178,7 +177,7 @@ impl OutgoingMessage {
             kind: Kind::Deliver,
             seq: 0,
             timestamp_s: 0,
-            sender_conn: ConnId::NONE,
+            audience: Audience::AllExcept(ConnId::NONE),
             sender_channel_id: Box::default(),
             receivers: None,
             journal_index: 0,

@@ -1,6 +1,6 @@
 //! Encodes RECVs (`docs/protocol/client.md` §11.4).
 
-use wk_link::item::{Deliver, OfflineNotice, Receivers};
+use wk_link::item::{Audience, Deliver, OfflineNotice, Receivers};
 use wk_types::channel::{SYSTEM_UID, external_id};
 use wk_types::{ChannelType, MessageSeq};
 use wk_wire::jsonrpc::{self, Dialect};
@@ -78,13 +78,13 @@ impl<'a> RecvTemplate<'a> {
 
     /// True while the text of the message is still being written. Only clients that support EVENTs get it now.
     pub fn is_stream_start(&self) -> bool {
-        self.deliver.sender_conn == Deliver::STREAM_STARTED
+        self.deliver.audience == Audience::StreamStart
     }
 
     /// True when the message has its whole text now. Clients that support EVENTs got the message at the start of the
     /// stream.
     pub fn is_stream_end(&self) -> bool {
-        self.deliver.sender_conn == Deliver::STREAM_FINISHED
+        self.deliver.audience == Audience::StreamEnd
     }
 
     /// True for the command that tells phones of a user's edit.
@@ -98,11 +98,13 @@ impl<'a> RecvTemplate<'a> {
     /// goes to clients with EVENTs at its start, and to all other clients at its end.
     #[must_use]
     pub fn should_skip(&self, conn: &Conn) -> bool {
-        if self.is_stream_start() || self.is_stream_end() {
-            return conn.supports_events() != self.is_stream_start();
+        match self.deliver.audience {
+            Audience::StreamStart => !conn.supports_events(),
+            Audience::StreamEnd => conn.supports_events(),
+            Audience::AllExcept(sender) => {
+                conn.id == sender && !sender.is_none() || conn.wants_edits && self.is_edit_command()
+            }
         }
-        let sender = self.deliver.sender_conn;
-        conn.id == sender && !sender.is_none() || conn.wants_edits && self.is_edit_command()
     }
 
     /// Returns how `uid` sees the message.
@@ -169,7 +171,7 @@ pub(crate) mod tests {
 
     pub(crate) fn deliver<'a>(channel_id: &'a str, kind: ChannelType, from_uid: &'a str) -> Deliver<'a> {
         Deliver {
-            sender_conn: ConnId::NONE,
+            audience: Audience::AllExcept(ConnId::NONE),
             message_seq: 9,
             timestamp_s: 1_700_000_000,
             channel_type: kind,

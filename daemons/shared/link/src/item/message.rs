@@ -195,9 +195,8 @@ impl_body!(PersonRulesChanged<'a>: uid);
 /// its offline notices are queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deliver<'a> {
-    /// Connection of the sender, which does not get the message. `NONE` for the API. For stream messages:
-    /// [`Deliver::STREAM_STARTED`] or [`Deliver::STREAM_FINISHED`].
-    pub sender_conn: ConnId,
+    /// Connections of the receivers that get the message.
+    pub audience: Audience,
     /// Sequence number; 0 when the message is not stored.
     pub message_seq: MessageSeq,
     /// Time at which the message was stored. Unit: s since 1970.
@@ -215,15 +214,58 @@ pub struct Deliver<'a> {
 }
 
 impl Deliver<'_> {
-    /// Value of `sender_conn` for a stream message whose text is still being written. Only clients that support EVENTs
-    /// get it now.
-    pub const STREAM_STARTED: ConnId = ConnId(u64::MAX);
-    /// Value of `sender_conn` for a stream message whose text is complete. Only clients that do not support EVENTs get
-    /// it now, because the others already have it.
-    pub const STREAM_FINISHED: ConnId = ConnId(u64::MAX - 1);
     /// Prefix of the `client_msg_no` of the unstored command that tells phones of a user's edit. Offline receivers are
     /// not reported for it, and connections that get `message_updated` do not get it.
     pub const EDIT_COMMAND_PREFIX: &'static str = "wk.edit.";
+}
+
+/// Selects the connections that get a [`Deliver`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    /// All except the connection of the sender, which is `NONE` for the API.
+    AllExcept(ConnId),
+    /// Clients that support EVENTs, because the text of this stream message is still being written.
+    StreamStart,
+    /// Clients that do not support EVENTs, because the text is complete now. The others already have it.
+    StreamEnd,
+}
+
+impl Audience {
+    // An audience is encoded as a connection id. No connection has one of these.
+    const STREAM_START_ID: ConnId = ConnId(u64::MAX);
+    const STREAM_END_ID: ConnId = ConnId(u64::MAX - 1);
+
+    /// Connection of the sender. `NONE`: the message has come through the API, as all stream messages do.
+    pub fn sender_conn(self) -> ConnId {
+        match self {
+            Self::AllExcept(sender) => sender,
+            Self::StreamStart | Self::StreamEnd => ConnId::NONE,
+        }
+    }
+}
+
+impl From<ConnId> for Audience {
+    fn from(sender: ConnId) -> Self {
+        Self::AllExcept(sender)
+    }
+}
+
+impl<'a> Body<'a> for Audience {
+    fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::AllExcept(sender) => sender.encode(out),
+            Self::StreamStart => Self::STREAM_START_ID.encode(out),
+            Self::StreamEnd => Self::STREAM_END_ID.encode(out),
+        }
+    }
+
+    fn read(r: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError> {
+        Ok(match ConnId::read(r, field)? {
+            Self::STREAM_START_ID => Self::StreamStart,
+            Self::STREAM_END_ID => Self::StreamEnd,
+            sender => Self::AllExcept(sender),
+        })
+    }
 }
 
 /// List of uids inside a [`Deliver`] (encoded once for each tag, and copied into each item), a [`ChannelSend`] or a
@@ -298,7 +340,7 @@ impl<'a> TailField<'a> for Receivers<'a> {
     }
 }
 
-impl_body!(Deliver<'a>: sender_conn, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message,
+impl_body!(Deliver<'a>: audience, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message,
     ..receivers);
 
 /// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.5: remove it with its kind. Push workers
@@ -378,6 +420,21 @@ mod tests {
             assert_eq!(decoded, (send, &*crate::record::encode_message(&message), &b"more"[..]));
             let with_device = ChannelSendWithDevice { send, device: Device { id: "phone", ..Device::default() } };
             assert_eq!(ChannelSendWithDevice::decode(&Encoder::default().encode(&with_device)), Ok(with_device));
+        }
+    }
+
+    #[test]
+    fn audience_has_the_encoding_of_earlier_releases() {
+        let cases = [
+            (Audience::AllExcept(ConnId(7)), 7),
+            (Audience::StreamStart, u64::MAX),
+            (Audience::StreamEnd, u64::MAX - 1),
+        ];
+        for (audience, id) in cases {
+            let mut bytes = BytesMut::new();
+            audience.encode(&mut bytes);
+            assert_eq!(Reader::new(&bytes).u64("id"), Ok(id));
+            assert_eq!(Audience::read(&mut Reader::new(&bytes), "audience"), Ok(audience));
         }
     }
 }

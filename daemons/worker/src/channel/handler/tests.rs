@@ -2,7 +2,9 @@ use std::collections::{BTreeMap, HashSet as StdHashSet};
 
 use prost::Message as _;
 use wk_link::codec::Reader;
-use wk_link::item::{ChannelSend, Deliver, Encoder, EventOut, HookDecision, PersonRulesChanged, Receivers, Sendack};
+use wk_link::item::{
+    Audience, ChannelSend, Deliver, Encoder, EventOut, HookDecision, PersonRulesChanged, Receivers, Sendack,
+};
 use wk_link::record::{ChannelBatch, Message};
 use wk_proto::cluster::v1::Code;
 use wk_types::{ChannelType, ConnId, NodeId, ProcessAddr, Reason};
@@ -40,7 +42,7 @@ struct FakeOutput {
     /// Each Deliver with its push worker.
     deliver_bodies: Vec<(ProcessAddr, Bytes)>,
     /// Sender's connection in each Deliver. It gets no copy.
-    sender_conns: Vec<ConnId>,
+    audiences: Vec<Audience>,
     /// Channel of each Deliver, and its id as the sender wrote it.
     channel_ids: Vec<(String, String)>,
     /// Id and receivers.
@@ -93,7 +95,7 @@ impl Output for FakeOutput {
     ) {
         let uids = deliver.receivers.iter().map(str::to_owned).collect();
         self.deliver_bodies.push((push_worker, Encoder::default().encode(deliver)));
-        self.sender_conns.push(deliver.sender_conn);
+        self.audiences.push(deliver.audience);
         self.channel_ids.push((deliver.channel_id.to_owned(), deliver.sender_channel_id.to_owned()));
         self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, retain_until, token));
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use wk_link::item::{Body as _, Deliver, EventDone, EventOut, MessagesDeleted};
+use wk_link::item::{Audience, Body as _, EventDone, EventOut, MessagesDeleted};
 use wk_link::{Delivery, Kind, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
@@ -87,7 +87,7 @@ impl Output for PoolOutput<'_> {
             OutgoingMessage {
                 seq: completed.message_seq,
                 timestamp_s: completed.timestamp_s,
-                sender_conn: Deliver::STREAM_FINISHED,
+                audience: Audience::StreamEnd,
                 sender_channel_id: sender_channel_id.into(),
                 item_to_settle: Some(settle_token),
                 ..OutgoingMessage::new(completed.message)

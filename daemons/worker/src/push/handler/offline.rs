@@ -1,7 +1,7 @@
 //! Tells the backend which messages users have missed: their last connection of level master has ended, or its app was
 //! suspended (`docs/protocol/webhooks.md` §4).
 
-use wk_link::item::{self, Body as _};
+use wk_link::item::{self, Audience, Body as _};
 use wk_types::DeviceLevel;
 
 use super::{Output, PushWorker};
@@ -81,7 +81,7 @@ impl PushWorker {
             // Skip streamed messages that are not complete yet. Their offline receivers are reported when the text is
             // complete.
             let delivers = missed.iter().filter_map(|(_, body)| item::Deliver::decode(body).ok());
-            for deliver in delivers.filter(|deliver| deliver.sender_conn != item::Deliver::STREAM_STARTED) {
+            for deliver in delivers.filter(|deliver| deliver.audience != Audience::StreamStart) {
                 output.notify_offline(
                     &RecvTemplate::new(&deliver).offline_notice(item::Receivers::new(count, &list)),
                     0,

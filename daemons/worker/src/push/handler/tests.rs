@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use wk_link::item::{
-    ConnClosed, Deliver, EditNotice, Encoder, EventOut, OfflineNotice, Receipt, Receivers, Recvack, Session,
+    Audience, ConnClosed, EditNotice, Encoder, EventOut, OfflineNotice, Receipt, Receivers, Recvack, Session,
     UserBindings,
 };
 use wk_proto::cluster::v1 as pb;
@@ -147,12 +147,12 @@ fn worker_with_sessions(sessions: &[(ConnId, &str)], out: &mut FakeOutput) -> Pu
     push_worker
 }
 
-fn message(id: i64, flags: u8, sender: ConnId, uids: &[&str]) -> Bytes {
+fn message(id: i64, flags: u8, audience: impl Into<Audience>, uids: &[&str]) -> Bytes {
     let (count, list) = Receivers::encode_list(uids.iter().copied());
     let mut msg = deliver("g1", ChannelType::GROUP, "u1");
     msg.message.message_id = id;
     msg.message.flags = flags;
-    msg.sender_conn = sender;
+    msg.audience = audience.into();
     msg.receivers = Receivers::new(count, &list);
     Encoder::default().encode(&msg)
 }
@@ -586,19 +586,19 @@ fn streamed_message_reaches_old_clients_when_complete() {
             &mut out,
         );
     }
-    let mut run = |sender_conn| {
-        push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, sender_conn, &["u2", "u3"])), &mut out);
+    let mut run = |audience: Audience| {
+        push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, audience, &["u2", "u3"])), &mut out);
         push.process_queue(at(0), &mut out);
         let sent: Vec<ConnId> = out.sent.drain(..).map(|(conn, ..)| conn).collect();
         (sent, out.offline.drain(..).map(|(_, uids, _)| uids).collect::<Vec<_>>())
     };
     assert_eq!(
-        run(Deliver::STREAM_STARTED),
+        run(Audience::StreamStart),
         (vec![binary, json], vec![]),
         "the backend need not wake anybody for an empty message"
     );
-    assert_eq!(run(Deliver::STREAM_FINISHED), (vec![phone], vec![vec!["u2".to_owned(), "u3".to_owned()]]));
-    assert_eq!(run(Deliver::STREAM_FINISHED).0, [], "a repetition");
+    assert_eq!(run(Audience::StreamEnd), (vec![phone], vec![vec!["u2".to_owned(), "u3".to_owned()]]));
+    assert_eq!(run(Audience::StreamEnd).0, [], "a repetition");
 }
 
 #[test]

@@ -178,13 +178,21 @@ fn only_completable_stream_messages_are_marked_as_streaming() {
             (item.message.setting, item.message.payload) = (setting, payload);
         });
         fixture.run_until_idle();
-        *fixture.out.sender_conns.last().expect("a Deliver")
+        *fixture.out.audiences.last().expect("a Deliver")
     };
     let (stream, empty) = (2, br#"{"type":1,"content":""}"#);
-    assert_eq!(send(1, true, stream, empty), item::Deliver::STREAM_STARTED);
-    assert_eq!(send(2, true, 0, empty), ConnId::NONE);
-    assert_eq!(send(3, true, stream, b"thinking"), ConnId::NONE, "this payload has no `content` to fill in");
-    assert_eq!(send(4, false, stream, empty), ConnId::NONE, "nodes of an older release write no text into messages");
+    assert_eq!(send(1, true, stream, empty), Audience::StreamStart);
+    assert_eq!(send(2, true, 0, empty), Audience::AllExcept(ConnId::NONE));
+    assert_eq!(
+        send(3, true, stream, b"thinking"),
+        Audience::AllExcept(ConnId::NONE),
+        "this payload has no `content` to fill in"
+    );
+    assert_eq!(
+        send(4, false, stream, empty),
+        Audience::AllExcept(ConnId::NONE),
+        "nodes of an older release write no text into messages"
+    );
 }
 
 #[test]

@@ -95,7 +95,7 @@ fn journal_is_replayed_before_bucket_opens() {
     fixture.flush();
     // 10 is done already; 11 is distributed before anything new.
     assert_eq!(fixture.out.delivers.iter().map(|deliver| (deliver.0, deliver.1)).collect::<Vec<_>>(), [(5, 1)]);
-    assert_eq!(fixture.out.sender_conns, [ConnId(44)], "the sending connection gets no copy");
+    assert_eq!(fixture.out.audiences, [Audience::AllExcept(ConnId(44))], "the sending connection gets no copy");
     fixture.open_all_buckets();
     fixture.run_until_idle();
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [5, 7]);

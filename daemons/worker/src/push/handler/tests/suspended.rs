@@ -29,7 +29,7 @@ impl Fixture {
         self.send_from(ConnId::NONE, id);
     }
 
-    fn send_from(&mut self, sender: ConnId, id: i64) {
+    fn send_from(&mut self, sender: impl Into<Audience>, id: i64) {
         self.push.on_item(channel_worker(), item(Kind::Deliver, 1, message(id, 0, sender, &["ann"])), &mut self.out);
         self.push.process_queue(at(self.now_ms), &mut self.out);
     }
@@ -114,15 +114,15 @@ fn no_notice_while_another_device_acks() {
 fn streamed_message_is_reported_once_when_complete() {
     let mut fixture = Fixture::new(Some(SUSPEND_AFTER_MS), &[PHONE]);
     fixture.notices_within(5_000);
-    fixture.send_from(Deliver::STREAM_STARTED, 1);
+    fixture.send_from(Audience::StreamStart, 1);
     assert_eq!(fixture.notices_within(SUSPEND_AFTER_MS / 2), 0);
-    fixture.send_from(Deliver::STREAM_FINISHED, 1);
+    fixture.send_from(Audience::StreamEnd, 1);
     assert_eq!((fixture.notices_within(2 * SUSPEND_AFTER_MS), fixture.out.sent.len()), (1, 1));
     // The app is suspended before the next streamed message is complete.
     fixture.ack(PHONE, 1);
-    fixture.send_from(Deliver::STREAM_STARTED, 2);
+    fixture.send_from(Audience::StreamStart, 2);
     assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 0);
-    fixture.send_from(Deliver::STREAM_FINISHED, 2);
+    fixture.send_from(Audience::StreamEnd, 2);
     assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 1);
 }
 

@@ -29,19 +29,19 @@ use wk_store::{Damage, DataDb, StoreError};
 use wk_telemetry::IntGauge;
 use wk_types::NodeId;
 
-pub use files::ExtraFiles;
-pub use last_backup::LastBackup;
-pub use part_writer::PartResult;
-pub use workspace::remove_temp_files;
-
-use crate::config::Config;
+use crate::config::{Config, ExtraFiles};
+use crate::group::channel_group_id;
 use crate::limits::CLUSTER_NODES_MAX;
-use crate::node::{Reconciler, channel_group_id};
+use crate::node::Reconciler;
 use crate::peer::BackupConn;
 use crate::rpc::Dispatcher;
+
 use files::SourceFile;
+pub use last_backup::LastBackup;
+pub use part_writer::PartResult;
 use part_writer::{DiskGuard, PartSink, PartWriter};
 use remote::{RemoteCheckpoint, RemoteFiles};
+pub use workspace::remove_temp_files;
 use workspace::{Checkpoint, Workspace};
 
 /// Maximum number of parts that wait for the caller.

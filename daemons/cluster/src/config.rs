@@ -1,19 +1,20 @@
 //! Settings of this daemon, taken from the configuration file.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use wk_config::{ClusterTokens, Config as ConfigFile, HostPort, ListenAddr, PeerNode};
-use wk_proto::peer::v1::Addresses;
+use wk_config::Config as ConfigFile;
 use wk_raft::RaftOptions;
 use wk_store::limits::WRITE_BUFFERS_BYTES;
 use wk_types::NodeId;
 
-use crate::backup::ExtraFiles;
-use crate::integrity::ScrubSettings;
 use crate::limits::{FEATURE_RAISE_DELAY, SHARDS_MAX};
+use crate::peer::PeerConfig;
 use crate::retention::RetentionSettings;
+
+mod extra_files;
+
+pub use extra_files::ExtraFiles;
 
 /// Largest automatic size of the block cache. Unit: bytes. Source: `docs/storage.md` §4.
 const CACHE_BYTES_MAX: u64 = 4 << 30;
@@ -60,73 +61,12 @@ pub struct Config {
     pub write_delay: Duration,
 }
 
-/// Addresses of other nodes, and the settings with which this node connects to them.
-#[derive(Debug, Clone, Default)]
-pub struct PeerConfig {
-    /// `cluster.addr`.
-    pub listen: ListenAddr,
-    /// `cluster.nodeId` is `auto`.
-    pub auto_id: bool,
-    /// `cluster.serverAddr`, or this node's entry without an id in `cluster.initNodes`.
-    pub server_addr: Option<HostPort>,
-    /// `cluster.token`.
-    pub token: ClusterTokens,
-    /// `cluster.insecure`.
-    pub insecure: bool,
-    /// `cluster.initNodes`.
-    pub init_nodes: Vec<PeerNode>,
-    /// `cluster.seed`.
-    pub seeds: Vec<PeerNode>,
-    /// The configuration, for [`PeerConfig::client_addrs`]. `None`: the node is alone.
-    pub config_file: Option<Arc<ConfigFile>>,
-}
-
-impl PeerConfig {
-    fn from_file(config_file: &ConfigFile) -> Self {
-        let cluster = &config_file.cluster;
-        Self {
-            listen: cluster.addr,
-            auto_id: cluster.node_id.is_auto,
-            server_addr: cluster.own_addr(),
-            token: cluster.token.clone(),
-            insecure: cluster.insecure,
-            init_nodes: cluster.init_nodes.clone(),
-            seeds: cluster.seed.clone(),
-            config_file: cluster.is_multi_node().then(|| Arc::new(config_file.clone())),
-        }
-    }
-
-    /// Returns the addresses at which clients reach this node, as `/route` reports them. They are looked up on every
-    /// call, because the IP address of the machine may change.
-    #[must_use]
-    pub fn client_addrs(&self) -> Addresses {
-        let Some(config_file) = &self.config_file else { return Addresses::default() };
-        let [tcp, ws, wss, tls] = config_file.advertised_addrs(wk_config::machine_ip());
-        Addresses { tcp, ws, wss, tls, intranet_tcp: config_file.intranet.tcp_addr.clone() }
-    }
-
-    /// Whether the operator wants several nodes. If not, and there are no other members, the port stays closed.
-    #[must_use]
-    pub fn is_multi_node(&self, node: NodeId) -> bool {
-        !self.token.is_empty() || self.other_nodes(node).next().is_some()
-    }
-
-    /// All nodes in the configuration except `node`.
-    pub fn other_nodes(&self, node: NodeId) -> impl Iterator<Item = &PeerNode> {
-        self.seeds.iter().chain(&self.init_nodes).filter(move |entry| !self.is_own_entry(entry, node))
-    }
-
-    /// Whether `cluster.initNodes` chooses this node to create the cluster.
-    #[must_use]
-    pub fn is_founder(&self, node: NodeId) -> bool {
-        self.seeds.is_empty() && PeerNode::founder(&self.init_nodes).is_some_and(|entry| self.is_own_entry(entry, node))
-    }
-
-    /// Whether an entry of the configuration names this node, whose id is `node`.
-    #[must_use]
-    pub fn is_own_entry(&self, entry: &PeerNode, node: NodeId) -> bool {
-        entry.is_node((!self.auto_id).then_some(node.0), self.server_addr.as_ref())
-    }
+/// Settings of the scrub in the background.
+#[derive(Debug, Clone, Copy)]
+pub struct ScrubSettings {
+    /// Time from the end of one scrub to the start of the next. Zero: there are none.
+    pub interval: Duration,
+    pub bytes_per_s: u64,
 }
 
 /// A key has an invalid value.

@@ -20,16 +20,17 @@ use wk_store::{DataDb, GroupId, LogWriter, RaftDb, StoreError, WriterOptions};
 use crate::append::{Appender, WriteGate};
 use crate::backup::Backups;
 use crate::config::Config;
+use crate::flush::blocking_flush;
+use crate::group::{NODE_GROUP, channel_group_id};
 use crate::ids::IdService;
 use crate::integrity::{DamageRecord, Scrubber, repair};
 use crate::limits::{READER_THREADS, SEARCH_THREADS, SLOW_READER_THREADS, WAIT_REPORT_INTERVAL};
-use crate::maintenance::{self, Maintenance, blocking_flush};
+use crate::maintenance::{self, Maintenance};
 use crate::metrics::Metrics;
 use crate::node::reconciler::LocalNode;
 use crate::node::shards::{GroupContext, open_group};
 use crate::node::{
-    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NODE_GROUP, NodeStateMachine, Placement,
-    Reconciler, Shards, channel_group_id,
+    ClusterLayout, ClusterState, DataLock, Failover, Identity, Members, NodeStateMachine, Placement, Reconciler, Shards,
 };
 use crate::peer::{PeerCalls, PeerLinks};
 use crate::read_pool::{Priority, ReadPool};
@@ -41,10 +42,9 @@ use crate::rpc::nodes::NodesService;
 use crate::rpc::{DataService, Dispatcher, TextSearchPool};
 
 use databases::OpenedStorage;
+pub use error::OpenError;
 use storage::open_storage_and_links;
 pub(crate) use storage::wait_for_removal;
-
-pub use error::OpenError;
 
 mod databases;
 mod error;

@@ -95,11 +95,6 @@ impl Refusal {
             retry_after_ms: self.retry_after_ms,
         }
     }
-
-    /// Converts the refusal to the status of a unary call.
-    pub fn to_status(&self) -> tonic::Status {
-        wk_rpc::status::with_code(self.code, self.detail.clone().into_owned())
-    }
 }
 
 impl From<pb::Error> for Refusal {
@@ -159,6 +154,5 @@ mod tests {
             assert_eq!(Refusal::from(error).code, Code::UnknownOutcome);
         }
         assert!(Refusal::from(ProposeError::Overloaded).retry_after_ms > 0);
-        assert_eq!(wk_rpc::status::code_from_status(&Refusal::fenced("x").to_status()), Some(Code::Fenced));
     }
 }

@@ -10,12 +10,12 @@ use wk_lifecycle::Context;
 use wk_proto::cluster::v1::{Code, NodesReply};
 use wk_telemetry::IntGaugeVec;
 
+use crate::components::{DISK_SPACE_COMPONENT, INTEGRITY_COMPONENT, MAJORITY_COMPONENT};
 use crate::error::Refusal;
 use crate::integrity::DamageRecord;
 use crate::limits::{DAMAGED_FILE_SERIES_MAX, STATS_INTERVAL};
 use crate::metrics::Metrics;
 use crate::rpc::nodes::NodesService;
-use crate::service::{DISK_SPACE_COMPONENT, INTEGRITY_COMPONENT, MAJORITY_COMPONENT};
 
 /// Reported state of a component of this daemon.
 #[derive(Debug, Default, PartialEq)]

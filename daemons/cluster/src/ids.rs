@@ -8,6 +8,5 @@ pub mod recovery;
 mod service;
 
 pub use lanes::{LaneTable, LeaseRequest};
-pub use newest_id::NewestIdTracker;
+pub use newest_id::{NewestIdTracker, scan_newest_id};
 pub use service::IdService;
-pub use wk_types::message_ids::EPOCH_MS;

@@ -11,4 +11,4 @@ mod scrub;
 
 pub use record::DamageRecord;
 pub(crate) use record::SINGLE_NODE_REMEDY;
-pub use scrub::{ScrubSettings, Scrubber};
+pub use scrub::Scrubber;

@@ -28,13 +28,17 @@
 //! know whether a repetition is safe).
 
 pub mod append;
+pub mod apply_metrics;
 pub mod backup;
 pub mod browse;
 pub mod channel;
+mod components;
 pub mod config;
 pub mod engine;
 pub mod error;
 pub mod fault;
+pub mod flush;
+pub mod group;
 mod health_report;
 pub mod ids;
 pub mod integrity;
@@ -54,3 +58,4 @@ pub mod service;
 pub mod serving_node;
 pub mod shard;
 pub mod table_host;
+mod time_format;

@@ -13,16 +13,18 @@ use wk_config::DiskSpace;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{Group, Groups};
 use wk_store::limits::FLUSH_THRESHOLD_BYTES;
-use wk_store::{DataDb, LogWriter, RaftDb, StoreError, WriterStats, abort_process};
+use wk_store::{DataDb, LogWriter, RaftDb, WriterStats, abort_process};
 use wk_telemetry::{IntCounter, IntGauge};
 use wk_types::features::LEVEL_SINGLE_NODE_AUTO;
 
 use crate::append::WriteGate;
 use crate::error::Refusal;
+use crate::flush::blocking_flush;
+use crate::group::group_kind_name;
 use crate::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STATS_INTERVAL, STORAGE_STALL_TIMEOUT};
 use crate::metrics::Metrics;
 use crate::node::{ClusterLayout, ClusterState};
-use crate::rpc::{Dispatcher, admin};
+use crate::rpc::Dispatcher;
 
 /// Interval at which the size of the unflushed state is checked.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -180,7 +182,7 @@ impl Maintenance {
         set_gauge(&store.unflushed_bytes, data_stats.unflushed_bytes);
         let mut leaders = [0, 0, 0];
         for group in self.dispatcher.shards.groups().list().iter().filter(|group| group.is_leader()) {
-            let count = match admin::group_kind_name(group.id().0) {
+            let count = match group_kind_name(group.id().0) {
                 "node" => &mut leaders[0],
                 "slot" => &mut leaders[1],
                 _ => &mut leaders[2],
@@ -276,11 +278,6 @@ pub async fn flush_loop(groups: Groups, db: DataDb, interval: Duration, metrics:
         metrics.store.flushes.inc();
         set_gauge(&metrics.store.flush_last_ms, millis(started.elapsed()));
     }
-}
-
-pub(crate) async fn blocking_flush(db: &DataDb) -> Result<(), StoreError> {
-    let db = db.clone();
-    spawn_blocking(move || db.flush()).await.unwrap_or(Err(StoreError::Stopped))
 }
 
 #[cfg(test)]

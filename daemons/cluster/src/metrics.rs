@@ -5,6 +5,8 @@ use std::time::Duration;
 use wk_proto::cluster::v1::NodesReply;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics as Registry};
 
+use crate::apply_metrics::ApplyMetrics;
+
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
 const LATENCY_BUCKETS_MS: &[f64] =
     &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
@@ -59,55 +61,28 @@ impl ProposeMetrics {
     }
 }
 
-/// Metrics of applied entries, for one kind of group.
-#[derive(Debug, Clone)]
-pub struct ApplyMetrics {
-    entries: IntCounter,
-    bytes: IntCounter,
-    batch_entries: Histogram,
+fn register_slot_apply(registry: &Registry) -> ApplyMetrics {
+    ApplyMetrics {
+        entries: registry.counter("wk_cluster_slot_apply_entries_total", "Entries with metadata that were applied."),
+        bytes: registry.counter("wk_cluster_slot_apply_bytes_total", "Bytes of rows written by entries with metadata."),
+        batch_entries: registry.histogram(
+            "wk_cluster_slot_apply_batch_entries",
+            "Entries with metadata applied together.",
+            SIZE_BUCKETS,
+        ),
+    }
 }
 
-impl ApplyMetrics {
-    /// Records a batch of applied entries.
-    pub fn record(&self, entries: usize, bytes: usize) {
-        self.entries.inc_by(entries as u64);
-        self.bytes.inc_by(bytes as u64);
-        if entries > 0 {
-            self.batch_entries.observe(f64::from(u32::try_from(entries).unwrap_or(u32::MAX)));
-        }
-    }
-
-    /// Metrics that are not published, for tests of a state machine alone.
-    pub fn unregistered() -> Self {
-        Self::for_slot_groups(&Registry::new())
-    }
-
-    fn for_slot_groups(registry: &Registry) -> Self {
-        Self {
-            entries: registry
-                .counter("wk_cluster_slot_apply_entries_total", "Entries with metadata that were applied."),
-            bytes: registry
-                .counter("wk_cluster_slot_apply_bytes_total", "Bytes of rows written by entries with metadata."),
-            batch_entries: registry.histogram(
-                "wk_cluster_slot_apply_batch_entries",
-                "Entries with metadata applied together.",
-                SIZE_BUCKETS,
-            ),
-        }
-    }
-
-    fn for_channel_groups(registry: &Registry) -> Self {
-        Self {
-            entries: registry
-                .counter("wk_cluster_channel_apply_entries_total", "Entries with messages that were applied."),
-            bytes: registry
-                .counter("wk_cluster_channel_apply_bytes_total", "Bytes of rows written by entries with messages."),
-            batch_entries: registry.histogram(
-                "wk_cluster_channel_apply_batch_entries",
-                "Entries with messages applied together.",
-                SIZE_BUCKETS,
-            ),
-        }
+fn register_channel_apply(registry: &Registry) -> ApplyMetrics {
+    ApplyMetrics {
+        entries: registry.counter("wk_cluster_channel_apply_entries_total", "Entries with messages that were applied."),
+        bytes: registry
+            .counter("wk_cluster_channel_apply_bytes_total", "Bytes of rows written by entries with messages."),
+        batch_entries: registry.histogram(
+            "wk_cluster_channel_apply_batch_entries",
+            "Entries with messages applied together.",
+            SIZE_BUCKETS,
+        ),
     }
 }
 
@@ -349,8 +324,8 @@ impl Metrics {
                 slow_and_fast: None,
             },
             channel_propose: Self::register_channel_propose(registry),
-            slot_apply: ApplyMetrics::for_slot_groups(registry),
-            channel_apply: ApplyMetrics::for_channel_groups(registry),
+            slot_apply: register_slot_apply(registry),
+            channel_apply: register_channel_apply(registry),
             open_channel_groups: registry
                 .gauge("cluster_channel_active_count", "Raft groups for messages that are open."),
             messages_stored: registry.counter("wk_cluster_messages_stored_total", "Messages that were stored."),

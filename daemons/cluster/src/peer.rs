@@ -26,6 +26,7 @@ mod backup;
 mod client;
 #[cfg(test)]
 mod compat_tests;
+mod config;
 mod dialer;
 mod duplicate_node;
 mod forwarding;
@@ -42,6 +43,7 @@ pub mod tracker;
 pub mod tunnel;
 
 pub use backup::BackupConn;
+pub use config::PeerConfig;
 pub use forwarding::{ForwardHandler, PeerCalls};
 pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
 pub use processes::ProcessDirectory;

@@ -17,3 +17,22 @@ mod text_search;
 
 pub use data::{DataService, Dispatcher};
 pub use text_search::TextSearchPool;
+
+use crate::error::Refusal;
+
+/// Converts a refusal to the status of a unary call.
+fn refusal_status(refusal: Refusal) -> tonic::Status {
+    wk_rpc::status::with_code(refusal.code, refusal.detail.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_proto::cluster::v1::Code;
+
+    use super::*;
+
+    #[test]
+    fn status_has_the_code_of_the_refusal() {
+        assert_eq!(wk_rpc::status::code_from_status(&refusal_status(Refusal::fenced("x"))), Some(Code::Fenced));
+    }
+}

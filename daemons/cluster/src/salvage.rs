@@ -17,9 +17,10 @@ use wk_base::error::error_chain;
 use wk_raft::MachineError;
 use wk_store::{DataDb, Database, GroupId, Options, RaftDb, StoreError, holds_data, salvage};
 
-use crate::ids::recovery;
+use crate::group::channel_group_id;
+use crate::ids::{recovery, scan_newest_id};
 use crate::node::machines::offline_machine;
-use crate::node::{ClusterLayout, Identity, Members, channel_group_id};
+use crate::node::{ClusterLayout, Identity, Members};
 
 /// Subfolder of the new state with the salvaged log, until its entries are applied.
 const LOG_FOLDER: &str = "log";
@@ -101,7 +102,7 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
         cluster: identity.map(|identity| identity.cluster_id).unwrap_or_default(),
         id_time_max_ms: recovery::safe_start_ms(
             recovery::read_ceiling_ms(&log)?,
-            recovery::scan_newest_id(&state, wk_types::Bucket::all())?,
+            scan_newest_id(&state, wk_types::Bucket::all())?,
             unix_ms(),
         ),
         ..report

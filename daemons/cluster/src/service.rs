@@ -11,6 +11,10 @@ use wk_rpc::NodeTableWatch;
 use wk_rpc::table::{NODE_SOCKET, Table};
 use wk_types::{Daemon, NodeId};
 
+use crate::components::{
+    CHANNEL_RAFT_COMPONENT, COMPONENTS, MESSAGE_IDS_COMPONENT, NODE_RAFT_COMPONENT, PEER_PORT_COMPONENT,
+    SLOT_RAFT_COMPONENT, STORE_COMPONENT,
+};
 use crate::config::Config;
 use crate::engine::{Engine, OpenError, StartupStage, wait_for_removal};
 use crate::fault;
@@ -23,31 +27,6 @@ use crate::peer::join::JoinError;
 use crate::retention::RetentionSettings;
 use crate::serving_node;
 use crate::table_host::TableServer;
-
-/// Names of the health components.
-const COMPONENTS: [&str; 9] = [
-    STORE_COMPONENT,
-    NODE_RAFT_COMPONENT,
-    SLOT_RAFT_COMPONENT,
-    CHANNEL_RAFT_COMPONENT,
-    MESSAGE_IDS_COMPONENT,
-    PEER_PORT_COMPONENT,
-    INTEGRITY_COMPONENT,
-    DISK_SPACE_COMPONENT,
-    MAJORITY_COMPONENT,
-];
-const STORE_COMPONENT: &str = "wk.cluster.store";
-pub(crate) const NODE_RAFT_COMPONENT: &str = "wk.cluster.node_raft";
-const SLOT_RAFT_COMPONENT: &str = "wk.cluster.slot_raft";
-const CHANNEL_RAFT_COMPONENT: &str = "wk.cluster.channel_raft";
-const MESSAGE_IDS_COMPONENT: &str = "wk.cluster.ids";
-const PEER_PORT_COMPONENT: &str = "wk.cluster.ingress";
-/// Health component: whether no file is known to be damaged. The api knows it by this name.
-pub(crate) const INTEGRITY_COMPONENT: &str = "wk.cluster.integrity";
-/// Health component: whether there is disk space for messages.
-pub(crate) const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
-/// Health component: whether clients of this node are served. `/readyz` asks for it by this name.
-pub(crate) const MAJORITY_COMPONENT: &str = "wk.cluster.majority";
 
 /// Environment variable in which the supervisor passes the path of the configuration file.
 const CONFIG_FILE_ENV: &str = "WK_CONFIG_FILE";

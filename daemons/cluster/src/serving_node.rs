@@ -8,6 +8,7 @@ use wk_base::clock::{millis, monotonic_ms, until_next_tick};
 use wk_lifecycle::{Context, NodeLease};
 use wk_types::Incarnation;
 
+use crate::components::NODE_RAFT_COMPONENT;
 use crate::limits::{
     NO_QUORUM_GRACE_LEASES, NO_SERVING_NODE_GRACE_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, UNREACHABLE_AFTER,
     WAIT_REPORT_INTERVAL,
@@ -15,7 +16,6 @@ use crate::limits::{
 use crate::node::catch_up::CatchUp;
 use crate::node::members::removed_message;
 use crate::node::{Failover, Reconciler};
-use crate::service::NODE_RAFT_COMPONENT;
 
 /// Writes the file for the other daemons.
 struct LeaseWriter {

@@ -18,9 +18,10 @@ use super::pending::PendingAppend;
 use super::queue::{Item, PreparedEntry, Queue, ReplyTo};
 use crate::channel::command::{BASE_VERSION, ChannelResult, TRACK_SENDERS_VERSION};
 use crate::error::Refusal;
+use crate::group::GroupPlacement;
 use crate::limits::ENTRIES_IN_FLIGHT_MAX;
 use crate::metrics::{Metrics, RefusalReason};
-use crate::node::{ClusterState, GroupPlacement};
+use crate::node::ClusterState;
 
 /// A channel group. Every shard has one. If the group has data, its raft group is opened when this process starts.
 /// Otherwise the first request opens it. On a node that does not keep the shard, it stays closed.

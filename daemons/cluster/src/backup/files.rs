@@ -9,25 +9,10 @@ use wk_backup::FileEntry;
 use wk_store::{Damage, DataDb, Database};
 
 use super::{BackupError, file_error};
+use crate::config::ExtraFiles;
 
 /// Prefix of the names of the database files.
 pub(super) const DB_PREFIX: &str = "cluster/data";
-
-/// Locations of the files outside of the database that belong to a backup. Missing files are left out.
-#[derive(Debug, Clone, Default)]
-pub struct ExtraFiles {
-    /// Data folder. It contains the manager's password and secret, and the settings of plugins.
-    pub data_dir: PathBuf,
-    /// `rootDir`, which by default contains the data folder.
-    pub root_dir: PathBuf,
-    /// Folder with the programs of plugins.
-    pub plugins_dir: PathBuf,
-    /// Folder with the data of plugins.
-    pub plugin_data_dir: PathBuf,
-    pub config_file: Option<PathBuf>,
-    /// Security settings of this node, which a restored node needs too.
-    pub security_settings: Vec<String>,
-}
 
 /// File in a backup, with its path on this machine.
 #[derive(Debug)]
@@ -68,19 +53,6 @@ pub(super) fn record_damage(db: &DataDb, copy: &Path, cause: String) -> BackupEr
 }
 
 impl ExtraFiles {
-    /// Takes the paths from a configuration. `config_file` stays empty, because the configuration does not contain its
-    /// own path.
-    pub fn from_config(config: &wk_config::Config) -> Self {
-        Self {
-            data_dir: config.data_path(),
-            root_dir: config.root_path(),
-            plugins_dir: config.plugins_path(),
-            plugin_data_dir: config.plugin_data_path(),
-            config_file: None,
-            security_settings: config.security_settings(),
-        }
-    }
-
     pub(super) fn list(&self, with_plugins: bool) -> Result<Vec<SourceFile>, BackupError> {
         let mut files = Vec::new();
         if let Some(path) = &self.config_file {

@@ -5,10 +5,10 @@ use wk_link::codec::DecodeError;
 use wk_link::record::{Message, decode_row};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
+use wk_types::message_ids::EPOCH_MS;
 
 use crate::channel::rows::{ChannelRow, decode_seq};
 use crate::channel::tombstones;
-use crate::ids::EPOCH_MS;
 use crate::limits::SAME_MSG_NO_ROWS_MAX;
 
 /// Maximum amount by which the timestamp of a message may be earlier than that of the previous message. This happens

@@ -18,11 +18,11 @@ use super::restore_gap::RestoreHistory;
 use super::rows::{decode_number, encode_journal, encode_number};
 use super::writer::{BatchOverlay, MessageWriter};
 pub(crate) use super::writer::{check_channel_id, check_edit, check_import, check_messages};
+use crate::apply_metrics::ApplyMetrics;
 use crate::error::Refusal;
+use crate::group::GroupPlacement;
 use crate::ids::NewestIdTracker;
 use crate::limits::CONSUMER_NAME_BYTES_MAX;
-use crate::metrics::ApplyMetrics;
-use crate::node::GroupPlacement;
 use crate::node::snapshot::GroupKind;
 use crate::retention::Reclaimer;
 

@@ -10,9 +10,10 @@ use super::OpenError;
 use super::inspection::{LogStatus, in_parallel, inspect};
 use crate::backup;
 use crate::config::Config;
-use crate::ids::recovery;
+use crate::group::NODE_GROUP;
+use crate::ids::{recovery, scan_newest_id};
 use crate::integrity::{DamageRecord, repair};
-use crate::node::{DataLock, Identity, NODE_GROUP, restore};
+use crate::node::{DataLock, Identity, restore};
 
 /// Subfolder of the log with the files of a damaged log whose loss the operator has accepted.
 const LOST_LOG_FOLDER: &str = "lost";
@@ -82,7 +83,7 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
         groups.sort_unstable();
         groups.dedup();
         // The lost log also recorded which message ids were in use.
-        let newest_id = recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::from_read)?;
+        let newest_id = scan_newest_id(&db, Bucket::all()).map_err(OpenError::from_read)?;
         recovery::raise_ceiling(&raft_db, 0, newest_id, unix_ms()).map_err(OpenError::Read)?;
     }
     Ok(OpenedStorage { lock, identity, db, raft_db, damage, groups, loss_accepted, log_lost })

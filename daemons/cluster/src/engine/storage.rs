@@ -136,7 +136,8 @@ async fn find_cluster(
     loop {
         // The id is part of every handshake, so the links are opened again when it changes.
         let links = open_links(config, node, "", on_stage)?;
-        match join::find_cluster(&links, config, &|reason| on_stage(StartupStage::Waiting(reason))).await? {
+        let on_wait = |reason| on_stage(StartupStage::Waiting(reason));
+        match join::find_cluster(&links, &config.peers, &config.folder, config.slot_groups, on_wait).await? {
             JoinOutcome::Joined(cluster_id) => return Ok((Some(links), Some(cluster_id))),
             JoinOutcome::Create => return Ok((Some(links).filter(|_| node == config.node), None)),
             JoinOutcome::Assigned(assigned) => node = assigned,

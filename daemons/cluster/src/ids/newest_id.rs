@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
-use wk_store::{DataDb, StoreError};
-use wk_types::MessageId;
+use wk_store::{Cf, DataDb, Direction, StoreError, keys};
+use wk_types::{Bucket, MessageId};
 
-use super::recovery;
-use crate::node::GroupPlacement;
+use crate::channel::rows::ChannelRow;
+use crate::group::GroupPlacement;
 
 /// Newest message id of all channel groups. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -54,7 +54,7 @@ impl NewestIdTracker {
     pub fn scan_next(&self, db: &DataDb) -> Result<bool, StoreError> {
         let _guard = self.shared.scan_lock.lock();
         let Some(placement) = self.shared.unscanned.lock().front().copied() else { return Ok(false) };
-        self.record(recovery::scan_newest_id(db, placement.buckets())?);
+        self.record(scan_newest_id(db, placement.buckets())?);
         self.shared.unscanned.lock().pop_front();
         Ok(true)
     }
@@ -64,4 +64,20 @@ impl NewestIdTracker {
         while self.scan_next(db)? {}
         Ok(self.shared.id.load(Ordering::Relaxed))
     }
+}
+
+/// Largest message id in these buckets. 0: there are no messages. Reads the row of every channel.
+pub fn scan_newest_id(db: &DataDb, buckets: impl Iterator<Item = Bucket>) -> Result<MessageId, StoreError> {
+    let (mut newest_id, mut result) = (0, Ok(()));
+    for bucket in buckets {
+        let prefix = bucket.index().to_be_bytes();
+        db.scan(Cf::Chan, &prefix, &keys::prefix_end(&prefix), Direction::Forward, |_, value| {
+            match ChannelRow::decode(value) {
+                Ok(row) => newest_id = row.last_message_id.max(newest_id),
+                Err(error) => result = Err(error),
+            }
+            result.is_ok()
+        })?;
+    }
+    result.map(|()| newest_id)
 }

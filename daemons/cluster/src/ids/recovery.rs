@@ -1,11 +1,9 @@
 //! Finds a safe start for new message ids when the existing ones are unknown: after a restore, or after the loss of the
 //! log.
 
-use wk_store::{Cf, DataDb, Direction, Durability, GroupId, LogBackend, LogWrite, MetaTag, StoreError, keys};
+use wk_store::{Durability, GroupId, LogBackend, LogWrite, MetaTag, StoreError};
+use wk_types::MessageId;
 use wk_types::message_ids::{EPOCH_MS, TIME_RANGE_MS, time_ms};
-use wk_types::{Bucket, MessageId};
-
-use crate::channel::rows::ChannelRow;
 
 /// Safety margin between the newest known time and new ids. Lost ids may have been created by a clock that was ahead.
 /// Unit: ms.
@@ -39,22 +37,6 @@ pub(crate) fn read_ceiling_ms(log_backend: &dyn LogBackend) -> Result<u64, Store
     let stored = log_backend.meta(GroupId(0), MetaTag::IdCeiling)?;
     let ceiling = stored.map(|value| <[u8; 8]>::try_from(&value[..]).map(u64::from_be_bytes));
     ceiling.transpose().map(Option::unwrap_or_default).map_err(|_| StoreError::Malformed { what: "id ceiling" })
-}
-
-/// Largest message id in these buckets. 0: there are no messages. Reads the row of every channel.
-pub fn scan_newest_id(db: &DataDb, buckets: impl Iterator<Item = Bucket>) -> Result<MessageId, StoreError> {
-    let (mut newest_id, mut result) = (0, Ok(()));
-    for bucket in buckets {
-        let prefix = bucket.index().to_be_bytes();
-        db.scan(Cf::Chan, &prefix, &keys::prefix_end(&prefix), Direction::Forward, |_, value| {
-            match ChannelRow::decode(value) {
-                Ok(row) => newest_id = row.last_message_id.max(newest_id),
-                Err(error) => result = Err(error),
-            }
-            result.is_ok()
-        })?;
-    }
-    result.map(|()| newest_id)
 }
 
 #[cfg(test)]

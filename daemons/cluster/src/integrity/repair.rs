@@ -23,9 +23,10 @@ use wk_store::{DataDb, Database, GroupId, Options, RaftDb, holds_data, move_data
 use super::DamageRecord;
 use crate::config::Config;
 use crate::engine::OpenError;
+use crate::group::NODE_GROUP;
 use crate::limits::{RECONCILE_INTERVAL, REPAIR_HANDOVER_TIMEOUT};
 use crate::node::catch_up::CatchUp;
-use crate::node::{Identity, NODE_GROUP, Reconciler};
+use crate::node::{Identity, Reconciler};
 use crate::peer::{PeerLinks, join};
 
 /// Subfolder of a database with the files that it had before the repair.

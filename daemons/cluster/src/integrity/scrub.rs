@@ -16,20 +16,12 @@ use wk_store::{DataDb, RaftDb};
 use wk_telemetry::{Damaged, IntGauge, OkOrReport as _, read_text_or_report};
 
 use super::DamageRecord;
-use crate::config::Config;
+use crate::config::{Config, ScrubSettings};
 use crate::limits::{SCRUB_RETRY_DELAY, SCRUB_SAVE_INTERVAL, VERIFY_BYTES_PER_S, VERIFY_PROGRESS_INTERVAL};
 use crate::read_pool::{Priority, ReadPool};
 
 /// Name of the file with the [`Schedule`], in the folder of this daemon.
 const FILE_NAME: &str = "scrubbed";
-
-/// Settings of the scrub in the background.
-#[derive(Debug, Clone, Copy)]
-pub struct ScrubSettings {
-    /// Time from the end of one scrub to the start of the next. Zero: there are none.
-    pub interval: Duration,
-    pub bytes_per_s: u64,
-}
 
 /// Progress of the scrubs, which survives a restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

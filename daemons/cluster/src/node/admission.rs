@@ -12,8 +12,8 @@ use wk_types::{NodeId, features};
 use super::members::{Member, MemberChange, Members};
 use super::reconciler::{LocalNode, Reconciler};
 use super::state_machine::ClusterLayout;
+use crate::flush::blocking_flush;
 use crate::limits::{CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, UNDISTRIBUTED_NODES_MAX};
-use crate::maintenance::blocking_flush;
 use crate::peer::PeerLinks;
 
 /// What this process remembers of join requests. It may be lost: the log decides which node gets an id.

@@ -7,9 +7,9 @@ use wk_raft::CommittedMembers;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use super::channel_group_id;
 use super::members::Members;
 use super::reconciler::Reconciler;
+use crate::group::channel_group_id;
 use crate::limits::UNREACHABLE_AFTER;
 
 /// Progress of this node since the start of this process.

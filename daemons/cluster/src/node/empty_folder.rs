@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use wk_backup::{RESTORE_TEMP_DIR, RestoreMarker};
 
 use super::Identity;
-use crate::backup::ExtraFiles;
-use crate::config::Config;
+use crate::config::{Config, ExtraFiles};
 
 /// Reason why no new node is created in the empty folder.
 #[derive(Debug, thiserror::Error)]

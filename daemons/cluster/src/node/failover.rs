@@ -28,10 +28,10 @@ use wk_base::error::error_chain;
 use wk_raft::{Group, GroupId, ReadError, Status};
 use wk_types::NodeId;
 
-use super::NODE_GROUP;
 use super::members::{Member, MemberChange, Members};
 use super::membership::can_lead_now;
 use super::reconciler::{LocalNode, Reconciler};
+use crate::group::NODE_GROUP;
 use crate::ids::IdService;
 use crate::limits::{
     ANNOUNCE_STOP_TIMEOUT, CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT, FAILOVER_POLL_INTERVAL, LEAVE_TIMEOUT,
@@ -41,9 +41,8 @@ use crate::limits::{
 use crate::peer::PeerStatus;
 
 use candidates::{Defects, is_lost, successors};
-use leaders::{Leaders, leader_silence};
-
 pub(crate) use candidates::{is_restart_overdue, session_loss_change};
+use leaders::{Leaders, leader_silence};
 pub(crate) use liveness::Liveness;
 
 /// Ensures that one node is always serving. Clones share their state.

@@ -12,7 +12,8 @@ use wk_proto::cluster::v1::lock_command::Action;
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Cf, DataDb, StoreError};
 
-use super::{Members, NODE_GROUP};
+use super::Members;
+use crate::group::NODE_GROUP;
 
 /// Version of commands about locks.
 pub(super) const VERSION: u8 = 4;

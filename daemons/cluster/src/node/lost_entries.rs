@@ -2,7 +2,7 @@
 
 use wk_raft::Group;
 
-use super::restore::format_time;
+use crate::time_format::format_time;
 
 /// How long a loss of messages is shown to operators. Unit: ms.
 const LOSS_REPORT_PERIOD_MS: i64 = 7 * 24 * 3_600_000;

@@ -4,8 +4,9 @@ use tokio::sync::watch;
 use wk_raft::StateMachine;
 use wk_store::{DataDb, GroupId};
 
-use super::{ClusterState, GroupPlacement, NodeStateMachine, shard_of_group, slot_group_id};
+use super::{ClusterState, NodeStateMachine};
 use crate::channel::ChannelStateMachine;
+use crate::group::{GroupPlacement, shard_of_group, slot_group_id};
 use crate::ids::NewestIdTracker;
 use crate::metrics::Metrics;
 use crate::shard::SlotStateMachine;

@@ -13,7 +13,7 @@ use wk_store::keys::{SysKind, sys};
 use wk_store::{Cf, DataDb, GroupId, StoreError};
 use wk_types::{NodeId, features};
 
-use super::{NODE_GROUP, channel_group_id, shard_of_group};
+use crate::group::{NODE_GROUP, channel_group_id, shard_of_group};
 
 mod codec;
 
@@ -515,7 +515,7 @@ mod tests {
     #[test]
     fn votes_of_a_shard_follow_its_home() {
         let voters = |members: &Members, shard| -> Vec<u16> {
-            members.group_voters(crate::node::channel_group_id(shard)).iter().map(|id| id.0).collect()
+            members.group_voters(crate::group::channel_group_id(shard)).iter().map(|id| id.0).collect()
         };
         let mut members = Members::distributed_for_test(4, &[2, 4]);
         assert_eq!((voters(&members, 0), voters(&members, 1)), (vec![1, 2, 3], vec![1, 2, 4]));
@@ -534,7 +534,7 @@ mod tests {
             assert!(members.change_map_for_test(MapChange::Down { node: two, successors: vec![one, successor] }));
             assert_eq!(members.get(two).unwrap().session_losses, 1);
         }
-        assert_eq!(members.preferred_leader(crate::node::slot_group_id(1)), Some(three));
+        assert_eq!(members.preferred_leader(crate::group::slot_group_id(1)), Some(three));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(members.change_map_for_test(MapChange::Switch) && members.apply(MemberChange::Leave(two)));
         assert!(!members.is_down(two) && !members.change_map_for_test(MapChange::Plan(vec![one, two])));

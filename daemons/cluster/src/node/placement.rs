@@ -14,7 +14,8 @@ use super::failover::{Liveness, is_restart_overdue};
 use super::members::{Member, MemberChange, Members};
 use super::node_report::{NodeReporter, Observation, is_lagging};
 use super::reconciler::{LocalNode, Reconciler};
-use super::{channel_group_id, shard_map_codec, slot_group_id};
+use super::shard_map_codec;
+use crate::group::{channel_group_id, slot_group_id};
 use crate::limits::{FAILOVER_POLL_INTERVAL, PEER_STATE_INTERVAL, PROCESS_STALL_THRESHOLD, RESTART_GRACE};
 
 /// Keeps the shards on nodes that can work, in equal numbers.

@@ -27,19 +27,19 @@ use super::members::{Member, MemberChange, Members};
 use super::membership::{MembershipStep, execute_step, next_step};
 use super::shards::Shards;
 use super::state_machine::ClusterState;
-use super::{NODE_GROUP, channel_group_id, lost_entries, replicas};
+use super::{lost_entries, replicas};
 use crate::append::WriteGate;
 use crate::channel::command::encode_record_loss;
 use crate::channel::restore_gap::RestoreHistory;
 use crate::channel::rows::len_u32;
-use crate::config::PeerConfig;
+use crate::group::{NODE_GROUP, channel_group_id};
 use crate::integrity::DamageRecord;
 use crate::integrity::permission::RepairPermissions;
 use crate::limits::{
     FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, RECONCILE_INTERVAL,
     REPLICA_LAG_ENTRIES_MAX, SLOW_LINK_REPORT_TTL, UNREACHABLE_AFTER,
 };
-use crate::peer::{PeerAddress, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
+use crate::peer::{PeerAddress, PeerConfig, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
 
 /// The groups of this node, and the state that all nodes share.
 #[derive(Debug, Clone)]

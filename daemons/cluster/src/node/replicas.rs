@@ -13,9 +13,10 @@ use wk_raft::{CommittedMembers, Group};
 use wk_store::GroupId;
 use wk_types::NodeId;
 
+use super::Shards;
 use super::members::Members;
 use super::reconciler::Reconciler;
-use super::{Shards, channel_group_id};
+use crate::group::channel_group_id;
 use crate::limits::{FOLLOWER_LAG_ENTRIES_MAX, PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 
 /// Members of a group, for the state that is sent to other nodes. `None`: its replica is still empty.

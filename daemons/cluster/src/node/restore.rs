@@ -10,7 +10,6 @@ mod parts;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 use wk_backup::RestoreMarker;
 use wk_base::file::{self, MODE_DEFAULT};
@@ -19,26 +18,26 @@ use wk_store::keys::{self, SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Options, RaftDb, StoreError};
 use wk_types::{NodeId, features};
 
+use super::Identity;
 use super::locks::LockTable;
 use super::state_machine::{ClusterLayout, FEATURE_LEVEL_MAX};
-use super::{Identity, NODE_GROUP, channel_group_id};
 use crate::channel::cursors::{Cursors, DISPATCH_CONSUMER};
 use crate::channel::restore_gap::{Restore, RestoreHistory};
 use crate::channel::rows::CursorsRow;
 use crate::config::Config;
 use crate::engine::OpenError;
+use crate::group::{NODE_GROUP, channel_group_id};
 use crate::ids::recovery;
 use crate::retention::safeguards::next_message_time;
 use crate::salvage;
 use crate::shard::spool;
+use crate::time_format::format_time;
 
 /// File in the folder of the raft log. It contains the id of the cluster for which the log was created.
 const RAFT_LOG_OWNER_FILE: &str = "restored";
 /// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The
 /// old node is then assumed to have delivered the consumer's remaining entries after the backup. Unit: ms.
 const CONSUMER_LAG_MAX_MS: i64 = 60_000;
-/// The year 10000. Later times are shown as plain numbers, because they cannot be formatted. Unit: ms since 1970.
-const FORMATTABLE_TIME_MAX_MS: u64 = 253_402_300_800_000;
 
 /// The restored data cannot be used. Nothing is lost, and the next start tries again.
 #[derive(Debug, thiserror::Error)]
@@ -128,15 +127,6 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
         "a backup was restored: it is now a separate cluster"
     );
     Ok(())
-}
-
-/// Formats a time for operators.
-pub(super) fn format_time(ms: i64) -> String {
-    let system_time = u64::try_from(ms)
-        .ok()
-        .filter(|ms| *ms < FORMATTABLE_TIME_MAX_MS)
-        .map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
-    system_time.map_or_else(|| ms.to_string(), |time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
 /// Claims the log folder for the restored data, and refuses it if it has a log of other data. The folder may be on

@@ -15,16 +15,15 @@ use wk_types::{Bucket, NodeId};
 
 use super::members::Members;
 use super::state_machine::{ClusterLayout, ClusterState};
-use super::{channel_group_id, shard_of_group, slot_group_id};
 use crate::append::ChannelGroup;
 use crate::channel::ChannelStateMachine;
 use crate::channel::changes::LastChangeTime;
 use crate::channel::restore_gap::RestoreHistory;
 use crate::error::Refusal;
+use crate::group::{GroupPlacement, channel_group_id, shard_of_group, slot_group_id};
 use crate::ids::NewestIdTracker;
 use crate::limits::{OPEN_CONCURRENCY, STARTUP_ELECTION_TIMEOUT};
 use crate::metrics::Metrics;
-use crate::node::GroupPlacement;
 use crate::retention::{Reclaimer, stored_bytes};
 use crate::shard::SlotStateMachine;
 

@@ -4,7 +4,7 @@ use wk_store::keys::{self, SysKind};
 use wk_store::{Cf, DataDb, GroupRows};
 use wk_types::Bucket;
 
-use crate::node::{GroupPlacement, NODE_GROUP};
+use crate::group::{GroupPlacement, NODE_GROUP};
 
 /// Kind of a group. It determines which column families hold the group's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

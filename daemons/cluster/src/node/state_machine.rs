@@ -16,9 +16,9 @@ use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{BUCKETS, NodeId, features};
 
-use super::NODE_GROUP;
 use super::locks::{self, LockTable};
 use super::members::{self, MemberChange, Members};
+use crate::group::NODE_GROUP;
 
 const VERSION: u8 = 1;
 /// Version of the command that enables features. A program that does not know this version stops at the command.

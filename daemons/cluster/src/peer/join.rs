@@ -13,8 +13,7 @@ use wk_proto::peer::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
 use wk_types::{NodeId, features};
 
-use super::PeerLinks;
-use crate::config::{Config, PeerConfig};
+use super::{PeerConfig, PeerLinks};
 use crate::limits::{JOIN_RETRY_DELAY, RECONCILE_INTERVAL, WAIT_REPORT_INTERVAL};
 use crate::node::Identity;
 
@@ -61,17 +60,19 @@ pub enum JoinOutcome {
 /// because other nodes may start later. `on_wait` is called with the reason for waiting.
 pub async fn find_cluster(
     links: &PeerLinks,
-    config: &Config,
+    peers: &PeerConfig,
+    folder: &Path,
+    slot_groups: u16,
     on_wait: impl Fn(String),
 ) -> Result<JoinOutcome, JoinError> {
-    let (peers, node) = (&config.peers, links.node());
-    let nonce = load_or_create_nonce(&config.folder)?;
+    let node = links.node();
+    let nonce = load_or_create_nonce(folder)?;
     let request = || pb::JoinRequest {
         node: node.0.into(),
         join_nonce: nonce,
         features: features::LEVEL_NEWEST,
         unix_ms: unix_ms(),
-        slot_groups: config.slot_groups.into(),
+        slot_groups: slot_groups.into(),
         auto_id: peers.auto_id,
         ..pb::JoinRequest::default()
     };

@@ -24,8 +24,8 @@ use super::frame::{
 };
 use super::links::SharedLinkState;
 use super::tls::PeerStream;
+use crate::group::NODE_GROUP;
 use crate::limits::{APPENDS_IN_FLIGHT_MAX, PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, PEER_QUEUE_FRAMES_MAX};
-use crate::node::NODE_GROUP;
 
 /// Answers a node until its connection ends. Requests in flight are then dropped, except for forwarded writes.
 pub(super) async fn run(

@@ -13,8 +13,8 @@ use wk_store::{Cf, DataDb};
 use wk_telemetry::{IntCounter, IntGauge};
 use wk_types::Bucket;
 
+use crate::flush::blocking_flush;
 use crate::limits::{RECLAIM_BYTES_MIN, RECLAIM_BYTES_PER_S, RECLAIM_STEP_BYTES, RECLAIM_THRESHOLD_BYTES};
-use crate::maintenance::blocking_flush;
 
 /// Column families with rows of messages.
 const MESSAGE_CFS: [Cf; 2] = [Cf::Msg, Cf::Idx];

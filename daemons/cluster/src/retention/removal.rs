@@ -15,10 +15,10 @@ use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
 use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 
+use super::RetentionSettings;
 use super::plan::{PlannedTrim, first_seq_not_before};
-use super::streams::StreamCleanup;
+use super::streams::{self, StreamCleanup};
 use super::temp_channels::UnusedChannel;
-use super::{RetentionSettings, streams};
 use crate::append::ChannelGroup;
 use crate::browse::{self, MessageLog};
 use crate::channel::command::{
@@ -27,9 +27,10 @@ use crate::channel::command::{
 };
 use crate::channel::read::{channel_type, read_channel};
 use crate::error::Refusal;
+use crate::group::slot_group_id;
 use crate::limits::{COMMANDS_PER_REQUEST_MAX, TRIMS_PER_ENTRY_MAX};
 use crate::metrics::RetentionMetrics;
-use crate::node::{Shards, slot_group_id};
+use crate::node::Shards;
 use crate::read_pool::ReadPool;
 use crate::routing::Forwarder;
 use crate::shard::command::{SlotCommand, check_propose, decode_response};

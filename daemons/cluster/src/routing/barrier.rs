@@ -21,9 +21,10 @@ use wk_types::NodeId;
 use super::waiters::Waiters;
 use super::{ReadSet, usable_leader};
 use crate::error::Refusal;
+use crate::group::shard_of_group;
 use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL};
 use crate::metrics::ClusterMetrics;
-use crate::node::{Shards, shard_of_group};
+use crate::node::Shards;
 use crate::peer::PeerCalls;
 
 /// The read barrier of a node that may have other nodes.

@@ -6,7 +6,7 @@ use wk_proto::cluster::v1::request::Op;
 use wk_store::GroupId;
 use wk_store::keys::chan_decode;
 
-use crate::node::{channel_group_id, slot_group_id};
+use crate::group::{channel_group_id, slot_group_id};
 use crate::shard::keys::bucket;
 
 /// How a request is carried out. Lists of shards are sorted, and have no duplicates.

@@ -15,8 +15,9 @@ use wk_raft::Status;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use super::{Dispatcher, raft_log};
+use super::{Dispatcher, raft_log, refusal_status};
 use crate::backup::{Backups, PartResult};
+use crate::group::group_kind_name;
 use crate::integrity::Scrubber;
 use crate::node::{Reconciler, Shards};
 
@@ -92,9 +93,7 @@ impl Admin for AdminService {
         let backups = Arc::clone(&self.backups);
         let result =
             self.dispatcher.slow_read_pool.read(move || Ok(backups.last_backup().record(moment_ms, bytes))).await;
-        result
-            .map_err(|refusal| refusal.to_status())?
-            .map_err(|err| tonic::Status::internal(format!("record the backup: {err}")))?;
+        result.map_err(refusal_status)?.map_err(|err| tonic::Status::internal(format!("record the backup: {err}")))?;
         tracing::info!(bytes, full, "a backup was made");
         Ok(Response::new(pb::BackupStoredReply {}))
     }
@@ -156,13 +155,4 @@ fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::ReplicaState> {
     let mut replicas: Vec<_> = voters.chain(status.learners.iter().map(|node| replica(*node, false))).collect();
     replicas.sort_by_key(|replica| replica.node);
     replicas
-}
-
-/// Kind of a group by its number.
-pub(crate) fn group_kind_name(group: u32) -> &'static str {
-    match group {
-        0 => "node",
-        odd if odd % 2 == 1 => "slot",
-        _ => "channel",
-    }
 }

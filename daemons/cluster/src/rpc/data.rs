@@ -32,6 +32,7 @@ use crate::channel::command::{CursorChange, encode_cursors};
 use crate::channel::last_seq_cache::LastSeqCache;
 use crate::channel::{command as channel_command, read as channel_read};
 use crate::error::Refusal;
+use crate::group::GroupPlacement;
 use crate::ids::IdService;
 use crate::integrity::DamageRecord;
 use crate::limits::{
@@ -39,7 +40,7 @@ use crate::limits::{
     REQUESTS_IN_FLIGHT_MAX,
 };
 use crate::metrics::{Metrics, REQUEST_KINDS, RefusalReason};
-use crate::node::{GroupPlacement, Shards};
+use crate::node::Shards;
 use crate::read_pool::ReadPool;
 use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};

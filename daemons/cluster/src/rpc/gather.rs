@@ -14,10 +14,10 @@ use wk_types::NodeId;
 use super::Dispatcher;
 use crate::browse::{self, SearchMode};
 use crate::error::Refusal;
+use crate::group::channel_group_id;
 use crate::limits::{
     BARRIER_TIMEOUT, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX, PARTIAL_READ_TIMEOUT, REMOTE_READ_RETRY_DELAY,
 };
-use crate::node::channel_group_id;
 use crate::response::into_outcome;
 use crate::routing::split::{self, Part};
 use crate::routing::{Barrier, ReadSet, Route};

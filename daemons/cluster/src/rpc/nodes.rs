@@ -27,16 +27,18 @@ use wk_raft::{GroupId, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::{NodeId, features};
 
-use crate::config::PeerConfig;
+use super::refusal_status;
 use crate::error::Refusal;
+use crate::group::channel_group_id;
 use crate::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use crate::node::members::{Member, MemberChange, Members, removed_message};
 use crate::node::reconciler::LocalNode;
 use crate::node::remote_processes::RemoteProcesses;
 use crate::node::replicas::ReplicaView;
-use crate::node::{ClusterLayout, Reconciler, channel_group_id};
-use crate::peer::{PeerAddress, PeerLinks, PeerStatus};
+use crate::node::{ClusterLayout, Reconciler};
+use crate::peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus};
 use crate::rpc::health;
+
 use describe::{
     connection_problems, duplicate_node_problem, emptied_problem, expected_state, foreign_address_problem,
     is_gateway_unserved, node_state, persistent_problems, wanted_voters,
@@ -376,7 +378,7 @@ impl NodesService {
                 let text = "the leader does not respond, or an election is in progress: try again";
                 response.map(|response| response == b"1"[..]).ok_or_else(|| tonic::Status::unavailable(text))
             }
-            Err(error) => Err(Refusal::from(error).to_status()),
+            Err(error) => Err(refusal_status(Refusal::from(error))),
         }
     }
 }

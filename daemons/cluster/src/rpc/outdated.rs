@@ -4,7 +4,7 @@ use wk_proto::cluster::v1::request::Op;
 
 use super::Dispatcher;
 use crate::error::Refusal;
-use crate::node::shard_of_group;
+use crate::group::shard_of_group;
 use crate::response::PendingResponse;
 use crate::routing::Route;
 

@@ -12,8 +12,8 @@ use wk_raft::{AppliedProposal, ProposeError};
 
 use super::Dispatcher;
 use crate::error::Refusal;
+use crate::group::slot_group_id;
 use crate::metrics::RefusalReason;
-use crate::node::slot_group_id;
 use crate::response::PendingResponse;
 use crate::shard::command::{
     SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,

@@ -5,8 +5,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_raft::Group;
 
-use super::admin::group_kind_name;
 use crate::error::Refusal;
+use crate::group::group_kind_name;
 use crate::limits::{LOG_PAGE_ENTRIES_MAX, SHOWN_CHANGES_MAX};
 use crate::node;
 use crate::shard::command::SlotCommand;

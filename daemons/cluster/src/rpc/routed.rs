@@ -16,10 +16,10 @@ use wk_store::{DataDb, GroupId};
 use super::data::PendingWork;
 use super::{Dispatcher, reads};
 use crate::error::Refusal;
+use crate::group::{channel_group_id, slot_group_id};
 use crate::limits::{
     BARRIER_TIMEOUT, CLAIM_LEADERSHIP_TIMEOUT, CURSORS_PER_SAVE_MAX, LEADER_POLL_INTERVAL, PARTIAL_BARRIER_TIMEOUT,
 };
-use crate::node::{channel_group_id, slot_group_id};
 use crate::peer::ForwardHandler;
 use crate::response::{PendingResponse, into_outcome};
 use crate::routing::{Barrier, ReadSet, Route, shard_of_query};

@@ -14,7 +14,7 @@ use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, ScanStep, StoreError
 use wk_types::Bucket;
 
 use crate::channel::rows::{ChannelRow, Tombstone, decode_journal, decode_number, encode_number};
-use crate::node::channel_group_id;
+use crate::group::channel_group_id;
 
 /// Channel numbers that each group skips. Index rows of lost channels may still have the next ones.
 const CHANNEL_NUMBER_GAP: u64 = 1 << 40;

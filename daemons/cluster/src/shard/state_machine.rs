@@ -14,13 +14,12 @@ use super::conversation::{self, ConversationRow};
 use super::keys::{self, ListKeys};
 use super::overlay::Overlay;
 use super::rows::{MemberRow, append_pending_update};
-use super::spool;
-use super::{dead_letters, stream_events};
+use super::{dead_letters, spool, stream_events};
+use crate::apply_metrics::ApplyMetrics;
 use crate::channel::command::CommandError;
 use crate::channel::rows::{decode_number, encode_number};
 use crate::error::Refusal;
-use crate::metrics::ApplyMetrics;
-use crate::node::GroupPlacement;
+use crate::group::GroupPlacement;
 use crate::node::snapshot::GroupKind;
 
 /// State machine of one slot group.

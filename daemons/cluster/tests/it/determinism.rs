@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use tokio::sync::watch;
+use wk_cluster::apply_metrics::ApplyMetrics;
 use wk_cluster::channel::ChannelStateMachine;
 use wk_cluster::channel::command::{
     BASE_VERSION, CursorChange, Delete, Edit, Import, JOURNALED_CHANGE_VERSION, RETENTION_VERSION, RemoveChannel,
     TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
     encode_record_loss, encode_remove_channel, encode_trims,
 };
+use wk_cluster::group::GroupPlacement;
 use wk_cluster::ids::NewestIdTracker;
-use wk_cluster::metrics::ApplyMetrics;
-use wk_cluster::node::GroupPlacement;
 use wk_cluster::shard::SlotStateMachine;
 use wk_cluster::shard::command::SlotCommand;
 use wk_link::record::{StoredMessage, encode_row, encode_with_original_hash};

@@ -8,11 +8,9 @@ use bytes::BufMut;
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use wk_cluster::backup::ExtraFiles;
 use wk_cluster::channel::command::{ChannelResult, TRACK_SENDERS_VERSION, begin_append};
-use wk_cluster::config::Config;
+use wk_cluster::config::{Config, ExtraFiles, ScrubSettings};
 use wk_cluster::engine::{Engine, OpenError};
-use wk_cluster::integrity::ScrubSettings;
 use wk_cluster::metrics::Metrics;
 use wk_cluster::retention::RetentionSettings;
 use wk_link::codec::Reader;
@@ -31,7 +29,7 @@ use crate::threads;
 pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
     Config {
         node: NodeId(1001),
-        peers: wk_cluster::config::PeerConfig::default(),
+        peers: wk_cluster::peer::PeerConfig::default(),
         folder: folder.join("cluster"),
         raft_folder: folder.join("raft"),
         backup_files: ExtraFiles { data_dir: folder.to_owned(), ..ExtraFiles::default() },

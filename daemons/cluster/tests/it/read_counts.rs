@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use tokio::sync::watch;
+use wk_cluster::apply_metrics::ApplyMetrics;
 use wk_cluster::channel::ChannelStateMachine;
 use wk_cluster::channel::command::{Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
+use wk_cluster::group::GroupPlacement;
 use wk_cluster::ids::NewestIdTracker;
 use wk_cluster::limits::{
     READ_COUNT_MESSAGES_MAX, READ_POSITIONS_CHANNELS_MAX, READ_POSITIONS_MEMBERS_MIN, READ_POSITIONS_TTL_RANGE,
 };
-use wk_cluster::metrics::ApplyMetrics;
-use wk_cluster::node::GroupPlacement;
 use wk_cluster::shard::SlotStateMachine;
 use wk_cluster::shard::command::{SlotCommand, encode_success};
 use wk_cluster::shard::read_receipts::ReadPositionCache;

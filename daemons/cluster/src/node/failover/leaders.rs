@@ -11,8 +11,8 @@ use wk_types::NodeId;
 
 use super::Round;
 use super::candidates::{campaign_delay, is_restart_overdue, leader_timeout};
+use crate::group::NODE_GROUP;
 use crate::limits::{CAMPAIGN_RETRY_DELAY, MEMBER_CHANGE_CONCURRENCY, PEER_STATE_INTERVAL, RECONCILE_INTERVAL};
-use crate::node::NODE_GROUP;
 use crate::node::membership::can_lead_now;
 
 /// A group without a living leader.

@@ -10,8 +10,8 @@ use wk_store::{DataDb, GroupRows, Options, StoreError};
 
 use super::{io_error, open_restored};
 use crate::engine::OpenError;
+use crate::group::{GroupPlacement, channel_group_id};
 use crate::node::snapshot::GroupKind;
-use crate::node::{GroupPlacement, channel_group_id};
 use crate::salvage;
 
 /// Number of frames that wait between the two databases.

@@ -6,8 +6,8 @@ use wk_types::NodeId;
 
 use super::NodesService;
 use super::preconditions::first_unreachable;
+use crate::group::channel_group_id;
 use crate::limits::MEMBER_CHANGE_TIMEOUT;
-use crate::node::channel_group_id;
 use crate::node::members::{MemberChange, Members, voter_count};
 
 /// Checks a new number of copies. Returns it, and how many nodes may fail with it.

@@ -2,7 +2,7 @@
 //!
 //! [`Backups`] makes one backup at a time, in a [`workspace`]. [`files`] lists the files, [`remote`] adds those of
 //! other nodes, [`part_writer`] limits the speed, and [`last_backup`] remembers the last backup. The crate `wk-backup`
-//! defines the format. [`crate::node::restore`] handles the first start after a restore.
+//! defines the format. [`crate::startup::restore`] handles the first start after a restore.
 
 mod files;
 mod last_backup;
@@ -24,17 +24,17 @@ use tonic::Status;
 use wk_backup::{BackupPart, BaseBackup, FORMAT_VERSION, FORMAT_WITH_PARTS, FileEntry, Manifest, Writer, total_size};
 use wk_base::clock::unix_ms_u64;
 use wk_base::error::error_chain;
+use wk_cluster_peer::BackupConn;
+use wk_cluster_peer::limits::CLUSTER_NODES_MAX;
+use wk_cluster_state::group::channel_group_id;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Damage, DataDb, StoreError};
 use wk_telemetry::IntGauge;
 use wk_types::NodeId;
 
 use crate::config::{Config, ExtraFiles};
-use crate::group::channel_group_id;
-use crate::limits::CLUSTER_NODES_MAX;
-use crate::node::Reconciler;
-use crate::peer::BackupConn;
-use crate::rpc::Dispatcher;
+use crate::control::Reconciler;
+use crate::dispatch::Dispatcher;
 
 use files::SourceFile;
 pub use last_backup::LastBackup;

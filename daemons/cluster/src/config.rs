@@ -3,18 +3,20 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use wk_cluster_peer::PeerConfig;
 use wk_config::Config as ConfigFile;
 use wk_raft::RaftOptions;
 use wk_store::limits::WRITE_BUFFERS_BYTES;
 use wk_types::NodeId;
 
 use crate::limits::{FEATURE_RAISE_DELAY, SHARDS_MAX};
-use crate::peer::PeerConfig;
-use crate::retention::RetentionSettings;
 
 mod extra_files;
+mod memory;
+mod retention;
 
 pub use extra_files::ExtraFiles;
+pub use retention::{RetentionLimits, RetentionSettings};
 
 /// Largest automatic size of the block cache. Unit: bytes. Source: `docs/storage.md` §4.
 const CACHE_BYTES_MAX: u64 = 4 << 30;
@@ -90,7 +92,7 @@ impl Config {
             threads: file.raft_group_threads(std::thread::available_parallelism().map_or(1, usize::from)),
             ..RaftOptions::default()
         };
-        let memory_quarter = crate::memory::usable_bytes().map(|bytes| bytes / 4);
+        let memory_quarter = memory::usable_bytes().map(|bytes| bytes / 4);
         let cache_bytes = file.storage.cache.map_or_else(
             || memory_quarter.map_or(CACHE_BYTES_FALLBACK, |bytes| bytes.min(CACHE_BYTES_MAX)),
             |size| size.0,

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use wk_base::clock::until_next_tick;
+use wk_cluster_state::error::Refusal;
 use wk_lifecycle::Context;
 use wk_proto::cluster::v1::{Code, NodesReply};
 use wk_telemetry::IntGaugeVec;
 
 use crate::components::{DISK_SPACE_COMPONENT, INTEGRITY_COMPONENT, MAJORITY_COMPONENT};
-use crate::error::Refusal;
 use crate::integrity::DamageRecord;
 use crate::limits::{DAMAGED_FILE_SERIES_MAX, STATS_INTERVAL};
 use crate::metrics::Metrics;

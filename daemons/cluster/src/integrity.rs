@@ -1,12 +1,10 @@
-//! Damaged files: finding them, reporting them, and replacing them from other nodes (`docs/storage.md` §7).
+//! Damaged files: finding and reporting them (`docs/storage.md` §7).
 //!
 //! Reads, compactions and the [`Scrubber`] find damage, and the [`DamageRecord`] keeps it across restarts. The node
-//! goes on without compacting these files. A member of a cluster asks the leader for [`permission`], and then
-//! [`repair`]s itself. A single node needs an operator, see [`crate::salvage`].
+//! goes on without compacting these files. A member of a cluster asks the leader for permission, and then repairs
+//! itself ([`crate::startup::repair`]). A single node needs an operator, see [`crate::salvage`].
 
-pub(crate) mod permission;
 mod record;
-pub(crate) mod repair;
 mod scrub;
 
 pub use record::DamageRecord;

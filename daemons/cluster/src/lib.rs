@@ -1,24 +1,18 @@
 //! Cluster daemon: message log, metadata, message ids.
 //!
-//! Parts:
-//! - requests: `rpc` (streams of requests), `append` (messages into the log), `ids` (message ids), `routing` (read
-//!   barriers, and the way of writes to their leaders);
-//! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and
-//!   lists);
-//! - maintenance: `retention` (removes messages over a limit, and frees their disk space), `backup`, `integrity` (finds
-//!   and repairs damaged files), `salvage` (saves what is readable);
-//! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore),
-//!   `peer` (other nodes);
-//! - process: `engine` (all parts together), `service` (start and stop), `table_host` (the node table under native
-//!   systemd units).
-//!
-//! The crate `wk-raft` implements consensus, and the crate `wk-store` wraps RocksDB.
+//! Each line uses only the lines below it:
+//! - [`service`]: start and stop of the process;
+//! - [`startup`]: opens the databases, and builds all parts;
+//! - [`rpc`], [`backup`], [`maintenance`], [`salvage`]: work for operators, and in the background;
+//! - [`dispatch`]: requests of the other daemons;
+//! - [`retention`]: removes messages; [`routing`]: read barriers, and forwarding of writes to their leaders;
+//! - [`control`]: members, failover, placement of shards;
+//! - [`groups`]: open raft groups, appends, message ids; [`integrity`]: finds damaged files;
+//! - the crates [`wk_cluster_peer`] (other nodes), [`wk_cluster_state`] (state machines), [`wk_raft`] and [`wk_store`].
 //!
 //! Invariants:
 //! - an acknowledged write is in the synced log of a quorum, and applied here;
 //! - a read sees everything that any node had acknowledged when the read arrived;
-//! - applying an entry does not depend on a clock, on randomness, on the order of a hash map, or on how entries are
-//!   batched;
 //! - the channels of one request are independent of each other;
 //! - no task is started per message. Every queue has a bound, a defined behaviour at the bound, and a counter;
 //! - a failed write or sync ends the process;
@@ -27,27 +21,18 @@
 //! Absent on purpose: permission rules (channel workers have them), and retries after an unknown outcome (only callers
 //! know whether a repetition is safe).
 
-pub mod append;
-pub mod apply_metrics;
 pub mod backup;
-pub mod browse;
-pub mod channel;
 mod components;
 pub mod config;
-pub mod engine;
-pub mod error;
+pub mod control;
+pub mod dispatch;
 pub mod fault;
-pub mod flush;
-pub mod group;
+pub mod groups;
 mod health_report;
-pub mod ids;
 pub mod integrity;
 pub mod limits;
 pub mod maintenance;
-pub mod memory;
 pub mod metrics;
-pub mod node;
-pub mod peer;
 pub mod read_pool;
 pub mod response;
 pub mod retention;
@@ -55,7 +40,5 @@ pub mod routing;
 pub mod rpc;
 pub mod salvage;
 pub mod service;
-pub mod serving_node;
-pub mod shard;
-pub mod table_host;
+pub mod startup;
 mod time_format;

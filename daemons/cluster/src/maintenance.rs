@@ -9,6 +9,10 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, until_next_tick};
 use wk_base::error::error_chain;
+use wk_cluster_state::cluster::{ClusterLayout, ClusterState};
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::flush::blocking_flush;
+use wk_cluster_state::group::group_kind_name;
 use wk_config::DiskSpace;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{Group, Groups};
@@ -17,14 +21,10 @@ use wk_store::{DataDb, LogWriter, RaftDb, WriterStats, abort_process};
 use wk_telemetry::{IntCounter, IntGauge};
 use wk_types::features::LEVEL_SINGLE_NODE_AUTO;
 
-use crate::append::WriteGate;
-use crate::error::Refusal;
-use crate::flush::blocking_flush;
-use crate::group::group_kind_name;
+use crate::dispatch::Dispatcher;
+use crate::groups::append::WriteGate;
 use crate::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STATS_INTERVAL, STORAGE_STALL_TIMEOUT};
 use crate::metrics::Metrics;
-use crate::node::{ClusterLayout, ClusterState};
-use crate::rpc::Dispatcher;
 
 /// Interval at which the size of the unflushed state is checked.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_proto::cluster::v1::NodesReply;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics as Registry};
-
-use crate::apply_metrics::ApplyMetrics;
 
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
 const LATENCY_BUCKETS_MS: &[f64] =

@@ -8,8 +8,8 @@ use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
+use wk_cluster_state::error::Refusal;
 
-use crate::error::Refusal;
 use crate::limits::READER_QUEUE_MAX;
 
 /// Runs one slice of a job. `Pending`: it needs another one.

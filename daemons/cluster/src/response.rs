@@ -3,13 +3,12 @@
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::messages::changes::LastChangeTime;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_telemetry::IntGauge;
 use wk_types::features::to_wire_level;
-
-use crate::channel::changes::LastChangeTime;
-use crate::error::Refusal;
 
 /// Item in a stream of responses.
 pub type StreamItem = Result<pb::Reply, Status>;
@@ -32,7 +31,7 @@ pub struct NodeStatus {
     pub feature_level: u32,
     /// Less than twice the reserve is free on a disk.
     pub disk_low: bool,
-    /// See [`crate::channel::restore_gap::RestoreHistory::content_epoch`].
+    /// See [`wk_cluster_state::messages::restore_gap::RestoreHistory::content_epoch`].
     pub content_epoch: u64,
     /// Read when the response is sent, so that the response to an edit includes that edit.
     pub last_change: LastChangeTime,
@@ -46,7 +45,7 @@ impl PendingResponse {
         Self { id, permit: Some(permit), in_flight, node_status, pin: None }
     }
 
-    /// Holds a result of [`crate::node::Shards::pin_replicas`] until the response is sent.
+    /// Holds a result of [`crate::groups::Shards::pin_replicas`] until the response is sent.
     #[must_use]
     pub fn with_pin(mut self, pin: TaskTrackerToken) -> Self {
         self.pin = Some(pin);

@@ -2,12 +2,11 @@
 //!
 //! [`Sweeper`] periodically checks the channels of the groups that this node leads. [`plan`] finds the messages over a
 //! limit. [`Remover`] removes these messages, and messages that a backend asks to delete. It uses the raft log, so that
-//! every replica of a channel loses the same messages. [`Reclaimer`] rewrites files with many removed messages.
-//! [`safeguards`] protects messages that no limit may remove. Description for operators: `docs/retention.md`.
+//! every replica of a channel loses the same messages. [`wk_cluster_state::messages::reclaim::Reclaimer`] rewrites
+//! files with many removed messages. [`safeguards`] protects messages that no limit may remove. Description for
+//! operators: `docs/retention.md`.
 
-pub mod limits;
 pub mod plan;
-mod reclaim;
 mod removal;
 pub mod safeguards;
 mod streams;
@@ -15,20 +14,19 @@ mod sweeper;
 mod temp_channels;
 
 use prost::Message as _;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::messages::read::channel_type;
+use wk_cluster_state::metadata::read as shard_read;
+use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_store::DataDb;
 use wk_telemetry::OkOrReport as _;
 use wk_types::channel::strip_cmd_suffix;
 
-pub use limits::{RetentionLimits, RetentionSettings};
-pub use reclaim::{Reclaimer, stored_bytes};
+use crate::config::{RetentionLimits, RetentionSettings};
+
 pub use removal::Remover;
 pub use sweeper::Sweeper;
-
-use crate::browse;
-use crate::channel::read::channel_type;
-use crate::error::Refusal;
-use crate::shard::read as shard_read;
 
 /// Size of a channel, and the limits that apply to it.
 pub fn channel_usage(
@@ -46,5 +44,5 @@ pub fn channel_usage(
         .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &key.id))
         .map(RetentionLimits::from);
     let limits = retention_settings.limits_for(channel_type(channel)?, overrides);
-    Ok(pb::ChannelUsageReply { bytes: browse::channel_size_bytes(db, channel)?, limits: Some(limits.into()) })
+    Ok(pb::ChannelUsageReply { bytes: query::channel_size_bytes(db, channel)?, limits: Some(limits.into()) })
 }

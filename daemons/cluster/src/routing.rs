@@ -8,14 +8,13 @@ mod route;
 pub mod split;
 mod waiters;
 
-pub use barrier::Barrier;
-pub use forwarder::Forwarder;
-pub use route::{ReadSet, Route, shard_of_query};
-
+use wk_cluster_state::cluster::Members;
 use wk_raft::Group;
 use wk_types::NodeId;
 
-use crate::node::Members;
+pub use barrier::Barrier;
+pub use forwarder::Forwarder;
+pub use route::{ReadSet, Route, shard_of_query};
 
 /// Leader of a shard's group, if it may be used. A node that is marked as down is never used, although it may still
 /// lead for a moment: its workers could write after the next owners of their buckets have read.

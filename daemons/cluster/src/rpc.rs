@@ -1,24 +1,13 @@
-//! gRPC services for the other daemons. Each method decodes, makes one call, and encodes. Decisions are made elsewhere.
+//! gRPC services for nodes, locks and operators. Each method decodes, makes one call, and encodes. Decisions are made
+//! elsewhere.
 
 pub mod admin;
-pub mod data;
-mod edit;
-mod gather;
 mod health;
-mod import;
 pub mod locks;
 pub mod nodes;
-mod outdated;
-mod propose;
 mod raft_log;
-mod reads;
-mod routed;
-mod text_search;
 
-pub use data::{DataService, Dispatcher};
-pub use text_search::TextSearchPool;
-
-use crate::error::Refusal;
+use wk_cluster_state::error::Refusal;
 
 /// Converts a refusal to the status of a unary call.
 fn refusal_status(refusal: Refusal) -> tonic::Status {

@@ -2,7 +2,7 @@
 //! --salvage`.
 //!
 //! `wk-store` copies the readable rows, and [`rows`] makes them consistent again. The result is treated like a restored
-//! backup ([`crate::node::restore`]), so sequences and message ids continue above those that may be lost.
+//! backup ([`crate::startup::restore`]), so sequences and message ids continue above those that may be lost.
 
 mod rows;
 
@@ -14,13 +14,15 @@ use std::process::ExitCode;
 use wk_backup::{LostFile, SalvageReport};
 use wk_base::clock::unix_ms;
 use wk_base::error::error_chain;
+use wk_cluster_peer::Identity;
+use wk_cluster_state::cluster::{ClusterLayout, Members};
+use wk_cluster_state::group::channel_group_id;
+use wk_cluster_state::messages::newest_id::scan_newest_id;
 use wk_raft::MachineError;
 use wk_store::{DataDb, Database, GroupId, Options, RaftDb, StoreError, holds_data, salvage};
 
-use crate::group::channel_group_id;
-use crate::ids::{recovery, scan_newest_id};
-use crate::node::machines::offline_machine;
-use crate::node::{ClusterLayout, Identity, Members};
+use crate::groups::ids::recovery;
+use crate::groups::offline::offline_machine;
 
 /// Subfolder of the new state with the salvaged log, until its entries are applied.
 const LOG_FOLDER: &str = "log";

@@ -5,6 +5,10 @@ use std::sync::Arc;
 
 use tokio::time::sleep;
 use wk_base::clock::{unix_ms, until_next_tick};
+use wk_cluster_peer::IdentityError;
+use wk_cluster_peer::join::JoinError;
+use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
+use wk_cluster_table_host::TableServer;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
 use wk_raft::Groups;
 use wk_rpc::NodeTableWatch;
@@ -15,18 +19,15 @@ use crate::components::{
     CHANNEL_RAFT_COMPONENT, COMPONENTS, MESSAGE_IDS_COMPONENT, NODE_RAFT_COMPONENT, PEER_PORT_COMPONENT,
     SLOT_RAFT_COMPONENT, STORE_COMPONENT,
 };
-use crate::config::Config;
-use crate::engine::{Engine, OpenError, StartupStage, wait_for_removal};
+use crate::config::{Config, RetentionSettings};
+use crate::control::{Failover, node_lease};
 use crate::fault;
 use crate::health_report::report_loop;
-use crate::limits::{DIVERGENCE_RESET_DELAY, PEER_STATE_INTERVAL};
+use crate::limits::DIVERGENCE_RESET_DELAY;
 use crate::metrics::Metrics;
-use crate::node::restore::RestoreError;
-use crate::node::{Failover, IdentityError, rejoin, startup};
-use crate::peer::join::JoinError;
-use crate::retention::RetentionSettings;
-use crate::serving_node;
-use crate::table_host::TableServer;
+use crate::startup::engine::{Engine, OpenError, StartupStage, wait_for_removal};
+use crate::startup::restore::RestoreError;
+use crate::startup::{progress, rejoin};
 
 /// Environment variable in which the supervisor passes the path of the configuration file.
 const CONFIG_FILE_ENV: &str = "WK_CONFIG_FILE";
@@ -78,7 +79,7 @@ fn restart_as_new_node(config: &Config, node: NodeId) -> Failure {
 
 async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failure> {
     let metrics = Metrics::register(context.metrics());
-    let wait_status = startup::WaitStatus::new(context);
+    let wait_status = progress::WaitStatus::new(context);
     let on_stage = |stage: StartupStage| {
         let name = match stage {
             StartupStage::Waiting(reason) => return wait_status.set_reason(reason),
@@ -92,7 +93,7 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
         wait_status.set_reason(String::new());
         context.component(name).set_serving();
     };
-    let engine = match startup::open(context, config, &wait_status, || Engine::open(config, &metrics, &on_stage)).await
+    let engine = match progress::open(context, config, &wait_status, || Engine::open(config, &metrics, &on_stage)).await
     {
         Ok(engine) => Arc::new(engine),
         Err(OpenError::NodeRemoved { node }) if config.peers.auto_id => return Err(restart_as_new_node(config, node)),
@@ -137,7 +138,7 @@ async fn serve(
     context: &Context,
     engine: Arc<Engine>,
     metrics: &Metrics,
-    wait_status: &startup::WaitStatus,
+    wait_status: &progress::WaitStatus,
 ) -> Result<(), Failure> {
     register_liveness_probe(context, &engine);
     let (writes_in_flight, weak_engine) = (metrics.writes_in_flight().clone(), Arc::downgrade(&engine));
@@ -156,7 +157,7 @@ async fn serve(
         reconciler.links().processes().set_table(wk_proto::node::v1::Table::default());
     }
     engine.connect_processes(context.runtime_dir().to_owned());
-    serving_node::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason))
+    node_lease::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason))
         .await
         .or_exit(Exit::Failed)?;
     if let Some(failover) = engine.failover().cloned() {
@@ -172,7 +173,7 @@ async fn serve(
         async move {
             shutdown.cancelled().await;
             if let Some(failover) = engine.failover() {
-                serving_node::announce_stop(&context, failover, is_node_stopping(&node_table.get())).await;
+                node_lease::announce_stop(&context, failover, is_node_stopping(&node_table.get())).await;
             }
             engine.stop_streams().await;
         }

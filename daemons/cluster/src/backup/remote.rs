@@ -15,6 +15,8 @@ use bytes::{Buf, Bytes};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use wk_backup::{BackupPart, FileEntry};
+use wk_cluster_peer::limits::SNAPSHOT_STALL_TIMEOUT;
+use wk_cluster_peer::{BackupConn, PeerCalls};
 use wk_proto::peer::v1::{CheckpointReply, CheckpointRequest, ChunkReply, ChunkRequest};
 use wk_store::DataDb;
 use wk_types::NodeId;
@@ -22,9 +24,8 @@ use wk_types::NodeId;
 use super::files::{DB_PREFIX, SourceFile};
 use super::workspace::{Checkpoint, Workspace};
 use super::{BackupError, file_error};
-use crate::limits::{CATCH_UP_TIMEOUT, SNAPSHOT_STALL_TIMEOUT, STATS_INTERVAL};
-use crate::peer::{BackupConn, PeerCalls};
-use crate::rpc::Dispatcher;
+use crate::dispatch::Dispatcher;
+use crate::limits::{CATCH_UP_TIMEOUT, STATS_INTERVAL};
 
 /// Unit: bytes.
 const CHUNK_BYTES: u64 = 1 << 20;

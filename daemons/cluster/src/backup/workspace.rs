@@ -6,16 +6,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tokio::sync::OwnedSemaphorePermit;
+use wk_cluster_state::group::shard_of_group;
 use wk_store::{DataDb, OpenError, Options, can_hard_link};
 
 use super::files::{self, DB_PREFIX, SourceFile};
 use super::part_writer::DiskGuard;
 use super::{BackupError, file_error};
-use crate::group::shard_of_group;
+use crate::dispatch::Dispatcher;
 use crate::limits::CATCH_UP_TIMEOUT;
 use crate::read_pool::{Priority, ReadPool};
 use crate::routing::ReadSet;
-use crate::rpc::Dispatcher;
 
 /// Temporary copy of the state, in the folder of this daemon.
 const TEMP_FOLDER: &str = "backup";

@@ -91,7 +91,7 @@ impl DamageRecord {
         [Database::State, Database::Log].into_iter().flat_map(of_database).collect()
     }
 
-    pub(super) fn folder(&self, database: Database) -> &Path {
+    pub(crate) fn folder(&self, database: Database) -> &Path {
         match database {
             Database::State => &self.state_folder,
             Database::Log => &self.log_folder,
@@ -174,16 +174,16 @@ impl DamageRecord {
     }
 
     /// Whether the next start discards the damaged databases.
-    pub(super) fn may_discard(&self) -> bool {
+    pub(crate) fn may_discard(&self) -> bool {
         self.stored.lock().may_discard
     }
 
-    pub(super) fn allow_discard(&self) -> io::Result<()> {
+    pub(crate) fn allow_discard(&self) -> io::Result<()> {
         self.update(|stored| stored.may_discard = true)
     }
 
     /// Forgets the damage of a database that was replaced.
-    pub(super) fn clear(&self, database: Database) -> io::Result<()> {
+    pub(crate) fn clear(&self, database: Database) -> io::Result<()> {
         self.update(|stored| stored.files(database).clear())
     }
 

@@ -3,6 +3,14 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::limits::INDEX_ROW_BYTES;
+use wk_cluster_state::messages::command::Trim;
+use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
+use wk_cluster_state::messages::read::channel_type;
+use wk_cluster_state::messages::tombstones;
+use wk_cluster_state::metadata::keys;
+use wk_cluster_state::query::decode_channel;
 use wk_link::record::decode_row;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys as store_keys};
@@ -10,15 +18,8 @@ use wk_types::Bucket;
 use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 use wk_types::message_ids::time_ms;
 
-use super::limits::{RetentionLimits, RetentionSettings};
 use super::streams;
-use crate::browse::{MessageLog, decode_channel, decode_message};
-use crate::channel::command::Trim;
-use crate::channel::read::channel_type;
-use crate::channel::tombstones;
-use crate::error::Refusal;
-use crate::limits::INDEX_ROW_BYTES;
-use crate::shard::keys;
+use crate::config::{RetentionLimits, RetentionSettings};
 
 /// Messages that arrive together may be stored out of id order. This is the maximum difference between the times in
 /// their ids. Unit: s.

@@ -7,6 +7,17 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use futures_util::future::try_join_all;
 use wk_base::clock::unix_ms;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::group::slot_group_id;
+use wk_cluster_state::limits::COMMANDS_PER_REQUEST_MAX;
+use wk_cluster_state::messages::command::{
+    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_journaled_delete,
+    encode_remove_channel, encode_trims,
+};
+use wk_cluster_state::messages::message_log::MessageLog;
+use wk_cluster_state::messages::read::{channel_type, read_channel};
+use wk_cluster_state::metadata::command::{SlotCommand, check_propose, decode_response};
+use wk_cluster_state::query;
 use wk_link::record::{EditInfo, Message, StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -15,25 +26,16 @@ use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
 use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 
-use super::RetentionSettings;
 use super::plan::{PlannedTrim, first_seq_not_before};
 use super::streams::{self, StreamCleanup};
 use super::temp_channels::UnusedChannel;
-use crate::append::ChannelGroup;
-use crate::browse::{self, MessageLog};
-use crate::channel::command::{
-    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_journaled_delete,
-    encode_remove_channel, encode_trims,
-};
-use crate::channel::read::{channel_type, read_channel};
-use crate::error::Refusal;
-use crate::group::slot_group_id;
-use crate::limits::{COMMANDS_PER_REQUEST_MAX, TRIMS_PER_ENTRY_MAX};
+use crate::config::RetentionSettings;
+use crate::groups::Shards;
+use crate::groups::append::ChannelGroup;
+use crate::limits::TRIMS_PER_ENTRY_MAX;
 use crate::metrics::RetentionMetrics;
-use crate::node::Shards;
 use crate::read_pool::ReadPool;
 use crate::routing::Forwarder;
-use crate::shard::command::{SlotCommand, check_propose, decode_response};
 
 /// Reason for a removal, in the order of the metric's labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +109,7 @@ impl Remover {
             .await?;
         let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(unused.channel.clone()) };
         let mut removed = 0;
-        if crate::shard::read::member_count(self.shards.db(), &list)? == 0 {
+        if wk_cluster_state::metadata::read::member_count(self.shards.db(), &list)? == 0 {
             for (id, last_seq, message_ids) in unused.message_logs {
                 let remove_channel = RemoveChannel {
                     channel_type: channel_type(&unused.channel)?,
@@ -192,7 +194,7 @@ impl Remover {
             let deletion = self.read_pool.read(move || Deletion::plan(&db, &query, now_ms)).await?;
             if !deletion.messages.is_empty() {
                 let id = &deletion.channel.id;
-                let bucket = crate::shard::keys::bucket(id);
+                let bucket = wk_cluster_state::metadata::keys::bucket(id);
                 self.remove_stream_events(deletion.stream_cleanups.iter()).await?;
                 let delete = Delete {
                     channel_type: channel_type(&deletion.channel)?,
@@ -242,7 +244,7 @@ struct Deletion {
 
 impl Deletion {
     fn plan(db: &DataDb, request: &pb::FindRequest, now_ms: i64) -> Result<Self, Refusal> {
-        let reply = browse::find_messages(db, request)?;
+        let reply = query::find_messages(db, request)?;
         let mut rows =
             StoredMessage::read_all(&reply.records).map_err(|_| StoreError::Malformed { what: "message row" })?;
         // A request may name the same message in several ways.

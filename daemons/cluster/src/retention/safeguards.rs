@@ -1,12 +1,12 @@
 //! Protects messages that limits must never remove. Blocking reads.
 
+use wk_cluster_state::messages::cursors::Cursors;
+use wk_cluster_state::messages::message_log::MessageLog;
+use wk_cluster_state::messages::rows::decode_journal;
+use wk_cluster_state::query::decode_channel;
 use wk_link::record::decode_row;
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, GroupId, StoreError, keys};
 use wk_types::Bucket;
-
-use crate::browse::{MessageLog, decode_channel};
-use crate::channel::cursors::Cursors;
-use crate::channel::rows::decode_journal;
 
 const DAY_S: i64 = 86_400;
 

@@ -4,17 +4,16 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::limits::ROWS_PER_READ_MAX;
+use wk_cluster_state::messages::message_log::{MessageLog, id_time_s};
+use wk_cluster_state::metadata::{keys, read, stream_events};
 use wk_link::record;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::events::open_streams_key;
 use wk_store::{Cf, DataDb, StoreError};
 use wk_types::channel::strip_cmd_suffix;
-
-use crate::browse::{MessageLog, id_time_s};
-use crate::error::Refusal;
-use crate::limits::ROWS_PER_READ_MAX;
-use crate::shard::{keys, read, stream_events};
 
 /// Longest time by which an event may be stored before its message. Unit: s.
 const EVENT_LEAD_MAX_S: i64 = 60;

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{monotonic_ms, unix_ms};
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::messages::reclaim::stored_bytes;
 use wk_store::{Cf, DataDb};
 use wk_telemetry::IntGauge;
 use wk_types::features::LEVEL_RETENTION;
@@ -12,10 +14,10 @@ use wk_types::{BUCKETS, Bucket};
 
 use super::plan::{self, TrimPlanner};
 use super::removal::{RemovalReason, Remover};
-use super::{RetentionSettings, safeguards, stored_bytes, temp_channels};
-use crate::error::Refusal;
+use super::{safeguards, temp_channels};
+use crate::config::RetentionSettings;
+use crate::control::Reconciler;
 use crate::limits::BARRIER_TIMEOUT;
-use crate::node::Reconciler;
 use crate::routing::{Barrier, ReadSet};
 
 /// A suspicious system clock is trusted after this time.

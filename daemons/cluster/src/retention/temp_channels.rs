@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
+use wk_cluster_state::metadata::keys;
+use wk_cluster_state::query::decode_channel;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 use wk_types::{Bucket, ChannelType};
 
-use super::RetentionSettings;
 use super::plan::load_overrides;
-use crate::browse::{MessageLog, decode_channel, decode_message};
-use crate::shard::keys;
+use crate::config::RetentionSettings;
 
 /// Maximum number of index rows by message id that are removed with a channel. Any further index rows are left in the
 /// database.

@@ -13,6 +13,9 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until, timeout};
+use wk_cluster_peer::PeerCalls;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::group::shard_of_group;
 use wk_proto::peer::v1::BarrierReply;
 use wk_raft::Group;
 use wk_store::GroupId;
@@ -20,12 +23,9 @@ use wk_types::NodeId;
 
 use super::waiters::Waiters;
 use super::{ReadSet, usable_leader};
-use crate::error::Refusal;
-use crate::group::shard_of_group;
+use crate::groups::Shards;
 use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL};
 use crate::metrics::ClusterMetrics;
-use crate::node::Shards;
-use crate::peer::PeerCalls;
 
 /// The read barrier of a node that may have other nodes.
 #[derive(Debug)]

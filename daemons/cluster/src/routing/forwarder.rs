@@ -3,6 +3,8 @@
 use std::time::Instant;
 
 use tokio::time::{sleep, timeout_at};
+use wk_cluster_peer::PeerCalls;
+use wk_cluster_state::error::Refusal;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
@@ -13,10 +15,8 @@ use wk_telemetry::IntCounter;
 use wk_types::NodeId;
 
 use super::usable_leader;
-use crate::error::Refusal;
+use crate::groups::Shards;
 use crate::limits::{BARRIER_TIMEOUT, FORWARD_RETRY_TIMEOUT, LEADER_POLL_INTERVAL, SUSPECT_AFTER};
-use crate::node::Shards;
-use crate::peer::PeerCalls;
 use crate::response::into_outcome;
 
 /// Cheap to clone.

@@ -1,13 +1,12 @@
 //! What a request needs before a node of a cluster can carry it out. Pure functions.
 
+use wk_cluster_state::group::{channel_group_id, slot_group_id};
+use wk_cluster_state::metadata::keys::bucket;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::GroupId;
 use wk_store::keys::chan_decode;
-
-use crate::group::{channel_group_id, slot_group_id};
-use crate::shard::keys::bucket;
 
 /// How a request is carried out. Lists of shards are sorted, and have no duplicates.
 #[derive(Debug, Clone, PartialEq, Eq)]

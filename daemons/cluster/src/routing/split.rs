@@ -2,14 +2,14 @@
 //!
 //! A merged reply has the form of a reply of one node, so a part can be split again when its node fails.
 
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::limits::RESPONSE_BYTES_MAX;
+use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 
 use super::route::{shard_of_channel, shard_of_key, shard_of_query, sorted};
-use crate::browse;
-use crate::error::Refusal;
-use crate::limits::RESPONSE_BYTES_MAX;
 
 /// Outcome of a read for some shards.
 #[derive(Debug)]
@@ -113,22 +113,21 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
             merged.cursors.sort_by_key(|cursor| cursor.group);
             ReplyResult::LoadCursors(merged)
         }
-        Op::Search(request) => ReplyResult::Search(browse::merge_search(
+        Op::Search(request) => ReplyResult::Search(query::merge_search(
             request,
             replies!(parts, Search).map(|(_, reply)| reply).collect(),
         )?),
-        Op::TextSearch(request) => ReplyResult::TextSearch(browse::merge_text_search(
+        Op::TextSearch(request) => ReplyResult::TextSearch(query::merge_text_search(
             request,
             replies!(parts, TextSearch).map(|(_, reply)| reply).collect(),
         )),
         Op::Channels(request) => {
             let pages = replies!(parts, Channels).map(|(_, reply)| reply).collect();
-            ReplyResult::Channels(browse::merge_channels(request, pages)?)
+            ReplyResult::Channels(query::merge_channels(request, pages)?)
         }
-        Op::Newest(request) => ReplyResult::Newest(browse::merge_newest(
-            request,
-            replies!(parts, Newest).map(|(_, reply)| reply).collect(),
-        )),
+        Op::Newest(request) => {
+            ReplyResult::Newest(query::merge_newest(request, replies!(parts, Newest).map(|(_, reply)| reply).collect()))
+        }
         _ => return Err(Refusal::rejected("request cannot be split")),
     })
 }

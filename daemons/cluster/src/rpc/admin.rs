@@ -9,17 +9,19 @@ use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response};
 use wk_base::clock::millis;
+use wk_cluster_state::group::group_kind_name;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::admin_server::Admin;
 use wk_raft::Status;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use super::{Dispatcher, raft_log, refusal_status};
+use super::{raft_log, refusal_status};
 use crate::backup::{Backups, PartResult};
-use crate::group::group_kind_name;
+use crate::control::Reconciler;
+use crate::dispatch::Dispatcher;
+use crate::groups::Shards;
 use crate::integrity::Scrubber;
-use crate::node::{Reconciler, Shards};
 
 #[derive(Debug, Clone)]
 pub struct AdminService {

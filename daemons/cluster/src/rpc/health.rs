@@ -1,9 +1,8 @@
 //! Pure functions that derive the state of the cluster from the reports of its nodes. `wkctl`, pages, metrics and
 //! alerts all show these results.
 
+use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, TroubleKind};
-
-use crate::limits::UNREACHABLE_AFTER;
 
 fn is_reachable(node: &NodeState) -> bool {
     node.silent_ms.is_some_and(|silence| u128::from(silence) <= UNREACHABLE_AFTER.as_millis())

@@ -8,15 +8,15 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
+use wk_cluster_state::cluster::locks::{LOCKS_MAX, SERVING_LOCK, encode_command};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::lock_command::Action;
 use wk_proto::cluster::v1::locks_server::{Locks, LocksServer};
 use wk_raft::ProposeError;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
-use crate::node::locks::{LOCKS_MAX, SERVING_LOCK, encode_command};
-use crate::node::reconciler::LocalNode;
-use crate::node::{Reconciler, lock_expiry};
+use crate::control::reconciler::LocalNode;
+use crate::control::{Reconciler, lock_expiry};
 
 /// Timeout of a call, retries included. It is long enough for an election.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);

@@ -20,6 +20,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
 use wk_base::clock::until_next_tick;
+use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
+use wk_cluster_peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus};
+use wk_cluster_state::cluster::ClusterLayout;
+use wk_cluster_state::cluster::members::{Member, MemberChange, Members, removed_message};
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::group::channel_group_id;
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_proto::node::v1::Table;
@@ -28,15 +34,10 @@ use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::{NodeId, features};
 
 use super::refusal_status;
-use crate::error::Refusal;
-use crate::group::channel_group_id;
-use crate::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
-use crate::node::members::{Member, MemberChange, Members, removed_message};
-use crate::node::reconciler::LocalNode;
-use crate::node::remote_processes::RemoteProcesses;
-use crate::node::replicas::ReplicaView;
-use crate::node::{ClusterLayout, Reconciler};
-use crate::peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus};
+use crate::control::Reconciler;
+use crate::control::reconciler::LocalNode;
+use crate::control::remote_processes::RemoteProcesses;
+use crate::control::replicas::ReplicaView;
 use crate::rpc::health;
 
 use describe::{

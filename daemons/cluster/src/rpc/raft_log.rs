@@ -1,15 +1,15 @@
 //! Shows raft log entries to operators: which users and channels were changed, and how. Contents are left out, because
 //! they include tokens.
 
+use wk_cluster_state::cluster::describe_command;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::group::group_kind_name;
+use wk_cluster_state::metadata::command::SlotCommand;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_raft::Group;
 
-use crate::error::Refusal;
-use crate::group::group_kind_name;
 use crate::limits::{LOG_PAGE_ENTRIES_MAX, SHOWN_CHANGES_MAX};
-use crate::node;
-use crate::shard::command::SlotCommand;
 
 /// Page of a log, the newest entry first.
 pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::LogReply, Refusal> {
@@ -32,7 +32,7 @@ pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::L
         let (at_ms, name, text) = match &log_entry.command {
             None => (0, "members", log_entry.members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
             Some(command) if is_slot => describe_slot_command(command),
-            Some(command) => (0, "cluster", node::describe_command(command)),
+            Some(command) => (0, "cluster", describe_command(command)),
         };
         entries.push(pb::LogEntry { index, term: log_entry.term, at_ms, name: name.to_owned(), text });
     }

@@ -7,14 +7,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use wk_backup::{DamagedChannel, SalvageReport};
+use wk_cluster_state::group::channel_group_id;
+use wk_cluster_state::messages::rows::{ChannelRow, Tombstone, decode_journal, decode_number, encode_number};
 use wk_link::codec::Reader;
 use wk_link::record::{Message, decode_row};
 use wk_store::keys::{self, IdxKey, SysKind};
 use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, ScanStep, StoreError};
 use wk_types::Bucket;
-
-use crate::channel::rows::{ChannelRow, Tombstone, decode_journal, decode_number, encode_number};
-use crate::group::channel_group_id;
 
 /// Channel numbers that each group skips. Index rows of lost channels may still have the next ones.
 const CHANNEL_NUMBER_GAP: u64 = 1 << 40;

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use wk_backup::{CheckResult, Manifest, Reader, RestoreMarker};
 use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, ExtraFiles};
-use wk_cluster::node::restore::finish_restore;
+use wk_cluster::startup::restore::finish_restore;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;

@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use tempfile::TempDir;
-use wk_cluster::config::Config;
-use wk_cluster::retention::{RetentionLimits, RetentionSettings};
+use wk_cluster::config::{Config, RetentionLimits, RetentionSettings};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_types::NodeId;

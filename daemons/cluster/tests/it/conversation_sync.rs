@@ -3,16 +3,17 @@
 
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
-use wk_cluster::channel::channel_heads::read_recent;
-use wk_cluster::channel::command::{
+use wk_cluster::limits::INLINE_ROWS_MAX;
+use wk_cluster_state::limits::ROWS_PER_READ_MAX;
+use wk_cluster_state::messages::channel_heads::read_recent;
+use wk_cluster_state::messages::command::{
     Delete, Edit, RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit,
     encode_remove_channel, encode_trims,
 };
-use wk_cluster::channel::last_seq_cache::LastSeqCache;
-use wk_cluster::limits::{INLINE_ROWS_MAX, ROWS_PER_READ_MAX};
-use wk_cluster::shard::command::SlotCommand;
-use wk_cluster::shard::conversation_sync::{SyncCandidates, find_changed, sync_conversations};
-use wk_cluster::shard::read::conversations;
+use wk_cluster_state::messages::last_seq_cache::LastSeqCache;
+use wk_cluster_state::metadata::command::SlotCommand;
+use wk_cluster_state::metadata::conversation_sync::{SyncCandidates, find_changed, sync_conversations};
+use wk_cluster_state::metadata::read::conversations;
 use wk_link::record::{ChannelBatch, Message, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;

@@ -6,17 +6,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use tokio::sync::watch;
-use wk_cluster::apply_metrics::ApplyMetrics;
-use wk_cluster::channel::ChannelStateMachine;
-use wk_cluster::channel::command::{
+use wk_cluster_state::apply_metrics::ApplyMetrics;
+use wk_cluster_state::group::GroupPlacement;
+use wk_cluster_state::messages::ChannelStateMachine;
+use wk_cluster_state::messages::command::{
     BASE_VERSION, CursorChange, Delete, Edit, Import, JOURNALED_CHANGE_VERSION, RETENTION_VERSION, RemoveChannel,
     TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
     encode_record_loss, encode_remove_channel, encode_trims,
 };
-use wk_cluster::group::GroupPlacement;
-use wk_cluster::ids::NewestIdTracker;
-use wk_cluster::shard::SlotStateMachine;
-use wk_cluster::shard::command::SlotCommand;
+use wk_cluster_state::messages::newest_id::NewestIdTracker;
+use wk_cluster_state::metadata::MetadataStateMachine;
+use wk_cluster_state::metadata::command::SlotCommand;
 use wk_link::record::{StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_raft::{ApplyContext, Entry, StateMachine};
@@ -90,8 +90,8 @@ fn channel_machine(db: DataDb) -> ChannelStateMachine {
     )
 }
 
-fn slot_state_machine(db: DataDb) -> SlotStateMachine {
-    SlotStateMachine::new(PLACEMENT, db, ApplyMetrics::unregistered())
+fn slot_state_machine(db: DataDb) -> MetadataStateMachine {
+    MetadataStateMachine::new(PLACEMENT, db, ApplyMetrics::unregistered())
 }
 
 fn channel_command() -> impl Strategy<Value = Bytes> {

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use wk_cluster::channel::channel_heads::{read_head, read_recent};
-use wk_cluster::channel::command::{BASE_VERSION, TRACK_SENDERS_VERSION, begin_append};
-use wk_cluster::shard::command::SlotCommand;
-use wk_cluster::shard::{keys, read};
+use wk_cluster_state::messages::channel_heads::{read_head, read_recent};
+use wk_cluster_state::messages::command::{BASE_VERSION, TRACK_SENDERS_VERSION, begin_append};
+use wk_cluster_state::metadata::command::SlotCommand;
+use wk_cluster_state::metadata::{keys, read};
 use wk_link::record::{ChannelBatch, StoredMessage};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -26,6 +26,7 @@ use wk_store::{Batch, Cf};
 use wk_types::ChannelType;
 
 use crate::client::TestMessage;
+
 use conversation_model::{Model, PendingUpdate, Position};
 use harness::Harness;
 

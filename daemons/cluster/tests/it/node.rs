@@ -8,11 +8,10 @@ use bytes::BufMut;
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use wk_cluster::channel::command::{ChannelResult, TRACK_SENDERS_VERSION, begin_append};
-use wk_cluster::config::{Config, ExtraFiles, ScrubSettings};
-use wk_cluster::engine::{Engine, OpenError};
+use wk_cluster::config::{Config, ExtraFiles, RetentionSettings, ScrubSettings};
 use wk_cluster::metrics::Metrics;
-use wk_cluster::retention::RetentionSettings;
+use wk_cluster::startup::engine::{Engine, OpenError};
+use wk_cluster_state::messages::command::{ChannelResult, TRACK_SENDERS_VERSION, begin_append};
 use wk_link::codec::Reader;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
@@ -29,7 +28,7 @@ use crate::threads;
 pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
     Config {
         node: NodeId(1001),
-        peers: wk_cluster::peer::PeerConfig::default(),
+        peers: wk_cluster_peer::PeerConfig::default(),
         folder: folder.join("cluster"),
         raft_folder: folder.join("raft"),
         backup_files: ExtraFiles { data_dir: folder.to_owned(), ..ExtraFiles::default() },
@@ -105,7 +104,7 @@ impl Node {
 }
 
 /// Tells the other nodes that this one has no other daemons, as a cluster daemon does that was started alone.
-async fn report_no_processes(reconciler: wk_cluster::node::Reconciler) {
+async fn report_no_processes(reconciler: wk_cluster::control::Reconciler) {
     let (links, mut members_rx) = (reconciler.links(), reconciler.subscribe_members());
     links.processes().set_table(wk_proto::node::v1::Table::default());
     loop {

@@ -8,15 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use state_machine::{Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership};
 use tempfile::TempDir;
-use wk_cluster::peer::{LinkSettings, PeerAddress, PeerLinks};
+use wk_cluster_peer::{LinkSettings, PeerAddress, PeerLinks};
 use wk_config::{ClusterTokens, HostPort, PeerNode};
 use wk_raft::{Group, GroupId, RaftOptions};
 use wk_store::{DataDb, Options};
 use wk_types::NodeId;
 
 use crate::clustering::free_port;
+
+use state_machine::{Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership};
 
 #[path = "../../raft/tests/it/state_machine.rs"]
 #[expect(dead_code, clippy::unwrap_used, reason = "the machine of the tests of wk-raft, which use more of it")]

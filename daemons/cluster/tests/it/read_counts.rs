@@ -6,17 +6,19 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 use tokio::sync::watch;
-use wk_cluster::apply_metrics::ApplyMetrics;
-use wk_cluster::channel::ChannelStateMachine;
-use wk_cluster::channel::command::{Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
-use wk_cluster::group::GroupPlacement;
-use wk_cluster::ids::NewestIdTracker;
-use wk_cluster::limits::{
+use wk_cluster_state::apply_metrics::ApplyMetrics;
+use wk_cluster_state::group::GroupPlacement;
+use wk_cluster_state::limits::{
     READ_COUNT_MESSAGES_MAX, READ_POSITIONS_CHANNELS_MAX, READ_POSITIONS_MEMBERS_MIN, READ_POSITIONS_TTL_RANGE,
 };
-use wk_cluster::shard::SlotStateMachine;
-use wk_cluster::shard::command::{SlotCommand, encode_success};
-use wk_cluster::shard::read_receipts::ReadPositionCache;
+use wk_cluster_state::messages::ChannelStateMachine;
+use wk_cluster_state::messages::command::{
+    Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims,
+};
+use wk_cluster_state::messages::newest_id::NewestIdTracker;
+use wk_cluster_state::metadata::MetadataStateMachine;
+use wk_cluster_state::metadata::command::{SlotCommand, encode_success};
+use wk_cluster_state::metadata::read_receipts::ReadPositionCache;
 use wk_link::record::ChannelBatch;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -134,7 +136,7 @@ impl Model {
 pub(crate) struct Machines {
     pub(crate) db: DataDb,
     messages: ChannelStateMachine,
-    metadata: SlotStateMachine,
+    metadata: MetadataStateMachine,
     index: u64,
 }
 
@@ -149,7 +151,7 @@ impl Machines {
             NewestIdTracker::default(),
             ApplyMetrics::unregistered(),
         );
-        let metadata = SlotStateMachine::new(placement(3), db.clone(), ApplyMetrics::unregistered());
+        let metadata = MetadataStateMachine::new(placement(3), db.clone(), ApplyMetrics::unregistered());
         let mut machines = Self { db, messages, metadata, index: 0 };
         machines.messages.applied_record().expect("the position is read");
         machines.metadata.applied_record().expect("the position is read");

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use wk_cluster::config::Config;
-use wk_cluster::retention::{RetentionLimits, RetentionSettings};
+use wk_cluster::config::{Config, RetentionLimits, RetentionSettings};
 use wk_link::record::{ChannelBatch, StoredMessage};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use wk_cluster::config::Config;
-use wk_cluster::node::Members;
+use wk_cluster_state::cluster::Members;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;

@@ -11,7 +11,8 @@ enum Layer {
     Contracts,
     Foundation,
     Framework,
-    ClusterLib,
+    /// Library of the cluster daemon, with its rank among these.
+    ClusterLib(u8),
     ApiLib,
     Program,
     Testkit,
@@ -39,9 +40,12 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-lifecycle", Layer::Framework),
     ("wk-link", Layer::Framework),
     ("wk-token", Layer::Framework),
-    ("wk-store", Layer::ClusterLib),
-    ("wk-raft", Layer::ClusterLib),
-    ("base2histogram", Layer::ClusterLib),
+    ("base2histogram", Layer::ClusterLib(0)),
+    ("wk-cluster-table-host", Layer::ClusterLib(0)),
+    ("wk-store", Layer::ClusterLib(0)),
+    ("wk-raft", Layer::ClusterLib(1)),
+    ("wk-cluster-state", Layer::ClusterLib(2)),
+    ("wk-cluster-peer", Layer::ClusterLib(3)),
     ("wk-business", Layer::ApiLib),
     ("wk-backends", Layer::ApiLib),
     ("wk-import", Layer::ApiLib),
@@ -108,8 +112,11 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
         Layer::Contracts | Layer::Foundation => to < from,
         // The journal stores items of links.
         Layer::Framework => to < from || (dependent == "wk-journal" && target == "wk-link"),
-        // Raft uses the store. Both belong to the cluster daemon.
-        Layer::ClusterLib => to < from || (dependent == "wk-raft" && target == "wk-store"),
+        // State machines use neither sockets nor the configuration.
+        Layer::ClusterLib(_) if dependent == "wk-cluster-state" => {
+            to < from && !["wk-config", "wk-lifecycle", "wk-rpc"].contains(&target)
+        }
+        Layer::ClusterLib(_) => to < from,
         // Pages and import use the backends. All use the business logic.
         Layer::ApiLib => {
             let is_below = target == "wk-business" || (target == "wk-backends" && dependent != "wk-business");
@@ -117,7 +124,7 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
         }
         Layer::Program => {
             to <= Layer::Framework
-                || matches!((dependent, to), ("wk-cluster", Layer::ClusterLib) | ("wk-api", Layer::ApiLib))
+                || matches!((dependent, to), ("wk-cluster", Layer::ClusterLib(_)) | ("wk-api", Layer::ApiLib))
         }
         Layer::Testkit | Layer::Tool => to <= Layer::Framework,
     }
@@ -136,6 +143,9 @@ mod tests {
             ("wk-cluster", "wk-store", false, true),
             ("wk-raft", "wk-store", false, true),
             ("wk-store", "wk-raft", false, false),
+            ("wk-cluster-peer", "wk-cluster-state", false, true),
+            ("wk-cluster-state", "wk-cluster-peer", false, false),
+            ("wk-cluster-state", "wk-rpc", false, false),
             ("wk-config", "wk-rpc", false, false),
             ("wk-types", "wk-proto", false, false),
             ("wk-rpc", "wk-base", false, true),

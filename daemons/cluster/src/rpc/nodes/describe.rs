@@ -3,16 +3,17 @@
 use std::net::IpAddr;
 
 use wk_base::clock::millis;
+use wk_cluster_peer::PeerStatus;
+use wk_cluster_peer::limits::UNREACHABLE_AFTER;
+use wk_cluster_peer::processes::is_gateway;
+use wk_cluster_state::cluster::members::{Member, Members};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1::{Instance, State as InstanceState};
 use wk_proto::peer::v1::State;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use crate::limits::{CLOCK_SKEW_MS_MAX, UNREACHABLE_AFTER};
-use crate::node::members::{Member, Members};
-use crate::peer::PeerStatus;
-use crate::peer::processes::is_gateway;
+use crate::limits::CLOCK_SKEW_MS_MAX;
 
 /// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the
 /// replica is complete. Unit: percent.

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use wk_base::clock::millis;
+use wk_cluster_peer::PeerStatus;
+use wk_cluster_peer::limits::UNREACHABLE_AFTER;
+use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_proto::cluster::v1 as pb;
 use wk_types::NodeId;
 
-use crate::limits::{FORCED_RECONNECT_COOLDOWN, UNREACHABLE_AFTER};
-use crate::node::failover::session_loss_change;
-use crate::node::members::{Member, MemberChange, Members};
-use crate::peer::PeerStatus;
+use crate::control::failover::session_loss_change;
+use crate::limits::FORCED_RECONNECT_COOLDOWN;
 
 /// Change that makes the clients of a node reconnect, because its network is too slow. `None`: node `local_id` does not
 /// serve, or these clients were already made to reconnect recently. `since_last`: time since that happened.

@@ -2,13 +2,13 @@
 
 use tokio::time::sleep;
 use tonic::{Code, Status};
+use wk_cluster_peer::limits::{RECONCILE_INTERVAL, UNREACHABLE_AFTER};
+use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_config::HostPort;
 use wk_types::NodeId;
 
 use super::preconditions::{incomplete_replicas, quorum_blocker, removal_blocker};
 use super::{NodesService, find_member};
-use crate::limits::{RECONCILE_INTERVAL, UNREACHABLE_AFTER};
-use crate::node::members::{Member, MemberChange, Members};
 
 impl NodesService {
     /// Removes a node that does not serve.
@@ -105,9 +105,9 @@ impl NodesService {
         tokio::time::timeout(UNREACHABLE_AFTER, moved).await.map_err(still_moving)
     }
 
-    /// Removes the members that this node replaces ([`crate::node::Reconciler::predecessors`]). It first waits for its
-    /// own replicas, so that it can take over their votes at once: with fewer members, a single disk would acknowledge
-    /// messages. Returns when none is left.
+    /// Removes the members that this node replaces ([`crate::control::Reconciler::predecessors`]). It first waits for
+    /// its own replicas, so that it can take over their votes at once: with fewer members, a single disk would
+    /// acknowledge messages. Returns when none is left.
     pub(super) async fn remove_predecessors(self) {
         let Some(reconciler) = &self.reconciler else { return };
         loop {

@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::sync::watch;
-use wk_cluster::apply_metrics::ApplyMetrics;
-use wk_cluster::channel::ChannelStateMachine;
-use wk_cluster::channel::restore_gap::{Restore, RestoreHistory};
-use wk_cluster::group::GroupPlacement;
-use wk_cluster::ids::NewestIdTracker;
-use wk_cluster::shard::SlotStateMachine;
+use wk_cluster_state::apply_metrics::ApplyMetrics;
+use wk_cluster_state::group::GroupPlacement;
+use wk_cluster_state::messages::ChannelStateMachine;
+use wk_cluster_state::messages::newest_id::NewestIdTracker;
+use wk_cluster_state::messages::restore_gap::{Restore, RestoreHistory};
+use wk_cluster_state::metadata::MetadataStateMachine;
 use wk_raft::{ApplyContext, Entry, StateMachine};
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, GroupId, Options};
@@ -59,7 +59,7 @@ fn machines(db: &DataDb) -> [Box<dyn StateMachine>; 2] {
         NewestIdTracker::default(),
         ApplyMetrics::unregistered(),
     );
-    [Box::new(SlotStateMachine::new(placement(1), db.clone(), ApplyMetrics::unregistered())), Box::new(channels)]
+    [Box::new(MetadataStateMachine::new(placement(1), db.clone(), ApplyMetrics::unregistered())), Box::new(channels)]
 }
 
 impl FakeGroup {

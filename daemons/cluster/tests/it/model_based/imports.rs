@@ -8,14 +8,14 @@ use bytes::{BufMut, BytesMut};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use wk_cluster::channel::channel_heads::read_recent;
-use wk_cluster::channel::command::{
+use wk_cluster::config::{RetentionLimits, RetentionSettings};
+use wk_cluster::retention::plan::TrimPlanner;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::messages::channel_heads::read_recent;
+use wk_cluster_state::messages::command::{
     ChannelResult, Delete, Import, StoredAt, TRACK_SENDERS_VERSION, Trim, begin_append, decode_imported, encode_delete,
     encode_import, encode_trims,
 };
-use wk_cluster::error::Refusal;
-use wk_cluster::retention::plan::TrimPlanner;
-use wk_cluster::retention::{RetentionLimits, RetentionSettings};
 use wk_link::codec::Reader;
 use wk_link::record::{StoredMessage, encode_row};
 use wk_proto::cluster::v1 as pb;

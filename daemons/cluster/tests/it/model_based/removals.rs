@@ -8,9 +8,11 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use wk_cluster::channel::channel_heads::read_recent;
-use wk_cluster::channel::command::{Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
-use wk_cluster::shard::command::SlotCommand;
+use wk_cluster_state::messages::channel_heads::read_recent;
+use wk_cluster_state::messages::command::{
+    Delete, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims,
+};
+use wk_cluster_state::metadata::command::SlotCommand;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Batch, Cf};
@@ -193,7 +195,9 @@ impl Scenario<'_> {
     fn channel_number(&self, channel: &ChannelKey) -> wk_store::ChannelNumber {
         let key = wk_store::keys::chan(wk_types::Bucket::for_key(&channel.id), 2, channel.id.as_bytes());
         let row = self.harness.db.get(Cf::Chan, key).expect("a read").expect("a channel");
-        wk_store::ChannelNumber(wk_cluster::channel::rows::ChannelRow::decode(&row).expect("a row").channel_number)
+        wk_store::ChannelNumber(
+            wk_cluster_state::messages::rows::ChannelRow::decode(&row).expect("a row").channel_number,
+        )
     }
 
     fn delete(&mut self, channel: usize, seqs: &[u32]) {
@@ -222,7 +226,7 @@ impl Scenario<'_> {
             let expected = self.model.conversations(&uid);
             for channel in 0..CHANNELS {
                 let key = pb::ConversationKey { uid: uid.clone(), channel: Some(self.channel_ref(channel)) };
-                let row = wk_cluster::shard::read::conversation(&self.harness.db, &key)
+                let row = wk_cluster_state::metadata::read::conversation(&self.harness.db, &key)
                     .expect("a conversation")
                     .expect("everybody is a member");
                 let query = pb::HeadQuery {

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use wk_cluster::shard::command::SlotCommand;
-use wk_cluster::shard::stream_events::read;
+use wk_cluster_state::metadata::command::SlotCommand;
+use wk_cluster_state::metadata::stream_events::read;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::EventStatus;
 

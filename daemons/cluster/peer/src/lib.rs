@@ -1,0 +1,43 @@
+//! Connections to other nodes of the cluster, and the traffic on them (`docs/cluster-internals.md` §13).
+//!
+//! Each line uses only the lines below it:
+//! - [`join`]: joining a cluster;
+//! - [`links`]: the port, the connections, and the requests on them;
+//! - [`tracker`]: reachability of nodes; [`processes`]: their processes; [`shared_settings`]: differing settings;
+//! - [`handshake`]: accepts only nodes of this cluster; [`frame`]: frames as bytes;
+//! - [`tls`]: encryption; [`identity`]: the ids of this node and of its cluster.
+//!
+//! Everything except the tunnels runs on one thread, which is separate from requests and raft groups, so that they
+//! never delay a heartbeat. A single node starts none of this.
+//!
+//! Invariants:
+//! - nothing but the handshake is read from a connection before its other side has authenticated itself;
+//! - a new connection from a node first closes the older connection from that node;
+//! - each snapshot has its own connection, so it never delays a heartbeat;
+//! - a node that is marked as down can write to no shard: its appends, vote requests and forwarded writes are refused.
+
+mod backup;
+#[cfg(test)]
+mod compat_tests;
+mod config;
+mod frame;
+pub mod handshake;
+pub mod identity;
+pub mod join;
+pub mod limits;
+pub mod links;
+mod process_problems;
+pub mod processes;
+mod shared_settings;
+mod tls;
+pub mod tracker;
+
+pub use backup::BackupConn;
+pub use config::PeerConfig;
+pub use identity::{DataLock, Identity, IdentityError};
+pub use links::forwarding::{ForwardHandler, PeerCalls};
+pub use links::tunnel::RemoteProcessId;
+pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
+pub use processes::ProcessDirectory;
+pub use shared_settings::ReportedMismatches;
+pub use tracker::{PeerStatus, PeerTracker};

@@ -1,0 +1,69 @@
+//! Limits of the connections between nodes.
+
+use std::time::Duration;
+
+/// Interval at which a node sends its state to each other node.
+pub const PEER_STATE_INTERVAL: Duration = Duration::from_millis(250);
+/// A connection on which another node sends nothing for this time is closed.
+pub const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that sent data may stay unacknowledged by the other machine's TCP before the connection is closed.
+pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time limit of the handshake between two nodes.
+pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that a node may take to connect to this one after a start, if this one has reached it: a pause between two
+/// attempts, and a handshake.
+pub const FIRST_PEER_STATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before the next address of a node is dialled in parallel.
+pub const PARALLEL_DIAL_DELAY: Duration = Duration::from_millis(300);
+/// Time limit of the response to a node that asks to join.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval at which a start that waits for other nodes reports it. systemd gives up a minute after the last report.
+pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before a joining node asks the others again.
+pub const JOIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Interval at which the replicas and voters of all groups are compared with the members of the cluster.
+pub const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// Snapshots of groups that a node sends in parallel.
+pub const SNAPSHOT_CONCURRENCY: usize = 2;
+/// Rate limit of all snapshots that a node sends, so that they leave network and disk bandwidth for messages. Unit:
+/// bytes per second.
+pub const SNAPSHOT_BYTES_PER_S: u64 = 50 << 20;
+/// A snapshot that makes no progress for this time is given up, and a new one begins.
+pub const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of nodes in a cluster: larger ones were not tested.
+pub const CLUSTER_NODES_MAX: usize = 16;
+/// A node that was silent for longer counts as unreachable.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// A second machine with the id of a member is reported when it has been refused for this time, and until it has been
+/// silent for this time. A node that restarts may also be refused for a moment.
+pub const DUPLICATE_NODE_REPORT_DELAY: Duration = Duration::from_secs(5);
+/// Maximum number of connections from other nodes after the handshake. Further ones are closed, and the other node
+/// dials again.
+pub const PEER_CONNECTIONS_MAX: usize = 256;
+/// Maximum number of connections that are in the handshake, including those from unknown machines. A further connection
+/// replaces the oldest one.
+pub const PEER_HANDSHAKES_MAX: usize = 256;
+/// Maximum number of connections between processes of different nodes, counted on each side. Further ones are closed,
+/// and dialled again.
+pub const TUNNELS_MAX: usize = 4_096;
+/// Maximum number of handshakes in progress for the connections to one process of another node. Further connections
+/// wait.
+pub const TUNNEL_HANDSHAKES_MAX: usize = 16;
+/// Size of the copy buffer of one connection between processes of different nodes. Unit: bytes.
+pub const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
+/// Maximum number of frames that wait for one connection. At this number their senders wait.
+pub const PEER_QUEUE_FRAMES_MAX: usize = 1_024;
+/// Maximum body of a consensus frame: several entries of the largest size. Unit: bytes.
+pub const PEER_FRAME_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of unanswered frames of one append stream.
+pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
+
+const _: () = assert!(
+    TUNNEL_HANDSHAKES_MAX * (CLUSTER_NODES_MAX - 1) < PEER_HANDSHAKES_MAX,
+    "handshakes of members do not abort each other"
+);
+const _: () = assert!(
+    wk_rpc::limits::RECONNECT_DELAY_MAX.as_millis() + PEER_HANDSHAKE_TIMEOUT.as_millis()
+        < FIRST_PEER_STATE_TIMEOUT.as_millis(),
+    "a node that is alive connects in time"
+);

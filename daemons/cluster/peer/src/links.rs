@@ -1,0 +1,575 @@
+//! The port for other nodes, the connections to them, and the thread that runs them.
+//!
+//! - [`dialer`] and [`client`]: outgoing connections; [`acceptor`] and [`server`]: incoming ones;
+//! - [`snapshot`]: snapshots of groups; [`forwarding`]: read barriers and forwarded writes; [`tunnel`]: connections to
+//!   processes on other nodes;
+//! - [`address_book`]: addresses of the nodes; [`duplicate_node`]: two machines with the same node id.
+
+mod acceptor;
+mod address_book;
+mod client;
+mod dialer;
+mod duplicate_node;
+pub(crate) mod forwarding;
+mod server;
+mod snapshot;
+pub mod tunnel;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use wk_base::clock::{millis, unix_ms};
+use wk_cluster_state::cluster::ClusterState;
+use wk_config::{ClusterTokens, HostPort, PeerNode};
+use wk_proto::peer::v1::{self as pb, Purpose};
+use wk_raft::{Groups, Network};
+use wk_types::NodeId;
+
+use crate::handshake::{self, Handshake, HandshakeError};
+use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_TCP_USER_TIMEOUT, UNREACHABLE_AFTER};
+use crate::processes::ProcessDirectory;
+use crate::tls::{ChannelBinding, PeerStream, TlsContext};
+use crate::tracker::{PeerStatus, PeerTracker};
+
+use acceptor::accept_loop;
+use address_book::AddressBook;
+use client::{PeerNetwork, RpcClient};
+use duplicate_node::Incarnations;
+use forwarding::{ForwardServer, PeerCalls};
+use snapshot::SnapshotLimiter;
+use tunnel::{RemoteProcessId, Tunnels};
+
+/// Configuration of the connections to other nodes.
+#[derive(Debug, Clone)]
+pub struct LinkSettings {
+    pub node: NodeId,
+    /// `cluster.addr`.
+    pub listen: SocketAddr,
+    /// `cluster.token`. Empty: only the nodes of `init_nodes` may connect, and only from their addresses.
+    pub token: ClusterTokens,
+    /// `cluster.insecure`: connections are not encrypted.
+    pub insecure: bool,
+    /// `raft.electionMax`.
+    pub raft_lease: Duration,
+    /// `cluster.initNodes`.
+    pub init_nodes: Vec<PeerNode>,
+    /// `cluster.seed`.
+    pub seeds: Vec<PeerNode>,
+    /// `cluster.serverAddr`.
+    pub server_addr: Option<HostPort>,
+    /// File in which the addresses of other nodes are saved for the next process. `None`: they are not saved.
+    pub address_file: Option<PathBuf>,
+}
+
+/// Another node with its address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerAddress {
+    pub node: NodeId,
+    /// `host:port`.
+    pub address: String,
+}
+
+/// Requests of other nodes that other parts of the daemon answer.
+pub trait PeerHandler: Send + Sync + 'static {
+    /// Answers a node that asks to join.
+    fn join(&self, request: pb::JoinRequest) -> BoxFuture<'static, pb::JoinReply>;
+    /// Proposes a command of the node group for another node. `None`: this node does not lead the group.
+    fn propose(&self, command: Bytes) -> BoxFuture<'static, Option<Bytes>>;
+    /// State of this node, to be sent to the others.
+    fn local_state(&self) -> pb::State;
+}
+
+/// The port for other nodes, with all connections. Its thread ends when this value is dropped.
+pub struct PeerLinks {
+    shared: Arc<SharedLinkState>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// State that all connections share.
+struct SharedLinkState {
+    settings: LinkSettings,
+    /// Address on which this node listens.
+    listen_addr: SocketAddr,
+    tls: Option<TlsContext>,
+    /// Id of the cluster. Empty: this node has no cluster yet.
+    cluster_id: Mutex<String>,
+    /// All other members. `None`: they are not known yet.
+    peers: watch::Sender<Option<Vec<PeerAddress>>>,
+    /// Further addresses at which other nodes may be reached.
+    address_book: watch::Sender<AddressBook>,
+    tracker: Mutex<PeerTracker>,
+    /// Connections on which this node sends requests to others.
+    clients: Mutex<HashMap<NodeId, RpcClient>>,
+    /// Connections on which other nodes send requests to this one.
+    inbound_conns: Mutex<HashMap<NodeId, InboundConn>>,
+    snapshot_limiter: SnapshotLimiter,
+    processes: ProcessDirectory,
+    tunnels: Tunnels,
+    incarnations: Incarnations,
+    forward_server: ForwardServer,
+    cluster_state: OnceLock<ClusterState>,
+    /// See [`PeerLinks::shift_clock`].
+    clock_shift_ms: AtomicI64,
+    /// Removed when the links close. Otherwise the groups and this value would keep each other alive.
+    groups: Mutex<Option<Groups>>,
+    handler: OnceLock<Arc<dyn PeerHandler>>,
+    runtime: Handle,
+    stop: CancellationToken,
+}
+
+/// Lock for parallel connection attempts to one node.
+type HandshakeLock = tokio::sync::Mutex<()>;
+
+/// Lets only one connection from a node be served at a time. A new connection cancels the older one through `stop`, and
+/// waits on `running` until the older one has finished.
+#[derive(Default)]
+struct InboundConn {
+    stop: CancellationToken,
+    running: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl fmt::Debug for PeerLinks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerLinks").field("address", &self.shared.listen_addr).finish_non_exhaustive()
+    }
+}
+
+impl PeerLinks {
+    /// Opens the port, but dials nothing yet. `cluster_id`: id of the cluster, or empty if this node has none yet.
+    ///
+    /// # Errors
+    /// The port is in use, or a thread or key could not be created.
+    pub fn open(settings: LinkSettings, cluster_id: &str) -> io::Result<Self> {
+        let listener = std::net::TcpListener::bind(settings.listen)?;
+        listener.set_nonblocking(true)?;
+        let listen_addr = listener.local_addr()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let incarnations = Incarnations::new()?;
+        let shared = Arc::new(SharedLinkState {
+            tls: (!settings.insecure).then(TlsContext::new).transpose()?,
+            address_book: watch::channel(dialer::load_address_book(settings.address_file.as_deref())).0,
+            settings,
+            listen_addr,
+            cluster_id: Mutex::new(cluster_id.to_owned()),
+            peers: watch::channel(None).0,
+            tracker: Mutex::new(PeerTracker::for_incarnation(incarnations.local)),
+            clients: Mutex::default(),
+            inbound_conns: Mutex::default(),
+            snapshot_limiter: SnapshotLimiter::default(),
+            processes: ProcessDirectory::default(),
+            tunnels: Tunnels::open()?,
+            incarnations,
+            forward_server: ForwardServer::default(),
+            cluster_state: OnceLock::new(),
+            clock_shift_ms: AtomicI64::new(0),
+            groups: Mutex::default(),
+            handler: OnceLock::new(),
+            runtime: runtime.handle().clone(),
+            stop: CancellationToken::new(),
+        });
+        let main_loop = {
+            let shared = Arc::clone(&shared);
+            async move {
+                let stop = shared.stop.clone();
+                // Cancelling is safe, because the other nodes repeat their requests.
+                tokio::select! {
+                    () = accept_loop(&shared, listener) => {}
+                    () = dialer::run(&shared) => {}
+                    () = dialer::persist_address_book(&shared) => {}
+                    () = stop.cancelled() => {}
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("wk-nodes".into()).spawn(move || runtime.block_on(main_loop))?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.shared.settings.node
+    }
+
+    /// Address on which this node listens.
+    pub fn listen_addr(&self) -> SocketAddr {
+        self.shared.listen_addr
+    }
+
+    /// Addresses at which other nodes last answered, also in an earlier process.
+    pub fn known_addresses(&self) -> Vec<String> {
+        self.shared.address_book.borrow().all_last_good()
+    }
+
+    /// Best known address of another node.
+    pub fn address_of(&self, node: NodeId) -> Option<String> {
+        self.shared.address_of(node)
+    }
+
+    /// Whether this node, also in an earlier process, has ever had a connection to another member.
+    pub fn was_ever_reached(&self, node: NodeId) -> bool {
+        self.shared.address_book.borrow().last_good(node).is_some()
+    }
+
+    /// Network over which raft sends its messages.
+    pub fn network(&self) -> Arc<dyn Network> {
+        Arc::new(PeerNetwork(Arc::clone(&self.shared)))
+    }
+
+    /// Client for read barriers and forwarded writes.
+    pub fn calls(&self) -> PeerCalls {
+        PeerCalls(Arc::clone(&self.shared))
+    }
+
+    /// Sets the state that says which nodes are marked as down. Call it once, before the groups open.
+    pub fn set_cluster_state(&self, cluster_state: ClusterState) {
+        drop(self.shared.cluster_state.set(cluster_state));
+    }
+
+    /// Lets other nodes reach these groups.
+    pub fn set_groups(&self, groups: Groups) {
+        *self.shared.groups.lock() = Some(groups);
+    }
+
+    /// Sets the handler that answers requests of other nodes. Call it once.
+    pub fn set_handler(&self, handler: Arc<dyn PeerHandler>) {
+        drop(self.shared.handler.set(handler));
+    }
+
+    /// Sets the id of the cluster.
+    pub fn set_cluster_id(&self, cluster_id: &str) {
+        cluster_id.clone_into(&mut self.shared.cluster_id.lock());
+    }
+
+    /// Sets the list of all other members. Only these are dialled and may connect.
+    pub fn set_peers(&self, peers: Vec<PeerAddress>) {
+        let shared = &self.shared;
+        let changed = shared.peers.send_if_modified(|current| {
+            let is_changed = current.as_ref() != Some(&peers);
+            if is_changed {
+                for removed in current.iter().flatten().filter(|old| !peers.iter().any(|new| new.node == old.node)) {
+                    shared.tracker.lock().remove(removed.node);
+                    shared.address_book.send_modify(|address_book| address_book.remove(removed.node));
+                    // The removed node will dial again, and then learn why it is refused.
+                    shared.close_inbound(removed.node);
+                }
+                let now = std::time::Instant::now();
+                peers.iter().for_each(|peer| shared.tracker.lock().add(now, peer.node));
+                *current = Some(peers);
+            }
+            is_changed
+        });
+        if changed {
+            tracing::debug!("other nodes of the cluster have changed");
+        }
+    }
+
+    /// All other members known so far.
+    pub fn peers(&self) -> Vec<PeerAddress> {
+        self.shared.peers.borrow().clone().unwrap_or_default()
+    }
+
+    /// Last known state of another node.
+    #[must_use]
+    pub fn peer_status(&self, node: NodeId) -> PeerStatus {
+        let mut status = self.shared.tracker.lock().peer_status(std::time::Instant::now(), node);
+        status.is_connected = self.shared.clients.lock().contains_key(&node);
+        // Show the address that has answered, because a node in a container may report a wrong IP address. A host
+        // name is from its configuration.
+        if let (Some(state), Some(last_good)) =
+            (&mut status.last_state, self.shared.address_book.borrow().last_good(node))
+            && state.address != last_good
+            && (state.address.is_empty() || state.address.parse::<SocketAddr>().is_ok())
+        {
+            last_good.clone_into(&mut Arc::make_mut(state).address);
+        }
+        status
+    }
+
+    /// Fault injection for tests: shifts the clock that this node compares with those of the others.
+    pub fn shift_clock(&self, ms: i64) {
+        self.shared.clock_shift_ms.store(ms, Ordering::Relaxed);
+    }
+
+    /// Address of a second machine that claims to be this node, and is refused.
+    pub fn duplicate_node_ip(&self, node: NodeId) -> Option<IpAddr> {
+        self.shared.incarnations.duplicate_ip(node, std::time::Instant::now())
+    }
+
+    /// Configuration keys whose values differ between two nodes. Only keys that both nodes report are compared.
+    pub fn differing_settings(&self, node: NodeId, other: NodeId) -> Vec<&'static str> {
+        let fingerprints = |node: NodeId| {
+            if node == self.shared.settings.node {
+                return self.shared.processes.settings_fingerprint();
+            }
+            let tracker = self.shared.tracker.lock();
+            tracker.last_state(node).and_then(|state| Some(state.table.as_ref()?.settings.clone())).unwrap_or_default()
+        };
+        wk_config::differing_settings(&fingerprints(node), &fingerprints(other))
+    }
+
+    /// State of this node, to be sent to the others.
+    pub fn local_state(&self) -> pb::State {
+        self.shared.local_state()
+    }
+
+    /// `raft.electionMax`, which is equal on all nodes.
+    pub fn raft_lease(&self) -> Duration {
+        self.shared.settings.raft_lease
+    }
+
+    /// Processes of this node and of the others.
+    pub fn processes(&self) -> &ProcessDirectory {
+        &self.shared.processes
+    }
+
+    /// Opens local sockets that lead to these processes on other nodes, and closes all other such sockets.
+    ///
+    /// # Errors
+    /// A socket cannot be created.
+    pub fn sync_tunnels(&self, sockets: HashMap<RemoteProcessId, PathBuf>) -> io::Result<()> {
+        tunnel::sync_sockets(&self.shared, sockets)
+    }
+
+    /// Announces that this node will soon be away for this time.
+    pub fn announce_absence(&self, duration: Duration) {
+        self.shared.tracker.lock().announce_absence(duration);
+    }
+
+    /// Whether all other living nodes have confirmed a message that was sent after `since`.
+    #[must_use]
+    pub fn is_acked_since(&self, since: std::time::Instant) -> bool {
+        self.shared.tracker.lock().is_acked_since(std::time::Instant::now(), since, UNREACHABLE_AFTER)
+    }
+
+    /// Asks the node at an address to let this node join.
+    ///
+    /// # Errors
+    /// [`HandshakeError`], with a text for the operator.
+    pub async fn request_join(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, HandshakeError> {
+        let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
+        // Sockets must be used on the thread of the links.
+        let task = self.shared.runtime.spawn(async move { client::request_join(&shared, &address, request).await });
+        task.await.map_err(io::Error::other)?
+    }
+
+    /// Asks another node to propose a command of the node group. Returns the response. `None`: the node does not lead
+    /// the group, or does not answer.
+    pub async fn forward_proposal(&self, node: NodeId, command: Bytes) -> Option<Bytes> {
+        client::forward_proposal(&self.shared, node, command).await
+    }
+
+    /// Finds an address at which a joining node answers. Also returns this node's own address on that connection.
+    /// `advertised`: the address that the joining node reports for itself.
+    ///
+    /// # Errors
+    /// The reasons why no address answers.
+    pub async fn probe_joiner(&self, node: NodeId, advertised: &str) -> Result<(String, String), String> {
+        let (shared, advertised) = (Arc::clone(&self.shared), advertised.to_owned());
+        let task = self.shared.runtime.spawn(async move {
+            let addresses = shared.address_book.borrow().candidates(node, [advertised.clone()]);
+            let found = shared.dial_any(node, Purpose::Join, &addresses).await;
+            let (address, mut conn) =
+                found.map_err(|failures| address_book::describe_failures(&advertised, failures))?;
+            Ok((address, shared.advertised_address(&mut conn)))
+        });
+        task.await.map_err(|err| err.to_string())?
+    }
+
+    /// Id of the cluster to which the node at an address belongs. Empty: it has none yet.
+    pub async fn cluster_id_at(&self, address: &str) -> Result<String, HandshakeError> {
+        let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
+        let task = self
+            .shared
+            .runtime
+            .spawn(async move { shared.dial(&address, None, (Purpose::Join, ""), &HandshakeLock::default()).await });
+        Ok(task.await.map_err(io::Error::other)??.1.cluster)
+    }
+}
+
+impl Drop for PeerLinks {
+    fn drop(&mut self) {
+        self.shared.stop.cancel();
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the thread for other nodes panicked");
+        }
+        self.shared.groups.lock().take();
+        self.shared.tunnels.close();
+    }
+}
+
+impl SharedLinkState {
+    /// Clock of this node. Unit: ms since 1970.
+    fn unix_ms(&self) -> i64 {
+        unix_ms() + self.clock_shift_ms.load(Ordering::Relaxed)
+    }
+
+    /// Groups that other nodes may reach. `None`: this node is still starting.
+    fn groups(&self) -> Option<Groups> {
+        self.groups.lock().clone()
+    }
+
+    /// State of this node, to be sent to the others.
+    fn local_state(&self) -> pb::State {
+        let state = self.handler.get().map(|handler| handler.local_state()).unwrap_or_default();
+        let connected: Vec<NodeId> = self.clients.lock().keys().copied().collect();
+        let address_entry =
+            |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
+        let last_good = connected.into_iter().filter_map(address_entry).collect();
+        let silent = self.tracker.lock().silent_nodes(std::time::Instant::now(), self.settings.raft_lease);
+        let state = self.processes.add_processes_to(pb::State {
+            incarnation: self.incarnations.local,
+            peer_addresses: last_good,
+            unix_ms: self.unix_ms(),
+            silent,
+            ..state
+        });
+        // The next owner of a row must not read it before the last writes of the previous one are applied.
+        let has_late_writes =
+            self.members().into_iter().any(|node| self.is_down(node) && self.forward_server.has_writes_of(node));
+        // A node without processes has nothing to apply but the map itself.
+        let table_epoch = self.cluster_state.get().map_or(0, |cluster_state| cluster_state.members().table_epoch());
+        pb::State { epoch: if has_late_writes { 0 } else { state.epoch.min(table_epoch) }, ..state }
+    }
+
+    /// Whether the cluster has marked a node as down.
+    fn is_down(&self, node: NodeId) -> bool {
+        self.cluster_state.get().is_some_and(|cluster_state| cluster_state.members().is_down(node))
+    }
+
+    /// Proposes a command of the node group for another node.
+    async fn propose(&self, command: Bytes) -> Option<Bytes> {
+        self.handler.get()?.propose(command).await
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        self.peers.borrow().iter().flatten().map(|peer| peer.node).collect()
+    }
+
+    /// Answers a node that asks to join.
+    async fn join(&self, request: pb::JoinRequest) -> pb::JoinReply {
+        match self.handler.get() {
+            Some(handler) => handler.join(request).await,
+            // This node is still starting. If it has a cluster, the reply is empty, and the other node asks again.
+            None => pb::JoinReply { empty: self.cluster_id.lock().is_empty(), ..pb::JoinReply::default() },
+        }
+    }
+
+    fn new_handshake(&self, purpose: Purpose, channel_binding: ChannelBinding) -> Handshake<'_> {
+        let settings = &self.settings;
+        let hello = pb::Hello {
+            cluster: self.cluster_id.lock().clone(),
+            node: settings.node.0.into(),
+            purpose: purpose.into(),
+            lease_ms: raft_lease_ms(settings),
+            incarnation: self.incarnations.local,
+            ..pb::Hello::default()
+        };
+        Handshake { hello, token: &settings.token, channel_binding }
+    }
+
+    /// Opens a connection. If `target` is set, only that node may answer.
+    async fn connect(
+        &self,
+        address: &str,
+        target: Option<NodeId>,
+        purpose: Purpose,
+    ) -> Result<Box<dyn PeerStream>, HandshakeError> {
+        self.connect_to_process(address, target, (purpose, "")).await
+    }
+
+    /// Like [`SharedLinkState::connect`]. `purpose` also names the process to which a tunnel leads.
+    async fn connect_to_process(
+        &self,
+        address: &str,
+        target: Option<NodeId>,
+        purpose: (Purpose, &str),
+    ) -> Result<Box<dyn PeerStream>, HandshakeError> {
+        self.dial(address, target, purpose, &HandshakeLock::default()).await.map(|(conn, _)| conn)
+    }
+
+    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share
+    /// `handshake_lock`, so that only one at a time completes the handshake. This is needed because the other side
+    /// closes older connections from this node when it accepts a new one.
+    async fn dial(
+        &self,
+        address: &str,
+        target: Option<NodeId>,
+        (purpose, process): (Purpose, &str),
+        handshake_lock: &HandshakeLock,
+    ) -> Result<(Box<dyn PeerStream>, pb::Hello), HandshakeError> {
+        let opening = async {
+            let mut socket = TcpStream::connect(address).await.map_err(explain_connect_error)?;
+            set_socket_timeouts(&socket, purpose)?;
+            handshake::exchange_preamble(&mut socket, true, self.settings.insecure).await?;
+            let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &self.tls {
+                Some(tls) => tls.connect(socket).await?,
+                None => (Box::new(socket), ChannelBinding::default()),
+            };
+            let mut handshake = self.new_handshake(purpose, channel_binding);
+            process.clone_into(&mut handshake.hello.target);
+            let hellos = handshake.exchange_hellos(&mut conn).await?;
+            let actual = hellos.peer_hello.node;
+            if let Some(expected) = target.filter(|target| actual != u32::from(target.0)) {
+                return Err(HandshakeError::WrongNode { actual, expected });
+            }
+            let _guard = handshake_lock.lock().await;
+            let hello = handshake.exchange_proofs(&mut conn, hellos).await?;
+            if let Some(target) = target {
+                self.incarnations.record_accepted(target, purpose, hello.incarnation);
+            }
+            Ok((conn, hello))
+        };
+        let timeout_error = |_| {
+            HandshakeError::Io(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "no answer within 3 s: check the address and firewalls",
+            ))
+        };
+        tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, opening).await.map_err(timeout_error)?
+    }
+}
+
+/// Adds advice for the operator to an error of a connection attempt.
+fn explain_connect_error(err: io::Error) -> io::Error {
+    let text = match err.kind() {
+        io::ErrorKind::ConnectionRefused => {
+            "nothing listens there: start the node, with cluster.token or cluster.initNodes, which open its port"
+        }
+        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable | io::ErrorKind::TimedOut => {
+            "there is no route to it: check the address and firewalls"
+        }
+        _ => return err,
+    };
+    io::Error::new(err.kind(), text)
+}
+
+fn raft_lease_ms(settings: &LinkSettings) -> u64 {
+    millis(settings.raft_lease)
+}
+
+/// Sets timeouts that end the connection when the other machine acknowledges nothing for a while, for example because
+/// it has lost power.
+fn set_socket_timeouts(socket: &TcpStream, purpose: Purpose) -> io::Result<()> {
+    use rustix::net::sockopt;
+    socket.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, Duration::from_secs(5))?;
+    sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
+    let user_timeout = if purpose == Purpose::Peer { PEER_TCP_USER_TIMEOUT } else { PEER_TCP_USER_TIMEOUT * 10 };
+    sockopt::set_tcp_user_timeout(socket, u32::try_from(user_timeout.as_millis()).unwrap_or(u32::MAX))?;
+    Ok(())
+}

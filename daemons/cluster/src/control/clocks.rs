@@ -1,0 +1,78 @@
+//! Compares the clocks of the nodes. Pure functions.
+
+use std::time::Duration;
+
+use wk_cluster_peer::PeerStatus;
+use wk_types::NodeId;
+
+use crate::limits::{CLOCK_SAMPLE_TTL, CLOCK_SKEW_MS_MAX, RETENTION_SKEW_MS_MAX};
+
+/// Known clocks, including our own, each with its offset from our own. Unit: ms.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClockOffsets(Vec<(NodeId, i64)>);
+
+impl ClockOffsets {
+    /// Collects the clocks of node `local_id` and of the `peers`. A node that has just failed still counts, because it
+    /// may decide which of the two remaining clocks is wrong.
+    pub fn new(local_id: NodeId, peers: impl Iterator<Item = (NodeId, PeerStatus)>) -> Self {
+        // UNTIL 0.5: a cluster daemon of 0.3 reports the time 0 while it starts.
+        let has_time = |peer: &PeerStatus| peer.last_state.as_ref().is_none_or(|state| state.unix_ms != 0);
+        let known =
+            peers.filter(|(_, peer)| has_time(peer) && peer.silence.unwrap_or(Duration::MAX) < CLOCK_SAMPLE_TTL);
+        Self(known.map(|(node, peer)| (node, peer.clock_offset_ms)).chain([(local_id, 0)]).collect())
+    }
+
+    /// Whether the clock of a node differs from all others, while at least two of those agree.
+    pub fn is_outlier(&self, node: NodeId) -> bool {
+        let agrees_with_any = |node: NodeId, offset_ms: i64| {
+            self.0
+                .iter()
+                .any(|(id, other_ms)| *id != node && offset_ms.abs_diff(*other_ms) <= CLOCK_SKEW_MS_MAX.unsigned_abs())
+        };
+        self.0.iter().any(|(id, offset_ms)| *id == node && !agrees_with_any(*id, *offset_ms))
+            && self.0.iter().any(|(id, offset_ms)| agrees_with_any(*id, *offset_ms))
+    }
+
+    /// Whether a clock differs so much from our own that the age of messages is uncertain.
+    pub fn has_large_skew(&self) -> bool {
+        self.0.iter().any(|(_, offset_ms)| offset_ms.unsigned_abs() > RETENTION_SKEW_MS_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clocks as node 1 sees them. Each other node has an offset in ms and a silence in s.
+    fn offsets(peers: &[(i64, u64)]) -> ClockOffsets {
+        let to_status = |(clock_offset_ms, silent_s): &(i64, u64)| PeerStatus {
+            clock_offset_ms: *clock_offset_ms,
+            silence: Some(Duration::from_secs(*silent_s)),
+            ..PeerStatus::default()
+        };
+        ClockOffsets::new(NodeId(1), (2..).map(NodeId).zip(peers.iter().map(to_status)))
+    }
+
+    #[test]
+    fn clock_is_outlier_only_if_others_agree() {
+        let outliers =
+            |peers: &[(i64, u64)]| (1..=5).filter(|node| offsets(peers).is_outlier(NodeId(*node))).collect::<Vec<_>>();
+        assert_eq!(outliers(&[(900, 0), (-900, 0)]), [0; 0]);
+        assert_eq!(outliers(&[(0, 0), (-5_000, 0)]), [3]);
+        assert_eq!(outliers(&[(5_000, 0), (5_100, 0)]), [1]);
+        assert_eq!(outliers(&[(0, 10), (i64::MIN, 0)]), [3], "node 2 has just failed");
+        assert_eq!(outliers(&[(0, 86_400), (5_000, 0)]), [0; 0], "the clock of node 2 is no longer known");
+        assert_eq!(outliers(&[(5_000, 0), (-5_000, 0)]), [0; 0], "no two clocks agree");
+        assert_eq!(outliers(&[(5_000, 0), (0, 0), (-5_000, 0), (0, 0)]), [2, 4]);
+    }
+
+    #[test]
+    fn small_skew_does_not_pause_retention() {
+        assert!(
+            !offsets(&[]).has_large_skew()
+                && !offsets(&[(5_000, 0)]).has_large_skew()
+                && !offsets(&[(300_000, 86_400)]).has_large_skew()
+        );
+        assert!(offsets(&[(0, 0), (-300_000, 0)]).has_large_skew());
+    }
+}

@@ -1,0 +1,222 @@
+//! Changes the voters and learners of one raft group, step by step, until they match the members of the cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use wk_cluster_state::cluster::members::Members;
+use wk_raft::{Follower, Group, GroupError, Status};
+use wk_types::NodeId;
+
+use crate::limits::{MEMBER_CHANGE_TIMEOUT, REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, VOTER_SILENCE_MAX};
+
+/// Next change that a group needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum MembershipStep {
+    /// Add a member as a learner, which then gets all data.
+    AddLearner(NodeId),
+    /// Make these nodes the voters.
+    SetVoters(Vec<NodeId>),
+    /// Remove a learner that has left the cluster, or that no longer keeps the group.
+    RemoveLearner(NodeId),
+}
+
+/// Returns the next step for a group that node `local_id` leads.
+pub(super) fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
+    let is_in_group = |id: &NodeId| status.voters.contains(id) || status.learners.contains(id);
+    let keeps = |id: NodeId| members.keeps(id, status.group);
+    if let Some(joiner) = members.list().iter().find(|member| keeps(member.id) && !is_in_group(&member.id)) {
+        return Some(MembershipStep::AddLearner(joiner.id));
+    }
+    let voters = members.group_voters(status.group);
+    // A surplus replica stays until the planned ones are complete.
+    let is_complete = voters == status.voters;
+    let responds = |id: &&NodeId| is_responsive(status, **id, local_id, VOTER_SILENCE_MAX);
+    // A leader that should not vote first transfers its leadership. If the preferred leader has no vote yet, it stays a
+    // voter until then.
+    let can_transfer = members.preferred_leader(status.group).is_some_and(|id| status.voters.contains(&id));
+    let voters = match voters.contains(&local_id) {
+        true => voters,
+        false if can_transfer || voters.is_empty() => status.voters.clone(),
+        false => voters.into_iter().chain([local_id]).collect::<BTreeSet<_>>().into_iter().collect(),
+    };
+    // A node that does not answer cannot become a voter. A current voter stays in its place, so that others can.
+    let mut substitutes = status.voters.iter().filter(|id| !voters.contains(id) && !members.is_removed(**id));
+    let mut available = |id: &NodeId| match status.voters.contains(id) || responds(&id) {
+        true => *id,
+        false => *substitutes.find(responds).unwrap_or(id),
+    };
+    let voters: Vec<NodeId> = voters.iter().map(&mut available).collect::<BTreeSet<_>>().into_iter().collect();
+    let is_safe = voters.iter().filter(responds).count() > voters.len() / 2
+        && voters.iter().all(|id| status.voters.contains(id) || responds(&id));
+    if status.voters != voters && is_safe {
+        return Some(MembershipStep::SetVoters(voters));
+    }
+    let surplus = status.learners.iter().find(|id| members.is_removed(**id) || (is_complete && !keeps(**id)));
+    surplus.map(|id| MembershipStep::RemoveLearner(*id))
+}
+
+/// Whether a node has nearly all log entries of a group that `local_id` leads.
+fn is_caught_up(status: &Status, node: NodeId, local_id: NodeId) -> bool {
+    let last_index = status.last_index.unwrap_or(0);
+    let is_recent = |matched: u64| last_index.saturating_sub(matched) < REPLICA_LAG_ENTRIES_MAX;
+    node == local_id
+        || status
+            .followers
+            .iter()
+            .any(|follower| follower.node == node && follower.matched_index.is_some_and(is_recent))
+}
+
+/// Whether a node has nearly all log entries and answers, so that it could lead at once.
+pub(super) fn can_lead_now(status: &Status, node: NodeId, local_id: NodeId) -> bool {
+    is_responsive(status, node, local_id, REPLICA_SILENCE_MAX)
+}
+
+fn is_responsive(status: &Status, node: NodeId, local_id: NodeId, silence_max: Duration) -> bool {
+    let has_responded = |follower: &Follower| {
+        follower.node == node && follower.since_last_ack.is_some_and(|silence| silence < silence_max)
+    };
+    is_caught_up(status, node, local_id) && (node == local_id || status.followers.iter().any(has_responded))
+}
+
+/// Makes one step. If it fails, the next round repeats it.
+pub(super) async fn execute_step(group: Group, step: MembershipStep) {
+    let id = group.id().0;
+    let change = async {
+        match &step {
+            MembershipStep::AddLearner(node) => group.add_learner(*node).await,
+            MembershipStep::SetVoters(voters) => group.change_voters(voters).await,
+            MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
+        }
+    };
+    match tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, change).await.unwrap_or(Err(GroupError::Timeout)) {
+        Ok(()) => tracing::debug!(group = id, ?step, "membership change applied"),
+        Err(err) => tracing::debug!(group = id, ?step, %err, "membership change not applied yet"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_cluster_state::cluster::members::{Member, MemberChange};
+    use wk_raft::{GroupId, Role};
+
+    use super::*;
+
+    fn status(voters: &[u16], learners: &[u16], followers: &[(u16, u64)]) -> Status {
+        let follower = |(node, matched): &(u16, u64)| Follower {
+            node: NodeId(*node),
+            matched_index: Some(*matched),
+            since_last_ack: Some(Duration::from_millis(200)),
+        };
+        Status {
+            group: GroupId(1),
+            role: Role::Leader,
+            term: 1,
+            leader: None,
+            last_index: Some(1_000),
+            applied: Some(1_000),
+            flushed: None,
+            purged: None,
+            voters: voters.iter().copied().map(NodeId).collect(),
+            learners: learners.iter().copied().map(NodeId).collect(),
+            in_flight: 0,
+            followers: followers.iter().map(follower).collect(),
+        }
+    }
+
+    fn members_with(synced: &[u16], joining: &[u16]) -> Members {
+        let mut members = Members::default();
+        let member = |id: u16| Member {
+            id: NodeId(id),
+            address: "a:1".into(),
+            join_nonce: 5,
+            is_synced: false,
+            drained: false,
+            session_losses: 0,
+        };
+        for id in synced.iter().skip(1).chain(joining) {
+            assert!(members.apply(MemberChange::Join { founder: member(synced[0]), joiner: member(*id) }));
+        }
+        for id in synced.iter().skip(1) {
+            assert!(members.apply(MemberChange::Synced(NodeId(*id))));
+        }
+        members
+    }
+
+    #[test]
+    fn group_grows_and_shrinks_one_step_at_a_time() {
+        let local_id = NodeId(1);
+        let next = |status: &Status, members: &Members| next_step(status, members, local_id);
+        assert_eq!(next(&status(&[1], &[], &[]), &Members::default()), None, "a node alone");
+        assert_eq!(
+            next(&status(&[1], &[], &[]), &members_with(&[1], &[2, 3])),
+            Some(MembershipStep::AddLearner(NodeId(2)))
+        );
+        assert_eq!(
+            next(&status(&[1], &[2], &[(2, 0)]), &members_with(&[1], &[2, 3])),
+            Some(MembershipStep::AddLearner(NodeId(3)))
+        );
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members_with(&[1, 2], &[3])),
+            None,
+            "node 3 has no full copy yet"
+        );
+        let all = members_with(&[1, 2, 3], &[]);
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &all),
+            None,
+            "a lagging voter would delay the others"
+        );
+        let voters = [1, 2, 3].map(NodeId).to_vec();
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 990)]), &all),
+            Some(MembershipStep::SetVoters(voters))
+        );
+        let three = status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]);
+        assert_eq!(next(&three, &all), None);
+        let mut two = all.clone();
+        assert!(two.apply(MemberChange::Leave(NodeId(3))));
+        assert_eq!(next(&three, &two), Some(MembershipStep::SetVoters(vec![local_id])));
+        assert_eq!(next(&status(&[1], &[2, 3], &[]), &two), Some(MembershipStep::RemoveLearner(NodeId(3))));
+        assert_eq!(
+            next(&status(&[1], &[2, 3, 4], &[]), &members_with(&[1], &[2, 3])),
+            None,
+            "node 4 may just have joined"
+        );
+    }
+
+    #[test]
+    fn old_replica_stays_until_the_new_one_votes() {
+        let mut members = Members::distributed_for_test(5, &[1]);
+        let replicas = wk_node::shard_map::MapChange::Replicas(vec![[1, 2, 4].map(NodeId).to_vec()]);
+        assert!(members.apply(MemberChange::SetCopies(3)) && members.change_map_for_test(replicas));
+        let next = |group, voters, learners, matched| {
+            let status = status(voters, learners, &[(2, 1_000), (3, 1_000), (4, matched)]);
+            next_step(&Status { group: GroupId(group), ..status }, &members, NodeId(1))
+        };
+        assert_eq!(next(2, &[1, 2, 3], &[], 0), Some(MembershipStep::AddLearner(NodeId(4))));
+        assert_eq!(next(2, &[1, 2, 3], &[4, 5], 5), None);
+        assert_eq!(next(2, &[1, 2, 3], &[4], 1_000), Some(MembershipStep::SetVoters([1, 2, 4].map(NodeId).to_vec())));
+        assert_eq!(next(2, &[1, 2, 4], &[3], 1_000), Some(MembershipStep::RemoveLearner(NodeId(3))));
+        assert_eq!(next(1, &[1, 2, 4], &[3, 5], 1_000), None, "metadata stays on every node");
+    }
+
+    #[test]
+    fn only_caught_up_responsive_nodes_can_lead() {
+        let with_matched = |matched| status(&[1, 2, 3], &[], &[(1, matched), (3, 1_000)]);
+        assert!(
+            can_lead_now(&with_matched(1_000), NodeId(1), NodeId(2))
+                && !can_lead_now(&with_matched(10), NodeId(1), NodeId(2))
+        );
+    }
+
+    #[test]
+    fn next_home_becomes_a_voter_while_another_voter_is_away() {
+        let mut members = Members::distributed_for_test(6, &[1]);
+        assert!(members.change_map_for_test(wk_node::shard_map::MapChange::Plan(vec![NodeId(6)])));
+        let next = |followers| next_step(&status(&[1, 2, 3, 4, 5], &[6], followers), &members, NodeId(1));
+        let voters = [1, 2, 3, 4, 6].map(NodeId).to_vec();
+        assert_eq!(next(&[(3, 1_000), (6, 1_000)]), Some(MembershipStep::SetVoters(voters)));
+        assert_eq!(next(&[(5, 1_000), (6, 1_000)]), None, "no majority of the new voters responds");
+        assert_eq!(next(&[(2, 1_000), (3, 1_000), (6, 5)]), None, "the new voter is behind");
+    }
+}

@@ -1,0 +1,160 @@
+//! Writes the file from which the other daemons of this node learn whether they may work, and which node is the
+//! *serving node*.
+
+use std::io;
+
+use tokio::time::{Instant, sleep, timeout};
+use wk_base::clock::{millis, monotonic_ms, until_next_tick};
+use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER, WAIT_REPORT_INTERVAL};
+use wk_cluster_state::cluster::members::removed_message;
+use wk_lifecycle::{Context, NodeLease};
+use wk_types::Incarnation;
+
+use super::catch_up::CatchUp;
+use super::{Failover, Reconciler};
+use crate::components::NODE_RAFT_COMPONENT;
+use crate::limits::{NO_QUORUM_GRACE_LEASES, NO_SERVING_NODE_GRACE_LEASES, RESTART_GRACE};
+
+/// Writes the file for the other daemons.
+struct LeaseWriter {
+    context: Context,
+    failover: Failover,
+    last_written: NodeLease,
+    started: Instant,
+    /// Gateway of this node to which the workers of all nodes deliver messages, and the last time when this was known.
+    served_gateway: Option<(Incarnation, Instant)>,
+    catch_up: CatchUp,
+}
+
+/// Writes the file for the other daemons, and keeps it up to date in the background. Returns when it is known which
+/// node serves. Until then `on_waiting` is called with the reason.
+///
+/// # Errors
+/// The file could not be written.
+pub async fn maintain_lease_file(
+    context: &Context,
+    failover: Option<&Failover>,
+    on_waiting: impl Fn(String),
+) -> io::Result<()> {
+    let Some(failover) = failover.cloned() else { return NodeLease::write(None, context.runtime_dir()) };
+    // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
+    // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
+    let previous_expiry_ms = NodeLease::read(context.runtime_dir()).map_or(0, |lease| lease.expires_at_ms);
+    let expires_at_ms = previous_expiry_ms
+        .min(monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES));
+    let initial = NodeLease { expires_at_ms, ..NodeLease::default() };
+    let mut writer = LeaseWriter {
+        context: context.clone(),
+        failover,
+        last_written: initial,
+        started: Instant::now(),
+        served_gateway: None,
+        catch_up: CatchUp::default(),
+    };
+    let (stop, mut next_report) = (context.shutdown_token(), Instant::now());
+    while let Err(reason) = writer.renew().await? {
+        if Instant::now() >= next_report {
+            on_waiting(format!("waits for other nodes: it {reason}"));
+            next_report = Instant::now() + WAIT_REPORT_INTERVAL;
+        }
+        if stop.run_until_cancelled(sleep(PEER_STATE_INTERVAL)).await.is_none() {
+            return Ok(());
+        }
+    }
+    on_waiting(String::new());
+    let mut members_rx = writer.failover.reconciler().subscribe_members();
+    context.tasks().spawn(stop.run_until_cancelled_owned(async move {
+        loop {
+            // The result is ignored: the lease is renewed after a change of the members, and after each interval.
+            drop(timeout(until_next_tick(PEER_STATE_INTERVAL), members_rx.changed()).await);
+            if let Err(err) = writer.renew().await {
+                tracing::warn!(%err, "the file that names the serving node cannot be written");
+            }
+        }
+    }));
+    Ok(())
+}
+
+/// Announces the end of this process. If `node_is_stopping` is true, the whole node is stopping, and the cluster fails
+/// over to another node. Otherwise the other nodes and the local daemons wait until this process has restarted.
+pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopping: bool) {
+    if node_is_stopping {
+        failover.begin_leaving();
+    }
+    let mut lease = NodeLease::read(context.runtime_dir()).unwrap_or_default();
+    if lease.serving_node == failover.reconciler().links().node().0
+        && lease.expires_at_ms > monotonic_ms()
+        && !failover.is_leaving()
+    {
+        lease.expires_at_ms = lease.expires_at_ms.max(monotonic_ms_after(RESTART_GRACE));
+        if let Err(err) = NodeLease::write(Some(&lease), context.runtime_dir()) {
+            tracing::warn!(%err, "clients may be disconnected while the cluster daemon is down");
+        }
+    }
+    failover.announce_stop().await;
+}
+
+fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
+    monotonic_ms() + millis(duration)
+}
+
+impl LeaseWriter {
+    /// Whether the workers of all nodes deliver messages to the local gateway. A short interruption is ignored, because
+    /// the cluster daemon of another node may be restarting.
+    fn is_gateway_served(&mut self, reconciler: &Reconciler) -> bool {
+        if let Some(gateway) = reconciler.served_gateway() {
+            self.served_gateway = Some((gateway, Instant::now()));
+        }
+        let gateway = reconciler.links().processes().gateway_incarnation();
+        self.served_gateway.is_some_and(|(served_gateway, last_seen)| {
+            Some(served_gateway) == gateway && last_seen.elapsed() < UNREACHABLE_AFTER
+        })
+    }
+
+    /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
+    async fn renew(&mut self) -> io::Result<Result<(), String>> {
+        let reconciler = self.failover.reconciler().clone();
+        let (local_id, raft_lease) = (reconciler.links().node(), reconciler.links().raft_lease());
+        let confirmed_term = self.failover.confirm_serving().await;
+        let (lease, is_down) = (reconciler.node_lease(), reconciler.is_down());
+        let lease = NodeLease {
+            can_deliver: self.is_gateway_served(&reconciler) && !reconciler.is_raft_log_slow(),
+            can_answer: reconciler.can_answer_requests(),
+            is_catching_up: !self.catch_up.poll(&reconciler),
+            ..lease
+        };
+        let lease = match confirmed_term {
+            // The other nodes have taken over its work and dropped its sessions.
+            _ if is_down => NodeLease { expires_at_ms: 0, ..lease },
+            // A failover has happened since the confirmation.
+            Ok(serving_term) if serving_term != lease.serving_term => return Ok(Err("has lost its term".to_owned())),
+            Ok(_) => NodeLease {
+                expires_at_ms: self.failover.serving_lease_duration().map_or(u64::MAX, monotonic_ms_after),
+                can_deliver: lease.can_deliver || !lease.is_distributed,
+                ..lease
+            },
+            // The time limit in the file stays as it was, and expires if this node does not serve again.
+            Err(reason) if lease.serving_node == local_id.0 => return Ok(Err(reason)),
+            // The node was removed from the cluster, so its clients must connect to another node.
+            Err(_) if reconciler.is_removed() => NodeLease { expires_at_ms: 0, ..lease },
+            // The node is cut off from the majority, so its clients must connect to another node.
+            Err(_) if !reconciler.reaches_majority(raft_lease * NO_QUORUM_GRACE_LEASES, self.started.elapsed()) => {
+                NodeLease { expires_at_ms: 0, ..lease }
+            }
+            // The local daemons keep their clients and their work.
+            Err(_) if reconciler.is_serving_node_ready() => {
+                NodeLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_GRACE_LEASES), ..lease }
+            }
+            Err(_) => NodeLease { expires_at_ms: self.last_written.expires_at_ms, ..lease },
+        };
+        if lease != self.last_written {
+            NodeLease::write(Some(&lease), self.context.runtime_dir())?;
+            reconciler.links().processes().record_lease(&lease, local_id);
+            if reconciler.is_removed() {
+                self.context.set_problem(NODE_RAFT_COMPONENT, Some(removed_message(local_id)));
+            }
+            self.last_written = lease;
+        }
+        Ok(Ok(()))
+    }
+}

@@ -1,0 +1,151 @@
+//! Converts the states of the members into reports for the planner. No I/O.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use wk_cluster_state::cluster::members::{Member, Members};
+use wk_node::planner::{Fitness, NodeReport};
+use wk_proto::node::v1::{State as InstanceState, Table};
+use wk_proto::peer::v1::State;
+use wk_types::{Daemon, InstanceName, NodeId, Pool};
+
+use crate::limits::{CLOCK_SKEW_TIMEOUT, FOLLOWER_LAG_ENTRIES_MAX, NO_WORKERS_TIMEOUT, WORKERS_START_TIMEOUT};
+
+/// Whether any replica of a node is far behind `reference`. Both have the applied index of each group, or
+/// 0 if the node has no replica of it.
+pub(super) fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
+    applied.iter().zip(reference).any(|(index, reference)| *index > 0 && index + FOLLOWER_LAG_ENTRIES_MAX < *reference)
+}
+
+/// Whether each pool has a working worker that is ready. A cluster daemon that runs alone needs none.
+fn has_ready_workers(table: &Table) -> bool {
+    let has_worker = |pool: Pool| {
+        let mut ready =
+            table.instances.iter().filter(|row| row.state() == InstanceState::Ready && !row.link_socket.is_empty());
+        ready.any(|row| row.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == Daemon::Worker(pool)))
+    };
+    table.instances.is_empty() || Pool::ALL.into_iter().all(has_worker)
+}
+
+/// What the leader of the node group has observed about a member.
+#[derive(Debug, Default)]
+pub(super) struct Observation {
+    /// Its last state. It is empty if the member has not sent one.
+    pub(super) state: Arc<State>,
+    pub(super) is_lost: bool,
+    pub(super) is_lagging: bool,
+    pub(super) has_wrong_clock: bool,
+    pub(super) has_other_settings: bool,
+}
+
+/// Remembers since when a member has had a fault, because short faults must not move shards.
+#[derive(Debug, Default)]
+pub(super) struct NodeReporter {
+    /// Time from which each member counts as having no workers, unless they become ready.
+    workers_due_at: HashMap<NodeId, Instant>,
+    wrong_clock_since: HashMap<NodeId, Instant>,
+}
+
+impl NodeReporter {
+    pub(super) fn report(
+        &mut self,
+        now: Instant,
+        members: &Members,
+        member: &Member,
+        seen: &Observation,
+    ) -> NodeReport {
+        let state = &seen.state;
+        let faulty_links = state.silent.iter().chain(&state.slow).filter_map(|id| u16::try_from(*id).ok());
+        NodeReport {
+            id: member.id,
+            is_lost: seen.is_lost,
+            has_restarted: !state.starting && state.oldest_session_losses == u64::from(member.session_losses),
+            // A node that is still joining has no processes that use the map.
+            has_applied_map: state.epoch >= members.table_epoch()
+                || (!member.is_synced && (state.starting || state.table.is_none())),
+            is_scaling: state.table.iter().flat_map(|table| &table.pools).any(|pool| !pool.next.is_empty()),
+            has_other_settings: seen.has_other_settings,
+            refuses_replicas: !state.snapshot_refusal.is_empty(),
+            fitness: self.fitness(now, members, member, seen),
+            faulty_links: faulty_links.map(NodeId).collect(),
+        }
+    }
+
+    fn fitness(&mut self, now: Instant, members: &Members, member: &Member, seen: &Observation) -> Fitness {
+        let (state, has_shards) = (&seen.state, members.has_shards(member.id));
+        let has_workers = state.table.as_ref().is_some_and(has_ready_workers);
+        let workers_due_at = self.workers_due_at.entry(member.id).or_insert(now + WORKERS_START_TIMEOUT);
+        // The table of a restarting cluster daemon is not current.
+        if has_workers || (state.back_within_ms > 0 && *workers_due_at > now) {
+            *workers_due_at = now + NO_WORKERS_TIMEOUT;
+        }
+        if !seen.has_wrong_clock {
+            self.wrong_clock_since.remove(&member.id);
+        }
+        let has_wrong_clock =
+            seen.has_wrong_clock && *self.wrong_clock_since.entry(member.id).or_insert(now) + CLOCK_SKEW_TIMEOUT < now;
+        let is_stopping = state.table.as_ref().is_some_and(|table| table.quiescing);
+        // With two members only the serving node votes, so that the other one may fail.
+        let may_vote = members.voters().len() > 1 || members.serving_node() == Some(member.id);
+        let is_in_sync = member.is_synced && (has_shards || (state.incomplete_groups == 0 && !seen.is_lagging));
+        if is_stopping || !may_vote || !is_in_sync {
+            Fitness::Unavailable
+        } else if !has_workers && (!has_shards || *workers_due_at <= now) {
+            Fitness::NoWorkers
+        } else if !state.cannot_store.is_empty() {
+            Fitness::CannotStore
+        } else if member.drained {
+            Fitness::Drained
+        } else if has_wrong_clock {
+            Fitness::WrongClock
+        } else {
+            Fitness::Fit
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use wk_proto::node::v1::Instance;
+
+    use super::*;
+
+    fn with_workers(state: InstanceState) -> Observation {
+        let row = |pool| Instance {
+            name: format!("{}@0", Daemon::Worker(pool)),
+            state: state.into(),
+            link_socket: "socket".into(),
+            ..Instance::default()
+        };
+        let table = Table { instances: Pool::ALL.map(row).into(), ..Table::default() };
+        Observation { state: State { table: Some(table), ..State::default() }.into(), ..Observation::default() }
+    }
+
+    #[test]
+    fn short_faults_do_not_cost_a_node_its_shards() {
+        let (members, start, mut reporter) =
+            (Members::distributed_for_test(3, &[1, 2]), Instant::now(), NodeReporter::default());
+        let mut fitness = |id, at_s, seen: &Observation| {
+            reporter.report(start + Duration::from_secs(at_s), &members, members.get(NodeId(id)).unwrap(), seen).fitness
+        };
+        let (ready, starting) = (with_workers(InstanceState::Ready), with_workers(InstanceState::Starting));
+        assert_eq!([0, 29].map(|at_s| fitness(2, at_s, &starting)), [Fitness::Fit; 2], "its first start may take long");
+        assert_eq!(fitness(3, 0, &starting), Fitness::NoWorkers, "a node without shards must really be ready");
+        assert_eq!(fitness(2, 40, &ready), Fitness::Fit);
+        assert_eq!([42, 43].map(|at_s| fitness(2, at_s, &starting)), [Fitness::Fit, Fitness::NoWorkers]);
+        let wrong_clock = Observation { has_wrong_clock: true, ..with_workers(InstanceState::Ready) };
+        assert_eq!([50, 56].map(|at_s| fitness(2, at_s, &wrong_clock)), [Fitness::Fit, Fitness::WrongClock]);
+        let lagging = Observation { is_lagging: true, ..ready };
+        assert_eq!([2, 3].map(|id| fitness(id, 60, &lagging)), [Fitness::Fit, Fitness::Unavailable]);
+    }
+
+    #[test]
+    fn second_of_two_nodes_gets_no_shards() {
+        let (members, seen) = (Members::distributed_for_test(2, &[1]), with_workers(InstanceState::Ready));
+        let fitness = |member| NodeReporter::default().report(Instant::now(), &members, member, &seen).fitness;
+        assert!(members.list().iter().map(fitness).eq([Fitness::Fit, Fitness::Unavailable]));
+    }
+}

@@ -1,0 +1,413 @@
+//! The reconciler adds the members of the cluster to the raft groups.
+//!
+//! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the
+//! members of the cluster, and makes the next step. So no step can hang, and a new leader continues where the old one
+//! stopped.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use wk_base::clock::unix_ms;
+use wk_cluster_peer::limits::{RECONCILE_INTERVAL, UNREACHABLE_AFTER};
+use wk_cluster_peer::{PeerAddress, PeerConfig, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
+use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
+use wk_cluster_state::cluster::state_machine::ClusterState;
+use wk_cluster_state::group::{NODE_GROUP, channel_group_id};
+use wk_cluster_state::messages::command::encode_record_loss;
+use wk_cluster_state::messages::restore_gap::RestoreHistory;
+use wk_cluster_state::messages::rows::len_u32;
+use wk_lifecycle::NodeLease;
+use wk_proto::peer::v1 as pb;
+use wk_raft::Group;
+use wk_store::GroupId;
+use wk_types::{NodeId, features};
+
+use super::admission::Admission;
+use super::membership::{MembershipStep, execute_step, next_step};
+use super::repair_permission::RepairPermissions;
+use super::{lost_entries, replicas};
+use crate::groups::append::WriteGate;
+use crate::groups::shards::Shards;
+use crate::integrity::DamageRecord;
+use crate::limits::{
+    FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, REPLICA_LAG_ENTRIES_MAX,
+    SLOW_LINK_REPORT_TTL,
+};
+
+/// The groups of this node, and the state that all nodes share.
+#[derive(Debug, Clone)]
+pub struct LocalNode {
+    pub node: NodeId,
+    pub shards: Shards,
+    pub node_group: Group,
+    /// Layout and members of the cluster.
+    pub cluster_state: ClusterState,
+    /// Whether this node can write to its disk.
+    pub write_gate: Arc<WriteGate>,
+    pub damage: Arc<DamageRecord>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    local: LocalNode,
+    links: PeerLinks,
+    peer_config: PeerConfig,
+    admission: Admission,
+    repair_permissions: RepairPermissions,
+    /// Nodes to which the network was too slow, with the time of the report and their `session_losses` at that time.
+    slow_links: Mutex<HashMap<NodeId, (Instant, u32)>>,
+}
+
+/// Clones share their state.
+#[derive(Debug, Clone)]
+pub struct Reconciler {
+    inner: Arc<Inner>,
+}
+
+/// Addresses of all members except `except`.
+pub fn peer_addresses(members: &Members, except: NodeId) -> Vec<PeerAddress> {
+    let others = members.list().iter().filter(|member| member.id != except);
+    others.map(|member| PeerAddress { node: member.id, address: member.address.to_string() }).collect()
+}
+
+/// Explains why the serving node cannot begin: it does not reach a majority of the voters.
+pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl Fn(NodeId) -> PeerStatus) -> String {
+    let voters = members.voters();
+    let others = voters.iter().filter(|id| **id != local_id).filter_map(|id| members.get(*id));
+    let describe = |status: PeerStatus| match status.connect_error.is_empty() {
+        true => "is reached".to_owned(),
+        false => status.connect_error,
+    };
+    let details: String = others
+        .map(|member| format!(" node {} at {}: {};", member.id, member.address, describe(peer_status(member.id))))
+        .collect();
+    format!(
+        "needs {} of the {} nodes that keep its data, itself included:{details}",
+        voters.len() / 2 + 1,
+        voters.len()
+    )
+}
+
+impl Reconciler {
+    /// Creates the reconciler. It also answers requests of other nodes.
+    pub fn new(local: LocalNode, links: PeerLinks, peer_config: PeerConfig) -> Self {
+        let inner = Inner {
+            local,
+            links,
+            peer_config,
+            admission: Admission::default(),
+            repair_permissions: RepairPermissions::default(),
+            slow_links: Mutex::default(),
+        };
+        let reconciler = Self { inner: Arc::new(inner) };
+        // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
+        reconciler.inner.links.set_handler(Arc::new(RequestHandler(Arc::downgrade(&reconciler.inner))));
+        reconciler
+    }
+
+    /// Connections to the other nodes.
+    pub fn links(&self) -> &PeerLinks {
+        &self.inner.links
+    }
+
+    pub(crate) fn local(&self) -> &LocalNode {
+        &self.inner.local
+    }
+
+    /// Allows a damaged member to discard its replicas, or says why not. Only the leader of the node group may decide.
+    pub(crate) fn permit_repair(&self, damaged: NodeId) -> Result<(), String> {
+        self.inner.repair_permissions.request(self, damaged)
+    }
+
+    /// The serving node, and the addresses of this node for clients.
+    pub fn node_lease(&self) -> NodeLease {
+        let Inner { local, peer_config, .. } = &*self.inner;
+        let members = local.cluster_state.members();
+        let session_losses = members.get(local.node).map_or(0, |member| member.session_losses);
+        NodeLease {
+            serving_node: members.serving_node().unwrap_or(local.node).0,
+            serving_term: members.serving_term(),
+            expires_at_ms: 0,
+            client_addrs: peer_config.client_addrs(),
+            session_losses,
+            can_deliver: false,
+            is_distributed: members.shard_map().is_some(),
+            can_answer: false,
+            is_catching_up: true,
+            is_removed: members.is_removed(local.node),
+        }
+    }
+
+    /// Whether this node was removed from the cluster.
+    pub fn is_removed(&self) -> bool {
+        let local = &self.inner.local;
+        local.cluster_state.members().is_removed(local.node)
+    }
+
+    /// Members that this node replaces, if its id is `auto`: they had its configured address before it joined, and it
+    /// has never reached them. A member that has only moved to another address does not count once it was reached.
+    pub fn predecessors(&self, members: &Members) -> Vec<NodeId> {
+        let Inner { local, links, peer_config, .. } = &*self.inner;
+        let Some(address) = peer_config.server_addr.as_ref().filter(|_| peer_config.auto_id) else { return Vec::new() };
+        let has_joined = members.get(local.node).is_some();
+        let earlier = members.list().iter().take_while(|member| has_joined && member.id != local.node);
+        let replaced = earlier.filter(|member| address.is_same(&member.address) && !links.was_ever_reached(member.id));
+        replaced.map(|member| member.id).collect()
+    }
+
+    /// Whether the cluster has marked this node as down.
+    pub fn is_down(&self) -> bool {
+        let local = &self.inner.local;
+        local.cluster_state.members().is_down(local.node)
+    }
+
+    /// Returns a receiver that is notified when the members change.
+    pub fn subscribe_members(&self) -> watch::Receiver<Arc<Members>> {
+        self.inner.local.cluster_state.subscribe()
+    }
+
+    /// Reports to the planner that the network to a node is too slow. Returns false if that was done recently.
+    pub fn report_slow_link(&self, member: &Member) -> bool {
+        let mut slow_links = self.inner.slow_links.lock();
+        let is_new = slow_links.get(&member.id).is_none_or(|(at, _)| at.elapsed() > FORCED_RECONNECT_COOLDOWN);
+        if is_new {
+            slow_links.insert(member.id, (Instant::now(), member.session_losses));
+        }
+        is_new
+    }
+
+    /// Runs until `stop`.
+    pub async fn run(self, stop: CancellationToken) {
+        let (mut members_rx, mut reported) =
+            (self.inner.local.cluster_state.subscribe(), ReportedMismatches::default());
+        let (mut ticks, mut earlier_applied) = (tokio::time::interval(RECONCILE_INTERVAL), Vec::new());
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let members = Arc::clone(&members_rx.borrow_and_update());
+            self.update_peers(&members);
+            self.compare_settings(&members, &mut reported);
+            // Cancel-safe: an interrupted step is repeated in the next round.
+            tokio::select! {
+                () = self.reconcile(&members, &mut earlier_applied) => {}
+                () = stop.cancelled() => return,
+            }
+            tokio::select! {
+                _ = ticks.tick() => {}
+                _ = members_rx.changed() => {}
+                () = stop.cancelled() => return,
+            }
+        }
+    }
+
+    /// Tells the links which nodes belong to the cluster. A node that has just joined does not know the members yet,
+    /// and accepts all nodes of its cluster.
+    fn update_peers(&self, members: &Members) {
+        let Inner { local, links, .. } = &*self.inner;
+        if local.cluster_state.layout().is_some() {
+            let (status, mut others) = (local.node_group.status(), peer_addresses(members, local.node));
+            // A removed node may connect until every group has removed it, so that it learns of its removal.
+            let is_in_group =
+                |peer: &PeerAddress| status.voters.contains(&peer.node) || status.learners.contains(&peer.node);
+            others.extend(links.peers().into_iter().filter(|peer| members.is_removed(peer.node) && is_in_group(peer)));
+            links.set_peers(others);
+        }
+    }
+
+    /// Warns of settings that differ between nodes, because a failover would change them. The serving node checks all
+    /// other nodes. Any other node compares only its own settings with those of the serving node.
+    fn compare_settings(&self, members: &Members, reported: &mut ReportedMismatches) {
+        let (local_id, Some(serving_node)) = (self.inner.local.node, members.serving_node()) else { return };
+        for node in members
+            .list()
+            .iter()
+            .map(|member| member.id)
+            .filter(|node| *node != serving_node && (serving_node == local_id || *node == local_id))
+        {
+            if let Some(keys) = reported.record(node, self.links().differing_settings(node, serving_node)) {
+                tracing::warn!(%node, %serving_node, keys,
+                    "settings differ from those of the serving node: use the same in both files");
+            }
+        }
+    }
+
+    /// `earlier_applied`: applied indexes of the local replicas in the previous round.
+    async fn reconcile(&self, members: &Members, earlier_applied: &mut Vec<u64>) {
+        let LocalNode { node, shards, node_group, .. } = &self.inner.local;
+        if members.serving_node().is_none() {
+            return;
+        }
+        // Open all channel groups now. A group opened by its first message would store this message on one disk only.
+        shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
+        let groups = shards.groups().list();
+        let led_groups = groups.iter().filter(|group| group.is_leader());
+        let steps = led_groups.filter_map(|group| Some((group.clone(), next_step(&group.status(), members, *node)?)));
+        let steps: Vec<_> = steps.filter(|(group, step)| !self.hides_removal(group, step)).collect();
+        stream::iter(steps)
+            .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |(group, step)| execute_step(group, step))
+            .await;
+        // The state of another node is a little old, so it is compared with indexes that are old too.
+        let reference = std::mem::replace(earlier_applied, applied_indexes(&groups));
+        let has_reached = |id: NodeId, state: &pb::State| {
+            let groups = (0..=2 * u32::from(shards.shard_count())).map(GroupId).enumerate();
+            groups.filter(|(_, group)| members.keeps(id, *group)).all(|(index, _)| {
+                let [theirs, ours] =
+                    [&state.applied, &reference].map(|applied| applied.get(index).copied().unwrap_or(0));
+                !reference.is_empty() && theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > ours
+            })
+        };
+        let is_synced =
+            |id: NodeId| self.links().peer_status(id).last_state.is_some_and(|state| has_reached(id, &state));
+        for member in members.list().iter().filter(|member| !member.is_synced && node_group.is_leader()) {
+            if is_synced(member.id) {
+                match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await
+                {
+                    Ok(Ok(_)) => tracing::info!(node = %member.id, "the replicas of a node are in sync"),
+                    failure => tracing::debug!(?failure, "proposal failed, will retry"),
+                }
+            }
+        }
+        if shards.feature_level() >= features::LEVEL_EDITS {
+            self.record_message_loss(members).await;
+        }
+    }
+
+    /// Whether a step would disconnect a removed node before it has applied its removal. That node would keep its
+    /// clients for some seconds, although it can do nothing for them.
+    fn hides_removal(&self, group: &Group, step: &MembershipStep) -> bool {
+        let (NODE_GROUP, MembershipStep::RemoveLearner(id)) = (group.id(), step) else { return false };
+        let PeerStatus { silence, last_state, .. } = self.links().peer_status(*id);
+        let applied = last_state.and_then(|state| state.applied.first().copied());
+        silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
+            && applied.is_some_and(|applied| applied < group.applied_index())
+    }
+
+    /// Records in each channel group that this node leads that messages were lost because a majority of the nodes
+    /// restarted with outdated disks. Clients then read all messages again.
+    async fn record_message_loss(&self, members: &Members) {
+        let Inner { local: LocalNode { shards, .. }, links, .. } = &*self.inner;
+        let loss_times =
+            members.list().iter().filter_map(|member| Some(links.peer_status(member.id).last_state?.lost_ms));
+        let at_ms =
+            loss_times.chain(shards.groups().list().iter().filter_map(Group::diverged_at_ms)).max().unwrap_or(0);
+        if at_ms == 0 {
+            return;
+        }
+        for channel_group in
+            shards.channel_groups().iter().filter(|group| group.raft_group().is_some_and(|group| group.is_leader()))
+        {
+            let is_recorded = RestoreHistory::load(shards.db(), channel_group.placement().group)
+                .is_ok_and(|mut restores| !restores.record_loss(at_ms));
+            if !is_recorded
+                && timeout(MEMBER_CHANGE_TIMEOUT, channel_group.propose_in_order(encode_record_loss(at_ms), 0))
+                    .await
+                    .is_err()
+            {
+                tracing::debug!(group = channel_group.placement().group.0, "lost entries are not recorded yet");
+            }
+        }
+    }
+}
+
+/// Applied index of each group, by group number. `groups` must be sorted.
+pub(super) fn applied_indexes(groups: &[Group]) -> Vec<u64> {
+    let mut applied = Vec::with_capacity(groups.len());
+    for group in groups {
+        applied.resize(usize::try_from(group.id().0).unwrap_or(0), 0);
+        applied.push(group.applied_index());
+    }
+    applied
+}
+
+impl LocalNode {
+    /// State of this node, as the others receive it.
+    #[must_use]
+    pub fn local_state(&self) -> pb::State {
+        let groups = self.shards.groups().list();
+        let applied = applied_indexes(&groups);
+        let version = env!("CARGO_PKG_VERSION").into();
+        let state_bytes = self.shards.db().stored_and_staged_bytes();
+        let snapshot_refusal = self.shards.db().snapshot_refusal().unwrap_or_default();
+        let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
+        let unix_ms = unix_ms();
+        let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
+        let damaged = self.damage.describe().unwrap_or_default();
+        // Any group may have rows in a damaged file.
+        let incomplete_groups = if damaged.is_empty() { incomplete_groups } else { len_u32(groups.len()) };
+        let mut state = pb::State {
+            damaged,
+            features: features::LEVEL_NEWEST,
+            version,
+            unix_ms,
+            applied,
+            state_bytes,
+            snapshot_refusal,
+            cannot_store: storage_problem,
+            incomplete_groups,
+            lost_entries: loss_text,
+            lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
+            ..pb::State::default()
+        };
+        if self.cluster_state.members().replication().is_some() {
+            let channel_groups =
+                (0..self.shards.shard_count()).filter_map(|shard| self.shards.shard_group(channel_group_id(shard)));
+            state.channel_groups = channel_groups.filter_map(|group| replicas::report_members(&group)).collect();
+            state.message_changes = self.shards.last_change().local_count();
+            state.content_epoch = self.shards.content_epoch();
+        }
+        state
+    }
+}
+
+/// Answers requests of other nodes.
+struct RequestHandler(std::sync::Weak<Inner>);
+
+impl RequestHandler {
+    fn reconciler(&self) -> Option<Reconciler> {
+        self.0.upgrade().map(|inner| Reconciler { inner })
+    }
+}
+
+impl PeerHandler for RequestHandler {
+    fn join(&self, request: pb::JoinRequest) -> BoxFuture<'static, pb::JoinReply> {
+        let reconciler = self.reconciler();
+        async move {
+            let Some(reconciler) = reconciler else { return pb::JoinReply::default() };
+            let node = request.node;
+            reconciler.inner.admission.handle(&reconciler, request).await.unwrap_or_else(|refusal| {
+                tracing::warn!(node, refusal, "a node was refused");
+                pb::JoinReply { refusal, ..pb::JoinReply::default() }
+            })
+        }
+        .boxed()
+    }
+
+    fn propose(&self, command: Bytes) -> BoxFuture<'static, Option<Bytes>> {
+        let reconciler = self.reconciler();
+        async move { Some(reconciler?.inner.local.node_group.propose(command).await.ok()?.response) }.boxed()
+    }
+
+    fn local_state(&self) -> pb::State {
+        let Some(inner) = self.0.upgrade() else { return pb::State::default() };
+        let members = inner.local.cluster_state.members();
+        let is_current = |node: NodeId, (at, losses): (Instant, u32)| {
+            at.elapsed() < SLOW_LINK_REPORT_TTL
+                && members.get(node).is_some_and(|member| member.session_losses == losses)
+        };
+        let slow_links = inner.slow_links.lock().clone().into_iter();
+        let slow =
+            slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
+        let emptied = inner.admission.emptied_members(&members, &inner.links);
+        pb::State { clients: inner.peer_config.client_addrs().tcp, slow, emptied, ..inner.local.local_state() }
+    }
+}
+
+const _: () =
+    assert!(RECONCILE_INTERVAL.as_millis() <= Duration::from_secs(1).as_millis(), "a new node gets its copies soon");

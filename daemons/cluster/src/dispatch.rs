@@ -1,0 +1,14 @@
+//! Carries out the requests of the data stream. [`Dispatcher`] chooses the node and the thread for each of them.
+
+pub mod data;
+mod edit;
+mod gather;
+mod import;
+mod outdated;
+mod propose;
+mod reads;
+mod routed;
+mod text_search;
+
+pub use data::{DataService, Dispatcher};
+pub use text_search::TextSearchPool;

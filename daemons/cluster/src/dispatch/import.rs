@@ -1,0 +1,48 @@
+//! Imports messages of another server.
+
+use std::sync::Arc;
+
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::messages::command::{Import, decode_imported, encode_import};
+use wk_cluster_state::messages::read::channel_type;
+use wk_cluster_state::messages::state_machine::{check_channel_id, check_import};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_types::features::{LEVEL_IMPORT, level_required};
+
+use super::Dispatcher;
+use crate::limits::{ENTRY_BYTES_TARGET, ENTRY_MESSAGES_TARGET};
+use crate::response::PendingResponse;
+
+impl Dispatcher {
+    pub(super) async fn import(self: Arc<Self>, responder: PendingResponse, request: pb::ImportRequest) {
+        responder.finish(self.propose_import(&request).await.map(ReplyResult::Import));
+    }
+
+    /// Proposes an import as an entry of its own, after everything that is already queued for the group.
+    async fn propose_import(&self, request: &pb::ImportRequest) -> Result<pb::ImportReply, Refusal> {
+        if self.shards.feature_level() < LEVEL_IMPORT {
+            return Err(Refusal::not_ready(level_required("imports", LEVEL_IMPORT)));
+        }
+        let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("import has no channel"))?;
+        let import = Import {
+            channel_type: channel_type(channel)?,
+            channel_id: &channel.id,
+            after_seq: request.after_seq.into(),
+            after_id: request.after_id,
+            has_more: request.more,
+            records: &request.records,
+        };
+        let message_count = check_import(&import)?.len();
+        if message_count > ENTRY_MESSAGES_TARGET || message_count > 1 && request.records.len() > ENTRY_BYTES_TARGET {
+            return Err(Refusal::too_large("too many messages for one request"));
+        }
+        // A claim can be released even when a disk is full.
+        if message_count > 0 || request.more {
+            self.appender.write_gate().check()?;
+        }
+        let group = self.shards.channel_group(check_channel_id(&channel.id)?);
+        self.shards.wait_until_open(group).await?;
+        decode_imported(&group.propose_in_order(encode_import(&import), message_count).await?.response)
+    }
+}

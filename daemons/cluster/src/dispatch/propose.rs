@@ -1,0 +1,121 @@
+//! Changes of metadata. Each shard that a request changes gets one log entry.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use wk_base::clock::unix_ms;
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::group::slot_group_id;
+use wk_cluster_state::metadata::command::{
+    SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,
+};
+use wk_cluster_state::metadata::read::unacked_command_syncs;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_raft::{AppliedProposal, ProposeError};
+
+use super::Dispatcher;
+use crate::metrics::RefusalReason;
+use crate::response::PendingResponse;
+
+/// Commands of each shard, in order.
+type CommandsByShard = BTreeMap<u16, Vec<pb::Command>>;
+
+/// Request that waits for several groups.
+struct PendingRequest {
+    state: Mutex<State>,
+}
+
+struct State {
+    remaining: usize,
+    /// Log index of the entry with the first command, or the first refusal.
+    outcome: Result<u64, Refusal>,
+    responder: Option<PendingResponse>,
+}
+
+impl PendingRequest {
+    /// Records the result of one group. `is_first`: whether this group has the first command of the request.
+    fn on_group_done(&self, is_first: bool, outcome: Result<u64, Refusal>) {
+        let mut state = self.state.lock();
+        match outcome {
+            Ok(index) if is_first => state.outcome = state.outcome.clone().map(|_| index),
+            Err(refusal) if state.outcome.is_ok() => state.outcome = Err(refusal),
+            _ => {}
+        }
+        state.remaining = state.remaining.saturating_sub(1);
+        if state.remaining == 0
+            && let Some(responder) = state.responder.take()
+        {
+            responder.finish(state.outcome.clone().map(|index| ReplyResult::Propose(pb::ProposeReply { index })));
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Proposes the commands to all groups in parallel, and answers after the last one.
+    pub(super) fn propose(self: &Arc<Self>, responder: PendingResponse, request: pb::ProposeRequest) {
+        if self.is_noop_ack(&request) {
+            return responder.respond(ReplyResult::Propose(pb::ProposeReply::default()));
+        }
+        let writable = match self.appender.write_gate().check() {
+            Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => {
+                Ok(())
+            }
+            checked => checked,
+        };
+        let (first_shard, by_shard) = match self.split_by_shard(request).and_then(|split| writable.map(|()| split)) {
+            Ok(split) => split,
+            Err(refusal) => {
+                self.metrics.count_refusal(RefusalReason::Invalid);
+                return responder.refuse(&refusal);
+            }
+        };
+        let now_ms = unix_ms();
+        let state = State { remaining: by_shard.len(), outcome: Ok(0), responder: Some(responder) };
+        let pending_request = Arc::new(PendingRequest { state: Mutex::new(state) });
+        for (shard, commands) in by_shard {
+            let Some(group) = self.shards.shard_group(slot_group_id(shard)) else {
+                pending_request.on_group_done(false, Err(Refusal::not_ready("slot group is not open")));
+                continue;
+            };
+            let command = SlotCommand { now_ms, request: pb::ProposeRequest { commands } }.encode();
+            let this = Arc::clone(self);
+            let pending_request = Arc::clone(&pending_request);
+            let started = Instant::now();
+            let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
+                this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
+                let applied = outcome
+                    .map_err(Refusal::from)
+                    .and_then(|proposal| decode_response(&proposal.response).map(|_| proposal.index));
+                pending_request.on_group_done(shard == first_shard, applied);
+            });
+            group.propose_with(command, callback);
+        }
+    }
+
+    /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at
+    /// every start, so it must not cost a log entry.
+    pub(super) fn is_noop_ack(&self, request: &pb::ProposeRequest) -> bool {
+        let [pb::Command { change: Some(pb::command::Change::AckCommandSync(ack)), .. }] = request.commands.as_slice()
+        else {
+            return false;
+        };
+        unacked_command_syncs(self.shards.db(), &ack.uid).is_ok_and(|unacked| unacked.is_noop_ack(ack.seq))
+    }
+
+    /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
+    pub(super) fn split_by_shard(&self, mut request: pb::ProposeRequest) -> Result<(u16, CommandsByShard), Refusal> {
+        let buckets = check_propose(&request)?;
+        check_feature_level(&request, &buckets, self.shards.feature_level())?;
+        downgrade_to_level(&mut request, self.shards.feature_level());
+        let mut by_shard = CommandsByShard::new();
+        let shard = |bucket: &wk_types::Bucket| self.shards.layout().shard_of(bucket.index());
+        let first_shard = buckets.first().map_or(0, shard);
+        for (bucket, command) in buckets.iter().zip(request.commands) {
+            by_shard.entry(shard(bucket)).or_default().push(command);
+        }
+        Ok((first_shard, by_shard))
+    }
+}

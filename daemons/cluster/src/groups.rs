@@ -1,0 +1,8 @@
+//! The open raft groups of this node, appends to them, and leases for message ids.
+
+pub mod append;
+pub mod ids;
+pub(crate) mod offline;
+pub mod shards;
+
+pub use shards::Shards;

@@ -1,0 +1,185 @@
+//! Decides whether writes are accepted. A background task updates the decision once a second, and every write checks
+//! it. The gate also has flags for a nearly full disk, a slow log and differing clocks.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use wk_cluster_state::error::Refusal;
+use wk_proto::cluster::v1::Code;
+
+use crate::limits::OUTAGE_RECOVERY_DELAY;
+
+/// Stores whether writes are accepted and, if not, the refusal to return. Its flags tell whether a disk is nearly full,
+/// the log is slow, or the clocks of the nodes differ. Cheap to check.
+#[derive(Debug)]
+pub struct WriteGate {
+    refusal: watch::Sender<Option<Refusal>>,
+    disk_low: AtomicBool,
+    log_slow: AtomicBool,
+    clocks_differ: AtomicBool,
+    outage: Mutex<Outage>,
+}
+
+/// Tracks whether this node has been unable to store, in which case another node should become the serving node.
+#[derive(Debug, Default)]
+struct Outage {
+    /// Start of the current period in which nothing could be stored.
+    since: Option<Instant>,
+    /// Last reason why nothing could be stored, with the time when it last applied.
+    last_reason: Option<(String, Instant)>,
+}
+
+impl Outage {
+    /// Records whether this node can store. `failure`: the reason why it cannot, and how long this must last before it
+    /// counts.
+    fn update(&mut self, now: Instant, failure: Option<(String, Duration)>) {
+        let Some((failure, grace)) = failure else {
+            self.since = None;
+            // Keep the reason for a while, because a nearly full disk will probably fill up again soon.
+            self.last_reason.take_if(|(_, last_seen)| now.duration_since(*last_seen) >= OUTAGE_RECOVERY_DELAY);
+            return;
+        };
+        let since = *self.since.get_or_insert(now);
+        if self.last_reason.is_some() || now.duration_since(since) >= grace {
+            self.last_reason = Some((failure, now));
+        }
+    }
+}
+
+impl Default for WriteGate {
+    fn default() -> Self {
+        Self {
+            refusal: watch::channel(None).0,
+            disk_low: AtomicBool::new(false),
+            log_slow: AtomicBool::new(false),
+            clocks_differ: AtomicBool::new(false),
+            outage: Mutex::default(),
+        }
+    }
+}
+
+impl WriteGate {
+    /// Checks whether a write is accepted.
+    ///
+    /// # Errors
+    /// The current refusal.
+    pub fn check(&self) -> Result<(), Refusal> {
+        self.refusal.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    /// Sets the refusal that writers get. `None`: writes are accepted. Returns whether the kind of refusal has changed.
+    pub fn set_refusal(&self, refusal: Option<Refusal>) -> bool {
+        let code = |refusal: &Option<Refusal>| refusal.as_ref().map(|refusal| refusal.code);
+        let previous = code(&self.refusal.borrow());
+        let changed = previous != code(&refusal);
+        if changed || refusal.is_some() {
+            self.refusal.send_replace(refusal);
+        }
+        changed
+    }
+
+    /// Whether writes are refused because a disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        self.refusal.borrow().as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull)
+    }
+
+    /// Whether a disk is nearly full: less than twice the reserve is free.
+    pub fn is_disk_low(&self) -> bool {
+        self.disk_low.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether a disk is nearly full. Returns whether this has changed.
+    pub fn set_disk_low(&self, low: bool) -> bool {
+        self.disk_low.swap(low, Ordering::Relaxed) != low
+    }
+
+    /// Whether the disk of the log hangs or is too slow. Then the local gateway may get no message ids.
+    pub fn is_log_slow(&self) -> bool {
+        self.log_slow.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether the disk of the log is too slow. Returns whether this has changed.
+    pub fn set_log_slow(&self, slow: bool) -> bool {
+        self.log_slow.swap(slow, Ordering::Relaxed) != slow
+    }
+
+    /// Whether the clocks of the nodes differ so much that nothing may be removed because of its age.
+    pub fn clocks_differ(&self) -> bool {
+        self.clocks_differ.load(Ordering::Relaxed)
+    }
+
+    pub fn set_clocks_differ(&self, differ: bool) {
+        self.clocks_differ.store(differ, Ordering::Relaxed);
+    }
+
+    /// Sets the reason why this node cannot store, and how long this may last before another node should serve.
+    pub fn set_outage(&self, failure: Option<(String, Duration)>) {
+        self.outage.lock().update(Instant::now(), failure);
+    }
+
+    /// Whether another node should serve now, because this one cannot store.
+    #[must_use]
+    pub fn should_fail_over(&self) -> bool {
+        let outage = self.outage.lock();
+        outage.since.is_some() && outage.last_reason.is_some()
+    }
+
+    /// Reason why this node cannot store, or recently could not. While there is a reason, the node should not be chosen
+    /// to serve.
+    #[must_use]
+    pub fn outage_reason(&self) -> Option<String> {
+        self.outage.lock().last_reason.as_ref().map(|(reason, _)| reason.clone())
+    }
+
+    /// Returns a receiver that is notified when the refusal changes.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<Option<Refusal>> {
+        self.refusal.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_returns_the_refusal_until_it_is_cleared() {
+        let gate = WriteGate::default();
+        assert_eq!(gate.check(), Ok(()));
+        assert!(gate.set_refusal(Some(Refusal::disk_full("full"))) && gate.is_disk_full());
+        assert!(!gate.set_refusal(Some(Refusal::disk_full("fuller"))));
+        assert_eq!(gate.check(), Err(Refusal::disk_full("fuller")));
+        assert!(gate.set_refusal(Some(Refusal::overloaded("behind"))) && !gate.is_disk_full());
+        assert!(gate.set_refusal(None) && !gate.set_refusal(None));
+        assert!(gate.set_disk_low(true) && !gate.set_disk_low(true) && gate.is_disk_low());
+        assert_eq!(gate.check(), Ok(()));
+    }
+
+    #[test]
+    fn outage_starts_after_grace_and_clears_after_recovery() {
+        let (mut outage, started) = (Outage::default(), Instant::now());
+        let mut update = |at_s: u64, reason: Option<(&str, u64)>| {
+            outage.update(
+                started + Duration::from_secs(at_s),
+                reason.map(|(reason, grace_s)| (reason.to_owned(), Duration::from_secs(grace_s))),
+            );
+            outage.last_reason.as_ref().map(|(reason, _)| reason.clone())
+        };
+        assert_eq!(
+            [update(0, Some(("behind", 5))), update(4, Some(("behind", 5))), update(5, None)],
+            [None, None, None]
+        );
+        assert_eq!([update(6, Some(("behind", 5))), update(11, Some(("behind", 5)))], [None, Some("behind".into())]);
+        assert_eq!(update(12, Some(("full", 0))).as_deref(), Some("full"));
+        let almost_recovered_s = OUTAGE_RECOVERY_DELAY.as_secs() - 1;
+        assert!(
+            update(12 + almost_recovered_s, None).is_some()
+                && update(13 + almost_recovered_s, Some(("full", 0))).is_some()
+                && update(13 + 2 * almost_recovered_s, None).is_some()
+        );
+        assert_eq!(update(14 + 2 * almost_recovered_s, None), None);
+        assert_eq!(update(100, Some(("full", 0))).as_deref(), Some("full"), "a full disk counts at once");
+    }
+}

@@ -1,0 +1,8 @@
+//! Opens a node. [`engine`] builds all its parts, after a [`restore`], [`repair`] or [`rejoin`] has prepared the data.
+
+pub mod empty_folder;
+pub mod engine;
+pub(crate) mod progress;
+pub(crate) mod rejoin;
+pub(crate) mod repair;
+pub mod restore;

@@ -1,0 +1,25 @@
+//! Channel groups: the message log.
+//!
+//! [`ChannelStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`]
+//! defines the format of commands in the raft log, and [`rows`] defines the format of the database rows. Only
+//! [`reclaim`], which frees disk space in the background, uses a clock.
+
+pub mod cache;
+pub mod changes;
+pub mod channel_heads;
+pub mod command;
+pub mod cursors;
+pub mod last_seq_cache;
+pub mod message_log;
+pub mod newest_id;
+pub mod read;
+pub mod reclaim;
+pub mod remove;
+pub mod restore_gap;
+pub mod rows;
+pub mod senders;
+pub mod state_machine;
+pub mod tombstones;
+mod writer;
+
+pub use state_machine::ChannelStateMachine;

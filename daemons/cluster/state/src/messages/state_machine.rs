@@ -1,0 +1,367 @@
+//! Deterministic state machine of a channel group.
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::watch;
+use wk_base::clock::unix_ms;
+use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
+use wk_store::keys::{self, SysKind};
+use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
+use wk_telemetry::Damaged;
+use wk_types::{Bucket, MessageId};
+
+use super::cache::ChannelCache;
+use super::changes::LastChangeTime;
+use super::command::{self, ChannelResult, Command, CommandError, CursorChange, refusal_response};
+use super::cursors::Cursors;
+use super::newest_id::NewestIdTracker;
+use super::reclaim::Reclaimer;
+use super::remove::{MessageRemover, TrimmedChannel};
+use super::restore_gap::RestoreHistory;
+use super::rows::{decode_number, encode_journal, encode_number};
+use super::writer::{BatchOverlay, MessageWriter};
+pub use super::writer::{check_channel_id, check_edit, check_import, check_messages};
+use crate::apply_metrics::ApplyMetrics;
+use crate::error::Refusal;
+use crate::group::GroupPlacement;
+use crate::limits::CONSUMER_NAME_BYTES_MAX;
+use crate::snapshot::GroupKind;
+
+/// First channel number of a group. 0 means "no number yet".
+const FIRST_CHANNEL_NUMBER: u64 = 1;
+
+/// State machine of one channel group: messages, indexes, journal, cursors.
+///
+/// INVARIANT: the result of a command depends only on the commands before it, never on how entries are batched. Cached
+/// rows are either written or part of the current batch.
+#[derive(Debug)]
+pub struct ChannelStateMachine {
+    placement: GroupPlacement,
+    db: DataDb,
+    state: Option<State>,
+    cache: ChannelCache,
+    overlay: BatchOverlay,
+    batch: Batch,
+    /// Channels that the current batch trims.
+    trimmed_channels: Vec<TrimmedChannel>,
+    /// Size in files of the messages that the current batch removes. Unit: bytes.
+    freed_bytes: Vec<(Bucket, u64)>,
+    reclaimer: Option<Reclaimer>,
+    last_change: LastChangeTime,
+    /// Newest journal index that readers can see.
+    journal_head: watch::Sender<u64>,
+    newest_id: NewestIdTracker,
+    metrics: ApplyMetrics,
+}
+
+/// In-memory copy of the group's `sys` rows.
+#[derive(Debug)]
+struct State {
+    next_channel_number: u64,
+    /// Value of `next_channel_number` in the database.
+    stored_channel_number: u64,
+    /// Largest sequence number of all removed channels. New temporary channels begin after it.
+    removed_seq_max: u64,
+    restores: RestoreHistory,
+    cursors: Cursors,
+    /// Newest message id that was stored since the rows were read. 0: none.
+    newest_id: MessageId,
+}
+
+impl ChannelStateMachine {
+    /// Creates a state machine over `db`. `journal_head` receives the index of each journal row as soon as it can be
+    /// read, and `newest_id` receives the ids of stored messages.
+    pub fn new(
+        placement: GroupPlacement,
+        db: DataDb,
+        cache_rows: usize,
+        journal_head: watch::Sender<u64>,
+        newest_id: NewestIdTracker,
+        metrics: ApplyMetrics,
+    ) -> Self {
+        let cache = ChannelCache::new(cache_rows);
+        let overlay = BatchOverlay::default();
+        let batch = Batch::new();
+        Self {
+            placement,
+            db,
+            state: None,
+            cache,
+            overlay,
+            batch,
+            trimmed_channels: Vec::new(),
+            freed_bytes: Vec::new(),
+            reclaimer: None,
+            last_change: LastChangeTime::default(),
+            journal_head,
+            newest_id,
+            metrics,
+        }
+    }
+
+    /// Reports the size of removed messages to `reclaimer`, and edits and removals to `last_change`. Every node applies
+    /// them, so every node frees the space and notices the change.
+    #[must_use]
+    pub fn with_observers(self, reclaimer: Reclaimer, last_change: LastChangeTime) -> Self {
+        Self { reclaimer: Some(reclaimer), last_change, ..self }
+    }
+
+    /// Returns the state, which is read from its rows at first use.
+    fn take_state(&mut self) -> Result<State, StoreError> {
+        if let Some(state) = self.state.take() {
+            return Ok(state);
+        }
+        let group = self.placement.group;
+        let next_channel_number = match self.db.get(Cf::Sys, keys::sys(SysKind::NextChannelNumber, group))? {
+            Some(value) => decode_number(&value)?,
+            None => FIRST_CHANNEL_NUMBER,
+        };
+        let removed_seq_max = self
+            .db
+            .get(Cf::Sys, keys::sys(SysKind::RemovedSeqMax, group))?
+            .map_or(Ok(0), |value| decode_number(&value))?;
+        let (restores, cursors) = (RestoreHistory::load(&self.db, group)?, Cursors::load(&self.db, group)?);
+        self.journal_head.send_replace(cursors.newest_index());
+        self.newest_id.queue_scan(self.placement);
+        Ok(State {
+            next_channel_number,
+            stored_channel_number: next_channel_number,
+            removed_seq_max,
+            restores,
+            cursors,
+            newest_id: 0,
+        })
+    }
+
+    fn apply_batch(&mut self, context: &ApplyContext, entries: &[Entry]) -> Result<Vec<Bytes>, MachineError> {
+        let to_error = |what| move |error: StoreError| MachineError::new(what, error);
+        let mut state = self.take_state().map_err(to_error("load the state of a channel group"))?;
+        self.batch.clear();
+        self.overlay.clear();
+        let mut responses = Vec::with_capacity(entries.len());
+        let (previous_head, mut has_changes) = (state.cursors.newest_index(), false);
+        for entry in entries {
+            responses.push(match command::decode(&entry.command) {
+                Ok(command) => {
+                    has_changes |= command.changes_messages();
+                    self.execute(&mut state, entry, command)?
+                }
+                Err(CommandError::Malformed) => {
+                    Damaged::Row.report("entry of the raft log", "malformed command");
+                    refusal_response(Refusal::rejected("command is broken"))
+                }
+                Err(CommandError::UnsupportedVersion(_)) => {
+                    return Err(MachineError {
+                        what: "command of a newer version: this node must be upgraded",
+                        source: None,
+                    });
+                }
+            });
+            if let Some(row) = self.overlay.change_row.take() {
+                self.batch.put(Cf::Jrnl, keys::jrnl(self.placement.group, entry.index), row);
+                state.cursors.record_change(entry.index);
+            }
+        }
+        self.put_sys_rows(&mut state, context);
+        self.db.write(&self.batch).map_err(to_error("write the batch of a channel group"))?;
+        self.metrics.record(entries.len(), self.batch.bytes());
+        self.newest_id.record(state.newest_id);
+        if has_changes {
+            self.last_change.record(unix_ms());
+        }
+        for trimmed in self.trimmed_channels.drain(..) {
+            self.db.record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
+        }
+        for (bucket, bytes) in self.freed_bytes.drain(..) {
+            self.reclaimer.iter().for_each(|reclaimer| reclaimer.add_garbage(bucket, bytes));
+        }
+        let head = state.cursors.newest_index();
+        self.state = Some(state);
+        self.cache.trim();
+        if head > previous_head {
+            self.journal_head.send_replace(head);
+        }
+        Ok(responses)
+    }
+
+    /// Adds the effects of one command to the batch, and returns its response.
+    fn execute(&mut self, state: &mut State, entry: &Entry, command: Command<'_>) -> Result<Bytes, MachineError> {
+        let to_error = |what| move |error: StoreError| MachineError::new(what, error);
+        let group = self.placement.group;
+        match command {
+            Command::Append { now_ms, track_senders, frames } => self
+                .append(state, entry, now_ms, track_senders, frames)
+                .map_err(to_error("read rows while applying an append")),
+            Command::SaveCursors { changes, save_summary } => {
+                let response = self.save_cursors(state, entry.index, &changes);
+                if let Some(row) = save_summary.then(|| state.cursors.take_summary(entry.index)).flatten() {
+                    self.batch.put(Cf::Sys, keys::sys(SysKind::JournalHeads, group), row.encode());
+                }
+                Ok(response)
+            }
+            Command::Trim(trims) => self.remover().trim(&trims).map_err(to_error("read rows while trimming channels")),
+            Command::RemoveChannel(removal) => {
+                let previous = state.removed_seq_max;
+                let removed = self
+                    .remover()
+                    .remove_channel(&removal, &mut state.removed_seq_max)
+                    .map_err(to_error("read rows while removing a channel"))?;
+                if state.removed_seq_max > previous {
+                    self.batch.put(
+                        Cf::Sys,
+                        keys::sys(SysKind::RemovedSeqMax, group),
+                        encode_number(state.removed_seq_max),
+                    );
+                }
+                Ok(removed)
+            }
+            Command::Delete(delete, deleted) => {
+                self.remover().delete(&delete, deleted.as_ref()).map_err(to_error("read rows while deleting messages"))
+            }
+            Command::Import(import) => self
+                .writer(state, entry, 0, true)
+                .import(&import)
+                .map_err(to_error("read rows while importing messages")),
+            Command::Edit(edit) => self
+                .writer(state, entry, edit.now_ms, true)
+                .edit(&edit)
+                .map_err(to_error("read rows while editing a message")),
+            Command::StreamEnd(end) => self
+                .writer(state, entry, end.now_ms, true)
+                .end_stream(&end)
+                .map_err(to_error("read rows while ending a stream")),
+            Command::RecordLoss { at_ms } => {
+                if state.restores.record_loss(at_ms) {
+                    self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());
+                }
+                Ok(Bytes::new())
+            }
+        }
+    }
+
+    /// Stores the frames of one entry and its journal row.
+    fn append(
+        &mut self,
+        state: &mut State,
+        entry: &Entry,
+        now_ms: i64,
+        track_senders: bool,
+        frames: &[u8],
+    ) -> Result<Bytes, StoreError> {
+        let mut writer = self.writer(state, entry, now_ms, track_senders);
+        let (checked_frames, is_complete) = writer.decode_frames(frames);
+        writer.prefetch(&checked_frames)?;
+        let mut response = BytesMut::new();
+        let mut journal_items = Vec::new();
+        for frame in &checked_frames {
+            let (result, item) = writer.write_frame(frame)?;
+            result.encode(&mut response);
+            journal_items.extend(item);
+        }
+        if !is_complete {
+            // Frames after a broken one have no result: the response ends here.
+            ChannelResult::Refused(Refusal::rejected("frame is broken")).encode(&mut response);
+        }
+        for item in &journal_items {
+            state.cursors.record_write(item.bucket, entry.index);
+        }
+        if !journal_items.is_empty() {
+            self.batch.put(Cf::Jrnl, keys::jrnl(self.placement.group, entry.index), encode_journal(&journal_items));
+        }
+        Ok(response.freeze())
+    }
+
+    fn writer<'a>(
+        &'a mut self,
+        state: &'a mut State,
+        entry: &'a Entry,
+        now_ms: i64,
+        track_senders: bool,
+    ) -> MessageWriter<'a> {
+        MessageWriter {
+            db: &self.db,
+            batch: &mut self.batch,
+            overlay: &mut self.overlay,
+            cache: &mut self.cache,
+            next_channel_number: &mut state.next_channel_number,
+            newest_id: &mut state.newest_id,
+            removed_seq_max: state.removed_seq_max,
+            restores: &state.restores,
+            shard_and_count: (self.placement.shard, self.placement.shard_count),
+            command: &entry.command,
+            now_ms,
+            track_senders,
+        }
+    }
+
+    fn remover(&mut self) -> MessageRemover<'_> {
+        MessageRemover {
+            db: &self.db,
+            batch: &mut self.batch,
+            overlay: &mut self.overlay,
+            cache: &mut self.cache,
+            trimmed_channels: &mut self.trimmed_channels,
+            freed_bytes: &mut self.freed_bytes,
+            shard_and_count: (self.placement.shard, self.placement.shard_count),
+        }
+    }
+
+    fn save_cursors(&mut self, state: &mut State, index: u64, changes: &[CursorChange<'_>]) -> Bytes {
+        let has_valid_name =
+            |change: &CursorChange<'_>| !change.consumer.is_empty() && change.consumer.len() <= CONSUMER_NAME_BYTES_MAX;
+        if !changes.iter().all(has_valid_name) {
+            return refusal_response(Refusal::rejected("consumer name is empty or too long"));
+        }
+        // If there is no space for one new cursor, the other changes are still applied.
+        let is_full = changes.iter().filter(|change| !state.cursors.apply_change(change, index)).count() > 0;
+        if let Some((from, to)) = state.cursors.take_truncation() {
+            let group = self.placement.group;
+            self.batch.delete_range(Cf::Jrnl, keys::jrnl(group, from), keys::jrnl(group, to + 1));
+        }
+        if is_full { refusal_response(Refusal::rejected("group has too many cursors")) } else { Bytes::new() }
+    }
+
+    /// Adds the changed `sys` rows and the applied record to the batch.
+    fn put_sys_rows(&mut self, state: &mut State, context: &ApplyContext) {
+        let group = self.placement.group;
+        if std::mem::replace(&mut state.stored_channel_number, state.next_channel_number) != state.next_channel_number {
+            self.batch.put(
+                Cf::Sys,
+                keys::sys(SysKind::NextChannelNumber, group),
+                encode_number(state.next_channel_number),
+            );
+        }
+        if let Some(row) = state.cursors.take_dirty_row() {
+            self.batch.put(Cf::Sys, keys::sys(SysKind::Cursors, group), row.encode());
+        }
+        self.batch.put(Cf::Sys, keys::sys(SysKind::Applied, group), &context.applied_record);
+    }
+}
+
+impl StateMachine for ChannelStateMachine {
+    fn applied_record(&mut self) -> Result<Option<Bytes>, MachineError> {
+        let to_error = |error: StoreError| MachineError::new("read the applied record of a channel group", error);
+        let state = self.take_state().map_err(to_error)?;
+        self.state = Some(state);
+        self.db.get(Cf::Sys, keys::sys(SysKind::Applied, self.placement.group)).map_err(to_error)
+    }
+
+    fn apply(&mut self, context: &ApplyContext, entries: Vec<Entry>) -> Result<Vec<Bytes>, MachineError> {
+        self.apply_batch(context, &entries)
+    }
+
+    fn rows(&self) -> GroupRows {
+        GroupKind::Channel.rows(&self.db, self.placement)
+    }
+
+    fn on_snapshot_installed(&mut self) -> Result<(), MachineError> {
+        self.state = None;
+        self.cache.clear();
+        self.last_change.record(unix_ms());
+        // Notifies readers of the new end of the journal.
+        let state = self
+            .take_state()
+            .map_err(|error| MachineError::new("load the state of a channel group from a snapshot", error))?;
+        self.state = Some(state);
+        Ok(())
+    }
+}

@@ -1,0 +1,20 @@
+//! Slot groups: users, devices, channel information, member lists, conversations.
+//!
+//! [`MetadataStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows.
+//! [`command`] defines the format of commands in the raft log, and [`keys`] defines the format of the database keys.
+
+pub mod command;
+pub mod command_syncs;
+pub mod conversation;
+pub mod conversation_sync;
+pub mod dead_letters;
+pub mod keys;
+mod overlay;
+pub mod read;
+pub mod read_receipts;
+pub mod rows;
+pub mod spool;
+pub mod state_machine;
+pub mod stream_events;
+
+pub use state_machine::MetadataStateMachine;

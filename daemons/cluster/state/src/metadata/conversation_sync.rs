@@ -1,0 +1,303 @@
+//! Compares the conversations of a user with their channels (`docs/protocol/semantics.md` §7.2). If nothing has
+//! changed, the response is only a few bytes.
+
+mod remote;
+
+use std::cmp::Reverse;
+
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::Kinds;
+use wk_store::keys::{chan, chan_decode, prefix_end};
+use wk_store::{Cf, DataDb, Direction, StoreError};
+use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
+use wk_types::sync_filter::{SyncFilter, user_facing_id};
+use wk_types::{ChannelType, SYSTEM_UID, history_start};
+
+use super::conversation::ConversationRow;
+use super::keys;
+use super::read::{self, decode_channel, key_after};
+use crate::error::Refusal;
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
+use crate::messages::channel_heads::{READ_BATCH_ROWS, recent_for_channel};
+use crate::messages::last_seq_cache::LastSeqCache;
+use crate::messages::rows::{ChannelRow, len_u32, seq_u32};
+
+pub use remote::{SyncCandidates, find_changed};
+
+/// Reading this many conversations costs as much as reading the row of one channel.
+const CONVERSATIONS_PER_CHANNEL_READ: u32 = 4;
+
+/// The conversations that a reply lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// Those with messages that the client lacks.
+    Changed,
+    /// All that have visible messages. The caller needs them to sort a list of several pages.
+    Visible,
+}
+
+/// Conversation that may belong to the selection.
+#[derive(Debug)]
+struct Candidate {
+    /// Key of the row of the channel, or of its command log.
+    channel_key: Vec<u8>,
+    row: ConversationRow,
+    /// The client lacks the messages after this sequence. `None`: the type of the channel is excluded.
+    after_seq: Option<u32>,
+    /// The conversation is selected if its channel has a message after this sequence.
+    threshold_seq: u32,
+}
+
+impl Candidate {
+    /// Entry of the reply, without messages.
+    fn to_entry(&self, last_seq: u32, last_ms: i64) -> Result<pb::SyncEntry, StoreError> {
+        let (_, channel_type, id) = chan_decode(&self.channel_key).ok_or_else(malformed_key)?;
+        let id = strip_cmd_suffix(std::str::from_utf8(id).map_err(|_| malformed_key())?).to_owned();
+        let conversation = Some(self.row.to_proto(pb::ChannelRef { id, r#type: channel_type.into() }));
+        Ok(pb::SyncEntry { conversation, last_seq, last_ms, after_seq: self.after_seq, recent: None })
+    }
+}
+
+#[derive(Debug, Default)]
+struct CandidatePage {
+    candidates: Vec<Candidate>,
+    /// Number of conversations of the requested kind, including those that are not candidates.
+    conversation_count: u32,
+    /// Last conversation that was read, if more follow.
+    next: Option<pb::ChannelRef>,
+}
+
+/// One request, with the data that all its steps need.
+struct SyncQuery<'a> {
+    db: &'a DataDb,
+    /// `None`: the channels are read elsewhere.
+    last_seq_cache: Option<&'a LastSeqCache>,
+    request: &'a pb::ConversationSyncRequest,
+    filter: SyncFilter<'a>,
+    /// The uid belonged to an erased user, whose messages are hidden.
+    is_reused_uid: bool,
+    rows_max: u32,
+}
+
+/// Handles a `ConversationSyncRequest`. `rows_max`: maximum number of channels, and of messages, that are read.
+///
+/// # Errors
+/// [`Refusal`]: the request is invalid, it needs more than `rows_max`, or a read has failed.
+pub fn sync_conversations(
+    db: &DataDb,
+    last_seq_cache: &LastSeqCache,
+    request: &pb::ConversationSyncRequest,
+    rows_max: u32,
+) -> Result<pb::ConversationSyncReply, Refusal> {
+    let (query, is_chat) =
+        (SyncQuery::new(db, Some(last_seq_cache), request, rows_max)?, request.kinds() != Kinds::Commands);
+    if !is_chat || !request.channels.is_empty() {
+        let page = query.find_candidates(Selection::Changed)?;
+        return query.build_reply(query.read_channels(&page.candidates)?, is_chat, page.next);
+    }
+    if request.after.is_none() {
+        let page = query.find_candidates(Selection::Changed)?;
+        if page.next.is_none() && page.conversation_count <= request.page_size {
+            let mut changed = query.read_channels(&page.candidates)?;
+            // If the reply gets too large, the newest conversations have their messages.
+            changed.sort_by_key(|(_, channel_row)| Reverse(channel_row.last_time_ms));
+            return query.build_reply(changed, true, None);
+        }
+        if page.next.is_none() && !query.is_any_selected(&page.candidates)? {
+            return Ok(pb::ConversationSyncReply::default());
+        }
+    }
+    let page = query.find_candidates(Selection::Visible)?;
+    query.build_reply(query.read_channels(&page.candidates)?, false, page.next)
+}
+
+impl<'a> SyncQuery<'a> {
+    fn new(
+        db: &'a DataDb,
+        last_seq_cache: Option<&'a LastSeqCache>,
+        request: &'a pb::ConversationSyncRequest,
+        rows_max: u32,
+    ) -> Result<Self, Refusal> {
+        let largest_count = request.message_limit.max(len_u32(request.channels.len()));
+        if largest_count > ROWS_PER_READ_MAX {
+            return Err(Refusal::rejected("number of channels or messages is out of range"));
+        }
+        if largest_count > rows_max {
+            return Err(Refusal::too_large("too many channels or messages"));
+        }
+        let is_chat = request.kinds() != Kinds::Commands;
+        Ok(Self {
+            db,
+            last_seq_cache,
+            request,
+            filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
+            is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some(),
+            rows_max,
+        })
+    }
+
+    /// Reads conversations, and leaves out those that the cache of last sequences excludes from the selection.
+    fn find_candidates(&self, selection: Selection) -> Result<CandidatePage, Refusal> {
+        let mut page = CandidatePage::default();
+        if self.request.channels.is_empty() {
+            self.scan_conversations(selection, &mut page)?;
+        }
+        for channel in &self.request.channels {
+            if let Some(value) = self.db.get(Cf::Meta, keys::conversation(&self.request.uid, channel)?)?
+                && let Ok(channel_type) = u8::try_from(channel.r#type)
+            {
+                self.add_candidate(&mut page, selection, channel_type, &channel.id, ConversationRow::decode(&value)?)?;
+            }
+        }
+        if self.last_seq_cache.is_some() && len_u32(page.candidates.len()) > self.rows_max {
+            return Err(Refusal::too_large("too many conversations"));
+        }
+        Ok(page)
+    }
+
+    /// Reads up to [`ROWS_PER_READ_MAX`] conversations in key order.
+    fn scan_conversations(&self, selection: Selection, page: &mut CandidatePage) -> Result<(), Refusal> {
+        let prefix = keys::conversations_prefix(&self.request.uid)?;
+        let from = self.request.after.as_ref().map(|after| keys::conversation(&self.request.uid, after).map(key_after));
+        let from = from.transpose()?;
+        let mut row_count = 0;
+        let mut visit = |key: &[u8], value: &[u8]| {
+            let (channel_type, id) = decode_channel(key.get(prefix.len()..).unwrap_or_default())?;
+            self.add_candidate(page, selection, channel_type, id, ConversationRow::decode(value)?)?;
+            row_count += 1;
+            if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_CHANNEL_READ) {
+                return Err(Refusal::too_large("too many conversations"));
+            }
+            page.next = (row_count == ROWS_PER_READ_MAX)
+                .then(|| pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() });
+            Ok(page.next.is_none())
+        };
+        let mut outcome = Ok(true);
+        let from = from.as_ref().unwrap_or(&prefix);
+        self.db.scan(Cf::Meta, from, &prefix_end(&prefix), Direction::Forward, |key, value| {
+            outcome = visit(key, value);
+            matches!(outcome, Ok(true))
+        })?;
+        outcome.map(drop)
+    }
+
+    fn add_candidate(
+        &self,
+        page: &mut CandidatePage,
+        selection: Selection,
+        channel_type: u8,
+        id: &str,
+        mut row: ConversationRow,
+    ) -> Result<(), Refusal> {
+        let visible_id = user_facing_id(&self.request.uid, id, ChannelType(channel_type));
+        let command_channel_id;
+        let (channel_id, after_seq) = match self.request.kinds() {
+            Kinds::Commands if row.has_commands() => {
+                command_channel_id = [id, CMD_SUFFIX].concat();
+                (command_channel_id.as_str(), Some(row.command_seq))
+            }
+            Kinds::Chat if row.is_chat() && visible_id != SYSTEM_UID => {
+                row.deleted_seq = row.deleted_seq.max(self.last_erased_seq(ChannelType(channel_type), id)?);
+                let lower_bound = self.filter.lower_bound(visible_id, ChannelType(channel_type), row.read_seq);
+                (id, lower_bound.map(|seq| seq.max(row.deleted_seq)))
+            }
+            _ => return Ok(()),
+        };
+        page.conversation_count += 1;
+        let threshold_seq = if selection == Selection::Changed { after_seq } else { Some(row.deleted_seq) };
+        let Some(threshold_seq) = threshold_seq else { return Ok(()) };
+        let channel_key = chan(keys::bucket(channel_id), channel_type, channel_id.as_bytes());
+        let cached_seq = self.last_seq_cache.and_then(|cache| cache.get(self.db, &channel_key));
+        if cached_seq.is_none_or(|last_seq| last_seq > threshold_seq) {
+            page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq });
+        }
+        Ok(())
+    }
+
+    /// Last sequence of a channel that belongs to an erased user with the same uid. 0: none.
+    fn last_erased_seq(&self, channel_type: ChannelType, id: &str) -> Result<u32, Refusal> {
+        let subkey = if self.is_reused_uid {
+            history_start::channel_row_subkey(&self.request.uid, channel_type, id)
+        } else {
+            None
+        };
+        let Some(subkey) = subkey else { return Ok(0) };
+        let Some(value) = system_row(self.db, id, subkey)? else { return Ok(0) };
+        Ok(history_start::decode_seq(&value).ok_or_report(Damaged::Row, "start of a history").unwrap_or(0))
+    }
+
+    /// Reads the channels of the candidates, and returns those that belong to the selection.
+    fn read_channels<'c>(&self, candidates: &'c [Candidate]) -> Result<Vec<(&'c Candidate, ChannelRow)>, Refusal> {
+        let keys: Vec<&[u8]> = candidates.iter().map(|candidate| &candidate.channel_key[..]).collect();
+        let rows = candidates.iter().zip(read_channel_rows(self.db, self.last_seq_cache, &keys)?);
+        Ok(rows.filter(|(candidate, row)| has_messages_after(row, candidate.threshold_seq)).collect())
+    }
+
+    /// Reads channels only until one belongs to the selection.
+    fn is_any_selected(&self, candidates: &[Candidate]) -> Result<bool, Refusal> {
+        for chunk in candidates.chunks(READ_BATCH_ROWS) {
+            if !self.read_channels(chunk)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn build_reply(
+        &self,
+        selected: Vec<(&Candidate, ChannelRow)>,
+        mut with_messages: bool,
+        next: Option<pb::ChannelRef>,
+    ) -> Result<pb::ConversationSyncReply, Refusal> {
+        let mut entries = Vec::with_capacity(selected.len());
+        let mut head_query = pb::HeadQuery { uid: self.request.uid.clone(), ..pb::HeadQuery::default() };
+        let (mut bytes, mut message_count) = (0, 0);
+        for (candidate, channel_row) in selected {
+            let Candidate { ref channel_key, row, threshold_seq, .. } = *candidate;
+            let mut entry = candidate.to_entry(seq_u32(channel_row.last_seq), channel_row.last_time_ms)?;
+            if with_messages {
+                let (bucket, ..) = chan_decode(channel_key).ok_or_else(malformed_key)?;
+                (head_query.after_seq, head_query.count_after_seq) =
+                    (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
+                let newest =
+                    recent_for_channel(self.db, &head_query, Some((bucket, channel_row)), self.request.message_limit)?;
+                message_count += newest.count;
+                if message_count > self.rows_max {
+                    return Err(Refusal::too_large("too many messages"));
+                }
+                bytes += newest.records.len();
+                with_messages = bytes <= RESPONSE_BYTES_MAX;
+                entry.recent = with_messages.then_some(newest);
+            }
+            entries.push(entry);
+        }
+        Ok(pb::ConversationSyncReply { entries, next })
+    }
+}
+
+/// Reads the rows of channels, and caches their last sequences. A channel without messages gets an empty row.
+fn read_channel_rows(db: &DataDb, cache: Option<&LastSeqCache>, keys: &[&[u8]]) -> Result<Vec<ChannelRow>, Refusal> {
+    let mut channel_rows = Vec::with_capacity(keys.len());
+    for keys in keys.chunks(READ_BATCH_ROWS) {
+        let versions: Vec<u32> = keys.iter().map(|key| db.channel_version(key)).collect();
+        for ((key, version), value) in keys.iter().zip(versions).zip(db.multi_get(Cf::Chan, keys)?) {
+            let channel_row = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
+            cache.iter().for_each(|cache| cache.put(key, version, seq_u32(channel_row.last_seq)));
+            channel_rows.push(channel_row);
+        }
+    }
+    Ok(channel_rows)
+}
+
+fn has_messages_after(row: &ChannelRow, seq: u32) -> bool {
+    row.last_seq > u64::from(seq) && row.last_seq >= row.first_seq
+}
+
+fn malformed_key() -> StoreError {
+    StoreError::Malformed { what: "channel key" }
+}
+
+fn system_row(db: &DataDb, id: &str, subkey: u32) -> Result<Option<bytes::Bytes>, Refusal> {
+    read::row(db, &pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub: subkey })
+}

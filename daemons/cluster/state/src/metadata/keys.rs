@@ -1,0 +1,214 @@
+//! Keys of the `meta` rows. This module builds the primary key, and `wk_store::keys::meta` adds bucket and table.
+//! Golden vectors: `testdata/rows/v1`.
+
+use wk_proto::cluster::v1 as pb;
+use wk_store::ListKind;
+use wk_store::keys::{meta, meta_decode};
+use wk_types::Bucket;
+use wk_types::channel::strip_cmd_suffix;
+use wk_types::limits::ID_BYTES_MAX;
+
+use crate::error::Refusal;
+use crate::limits::CHANNEL_ID_BYTES_MAX;
+use crate::messages::read::channel_type;
+
+/// Table of counters. The numbers of the row tables are those of `pb::Table`: 1..=15, and 0x22 for streams.
+pub(super) const TABLE_COUNTS: u8 = 0x30;
+/// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The
+/// tables are 0x11..=0x14, and 0x27 for plugin bindings.
+const LIST_TABLE_BASE: u8 = 0x10;
+/// Conversations of a user. Key: uid, channel type, channel id.
+const TABLE_CONVERSATIONS: u8 = 0x20;
+/// Pending conversation changes of a channel. Key: type, id, log index.
+const TABLE_PENDING_UPDATES: u8 = 0x23;
+/// Unacknowledged syncs of offline commands of a user. Key: uid.
+const TABLE_COMMAND_SYNCS: u8 = 0x24;
+
+/// Bucket of a routing id.
+pub fn bucket(routing_id: &str) -> Bucket {
+    Bucket::for_key(strip_cmd_suffix(routing_id))
+}
+
+/// Key of a row.
+///
+/// # Errors
+/// The table is unknown, or the id is empty or too long.
+pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, Refusal> {
+    let table = match key.table() {
+        pb::Table::Unspecified | pb::Table::Restricted => return Err(Refusal::rejected("unknown table")),
+        table => u8::try_from(i32::from(table)).map_err(|_| Refusal::rejected("unknown table"))?,
+    };
+    let mut primary_key = Vec::with_capacity(6 + key.id.len());
+    put_id(&mut primary_key, &key.id)?;
+    primary_key.extend_from_slice(&key.sub.to_be_bytes());
+    Ok(meta(bucket(&key.id), table, &primary_key))
+}
+
+/// Prefix of the keys of a table's rows in one bucket.
+pub fn table_prefix(bucket: Bucket, table: pb::Table) -> Vec<u8> {
+    meta(bucket, u8::try_from(i32::from(table)).unwrap_or(0), &[])
+}
+
+/// Table of a list that can be sorted by age. `None`: its rows are in another column family.
+pub fn table_of_list(list: ListKind) -> Option<pb::Table> {
+    match list {
+        ListKind::ChannelLogs => None,
+        ListKind::Users => Some(pb::Table::User),
+        ListKind::Devices => Some(pb::Table::Device),
+        ListKind::ChannelSettings | ListKind::Restricted => Some(pb::Table::ChannelInfo),
+    }
+}
+
+/// Returns the [`ListKind`] to which the row with this key always belongs, and the bucket of the key. The result is
+/// never [`ListKind::Restricted`], because a row belongs to that list only while it has a ban or mute.
+pub fn list_of_key(key: &[u8]) -> Option<(ListKind, Bucket)> {
+    let (bucket, table, _) = meta_decode(key)?;
+    let contains_table = |list: &ListKind| {
+        *list != ListKind::Restricted
+            && table_of_list(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
+    };
+    Some((ListKind::ALL.into_iter().find(contains_table)?, bucket))
+}
+
+/// Decodes the id and the sub number in a row's key. `key`: the key without the prefix of its table.
+pub fn decode_row_key(key: &[u8]) -> Option<(&str, u32)> {
+    let (id, sub_id) = key.get(2..)?.split_last_chunk()?;
+    Some((std::str::from_utf8(id).ok()?, u32::from_be_bytes(*sub_id)))
+}
+
+/// Prefix of the keys of subscriber counts in one bucket. After it come channel type, length of the id, and id.
+pub fn subscriber_counts_prefix(bucket: Bucket) -> Vec<u8> {
+    meta(bucket, TABLE_COUNTS, &[pb::List::Subscribers as u8])
+}
+
+/// Keys of a list: bucket, list, channel.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListKeys {
+    bucket: Bucket,
+    list: u8,
+    encoded_channel: Vec<u8>,
+}
+
+impl ListKeys {
+    /// Finds the keys of a list.
+    ///
+    /// # Errors
+    /// The list is unknown, or the channel is invalid.
+    pub fn new(key: &pb::ListKey) -> Result<Self, Refusal> {
+        let list = match key.list() {
+            pb::List::Unspecified => return Err(Refusal::rejected("unknown list")),
+            list => u8::try_from(i32::from(list)).map_err(|_| Refusal::rejected("unknown list"))?,
+        };
+        let channel = key.channel.as_ref().ok_or_else(|| Refusal::rejected("list has no channel"))?;
+        let mut bytes = Vec::with_capacity(3 + channel.id.len());
+        bytes.push(channel_type(channel)?);
+        if key.list() == pb::List::SystemUids && channel.id.is_empty() {
+            bytes.extend_from_slice(&[0, 0]);
+        } else {
+            put_id(&mut bytes, &channel.id)?;
+        }
+        Ok(Self { bucket: bucket(&channel.id), list, encoded_channel: bytes })
+    }
+
+    pub fn bucket(&self) -> Bucket {
+        self.bucket
+    }
+
+    /// Prefix of the members' keys. The key of a member is the prefix and its uid.
+    pub fn members_prefix(&self) -> Vec<u8> {
+        meta(self.bucket, LIST_TABLE_BASE + self.list, &self.encoded_channel)
+    }
+
+    /// Key of a member.
+    ///
+    /// # Errors
+    /// The uid is empty or too long.
+    pub fn member_key(&self, uid: &str) -> Result<Vec<u8>, Refusal> {
+        let mut key = self.members_prefix();
+        key.extend_from_slice(check_uid(uid)?.as_bytes());
+        Ok(key)
+    }
+
+    /// Key of the row with the number of members.
+    pub fn count_key(&self) -> Vec<u8> {
+        let mut primary_key = vec![self.list];
+        primary_key.extend_from_slice(&self.encoded_channel);
+        meta(self.bucket, TABLE_COUNTS, &primary_key)
+    }
+}
+
+/// Prefix of the keys of a user's conversations. The rest of a key identifies the channel, see [`conversation`].
+///
+/// # Errors
+/// The uid is empty or too long.
+pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, Refusal> {
+    uid_key(TABLE_CONVERSATIONS, uid)
+}
+
+/// Key of one conversation. A command channel shares the conversation of its base channel.
+///
+/// # Errors
+/// The uid or the channel is invalid.
+pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refusal> {
+    let mut key = conversations_prefix(uid)?;
+    key.push(channel_type(channel)?);
+    key.extend_from_slice(check_id(strip_cmd_suffix(&channel.id))?.as_bytes());
+    Ok(key)
+}
+
+/// Key of the row with the unacknowledged syncs of a user.
+///
+/// # Errors
+/// The uid is empty or too long.
+pub fn unacked_command_syncs(uid: &str) -> Result<Vec<u8>, Refusal> {
+    uid_key(TABLE_COMMAND_SYNCS, uid)
+}
+
+/// Prefix of the keys of all pending conversation changes in a bucket.
+pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
+    meta(bucket, TABLE_PENDING_UPDATES, &[])
+}
+
+/// Key of a channel's pending conversation changes from the log entry `index`.
+///
+/// # Errors
+/// The channel is invalid.
+pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, Refusal> {
+    let id = strip_cmd_suffix(&channel.id);
+    let mut primary_key = vec![channel_type(channel)?];
+    put_id(&mut primary_key, id)?;
+    primary_key.extend_from_slice(&index.to_be_bytes());
+    Ok(meta(bucket(id), TABLE_PENDING_UPDATES, &primary_key))
+}
+
+fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, Refusal> {
+    check_uid(uid)?;
+    let mut primary_key = Vec::with_capacity(2 + uid.len());
+    put_id(&mut primary_key, uid)?;
+    Ok(meta(bucket(uid), table, &primary_key))
+}
+
+/// Checks a uid, and returns it.
+///
+/// # Errors
+/// The uid is empty or too long.
+pub fn check_uid(uid: &str) -> Result<&str, Refusal> {
+    if uid.is_empty() {
+        return Err(Refusal::rejected("uid is empty"));
+    }
+    if uid.len() > ID_BYTES_MAX { Err(Refusal::too_large("uid is too long")) } else { Ok(uid) }
+}
+
+pub(super) fn put_id(out: &mut Vec<u8>, id: &str) -> Result<(), Refusal> {
+    let len = u16::try_from(check_id(id)?.len()).map_err(|_| Refusal::too_large("id is too long"))?;
+    out.extend_from_slice(&len.to_be_bytes());
+    out.extend_from_slice(id.as_bytes());
+    Ok(())
+}
+
+fn check_id(id: &str) -> Result<&str, Refusal> {
+    if id.is_empty() {
+        return Err(Refusal::rejected("id is empty"));
+    }
+    if id.len() > CHANNEL_ID_BYTES_MAX { Err(Refusal::too_large("id is too long")) } else { Ok(id) }
+}

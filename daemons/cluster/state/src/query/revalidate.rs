@@ -1,0 +1,75 @@
+//! Compares copies of messages with the stored ones, so that webhooks and resends never carry a text that was edited or
+//! deleted.
+
+use bytes::BytesMut;
+use wk_link::record::{EditInfo, Message, StoredMessage, decode_row};
+use wk_proto::cluster::v1 as pb;
+use wk_store::{Cf, ChannelNumber, DataDb, StoreError, keys};
+use wk_types::Bucket;
+use wk_types::channel::CMD_SUFFIX;
+
+use crate::error::Refusal;
+use crate::limits::{QUERIES_PER_LOOKUP_MAX, RESPONSE_BYTES_MAX};
+use crate::messages::channel_heads::last_seq_of_sender;
+use crate::messages::read::row_key;
+use crate::messages::rows::ChannelRow;
+use crate::metadata::conversation::ConversationRow;
+
+/// Returns the state of each message. Ends early when the response gets too large.
+pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest) -> Result<pb::CurrentReply, Refusal> {
+    let (mut reply, mut bytes) = (pb::CurrentReply::default(), 0);
+    for message in request.messages.iter().take(QUERIES_PER_LOOKUP_MAX) {
+        let state = revalidate_one(db, message)?;
+        bytes += state.record.len();
+        if bytes > RESPONSE_BYTES_MAX && !reply.messages.is_empty() {
+            break;
+        }
+        reply.messages.push(state);
+    }
+    Ok(reply)
+}
+
+fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::CurrentMessage, StoreError> {
+    let mut state = pb::CurrentMessage::default();
+    let Some(channel_ref) = &message.channel else { return Ok(state) };
+    let Ok((bucket, key)) = row_key(channel_ref) else { return Ok(state) };
+    let row = db.get(Cf::Chan, key)?.map(|value| ChannelRow::decode(&value)).transpose()?;
+    // If nothing is known about the message, its copy stays valid.
+    let Some(row) = row.filter(|row| (1..=row.last_seq).contains(&message.seq)) else { return Ok(state) };
+    // In most channels the row shows that the message is unchanged.
+    if row.last_edit_ms != 0 || message.seq < row.first_seq || message.seq <= u64::from(row.last_tombstone_seq) {
+        let Some(value) = db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), message.seq))? else {
+            return Ok(pb::CurrentMessage { deleted: true, ..state });
+        };
+        if edit_version(&value)? != message.version {
+            let mut record = BytesMut::new();
+            StoredMessage::encode_from_row(&mut record, message.seq, &value);
+            state.record = record.freeze();
+        }
+    }
+    for uid in message.receivers.iter().filter(|_| !channel_ref.id.ends_with(CMD_SUFFIX)) {
+        if u64::from(last_read_seq(db, channel_ref, (bucket, &row), uid)?) >= message.seq {
+            state.readers.push(uid.clone());
+        }
+    }
+    Ok(state)
+}
+
+fn edit_version(row: &[u8]) -> Result<u32, StoreError> {
+    let malformed = |_| StoreError::Malformed { what: "message row" };
+    let (_, bytes) = decode_row(row).map_err(malformed)?;
+    let trailer = bytes.get(Message::decode(bytes).map_err(malformed)?.encoded_len()..).unwrap_or_default();
+    Ok(EditInfo::read(trailer).map_or(0, |edit_info| edit_info.version))
+}
+
+/// Newest sequence number that the user has read or written.
+fn last_read_seq(
+    db: &DataDb,
+    channel: &pb::ChannelRef,
+    (bucket, row): (Bucket, &ChannelRow),
+    uid: &str,
+) -> Result<u32, StoreError> {
+    let Ok(key) = crate::metadata::keys::conversation(uid, channel) else { return Ok(0) };
+    let conversation = db.get(Cf::Meta, key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
+    Ok(conversation.map_or(0, |row| row.receipt_seq).max(last_seq_of_sender(db, bucket, row, keys::hash_uid(uid))?))
+}

@@ -97,22 +97,39 @@ pub fn init_logging(directives: &str, format: LogFormat) -> Result<LogHandle, In
 /// Parses levels by target. Regular expressions are not supported, because their library would make up a tenth of the
 /// supervisor's binary.
 fn parse(directives: &str) -> Result<Targets, FilterError> {
-    directives.parse().map(with_api_crates).map_err(|e| FilterError(e.to_string()))
+    directives.parse().map(with_moved_modules).map_err(|e| FilterError(e.to_string()))
 }
 
 /// Crates of the api besides `wk_api`, without their prefix.
 const API_CRATES: [&str; 4] = ["backends", "business", "import", "manager"];
 
-/// Extends a filter for `wk_api` to the other crates of the api daemon.
-/// COMPAT: their modules used to be in `wk_api`, and filters may use the old paths.
-fn with_api_crates(filter: Targets) -> Targets {
+/// Earlier paths of modules in `wk_cluster`, and where their code is now.
+const CLUSTER_MODULES: &[(&str, &[&str])] = &[
+    ("append", &["wk_cluster::groups::append"]),
+    ("browse", &["wk_cluster_state::query"]),
+    ("channel", &["wk_cluster_state::messages"]),
+    ("engine", &["wk_cluster::startup::engine"]),
+    ("error", &["wk_cluster_state::error"]),
+    ("ids", &["wk_cluster::groups::ids"]),
+    ("node", &["wk_cluster::control", "wk_cluster::groups", "wk_cluster::startup", "wk_cluster_state::cluster"]),
+    ("peer", &["wk_cluster_peer", "wk_cluster_peer::links"]),
+    ("rpc", &["wk_cluster::dispatch"]),
+    ("serving_node", &["wk_cluster::control::node_lease"]),
+    ("shard", &["wk_cluster_state::metadata"]),
+    ("table_host", &["wk_cluster_table_host"]),
+];
+
+/// COMPAT: filters may use the paths that modules of `wk_api` and `wk_cluster` had in earlier releases.
+fn with_moved_modules(filter: Targets) -> Targets {
     let mut explicit: Vec<(String, LevelFilter)> =
         filter.iter().map(|(target, level)| (target.to_owned(), level)).collect();
     // If two entries have the same target, the last one wins. So put the more specific targets last.
     explicit.sort_by_key(|(target, _)| target.len());
     let added: Vec<_> = explicit
         .iter()
-        .flat_map(|(target, level)| map_api_target(target).into_iter().map(|name| (name, *level)))
+        .flat_map(|(target, level)| {
+            map_api_target(target).into_iter().chain(map_cluster_target(target)).map(|name| (name, *level))
+        })
         .collect();
     filter.with_targets(added).with_targets(explicit)
 }
@@ -127,6 +144,14 @@ fn map_api_target(target: &str) -> Vec<String> {
         }
         Some(module) => vec![format!("wk_business::{module}")],
     }
+}
+
+/// Maps an old target in `wk_cluster` to the current ones. `wk_cluster` itself is a prefix of all of them.
+fn map_cluster_target(target: &str) -> impl Iterator<Item = String> {
+    let moved = CLUSTER_MODULES
+        .iter()
+        .filter_map(|(old, new)| Some((new, target.strip_prefix("wk_cluster::")?.strip_prefix(old)?)));
+    moved.flat_map(|(new, rest)| new.iter().map(move |module| format!("{module}{rest}")))
 }
 
 #[cfg(test)]
@@ -184,5 +209,18 @@ mod tests {
     fn parses_format_names() {
         assert_eq!(LogFormat::from_name(Some("JSON")), LogFormat::Json);
         assert_eq!(LogFormat::from_name(None), LogFormat::Text);
+    }
+
+    #[test]
+    fn wk_cluster_filter_covers_moved_modules() {
+        for (filter, target, is_enabled) in [
+            ("wk_cluster", "wk_cluster_state::messages", true),
+            ("wk_cluster::peer::dialer", "wk_cluster_peer::links::dialer", true),
+            ("wk_cluster::node::failover", "wk_cluster::control::failover::leaders", true),
+            ("wk_cluster::node::failover", "wk_cluster::control::placement", false),
+        ] {
+            let targets = parse(&format!("info,{filter}=debug")).unwrap();
+            assert_eq!(targets.would_enable(target, &tracing::Level::DEBUG), is_enabled, "{filter}: {target}");
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::rules::{
     duplicate_crates, expired_compat, features, file_length, frozen_wire_tests, layers, licences, line_width,
-    references, systemd_units, translations, unsafe_code, unused_metrics, url_leaks,
+    module_cycles, references, systemd_units, translations, unsafe_code, unused_metrics, url_leaks,
 };
 use crate::steps::{Steps, cargo, print_status, run_quiet, run_verbose};
 use crate::workspace::{Metadata, read_files, read_rust_sources, root};
@@ -69,6 +69,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("format", || run_quiet(cargo(root)?.args(["fmt", "--all", "--", "--check", "-l"])));
     steps.run("line width", || line_width::check(&sources));
     steps.run("layers", || layers::check(&metadata));
+    steps.run("import cycles", || module_cycles::check(&sources));
     steps.run("unsafe code", || unsafe_code::check(&sources));
     steps.run("licences", || licences::check(&metadata));
     steps.run("features", || features::check(&read_files(root, features::EXTENSIONS)?));

@@ -8,6 +8,7 @@ pub(crate) mod frozen_wire_tests;
 pub(crate) mod layers;
 pub(crate) mod licences;
 pub(crate) mod line_width;
+pub(crate) mod module_cycles;
 pub(crate) mod references;
 pub(crate) mod systemd_units;
 pub(crate) mod translations;

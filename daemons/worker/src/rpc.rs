@@ -62,7 +62,7 @@ pub(crate) fn routing_id(commands: &[Command]) -> Result<&str, Status> {
     if all_same { Ok(&first.routing_id) } else { Err(with_code(Code::Rejected, "commands of several routing ids")) }
 }
 
-/// Channel whose rows or lists a command changes.
+/// Channel whose rows or lists a command changes. The cluster daemon rejects a command with an invalid type.
 pub(crate) fn affected_channel(command: &Command) -> Option<(String, ChannelType)> {
     use command::Change;
     let list = match command.change.as_ref()? {
@@ -80,14 +80,10 @@ pub(crate) fn affected_channel(command: &Command) -> Option<(String, ChannelType
         Change::Spool(_) | Change::Unspool(_) | Change::DeadLetter(_) | Change::RemoveDeadLetter(_) => return None,
     };
     let channel = list.channel.as_ref()?;
-    Some((channel.id.clone(), channel_type(channel.r#type)))
+    Some((channel.id.clone(), channel.r#type.try_into().ok()?))
 }
 
 fn row_channel(key: &wk_proto::cluster::v1::RowKey) -> Option<(String, ChannelType)> {
     let is_info = key.table() == wk_proto::cluster::v1::Table::ChannelInfo;
-    is_info.then(|| (key.id.clone(), channel_type(key.sub)))
-}
-
-fn channel_type(value: u32) -> ChannelType {
-    ChannelType(u8::try_from(value).unwrap_or(0))
+    ChannelType::try_from(key.sub).ok().filter(|_| is_info).map(|channel_type| (key.id.clone(), channel_type))
 }

@@ -13,7 +13,7 @@ use ring::hmac;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use wk_config::ClusterTokens;
 use wk_proto::peer::v1 as pb;
-use wk_types::NodeId;
+use wk_types::{NodeId};
 
 use crate::tls::ChannelBinding;
 
@@ -168,16 +168,16 @@ impl Handshake<'_> {
         }
     }
 
-    /// Handshake of the side that was dialled. Returns the description of the other side after it has proved the token
-    /// and `authorize` has accepted it.
+    /// Handshake of the side that was dialled. Returns the id and the description of the other side after it has proved
+    /// the token and `authorize` has accepted it.
     ///
     /// # Errors
     /// [`HandshakeError`]. A refusal is also sent to the other side.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         socket: &mut S,
-        authorize: impl FnOnce(&pb::Hello) -> Result<(), String>,
-    ) -> Result<pb::Hello, HandshakeError> {
+        authorize: impl FnOnce(NodeId, &pb::Hello) -> Result<(), String>,
+    ) -> Result<(NodeId, pb::Hello), HandshakeError> {
         let (hello, theirs): (pb::Hello, _) = receive(socket).await?;
         let ours = send(socket, &self.hello_with_nonce()?).await?;
         let (proof, _): (pb::Proof, _) = receive(socket).await?;
@@ -186,10 +186,14 @@ impl Handshake<'_> {
                 .await?;
             return Err(HandshakeError::TokenMismatch);
         };
-        let decision = if hello.protocol == 0 { Err(HandshakeError::Malformed.to_string()) } else { authorize(&hello) };
+        let decision = match NodeId::try_from(hello.node) {
+            _ if hello.protocol == 0 => Err(HandshakeError::Malformed.to_string()),
+            Ok(node) => authorize(node, &hello).map(|()| node),
+            Err(err) => Err(err.to_string()),
+        };
         let proof = Some(self.prove(&key, ACCEPTOR_LABEL, [&theirs, &ours]));
         send(socket, &pb::HandshakeResult { refusal: decision.clone().err().unwrap_or_default(), proof }).await?;
-        decision.map(|()| hello).map_err(HandshakeError::Refused)
+        decision.map(|node| (node, hello)).map_err(HandshakeError::Refused)
     }
 }
 
@@ -225,13 +229,14 @@ mod tests {
         let hello_of = |node| pb::Hello { node, ..pb::Hello::default() };
         let client_side = Handshake { hello: hello_of(1), token: &client_token, channel_binding: [bindings[0]; 32] };
         let server_side = Handshake { hello: hello_of(2), token: &server_token, channel_binding: [bindings[1]; 32] };
-        let authorize = |_: &pb::Hello| if allow { Ok(()) } else { Err("not here".to_owned()) };
+        let authorize = |_, _: &pb::Hello| if allow { Ok(()) } else { Err("not here".to_owned()) };
         let dial = async {
             let hellos = client_side.exchange_hellos(&mut client).await?;
             client_side.exchange_proofs(&mut client, hellos).await
         };
         let (dialer_result, acceptor_result) = tokio::join!(dial, server_side.accept(&mut server, authorize));
-        [dialer_result, acceptor_result].map(|result| result.map(|hello| hello.node).map_err(|err| err.to_string()))
+        [dialer_result, acceptor_result.map(|(_, hello)| hello)]
+            .map(|result| result.map(|hello| hello.node).map_err(|err| err.to_string()))
     }
 
     #[tokio::test]

@@ -89,9 +89,10 @@ pub async fn find_cluster(
                     tracing::info!(cluster, %node, "this node has joined a cluster");
                     return Ok(JoinOutcome::Joined(cluster));
                 }
-                Ok(pb::JoinReply { assigned_id: id @ 1..=1023, .. }) if peers.auto_id => {
-                    return Ok(JoinOutcome::Assigned(NodeId(u16::try_from(id).unwrap_or_default())));
-                }
+                Ok(pb::JoinReply { assigned_id: id @ 1.., .. }) if peers.auto_id => match NodeId::try_from(id) {
+                    Ok(id) => return Ok(JoinOutcome::Assigned(id)),
+                    Err(err) => format!("{}: the assigned {err}", other.addr),
+                },
                 Ok(pb::JoinReply { empty: true, .. }) => {
                     reasons += &format!(" {}: has no cluster yet;", other.addr);
                     continue;

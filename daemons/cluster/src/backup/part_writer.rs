@@ -135,7 +135,7 @@ impl<'a> PartWriter<'a> {
         self.disk_guard.check()?;
         self.throttle()?;
         let data = std::mem::take(&mut self.buffer);
-        self.sent_bytes += u64::try_from(data.len()).unwrap_or(0);
+        self.sent_bytes += data.len() as u64;
         let part = pb::BackupPart { total: std::mem::take(&mut self.total_bytes), data };
         if self.sink.send(Ok(part)) { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
     }

@@ -320,7 +320,7 @@ impl Reconciler {
 pub(super) fn applied_indexes(groups: &[Group]) -> Vec<u64> {
     let mut applied = Vec::with_capacity(groups.len());
     for group in groups {
-        applied.resize(usize::try_from(group.id().0).unwrap_or(0), 0);
+        applied.resize(group.id().0 as usize, 0);
         applied.push(group.applied_index());
     }
     applied

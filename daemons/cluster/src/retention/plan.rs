@@ -133,7 +133,7 @@ impl TrimPlanner {
         overrides: &LimitOverrides,
     ) -> Result<Option<PlannedTrim>, StoreError> {
         let (bucket, row, channel) = decode_channel(key, value)?;
-        let channel_type = u8::try_from(channel.r#type).unwrap_or(0);
+        let channel_type = keys::stored_channel_type(channel.r#type)?;
         let overrides = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
         if row.claimed_by_import || self.settings.is_exempt(channel_type, overrides) {
             return Ok(None);
@@ -226,9 +226,9 @@ pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrid
     let (mut overrides, mut outcome) = (LimitOverrides::new(), Ok(()));
     db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         let row_key = keys::decode_row_key(key.get(prefix.len()..).unwrap_or_default());
-        match (row_key, pb::RetentionRow::decode(value)) {
-            (Some((id, channel_type)), Ok(row)) => {
-                overrides.insert((u8::try_from(channel_type).unwrap_or(0), id.to_owned()), row.into());
+        match (row_key.map(|(id, sub_id)| (id, u8::try_from(sub_id))), pb::RetentionRow::decode(value)) {
+            (Some((id, Ok(channel_type))), Ok(row)) => {
+                overrides.insert((channel_type, id.to_owned()), row.into());
             }
             _ => outcome = Err(StoreError::Malformed { what: "row with the limits of a channel" }),
         }
@@ -244,7 +244,7 @@ pub fn exempt_bytes(db: &DataDb, settings: &RetentionSettings) -> Result<u64, St
         let (overrides, prefix) = (load_overrides(db, bucket)?, bucket.index().to_be_bytes());
         let exempt_size = |key: &[u8], value: &[u8]| {
             let (bucket, row, channel) = decode_channel(key, value)?;
-            let channel_type = u8::try_from(channel.r#type).unwrap_or(0);
+            let channel_type = keys::stored_channel_type(channel.r#type)?;
             let overrides = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
             let is_exempt = row.claimed_by_import || settings.is_exempt(channel_type, overrides);
             if is_exempt { bytes_below(&MessageLog { db, bucket, row }, row.last_seq + 1) } else { Ok(0) }

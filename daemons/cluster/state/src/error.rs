@@ -8,6 +8,7 @@ use wk_proto::cluster::v1::Code;
 use wk_raft::{ProposeError, ReadError};
 use wk_store::{Damage, StoreError};
 use wk_telemetry::Damaged;
+use wk_types::OutOfRange;
 
 /// Suggested delay before a retry when a queue is full. Unit: ms.
 const RETRY_OVERLOADED_MS: u64 = 20;
@@ -100,6 +101,12 @@ impl Refusal {
 impl From<pb::Error> for Refusal {
     fn from(error: pb::Error) -> Self {
         Self { code: error.code(), detail: error.detail.into(), retry_after_ms: error.retry_after_ms }
+    }
+}
+
+impl From<OutOfRange> for Refusal {
+    fn from(error: OutOfRange) -> Self {
+        Self::rejected(error.to_string())
     }
 }
 

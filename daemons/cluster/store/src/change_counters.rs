@@ -82,7 +82,7 @@ impl ChangeCounters {
     }
 
     fn channel_counter(&self, channel: &[u8]) -> Option<&AtomicU32> {
-        let checksum = usize::try_from(crc32c::crc32c(channel)).unwrap_or(0);
+        let checksum = crc32c::crc32c(channel) as usize;
         let part = self.channel_versions.get(checksum / VERSION_TABLE_SHAPE.1 % VERSION_TABLE_SHAPE.0)?;
         part.get_or_init(|| (0..VERSION_TABLE_SHAPE.1).map(|_| AtomicU32::new(0)).collect())
             .get(checksum % VERSION_TABLE_SHAPE.1)

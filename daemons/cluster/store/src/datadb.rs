@@ -14,7 +14,7 @@ use wk_types::Bucket;
 use crate::batch::{Batch, BatchSink};
 use crate::cf::Cf;
 use crate::change_counters::{ChangeCounters, ListKind};
-use crate::damage::{Access, DamageMonitor, Database};
+use crate::damage::{Access, Damage, DamageMonitor, Database};
 use crate::error::{EngineError, OpenError, StoreError};
 use crate::fault::{FaultInjector, IoPoint};
 use crate::folder;
@@ -152,7 +152,13 @@ impl DataDb {
     /// Compares the key format of the database with that of this program. Returns false if the database is new.
     fn check_format(&self) -> Result<bool, OpenError> {
         let value = self.get(Cf::Sys, keys::format_version()).map_err(|error| engine_error(self.path(), error))?;
-        match value.map(|value| value.as_ref().try_into().map(u32::from_be_bytes).unwrap_or(0)) {
+        let version = value.map(|value| value.as_ref().try_into().map(u32::from_be_bytes)).transpose();
+        let malformed = |_| Damage {
+            database: Database::State,
+            file: self.path().into(),
+            cause: "the format version is malformed".into(),
+        };
+        match version.map_err(malformed).map_err(OpenError::Damaged)? {
             None => Ok(false),
             Some(keys::FORMAT_VERSION) => Ok(true),
             Some(found) => {

@@ -7,9 +7,12 @@ use std::fmt;
 pub struct NodeId(pub u16);
 
 impl NodeId {
+    /// Largest valid id.
+    pub const MAX: Self = Self(1023);
+
     /// All valid ids, ascending.
     pub fn all() -> impl Iterator<Item = Self> {
-        (1..=1023).map(Self)
+        (1..=Self::MAX.0).map(Self)
     }
 }
 

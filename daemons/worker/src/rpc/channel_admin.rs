@@ -68,7 +68,8 @@ impl ChannelAdmin for ChannelAdminService {
 
     async fn drop_tag(&self, request: Request<DropTagRequest>) -> Result<Response<DropTagReply>, Status> {
         let channel = request.into_inner().channel.unwrap_or_default();
-        let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
+        let channel_type =
+            ChannelType::try_from(channel.r#type).map_err(|err| Status::invalid_argument(err.to_string()))?;
         let (reply_tx, reply_rx) = oneshot::channel();
         self.inbox.push(Event::Control(Control::Invalidate(
             vec![(strip_cmd_suffix(&channel.id).to_owned(), channel_type)],

@@ -53,6 +53,7 @@ pub(super) async fn accept_loop(shared: &Arc<SharedLinkState>, listener: std::ne
 
 /// Connection after a successful handshake.
 struct AuthenticatedConn {
+    node: NodeId,
     hello: pb::Hello,
     conn: Box<dyn PeerStream>,
     remote: SocketAddr,
@@ -100,9 +101,10 @@ async fn handshake_inbound(
             Some(tls) => tls.accept(socket).await?,
             None => (Box::new(socket), ChannelBinding::default()),
         };
-        let authorize = |hello: &pb::Hello| shared.authorize(hello, remote.ip(), allowed_ids.as_deref());
-        let hello = shared.new_handshake(Purpose::Unspecified, channel_binding).accept(&mut conn, authorize).await?;
-        Ok::<_, HandshakeError>(AuthenticatedConn { hello, conn, remote })
+        let authorize = |node, hello: &pb::Hello| shared.authorize(node, hello, remote.ip(), allowed_ids.as_deref());
+        let (node, hello) =
+            shared.new_handshake(Purpose::Unspecified, channel_binding).accept(&mut conn, authorize).await?;
+        Ok::<_, HandshakeError>(AuthenticatedConn { node, hello, conn, remote })
     };
     match tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, authenticating).await {
         Ok(Ok(authenticated)) => return Some(authenticated),
@@ -126,11 +128,14 @@ async fn handshake_inbound(
 }
 
 /// Serves the connection of a node.
-async fn serve_peer(shared: Arc<SharedLinkState>, AuthenticatedConn { hello, mut conn, remote }: AuthenticatedConn) {
+async fn serve_peer(
+    shared: Arc<SharedLinkState>,
+    AuthenticatedConn { node, hello, mut conn, remote }: AuthenticatedConn,
+) {
     if let Err(err) = move_to_current_runtime(conn.socket()) {
         return tracing::warn!(%remote, %err, "the connection of a node cannot be served");
     }
-    let (purpose, node) = (hello.purpose(), NodeId(u16::try_from(hello.node).unwrap_or(0)));
+    let purpose = hello.purpose();
     let result = match purpose {
         Purpose::Peer => {
             let (stop, lock) = shared.replace_inbound(node);
@@ -173,15 +178,21 @@ impl SharedLinkState {
 
     /// Decides whether a node with a valid proof may connect. `allowed_ids`: ids of the nodes that `cluster.initNodes`
     /// lists at its address; `None`: there is a token, so the address does not matter.
-    fn authorize(&self, hello: &pb::Hello, remote: IpAddr, allowed_ids: Option<&[u16]>) -> Result<(), String> {
-        let (settings, node) = (&self.settings, hello.node);
+    fn authorize(
+        &self,
+        node: NodeId,
+        hello: &pb::Hello,
+        remote: IpAddr,
+        allowed_ids: Option<&[u16]>,
+    ) -> Result<(), String> {
+        let settings = &self.settings;
         if hello.incarnation == self.incarnations.local {
             return Err(
                 "this node itself answers there: correct the address, or set it as cluster.serverAddr".to_owned()
             );
         }
         // Nodes that wait for an id all have 0.
-        if node == u32::from(settings.node.0) && node != 0 {
+        if node == settings.node && node != NodeId(0) {
             let advice =
                 "give each its own id (cluster.nodeId); if the address is that of this node itself, correct it";
             return Err(format!("both nodes have the id {node}: {advice}"));
@@ -193,7 +204,7 @@ impl SharedLinkState {
                 settings.node
             ));
         }
-        if allowed_ids.is_some_and(|allowed_ids| !allowed_ids.iter().any(|id| u32::from(*id) == node)) {
+        if allowed_ids.is_some_and(|allowed_ids| !allowed_ids.contains(&node.0)) {
             let text = "without cluster.token only nodes of cluster.initNodes are accepted, from the addresses there";
             return Err(format!(
                 "{text}: set the same cluster.token on all nodes, or the address of node {node} in the list"
@@ -209,11 +220,10 @@ impl SharedLinkState {
         if hello.cluster != ours {
             return Err(format!("node {node} belongs to another cluster than node {}", settings.node));
         }
-        self.refuse_duplicate(hello, remote)?;
-        let is_unknown =
-            self.peers.borrow().as_ref().is_some_and(|peers| !peers.iter().any(|peer| u32::from(peer.node.0) == node));
+        self.refuse_duplicate(node, hello, remote)?;
+        let is_unknown = self.peers.borrow().as_ref().is_some_and(|peers| !peers.iter().any(|peer| peer.node == node));
         if is_unknown {
-            return Err(removed_message(NodeId(u16::try_from(node).unwrap_or(0))));
+            return Err(removed_message(node));
         }
         Ok(())
     }
@@ -280,5 +290,12 @@ mod tests {
             idle_clients.push(client);
         }
         assert_eq!(remote.cluster_id_at(&local.listen_addr().to_string()).await.unwrap(), "c");
+    }
+
+    #[tokio::test]
+    async fn node_id_out_of_range_is_refused() {
+        let local = open_links(1);
+        let error = open_links(1024).cluster_id_at(&local.listen_addr().to_string()).await.unwrap_err().to_string();
+        assert!(error.contains("node id 1024 is out of range"), "{error}");
     }
 }

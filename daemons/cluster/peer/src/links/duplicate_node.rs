@@ -62,8 +62,7 @@ impl Incarnations {
 
 impl SharedLinkState {
     /// Refuses a second machine while the accepted one is connected.
-    pub(super) fn refuse_duplicate(&self, hello: &Hello, ip: IpAddr) -> Result<(), String> {
-        let node = NodeId(u16::try_from(hello.node).unwrap_or(0));
+    pub(super) fn refuse_duplicate(&self, node: NodeId, hello: &Hello, ip: IpAddr) -> Result<(), String> {
         let accepted =
             self.incarnations.accepted.lock().get(&node).copied().filter(|_| self.clients.lock().contains_key(&node));
         if is_duplicate(accepted, hello.incarnation) {

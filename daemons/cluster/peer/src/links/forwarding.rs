@@ -68,7 +68,8 @@ pub(super) async fn serve_forwarded(
 pub(super) async fn serve_read(shared: &SharedLinkState, body: Bytes) -> Result<Bytes, NetworkError> {
     let handler = shared.forward_server.handler.get().and_then(Weak::upgrade);
     let (Some(handler), Ok(read)) = (handler, RemoteRead::decode(body)) else { return Err(NetworkError::Refused) };
-    let shards = read.shards.iter().filter_map(|shard| u16::try_from(*shard).ok()).collect();
+    let shards =
+        read.shards.into_iter().map(u16::try_from).collect::<Result<_, _>>().map_err(|_| NetworkError::Refused)?;
     Ok(handler.serve_read(read.request.unwrap_or_default(), shards).await.encode_to_vec().into())
 }
 

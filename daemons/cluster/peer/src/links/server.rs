@@ -97,9 +97,10 @@ impl ServerConn<'_> {
         if let Ok(state) = pb::State::decode(body.as_ref()) {
             self.record_addresses(&state.address);
             for (node, address) in &state.peer_addresses {
-                let reported_node = NodeId(u16::try_from(*node).unwrap_or(0));
-                if reported_node != self.shared.settings.node {
-                    self.shared.record_reported_address(reported_node, address.clone());
+                match NodeId::try_from(*node) {
+                    Ok(node) if node == self.shared.settings.node => {}
+                    Ok(node) => self.shared.record_reported_address(node, address.clone()),
+                    Err(err) => tracing::debug!(%err, sender = %self.node, "a reported address is ignored"),
                 }
             }
             let changed = self.shared.tracker.lock().record_message(

@@ -216,6 +216,9 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         Change::Put(put) => {
             let key = put.key.as_ref().ok_or_else(|| Refusal::rejected("row has no key"))?;
             keys::row(key)?;
+            if matches!(key.table(), pb::Table::ChannelInfo | pb::Table::Retention) {
+                ChannelType::try_from(key.sub)?;
+            }
             check_bucket(&key.id)?;
             if put.value.len() > ROW_BYTES_MAX { Err(Refusal::too_large("row is too large")) } else { Ok(0) }
         }
@@ -229,6 +232,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         Change::Conversation(change) => {
             check_bucket(&change.uid)?;
             keys::conversation(&change.uid, require_channel(change.channel.as_ref())?)?;
+            pb::Kinds::try_from(change.kinds).map_err(|_| Refusal::rejected("`kinds` is out of range"))?;
             let needs_kinds = !matches!(change.merge_mode(), pb::MergeMode::Leave | pb::MergeMode::IfPresent);
             if change.merge_mode() == pb::MergeMode::Unspecified
                 || needs_kinds && change.kinds() == pb::Kinds::Unspecified
@@ -431,5 +435,31 @@ mod tests {
             check(vec![sync_command("ann", vec![])]).is_err()
                 && check(vec![sync_command("ann", vec![pb::Position::default()])]).is_err()
         );
+    }
+
+    #[test]
+    fn numbers_out_of_range_are_rejected() {
+        use pb::command::Change;
+        let code = |change| {
+            check(vec![pb::Command { routing_id: "g".into(), change: Some(change) }]).err().map(|err| err.code)
+        };
+        let put = |sub| {
+            let key = pb::RowKey { table: pb::Table::Retention.into(), id: "g".into(), sub };
+            Change::Put(pb::PutRow { key: Some(key), value: Vec::new() })
+        };
+        assert_eq!(code(put(255)), None);
+        assert_eq!(code(put(256)), Some(pb::Code::Rejected));
+        // Read as 0, the number would remove all kinds.
+        let leave = |kinds| {
+            Change::Conversation(pb::ConversationChange {
+                uid: "g".into(),
+                channel: Some(pb::ChannelRef { id: "c".into(), r#type: 2 }),
+                merge_mode: pb::MergeMode::Leave.into(),
+                kinds,
+                ..Default::default()
+            })
+        };
+        assert_eq!(code(leave(0)), None);
+        assert_eq!(code(leave(256)), Some(pb::Code::Rejected));
     }
 }

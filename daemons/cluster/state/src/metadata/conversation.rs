@@ -124,7 +124,7 @@ pub fn apply_change(
     }
     let before =
         old.unwrap_or(ConversationRow { created_at_ms: now_ms, updated_at_ms: now_ms, ..ConversationRow::default() });
-    let requested_kinds = u8::try_from(change.kinds).unwrap_or(0) & (CHAT_FLAG | COMMANDS_FLAG);
+    let requested_kinds = change.kinds() as u8 & (CHAT_FLAG | COMMANDS_FLAG);
     let (missing_kinds, mut row) = (requested_kinds & !before.kinds, before);
     row.kinds |= requested_kinds;
     let only_missing = mode == MergeMode::IfMissing;

@@ -62,7 +62,7 @@ impl Usage {
 }
 
 fn byte_len(value: &[u8]) -> u64 {
-    u64::try_from(value.len()).unwrap_or(0)
+    value.len() as u64
 }
 
 /// Key of a row.
@@ -163,7 +163,7 @@ pub fn read(db: &DataDb, request: &pb::DeadLettersRequest) -> Result<pb::DeadLet
     }
     let endpoint = &request.endpoint;
     let prefix = endpoint_prefix(&request.endpoint)?;
-    let limit = usize::try_from(request.limit).unwrap_or(0);
+    let limit = request.limit as usize;
     let from = match &request.after {
         // The next possible key after `after`.
         Some(after) => [key(&pb::DeadLetterKey { endpoint: endpoint.clone(), ..after.clone() })?, vec![0]].concat(),

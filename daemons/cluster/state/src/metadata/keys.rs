@@ -2,8 +2,8 @@
 //! Golden vectors: `testdata/rows/v1`.
 
 use wk_proto::cluster::v1 as pb;
-use wk_store::ListKind;
 use wk_store::keys::{meta, meta_decode};
+use wk_store::{ListKind, StoreError};
 use wk_types::Bucket;
 use wk_types::channel::strip_cmd_suffix;
 use wk_types::limits::ID_BYTES_MAX;
@@ -46,7 +46,7 @@ pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, Refusal> {
 
 /// Prefix of the keys of a table's rows in one bucket.
 pub fn table_prefix(bucket: Bucket, table: pb::Table) -> Vec<u8> {
-    meta(bucket, u8::try_from(i32::from(table)).unwrap_or(0), &[])
+    meta(bucket, table as u8, &[])
 }
 
 /// Table of a list that can be sorted by age. `None`: its rows are in another column family.
@@ -74,6 +74,11 @@ pub fn list_of_key(key: &[u8]) -> Option<(ListKind, Bucket)> {
 pub fn decode_row_key(key: &[u8]) -> Option<(&str, u32)> {
     let (id, sub_id) = key.get(2..)?.split_last_chunk()?;
     Some((std::str::from_utf8(id).ok()?, u32::from_be_bytes(*sub_id)))
+}
+
+/// Narrows a channel type that was read from the database.
+pub fn stored_channel_type(value: u32) -> Result<u8, StoreError> {
+    u8::try_from(value).map_err(|_| StoreError::Malformed { what: "channel type" })
 }
 
 /// Prefix of the keys of subscriber counts in one bucket. After it come channel type, length of the id, and id.

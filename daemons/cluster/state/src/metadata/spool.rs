@@ -67,7 +67,7 @@ fn put_or_delete(
     value: Option<&[u8]>,
 ) -> Result<(), ApplyError> {
     let (key, size_key) = (key(spool_key)?, counter_key(&spool_key.queue));
-    let len = |value: Option<&[u8]>| value.map_or(0, |value| u64::try_from(value.len()).unwrap_or(0));
+    let len = |value: Option<&[u8]>| value.map_or(0, |value| value.len() as u64);
     let old_bytes = len(overlay.get(db, &key)?.as_deref());
     let bytes = overlay.get(db, &size_key)?.map_or(Ok(0), |value| decode_number(&value))?;
     match (bytes + len(value)).saturating_sub(old_bytes) {
@@ -108,7 +108,7 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
     if request.limit == 0 || request.limit > ROWS_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let limit = usize::try_from(request.limit).unwrap_or(0);
+    let limit = request.limit as usize;
     let mut reply = pb::SpoolReply::default();
     for (name, bytes) in non_empty_queues(db, request)? {
         reply.bytes += bytes;

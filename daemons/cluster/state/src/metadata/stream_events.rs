@@ -194,7 +194,7 @@ pub fn load(db: &DataDb, stream_ref: &pb::StreamRef) -> Result<pb::Events, Store
 
 /// `client_msg_no`s of a channel's streams that have events.
 pub fn streams_of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<String>, StoreError> {
-    let mut encoded_channel = vec![u8::try_from(channel.r#type).unwrap_or(0)];
+    let mut encoded_channel = vec![keys::stored_channel_type(channel.r#type)?];
     let mut found = Vec::new();
     let mut outcome = Ok(());
     if keys::put_id(&mut encoded_channel, &channel.id).is_err() {

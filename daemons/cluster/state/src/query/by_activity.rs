@@ -189,7 +189,7 @@ fn list_with_prefix(
         count_scanned()?;
         if [0, channel_type].contains(&request.r#type) {
             let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", id).unwrap_or_default();
-            let channel_key = store_keys::chan(bucket, u8::try_from(channel_type).unwrap_or(0), id.as_bytes());
+            let channel_key = store_keys::chan(bucket, keys::stored_channel_type(channel_type)?, id.as_bytes());
             page.consider(row.created_at_ms, id, channel_type, || Ok(db.get(Cf::Chan, &channel_key)?.is_none()))?;
         }
         Ok(true)

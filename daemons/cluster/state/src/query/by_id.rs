@@ -53,7 +53,7 @@ fn list_with_timeout(
     }
     let end = page.selected.keys().next_back().filter(|_| page.first_excluded.is_some()).cloned();
     let page = Page { entries: page.selected.into_iter().collect(), end };
-    Ok(build_reply(page, &BucketRange(bucket_range), all_buckets, db.has_scope()))
+    build_reply(page, &BucketRange(bucket_range), all_buckets, db.has_scope())
 }
 
 /// `searched`: the buckets whose channels the page has; `with_keys`: the page will be merged with others.
@@ -62,18 +62,23 @@ fn build_reply(
     BucketRange(searched): &BucketRange,
     BucketRange(all_buckets): &BucketRange,
     with_keys: bool,
-) -> pb::ChannelsReply {
+) -> Result<pb::ChannelsReply, Refusal> {
     let partial = searched != all_buckets;
     let next = match &page.end {
-        Some(sort_key) if partial => encode_range_cursor(*searched.start(), *searched.end(), Some(sort_key)),
-        Some(sort_key) => encode_cursor(sort_key),
-        None if searched.end() < all_buckets.end() => encode_range_cursor(searched.end() + 1, *all_buckets.end(), None),
+        Some(sort_key) if partial => encode_range_cursor(*searched.start(), *searched.end(), &encode_cursor(sort_key)?),
+        Some(sort_key) => encode_cursor(sort_key)?,
+        None if searched.end() < all_buckets.end() => encode_range_cursor(searched.end() + 1, *all_buckets.end(), &[]),
         None => Vec::new(),
     };
-    let sort_keys = page.entries.iter().filter(|_| with_keys).map(|(sort_key, _)| encode_cursor(sort_key)).collect();
+    let sort_keys = page
+        .entries
+        .iter()
+        .filter(|_| with_keys)
+        .map(|(sort_key, _)| encode_cursor(sort_key))
+        .collect::<Result<_, _>>()?;
     let channels =
         page.entries.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
-    pb::ChannelsReply { channels, next, sorted: true, partial, total: None, demo_count: 0, sort_keys }
+    Ok(pb::ChannelsReply { channels, next, sorted: true, partial, total: None, demo_count: 0, sort_keys })
 }
 
 /// Merges the pages of several nodes. The result covers only the buckets that all of them have reached in time.
@@ -101,7 +106,7 @@ pub(super) fn merge(
     }
     pages.iter_mut().for_each(|page| page.entries.retain(|(_, id)| keys::bucket(id).index() <= last_bucket));
     let searched = BucketRange(*requested.start()..=last_bucket);
-    Ok(build_reply(Page::merge(pages, request.limit), &searched, &all_buckets, true))
+    build_reply(Page::merge(pages, request.limit), &searched, &all_buckets, true)
 }
 
 /// Reads the channels of these buckets.
@@ -149,7 +154,7 @@ fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRang
         return Ok((BucketRange(all_buckets.0.clone()), decode_key(cursor)));
     };
     let (&[a, b, c, d], after) =
-        range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
+        range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("the cursor is malformed"))?;
     let decode_bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
     Ok((BucketRange(decode_bucket(a, b)?..=decode_bucket(c, d)?), decode_key(after)))
 }
@@ -159,13 +164,12 @@ fn decode_key(bytes: &[u8]) -> Option<IdKey> {
     Some((String::from_utf8_lossy(id).into_owned(), u32::from(*channel_type)))
 }
 
-fn encode_cursor((id, channel_type): &IdKey) -> Vec<u8> {
-    [&[u8::try_from(*channel_type).unwrap_or(0)], id.as_bytes()].concat()
+fn encode_cursor((id, channel_type): &IdKey) -> Result<Vec<u8>, StoreError> {
+    Ok([&[keys::stored_channel_type(*channel_type)?], id.as_bytes()].concat())
 }
 
-fn encode_range_cursor(first: u16, last: u16, after: Option<&IdKey>) -> Vec<u8> {
-    [&[RANGE_CURSOR_TAG][..], &first.to_be_bytes(), &last.to_be_bytes(), &after.map(encode_cursor).unwrap_or_default()]
-        .concat()
+fn encode_range_cursor(first: u16, last: u16, after: &[u8]) -> Vec<u8> {
+    [&[RANGE_CURSOR_TAG][..], &first.to_be_bytes(), &last.to_be_bytes(), after].concat()
 }
 
 #[cfg(test)]

@@ -91,10 +91,12 @@ pub fn merge_channels(
     let Some(age_page) = request.by_age else { return by_id::merge(request, replies) };
     let total = replies.iter().map(|reply| reply.total).sum();
     let to_page = |reply: pb::ChannelsReply| {
-        let keys = reply.sort_keys.into_iter().map(|key| i64::from_be_bytes(key.try_into().unwrap_or_default()));
-        (keys.zip(reply.channels).collect(), !reply.next.is_empty())
+        let keys = reply.sort_keys.into_iter().map(|key| key.try_into().map(i64::from_be_bytes));
+        let keys: Vec<i64> = keys.collect::<Result<_, _>>().map_err(|_| Refusal::mismatched_reply())?;
+        Ok((keys.into_iter().zip(reply.channels).collect(), !reply.next.is_empty()))
     };
-    let (entries, has_more) = merge_by_age(replies.into_iter().map(to_page).collect(), age_page.newer, request.limit);
+    let pages = replies.into_iter().map(to_page).collect::<Result<_, Refusal>>()?;
+    let (entries, has_more) = merge_by_age(pages, age_page.newer, request.limit);
     let (sort_keys, channels) = entries.into_iter().map(|(key, channel)| (key.to_be_bytes().to_vec(), channel)).unzip();
     let next = vec![1; usize::from(has_more)];
     Ok(pb::ChannelsReply { channels, next, sorted: true, total, sort_keys, ..pb::ChannelsReply::default() })
@@ -182,5 +184,22 @@ mod tests {
         assert_eq!(merge([None, None], 5), (vec![1, 2, 3, 4, 9], None));
         assert_eq!(merge([None, None], 3), (vec![1, 2, 3], Some(3)));
         assert_eq!(merge([Some(6), Some(9)], 5), (vec![1, 2, 3, 4], Some(6)), "the first node may have 7 and 8");
+    }
+
+    #[test]
+    fn malformed_sort_key_of_another_node_is_an_error() {
+        let request = pb::ChannelsRequest {
+            by_age: Some(pb::AgePage::default()),
+            last_bucket: Some(9),
+            limit: 9,
+            ..Default::default()
+        };
+        let reply = |key_bytes| pb::ChannelsReply {
+            channels: vec![pb::ChannelRef::default()],
+            sort_keys: vec![vec![1; key_bytes]],
+            ..Default::default()
+        };
+        assert_eq!(merge_channels(&request, vec![reply(8)]).unwrap().channels.len(), 1);
+        assert_eq!(merge_channels(&request, vec![reply(7)]), Err(Refusal::mismatched_reply()));
     }
 }

@@ -12,7 +12,7 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{BacklogRequest, ClusterTable, TableRequest};
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
-use wk_types::{Incarnation, InstanceName, NodeId};
+use wk_types::{Incarnation, InstanceName, NodeId, OutOfRange};
 
 use super::{InstanceRow, Table};
 use crate::client::CLUSTER_INSTANCE;
@@ -88,14 +88,28 @@ impl TableMerger {
     }
 
     fn set_local(&self, table: pb::Table) {
+        if let Err(err) = NodeId::try_from(table.node_id) {
+            return tracing::error!(%err, "a node table is refused");
+        }
         let row = Table::from(table.clone()).instance(CLUSTER_INSTANCE).filter(|row| row.is_dialable()).cloned();
         self.cluster_row.send_if_modified(|current| std::mem::replace(current, row.clone()) != row);
         self.update(|sources| sources.local = Some(table));
     }
 
     fn set_remote(&self, remote: RemoteTables) {
+        if let RemoteTables::Cluster(table) = &remote
+            && let Err(err) = check_node_ids(table)
+        {
+            return tracing::error!(%err, "a cluster table is refused");
+        }
         self.update(|sources| sources.remote = remote);
     }
+}
+
+/// A [`Table`] uses the id 0 for this node, so an invalid id would give it the buckets of another node.
+fn check_node_ids(table: &ClusterTable) -> Result<(), OutOfRange> {
+    let homes = table.pools.iter().flat_map(|pool| pool.nodes.iter().chain(&pool.next));
+    homes.chain(table.nodes.iter().map(|node| &node.node_id)).try_for_each(|id| NodeId::try_from(*id).map(drop))
 }
 
 /// Watches the table that is served on `node_sock`. `instance` and `incarnation` are those of this process. Incarnation
@@ -319,5 +333,32 @@ async fn follow_cluster_table(merger: Arc<TableMerger>, instance: String) {
         let ended = follow.await;
         tracing::debug!(?ended, "cluster table stream ended");
         tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_proto::cluster::v1::PoolHomes;
+
+    use super::*;
+
+    #[test]
+    fn table_with_an_invalid_node_id_is_not_published() {
+        let merger = TableMerger {
+            sources: Mutex::default(),
+            table: tokio_watch::Sender::default(),
+            cluster_row: tokio_watch::Sender::default(),
+            epochs: Arc::default(),
+        };
+        let publish = |node_id, home| {
+            merger.set_local(pb::Table { node_id, ..Default::default() });
+            let pools = vec![PoolHomes { daemon: "api".into(), nodes: vec![home], ..Default::default() }];
+            merger.set_remote(RemoteTables::Cluster(ClusterTable { pools, ..Default::default() }));
+            Arc::clone(&merger.table.borrow())
+        };
+        let valid = publish(1, 2);
+        assert_eq!(publish(1, 1 << 16), valid);
+        assert_eq!(publish(1 << 16, 2), valid);
+        assert_ne!(publish(1, 3), valid);
     }
 }

@@ -2,9 +2,15 @@
 
 use std::time::Duration;
 
+use strum::VariantNames as _;
 use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_proto::cluster::v1::NodesReply;
+use wk_proto::cluster::v1::request::Op;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics as Registry};
+
+mod request_kind;
+
+use request_kind::RequestKind;
 
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
 const LATENCY_BUCKETS_MS: &[f64] =
@@ -236,8 +242,8 @@ pub struct Metrics {
     pub entry_messages: Histogram,
     /// Messages that wait for their channel group.
     pub queue_messages: IntGauge,
-    /// Requests by kind, in the order of [`REQUEST_KINDS`].
-    pub requests: CounterVec,
+    /// Requests by [`RequestKind`].
+    requests: CounterVec,
     /// Requests in flight, by [`IN_FLIGHT_KINDS`].
     pub requests_in_flight: GaugeVec,
     /// Refused work by [`RefusalReason`].
@@ -260,40 +266,6 @@ pub struct Metrics {
     /// State of the cluster.
     pub cluster: ClusterMetrics,
 }
-
-/// Kinds of requests, in the order of `Request.op`.
-pub const REQUEST_KINDS: [&str; 30] = [
-    "append",
-    "lookup",
-    "read",
-    "propose",
-    "alloc_ids",
-    "journal",
-    "save_cursors",
-    "scan",
-    "load_cursors",
-    "conversations",
-    "recent",
-    "owed",
-    "channels",
-    "rows",
-    "find",
-    "search",
-    "spool",
-    "events",
-    "dead",
-    "clear",
-    "delete",
-    "extent",
-    "import",
-    "newest",
-    "edit",
-    "edited",
-    "readers",
-    "news",
-    "current",
-    "text_search",
-];
 
 /// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll
 /// may not end by itself.
@@ -342,7 +314,7 @@ impl Metrics {
                 "wk_cluster_requests_total",
                 "Requests of other daemons, by kind.",
                 "kind",
-                &REQUEST_KINDS,
+                RequestKind::VARIANTS,
             ),
             requests_in_flight: registry.gauge_vec(
                 "wk_cluster_requests_open",
@@ -448,6 +420,10 @@ impl Metrics {
             flushes: registry.counter("db_flush_count_total", "Flushes of the state to its files."),
             flush_last_ms: registry.gauge("wk_cluster_flush_last_milliseconds", "Time of the last flush. Unit: ms."),
         }
+    }
+
+    pub fn count_request(&self, op: &Op) {
+        self.requests.at(RequestKind::from(op) as usize).inc();
     }
 
     /// Counts refused work.

@@ -13,7 +13,7 @@ use ring::hmac;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use wk_config::ClusterTokens;
 use wk_proto::peer::v1 as pb;
-use wk_types::{NodeId};
+use wk_types::NodeId;
 
 use crate::tls::ChannelBinding;
 

@@ -43,7 +43,7 @@ use crate::integrity::DamageRecord;
 use crate::limits::{
     CURSORS_PER_SAVE_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX, REQUESTS_IN_FLIGHT_MAX,
 };
-use crate::metrics::{Metrics, REQUEST_KINDS, RefusalReason};
+use crate::metrics::{Metrics, RefusalReason};
 use crate::read_pool::ReadPool;
 use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};
@@ -156,7 +156,7 @@ impl Dispatcher {
             responder.refuse(&Refusal::rejected("request is empty"));
             return None;
         };
-        self.metrics.requests.at(request_kind_index(&op)).inc();
+        self.metrics.count_request(&op);
         let (op, responder) = self.refuse_outdated(op, responder)?;
         match self.barrier_if_needed() {
             Some(barrier) => self.route(barrier, op, responder, is_backlogged),
@@ -511,42 +511,4 @@ impl Dispatcher {
             Ok(ReplyResult::LoadCursors(pb::LoadCursorsReply { cursors, applied }))
         });
     }
-}
-
-/// Index of a request's kind in [`REQUEST_KINDS`].
-fn request_kind_index(op: &Op) -> usize {
-    let index = match op {
-        Op::Append(_) => 0,
-        Op::Lookup(_) => 1,
-        Op::Read(_) => 2,
-        Op::Propose(_) => 3,
-        Op::AllocIds(_) => 4,
-        Op::Journal(_) => 5,
-        Op::SaveCursors(_) => 6,
-        Op::Scan(_) => 7,
-        Op::LoadCursors(_) => 8,
-        Op::Conversations(_) => 9,
-        Op::Recent(_) => 10,
-        Op::PendingUpdates(_) => 11,
-        Op::Channels(_) => 12,
-        Op::Rows(_) => 13,
-        Op::Find(_) => 14,
-        Op::Search(_) => 15,
-        Op::Spool(_) => 16,
-        Op::Events(_) => 17,
-        Op::DeadLetters(_) => 18,
-        Op::Clear(_) => 19,
-        Op::Delete(_) => 20,
-        Op::ChannelUsage(_) => 21,
-        Op::Import(_) => 22,
-        Op::Newest(_) => 23,
-        Op::Edit(_) => 24,
-        Op::Edited(_) => 25,
-        Op::Readers(_) => 26,
-        Op::ConversationSync(_) | Op::Changed(_) => 27,
-        Op::Current(_) => 28,
-        Op::TextSearch(_) => 29,
-    };
-    debug_assert!(index < REQUEST_KINDS.len(), "every kind has a series");
-    index
 }

@@ -9,11 +9,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use wk_base::error::error_chain;
 use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError, Source};
 use wk_tls::{CertFiles, CertProblem};
+use wk_types::hash::fnv1a64;
 use wk_types::{Daemon, Pool};
 
 use crate::control::roles::{AccessPolicy, Role};
 use crate::engine::cgroup::CgroupMode;
-use crate::hash::fnv1a;
 use crate::limits::FIRST_START_TIMEOUT_MAX;
 use crate::programs::{ProgramLocation, invoked_path};
 use crate::spec::NodeSpec;
@@ -225,7 +225,7 @@ impl Config {
         let json = config.to_json();
         Ok(Self {
             hash: short_hash(&json),
-            fingerprints: crate::config_diff::fingerprints(&json),
+            fingerprints: crate::config_diff::fingerprints(&config),
             shared_settings_hash: config.fingerprints(),
             data_dir: config.data_path(),
             logs_dir: config.logs_path(),
@@ -488,7 +488,7 @@ fn slots(config: &wk_config::Config) -> BTreeMap<Daemon, u16> {
 
 /// Short hash that identifies a configuration in the status.
 fn short_hash(text: &str) -> String {
-    format!("{:06x}", fnv1a(text.as_bytes()) >> 40)
+    format!("{:06x}", fnv1a64(text.as_bytes()) >> 40)
 }
 
 #[cfg(test)]

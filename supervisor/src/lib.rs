@@ -18,7 +18,6 @@ pub mod console;
 pub mod control;
 pub mod early_stop;
 pub mod engine;
-mod hash;
 pub mod limits;
 pub mod metrics;
 pub mod node_dirs;

@@ -153,6 +153,9 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
+    use wk_testkit::reload::assert_readers_declared;
+    use wk_types::Daemon;
+
     use super::*;
 
     #[test]
@@ -169,5 +172,16 @@ mod tests {
         let keys: Vec<_> = problems.iter().map(|problem| problem.key).collect();
         assert_eq!(keys, ["cluster.nodeId", "cluster.slotGroupCount", "raft.electionMin"]);
         assert!(problems[1].to_string().starts_with("cluster.slotGroupCount: 1025"));
+    }
+
+    #[test]
+    fn reload_reaches_every_key_that_is_read() {
+        assert_readers_declared(Daemon::Cluster, |file| {
+            let mut config = Config::from_file(file);
+            let client_addrs = config.peers.client_addrs();
+            // This copy of the file serves only for addresses.
+            config.peers.config_file = None;
+            (config, client_addrs)
+        });
     }
 }

@@ -150,6 +150,9 @@ impl Default for Settings {
 
 #[cfg(test)]
 mod tests {
+    use wk_testkit::reload::assert_readers_declared;
+    use wk_types::Daemon;
+
     use super::*;
 
     #[test]
@@ -171,5 +174,13 @@ mod tests {
         );
         assert_eq!(defaults.output_total_bytes_max, from_config.output_total_bytes_max);
         assert_eq!(defaults.frame_bytes_max, from_config.frame_bytes_max);
+    }
+
+    #[test]
+    fn reload_reaches_every_key_that_is_read() {
+        assert_readers_declared(Daemon::Gateway, |file| {
+            let listeners = (file.addr, file.ws_addr, file.wss_addr, file.tls_addr, file.tls_files());
+            format!("{:?}", (Settings::from_config(file, 0, 1).unwrap(), listeners, file.sub_reactors(2), &file.links))
+        });
     }
 }

@@ -251,3 +251,17 @@ async fn update_metrics(host: &Host) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use wk_testkit::reload::assert_readers_declared;
+
+    use super::*;
+
+    #[test]
+    fn reload_reaches_every_key_that_is_read() {
+        assert_readers_declared(Daemon::PluginHost, |file| {
+            (programs_config(file), records_dir(file), file.plugin.clone(), file.webhook.replay_for, file.links.clone())
+        });
+    }
+}

@@ -59,6 +59,9 @@ pub fn retry_policy(config: &Config) -> RetryPolicy {
 
 #[cfg(test)]
 mod tests {
+    use wk_testkit::reload::assert_readers_declared;
+    use wk_types::{Daemon, Pool};
+
     use super::*;
 
     #[test]
@@ -82,5 +85,15 @@ mod tests {
             (policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms),
             (60_000, 30_000, 5, None)
         );
+    }
+
+    #[test]
+    fn reload_reaches_every_key_that_is_read() {
+        let sections = |file: &Config| (file.webhook.clone(), file.links.clone());
+        assert_readers_declared(Daemon::Worker(Pool::User), |file| {
+            (user_rules(file), file.conversation.on, sections(file))
+        });
+        assert_readers_declared(Daemon::Worker(Pool::Channel), |file| (channel_rules(file), file.links.clone()));
+        assert_readers_declared(Daemon::Worker(Pool::Push), |file| (retry_policy(file), sections(file)));
     }
 }

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use wk_base::error::error_chain;
+use wk_config::Effect;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, InstanceName};
 
 use super::{Engine, Msg};
 use crate::config::Config;
-use crate::config_diff::{Change, Effect, diff, parse_values, pinned_values};
+use crate::config_diff::{Change, diff, parse_values, pinned_values};
 use crate::control::roles::Actor;
 use crate::engine::blocking::run_blocking;
 use crate::observe::events::EventCause;
@@ -91,7 +92,7 @@ impl Engine {
         dry_run: bool,
         actor: Option<&Actor>,
     ) -> Result<pb::ReloadReply, Refusal> {
-        let changes = diff(&self.config.json, &new.json);
+        let changes = diff(&self.config.settings, &new.settings);
         let new = new
             .with_pinned_keys(&pinned_values(&self.config.json))
             .map_err(|e| Refusal::new(Exit::BadConfig, error_chain(&e)))?;

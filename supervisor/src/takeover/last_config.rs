@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_config::Env;
+use wk_types::hash::fnv1a64;
 
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::config_diff::pinned_values;
-use crate::hash::fnv1a;
 use crate::node_dirs::NodeDirs;
 use crate::takeover::marker::MarkerScan;
 
@@ -65,7 +65,7 @@ impl ConfigOrigin {
         let mut vars: Vec<_> = env
             .iter()
             .filter(|(name, _)| is_relevant(name))
-            .map(|(name, value)| (name.to_owned(), fnv1a(value.as_bytes())))
+            .map(|(name, value)| (name.to_owned(), fnv1a64(value.as_bytes())))
             .collect();
         vars.sort();
         Self { paths: [path(&source.file), path(&source.data), path(&source.runtime)], vars }

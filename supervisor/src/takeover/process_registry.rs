@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
+use wk_types::hash::fnv1a64;
 
-use crate::hash::fnv1a;
 use crate::process_table::{DesiredState, Instance};
 use crate::takeover::marker::EnvMarker;
 
@@ -134,7 +134,7 @@ fn encode<'a>(lines: impl IntoIterator<Item = &'a RegistryLine>) -> io::Result<S
     let mut text = String::new();
     for line in lines {
         let json = serde_json::to_string(line)?;
-        text += &format!("{:016x} {json}\n", fnv1a(json.as_bytes()));
+        text += &format!("{:016x} {json}\n", fnv1a64(json.as_bytes()));
     }
     Ok(text)
 }
@@ -146,7 +146,7 @@ fn decode(line: &str) -> Option<RegistryLine> {
 /// Returns the JSON of a line, if its checksum is correct.
 fn verify_checksum(line: &str) -> Option<&str> {
     let (checksum, json) = line.split_once(' ')?;
-    (u64::from_str_radix(checksum, 16).ok()? == fnv1a(json.as_bytes())).then_some(json)
+    (u64::from_str_radix(checksum, 16).ok()? == fnv1a64(json.as_bytes())).then_some(json)
 }
 
 /// The registry file, and its present content.

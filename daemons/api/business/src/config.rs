@@ -251,6 +251,8 @@ pub fn validate_url(key: &str, value: &str) -> Result<String, ConfigError> {
 #[cfg(test)]
 mod tests {
     use wk_config::ListenAddr;
+    use wk_testkit::reload::assert_readers_declared;
+    use wk_types::Daemon;
 
     use super::*;
 
@@ -280,5 +282,16 @@ mod tests {
         file_config.external.ip = "1.2.3.4".into();
         let fixed = Config::new(&file_config).unwrap();
         assert!(fixed.dynamic_addr_config.is_none() && fixed.client_addrs()[0] == "1.2.3.4:5100");
+    }
+
+    #[test]
+    fn reload_reaches_every_key_that_is_read() {
+        assert_readers_declared(Daemon::Api, |file| {
+            // This copy of the file serves only for the addresses, which are compared too.
+            let config = Config { dynamic_addr_config: None, ..Config::new(file).unwrap() };
+            let sections =
+                (&file.auth, &file.jwt, &file.manager, &file.hooks, &file.channel, &file.retention, &file.links);
+            format!("{config:?} {sections:?} {:?}", (file.clients_addr(), file.https_addr, file.tls_files()))
+        });
     }
 }

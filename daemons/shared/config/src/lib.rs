@@ -28,6 +28,7 @@ mod memory;
 mod paths;
 mod plausibility;
 mod problem;
+mod reload;
 mod relocate;
 mod runtime;
 mod schema;
@@ -44,6 +45,7 @@ pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};
 pub use memory::memory_limits;
 pub use problem::{ConfigError, Problem, Source};
+pub use reload::{Effect, Reload};
 pub use relocate::relocate;
 pub use runtime::{
     RUNTIME_BASE_BYTES_MAX, RuntimeError, assigned_node_id, is_trusted_base, publish_node_id, runtime_bases,

@@ -10,6 +10,7 @@ use crate::encoding::Decoded;
 use crate::env::Env;
 use crate::file::{self, Entries};
 use crate::problem::{ConfigError, Problem, Source, component_for_key};
+use crate::reload::Reload;
 use crate::schema::Config;
 use crate::section::{Constraint, KeyVisitor, Section, item_number};
 use crate::unused::{is_in_new_section, is_original_only, is_unused};
@@ -207,7 +208,7 @@ struct Loader {
 }
 
 impl KeyVisitor for Loader {
-    fn field(&mut self, key: &'static str, target: &mut dyn Value, constraint: Option<&dyn Constraint>) {
+    fn field(&mut self, key: &'static str, _: Reload, target: &mut dyn Value, constraint: Option<&dyn Constraint>) {
         let path = join_key(&self.prefix, key);
         let lower = path.to_ascii_lowercase();
         let file_var = env_var_name(&path) + secret_file::VAR_SUFFIX;
@@ -422,16 +423,27 @@ pub(crate) fn is_secret_key(path: &str) -> bool {
             && lower != "tokenauthon"
 }
 
-/// Collects (key, text, is secret) for every field.
+/// Collects (key, text, is secret, reload) for every field.
 struct Dumper {
     format: fn(&dyn Value) -> String,
     prefix: Vec<String>,
-    entries: Vec<(String, String, bool)>,
+    entries: Vec<(String, String, bool, Reload)>,
 }
 
 impl KeyVisitor for Dumper {
-    fn field(&mut self, key: &'static str, target: &mut dyn Value, _constraint: Option<&dyn Constraint>) {
-        self.entries.push((join_key(&self.prefix, key), (self.format)(target), target.is_secret()));
+    fn field(
+        &mut self,
+        key: &'static str,
+        reload: Reload,
+        target: &mut dyn Value,
+        _constraint: Option<&dyn Constraint>,
+    ) {
+        self.entries.push((
+            join_key(&self.prefix, key),
+            (self.format)(target),
+            target.is_secret(),
+            reload.within(&self.prefix),
+        ));
     }
 
     fn enter(&mut self, section: &str) {
@@ -456,7 +468,7 @@ struct Restorer {
 }
 
 impl KeyVisitor for Restorer {
-    fn field(&mut self, key: &'static str, target: &mut dyn Value, _constraint: Option<&dyn Constraint>) {
+    fn field(&mut self, key: &'static str, _: Reload, target: &mut dyn Value, _constraint: Option<&dyn Constraint>) {
         let path = join_key(&self.prefix, key);
         // A key that the writer did not know keeps its default.
         if let Some(text) = self.values.remove(&path)
@@ -496,7 +508,7 @@ impl Config {
     /// configuration for operators.
     #[must_use]
     pub fn entries(&self) -> Vec<(String, String)> {
-        let mask_secret = |(k, v, secret): (_, String, _)| {
+        let mask_secret = |(k, v, secret, _): (_, String, _, _)| {
             (
                 k,
                 if secret {
@@ -519,7 +531,12 @@ impl Config {
 
     /// Returns all keys with their values, including secrets. [`Config::to_json`] writes them.
     pub fn to_map(&self) -> BTreeMap<String, String> {
-        self.dump(|value| value.show()).into_iter().map(|(k, v, _)| (k, v)).collect()
+        self.dump(|value| value.show()).into_iter().map(|(k, v, ..)| (k, v)).collect()
+    }
+
+    /// Returns the keys of [`Config::to_map`], each with its readers and the effect of a reload.
+    pub fn reloads(&self) -> BTreeMap<String, Reload> {
+        self.dump(|_| String::new()).into_iter().map(|(key, .., reload)| (key, reload)).collect()
     }
 
     /// Reads the output of [`Config::to_json`], also from another version, because programs are upgraded one by one.
@@ -544,7 +561,7 @@ impl Config {
         Ok((config, restorer.refused))
     }
 
-    fn dump(&self, format: fn(&dyn Value) -> String) -> Vec<(String, String, bool)> {
+    fn dump(&self, format: fn(&dyn Value) -> String) -> Vec<(String, String, bool, Reload)> {
         let mut dumper = Dumper { format, prefix: Vec::new(), entries: Vec::new() };
         self.clone().walk(&mut dumper);
         dumper.entries

@@ -1,8 +1,8 @@
-//! Schema of the configuration, with one struct for each section. A change takes effect at the next start of the
-//! daemons that read it, unless a field says otherwise.
+//! Schema of the configuration, with one struct for each section. Each key names the daemons that read it.
 
 use std::time::Duration;
 
+use crate::reload::{ALL, API, CHANNEL, CLUSTER, GATEWAY, USER, WORKERS, pinned, restart};
 use crate::value::{ByteSize, ListenAddr, Secret, named_enum};
 
 mod alerts;
@@ -66,51 +66,51 @@ section! {
     /// The whole file.
     Config {
         /// Mode. Default debug.
-        mode: Mode = Mode::Debug, "mode";
+        mode: Mode = Mode::Debug, "mode" => restart(ALL);
         /// Base folder. Default `~/wukongim` (resolved while loading).
-        root_dir: String = "~/wukongim".into(), "rootDir";
+        root_dir: String = "~/wukongim".into(), "rootDir" => pinned(ALL);
         /// Data folder; empty: `<rootDir>/data`. `--data DIR` overrides it. See [`Config::data_path`].
-        data_dir: String = String::new(), "dataDir";
+        data_dir: String = String::new(), "dataDir" => pinned(ALL);
         /// Address of the business API. Default: port 5001, only on this machine while `managerToken` is empty, else on
         /// all addresses.
-        http_addr: ListenAddr = ListenAddr::local(5001), "httpAddr";
+        http_addr: ListenAddr = ListenAddr::local(5001), "httpAddr" => restart(API);
         /// TCP address for clients. Default `0.0.0.0:5100`.
-        addr: ListenAddr = ListenAddr::any(5100), "addr";
+        addr: ListenAddr = ListenAddr::any(5100), "addr" => restart(CLUSTER | GATEWAY | API);
         /// WebSocket address for clients. Default `0.0.0.0:5200`.
-        ws_addr: ListenAddr = ListenAddr::any(5200), "wsAddr";
+        ws_addr: ListenAddr = ListenAddr::any(5200), "wsAddr" => restart(CLUSTER | GATEWAY | API);
         /// WebSocket address with TLS for clients. Default: off.
-        wss_addr: Option<ListenAddr> = None, "wssAddr";
+        wss_addr: Option<ListenAddr> = None, "wssAddr" => restart(CLUSTER | GATEWAY | API);
         /// TCP address with TLS for clients. Default: off.
-        tls_addr: Option<ListenAddr> = None, "tlsAddr";
+        tls_addr: Option<ListenAddr> = None, "tlsAddr" => restart(CLUSTER | GATEWAY | API);
         /// Address of the business API with TLS, in addition to `httpAddr`. Default: off.
-        https_addr: Option<ListenAddr> = None, "httpsAddr";
+        https_addr: Option<ListenAddr> = None, "httpsAddr" => restart(API);
         /// True: API, manager and demo listen only on loopback unless their address is set, so other machines must use
         /// `httpsAddr`. Default false.
-        https_only: bool = false, "httpsOnly";
+        https_only: bool = false, "httpsOnly" => restart(CLUSTER | API);
         /// Verify CONNECT tokens. Default false.
-        token_auth_on: bool = false, "tokenAuthOn";
+        token_auth_on: bool = false, "tokenAuthOn" => restart(CLUSTER | GATEWAY | API | USER);
         /// If set, it is required as the header `token` on the API, for the manager login, and as CONNECT token of the
         /// manager uid.
-        manager_token: Secret = Secret::default(), "managerToken";
+        manager_token: Secret = Secret::default(), "managerToken" => restart(CLUSTER | API | WORKERS);
         /// Origins of web pages that may call the API while there is no `managerToken`, such as
         /// `https://app.example.com`; `*`: all. Default: only pages of this machine.
-        allowed_origins: Vec<String> = Vec::new(), "allowedOrigins";
+        allowed_origins: Vec<String> = Vec::new(), "allowedOrigins" => restart(ALL);
         /// Uid of the manager account.
-        manager_uid: String = "____manager".into(), "managerUID";
+        manager_uid: String = "____manager".into(), "managerUID" => restart(API | WORKERS);
         /// True: allow lists are not checked for person channels. Default true.
-        whitelist_off_of_person: bool = true, "whitelistOffOfPerson";
+        whitelist_off_of_person: bool = true, "whitelistOffOfPerson" => restart(CLUSTER | API | WORKERS);
         /// True: payloads are not encrypted. Default false.
-        disable_encryption: bool = false, "disableEncryption";
+        disable_encryption: bool = false, "disableEncryption" => restart(CLUSTER | WORKERS);
         /// True: JSON-RPC sessions are refused. Default false.
-        disable_json_rpc: bool = false, "disableJSONRPC";
+        disable_json_rpc: bool = false, "disableJSONRPC" => restart(GATEWAY);
         /// True: `/message/sync` returns nothing. Default false.
-        disable_cmd_message_sync: bool = false, "disableCMDMessageSync";
+        disable_cmd_message_sync: bool = false, "disableCMDMessageSync" => restart(ALL);
         /// A connection without data for this long is closed. Default 3m; 1s to 24h.
-        conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(24);
+        conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(24) => restart(GATEWAY);
         /// True: tokens are not checked, even with `tokenAuthOn`. Default false.
-        stress: bool = false, "stress";
+        stress: bool = false, "stress" => restart(ALL);
         /// No effect. In the original: profiling routes. Default false.
-        pprof_on: bool = false, "pprofOn";
+        pprof_on: bool = false, "pprofOn" => restart(ALL);
     }
     sections {
         /// Certificate of the TLS listeners.
@@ -191,19 +191,19 @@ section! {
     /// `external_*` methods.
     External {
         /// Host of the derived addresses. Empty: the first address of this machine in its own network.
-        ip: String = String::new(), "ip";
+        ip: String = String::new(), "ip" => restart(CLUSTER | API);
         /// Returned by `/route`.
-        tcp_addr: String = String::new(), "tcpAddr";
+        tcp_addr: String = String::new(), "tcpAddr" => restart(CLUSTER | API);
         /// `ws://...`
-        ws_addr: String = String::new(), "wsAddr";
+        ws_addr: String = String::new(), "wsAddr" => restart(CLUSTER | API);
         /// `wss://...`
-        wss_addr: String = String::new(), "wssAddr";
+        wss_addr: String = String::new(), "wssAddr" => restart(CLUSTER | API);
         /// Address of `tlsAddr`, or of a proxy in front of `addr` that handles TLS.
-        tls_addr: String = String::new(), "tlsAddr";
+        tls_addr: String = String::new(), "tlsAddr" => restart(CLUSTER | API);
         /// Shown by `/varz`.
-        manager_addr: String = String::new(), "managerAddr";
+        manager_addr: String = String::new(), "managerAddr" => restart(API);
         /// `http://...`
-        api_url: String = String::new(), "apiUrl";
+        api_url: String = String::new(), "apiUrl" => restart(API);
     }
 }
 
@@ -211,7 +211,7 @@ section! {
     /// Addresses for clients in the internal network.
     Intranet {
         /// Returned by `/route?intranet=1`.
-        tcp_addr: String = String::new(), "tcpAddr";
+        tcp_addr: String = String::new(), "tcpAddr" => restart(CLUSTER | API);
     }
 }
 
@@ -219,11 +219,11 @@ section! {
     /// Manager pages.
     Manager {
         /// Default true.
-        on: bool = true, "on";
+        on: bool = true, "on" => restart(API);
         /// Default: port 5300, only on this machine while `managerToken` is empty, else on all addresses.
-        addr: ListenAddr = ListenAddr::local(5300), "addr";
+        addr: ListenAddr = ListenAddr::local(5300), "addr" => restart(API);
         /// Password of the operator `admin`. Default: created at the first start and shown once.
-        password: Secret = Secret::default(), "password";
+        password: Secret = Secret::default(), "password" => restart(API);
     }
 }
 
@@ -232,11 +232,11 @@ section! {
     Demo {
         /// Default true; false with `mode: release` or `tokenAuthOn`, because anonymous visitors can create users in
         /// the demo.
-        on: bool = true, "on";
+        on: bool = true, "on" => restart(API);
         /// Default: port 5172, only on this machine while `managerToken` is empty, else on all addresses.
-        addr: ListenAddr = ListenAddr::local(5172), "addr";
+        addr: ListenAddr = ListenAddr::local(5172), "addr" => restart(API);
         /// True: visitors can kill workers, to see that the chat continues. Default false.
-        kill: bool = false, "kill";
+        kill: bool = false, "kill" => restart(API);
     }
 }
 
@@ -244,12 +244,12 @@ section! {
     /// Manager logins.
     Auth {
         /// No effect. Default true.
-        on: bool = true, "on";
+        on: bool = true, "on" => restart(API);
         /// Accepted, but not used. The original does not use it either.
-        kind: String = String::new(), "kind";
+        kind: String = String::new(), "kind" => restart(API);
         /// `user:password:*` or `user:password:[resource:rw,...]`. Default: none (the original has a guest with a known
         /// password).
-        users: Vec<Secret> = Vec::new(), "users";
+        users: Vec<Secret> = Vec::new(), "users" => restart(API);
     }
 }
 
@@ -257,11 +257,11 @@ section! {
     /// Manager session tokens.
     Jwt {
         /// Signing key; empty: generated into the data folder, `api/jwt.secret`.
-        secret: Secret = Secret::default(), "secret";
+        secret: Secret = Secret::default(), "secret" => restart(API);
         /// Default 720h.
-        expire: Duration = hours(720), "expire", secs(60)..=hours(24 * 3650);
+        expire: Duration = hours(720), "expire", secs(60)..=hours(24 * 3650) => restart(API);
         /// Default wukongim.
-        issuer: String = "wukongim".into(), "issuer";
+        issuer: String = "wukongim".into(), "issuer" => restart(API);
     }
 }
 
@@ -269,13 +269,13 @@ section! {
     /// Logs.
     Logger {
         /// 0: depends on the mode; 1 debug, 2 info, 3 warn, 4 error.
-        level: u16 = 0, "level", 0..=4;
+        level: u16 = 0, "level", 0..=4 => restart(ALL);
         /// Relative to `rootDir`. Default logs.
-        dir: String = "logs".into(), "dir";
+        dir: String = "logs".into(), "dir" => pinned(API);
         /// No effect. In the original: source line in each log line. Default false.
-        line_num: bool = false, "lineNum";
+        line_num: bool = false, "lineNum" => restart(ALL);
         /// No effect yet; see `trace.messages`. Default false.
-        trace_on: bool = false, "traceOn";
+        trace_on: bool = false, "traceOn" => restart(ALL);
     }
 }
 
@@ -283,12 +283,12 @@ section! {
     /// Channels.
     Channel {
         /// Above this number of receivers, `to_uids` is compressed in webhooks; 0: never.
-        subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount";
+        subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount" => restart(ALL);
         /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never. Default
         /// 10m.
-        stream_timeout: Duration = secs(600), "streamTimeout", secs(0)..=hours(24);
+        stream_timeout: Duration = secs(600), "streamTimeout", secs(0)..=hours(24) => restart(ALL);
         /// No effect. In the original: channel of commands for online users.
-        online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId";
+        online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId" => restart(ALL);
     }
 }
 
@@ -296,13 +296,13 @@ section! {
     /// Recent conversations.
     Conversation {
         /// Default true.
-        on: bool = true, "on";
+        on: bool = true, "on" => restart(ALL);
         /// No effect yet. Interval at which conversations are saved. Default 1m.
-        sync_interval: Duration = secs(60), "syncInterval", millis(100)..=hours(24);
+        sync_interval: Duration = secs(60), "syncInterval", millis(100)..=hours(24) => restart(ALL);
         /// No effect yet. Maximum number of conversations in one save. Default 100.
-        sync_once: u32 = 100, "syncOnce", 1..=100_000;
+        sync_once: u32 = 100, "syncOnce", 1..=100_000 => restart(ALL);
         /// Maximum number of conversations considered for each user. Default 1000.
-        user_max_count: u32 = 1000, "userMaxCount", 1..=100_000;
+        user_max_count: u32 = 1000, "userMaxCount", 1..=100_000 => restart(ALL);
     }
 }
 
@@ -310,11 +310,11 @@ section! {
     /// Repeated sending of messages to a connection that does not confirm them with RECVACK.
     MessageRetry {
         /// Time before the first retry. Default 60s.
-        interval: Duration = secs(60), "interval", millis(100)..=hours(1);
+        interval: Duration = secs(60), "interval", millis(100)..=hours(1) => restart(WORKERS);
         /// Interval of the scan for messages to send again. Default 30s.
-        scan_interval: Duration = secs(30), "scanInterval", millis(100)..=hours(1);
+        scan_interval: Duration = secs(30), "scanInterval", millis(100)..=hours(1) => restart(WORKERS);
         /// Maximum number of attempts. Default 5.
-        max_count: u32 = 5, "maxCount", 1..=1000;
+        max_count: u32 = 5, "maxCount", 1..=1000 => restart(WORKERS);
     }
 }
 
@@ -322,7 +322,7 @@ section! {
     /// Receiver tags.
     Tag {
         /// Unused tags expire after this time. Default 20m.
-        expire: Duration = secs(1200), "expire", secs(1)..=hours(24);
+        expire: Duration = secs(1200), "expire", secs(1)..=hours(24) => restart(API | WORKERS);
     }
 }
 
@@ -330,10 +330,10 @@ section! {
     /// Customer service.
     CustomerService {
         /// Suffix of the uids of visitors.
-        visitors_suffix: String = "___vstr".into(), "visitorsSuffix";
+        visitors_suffix: String = "___vstr".into(), "visitorsSuffix" => restart(GATEWAY | USER);
         /// False: every user needs a token. Not set or true: a visitor can log in without a token, until a token is set
         /// for that visitor.
-        visitors_on: Option<bool> = None, "visitorsOn";
+        visitors_on: Option<bool> = None, "visitorsOn" => restart(CLUSTER | GATEWAY | USER);
     }
 }
 
@@ -341,10 +341,10 @@ section! {
     /// Business backend as a source of channel data.
     Datasource {
         /// URL; empty: none.
-        addr: String = String::new(), "addr";
+        addr: String = String::new(), "addr" => restart(API | CHANNEL);
         /// Kinds of channel data that the node requests from the backend when it has none stored for the channel.
         /// Default: none.
-        pull: Vec<Pull> = Vec::new(), "pull";
+        pull: Vec<Pull> = Vec::new(), "pull" => restart(API | CHANNEL);
     }
 }
 
@@ -352,6 +352,6 @@ section! {
     /// Agent channels.
     Agent {
         /// Backend for the `msg.notify` events of agent channels.
-        webhook_http_addr: String = String::new(), "webhook.httpAddr";
+        webhook_http_addr: String = String::new(), "webhook.httpAddr" => restart(API);
     }
 }

@@ -1,12 +1,15 @@
 //! Macro that declares a section once, with its struct, defaults and keys.
 
-/// Declares a section. Each field has a comment, type, default and key (camelCase, relative to the section), and
-/// optionally a range.
+/// Declares a section. Each field has a comment, type, default and key (camelCase, relative to the section),
+/// optionally a range, and after `=>` its readers and the effect of a reload ([`crate::reload`]).
 macro_rules! section {
     (
         $(#[$meta:meta])*
         $name:ident {
-            $( $(#[$fmeta:meta])* $field:ident : $ty:ty = $default:expr, $key:literal $(, $range:expr)? ; )*
+            $(
+                $(#[$fmeta:meta])*
+                $field:ident : $ty:ty = $default:expr, $key:literal $(, $range:expr)? => $reload:expr;
+            )*
         }
         $( sections { $( $(#[$smeta:meta])* $sub:ident : $subty:ty = $subkey:literal ; )* } )?
     ) => {
@@ -28,7 +31,7 @@ macro_rules! section {
 
         impl $crate::section::Section for $name {
             fn walk(&mut self, visitor: &mut dyn $crate::section::KeyVisitor) {
-                $( section!(@field visitor, $key, &mut self.$field $(, $range)?); )*
+                $( section!(@field visitor, $key, $reload, &mut self.$field $(, $range)?); )*
                 $( $(
                     visitor.enter($subkey);
                     $crate::section::Section::walk(&mut self.$sub, visitor);
@@ -37,19 +40,20 @@ macro_rules! section {
             }
         }
     };
-    (@field $visitor:ident, $key:literal, $target:expr) => {
-        $visitor.field($key, $target, None);
+    (@field $visitor:ident, $key:literal, $reload:expr, $target:expr) => {
+        $visitor.field($key, $reload, $target, None);
     };
-    (@field $visitor:ident, $key:literal, $target:expr, $range:expr) => {
+    (@field $visitor:ident, $key:literal, $reload:expr, $target:expr, $range:expr) => {
         {
             let range = $crate::section::Bounds::new($range);
-            $crate::section::visit_with_range($visitor, $key, $target, &range);
+            $crate::section::visit_with_range($visitor, $key, $reload, $target, &range);
         }
     };
 }
 
 use std::ops::RangeInclusive;
 
+use crate::reload::Reload;
 use crate::value::{Value, format_human};
 
 /// Part of the configuration with keys.
@@ -61,7 +65,7 @@ pub(crate) trait Section {
 /// Visitor of keys, which sets them, shows them, or collects their names.
 pub(crate) trait KeyVisitor {
     /// Visits one key of the current section. `constraint` is the range check of the key, if it has one.
-    fn field(&mut self, key: &'static str, target: &mut dyn Value, constraint: Option<&dyn Constraint>);
+    fn field(&mut self, key: &'static str, reload: Reload, target: &mut dyn Value, constraint: Option<&dyn Constraint>);
     /// Enters a section. Its name may contain dots.
     fn enter(&mut self, section: &str);
     /// Leaves the section.
@@ -131,8 +135,9 @@ impl<T: Value + Default + Clone> Ranged<T> for Option<T> {}
 pub(crate) fn visit_with_range<T: Value + PartialOrd + Default, S: Ranged<T>>(
     visitor: &mut dyn KeyVisitor,
     key: &'static str,
+    reload: Reload,
     target: &mut S,
     range: &Bounds<T>,
 ) {
-    visitor.field(key, target, Some(range));
+    visitor.field(key, reload, target, Some(range));
 }

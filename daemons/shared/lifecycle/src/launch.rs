@@ -372,6 +372,8 @@ fn random_nonzero() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use wk_testkit::reload::assert_readers_declared;
+
     use super::*;
 
     #[test]
@@ -429,5 +431,15 @@ mod tests {
         let env = Env::from_pairs([("WK_INSTANCE", "gateway@0/1/1")]);
         let err = Launch::from_env(Daemon::Api, &Args::default(), &env).unwrap_err();
         assert_eq!(err.exit_code(), Exit::Usage);
+    }
+
+    #[test]
+    fn reload_reaches_every_key_that_is_read() {
+        for daemon in Daemon::ALL {
+            assert_readers_declared(daemon, |file| {
+                let timeouts = (stop_timeout(file, daemon), hard_stop_timeout(file, daemon));
+                format!("{:?}", (timeouts, file.log_filter(), file.trace.messages, file.data_path(), &file.cluster))
+            });
+        }
     }
 }

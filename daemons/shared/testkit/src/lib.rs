@@ -20,6 +20,7 @@ pub mod node;
 pub mod original;
 pub mod phone;
 pub mod plugin;
+pub mod reload;
 pub mod reserved_port;
 pub mod sdk;
 pub mod shards;

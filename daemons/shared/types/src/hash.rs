@@ -51,4 +51,13 @@ mod tests {
         assert_eq!(list_sort_key(5, "a", 1) / 1_000_000, 5);
         assert_eq!(list_sort_key(1_797_778_085_953, "a", 1) % 256, 0);
     }
+
+    /// Source: the test suite of the algorithm's authors.
+    #[test]
+    fn fnv_matches_reference_vectors() {
+        assert_eq!(
+            [&b""[..], b"a", b"foobar"].map(fnv1a64),
+            [0xcbf2_9ce4_8422_2325, 0xaf63_dc4c_8601_ec8c, 0x8594_4171_f739_67e8]
+        );
+    }
 }

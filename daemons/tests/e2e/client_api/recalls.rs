@@ -213,3 +213,19 @@ async fn deny_list_applies_to_all_owner_channel_types() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn reloaded_allow_list_rule_applies_to_edits() -> anyhow::Result<()> {
+    let top_level = "whitelistOffOfPerson: true";
+    let fixture = Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, top_level, webhook: "" }).await?;
+    let chat = ("ben", 1);
+    let id = send_text(&mut fixture.connect_phone("ann").await?, chat, "old").await?;
+    ensure!(edit_message(&fixture.user_api("ann")?, chat, id, 0, "new").await? == EDIT_OK);
+
+    let file = fixture.node.dir().join("wukongim.yaml");
+    std::fs::write(&file, std::fs::read_to_string(&file)?.replace(top_level, "whitelistOffOfPerson: false"))?;
+    fixture.node.wkctl_ok(&["reload", "--apply"]).await?;
+    let (status, code) = edit_message(&fixture.user_api("ann")?, chat, id, 1, "newer").await?;
+    ensure!(status == 403, "{status} {code}");
+    Ok(())
+}

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{hours, secs};
+use crate::reload::{API, restart};
 use crate::value::{Secret, named_enum};
 
 named_enum! {
@@ -50,9 +51,9 @@ section! {
     /// Alerts for operators.
     Alerts {
         /// Minimum duration of a problem before an alert is sent. Default 1m.
-        after: Duration = secs(60), "after", secs(1)..=hours(1);
+        after: Duration = secs(60), "after", secs(1)..=hours(1) => restart(API);
         /// Default en.
-        language: Language = Language::English, "language";
+        language: Language = Language::English, "language" => restart(API);
     }
     sections {
         /// Default: none.
@@ -64,18 +65,18 @@ section! {
     /// A person, chat or program that gets alerts.
     AlertReceiver {
         /// Letters from a to z, digits, `-` and `_`; at most 32.
-        name: String = String::new(), "name";
+        name: String = String::new(), "name" => restart(API);
         /// URL of a chat or webhook; `smtps://user:password@host` for mail.
-        url: Secret = Secret::default(), "url";
+        url: Secret = Secret::default(), "url" => restart(API);
         /// Format of the alerts. Default auto.
-        kind: AlertKind = AlertKind::Auto, "kind";
+        kind: AlertKind = AlertKind::Auto, "kind" => restart(API);
         /// Secrets to sign each request. Webhooks are signed like requests to webhook endpoints.
         /// For Feishu and DingTalk, use the secret that the service issues.
-        secret: Vec<Secret> = Vec::new(), "secret";
+        secret: Vec<Secret> = Vec::new(), "secret" => restart(API);
         /// Mail addresses of the receivers.
-        to: Vec<String> = Vec::new(), "to";
+        to: Vec<String> = Vec::new(), "to" => restart(API);
         /// Mail address of the sender. Empty: the user in `url` if it is a mail address, else the first of `to`.
-        from: String = String::new(), "from";
+        from: String = String::new(), "from" => restart(API);
     }
 }
 

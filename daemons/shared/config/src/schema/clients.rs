@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{TIME_MAX, secs};
+use crate::reload::{API, CLUSTER, USER, restart};
 use crate::value::{ListenAddr, Secret};
 
 section! {
@@ -10,20 +11,20 @@ section! {
     /// token.
     Clients {
         /// Address. Default: there is no such port. Use [`Config::clients_addr`](super::Config::clients_addr).
-        addr: Option<ListenAddr> = None, "addr";
+        addr: Option<ListenAddr> = None, "addr" => restart(API | USER);
         /// True: the port uses TLS, with the certificate of the section `tls`. Default false: a proxy in front of the
         /// port handles TLS.
-        tls: bool = false, "tls";
+        tls: bool = false, "tls" => restart(API | USER);
         /// Paths of [`CLIENT_PATHS`] that clients cannot use. Default: none.
-        deny: Vec<String> = Vec::new(), "deny";
+        deny: Vec<String> = Vec::new(), "deny" => restart(CLUSTER | API | USER);
         /// Time for which users can edit their own messages. Default: they cannot.
-        edit_for: Option<Duration> = None, "editFor", secs(1)..=TIME_MAX;
+        edit_for: Option<Duration> = None, "editFor", secs(1)..=TIME_MAX => restart(API | USER);
         /// Time after which an idle connection is closed. Make it longer than that of a proxy which keeps connections.
         /// Default 10s.
-        idle_timeout: Duration = secs(10), "idleTimeout", secs(1)..=secs(3600);
+        idle_timeout: Duration = secs(10), "idleTimeout", secs(1)..=secs(3600) => restart(API | USER);
         /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while
         /// the secret is being changed.
-        secret: Vec<Secret> = Vec::new(), "secret";
+        secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER);
     }
 }
 

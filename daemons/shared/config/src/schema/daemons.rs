@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use super::{SIZE_MAX, TIME_MAX, hours, millis, secs};
+use crate::reload::{
+    ALL, API, CLUSTER, GATEWAY, LIVE, NO_DAEMON, PLUGIN_HOST, THIS_DAEMON, USER, WORKERS, pinned, restart,
+};
 use crate::value::{
     ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, Restart, Role, Secret,
     named_enum,
@@ -12,42 +15,42 @@ section! {
     /// Cluster.
     Cluster {
         /// Id of this node, or `auto`: the cluster assigns it. Default 1001.
-        node_id: NodeIdSetting = NodeIdSetting::default(), "nodeId";
+        node_id: NodeIdSetting = NodeIdSetting::default(), "nodeId" => pinned(ALL);
         /// Address for connections of other nodes. Default `0.0.0.0:11110`.
-        addr: ListenAddr = ListenAddr::any(11110), "addr";
+        addr: ListenAddr = ListenAddr::any(11110), "addr" => restart(ALL);
         /// Address at which other nodes reach this one; empty: derived from `addr`.
-        server_addr: Option<HostPort> = None, "serverAddr";
+        server_addr: Option<HostPort> = None, "serverAddr" => restart(ALL);
         /// No effect. In the original: base URL for HTTP requests that are forwarded between nodes.
-        api_url: String = String::new(), "apiUrl";
+        api_url: String = String::new(), "apiUrl" => restart(ALL);
         /// Initial members; empty: a cluster of one node. Other nodes use them as seeds.
-        init_nodes: Vec<PeerNode> = Vec::new(), "initNodes";
+        init_nodes: Vec<PeerNode> = Vec::new(), "initNodes" => restart(ALL);
         /// Members of an existing cluster through which this node joins.
-        seed: Vec<PeerNode> = Vec::new(), "seed";
+        seed: Vec<PeerNode> = Vec::new(), "seed" => restart(ALL);
         /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes.
         /// Empty: only the nodes of `initNodes` can join. A list of two changes the token: the first is sent, and both
         /// are accepted.
-        token: ClusterTokens = ClusterTokens::default(), "token";
+        token: ClusterTokens = ClusterTokens::default(), "token" => restart(ALL);
         /// No effect: every node has a replica of all data. Default replica.
-        role: Role = Role::Replica, "role";
+        role: Role = Role::Replica, "role" => restart(ALL);
         /// Number of buckets, which is always 1024. COMPAT: files of the original have 64 or another number, which has
         /// no effect.
-        slot_count: u32 = 1024, "slotCount", 1..=65_536;
+        slot_count: u32 = 1024, "slotCount", 1..=65_536 => restart(ALL);
         /// Number of raft groups for the buckets. Default 16; only read when the cluster is created.
-        slot_group_count: u32 = 16, "slotGroupCount", 1..=1024;
+        slot_group_count: u32 = 16, "slotGroupCount", 1..=1024 => restart(ALL);
         /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
-        slot_replica_count: u32 = 3, "slotReplicaCount", 1..=7;
+        slot_replica_count: u32 = 3, "slotReplicaCount", 1..=7 => restart(ALL);
         /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
-        channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7;
+        channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7 => restart(ALL);
         /// No effect: requests between nodes have their own limits. Default 10s.
-        req_timeout: Duration = secs(10), "reqTimeout", millis(100)..=secs(60);
+        req_timeout: Duration = secs(10), "reqTimeout", millis(100)..=secs(60) => restart(ALL);
         /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without
         /// a pong. Default 30.
-        pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000;
+        pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000 => restart(ALL);
         /// True: connections between nodes are not encrypted. Default false.
-        insecure: bool = false, "insecure";
+        insecure: bool = false, "insecure" => restart(ALL);
         /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter
         /// of the cores, but at least 2.
-        threads: u16 = 0, "threads", 0..=64;
+        threads: u16 = 0, "threads", 0..=64 => restart(ALL);
     }
 }
 
@@ -55,13 +58,14 @@ section! {
     /// Consensus.
     Raft {
         /// Default 250ms.
-        heartbeat: Duration = millis(250), "heartbeat", millis(10)..=secs(10);
+        heartbeat: Duration = millis(250), "heartbeat", millis(10)..=secs(10) => restart(CLUSTER);
         /// Default 750ms.
-        election_min: Duration = millis(750), "electionMin", millis(20)..=secs(60);
+        election_min: Duration = millis(750), "electionMin", millis(20)..=secs(60) => restart(CLUSTER);
         /// Default 1250ms.
-        election_max: Duration = millis(1250), "electionMax", millis(30)..=secs(120);
+        election_max: Duration = millis(1250), "electionMax", millis(30)..=secs(120) => restart(CLUSTER);
         /// Size of the log that is kept for followers that are behind. Default 256MB.
-        log_budget: ByteSize = ByteSize::mib(256), "logBudget", ByteSize::mib(1)..=ByteSize::gib(1024);
+        log_budget: ByteSize = ByteSize::mib(256), "logBudget", ByteSize::mib(1)..=ByteSize::gib(1024)
+            => restart(CLUSTER);
     }
 }
 
@@ -69,21 +73,22 @@ section! {
     /// Storage.
     Storage {
         /// Folder of the raft log; empty: inside the data folder.
-        raft_dir: String = String::new(), "raftDir";
+        raft_dir: String = String::new(), "raftDir" => restart(CLUSTER | API);
         /// Confirms that a part of the raft log is lost. Set it to the text that the error message gives. Empty: no
         /// loss is accepted.
-        accept_log_loss: String = String::new(), "acceptLogLoss";
+        accept_log_loss: String = String::new(), "acceptLogLoss" => restart(CLUSTER);
         /// Size of the block cache; not set: depends on the memory of the machine.
-        cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX;
+        cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX => restart(CLUSTER);
         /// Default 30s.
-        flush_every: Duration = secs(30), "flushEvery", secs(1)..=hours(1);
+        flush_every: Duration = secs(30), "flushEvery", secs(1)..=hours(1) => restart(CLUSTER);
         /// Messages are refused when less disk space than this is free. Default 1GB.
-        disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024);
+        disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024)
+            => restart(CLUSTER);
         /// Interval at which all stored data are read in the background, to find damage. 0: never. Default 7d.
         scrub_every: KeepZero<Duration> = KeepZero(hours(7 * 24)), "scrubEvery",
-            KeepZero(Duration::ZERO)..=KeepZero(hours(365 * 24));
+            KeepZero(Duration::ZERO)..=KeepZero(hours(365 * 24)) => restart(CLUSTER);
         /// Size that this scrub reads each second. Default 8MB.
-        scrub_rate: ByteSize = ByteSize::mib(8), "scrubRate", ByteSize::mib(1)..=ByteSize::gib(16);
+        scrub_rate: ByteSize = ByteSize::mib(8), "scrubRate", ByteSize::mib(1)..=ByteSize::gib(16) => restart(CLUSTER);
     }
 }
 
@@ -91,9 +96,9 @@ section! {
     /// Data about messages and charts for operators.
     Trace {
         /// URL of the Prometheus server for the manager's charts.
-        prometheus_api_url: String = String::new(), "prometheusApiUrl";
+        prometheus_api_url: String = String::new(), "prometheusApiUrl" => restart(API);
         /// True: the trace of each message through the node is recorded for the manager. Default false.
-        messages: bool = false, "messages";
+        messages: bool = false, "messages" => restart(ALL);
     }
 }
 
@@ -101,15 +106,16 @@ section! {
     /// Channel workers.
     ChannelRuntime {
         /// Number of channels that are kept in memory. Default 100000.
-        cache: u32 = 100_000, "cache", 16..=100_000_000;
+        cache: u32 = 100_000, "cache", 16..=100_000_000 => restart(CLUSTER | WORKERS);
         /// A channel that is unused for this time is removed from memory. Default 10m.
-        idle: Duration = secs(600), "idle", secs(1)..=hours(24);
+        idle: Duration = secs(600), "idle", secs(1)..=hours(24) => restart(CLUSTER | WORKERS);
         /// Maximum number of messages in one append. Default 256.
-        batch_messages: u32 = 256, "batchMessages", 1..=1024;
+        batch_messages: u32 = 256, "batchMessages", 1..=1024 => restart(CLUSTER | WORKERS);
         /// Maximum size of one append. Default 512KB.
-        batch_bytes: ByteSize = ByteSize::kib(512), "batchBytes", ByteSize::kib(1)..=ByteSize::mib(8);
+        batch_bytes: ByteSize = ByteSize::kib(512), "batchBytes", ByteSize::kib(1)..=ByteSize::mib(8)
+            => restart(CLUSTER | WORKERS);
         /// Maximum number of waiting messages for each channel. Default 4096.
-        queue_messages: u32 = 4096, "queueMessages", 1..=1_000_000;
+        queue_messages: u32 = 4096, "queueMessages", 1..=1_000_000 => restart(CLUSTER | WORKERS);
     }
 }
 
@@ -117,7 +123,7 @@ section! {
     /// Membership.
     Membership {
         /// No effect yet. True: a new node becomes a voter when it has caught up. Default true.
-        auto_join: bool = true, "autoJoin";
+        auto_join: bool = true, "autoJoin" => restart(CLUSTER);
     }
 }
 
@@ -125,12 +131,12 @@ section! {
     /// Client connections.
     Gateway {
         /// Number of sub reactors; 0 or not set: max(1, cores / 2).
-        sub_reactors: u16 = 0, "subReactors", 0..=256;
+        sub_reactors: u16 = 0, "subReactors", 0..=256 => restart(GATEWAY);
         /// System interface for client sockets. Default auto.
-        reactor: Reactor = Reactor::Auto, "reactor";
+        reactor: Reactor = Reactor::Auto, "reactor" => restart(GATEWAY);
         /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s.
         /// Default 30s.
-        ping_after: Duration = secs(30), "pingAfter", secs(1)..=hours(24);
+        ping_after: Duration = secs(30), "pingAfter", secs(1)..=hours(24) => restart(GATEWAY);
     }
 }
 
@@ -164,10 +170,10 @@ section! {
     /// PROXY protocol on the client ports.
     ProxyProtocol {
         /// Default auto.
-        mode: ProxyMode = ProxyMode::Auto, "mode";
+        mode: ProxyMode = ProxyMode::Auto, "mode" => restart(GATEWAY | API);
         /// Addresses or networks (CIDR) that may send the header, and `X-Forwarded-For`. Default: empty, which allows
         /// all.
-        trusted: Vec<String> = Vec::new(), "trusted";
+        trusted: Vec<String> = Vec::new(), "trusted" => restart(GATEWAY | API);
     }
 }
 
@@ -175,25 +181,29 @@ section! {
     /// Limits of client connections.
     Limits {
         /// Time between the accept and the CONNECT. Default 10s.
-        handshake_timeout: Duration = secs(10), "handshakeTimeout", millis(100)..=secs(120);
+        handshake_timeout: Duration = secs(10), "handshakeTimeout", millis(100)..=secs(120) => restart(GATEWAY);
         /// Maximum size of a frame. Default 1MB.
-        frame_bytes: ByteSize = ByteSize::mib(1), "frameBytes", ByteSize::kib(1)..=ByteSize::mib(1);
+        frame_bytes: ByteSize = ByteSize::mib(1), "frameBytes", ByteSize::kib(1)..=ByteSize::mib(1) => restart(GATEWAY);
         /// Maximum number of SENDs of a connection that wait for a response. Default 64.
-        frames_unsettled: u32 = 64, "framesUnsettled", 1..=4096;
+        frames_unsettled: u32 = 64, "framesUnsettled", 1..=4096 => restart(GATEWAY);
         /// Maximum size of these SENDs. Default 256KB.
-        bytes_unsettled: ByteSize = ByteSize::kib(256), "bytesUnsettled", ByteSize::kib(1)..=ByteSize::mib(16);
+        bytes_unsettled: ByteSize = ByteSize::kib(256), "bytesUnsettled", ByteSize::kib(1)..=ByteSize::mib(16)
+            => restart(GATEWAY);
         /// Maximum size of the frames that are parsed in advance while SENDs wait. Default 1MB.
-        parse_ahead_bytes: ByteSize = ByteSize::mib(1), "parseAheadBytes", ByteSize::kib(1)..=ByteSize::mib(64);
+        parse_ahead_bytes: ByteSize = ByteSize::mib(1), "parseAheadBytes", ByteSize::kib(1)..=ByteSize::mib(64)
+            => restart(GATEWAY);
         /// Maximum size of the data that wait for the socket of a connection. Above it, the connection is closed.
         /// Default 8MB.
-        outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1);
+        outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1)
+            => restart(GATEWAY);
         /// Maximum size of the waiting data of all connections of a gateway. Default 256MB.
-        outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64);
+        outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64)
+            => restart(GATEWAY);
         /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
         /// A short burst of up to five times this number is allowed.
-        messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000;
+        messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000 => restart(API | USER);
         /// Maximum number of connections from one address; 0: no limit.
-        connections_per_address: u32 = 0, "connectionsPerAddress";
+        connections_per_address: u32 = 0, "connectionsPerAddress" => restart(GATEWAY);
     }
 }
 
@@ -201,14 +211,14 @@ section! {
     /// Sizes of the worker pools.
     Workers {
         /// Default 1.
-        user: u16 = 1, "user", 1..=64;
+        user: u16 = 1, "user", 1..=64 => LIVE;
         /// Default 1.
-        channel: u16 = 1, "channel", 1..=64;
+        channel: u16 = 1, "channel", 1..=64 => LIVE;
         /// Default 1.
-        push: u16 = 1, "push", 1..=64;
+        push: u16 = 1, "push", 1..=64 => LIVE;
         /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a
         /// crash affects all three. Default false; read at the start of the supervisor.
-        one_process: bool = false, "oneProcess";
+        one_process: bool = false, "oneProcess" => pinned(WORKERS);
     }
 }
 
@@ -216,9 +226,9 @@ section! {
     /// Limits for the items in flight on the links between daemons.
     Links {
         /// Maximum number of batches in flight.
-        batches: u16 = 2, "batches", 1..=64;
+        batches: u16 = 2, "batches", 1..=64 => restart(GATEWAY | API | WORKERS | PLUGIN_HOST);
         /// Maximum number of items in a batch.
-        batch_items: u16 = 1024, "batchItems", 1..=1024;
+        batch_items: u16 = 1024, "batchItems", 1..=1024 => restart(GATEWAY | API | WORKERS | PLUGIN_HOST);
     }
 }
 
@@ -226,36 +236,36 @@ section! {
     /// Supervisor.
     Supervisor {
         /// Base of the runtime folder; empty: see [`crate::runtime_dir`].
-        runtime_dir: String = String::new(), "runtimeDir";
+        runtime_dir: String = String::new(), "runtimeDir" => pinned(NO_DAEMON);
         /// Maximum time from the start of a daemon until it is ready. Default 60s.
-        start_timeout: Duration = secs(60), "startTimeout", millis(100)..=hours(1);
+        start_timeout: Duration = secs(60), "startTimeout", millis(100)..=hours(1) => LIVE;
         /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its
         /// data keeps its own deadline. Default 75s.
-        stop_timeout: Duration = secs(75), "stopTimeout", millis(100)..=hours(1);
+        stop_timeout: Duration = secs(75), "stopTimeout", millis(100)..=hours(1) => LIVE;
         /// Number of retries after a failed start. Default 0.
-        start_retries: u16 = 0, "startRetries", 0..=100;
+        start_retries: u16 = 0, "startRetries", 0..=100 => pinned(NO_DAEMON);
         /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it
         /// requires are ready. Default 0: all start at once.
-        start_parallelism: u16 = 0, "startParallelism", 0..=1000;
+        start_parallelism: u16 = 0, "startParallelism", 0..=1000 => LIVE;
         /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the
         /// control group tree. Default auto.
-        cgroup: String = "auto".into(), "cgroup";
+        cgroup: String = "auto".into(), "cgroup" => pinned(NO_DAEMON);
         /// Writes events to the systemd journal: `auto` (when systemd runs the supervisor), `off`, or the path of a
         /// journal socket. Default auto.
-        journal: String = "auto".into(), "journal";
+        journal: String = "auto".into(), "journal" => pinned(NO_DAEMON);
         /// True: daemons can write only to the paths that they need, if the kernel supports Landlock. To write core
         /// files into a folder, set it to false. Default true.
-        sandbox: bool = true, "sandbox";
+        sandbox: bool = true, "sandbox" => pinned(PLUGIN_HOST);
         /// Maximum size of the log of a daemon or of the supervisor. Above it, older lines are moved to `<name>.log.1`.
         /// Default 64MB.
-        log_bytes: ByteSize = ByteSize::mib(64), "logBytes", ByteSize::kib(64)..=ByteSize::gib(64);
+        log_bytes: ByteSize = ByteSize::mib(64), "logBytes", ByteSize::kib(64)..=ByteSize::gib(64) => pinned(NO_DAEMON);
         /// Group whose members have all permissions on the control socket, like root and the user of the supervisor.
         /// Default: none.
-        admin_group: String = String::new(), "adminGroup";
+        admin_group: String = String::new(), "adminGroup" => pinned(NO_DAEMON);
         /// Group whose members may start, stop, restart, scale, roll, hold and reset. Default: none.
-        operator_group: String = String::new(), "operatorGroup";
+        operator_group: String = String::new(), "operatorGroup" => pinned(NO_DAEMON);
         /// Group whose members can only read. Default: none.
-        viewer_group: String = String::new(), "viewerGroup";
+        viewer_group: String = String::new(), "viewerGroup" => pinned(NO_DAEMON);
     }
     sections {
         /// Settings for each daemon, `supervisor.daemons.<name>.*`.
@@ -288,41 +298,41 @@ section! {
     /// Settings of one daemon. Values that are not set use the default of the supervisor.
     DaemonPolicy {
         /// Default always.
-        restart: Restart = Restart::Always, "restart";
+        restart: Restart = Restart::Always, "restart" => LIVE;
         /// Maximum time from the start until the daemon is ready; not set: `supervisor.startTimeout`.
-        start_timeout: Option<Duration> = None, "startTimeout", millis(100)..=hours(24);
+        start_timeout: Option<Duration> = None, "startTimeout", millis(100)..=hours(24) => LIVE;
         /// Maximum time from SIGTERM to the end; not set: 10s (30s cluster, 45s gateway).
-        stop_timeout: Option<Duration> = None, "stopTimeout", millis(100)..=hours(24);
+        stop_timeout: Option<Duration> = None, "stopTimeout", millis(100)..=hours(24) => restart(THIS_DAEMON);
         /// Extended start timeout for a daemon that still uses CPU or does I/O; not set: 10m.
-        start_timeout_max: Option<Duration> = None, "startTimeoutMax", millis(100)..=TIME_MAX;
+        start_timeout_max: Option<Duration> = None, "startTimeoutMax", millis(100)..=TIME_MAX => LIVE;
         /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default
         /// false.
-        abort_on_timeout: bool = false, "abortOnTimeout";
+        abort_on_timeout: bool = false, "abortOnTimeout" => LIVE;
         /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for
         /// cluster, none for others.
-        hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", millis(100)..=TIME_MAX;
+        hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", millis(100)..=TIME_MAX => restart(THIS_DAEMON);
         /// Maximum number of restarts in a row before the supervisor gives up. The count is reset when the daemon was
         /// ready for `backoff.resetAfter`, and by `wkctl start` or `restart`. 0: no limit.
-        max_restarts: u32 = 0, "maxRestarts";
+        max_restarts: u32 = 0, "maxRestarts" => LIVE;
         /// A daemon is restarted when it has reported "not ready" for this time, while all its required daemons are
         /// ready; not set: never.
-        unready_restart: Option<Duration> = None, "unreadyRestart", millis(100)..=TIME_MAX;
+        unready_restart: Option<Duration> = None, "unreadyRestart", millis(100)..=TIME_MAX => LIVE;
         /// If a crash loop lasts for this time, the supervisor stops the node and exits with code 101. A crash loop
         /// begins with five crashes in a minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not
         /// set: restarts continue forever.
-        escalate_after: Option<Duration> = None, "escalateAfter", millis(100)..=TIME_MAX;
+        escalate_after: Option<Duration> = None, "escalateAfter", millis(100)..=TIME_MAX => LIVE;
         /// Handling of the daemon when the supervisor dies. Default adopt.
-        orphans: Orphans = Orphans::Adopt, "orphans";
+        orphans: Orphans = Orphans::Adopt, "orphans" => restart(THIS_DAEMON);
         /// Memory limit of the daemon's control group; not set: none. Below the allowed range no daemon can start.
-        memory_max: Option<ByteSize> = None, "memoryMax", ByteSize::mib(8)..=SIZE_MAX;
+        memory_max: Option<ByteSize> = None, "memoryMax", ByteSize::mib(8)..=SIZE_MAX => restart(THIS_DAEMON);
         /// Maximum number of processes and threads in the daemon's control group; not set: no limit. The kernel refuses
         /// values above the allowed range.
-        pids_max: Option<u32> = None, "pidsMax", 8..=4_194_304;
+        pids_max: Option<u32> = None, "pidsMax", 8..=4_194_304 => restart(THIS_DAEMON);
         /// CPU weight of the daemon's control group; not set: 100.
-        cpu_weight: Option<u16> = None, "cpuWeight", 1..=10_000;
+        cpu_weight: Option<u16> = None, "cpuWeight", 1..=10_000 => restart(THIS_DAEMON);
         /// Maximum number of open descriptors; not set: that of the supervisor. Below the allowed range a daemon cannot
         /// work.
-        files_max: Option<u64> = None, "filesMax", 64..=u64::MAX;
+        files_max: Option<u64> = None, "filesMax", 64..=u64::MAX => restart(THIS_DAEMON);
     }
     sections {
         /// Pauses between restarts.
@@ -338,16 +348,17 @@ section! {
     /// supervisor uses these settings, not the native systemd units.
     BackoffPolicy {
         /// First pause. Also used after a crash before the daemon was ready. Default 200ms.
-        base: KeepZero<Duration> = KeepZero(millis(200)), "base", KeepZero(millis(1))..=KeepZero(hours(1));
+        base: KeepZero<Duration> = KeepZero(millis(200)), "base", KeepZero(millis(1))..=KeepZero(hours(1)) => LIVE;
         /// Factor by which the pause grows. Default 2.
-        factor: KeepZero<f64> = KeepZero(2.0), "factor", KeepZero(1.0)..=KeepZero(100.0);
+        factor: KeepZero<f64> = KeepZero(2.0), "factor", KeepZero(1.0)..=KeepZero(100.0) => LIVE;
         /// Longest pause, at least `base`. Default 30s.
-        cap: KeepZero<Duration> = KeepZero(secs(30)), "cap", KeepZero(millis(1))..=KeepZero(hours(24));
+        cap: KeepZero<Duration> = KeepZero(secs(30)), "cap", KeepZero(millis(1))..=KeepZero(hours(24)) => LIVE;
         /// Maximum fraction by which a pause is randomly made longer or shorter. Default 0.2.
-        jitter: KeepZero<f64> = KeepZero(0.2), "jitter", KeepZero(0.0)..=KeepZero(1.0);
+        jitter: KeepZero<f64> = KeepZero(0.2), "jitter", KeepZero(0.0)..=KeepZero(1.0) => LIVE;
         /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that
         /// is longer. Default 60s.
-        reset_after: KeepZero<Duration> = KeepZero(secs(60)), "resetAfter", KeepZero(secs(1))..=KeepZero(hours(24 * 7));
+        reset_after: KeepZero<Duration> = KeepZero(secs(60)), "resetAfter", KeepZero(secs(1))..=KeepZero(hours(24 * 7))
+            => LIVE;
     }
 }
 
@@ -356,11 +367,11 @@ section! {
     /// different period causes additional wake-ups.
     LivenessPolicy {
         /// Interval between two checks. Default 10s.
-        period: KeepZero<Duration> = KeepZero(secs(10)), "period", KeepZero(millis(100))..=KeepZero(hours(1));
+        period: KeepZero<Duration> = KeepZero(secs(10)), "period", KeepZero(millis(100))..=KeepZero(hours(1)) => LIVE;
         /// Timeout of one check, less than `period`. Default 2s.
-        timeout: KeepZero<Duration> = KeepZero(secs(2)), "timeout", KeepZero(millis(10))..=KeepZero(secs(600));
+        timeout: KeepZero<Duration> = KeepZero(secs(2)), "timeout", KeepZero(millis(10))..=KeepZero(secs(600)) => LIVE;
         /// Number of missed checks in a row after which the daemon counts as hung and is restarted. Default 3.
-        failures: KeepZero<u16> = KeepZero(3), "failures", KeepZero(1)..=KeepZero(100);
+        failures: KeepZero<u16> = KeepZero(3), "failures", KeepZero(1)..=KeepZero(100) => LIVE;
     }
 }
 
@@ -368,9 +379,9 @@ section! {
     /// API of the load generator.
     BenchApi {
         /// No effect yet. Default false.
-        on: bool = false, "on";
+        on: bool = false, "on" => restart(API);
         /// No effect. In the original: a required header.
-        token: Secret = Secret::default(), "token";
+        token: Secret = Secret::default(), "token" => restart(API);
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{millis, secs};
+use crate::reload::{API, CHANNEL, CLUSTER, restart};
 use crate::value::{ListItem, Secret, named_enum};
 
 named_enum! {
@@ -61,15 +62,15 @@ section! {
     /// Asks the backend before a message is stored.
     BeforeSend {
         /// URL of the backend; empty: it is not asked.
-        url: String = String::new(), "url";
+        url: String = String::new(), "url" => restart(CLUSTER | API | CHANNEL);
         /// Channel types whose messages are sent to the backend. Default: all.
-        channel_types: Vec<u8> = Vec::new(), "channelTypes";
+        channel_types: Vec<u8> = Vec::new(), "channelTypes" => restart(API | CHANNEL);
         /// Timeout of the response. Default 1s.
-        timeout: Duration = secs(1), "timeout", millis(10)..=secs(3);
+        timeout: Duration = secs(1), "timeout", millis(10)..=secs(3) => restart(API | CHANNEL);
         /// Decides whether a message without a response is sent or refused. Default allow.
-        on_timeout: OnTimeout = OnTimeout::Allow, "onTimeout";
+        on_timeout: OnTimeout = OnTimeout::Allow, "onTimeout" => restart(API | CHANNEL);
         /// Secrets to sign each request, as for webhook endpoints. Two are possible while the secret is being changed.
         /// Default: none.
-        secret: Vec<Secret> = Vec::new(), "secret";
+        secret: Vec<Secret> = Vec::new(), "secret" => restart(API | CHANNEL);
     }
 }

@@ -3,19 +3,23 @@
 use std::time::Duration;
 
 use super::{SIZE_MAX, TIME_MAX, secs};
+use crate::reload::{API, CLUSTER, restart};
 use crate::value::{ByteSize, KeepZero};
 
 section! {
     /// Limits for stored messages; not set, or 0: no limit. The oldest messages are deleted first.
     Retention {
         /// Messages of a channel are deleted at this age.
-        max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX);
+        max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX)
+            => restart(CLUSTER | API);
         /// Maximum number of messages in a channel.
-        max_count: Option<KeepZero<u64>> = None, "maxCount";
+        max_count: Option<KeepZero<u64>> = None, "maxCount" => restart(CLUSTER | API);
         /// Maximum disk space for the messages of a channel.
-        max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX);
+        max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX)
+            => restart(CLUSTER | API);
         /// Maximum disk space for the messages of all channels.
-        total_bytes: Option<KeepZero<ByteSize>> = None, "totalBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX);
+        total_bytes: Option<KeepZero<ByteSize>> = None, "totalBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX)
+            => restart(CLUSTER | API);
     }
     sections {
         /// Limits by channel type: `retention.types.2.maxAge`.
@@ -58,11 +62,13 @@ section! {
     /// Limits for the channels of one type; not set: the limits for all channels; 0: no limit.
     RetentionOfType {
         /// See [`Retention::max_age`].
-        max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX);
+        max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX)
+            => restart(CLUSTER | API);
         /// See [`Retention::max_count`].
-        max_count: Option<KeepZero<u64>> = None, "maxCount";
+        max_count: Option<KeepZero<u64>> = None, "maxCount" => restart(CLUSTER | API);
         /// See [`Retention::max_bytes`].
-        max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX);
+        max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX)
+            => restart(CLUSTER | API);
     }
 }
 

@@ -1,12 +1,14 @@
 //! Certificates of the TLS listeners.
 
+use crate::reload::{API, GATEWAY, restart};
+
 section! {
     /// Certificate of `wssAddr`, `tlsAddr`, `httpsAddr` and `clients.addr`. Changed files are used without a restart.
     Tls {
         /// File with the certificate and its chain, PEM.
-        cert_file: String = String::new(), "certFile";
+        cert_file: String = String::new(), "certFile" => restart(GATEWAY | API);
         /// File with the private key, PEM; empty: the key is in `certFile`.
-        key_file: String = String::new(), "keyFile";
+        key_file: String = String::new(), "keyFile" => restart(GATEWAY | API);
     }
 }
 
@@ -14,8 +16,8 @@ section! {
     /// The same certificate with the key names of the original.
     WssConfig {
         /// See [`Tls::cert_file`].
-        cert_file: String = String::new(), "certFile";
+        cert_file: String = String::new(), "certFile" => restart(GATEWAY | API);
         /// See [`Tls::key_file`].
-        key_file: String = String::new(), "keyFile";
+        key_file: String = String::new(), "keyFile" => restart(GATEWAY | API);
     }
 }

@@ -3,31 +3,35 @@
 use std::time::Duration;
 
 use super::{TIME_MAX, hours, millis, secs};
+use crate::reload::{API, PLUGIN_HOST, PUSH, USER, restart};
 use crate::value::{KeepZero, Secret};
 
 section! {
     /// Business backends.
     Webhook {
         /// URL of the endpoint `default`; empty: no endpoint over HTTP.
-        http_addr: String = String::new(), "httpAddr";
+        http_addr: String = String::new(), "httpAddr" => restart(API | USER | PUSH);
         /// Address of the endpoint `default` for gRPC. If set, it is used instead of `httpAddr`.
-        grpc_addr: String = String::new(), "grpcAddr";
+        grpc_addr: String = String::new(), "grpcAddr" => restart(API | USER | PUSH);
         /// Default 500ms.
-        msg_notify_event_push_interval: Duration = millis(500), "msgNotifyEventPushInterval", millis(1)..=hours(1);
+        msg_notify_event_push_interval: Duration = millis(500), "msgNotifyEventPushInterval", millis(1)..=hours(1)
+            => restart(API | USER | PUSH);
         /// Default 100.
-        msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush", 1..=10_000;
+        msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush", 1..=10_000
+            => restart(API | USER | PUSH);
         /// An event becomes a dead letter after this many refusals, if the backend accepts other events in between; 0:
         /// never. Default 5.
         msg_notify_event_retry_max_count: KeepZero<u32> = KeepZero(5), "msgNotifyEventRetryMaxCount",
-            KeepZero(0)..=KeepZero(1000);
+            KeepZero(0)..=KeepZero(1000) => restart(API | USER | PUSH);
         /// Events for the endpoint `default`; empty: all.
-        focus_events: Vec<String> = Vec::new(), "focusEvents";
+        focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
         /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only
         /// when its connection has ended.
-        offline_after: Option<Duration> = None, "offlineAfter", secs(1)..=secs(180);
+        offline_after: Option<Duration> = None, "offlineAfter", secs(1)..=secs(180) => restart(API | USER | PUSH);
         /// Time for which messages are kept for a replay. Not set: 1h if `endpoints` is not empty, otherwise no time is
         /// guaranteed.
-        replay_for: Option<Duration> = None, "replayFor", secs(1)..=TIME_MAX;
+        replay_for: Option<Duration> = None, "replayFor", secs(1)..=TIME_MAX
+            => restart(API | USER | PUSH | PLUGIN_HOST);
     }
     sections {
         /// Further endpoints.
@@ -39,18 +43,18 @@ section! {
     /// A further backend.
     Endpoint {
         /// Letters from a to z, digits, `-` and `_`; at most 32.
-        name: String = String::new(), "name";
+        name: String = String::new(), "name" => restart(API | USER | PUSH);
         /// URL of the endpoint; `grpc://host:port` for gRPC.
-        url: String = String::new(), "url";
+        url: String = String::new(), "url" => restart(API | USER | PUSH);
         /// Events for this endpoint; empty: all.
-        events: Vec<String> = Vec::new(), "events";
+        events: Vec<String> = Vec::new(), "events" => restart(API | USER | PUSH);
         /// Channel types whose messages are sent to this endpoint; empty: all.
-        channel_types: Vec<u8> = Vec::new(), "channelTypes";
+        channel_types: Vec<u8> = Vec::new(), "channelTypes" => restart(API | USER | PUSH);
         /// Secrets to sign each request. Two are possible while the secret is being changed.
-        secret: Vec<Secret> = Vec::new(), "secret";
+        secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER | PUSH);
         /// True: `msg.offline` is sent as an array. Default false.
-        batch: bool = false, "batch";
+        batch: bool = false, "batch" => restart(API | USER | PUSH);
         /// Time for which messages wait for this backend. Default 7d.
-        keep_for: Duration = hours(168), "keepFor", secs(60)..=hours(168);
+        keep_for: Duration = hours(168), "keepFor", secs(60)..=hours(168) => restart(API | USER | PUSH);
     }
 }

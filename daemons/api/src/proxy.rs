@@ -5,7 +5,7 @@
 //! the preface when it accepts requests for that port. No request is sent before this answer, so if it is missing, no
 //! request was carried out. After it, the connection uses HTTP/1.1, and each request carries the address of its client.
 //!
-//! Deliberately absent: any check of the request's content, except for whether it may be sent twice ([`retry`]).
+//! Deliberately absent: any check of the request's content. The caller says whether it may be sent twice.
 
 mod client;
 mod headers;
@@ -17,8 +17,7 @@ mod upstream;
 pub(crate) use client::BODY_INCOMPLETE;
 pub use client::Proxy;
 pub(crate) use headers::NODE_ID_HEADER;
-#[cfg(test)]
-pub(crate) use retry::IDEMPOTENT_PATHS;
+pub use retry::Retry;
 pub use server::{ClientMsgNo, ProxyServer};
 
 use crate::limits::CLIENT_RESPONSE_TIMEOUT;

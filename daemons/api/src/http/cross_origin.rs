@@ -10,14 +10,15 @@ use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, Uri, header};
 use wk_business::client_info::PeerAddr;
 
-/// Routes for clients, which may be web pages. Their answers contain no secrets.
-const PUBLIC_PATHS: [&str; 2] = ["/route", "/route/batch"];
+use super::routes::policy::Callers;
+use super::routes::registry::policy_for;
 
 /// Whether the request comes from a foreign page, and uses a route that such pages may not use. `allowed`:
 /// `allowedOrigins`.
 pub(crate) fn is_forbidden_origin(request: &Request, allowed: &[String]) -> bool {
     let peer_addr = request.extensions().get::<ConnectInfo<PeerAddr>>().map(|info| info.0.0.ip());
-    !PUBLIC_PATHS.contains(&request.uri().path()) && has_foreign_origin(peer_addr, request.headers(), allowed)
+    has_foreign_origin(peer_addr, request.headers(), allowed)
+        && !matches!(policy_for(request).callers, Callers::WebPages)
 }
 
 fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[String]) -> bool {

@@ -1,5 +1,5 @@
-//! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their
-//! middleware is in [`layers`].
+//! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. The
+//! [`table`] lists them, and their middleware is in [`layers`].
 
 mod access;
 mod audit;
@@ -20,10 +20,13 @@ mod manager;
 mod message;
 mod nodes;
 mod plugins;
+pub(crate) mod policy;
 mod query;
+pub(crate) mod registry;
 mod retention;
 mod search;
 mod system;
+mod table;
 mod tags;
 mod user;
 
@@ -35,8 +38,6 @@ use axum::http::{Method, StatusCode, Uri};
 use axum::response::Response;
 use axum::{Router, middleware};
 use serde::Serialize;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 use wk_backends::datasource::pull::OnReadPuller;
 use wk_backends::endpoints::EndpointService;
 use wk_business::config::Config;
@@ -197,138 +198,12 @@ fn ok<T: Serialize>(body: &T) -> HandlerResult {
 
 /// The business API.
 pub fn business_router(api: Api) -> Router {
-    let (router, document) = documented_routes().split_for_parts();
+    let (router, document) = registry::router(|_| true).split_for_parts();
     let route_table = fallback::RouteTable::from_openapi(&document);
     let router = router.with_state(api.clone()).merge(docs::router(document, api.config.is_release_mode));
     let unmatched = move |method: Method, uri: Uri| std::future::ready(route_table.redirect_or_404(&method, &uri));
     let router = router.fallback(unmatched).method_not_allowed_fallback(not_found);
     with_middleware(router.layer(middleware::from_fn_with_state(api.clone(), layers::offload_to_pool)), &api)
-}
-
-/// All routes of the OpenAPI document.
-fn documented_routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::with_openapi(docs::base_document())
-        .routes(routes!(system::health))
-        .routes(routes!(system::healthz))
-        .routes(routes!(system::readyz))
-        .routes(routes!(system::route))
-        .routes(routes!(system::route_batch))
-        .routes(routes!(user::token))
-        .routes(routes!(user::device_quit))
-        .routes(routes!(user::onlinestatus))
-        .routes(routes!(user::ban))
-        .routes(routes!(user::unban))
-        .routes(routes!(user::mute))
-        .routes(routes!(user::unmute))
-        .routes(routes!(user::bans))
-        .routes(routes!(user::erase, user::erasure_report))
-        .routes(routes!(user::systemuids_add))
-        .routes(routes!(user::systemuids_remove))
-        .routes(routes!(user::systemuids))
-        .routes(routes!(user::systemuids_add_to_cache))
-        .routes(routes!(user::systemuids_remove_from_cache))
-        .routes(routes!(channel::create))
-        .routes(routes!(channel::info))
-        .routes(routes!(channel::delete))
-        .routes(routes!(channel::subscriber_add))
-        .routes(routes!(channel::subscriber_remove))
-        .routes(routes!(channel::subscriber_remove_all))
-        .routes(routes!(channel::set_temp_members))
-        .routes(routes!(channel::blacklist_add))
-        .routes(routes!(channel::blacklist_set))
-        .routes(routes!(channel::blacklist_remove))
-        .routes(routes!(channel::blacklist_remove_all))
-        .routes(routes!(channel::whitelist_add))
-        .routes(routes!(channel::whitelist_set))
-        .routes(routes!(channel::whitelist_remove))
-        .routes(routes!(channel::whitelist_remove_all))
-        .routes(routes!(channel::whitelist))
-        .routes(routes!(channel::readers))
-        .routes(routes!(message::send))
-        .routes(routes!(message::send_batch))
-        .routes(routes!(message::sync))
-        .routes(routes!(access::sync))
-        .routes(routes!(access::check))
-        .routes(routes!(message::event))
-        .routes(routes!(message::event_sync))
-        .routes(routes!(message::max_message_seq))
-        .routes(routes!(message::last_message))
-        .routes(routes!(message::find_all))
-        .routes(routes!(message::find_one))
-        .routes(routes!(message::find_by_client_msg_no))
-        .routes(routes!(edits::update))
-        .routes(routes!(edits::list))
-        .routes(routes!(message::readers))
-        .routes(routes!(search::search))
-        .route(search::PLUGIN_PATH, axum::routing::any(search::plugin_search))
-        .routes(routes!(retention::delete))
-        .routes(routes!(retention::clear))
-        .routes(routes!(retention::set, retention::limits))
-        .routes(routes!(locks::acquire))
-        .routes(routes!(locks::release))
-        .routes(routes!(locks::list))
-        .routes(routes!(nodes::remove))
-        .routes(routes!(system::migrate_result))
-        .merge(conversation_routes())
-        .routes(routes!(manager::login))
-        .merge(operator_routes())
-        .merge(plugins::admin_routes())
-}
-
-/// Routes for conversations and offline commands.
-fn conversation_routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(conversation::sync))
-        .routes(routes!(conversation::sync_by_channels))
-        .routes(routes!(conversation::sync_messages))
-        .routes(routes!(conversation::channels))
-        .routes(routes!(conversation::clear_unread))
-        .routes(routes!(conversation::set_unread))
-        .routes(routes!(conversation::delete))
-        .routes(routes!(message::sync_commands))
-        .routes(routes!(message::acknowledge_commands))
-}
-
-/// Routes for operators, on both ports.
-fn operator_routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(connections::connz))
-        .routes(routes!(connections::kick))
-        .routes(routes!(connections::remove))
-        .routes(routes!(connections::varz))
-        .routes(routes!(connections::setting))
-        .routes(routes!(tags::tag))
-        .routes(routes!(tags::list))
-        .routes(routes!(tags::remove))
-        .routes(routes!(channel::members))
-        .routes(routes!(cluster::nodes))
-        .routes(routes!(cluster::node))
-        .routes(routes!(cluster::simple_nodes))
-        .routes(routes!(cluster::info))
-        .routes(routes!(cluster::log))
-        .routes(routes!(cluster::node_channels))
-        .routes(routes!(cluster::slots))
-        .routes(routes!(cluster::all_slots))
-        .routes(routes!(cluster::slot_state))
-        .routes(routes!(cluster::slot_replicas))
-        .routes(routes!(cluster::slot_replica))
-        .routes(routes!(cluster::migrate_slot))
-        .routes(routes!(cluster::elect))
-        .routes(routes!(cluster::list_messages))
-        .routes(routes!(cluster::events))
-        .routes(routes!(cluster::list_channels))
-        .routes(routes!(cluster::users))
-        .routes(routes!(cluster::devices))
-        .routes(routes!(cluster::conversations))
-        .routes(routes!(cluster::channel_config))
-        .routes(routes!(cluster::channel_replicas))
-        .routes(routes!(cluster::channel_replica))
-        .routes(routes!(cluster::channel_states))
-        .routes(routes!(cluster::migrate_channel))
-        .routes(routes!(cluster::start_channel))
-        .routes(routes!(cluster::stop_channel))
-        .routes(routes!(cluster::check_logs))
-        .merge(plugins::read_routes())
 }
 
 /// The probes of the manager port, before this process can answer anything else.
@@ -354,7 +229,7 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
         .route("/readyz", axum::routing::get(system::readyz))
         .layer(axum::extract::DefaultBodyLimit::max(wk_manager::limits::SIGN_IN_BYTES_MAX))
         .layer(middleware::from_fn(layers::cors));
-    let protected = Router::from(operator_routes().merge(plugins::admin_routes()))
+    let protected = Router::from(registry::router(|policy| matches!(policy.callers, policy::Callers::Operators)))
         .route("/metrics/app", axum::routing::get(manager::app_chart))
         .route("/metrics/cluster", axum::routing::get(manager::cluster_chart))
         .route("/metrics/system", axum::routing::get(manager::system_chart))

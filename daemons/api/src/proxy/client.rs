@@ -32,7 +32,7 @@ use wk_types::NodeId;
 use super::Port;
 use super::headers::{UNPROCESSED_HEADER, prepare_request, strip_hop_by_hop};
 use super::replay_body::{ReplayBody, Upload};
-use super::retry::{is_idempotent, needs_client_msg_no};
+use super::retry::Retry;
 use super::upstream::{Connector, Upstream};
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_PERMIT_TIMEOUT, PROXY_CLIENT_REQUESTS_MAX, PROXY_CLIENT_UPLOADS_MAX,
@@ -83,6 +83,7 @@ enum SendError {
 /// A request that is being forwarded.
 struct ProxyRequest {
     port: Port,
+    retry: Retry,
     head: Parts,
     body: ReplayBody,
     /// The client's connection, if the request asks for another protocol.
@@ -143,8 +144,8 @@ impl Proxy {
     }
 
     /// Returns the response of the serving node. `wait_timeout`: time to wait for a node that accepts the request.
-    pub async fn forward(&self, port: Port, request: Request, wait_timeout: Duration) -> Response {
-        let proxied = ProxyRequest::new(port, request, &self.replay_budget_kib);
+    pub async fn forward(&self, port: Port, request: Request, retry: Retry, wait_timeout: Duration) -> Response {
+        let proxied = ProxyRequest::new(port, request, retry, &self.replay_budget_kib);
         let Some(_permit) = self.acquire_permit(&proxied.body).await else {
             self.metrics.count_unavailable(UnavailableReason::RequestLimit);
             return ApiError::Unavailable("too many requests").into_response();
@@ -230,20 +231,19 @@ impl Proxy {
 }
 
 impl ProxyRequest {
-    fn new(port: Port, request: Request, budget_kib: &Arc<Semaphore>) -> Self {
+    fn new(port: Port, request: Request, retry: Retry, budget_kib: &Arc<Semaphore>) -> Self {
         let (mut head, body) = request.into_parts();
         let client = head
             .extensions
             .get()
             .map_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), |ConnectInfo(PeerAddr(client))| *client);
-        let client_msg_no =
-            if needs_client_msg_no(&head.method, head.uri.path()) { new_client_msg_no() } else { String::new() };
+        let client_msg_no = if retry == Retry::WithMsgNo { new_client_msg_no() } else { String::new() };
         let upgrade = prepare_request(&mut head.headers, client, &client_msg_no).and_then(|_| head.extensions.remove());
-        Self { port, head, body: ReplayBody::new(body, budget_kib), upgrade }
+        Self { port, retry, head, body: ReplayBody::new(body, budget_kib), upgrade }
     }
 
     fn can_retry(&self) -> bool {
-        self.body.is_replayable() && is_idempotent(&self.head.method, self.head.uri.path())
+        self.body.is_replayable() && self.retry.allows(&self.head.method)
     }
 
     fn to_http(&self, host: &str) -> hyper::Request<Upload> {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use axum::body::Bytes;
 use axum::extract::{Request, State};
-use axum::http::{Method, StatusCode};
+use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
 use serde_json::{Map, Value};
@@ -13,35 +13,12 @@ use tokio::task::spawn_blocking;
 use wk_business::audit_actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
 use wk_business::audit_log::{AuditLog, BACKEND_AUTHOR};
 use wk_business::infra::text::redact_url;
-use wk_business::operators::rights::written_resource;
 
 use super::Api;
+use super::policy::Audit;
+use super::registry::policy_for;
 use crate::http::auth::{InternalRequest, OperatorName};
 
-/// Routes that are recorded, in addition to those that need a right.
-const AUDITED_PATHS: [&str; 21] = [
-    "/channel/info",
-    "/channel/delete",
-    "/channel/blacklist_add",
-    "/channel/blacklist_set",
-    "/channel/blacklist_remove",
-    "/channel/blacklist_remove_all",
-    "/channel/messages/clear",
-    "/channel/retention",
-    "/cluster/nodes/remove",
-    "/messages/delete",
-    "/user/ban",
-    "/user/device_quit",
-    "/user/erase",
-    "/user/mute",
-    "/user/systemuids_add",
-    "/user/systemuids_remove",
-    "/user/unban",
-    "/user/unmute",
-    "/conn/kick",
-    "/conn/remove",
-    "/tag/remove",
-];
 /// Parts of field names whose values are never written to the audit log, in lower case: secrets, and texts of users.
 const REDACTED_FIELDS: [&str; 3] = ["token", "payload", "config"];
 /// Result of a change when the caller has disconnected before the answer. The change may have been made.
@@ -86,7 +63,7 @@ impl Drop for PendingEntry {
 
 /// Writes the changes of a request to the audit log before the caller gets the answer.
 pub(super) async fn record_change(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    if !is_audited(request.method(), request.uri().path()) {
+    if policy_for(&request).audit == Audit::No {
         return next.run(request).await;
     }
     let is_internal = request.extensions().get::<InternalRequest>().is_some();
@@ -109,12 +86,6 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
     // On another thread, so that a busy disk delays only this answer.
     drop(spawn_blocking(move || drop(entry)).await);
     response
-}
-
-fn is_audited(method: &Method, path: &str) -> bool {
-    let may_need_a_right = path.starts_with("/cluster/") || path.starts_with("/plugin");
-    *method == Method::POST && AUDITED_PATHS.contains(&path)
-        || may_need_a_right && written_resource(method, path).is_some()
 }
 
 /// Describes the change of a request. Fields that the action does not use are appended as text, except for secrets.
@@ -274,14 +245,5 @@ mod tests {
         let entries: Vec<_> =
             audit_log.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.what, entry.result)).collect();
         assert_eq!(entries, [("deleted channel 0/g1".to_owned(), RESULT_DISCONNECTED.to_owned())]);
-    }
-
-    #[test]
-    fn frequent_requests_are_not_audited() {
-        let audited = |path| is_audited(&Method::POST, path);
-        assert!(audited("/channel/info") && audited("/plugin/bind") && audited("/cluster/slots/1/migrate"));
-        assert!(
-            !audited("/message/send") && !audited("/user/token") && !is_audited(&Method::GET, "/channel/retention")
-        );
     }
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{ConnectInfo, DefaultBodyLimit, Request, State};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodFilter, get};
 use axum::{Extension, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -37,7 +37,9 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::access::{authorize_channel_read, read_history};
 use super::body::StrictJson;
+use super::policy::Callers;
 use super::query::Query;
+use super::registry::{ENDPOINTS, Endpoint, policy_for};
 use super::system::{self, RouteQuery};
 use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body, search};
 use crate::http::readiness::readiness;
@@ -55,11 +57,8 @@ use rate_limit::{InFlightLimiter, RateLimiter};
 /// `type` of a command in the payload of a message.
 const COMMAND_PAYLOAD_TYPE: u8 = 99;
 
-const EDIT_PATH: &str = "/message/update";
 /// Burst of edits, as a multiple of `limits.messagesPerSecond`. Messages have the same.
 const EDIT_BURST_SECONDS: u32 = 5;
-/// Routes that read lists. A user may have only [`CLIENT_LIST_REQUESTS_MAX`] of these requests in flight.
-const LIST_PATHS: [&str; 2] = ["/conversation/sync", "/message/sync"];
 
 /// Data that [`authenticate`] uses.
 struct AuthState {
@@ -74,7 +73,7 @@ struct AuthState {
 
 /// The authenticated user.
 #[derive(Debug, Clone)]
-struct AuthUser(String);
+pub(super) struct AuthUser(String);
 
 /// Creates the routes. Requests of clients have their own limits, so they cannot block backends.
 pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
@@ -92,17 +91,7 @@ pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
         requests_in_flight: InFlightLimiter::new(CLIENT_REQUESTS_MAX),
         lists_in_flight: InFlightLimiter::new(CLIENT_LIST_REQUESTS_MAX),
     });
-    let enabled_routes =
-        user_routes().into_iter().filter(|(path, _)| !api.config.clients.deny.iter().any(|denied| denied == path));
-    // An edit has its own limit, because a payload may be large.
-    let edit_route = api
-        .config
-        .clients
-        .edit_for
-        .map(|_| (EDIT_PATH, post(update_message).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX))));
-    let protected = enabled_routes
-        .chain(edit_route)
-        .fold(Router::new(), |router, (path, handler)| router.route(path, handler))
+    let protected = user_routes(&api.config.clients)
         .layer(DefaultBodyLimit::max(CLIENT_BODY_BYTES_MAX))
         // This limit applies only to authenticated users, so that others cannot use it up.
         .layer(from_fn_with_state(api.clone(), layers::enforce_limits))
@@ -118,21 +107,21 @@ pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
         .layer(from_fn_with_state(metrics, layers::record_metrics))
 }
 
-/// Routes that need a token: those of [`wk_config::CLIENT_PATHS`].
-fn user_routes() -> [(&'static str, MethodRouter<Api>); 11] {
-    [
-        ("/channel/messagesync", post(sync_messages)),
-        ("/channel/messageupdates", post(list_updates)),
-        ("/channel/readers", get(list_readers)),
-        ("/conversation/sync", post(sync_conversations)),
-        ("/conversations/clearUnread", post(clear_unread)),
-        ("/conversations/delete", post(delete_conversation)),
-        ("/conversations/setUnread", post(set_unread)),
-        ("/message/readers", post(count_readers)),
-        ("/message/search", post(search_messages)),
-        ("/message/sync", post(sync_commands)),
-        ("/message/syncack", post(acknowledge_commands)),
-    ]
+/// Routes that need the token of a user.
+fn user_routes(config: &wk_config::Clients) -> Router<Api> {
+    ENDPOINTS.iter().fold(Router::new(), |router, Endpoint { method, path, policy }| {
+        let method = if *method == Some(Method::GET) { MethodFilter::GET } else { MethodFilter::POST };
+        match policy.callers {
+            Callers::Clients(handler) | Callers::ClientList(handler) if !config.deny.contains(path) => {
+                router.route(path, handler(method))
+            }
+            // An edit has its own limit, because a payload may be large.
+            Callers::ClientEdit(handler) if config.edit_for.is_some() => {
+                router.route(path, handler(method).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX)))
+            }
+            _ => router,
+        }
+    })
 }
 
 /// Adds headers for web pages of all origins. Answers are not cached: edits and deletions change old ones.
@@ -170,13 +159,14 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
             return err.into_response();
         }
     }
+    let callers = policy_for(&request).callers;
     // Count only after the token was checked. Otherwise anybody could use up the rate limit of another user.
-    let edit_rate = auth.edit_rate.as_ref().filter(|_| request.uri().path() == EDIT_PATH);
+    let edit_rate = auth.edit_rate.as_ref().filter(|_| matches!(callers, Callers::ClientEdit(_)));
     let request_guard = (auth.request_rate.try_acquire(&uid)
         && edit_rate.is_none_or(|edit_rate| edit_rate.try_acquire(&uid)))
     .then(|| auth.requests_in_flight.try_acquire(&uid))
     .flatten();
-    let list_guard = LIST_PATHS.contains(&request.uri().path()).then(|| auth.lists_in_flight.try_acquire(&uid));
+    let list_guard = matches!(callers, Callers::ClientList(_)).then(|| auth.lists_in_flight.try_acquire(&uid));
     if request_guard.is_none() || matches!(list_guard, Some(None)) {
         api.metrics.count_unavailable(UnavailableReason::UserRateLimit);
         return ApiError::Coded(ErrorCode::Unavailable, "too many requests of this user".into()).into_response();
@@ -209,7 +199,7 @@ fn clamp_page_size(requested: i64) -> i64 {
     if requested == 0 { CLIENT_PAGE_SIZE_MAX.into() } else { requested.min(CLIENT_PAGE_SIZE_MAX.into()) }
 }
 
-async fn sync_conversations(
+pub(super) async fn sync_conversations(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
@@ -235,7 +225,7 @@ async fn sync_conversations(
     ok(&retain_readable(&*api.node, &uid, found).await?)
 }
 
-async fn sync_messages(
+pub(super) async fn sync_messages(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
@@ -244,7 +234,7 @@ async fn sync_messages(
     read_history(&api, MessageSync { login_uid: uid, limit: clamp_page_size(params.limit), ..params }).await
 }
 
-async fn list_updates(
+pub(super) async fn list_updates(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     body: Result<Utf8Body, ApiError>,
@@ -258,7 +248,7 @@ async fn list_updates(
     ok(&result.await.map_err(ApiError::with_code)?)
 }
 
-async fn list_readers(
+pub(super) async fn list_readers(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     query: Query,
@@ -281,7 +271,7 @@ async fn list_readers(
     .await?)
 }
 
-async fn count_readers(
+pub(super) async fn count_readers(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     StrictJson(params): StrictJson<CountReaders>,
@@ -290,7 +280,7 @@ async fn count_readers(
     ok(&readers::count_readers_for_user(&*api.node, &view.channel, CountReaders { login_uid: uid, ..params }).await?)
 }
 
-async fn search_messages(
+pub(super) async fn search_messages(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     body: Result<Utf8Body, ApiError>,
@@ -299,7 +289,7 @@ async fn search_messages(
     search::search_chats(&api, params.map(|params| MessageSearch { uid, ..params })).await
 }
 
-async fn clear_unread(
+pub(super) async fn clear_unread(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
@@ -308,7 +298,7 @@ async fn clear_unread(
     read_up_to(&api, &uid, RequestedChannel { channel_id, channel_type }, 0, None).await
 }
 
-async fn set_unread(
+pub(super) async fn set_unread(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
@@ -356,7 +346,7 @@ async fn notify_devices(
 
 /// Edits the user's own message in a channel to which the user may write. If a hook or a plugin checks messages, only
 /// the backend may edit, because hooks and plugins do not see edits.
-async fn update_message(
+pub(super) async fn update_message(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     body: Result<Utf8Body, ApiError>,
@@ -391,7 +381,7 @@ async fn has_send_plugin(api: &Api) -> Result<bool, ApiError> {
     Ok(installed.iter().any(|plugin| plugin.enabled && plugin.methods.iter().any(|method| method == "Send")))
 }
 
-async fn delete_conversation(
+pub(super) async fn delete_conversation(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
@@ -401,7 +391,7 @@ async fn delete_conversation(
     ok(&conversations::delete_for_user(&*api.node, &uid, &view.channel).await?)
 }
 
-async fn sync_commands(
+pub(super) async fn sync_commands(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
@@ -418,7 +408,7 @@ async fn sync_commands(
     .await?)
 }
 
-async fn acknowledge_commands(
+pub(super) async fn acknowledge_commands(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,

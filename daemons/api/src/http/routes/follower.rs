@@ -21,12 +21,13 @@ use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
+use super::registry::policy_for;
 use super::system::{self, ReadyQuery, RouteQuery};
 use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
 use crate::http::auth::{AuthConfig, require_token};
 use crate::http::readiness::{Readiness, follower_readiness};
 use crate::limits::{CLIENT_EDIT_BYTES_MAX, PROXY_PROBE_TIMEOUT, PROXY_TIMEOUT};
-use crate::proxy::{NODE_ID_HEADER, Port, Proxy};
+use crate::proxy::{NODE_ID_HEADER, Port, Proxy, Retry};
 
 /// State that the routes of a follower share.
 #[derive(Debug, Clone)]
@@ -67,7 +68,8 @@ pub fn router(port: Port, mut state: FollowerState) -> Router {
         if port == Port::Manager {
             request.headers_mut().insert(NODE_ID_HEADER, state.table.get().cluster_node_id().0.into());
         }
-        state.proxy.forward(port, request, PROXY_TIMEOUT).await
+        let retry = policy_for(&request).retry;
+        state.proxy.forward(port, request, retry, PROXY_TIMEOUT).await
     };
     let health = move |State(state): State<FollowerState>, request| forward_probe(port, state, request);
     let probes = Router::new()
@@ -106,7 +108,9 @@ fn address_routes(auth: AuthConfig) -> Router<FollowerState> {
 /// Checks whether requests can be forwarded. Returns the answer of the serving node, or 503 after a short timeout.
 async fn forward_probe(port: Port, state: FollowerState, request: Request) -> Response {
     // Allow `PROXY_PROBE_TIMEOUT` for finding the serving node, and the same time for its answer.
-    match timeout(PROXY_PROBE_TIMEOUT * 2, state.proxy.forward(port, request, PROXY_PROBE_TIMEOUT)).await {
+    match timeout(PROXY_PROBE_TIMEOUT * 2, state.proxy.forward(port, request, Retry::Idempotent, PROXY_PROBE_TIMEOUT))
+        .await
+    {
         Ok(response) if response.status().is_server_error() => {
             (StatusCode::SERVICE_UNAVAILABLE, response).into_response()
         }

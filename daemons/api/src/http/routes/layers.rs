@@ -19,6 +19,8 @@ use wk_business::infra::memory_budget;
 use wk_business::limits::{BODY_BUDGET_BYTES, BODY_BYTES_MAX, REQUEST_DEADLINE, REQUESTS_MAX};
 use wk_business::metrics::{ApiMetrics, ResponseClass, UnavailableReason};
 
+use super::policy::Thread;
+use super::registry::policy_for;
 use super::{Api, DEADLINE_EXCEEDED};
 use crate::http::auth::is_probe;
 use crate::http::readiness::Phase;
@@ -29,22 +31,6 @@ const ALLOW_HEADERS: &str = "Content-Type, Authorization, Content-Length, Accept
 const ALLOW_METHODS: &str = "POST, OPTIONS, GET, PUT,DELETE,PATCH";
 
 const CONTENT_EPOCH: HeaderName = HeaderName::from_static("x-wk-content-epoch");
-
-/// Frequent, cheap routes, which run on the current thread: moving them to another one would cost as much as the
-/// request. It also keeps messages in the order in which they arrived.
-const INLINE_PATHS: [&str; 4] = ["/message/send", "/message/event", "/user/token", "/route"];
-
-/// Routes that apps use when they are opened. They also run on the current thread, but leave it when an answer becomes
-/// large.
-const INLINE_FIRST_PATHS: [&str; 7] = [
-    "/channel/messagesync",
-    "/conversation/sync",
-    "/conversations/clearUnread",
-    "/conversations/delete",
-    "/conversations/setUnread",
-    "/message/sync",
-    "/message/syncack",
-];
 
 /// Limits for requests in flight, shared by all. Above a limit the answer is 503.
 #[derive(Debug, Clone)]
@@ -220,13 +206,12 @@ pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, nex
 /// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links.
 /// Their answers have a header with the content epoch, by which clients detect that a backup was restored.
 pub(super) async fn offload_to_pool(State(api): State<Api>, request: Request, next: Next) -> Response {
-    let path = request.uri().path();
-    if INLINE_PATHS.contains(&path) || is_probe(path) {
+    let thread = policy_for(&request).thread;
+    if thread == Thread::Inline {
         return next.run(request).await;
     }
-    let starts_inline = INLINE_FIRST_PATHS.contains(&path);
     let handler = memory_budget::scope(next.run(request));
-    let result = if starts_inline {
+    let result = if thread == Thread::InlineFirst {
         api.thread_pool.run_inline_first(handler).await
     } else {
         api.thread_pool.run(handler).await

@@ -1,7 +1,4 @@
 //! Selects the requests that a follower answers itself, because they need no state of the serving node.
-//!
-//! All other routes stay with the serving node: those that write the audit log or need an operator, those that change
-//! channel rows or bans under a lock of the process, and those that use plugins, erasures or the order of pages.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -20,24 +17,11 @@ use wk_business::limits::REQUEST_DEADLINE;
 use wk_config::Secret;
 
 use super::parse_body;
+use super::policy::Node;
+use super::registry::policy_for;
 use crate::http::auth::has_manager_token;
 use crate::limits::SMALL_BODY_BYTES_MAX;
 use crate::proxy::{BODY_INCOMPLETE, Port};
-
-const LOCAL_PATHS: [&str; 7] = [
-    "/channel/messagesync",
-    "/channel/messageupdates",
-    "/channel/readers",
-    "/message",
-    "/messages",
-    "/user/onlinestatus",
-    "/user/token",
-];
-const LOCAL_PREFIXES: [&str; 3] = ["/conversation/", "/conversations/", "/message/"];
-/// An edit may ask the plugin host. The events of a stream are numbered, and sent again after a crash, by one process.
-const FORWARDED_PATHS: [&str; 2] = ["/message/update", "/message/event"];
-/// The order of its pages is kept in one process.
-const SYNC_PATH: &str = "/conversation/sync";
 
 /// The routes of this node's own api, and the switch that turns them on. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -81,18 +65,15 @@ impl LocalRoutes {
     }
 }
 
-fn is_local_path(path: &str) -> bool {
-    LOCAL_PATHS.contains(&path)
-        || (!FORWARDED_PATHS.contains(&path) && LOCAL_PREFIXES.iter().any(|prefix| path.starts_with(prefix)))
-}
-
 async fn dispatch(State((local, port)): State<(LocalRoutes, Port)>, mut request: Request, forward: Next) -> Response {
     let shared = &local.0;
     let is_enabled = || shared.is_enabled.load(Ordering::Relaxed);
-    let Some(routers) = shared.routers.get().filter(|_| is_enabled() && is_local_path(request.uri().path())) else {
+    let node = policy_for(&request).node;
+    let Some(routers) = shared.routers.get().filter(|_| is_enabled() && matches!(node, Node::Any | Node::Unpaged))
+    else {
         return forward.run(request).await;
     };
-    let is_sync = request.uri().path() == SYNC_PATH;
+    let is_sync = node == Node::Unpaged;
     let router = match port {
         Port::Http | Port::Https => Some(&routers.business),
         // Clients always read their conversations in pages.
@@ -124,6 +105,8 @@ async fn dispatch(State((local, port)): State<(LocalRoutes, Port)>, mut request:
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const SYNC_PATH: &str = "/conversation/sync";
 
     /// Returns the name of the router that answers, followed by the body that it has received.
     async fn answer(local: &LocalRoutes, port: Port, path: &str, body: &'static str) -> String {

@@ -6,9 +6,6 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::any;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 use wk_business::audit_actions::Action;
 use wk_business::dto::json::raw_member;
 use wk_business::dto::{
@@ -23,31 +20,6 @@ use super::body::RawBody;
 use super::query::{Query, lenient_number};
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 
-/// Routes of both ports.
-pub(super) fn read_routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(list))
-        .routes(routes!(list_bindings))
-        .route("/plugins/{no}", any(redirect_add_slash))
-        .route("/plugins/{no}/", any(forward_to_plugin))
-        .route("/plugins/{no}/{*path}", any(forward_to_plugin))
-}
-
-/// Routes that change plugins, for operators with the necessary rights.
-pub(super) fn admin_routes() -> OpenApiRouter<Api> {
-    OpenApiRouter::new()
-        .routes(routes!(update_binding))
-        .routes(routes!(configure))
-        .routes(routes!(bind))
-        .routes(routes!(unbind))
-        .routes(routes!(uninstall))
-        .routes(routes!(install))
-        .routes(routes!(restart))
-        .routes(routes!(enable))
-        .routes(routes!(disable))
-        .routes(routes!(log))
-}
-
 impl Api {
     fn require_local_node(&self, node_id: u64) -> Result<(), ApiError> {
         if self.is_local_node(node_id) { Ok(()) } else { Err(ApiError::bad_request("node not found")) }
@@ -61,7 +33,7 @@ impl Api {
         ("node_id" = u64, Query, description = "0: this node", example = 0),
     ),
     responses((status = 200, body = Vec<PluginInfo>), (status = 400, body = Problem)))]
-async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
+pub(super) async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
     api.require_local_node(lenient_number(query.first("node_id")))?;
     ok(&plugins::list(&api.plugins, api.config.node, query.first("type").eq_ignore_ascii_case("ai")).await?)
 }
@@ -74,7 +46,7 @@ async fn list(State(api): State<Api>, query: Query) -> HandlerResult {
         ("node_id" = u64, Query, description = "Ignored: all nodes have the same bindings", example = 0),
     ),
     responses((status = 200, body = Vec<PluginBinding>), (status = 400, body = Problem)))]
-async fn list_bindings(State(api): State<Api>, query: Query) -> HandlerResult {
+pub(super) async fn list_bindings(State(api): State<Api>, query: Query) -> HandlerResult {
     ok(&bindings::list(&*api.node, query.first("uid"), query.first("plugin_no")).await?)
 }
 
@@ -82,7 +54,7 @@ async fn list_bindings(State(api): State<Api>, query: Query) -> HandlerResult {
 #[utoipa::path(post, path = "/user/update_plugin_no", operation_id = "update", tag = "plugins",
     request_body = PluginBindingRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn update_binding(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn update_binding(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginBindingRequest = parse_body(&body).await?;
     let plugin_no = request.plugin_no.clone();
     let response = bindings::update(&*api.node, request).await?;
@@ -91,14 +63,14 @@ async fn update_binding(State(api): State<Api>, Utf8Body(body): Utf8Body) -> Han
 }
 
 /// Redirects to the path with a trailing slash, because the pages of plugins have relative links.
-async fn redirect_add_slash(method: Method, uri: Uri) -> Response {
+pub(super) async fn redirect_add_slash(method: Method, uri: Uri) -> Response {
     let location = uri.query().map_or_else(|| format!("{}/", uri.path()), |query| format!("{}/?{query}", uri.path()));
     let status = if method == Method::GET { StatusCode::MOVED_PERMANENTLY } else { StatusCode::TEMPORARY_REDIRECT };
     (status, [(header::LOCATION, location)]).into_response()
 }
 
 /// Passes a request to a plugin. The first part of the path is the plugin's id, the rest is for the plugin.
-async fn forward_to_plugin(
+pub(super) async fn forward_to_plugin(
     State(api): State<Api>,
     Path(path_params): Path<Vec<(String, String)>>,
     (method, headers, uri): (Method, HeaderMap, Uri),
@@ -116,7 +88,7 @@ async fn forward_to_plugin(
     params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")),
     request_body = PluginConfig,
     responses((status = 200, body = ConfigureResult), (status = 400, body = Problem)))]
-async fn configure(
+pub(super) async fn configure(
     State(api): State<Api>,
     Path(plugin_no): Path<String>,
     Extension(rights): Extension<Rights>,
@@ -137,7 +109,7 @@ async fn configure(
 #[utoipa::path(post, path = "/plugin/bind", operation_id = "bind_plugin", tag = "plugins",
     request_body = PluginBindingRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     change_binding(&api, &body, true).await
 }
 
@@ -145,7 +117,7 @@ async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult
 #[utoipa::path(post, path = "/plugin/unbind", operation_id = "unbind_plugin", tag = "plugins",
     request_body = PluginBindingRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn unbind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn unbind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     change_binding(&api, &body, false).await
 }
 
@@ -161,7 +133,7 @@ async fn change_binding(api: &Api, body: &Bytes, is_bind: bool) -> HandlerResult
 #[utoipa::path(post, path = "/plugin/uninstall", operation_id = "uninstall_plugin", tag = "plugins",
     request_body = UninstallPluginRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: UninstallPluginRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     if request.purge > 1 {
@@ -174,7 +146,7 @@ async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerR
 #[utoipa::path(post, path = "/plugin/install", operation_id = "install_plugin", tag = "plugins",
     request_body = InstallPluginRequest,
     responses((status = 200, body = InstalledPlugin), (status = 400, body = Problem)))]
-async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: InstallPluginRequest = parse_body(&body).await?;
     ok(&plugins::install(&api.plugins, request.url).await?)
 }
@@ -183,7 +155,7 @@ async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
 #[utoipa::path(post, path = "/plugin/restart", operation_id = "restart_plugin", tag = "plugins",
     request_body = PluginActionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginActionRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     ok(&plugins::restart(&api.plugins, request.plugin_no).await?)
@@ -193,7 +165,7 @@ async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
 #[utoipa::path(post, path = "/plugin/enable", operation_id = "enable_plugin", tag = "plugins",
     request_body = PluginActionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginActionRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     ok(&plugins::enable(&api.plugins, request.plugin_no, true).await?)
@@ -203,7 +175,7 @@ async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResu
 #[utoipa::path(post, path = "/plugin/disable", operation_id = "disable_plugin", tag = "plugins",
     request_body = PluginActionRequest,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
-async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginActionRequest = parse_body(&body).await?;
     api.require_local_node(request.node_id)?;
     ok(&plugins::enable(&api.plugins, request.plugin_no, false).await?)
@@ -218,7 +190,7 @@ async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
         ("node_id" = u64, Query, description = "0: this node", example = 0),
     ),
     responses((status = 200, body = Vec<String>), (status = 400, body = Problem)))]
-async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
+pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
     api.require_local_node(query.strict_number("node_id")?)?;
     ok(&plugins::read_log(&api.plugins, query.first("plugin_no"), query.strict_number("lines")?).await?)
 }

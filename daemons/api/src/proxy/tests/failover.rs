@@ -70,7 +70,7 @@ async fn request_waits_for_the_next_serving_node() {
 #[tokio::test(start_paused = true)]
 async fn request_times_out_without_serving_node() {
     let (proxy, started) = (Proxy::new(ApiMetrics::new(&Metrics::new())), Instant::now());
-    let response = proxy.forward(Port::Http, Request::new(Body::empty()), PROXY_TIMEOUT).await;
+    let response = proxy.forward(Port::Http, Request::new(Body::empty()), Retry::Never, PROXY_TIMEOUT).await;
     assert_eq!(
         (response.status(), response.headers().contains_key("retry-after")),
         (StatusCode::SERVICE_UNAVAILABLE, true)
@@ -85,7 +85,7 @@ async fn waiting_clients_do_not_block_backends() {
     let clients = proxy.for_clients();
     let forward = |proxy: &Proxy, port| {
         let proxy = proxy.clone();
-        async move { proxy.forward(port, Request::new(Body::empty()), PROXY_TIMEOUT).await.status() }
+        async move { proxy.forward(port, Request::new(Body::empty()), Retry::Never, PROXY_TIMEOUT).await.status() }
     };
     let refused_after = async |proxy: &Proxy, port| {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -150,10 +150,11 @@ async fn outcome_is_unknown_if_retry_finds_no_node() {
     let mut last_node = ServingNode::start(1002, recorder.routes(None));
     let follower = Follower::for_node(&last_node);
     let request = Request::post("/message/send").body(Body::from("body")).unwrap();
-    let (response, ()) = tokio::join!(follower.proxy.forward(Port::Http, request, Duration::from_secs(5)), async {
-        recorder.received.notified().await;
-        last_node.kill();
-    });
+    let (response, ()) =
+        tokio::join!(follower.proxy.forward(Port::Http, request, Retry::WithMsgNo, Duration::from_secs(5)), async {
+            recorder.received.notified().await;
+            last_node.kill();
+        });
     assert_eq!(response.status(), StatusCode::BAD_GATEWAY);
 }
 

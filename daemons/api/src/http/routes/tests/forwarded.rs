@@ -3,7 +3,7 @@
 use axum::Extension;
 
 use super::*;
-use crate::proxy::{ClientMsgNo, IDEMPOTENT_PATHS};
+use crate::proxy::ClientMsgNo;
 
 #[tokio::test]
 async fn send_without_client_msg_no_uses_the_forwarded_one() {
@@ -27,13 +27,4 @@ async fn send_without_client_msg_no_uses_the_forwarded_one() {
     assert_eq!(first, retry, "retries have the same numbers, so the cluster detects them");
     assert_eq!(first[..3], [client_msg_no, "mine", client_msg_no]);
     assert!(first[3] != first[4] && first[3].len() == client_msg_no.len(), "both messages to one user are kept");
-}
-
-#[tokio::test]
-async fn all_idempotent_paths_exist() {
-    let (_, document) = test_server(test_config()).get("/docs/openapi.json").await;
-    let document: serde_json::Value = serde_json::from_str(&document).unwrap();
-    for path in IDEMPOTENT_PATHS {
-        assert!(document["paths"][path]["post"].is_object(), "{path}");
-    }
 }

@@ -14,7 +14,7 @@ use super::*;
 const UNDOCUMENTED_PATHS: [&str; 5] = ["/", "/docs", "/web", "/metrics", "/plugins/{no}"];
 
 static SPEC: LazyLock<Spec> =
-    LazyLock::new(|| Spec::new(super::super::docs::finalize(&super::super::documented_routes().into_openapi())));
+    LazyLock::new(|| Spec::new(super::super::docs::finalize(&super::super::registry::router(|_| true).into_openapi())));
 
 /// The OpenAPI document, with a compiled schema for each location that has one.
 struct Spec {

@@ -1,0 +1,40 @@
+//! The socket on which other processes reach the api.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use wk_business::operators::access_service::AccessService;
+use wk_lifecycle::Context;
+
+use super::components::Components;
+use super::replicated_files;
+
+/// Serves the socket on which other processes reach the api.
+pub(super) fn serve_links(context: &Context, components: &Components) -> JoinHandle<()> {
+    let socket_handlers = [components.link_server.raw_handler(), components.proxy_server.socket_handler()];
+    let authenticator = &components.api.authenticator;
+    let routes = Routes::new(components.internal_api.clone().into_service())
+        .add_service(components.api.webhooks.clone().into_service(authenticator.audit_log.clone()))
+        .add_service(AccessService(Arc::clone(authenticator)).into_service())
+        .add_service(components.alerts.clone().into_service())
+        .add_service(components.imports.clone().into_service())
+        .add_service(replicated_files(context).into_service());
+    let routes = routes.into_axum_router().layer(from_fn_with_state(components.serving.clone(), hold_until_serving));
+    let context = context.clone();
+    tokio::spawn(async move {
+        if let Err(err) = context.serve_link_with(Routes::from(routes), socket_handlers, std::future::pending()).await {
+            tracing::error!(%err, "link socket failed");
+        }
+    })
+}
+
+/// Delays a gRPC call until this node is the serving node, because all services use the replicated files.
+async fn hold_until_serving(State(serving): State<CancellationToken>, request: Request, next: Next) -> Response {
+    serving.cancelled().await;
+    next.run(request).await
+}

@@ -10,7 +10,8 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{NodesRequest, RemoveRequest};
 use wk_types::Exit;
 
-use super::{CALL_TIMEOUT, MOVE_TIMEOUT, REMOVE_RETRY_DELAY, REPLICA_MOVE_TIMEOUT, call, no_answer, status_failure};
+use super::moves::{MOVE_TIMEOUT, REMOVE_RETRY_DELAY, REPLICA_MOVE_TIMEOUT};
+use super::{CALL_TIMEOUT, call, no_answer, status_failure};
 use crate::cli::OutputFormat;
 use crate::failure::Failure;
 

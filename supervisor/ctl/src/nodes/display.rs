@@ -1,0 +1,187 @@
+//! Formats the nodes as a table, and as JSON.
+
+use serde_json::{Value, json};
+use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply};
+use wk_types::features::LEVEL_DISTRIBUTED;
+
+use super::{UNREACHABLE_AFTER_MS, copies};
+use crate::humanize::format_duration;
+use crate::json;
+use crate::report::{plain_table, table_to_string};
+
+/// A node that lacks fewer entries than this counts as up to date, because these entries are probably in flight.
+const IN_FLIGHT_ENTRIES_MAX: u64 = 100;
+
+/// Values for programs.
+pub(super) fn nodes_json(reply: &NodesReply) -> Value {
+    // UNTIL 0.5: `known`. A cluster daemon of 0.3 does not count shards.
+    let known = |count: u32| (reply.shards > 0).then_some(count);
+    let node_json = |node: &NodeState| {
+        json!({
+            "id": node.id,
+            "address": node.address,
+            "state": state_label(node),
+            "drained": node.drained,
+            "serves": node.id == reply.serving_node,
+            "homes": known(node.home_shards),
+            "copies": known(node.replica_shards),
+            "down": node.down,
+            "silent_ms": node.silent_ms,
+            "clock_ms": node.clock_ms,
+            "version": node.version,
+            "entries_behind": node.lag_entries,
+            "groups_missing": node.groups_missing,
+            "groups": node.groups,
+            "waits_for": node.waits_for,
+            "settings_unlike": node.differing_keys,
+            "cannot_store": node.cannot_store,
+            "damaged": node.damaged,
+            "lacks": node.lost_entries,
+            "troubles": node.process_problems,
+            "takes_clients": !node.no_clients,
+        })
+    };
+    let nodes: Vec<Value> = reply.nodes.iter().map(node_json).collect();
+    let value = json!({
+        "node": reply.node,
+        "features": reply.features,
+        "features_known": reply.features_supported,
+        "shards": known(reply.shards),
+        "distributed": reply.distributed,
+        "votes": reply.voters,
+        "taken_out": reply.removed,
+        "nodes": nodes,
+    });
+    json::merge(&json::merge(&value, copies::to_json(reply)), cluster_health_json(reply))
+}
+
+/// State of the cluster, for programs.
+pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
+    let problem_json = |problem: &NodeProblem| {
+        let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
+        json!({ "node": problem.node, "kind": kind, "text": problem.text })
+    };
+    json!({
+        "outlook": reply.summary,
+        "may_fail": reply.may_fail,
+        "nothing_stored": reply.write_blocker,
+        "troubles": reply.problems.iter().map(problem_json).collect::<Vec<_>>(),
+    })
+}
+
+/// Text about a problem of a node.
+pub(crate) fn format_problem(problem: &NodeProblem) -> String {
+    format!("node {}: {}", problem.node, problem.text)
+}
+
+pub(super) fn state_label(node: &NodeState) -> &'static str {
+    match node.silent_ms {
+        None => "never seen",
+        Some(silent_ms) if silent_ms > UNREACHABLE_AFTER_MS => "away",
+        Some(_) if !node.damaged.is_empty() => "damaged",
+        Some(_) if !node.has_all_replicas => "joining",
+        Some(_) => "up",
+    }
+}
+
+fn role_label(node: &NodeState, reply: &NodesReply) -> &'static str {
+    let lacks_shards = reply.replication_factor > 0 && node.replica_shards < reply.shards;
+    match (node.home_shards, node.drained) {
+        _ if node.id == reply.serving_node => "serves",
+        (0, true) if lacks_shards => "keeps a partial copy, is not to serve",
+        (0, false) if lacks_shards => "keeps a partial copy",
+        (0, true) => "keeps a copy, is not to serve",
+        (0, false) => "keeps a copy",
+        (_, true) => "has shards, is not to serve",
+        (_, false) => "has shards",
+    }
+}
+
+/// How complete the replicas of a node are.
+fn replica_status(node: &NodeState) -> String {
+    match (node.groups_missing, node.lag_entries) {
+        _ if node.silent_ms.is_none() => "unknown".to_owned(),
+        _ if !node.damaged.is_empty() => "has a damaged file".to_owned(),
+        (0, 0) => "whole".to_owned(),
+        (0, behind) if behind < IN_FLIGHT_ENTRIES_MAX && state_label(node) == "up" => "whole".to_owned(),
+        (0, behind) => format!("lacks {behind} entries"),
+        (missing, _) => format!("has {} of {} groups", node.groups.saturating_sub(missing), node.groups),
+    }
+}
+
+/// Table of nodes, with advice below it.
+pub(super) fn render_table(reply: &NodesReply) -> String {
+    if reply.removed {
+        return format!(
+            "Node {} was removed: stop it, or let it rejoin with an empty data folder and another cluster.nodeId",
+            reply.node
+        );
+    }
+    let mut table = plain_table(&["ID", "ADDRESS", "STATE", "ROLE", "HOMES", "COPIES", "COPY", "CLOCK", "VERSION"], 9);
+    // UNTIL 0.5: the dash. A cluster daemon of 0.3 does not count shards.
+    let format_count = |count: u32| if reply.shards == 0 { "-".to_owned() } else { count.to_string() };
+    for node in &reply.nodes {
+        let state = match node.silent_ms.filter(|silent_ms| *silent_ms > UNREACHABLE_AFTER_MS) {
+            Some(silent_ms) => format!("away {}", format_duration(silent_ms)),
+            None if node.down && node.silent_ms.is_some() => "marked down".to_owned(),
+            None => state_label(node).to_owned(),
+        };
+        let clock = if node.clock_ms.abs() < 1_000 { "ok".to_owned() } else { format!("{:+} s", node.clock_ms / 1000) };
+        let address = if node.address.is_empty() { "-".to_owned() } else { node.address.clone() };
+        let version = if node.version.is_empty() { "-".to_owned() } else { node.version.clone() };
+        table.add_row(vec![
+            node.id.to_string(),
+            address,
+            state,
+            role_label(node, reply).to_owned(),
+            format_count(node.home_shards),
+            format_count(node.replica_shards),
+            replica_status(node),
+            clock,
+            version,
+        ]);
+    }
+    let mut text = table_to_string(&table);
+    reply.problems.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
+    for node in &reply.nodes {
+        let is_reported = |reason: &&String| {
+            reply.problems.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()))
+        };
+        for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
+            text.push_str(&format!("\nnode {}: {reason}", node.id));
+        }
+    }
+    for node in reply.nodes.iter().filter(|node| !node.differing_keys.is_empty()) {
+        text.push_str(&format!(
+            "\nnode {}: its settings differ from those of node {}, the serving node, and would apply after a failover: \
+             {}. Write the same in both files, then `wkctl reload --apply` where you changed it",
+            node.id,
+            reply.serving_node,
+            node.differing_keys.join(", ")
+        ));
+    }
+    if reply.nodes.len() == 1 {
+        text.push_str("\n\nThis node is alone. How others join it: docs/cluster.md");
+        return text;
+    }
+    if reply.replication_factor > 0 || reply.shards_moving > 0 {
+        text.push_str(&format!("\n\n{}", copies::describe(reply)));
+    }
+    if !reply.summary.is_empty() {
+        text.push_str(&format!("\n\n{}", reply.summary));
+    }
+    // UNTIL 0.5: this hint.
+    if reply.features < LEVEL_DISTRIBUTED {
+        text.push_str(
+            "\n\nThe serving node does all the work. When all nodes run release 0.4 or newer, `wkctl nodes upgrade` \
+             distributes the shards over them.",
+        );
+    }
+    if reply.features < reply.features_supported {
+        text.push_str(
+            "\n\nAll nodes support newer features: `wkctl nodes upgrade` enables them. The older release cannot be \
+             used after that.",
+        );
+    }
+    text
+}

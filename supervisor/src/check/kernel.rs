@@ -1,0 +1,61 @@
+//! Checks the features and limits of the kernel.
+
+use super::finding::{Finding, error, passed, warning};
+use super::run_as::RunAs;
+use crate::engine::sys;
+use crate::limits::NOFILE_SOFT_LIMIT;
+
+/// An open file limit below this causes a warning.
+const OPEN_FILES_WARN_BELOW: u64 = 65_536;
+
+/// Checks the open file limit. Every connection needs a descriptor.
+pub(super) fn check_open_files(run_as: &RunAs) -> Finding {
+    let caller_limit =
+        || rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum.unwrap_or(NOFILE_SOFT_LIMIT);
+    let limit = run_as.nofile_limit().unwrap_or_else(caller_limit);
+    if limit >= OPEN_FILES_WARN_BELOW {
+        return passed(
+            "limits",
+            if limit == u64::MAX { "any number of open files".to_owned() } else { format!("{limit} open files") },
+        );
+    }
+    warning(
+        "limits",
+        format!("at most {limit} open files, for all connections"),
+        format!("LimitNOFILE={NOFILE_SOFT_LIMIT} in the unit, or ulimit -n"),
+    )
+}
+
+/// Checks optional kernel features, and says what each missing one means (row 79 of `docs/faults.md`).
+pub(super) fn check_kernel() -> Vec<Finding> {
+    let upgrade = "run Linux 5.10 or newer";
+    let require = |ok: bool, label: &str, if_missing: Finding| if ok { passed("kernel", label) } else { if_missing };
+    let has_pidfd = sys::has_pidfd();
+    let has_pidfd_info = has_pidfd && sys::has_pidfd_info();
+    vec![
+        require(has_pidfd, "pidfd_open", error("kernel", "no pidfd_open: processes cannot be watched", upgrade)),
+        require(
+            has_pidfd_info,
+            "exit status by pidfd (PIDFD_GET_INFO)",
+            warning(
+                "kernel",
+                "no PIDFD_GET_INFO: how adopted processes end stays unknown",
+                "Linux 6.15 has it; all else works",
+            ),
+        ),
+        require(
+            sys::has_close_range(),
+            "close_range",
+            error("kernel", "no close_range: inherited descriptors would leak", upgrade),
+        ),
+        require(
+            crate::engine::sandbox::is_available(),
+            "landlock",
+            warning(
+                "kernel",
+                "no Landlock: daemons can write wherever their user can",
+                "Linux 5.13 with lsm=landlock,...; all else works",
+            ),
+        ),
+    ]
+}

@@ -1,0 +1,256 @@
+use std::os::unix::fs::PermissionsExt;
+
+use wk_backup::RestoreMarker;
+use wk_types::Exit;
+
+use super::*;
+
+fn expect_finding<'a>(findings: &'a [Finding], subject: &str, word: &str) -> &'a Finding {
+    findings
+        .iter()
+        .find(|finding| finding.subject == subject && finding.text.contains(word))
+        .unwrap_or_else(|| panic!("{subject} {word} in {findings:#?}"))
+}
+
+/// Wrong binaries, a used port and an unusable folder are all reported at once, each with its next step.
+#[test]
+fn reports_all_problems_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (bin, file) = (dir.path().join("bin"), dir.path().join("wukongim.yaml"));
+    fs::create_dir(&bin).unwrap();
+    fs::write(bin.join("wk-gateway"), "text").unwrap();
+    fs::write(bin.join("wk-api"), "text").unwrap();
+    fs::set_permissions(bin.join("wk-api"), fs::Permissions::from_mode(0o755)).unwrap();
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let root = dir.path().display();
+    fs::write(dir.path().join("file"), "").unwrap();
+    let text = format!(
+        "rootDir: {root}\ndataDir: {root}/file/data\naddr: tcp://{}\nwsAddr: ws://127.0.0.1:0\n\
+             httpAddr: 127.0.0.1:0\nmanager:\n  addr: 127.0.0.1:0\n",
+        occupied.local_addr().unwrap()
+    );
+    fs::write(&file, text).unwrap();
+    let env = Env::from_pairs([("WK_BIN_DIR", bin.to_str().unwrap())]);
+    let config_source =
+        ConfigSource { file: Some(file), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+    fs::write(dir.path().join("wukongim.service"), "[Service]\nTimeoutStopSec=90\n").unwrap();
+    let (findings, config) = run(&config_source, &env, &[dir.path()]);
+    assert!(config.is_some());
+    assert_eq!(expect_finding(&findings, "binary", "cluster").level, Level::Error);
+    assert!(expect_finding(&findings, "binary", "gateway").text.contains("not executable"));
+    assert!(expect_finding(&findings, "binary", "api").text.contains("not a program"));
+    assert!(expect_finding(&findings, "ports", "held by pid").advice.contains("addr"));
+    assert_eq!(expect_finding(&findings, "folder", "data folder").level, Level::Error);
+    assert!(findings.iter().filter(|finding| finding.level > Level::Ok).all(|finding| !finding.advice.is_empty()));
+    let (text, code) = render_report(&findings);
+    assert_eq!(code, Exit::BadConfig);
+    assert!(text.contains("ERROR    ports"), "{text}");
+}
+
+#[test]
+fn fault_51_warns_about_parent_writable_by_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let (parent, child) = (dir.path().join("open"), dir.path().join("open/below"));
+    fs::create_dir_all(&child).unwrap();
+    let run_as = RunAs { account: run_as::Account::caller(), unit: None };
+    let check = || check_folder(&run_as, &Env::default(), "runtime folder", &child.join("run"));
+    let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    set_mode(&parent, 0o755);
+    set_mode(&child, 0o755);
+    assert_eq!(check().level, Level::Ok);
+    set_mode(&parent, 0o775);
+    if run_as.account.uid == 0 {
+        std::os::unix::fs::chown(&parent, Some(4711), None).unwrap();
+    }
+    let found = check();
+    assert_eq!(
+        (found.level, found.advice),
+        (Level::Warning, format!("chmod go-w {}", parent.display())),
+        "{}",
+        found.text
+    );
+    set_mode(&parent, 0o1775);
+    assert_eq!(check().level, Level::Ok, "as /tmp is");
+}
+
+#[test]
+fn folder_of_fs_group_is_accepted_only_in_a_pod() {
+    let dir = tempfile::tempdir().unwrap();
+    let run_as = RunAs { account: run_as::Account::caller(), unit: None };
+    if run_as.account.uid == 0 {
+        std::os::unix::fs::chown(dir.path(), Some(4711), None).unwrap();
+    }
+    let level = |mode, env: &Env| {
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+        check_folder(&run_as, env, "data folder", dir.path()).level
+    };
+    let pod = Env::from_pairs([("KUBERNETES_SERVICE_HOST", "10.96.0.1")]);
+    assert_eq!(level(0o2770, &pod), Level::Ok);
+    assert_eq!([level(0o2770, &Env::default()), level(0o770, &pod), level(0o2777, &pod)], [Level::Warning; 3]);
+}
+
+#[test]
+fn fault_73_warns_if_stop_may_exceed_unit_timeout() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("wukongim.yaml");
+    let check_with = |yaml: &str, unit: &str, drop_in: &str| {
+        fs::write(&file, yaml).unwrap();
+        fs::write(dir.path().join("wukongim.service"), unit).unwrap();
+        fs::create_dir_all(dir.path().join("wukongim.service.d")).unwrap();
+        fs::write(dir.path().join("wukongim.service.d/stop.conf"), drop_in).unwrap();
+        let data = Some(dir.path().to_path_buf());
+        let config_source = ConfigSource {
+            file: Some(file.clone()),
+            data,
+            runtime: Some(dir.path().join("r")),
+            ..ConfigSource::default()
+        };
+        let (findings, _) = run(&config_source, &Env::default(), &[dir.path()]);
+        expect_finding(&findings, "deadlines", "a stop takes").clone()
+    };
+    let shipped = check_with("", include_str!("../../../systemd/wukongim.service"), "");
+    assert_eq!(shipped.level, Level::Ok, "{shipped:?}");
+    assert!(shipped.text.contains("at most 82 s") && shipped.text.contains("gateway → cluster"), "{shipped:?}");
+    assert!(
+        shipped.text.contains("cluster is given up to 300 s") && shipped.text.contains("TimeoutStopSec is 90 s"),
+        "{shipped:?}"
+    );
+    let short = check_with("", include_str!("../../../systemd/wukongim.service"), "[Service]\nTimeoutStopSec=1min\n");
+    assert_eq!(short.level, Level::Warning, "{short:?}");
+    assert!(
+        short.text.contains("60 s") && short.text.contains("stop.conf") && short.advice.contains("TimeoutStopSec=82"),
+        "{short:?}"
+    );
+    let long = check_with("supervisor:\n  stopTimeout: 200s\n", "[Service]\nTimeoutStopSec=90\n", "");
+    assert!(
+        long.level == Level::Warning && long.text.contains("at most 133 s") && !long.text.contains("stopTimeout"),
+        "{long:?}"
+    );
+}
+
+/// The check does not create missing folders, and uses the settings of the unit, not those of the caller.
+#[test]
+fn installed_config_is_checked_with_unit_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let (file, base) = (dir.path().join("wukongim.yaml"), dir.path().join("run/im"));
+    let root = dir.path().display();
+    let daemons = "supervisor:\n  daemons:\n    api: {memoryMax: 1GB, pidsMax: 9}\n";
+    let listeners = "addr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager: {on: false}\n";
+    fs::write(&file, format!("rootDir: {root}/data\n{listeners}{daemons}  runtimeDir: {}\n", base.display())).unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    let unit = "[Service]\nUser=nobody\nLimitNOFILE=4096\nProtectSystem=strict\nStateDirectory=im\n";
+    fs::write(
+        dir.path().join(SUPERVISOR_UNIT),
+        format!("{unit}ExecStart={root}/wksupervisor run --config {}\n", file.display()),
+    )
+    .unwrap();
+    let config_source = ConfigSource { file: Some(file.clone()), ..ConfigSource::default() };
+    let (findings, config) = run(&config_source, &Env::default(), &[dir.path()]);
+    assert!(config.is_some(), "{findings:#?}");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "nothing was made");
+    assert!(expect_finding(&findings, "user", "nobody").text.contains(SUPERVISOR_UNIT));
+    assert_eq!(expect_finding(&findings, "configuration", "cannot be read by nobody").level, Level::Error);
+    assert!(expect_finding(&findings, "folder", "data folder").advice.contains("ReadWritePaths="));
+    assert_eq!(expect_finding(&findings, "limits", "at most 4096").level, Level::Warning);
+    assert!(expect_finding(&findings, "cgroup", "the unit has no Delegate=").advice.contains("Delegate=yes"));
+    for key in ["memoryMax", "pidsMax"] {
+        assert!(expect_finding(&findings, "cgroup", &format!("supervisor.daemons.api.{key}")).level == Level::Warning);
+    }
+    assert!(
+        expect_finding(&findings, "binary", "gateway").text.contains(&format!("{root}/wk-gateway")),
+        "beside the unit's program"
+    );
+    fs::create_dir(dir.path().join(format!("{SUPERVISOR_UNIT}.d"))).unwrap();
+    fs::write(dir.path().join(format!("{SUPERVISOR_UNIT}.d/a.conf")), "[Service]\nUser=no-such-user-here\n").unwrap();
+    let (findings, _) = run(&config_source, &Env::default(), &[dir.path()]);
+    assert_eq!(expect_finding(&findings, "user", "no-such-user-here").level, Level::Error);
+    expect_finding(&findings, "binary", "gateway");
+}
+
+#[test]
+fn fault_79_probes_kernel_features() {
+    let findings = check_kernel();
+    assert!(
+        ["pidfd_open", "PIDFD_GET_INFO", "close_range"]
+            .iter()
+            .all(|w| findings.iter().any(|finding| finding.text.contains(w)))
+    );
+    assert_eq!(expect_finding(&findings, "kernel", "pidfd_open").level, Level::Ok, "the tests themselves need it");
+}
+
+#[test]
+fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    let (base, file) = (dir.path().join("run"), dir.path().join("wukongim.yaml"));
+    fs::create_dir_all(base.join("1001")).unwrap();
+    let mut run_as = RunAs { account: run_as::Account::caller(), unit: None };
+    assert_eq!(check_runtime_owner(&run_as, &base.join("1001")), None);
+    run_as.account.uid += 1;
+    let found = check_runtime_owner(&run_as, &base.join("1001")).unwrap();
+    assert!(found.level == Level::Error && found.advice.contains("supervisor.runtimeDir"), "{found:?}");
+
+    fs::create_dir_all(dir.path().join("data/cluster")).unwrap();
+    let marker = RestoreMarker {
+        created_at_ms: 1,
+        id_time_max_ms: 1,
+        cluster: "c".into(),
+        security_settings: vec!["tokenAuthOn: true".into()],
+        ..RestoreMarker::default()
+    };
+    marker.write(&dir.path().join("data")).unwrap();
+    let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(base), ..ConfigSource::default() };
+    let data_finding = |extra: &str| {
+        fs::write(&file, format!("rootDir: {}\n{extra}", dir.path().display())).unwrap();
+        run(&config_source, &Env::default(), &[]).0.into_iter().find(|finding| finding.subject == "data")
+    };
+    let finding = data_finding("").unwrap();
+    assert!(finding.level == Level::Error && finding.text.ends_with("missing: tokenAuthOn: true"), "{finding:?}");
+    assert_eq!(data_finding("tokenAuthOn: true\n"), None);
+}
+
+#[test]
+fn demo_port_in_use_is_only_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("wukongim.yaml");
+    let data = Some(dir.path().to_path_buf());
+    let config_source =
+        ConfigSource { file: Some(file.clone()), data, runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+    let demo = |addr: &str| {
+        fs::write(&file, format!("demo: {{on: true, addr: '{addr}'}}\n")).unwrap();
+        expect_finding(&run(&config_source, &Env::default(), &[]).0, "ports", "demo").clone()
+    };
+    assert_eq!(demo("127.0.0.1:0").level, Level::Ok);
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let found = demo(&occupied.local_addr().unwrap().to_string());
+    assert!(found.level == Level::Warning && found.advice.contains("demo.addr"), "{found:?}");
+}
+
+/// Invalid keys do not hide other problems. A port is only checked if its key is valid.
+#[test]
+fn invalid_keys_do_not_hide_other_findings() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("wukongim.yaml");
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (root, port) = (dir.path().display(), occupied.local_addr().unwrap());
+    let invalid_keys = "raft:\n  heartbeat: 1h\nworkers:\n  user: 99\n\
+            supervisor:\n  adminGroup: no-such-group-here\nwsAddr: nowhere\nodd: 1\n";
+    fs::write(&file, format!("rootDir: {root}\naddr: tcp://{port}\n{invalid_keys}")).unwrap();
+    let env = Env::from_pairs([("WK_BIN_DIR", dir.path().to_str().unwrap())]);
+    let config_source =
+        ConfigSource { file: Some(file.clone()), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+    let (findings, config) = run(&config_source, &env, &[]);
+    assert!(config.is_none());
+    for word in ["raft.heartbeat", "workers.user", "wsAddr", "no-such-group-here", "unknown key: odd"] {
+        expect_finding(&findings, "configuration", word);
+    }
+    assert!(expect_finding(&findings, "ports", "held by pid").advice.contains("addr"));
+    assert!(
+        !findings.iter().any(|finding| finding.subject == "ports"
+            && (finding.text.contains("wsAddr") || finding.text.starts_with("ws "))),
+        "{findings:#?}"
+    );
+    assert_eq!(expect_finding(&findings, "binary", "cluster").level, Level::Error);
+    fs::write(&file, "addr: [").unwrap();
+    expect_finding(&run(&config_source, &env, &[]).0, "configuration", "were not checked");
+}

@@ -29,3 +29,30 @@ jobs:
         with:
           name: test-logs
           path: target/test-logs
+
+  advisories:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo xtask advisories
+
+  # The `rust-version` of Cargo.toml.
+  oldest-rust:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container: rust:1.89-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install -y --no-install-recommends libclang-dev
+      - run: eval "$(scripts/rocksdb)" && cargo build --locked --workspace --all-targets --features wk-node-tests/e2e
+
+  # The part `container` puts finished programs into the last stage. This job also runs the stages that compile.
+  dockerfile:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker build --tag wukongim-rust .
+      - run: docker run --rm --entrypoint wksupervisor wukongim-rust --version

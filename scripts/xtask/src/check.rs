@@ -3,19 +3,21 @@
 use std::path::Path;
 
 use crate::rules::{
-    duplicate_crates, expired_compat, features, file_length, frozen_wire_tests, layers, licences, line_width,
-    module_cycles, references, systemd_units, translations, unsafe_code, unused_metrics, url_leaks,
+    expired_compat, features, frozen_wire_tests, layers, line_width, module_cycles, references, systemd_units,
+    translations, unsafe_code, unused_metrics, url_leaks,
 };
-use crate::steps::{Steps, cargo, print_status, run_quiet, run_verbose};
+use crate::steps::{Steps, cargo, run_quiet, run_verbose};
 use crate::workspace::{Metadata, read_files, read_rust_sources, root};
 
 /// A group of checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum CheckGroup {
-    /// Format, layers, unsafe code, licences, features, metrics, references
+    /// Format, layers, unsafe code, features, metrics, references
     Rules,
     /// The systemd unit files; needs systemd-analyze
     UnitFiles,
+    /// Licences and duplicates of the dependencies; installs cargo-deny
+    Dependencies,
     Clippy,
     Rustdoc,
 }
@@ -41,6 +43,9 @@ pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
     }
     if is_selected(CheckGroup::UnitFiles) {
         steps.run("systemd units", || systemd_units::check(&root));
+    }
+    if is_selected(CheckGroup::Dependencies) {
+        steps.run("licences and duplicates", crate::deny::check_dependencies);
     }
     if is_selected(CheckGroup::Clippy) {
         let args = [
@@ -71,7 +76,6 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("layers", || layers::check(&metadata));
     steps.run("import cycles", || module_cycles::check(&sources));
     steps.run("unsafe code", || unsafe_code::check(&sources));
-    steps.run("licences", || licences::check(&metadata));
     steps.run("features", || features::check(&read_files(root, features::EXTENSIONS)?));
     steps.run("metrics", || unused_metrics::check(&sources));
     steps.run("page of metrics", || crate::metrics_doc::check(root, &sources));
@@ -82,9 +86,6 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("released tests of wk-wire", || frozen_wire_tests::check(&sources));
     steps.run("translations", || translations::check(&sources));
     steps.run("addresses in errors", || url_leaks::check(&sources));
-    for warning in duplicate_crates::problems(&metadata).into_iter().chain(file_length::warnings(&sources)) {
-        print_status(&format!("  warn  {warning}"));
-    }
     Ok(())
 }
 

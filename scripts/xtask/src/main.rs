@@ -3,7 +3,6 @@
 //! `check` only reads, and `fix` writes. Commands that take long show what they are doing. The project's own rules are
 //! in `rules`, one per file.
 
-mod advisories;
 mod bench;
 mod boot;
 mod browser_tests;
@@ -13,6 +12,7 @@ mod check;
 mod conformance;
 mod container;
 mod deb;
+mod deny;
 mod e2e;
 mod failure_summary;
 mod install_test;
@@ -40,8 +40,10 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Checks format, lints, documentation, layers, unsafe code, licences, duplicates, file lengths and metrics
+    /// Checks format, lints, documentation, layers, unsafe code, licences, duplicates and metrics
     Check(check::Options),
+    /// Checks all dependencies for known vulnerabilities
+    Advisories(deny::AdvisoryOptions),
     /// Formats, applies what clippy can fix, and writes the tables of metrics
     Fix,
     /// Whole-system tests with the real binaries (development profile) and the published SDKs
@@ -79,6 +81,7 @@ enum Command {
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
         Command::Check(options) => check::check(&options),
+        Command::Advisories(options) => deny::check_advisories(&options),
         Command::Fix => check::fix(),
         Command::E2e(options) => e2e::run(&options),
         Command::Conformance(options) => conformance::run(&options),

@@ -10,10 +10,9 @@ use anyhow::{Context, bail, ensure};
 use crate::build::{Profile, bin_dir, build, target_dir};
 use crate::container::Image;
 use crate::pgo::PgoTools;
-use crate::rules::{duplicate_crates, ensure_no_problems};
 use crate::steps::{print_status, run_quiet, spinner};
-use crate::workspace::{Metadata, root};
-use crate::{advisories, chart, deb, third_party};
+use crate::workspace::root;
+use crate::{chart, deb, deny, third_party};
 
 /// Version of the release.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -37,9 +36,8 @@ pub(crate) struct Options {
     /// Skip profile-guided optimisation. The build takes half the time, but each message needs 15 % more CPU time
     #[arg(long)]
     plain: bool,
-    /// Folder with a copy of the RustSec database, for a machine that cannot download it
-    #[arg(long, value_name = "FOLDER")]
-    advisories: Option<PathBuf>,
+    #[command(flatten)]
+    advisories: deny::AdvisoryOptions,
     /// Output folder; default: wukongim-VERSION in the target folder
     #[arg(long, short)]
     output: Option<PathBuf>,
@@ -48,9 +46,9 @@ pub(crate) struct Options {
 /// Builds the programs and creates the files.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     check_prerequisites()?;
-    ensure_no_problems(duplicate_crates::problems(&Metadata::load(&root())?))?;
+    deny::check_dependencies()?;
     if !options.dev {
-        advisories::check(options.advisories.as_deref())?;
+        deny::check_advisories(&options.advisories)?;
     }
     let pgo = if options.plain || options.dev { None } else { Some(PgoTools::find()?) };
     let (root, profile) = (root(), if options.dev { Profile::Dev } else { Profile::Dist });

@@ -1,12 +1,9 @@
 //! Rules of this project that the compiler does not check, one per file.
 
-pub(crate) mod duplicate_crates;
 pub(crate) mod expired_compat;
 pub(crate) mod features;
-pub(crate) mod file_length;
 pub(crate) mod frozen_wire_tests;
 pub(crate) mod layers;
-pub(crate) mod licences;
 pub(crate) mod line_width;
 pub(crate) mod module_cycles;
 pub(crate) mod references;

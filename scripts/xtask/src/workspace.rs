@@ -22,7 +22,6 @@ pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) version: String,
     pub(crate) license: Option<String>,
-    pub(crate) license_file: Option<String>,
     pub(crate) repository: Option<String>,
     pub(crate) manifest_path: PathBuf,
     pub(crate) dependencies: Vec<Dependency>,
@@ -82,11 +81,6 @@ impl Metadata {
 
     pub(crate) fn members(&self) -> impl Iterator<Item = &Package> {
         self.packages.iter().filter(|package| self.workspace_members.contains(&package.id))
-    }
-
-    /// Packages that are part of a program: those that the members reach through normal dependencies.
-    pub(crate) fn linked_packages(&self) -> BTreeSet<&str> {
-        self.reachable(self.members())
     }
 
     /// Packages that are part of these members.

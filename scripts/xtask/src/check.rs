@@ -76,7 +76,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("layers", || layers::check(&metadata));
     steps.run("import cycles", || module_cycles::check(&sources));
     steps.run("unsafe code", || unsafe_code::check(&sources));
-    steps.run("features", || features::check(&read_files(root, features::EXTENSIONS)?));
+    steps.run("features", || features::check(root));
     steps.run("metrics", || unused_metrics::check(&sources));
     steps.run("page of metrics", || crate::metrics_doc::check(root, &sources));
     steps.run("references", || references::check(root, &read_files(root, references::EXTENSIONS)?));

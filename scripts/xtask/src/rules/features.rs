@@ -1,44 +1,32 @@
-//! Features of external crates must be set in the root `Cargo.toml`. If a member sets one, it is active only for some
-//! selections of packages. Then this crate and all that depend on it are built twice, once for the tests and once for
-//! the programs.
+//! Checks that each external crate has the same features in every program and in the tests. Otherwise it is compiled
+//! several times, and so is every crate that depends on it.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use crate::build::NODE_PACKAGES;
 use crate::rules::ensure_no_problems;
-use crate::workspace::SourceFile;
+use crate::steps::stdout_of;
 
-/// Extensions of the files to check.
-pub(crate) const EXTENSIONS: &[&str] = &["toml"];
-
-pub(crate) fn check(files: &[SourceFile]) -> anyhow::Result<()> {
+pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
+    let in_tests = external_crates(root, &["--workspace"])?;
     let mut problems = Vec::new();
-    for file in files.iter().filter(|file| file.path.ends_with("/Cargo.toml")) {
-        let offending = (1..).zip(file.text.lines()).filter(|(_, line)| adds_features(line));
-        problems.extend(
-            offending.map(|(line_no, _)| format!("{}:{line_no}: name the features in the root Cargo.toml", file.path)),
-        );
+    // `cargo install` leaves out the assistant, which is a plugin.
+    for package in NODE_PACKAGES.into_iter().filter(|package| *package != "wk-assistant") {
+        for line in external_crates(root, &["--package", package, "--edges", "no-dev"])?.difference(&in_tests) {
+            problems.push(format!("{package} has only {line}: enable the other features in wk-workspace-hack"));
+        }
     }
     ensure_no_problems(problems)
 }
 
-/// Whether a line of a manifest adds features to an external crate.
-fn adds_features(line: &str) -> bool {
-    !line.starts_with("wk-") && line.contains("workspace = true") && line.contains("features")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn features_are_allowed_only_in_root_manifest() {
-        let problem = |path: &str, text: &str| {
-            check(&[SourceFile { path: path.into(), text: text.into() }]).map_err(|err| err.to_string())
-        };
-        let manifest = "[dependencies]\nnix.workspace = true\nrustix = { workspace = true, features = [\"pty\"] }\n";
-        assert_eq!(
-            problem("a/Cargo.toml", manifest),
-            Err("a/Cargo.toml:3: name the features in the root Cargo.toml".to_owned())
-        );
-        assert_eq!(problem("Cargo.toml", "rustix = { version = \"1\", features = [\"pty\"] }"), Ok(()));
-        assert_eq!(problem("a/Cargo.toml", "nix.workspace = true\n[features]\ne2e = []"), Ok(()));
-    }
+/// Name, version and features of each external crate that cargo builds for this selection.
+fn external_crates(root: &Path, selection: &[&str]) -> anyhow::Result<BTreeSet<String>> {
+    // Without a target, the tree merges a build dependency with the same crate as a normal dependency.
+    let target = format!("--target={}-unknown-linux-gnu", std::env::consts::ARCH);
+    let args = ["tree", "--locked", &target, "--color", "never", "--prefix", "none", "--format", "{p} [{f}]"];
+    let tree = stdout_of(Command::new("cargo").current_dir(root).args(args).args(selection))?;
+    let external = tree.lines().filter(|line| !line.starts_with("wk-"));
+    Ok(external.map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
 }

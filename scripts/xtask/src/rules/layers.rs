@@ -23,6 +23,7 @@ enum Layer {
 /// Layer of each crate of the workspace.
 const CRATES: &[(&str, Layer)] = &[
     ("wk-base", Layer::Base),
+    ("wk-workspace-hack", Layer::Base),
     ("wk-types", Layer::Types),
     ("wk-plugin", Layer::Types),
     ("wk-sst", Layer::Types),
@@ -65,10 +66,10 @@ const CRATES: &[(&str, Layer)] = &[
 
 /// External crates that only some crates may use.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
-    ("openraft", &["wk-raft"]),
+    ("openraft", &["wk-raft", "wk-workspace-hack"]),
     ("rocksdb", &["wk-store"]),
     ("io-uring", &["wk-gateway"]),
-    ("axum", &["wk-api", "wk-business", "wk-manager"]),
+    ("axum", &["wk-api", "wk-business", "wk-manager", "wk-workspace-hack"]),
 ];
 
 pub(crate) fn check(metadata: &Metadata) -> anyhow::Result<()> {

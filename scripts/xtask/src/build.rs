@@ -62,7 +62,7 @@ pub(crate) fn build(
     command.envs(env.iter().map(|(name, value)| (name, value)));
     command.args(["build", "--bins", "--profile", profile.name()]);
     if profile == Profile::Dev {
-        command.arg("--workspace");
+        command.args(["--workspace", "--features", "wk-business/test-util"]);
     } else {
         command.args(NODE_PACKAGES.iter().chain(extra_packages).flat_map(|package| ["--package", package]));
     }

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use crate::build::{NODE_PACKAGES, Profile, bin_dir};
+use crate::build::{Profile, bin_dir};
 use crate::container::{ContainerNode, Image, RunOptions};
 use crate::rootfs::{self, MINIMAL_ROOTFS};
-use crate::steps::{Steps, cargo, run_quiet};
+use crate::steps::{Steps, run_quiet};
 use crate::workspace::root;
 use crate::{deb, e2e, release};
 
@@ -82,10 +82,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         )?)
     });
     let files = work_dir.path().join("release");
-    steps.run("the files of a release", || {
-        build_assistant(&root, &target, profile)?;
-        release::create_artifacts(profile, &target, &files)
-    });
+    steps.run("the files of a release", || release::create_artifacts(profile, &target, &files));
     for (name, script) in [("its package, without systemd", PACKAGE_SCRIPT), ("its archive", ARCHIVE_SCRIPT)] {
         steps.run(name, || {
             chat_test.run_on(&NspawnContainer::start(
@@ -113,15 +110,6 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 fn from_source_script(root: &Path, target: &Path, profile: Profile) -> String {
     let dev = if profile == Profile::Dev { " --dev" } else { "" };
     format!("CARGO_TARGET_DIR='{}' CARGO_INCREMENTAL=0 '{}/scripts/up' --detach{dev}", target.display(), root.display())
-}
-
-/// Adds the assistant to the programs of `scripts/up`. All packages are selected, so that the dependencies keep their
-/// features and are not built again.
-fn build_assistant(root: &Path, target: &Path, profile: Profile) -> anyhow::Result<()> {
-    let mut command = cargo(root)?;
-    command.env("CARGO_TARGET_DIR", target).env("CARGO_INCREMENTAL", "0");
-    command.args(["build", "--bin", "wk-assistant", "--profile", profile.name()]);
-    run_quiet(command.args(NODE_PACKAGES.iter().flat_map(|package| ["--package", package])))
 }
 
 /// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once

@@ -134,7 +134,6 @@ test('two users chat, edit and recall with the published SDK and a login-only ba
 
   // Reading on one device is seen on the other one.
   const laptop = await openApp(t, 'ben');
-  // A list that is still loading would overwrite the next message.
   await listItem(laptop, 'chats', 'ann: ').waitFor();
   await write(ann, 'are you there?');
   await listItem(laptop, 'chats', /are you there\?$/).waitFor();
@@ -151,6 +150,25 @@ test('two users chat, edit and recall with the published SDK and a login-only ba
   await ben.evaluate(() => globalThis.app.sdk.connect());
   await listItem(ben, 'messages', 'missed 104.').waitFor();
   assert.equal(await ben.locator('#messages li', { hasText: 'missed' }).count(), 105);
+});
+
+test('a slow list of chats does not undo what another device has read', async (t) => {
+  await node.sendText('kim', 'lee', 1, 'hello');
+  const [phone, laptop] = [await openApp(t, 'lee'), await openApp(t, 'lee', olderSite)];
+  await listItem(laptop, 'chats', 'kim: hello (1)').waitFor();
+  let reading;
+  await laptop.route('**/conversation/sync', async (route) => {
+    const response = await route.fetch();
+    await (reading ??= openChat(phone, 'kim').then(() => listItem(laptop, 'chats', /hello$/).waitFor()));
+    await route.fulfill({ response });
+  });
+  const unread = await laptop.evaluate(async () => {
+    const chats = globalThis.app.sdk.conversationManager;
+    await chats.sync({ page: 1 });
+    return chats.conversations[0].unread;
+  });
+  await laptop.unrouteAll({ behavior: 'wait' });
+  assert.equal(unread, 0);
 });
 
 test('a group pages through history, adds members and streams a reply', async (t) => {

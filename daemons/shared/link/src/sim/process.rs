@@ -338,10 +338,13 @@ impl Simulator {
         if pid.daemon != Daemon::Gateway {
             // Remove senders that are not in the table, as the `LinkServer` of a worker does.
             let ProcessIo { table, receivers, .. } = &mut process.io;
-            let removed = receivers.extract_if(.., |(addr, daemon, incarnation), _| {
-                !is_current_sender(table, *addr, *daemon, *incarnation)
+            receivers.retain(|(addr, daemon, incarnation), receiver| {
+                let is_current = is_current_sender(table, *addr, *daemon, *incarnation);
+                if !is_current {
+                    gone.push((receiver.from, receiver.stream));
+                }
+                is_current
             });
-            gone.extend(removed.map(|(_, receiver)| (receiver.from, receiver.stream)));
         }
         process.role.apply_table(&mut process.io, &previous);
         if disabled != Some(Protection::SessionTransfer) {

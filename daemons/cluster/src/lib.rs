@@ -8,7 +8,8 @@
 //! - [`retention`]: removes messages; [`routing`]: read barriers, and forwarding of writes to their leaders;
 //! - [`control`]: members, failover, placement of shards;
 //! - [`groups`]: open raft groups, appends, message ids; [`integrity`]: finds damaged files;
-//! - the crates [`wk_cluster_peer`] (other nodes), [`wk_cluster_state`] (state machines), [`wk_raft`] and [`wk_store`].
+//! - the crates [`wk_cluster_control`] (decisions), [`wk_cluster_peer`] (other nodes), [`wk_cluster_state`] (state
+//!   machines), [`wk_raft`] and [`wk_store`].
 //!
 //! Invariants:
 //! - an acknowledged write is in the synced log of a quorum, and applied here;

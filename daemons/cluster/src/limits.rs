@@ -78,58 +78,18 @@ pub const FEATURE_RAISE_DELAY: Duration = Duration::from_secs(600);
 /// Interval at which free disk space and the counters of the databases are read.
 pub const STATS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
-/// confirm a message.
-pub const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// Delay before a node discards data that the other nodes have lost. The delay lets it find further groups with such
 /// data. Afterwards it copies these groups from the other nodes.
 pub const DIVERGENCE_RESET_DELAY: Duration = Duration::from_secs(2);
-/// Time limit of one membership change of a group. After it, the group is checked again.
-pub const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Groups that are changed in parallel.
 pub const MEMBER_CHANGE_CONCURRENCY: usize = 16;
-/// Interval at which the groups are checked while a node is silent or leaders change. Elections take only a few ms.
-pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in
-/// flight.
-pub const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// After this time without a leader in a group, another node becomes a candidate, even if the preferred leader is
-/// reachable. That node may lack the last entries, and then cannot win the election.
-pub const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A serving node that is reachable but cannot lead is replaced after this time: its disk may hang.
-pub const CANNOT_LEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A failover begins when this node cannot store for this time, because its log or its state is stuck. A full disk
-/// counts at once.
-pub const STORAGE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The disk of the log counts as too slow after [`SLOW_SYNCS_MAX`] syncs in a row that took longer than this.
-pub const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(1_500);
-/// See [`SLOW_SYNC_THRESHOLD`].
-pub const SLOW_SYNCS_MAX: u64 = 3;
-/// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
-/// disk will probably fill up again soon.
-pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);
-/// Time for which the serving node asks the others not to fail over while its cluster daemon restarts.
-pub const RESTART_GRACE: Duration = Duration::from_secs(15);
 /// Longest time that a stopping cluster daemon waits until the other nodes know whether to fail over.
 pub const ANNOUNCE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a backup waits until this node has everything that was acknowledged. The limit is needed because
 /// there may be no other node left to confirm this.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// A replica that lacks fewer entries than this counts as complete.
-pub const REPLICA_LAG_ENTRIES_MAX: u64 = 100;
-/// A replica whose node was silent for longer does not count as complete.
-pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a
-/// new voter has died within this time.
-pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of nodes below feature level 8. UNTIL 0.5: remove it.
 pub const UNDISTRIBUTED_NODES_MAX: usize = 5;
-/// A node whose replica of any group lacks more entries than this forwards HTTP requests, and gets no first shard.
-pub const FOLLOWER_LAG_ENTRIES_MAX: u64 = 2_000;
-/// A node loses its shards when one of its pools has had no ready worker for this time.
-pub const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Like [`NO_WORKERS_TIMEOUT`], for a node whose workers have not been ready yet.
-pub const WORKERS_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest time for which a stopping node waits until its shards have moved.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a node reports that its network to another node is too slow.
@@ -166,24 +126,6 @@ pub const VERIFY_BYTES_PER_S: u64 = 64 << 20;
 pub const VERIFY_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of damaged files that the metric names.
 pub const DAMAGED_FILE_SERIES_MAX: usize = 16;
-/// Logins and writes are not passed on to a node that was silent for longer, because a failover may soon follow.
-pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
-/// Largest accepted difference between the clocks of two nodes. Unit: ms.
-pub const CLOCK_SKEW_MS_MAX: i64 = 2_000;
-/// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this.
-/// Unit: ms.
-pub const RETENTION_SKEW_MS_MAX: u64 = 60_000;
-/// The clock of a silent node counts for this long after its last message.
-pub const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(3_600);
-/// The serving node hands its work over when its clock has been wrong for this time. After a short stall all other
-/// clocks seem to be behind.
-pub const CLOCK_SKEW_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A failover takes
-/// only a few such periods.
-pub const NO_SERVING_NODE_GRACE_LEASES: u32 = 24;
-/// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing
-/// is stored then, so clients should connect to another node.
-pub const NO_QUORUM_GRACE_LEASES: u32 = 4;
 
 const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
 const _: () =

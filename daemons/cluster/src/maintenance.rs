@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, until_next_tick};
 use wk_base::error::error_chain;
+use wk_cluster_control::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STORAGE_STALL_TIMEOUT};
 use wk_cluster_state::cluster::{ClusterLayout, ClusterState};
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::flush::blocking_flush;
@@ -23,7 +24,7 @@ use wk_types::features::LEVEL_SINGLE_NODE_AUTO;
 
 use crate::dispatch::Dispatcher;
 use crate::groups::append::WriteGate;
-use crate::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STATS_INTERVAL, STORAGE_STALL_TIMEOUT};
+use crate::limits::STATS_INTERVAL;
 use crate::metrics::Metrics;
 
 /// Interval at which the size of the unflushed state is checked.

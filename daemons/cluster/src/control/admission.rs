@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use parking_lot::Mutex;
 use wk_base::clock::unix_ms;
+use wk_cluster_control::limits::CLOCK_SKEW_MS_MAX;
 use wk_cluster_peer::PeerLinks;
 use wk_cluster_peer::limits::CLUSTER_NODES_MAX;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
@@ -15,7 +16,7 @@ use wk_store::abort_process;
 use wk_types::{NodeId, features};
 
 use super::reconciler::{LocalNode, Reconciler};
-use crate::limits::{CLOCK_SKEW_MS_MAX, UNDISTRIBUTED_NODES_MAX};
+use crate::limits::UNDISTRIBUTED_NODES_MAX;
 
 /// What this process remembers of join requests. It may be lost: the log decides which node gets an id.
 #[derive(Debug, Default)]

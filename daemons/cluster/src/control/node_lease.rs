@@ -5,15 +5,17 @@ use std::io;
 
 use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::{millis, monotonic_ms, until_next_tick};
+use wk_cluster_control::Observation;
+use wk_cluster_control::lease::{Renewal, is_gateway_served, renewal};
+use wk_cluster_control::limits::{NO_SERVING_NODE_GRACE_LEASES, RESTART_GRACE};
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER, WAIT_REPORT_INTERVAL};
 use wk_cluster_state::cluster::members::removed_message;
 use wk_lifecycle::{Context, NodeLease};
 use wk_types::Incarnation;
 
+use super::Failover;
 use super::catch_up::CatchUp;
-use super::{Failover, Reconciler};
 use crate::components::NODE_RAFT_COMPONENT;
-use crate::limits::{NO_QUORUM_GRACE_LEASES, NO_SERVING_NODE_GRACE_LEASES, RESTART_GRACE};
 
 /// Writes the file for the other daemons.
 struct LeaseWriter {
@@ -101,11 +103,12 @@ fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
 impl LeaseWriter {
     /// Whether the workers of all nodes deliver messages to the local gateway. A short interruption is ignored, because
     /// the cluster daemon of another node may be restarting.
-    fn is_gateway_served(&mut self, reconciler: &Reconciler) -> bool {
-        if let Some(gateway) = reconciler.served_gateway() {
+    fn is_gateway_served(&mut self, seen: &Observation) -> bool {
+        let gateway = self.failover.reconciler().links().processes().gateway_incarnation();
+        if let Some(gateway) = gateway.filter(|gateway| is_gateway_served(seen, *gateway)) {
             self.served_gateway = Some((gateway, Instant::now()));
         }
-        let gateway = reconciler.links().processes().gateway_incarnation();
+
         self.served_gateway.is_some_and(|(served_gateway, last_seen)| {
             Some(served_gateway) == gateway && last_seen.elapsed() < UNREACHABLE_AFTER
         })
@@ -114,39 +117,28 @@ impl LeaseWriter {
     /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let reconciler = self.failover.reconciler().clone();
-        let (local_id, raft_lease) = (reconciler.links().node(), reconciler.links().raft_lease());
+        let local_id = reconciler.links().node();
         let confirmed_term = self.failover.confirm_serving().await;
-        let (lease, is_down) = (reconciler.node_lease(), reconciler.is_down());
+        let seen = reconciler.observe(&[]);
         let lease = NodeLease {
-            can_deliver: self.is_gateway_served(&reconciler) && !reconciler.is_raft_log_slow(),
+            can_deliver: self.is_gateway_served(&seen) && !reconciler.is_raft_log_slow(),
             can_answer: reconciler.can_answer_requests(),
             is_catching_up: !self.catch_up.poll(&reconciler),
-            ..lease
+            ..reconciler.node_lease_for(&seen.members)
         };
-        let lease = match confirmed_term {
-            // The other nodes have taken over its work and dropped its sessions.
-            _ if is_down => NodeLease { expires_at_ms: 0, ..lease },
-            // A failover has happened since the confirmation.
-            Ok(serving_term) if serving_term != lease.serving_term => return Ok(Err("has lost its term".to_owned())),
-            Ok(_) => NodeLease {
-                expires_at_ms: self.failover.serving_lease_duration().map_or(u64::MAX, monotonic_ms_after),
-                can_deliver: lease.can_deliver || !lease.is_distributed,
-                ..lease
-            },
-            // The time limit in the file stays as it was, and expires if this node does not serve again.
-            Err(reason) if lease.serving_node == local_id.0 => return Ok(Err(reason)),
-            // The node was removed from the cluster, so its clients must connect to another node.
-            Err(_) if reconciler.is_removed() => NodeLease { expires_at_ms: 0, ..lease },
-            // The node is cut off from the majority, so its clients must connect to another node.
-            Err(_) if !reconciler.reaches_majority(raft_lease * NO_QUORUM_GRACE_LEASES, self.started.elapsed()) => {
-                NodeLease { expires_at_ms: 0, ..lease }
-            }
-            // The local daemons keep their clients and their work.
-            Err(_) if reconciler.is_serving_node_ready() => {
-                NodeLease { expires_at_ms: monotonic_ms_after(raft_lease * NO_SERVING_NODE_GRACE_LEASES), ..lease }
-            }
-            Err(_) => NodeLease { expires_at_ms: self.last_written.expires_at_ms, ..lease },
+        let confirmation = confirmed_term.and_then(|term| match term == lease.serving_term {
+            true => Ok(()),
+            false => Err("has lost its term".to_owned()),
+        });
+        let expires_at_ms = match renewal(&seen, confirmation.is_ok(), self.started.elapsed()) {
+            Renewal::Extend(duration) => monotonic_ms_after(duration),
+            Renewal::Unlimited => u64::MAX,
+            Renewal::Keep => self.last_written.expires_at_ms,
+            Renewal::Revoke => 0,
+            Renewal::Unconfirmed => return Ok(confirmation),
         };
+        let can_deliver = lease.can_deliver || (confirmation.is_ok() && !lease.is_distributed);
+        let lease = NodeLease { expires_at_ms, can_deliver, ..lease };
         if lease != self.last_written {
             NodeLease::write(Some(&lease), self.context.runtime_dir())?;
             reconciler.links().processes().record_lease(&lease, local_id);

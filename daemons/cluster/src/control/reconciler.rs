@@ -1,46 +1,39 @@
-//! The reconciler adds the members of the cluster to the raft groups.
-//!
-//! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the
-//! members of the cluster, and makes the next step. So no step can hang, and a new leader continues where the old one
-//! stopped.
+//! The reconciler observes the cluster for all controllers, and runs the [`MembershipController`] once a second.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
-use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::unix_ms;
-use wk_cluster_peer::limits::{RECONCILE_INTERVAL, UNREACHABLE_AFTER};
+use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
+use wk_cluster_control::replicas::report_members;
+use wk_cluster_control::{GroupState, MembershipController, Observation, Peer};
+use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{PeerAddress, PeerConfig, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
-use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
+use wk_cluster_state::cluster::members::{Member, Members};
 use wk_cluster_state::cluster::state_machine::ClusterState;
-use wk_cluster_state::group::{NODE_GROUP, channel_group_id};
+use wk_cluster_state::group::channel_group_id;
 use wk_cluster_state::messages::command::encode_record_loss;
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
 use wk_cluster_state::messages::rows::len_u32;
 use wk_lifecycle::NodeLease;
 use wk_proto::peer::v1 as pb;
 use wk_raft::Group;
-use wk_store::GroupId;
 use wk_types::{NodeId, features};
 
 use super::admission::Admission;
-use super::membership::{MembershipStep, execute_step, next_step};
 use super::repair_permission::RepairPermissions;
-use super::{lost_entries, replicas};
+use super::{actions, lost_entries};
 use crate::groups::append::WriteGate;
 use crate::groups::shards::Shards;
 use crate::integrity::DamageRecord;
-use crate::limits::{
-    FORCED_RECONNECT_COOLDOWN, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, REPLICA_LAG_ENTRIES_MAX,
-    SLOW_LINK_REPORT_TTL,
-};
+use crate::limits::{FORCED_RECONNECT_COOLDOWN, SLOW_LINK_REPORT_TTL};
 
 /// The groups of this node, and the state that all nodes share.
 #[derive(Debug, Clone)]
@@ -64,6 +57,9 @@ struct Inner {
     repair_permissions: RepairPermissions,
     /// Nodes to which the network was too slow, with the time of the report and their `session_losses` at that time.
     slow_links: Mutex<HashMap<NodeId, (Instant, u32)>>,
+    /// Time at which each other node was first observed.
+    first_seen: Mutex<HashMap<NodeId, Instant>>,
+    leaving_since: OnceLock<Instant>,
 }
 
 /// Clones share their state.
@@ -106,6 +102,8 @@ impl Reconciler {
             admission: Admission::default(),
             repair_permissions: RepairPermissions::default(),
             slow_links: Mutex::default(),
+            first_seen: Mutex::default(),
+            leaving_since: OnceLock::new(),
         };
         let reconciler = Self { inner: Arc::new(inner) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
@@ -122,6 +120,44 @@ impl Reconciler {
         &self.inner.local
     }
 
+    /// Time at which this node began to stop.
+    pub(super) fn leaving_since(&self) -> &OnceLock<Instant> {
+        &self.inner.leaving_since
+    }
+
+    /// Collects the input of the controllers. `groups` must be sorted.
+    pub(super) fn observe(&self, groups: &[Group]) -> Observation {
+        let Inner { local, links, first_seen, leaving_since, .. } = &*self.inner;
+        // The members are read after the state, so that they include all entries that it reports as applied.
+        let local_state = links.local_state().into();
+        let members = local.cluster_state.members();
+        let ids = members.list().iter().map(|member| member.id).chain(links.peers().into_iter().map(|peer| peer.node));
+        let others: BTreeSet<NodeId> = ids.filter(|id| *id != local.node).collect();
+        let peer = |id: NodeId| {
+            let known_for = first_seen.lock().entry(id).or_insert_with(Instant::now).elapsed();
+            (id, Peer { status: links.peer_status(id), known_for })
+        };
+        let group_state = |group: &Group| GroupState {
+            status: group.status(),
+            is_transferring: group.is_transferring(),
+            leader_silence: None,
+        };
+        Observation {
+            local_id: local.node,
+            raft_lease: links.raft_lease(),
+            shard_count: local.shards.shard_count(),
+            feature_level: local.shards.feature_level(),
+            members,
+            local_state,
+            is_leaving: leaving_since.get().is_some(),
+            has_storage_outage: local.write_gate.should_fail_over(),
+            peers: others.into_iter().map(peer).collect(),
+            groups: groups.iter().map(group_state).collect(),
+            // The time is read last, so that the controllers notice a stall that has made the peers seem silent.
+            now: Instant::now(),
+        }
+    }
+
     /// Allows a damaged member to discard its replicas, or says why not. Only the leader of the node group may decide.
     pub(crate) fn permit_repair(&self, damaged: NodeId) -> Result<(), String> {
         self.inner.repair_permissions.request(self, damaged)
@@ -129,8 +165,11 @@ impl Reconciler {
 
     /// The serving node, and the addresses of this node for clients.
     pub fn node_lease(&self) -> NodeLease {
+        self.node_lease_for(&self.inner.local.cluster_state.members())
+    }
+
+    pub(super) fn node_lease_for(&self, members: &Members) -> NodeLease {
         let Inner { local, peer_config, .. } = &*self.inner;
-        let members = local.cluster_state.members();
         let session_losses = members.get(local.node).map_or(0, |member| member.session_losses);
         NodeLease {
             serving_node: members.serving_node().unwrap_or(local.node).0,
@@ -188,7 +227,7 @@ impl Reconciler {
     pub async fn run(self, stop: CancellationToken) {
         let (mut members_rx, mut reported) =
             (self.inner.local.cluster_state.subscribe(), ReportedMismatches::default());
-        let (mut ticks, mut earlier_applied) = (tokio::time::interval(RECONCILE_INTERVAL), Vec::new());
+        let (mut ticks, mut controller) = (tokio::time::interval(RECONCILE_INTERVAL), MembershipController::default());
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let members = Arc::clone(&members_rx.borrow_and_update());
@@ -196,7 +235,7 @@ impl Reconciler {
             self.compare_settings(&members, &mut reported);
             // Cancel-safe: an interrupted step is repeated in the next round.
             tokio::select! {
-                () = self.reconcile(&members, &mut earlier_applied) => {}
+                () = self.reconcile(&members, &mut controller) => {}
                 () = stop.cancelled() => return,
             }
             tokio::select! {
@@ -238,55 +277,18 @@ impl Reconciler {
         }
     }
 
-    /// `earlier_applied`: applied indexes of the local replicas in the previous round.
-    async fn reconcile(&self, members: &Members, earlier_applied: &mut Vec<u64>) {
-        let LocalNode { node, shards, node_group, .. } = &self.inner.local;
+    async fn reconcile(&self, members: &Members, controller: &mut MembershipController) {
+        let shards = &self.inner.local.shards;
         if members.serving_node().is_none() {
             return;
         }
         // Open all channel groups now. A group opened by its first message would store this message on one disk only.
         shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
-        let groups = shards.groups().list();
-        let led_groups = groups.iter().filter(|group| group.is_leader());
-        let steps = led_groups.filter_map(|group| Some((group.clone(), next_step(&group.status(), members, *node)?)));
-        let steps: Vec<_> = steps.filter(|(group, step)| !self.hides_removal(group, step)).collect();
-        stream::iter(steps)
-            .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |(group, step)| execute_step(group, step))
-            .await;
-        // The state of another node is a little old, so it is compared with indexes that are old too.
-        let reference = std::mem::replace(earlier_applied, applied_indexes(&groups));
-        let has_reached = |id: NodeId, state: &pb::State| {
-            let groups = (0..=2 * u32::from(shards.shard_count())).map(GroupId).enumerate();
-            groups.filter(|(_, group)| members.keeps(id, *group)).all(|(index, _)| {
-                let [theirs, ours] =
-                    [&state.applied, &reference].map(|applied| applied.get(index).copied().unwrap_or(0));
-                !reference.is_empty() && theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > ours
-            })
-        };
-        let is_synced =
-            |id: NodeId| self.links().peer_status(id).last_state.is_some_and(|state| has_reached(id, &state));
-        for member in members.list().iter().filter(|member| !member.is_synced && node_group.is_leader()) {
-            if is_synced(member.id) {
-                match timeout(MEMBER_CHANGE_TIMEOUT, node_group.propose(MemberChange::Synced(member.id).encode())).await
-                {
-                    Ok(Ok(_)) => tracing::info!(node = %member.id, "the replicas of a node are in sync"),
-                    failure => tracing::debug!(?failure, "proposal failed, will retry"),
-                }
-            }
-        }
+        let actions = controller.step(&self.observe(&shards.groups().list()));
+        actions::execute(shards.groups(), actions, self.links().raft_lease()).await;
         if shards.feature_level() >= features::LEVEL_EDITS {
             self.record_message_loss(members).await;
         }
-    }
-
-    /// Whether a step would disconnect a removed node before it has applied its removal. That node would keep its
-    /// clients for some seconds, although it can do nothing for them.
-    fn hides_removal(&self, group: &Group, step: &MembershipStep) -> bool {
-        let (NODE_GROUP, MembershipStep::RemoveLearner(id)) = (group.id(), step) else { return false };
-        let PeerStatus { silence, last_state, .. } = self.links().peer_status(*id);
-        let applied = last_state.and_then(|state| state.applied.first().copied());
-        silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
-            && applied.is_some_and(|applied| applied < group.applied_index())
     }
 
     /// Records in each channel group that this node leads that messages were lost because a majority of the nodes
@@ -358,7 +360,9 @@ impl LocalNode {
         if self.cluster_state.members().replication().is_some() {
             let channel_groups =
                 (0..self.shards.shard_count()).filter_map(|shard| self.shards.shard_group(channel_group_id(shard)));
-            state.channel_groups = channel_groups.filter_map(|group| replicas::report_members(&group)).collect();
+            state.channel_groups = channel_groups
+                .filter_map(|group| Some(report_members(group.id(), group.committed_members()?)))
+                .collect();
             state.message_changes = self.shards.last_change().local_count();
             state.content_epoch = self.shards.content_epoch();
         }

@@ -51,7 +51,7 @@ impl RepairPermissions {
         let states: Vec<_> = others.filter_map(|id| Some((id, current_state(id).filter(|s| is_healthy(s))?))).collect();
         let replicas = reconciler.replica_view(&members);
         let health = |(index, id): (usize, GroupId)| {
-            let voters = replicas.voters_of(&local.shards, id);
+            let voters = replicas.voters_of(id, || local.shards.local_voters(id));
             let with_replica = states.iter().filter(|(_, state)| state.applied.get(index).is_some_and(|at| *at > 0));
             let healthy = with_replica.map(|(node, _)| *node).collect();
             (members.keeps(damaged, id) || voters.contains(&damaged)).then_some(GroupHealth { voters, healthy })

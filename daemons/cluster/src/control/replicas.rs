@@ -1,96 +1,29 @@
-//! Which nodes have which channel groups, when the number of copies is limited (`docs/cluster-internals.md` §17).
-//!
-//! A node learns about the groups that it lacks from the states of the other nodes. It deletes a replica when both the
-//! shard map and the group itself leave it out.
-
-use std::sync::Arc;
+//! Follows the channel groups that this node lacks, and deletes a replica when both the shard map and the group itself
+//! leave it out (`docs/cluster-internals.md` §17).
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::until_next_tick;
+use wk_cluster_control::limits::FOLLOWER_LAG_ENTRIES_MAX;
+use wk_cluster_control::replicas::ReplicaView;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::channel_group_id;
-use wk_proto::peer::v1::{GroupMembers, State};
-use wk_raft::{CommittedMembers, Group};
-use wk_store::GroupId;
 use wk_types::NodeId;
 
 use super::reconciler::Reconciler;
-use crate::groups::Shards;
-use crate::limits::FOLLOWER_LAG_ENTRIES_MAX;
-
-/// Members of a group, for the state that is sent to other nodes. `None`: its replica is still empty.
-pub(super) fn report_members(group: &Group) -> Option<GroupMembers> {
-    let CommittedMembers { term, index, voters, learners } = group.committed_members()?;
-    let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| node.0.into()).collect();
-    Some(GroupMembers { group: group.id().0, term, index, voters: ids(voters), learners: ids(learners) })
-}
-
-/// The replicas of all nodes, as their last states show them.
-#[derive(Debug, Default)]
-pub struct ReplicaView {
-    /// The last state of each member that has sent one, and whether it is reachable.
-    states: Vec<(NodeId, Arc<State>, bool)>,
-}
-
-impl ReplicaView {
-    /// Newest committed members of a channel group. `None`: no node has reported the group.
-    pub fn members_of(&self, group: GroupId) -> Option<CommittedMembers> {
-        let reports = self.states.iter().flat_map(|(_, state, _)| &state.channel_groups);
-        let newest =
-            reports.filter(|report| report.group == group.0).max_by_key(|report| (report.term, report.index))?;
-        let ids = |nodes: &[u32]| nodes.iter().filter_map(|id| u16::try_from(*id).ok()).map(NodeId).collect();
-        let (voters, learners) = (ids(&newest.voters), ids(&newest.learners));
-        Some(CommittedMembers { term: newest.term, index: newest.index, voters, learners })
-    }
-
-    /// Voters of any group. Empty: they are not known.
-    pub fn voters_of(&self, local: &Shards, group: GroupId) -> Vec<NodeId> {
-        let local_voters = || local.groups().get(group).map(|group| group.voters());
-        self.members_of(group).map(|members| members.voters).or_else(local_voters).unwrap_or_default()
-    }
-
-    /// Applied index of a group on each reachable node. 0: the node has no replica.
-    fn applied(&self, group: GroupId) -> impl Iterator<Item = (NodeId, u64)> {
-        let reachable = self.states.iter().filter(|(.., is_reachable)| *is_reachable);
-        reachable.map(move |(node, state, _)| {
-            (*node, usize::try_from(group.0).ok().and_then(|index| state.applied.get(index)).copied().unwrap_or(0))
-        })
-    }
-
-    /// Reachable voters of a channel group that keep their replicas.
-    pub fn sources(&self, members: &Members, group: GroupId) -> Vec<NodeId> {
-        let voters = self.members_of(group).unwrap_or_default().voters;
-        let with_data = self.applied(group).filter(|(_, index)| *index > 0).map(|(node, _)| node);
-        with_data.filter(|node| voters.contains(node) && members.keeps(*node, group)).collect()
-    }
-
-    /// Whether the replicas of a channel group are on the right number of nodes, and nowhere else.
-    pub fn is_settled(&self, members: &Members, group: GroupId) -> bool {
-        let Some(replication) = members.replication() else { return true };
-        let (all, actual) = (members.list(), self.members_of(group).unwrap_or_default());
-        let planned: Vec<NodeId> = all.iter().map(|member| member.id).filter(|id| members.keeps(*id, group)).collect();
-        let copies = if replication.copies == 0 { all.len() } else { all.len().min(replication.copies.into()) };
-        planned.len() == copies
-            && planned.iter().all(|id| actual.contains(*id) && !replication.retiring.contains(id))
-            && actual.voters == members.group_voters(group)
-            && self.applied(group).all(|(node, index)| (index > 0) == planned.contains(&node))
-    }
-}
 
 impl Reconciler {
     /// The replicas of all nodes. The view is empty if the number of copies has never been limited.
     pub fn replica_view(&self, members: &Members) -> ReplicaView {
         let state_of = |id: NodeId| {
             if id == self.local().node {
-                return Some((id, self.local().local_state().into(), true));
+                return Some((self.local().local_state().into(), true));
             }
             let peer = self.links().peer_status(id);
-            Some((id, peer.last_state?, peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)))
+            Some((peer.last_state?, peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)))
         };
-        let reporting = members.list().iter().filter(|_| members.replication().is_some());
-        ReplicaView { states: reporting.filter_map(|member| state_of(member.id)).collect() }
+        ReplicaView::new(members, state_of)
     }
 
     /// Keeps this node informed about the groups that it lacks, and deletes its surplus replicas. Runs until `stop`.
@@ -113,7 +46,7 @@ impl Reconciler {
                     (newest.saturating_sub(FOLLOWER_LAG_ENTRIES_MAX).max(1)..).contains(&group.applied_index());
                 channel_group.set_in_sync(is_close && group.is_replica_intact());
             }
-            let states = view.states.iter().map(|(_, state, _)| state);
+            let states = view.states();
             let changes = states.clone().map(|state| state.message_changes).fold(0, u64::wrapping_add);
             if std::mem::replace(&mut known_changes, changes) != changes {
                 shards.last_change().record_remote(wk_base::clock::unix_ms());

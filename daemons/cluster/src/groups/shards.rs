@@ -322,6 +322,11 @@ impl Shards {
         channel_group.reset(&Refusal::no_leader());
     }
 
+    /// Voters of a group, as its local replica knows them. `None`: there is no such replica.
+    pub fn local_voters(&self, id: GroupId) -> Option<Vec<wk_types::NodeId>> {
+        self.groups().get(id).map(|group| group.voters())
+    }
+
     /// A slot or channel group, without the lock that [`Groups::get`] takes. `None`: it is not open.
     pub fn shard_group(&self, id: GroupId) -> Option<Group> {
         let shard = shard_of_group(id)?;

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use tokio::time::{sleep, timeout_at};
+use wk_cluster_control::limits::SUSPECT_AFTER;
 use wk_cluster_peer::PeerCalls;
 use wk_cluster_state::error::Refusal;
 use wk_proto::cluster::v1 as pb;
@@ -16,7 +17,7 @@ use wk_types::NodeId;
 
 use super::usable_leader;
 use crate::groups::Shards;
-use crate::limits::{BARRIER_TIMEOUT, FORWARD_RETRY_TIMEOUT, LEADER_POLL_INTERVAL, SUSPECT_AFTER};
+use crate::limits::{BARRIER_TIMEOUT, FORWARD_RETRY_TIMEOUT, LEADER_POLL_INTERVAL};
 use crate::response::into_outcome;
 
 /// Cheap to clone.

@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
 use wk_base::clock::until_next_tick;
+use wk_cluster_control::remote_processes::RemoteProcesses;
+use wk_cluster_control::replicas::ReplicaView;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus};
 use wk_cluster_state::cluster::ClusterLayout;
@@ -36,8 +38,6 @@ use wk_types::{NodeId, features};
 use super::refusal_status;
 use crate::control::Reconciler;
 use crate::control::reconciler::LocalNode;
-use crate::control::remote_processes::RemoteProcesses;
-use crate::control::replicas::ReplicaView;
 use crate::rpc::health;
 
 use describe::{
@@ -214,7 +214,7 @@ impl NodesService {
     fn group_voters(&self) -> Vec<Vec<NodeId>> {
         let view = self.replica_view();
         (0..=2 * u32::from(self.local.shards.shard_count()))
-            .map(|id| view.voters_of(&self.local.shards, GroupId(id)))
+            .map(|id| view.voters_of(GroupId(id), || self.local.shards.local_voters(GroupId(id))))
             .collect()
     }
 

@@ -26,7 +26,7 @@ use super::repair;
 use crate::backup::Backups;
 use crate::config::Config;
 use crate::control::reconciler::LocalNode;
-use crate::control::{Failover, Placement, Reconciler};
+use crate::control::{Failover, Reconciler, placement};
 use crate::dispatch::{DataService, Dispatcher, TextSearchPool};
 use crate::groups::Shards;
 use crate::groups::append::{Appender, WriteGate};
@@ -380,8 +380,8 @@ fn start_cluster_tasks(
     let failover = Failover::new(reconciler.clone(), dispatcher.id_service.clone());
     tasks.spawn(failover.clone().run(stop.clone()));
     tasks.spawn(failover.clone().track_newest_id(stop.clone()));
-    let placement = Placement::new(failover.reconciler().clone(), config.stable_after);
-    tasks.spawn(stop.clone().run_until_cancelled_owned(placement.run()));
+    let placement = placement::run(failover.reconciler().clone(), config.stable_after);
+    tasks.spawn(stop.clone().run_until_cancelled_owned(placement));
     Some(failover)
 }
 

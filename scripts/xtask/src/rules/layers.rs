@@ -47,6 +47,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-raft", Layer::ClusterLib(1)),
     ("wk-cluster-state", Layer::ClusterLib(2)),
     ("wk-cluster-peer", Layer::ClusterLib(3)),
+    ("wk-cluster-control", Layer::ClusterLib(4)),
     ("wk-business", Layer::ApiLib),
     ("wk-backends", Layer::ApiLib),
     ("wk-import", Layer::ApiLib),

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
 
-const SOURCE_DIRS: [&str; 4] = [
+const SOURCE_DIRS: [&str; 5] = [
     "daemons/cluster/src/",
+    "daemons/cluster/control/src/",
     "daemons/cluster/peer/src/",
     "daemons/cluster/state/src/",
     "daemons/cluster/table-host/src/",

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use wk_cluster_control::limits::OUTAGE_RECOVERY_DELAY;
 use wk_cluster_state::error::Refusal;
 use wk_proto::cluster::v1::Code;
-
-use crate::limits::OUTAGE_RECOVERY_DELAY;
 
 /// Stores whether writes are accepted and, if not, the refusal to return. Its flags tell whether a disk is nearly full,
 /// the log is slow, or the clocks of the nodes differ. Cheap to check.

@@ -1,6 +1,7 @@
 //! The number of copies of the messages, and the replicas of a node that is being removed.
 
 use tonic::Status;
+use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
 use wk_cluster_state::cluster::members::{MemberChange, Members, voter_count};
 use wk_cluster_state::group::channel_group_id;
 use wk_proto::cluster::v1 as pb;
@@ -8,7 +9,6 @@ use wk_types::NodeId;
 
 use super::NodesService;
 use super::preconditions::first_unreachable;
-use crate::limits::MEMBER_CHANGE_TIMEOUT;
 
 /// Checks a new number of copies. Returns it, and how many nodes may fail with it.
 fn check_copies(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8, u32), Status> {

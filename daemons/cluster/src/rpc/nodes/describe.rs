@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use wk_base::clock::millis;
+use wk_cluster_control::limits::CLOCK_SKEW_MS_MAX;
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_peer::processes::is_gateway;
@@ -12,8 +13,6 @@ use wk_proto::node::v1::{Instance, State as InstanceState};
 use wk_proto::peer::v1::State;
 use wk_store::GroupId;
 use wk_types::NodeId;
-
-use crate::limits::CLOCK_SKEW_MS_MAX;
 
 /// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the
 /// replica is complete. Unit: percent.

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use wk_base::clock::millis;
+use wk_cluster_control::session_loss::session_loss_change;
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_proto::cluster::v1 as pb;
 use wk_types::NodeId;
 
-use crate::control::failover::session_loss_change;
 use crate::limits::FORCED_RECONNECT_COOLDOWN;
 
 /// Change that makes the clients of a node reconnect, because its network is too slow. `None`: node `local_id` does not

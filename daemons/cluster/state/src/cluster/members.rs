@@ -204,6 +204,11 @@ impl Members {
         }
     }
 
+    /// Whether the serving node should lead a group.
+    pub fn follows_serving_node(&self, group: GroupId) -> bool {
+        group == NODE_GROUP || self.shard_map.is_none()
+    }
+
     /// Members that should vote in a group, ascending. For a shard these are its home and its next home, which have to
     /// lead it, and the nodes of its replicas. If every member has all data, voters of the node group make up the usual
     /// number instead, so the votes can follow the shards at once.

@@ -1,4 +1,4 @@
-//! Table of the processes on other nodes, as the daemons of this node need it. Pure functions.
+//! Table of the processes on other nodes, as the daemons of this node need it.
 //!
 //! It lists the working processes of every node that is up. Each such process is reached through a local socket.
 

@@ -1,6 +1,6 @@
-//! Converts the states of the members into reports for the planner. No I/O.
+//! Converts the states of the members into reports for the planner.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::limits::{CLOCK_SKEW_TIMEOUT, FOLLOWER_LAG_ENTRIES_MAX, NO_WORKERS_TIM
 
 /// Whether any replica of a node is far behind `reference`. Both have the applied index of each group, or
 /// 0 if the node has no replica of it.
-pub(super) fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
+pub fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
     applied.iter().zip(reference).any(|(index, reference)| *index > 0 && index + FOLLOWER_LAG_ENTRIES_MAX < *reference)
 }
 
@@ -28,32 +28,32 @@ fn has_ready_workers(table: &Table) -> bool {
     table.instances.is_empty() || Pool::ALL.into_iter().all(has_worker)
 }
 
-/// What the leader of the node group has observed about a member.
+/// A member as this node sees it.
 #[derive(Debug, Default)]
-pub(super) struct Observation {
+pub(crate) struct MemberState {
     /// Its last state. It is empty if the member has not sent one.
-    pub(super) state: Arc<State>,
-    pub(super) is_lost: bool,
-    pub(super) is_lagging: bool,
-    pub(super) has_wrong_clock: bool,
-    pub(super) has_other_settings: bool,
+    pub(crate) state: Arc<State>,
+    pub(crate) is_lost: bool,
+    pub(crate) is_lagging: bool,
+    pub(crate) has_wrong_clock: bool,
+    pub(crate) has_other_settings: bool,
 }
 
 /// Remembers since when a member has had a fault, because short faults must not move shards.
 #[derive(Debug, Default)]
-pub(super) struct NodeReporter {
+pub(crate) struct NodeReporter {
     /// Time from which each member counts as having no workers, unless they become ready.
-    workers_due_at: HashMap<NodeId, Instant>,
-    wrong_clock_since: HashMap<NodeId, Instant>,
+    workers_due_at: BTreeMap<NodeId, Instant>,
+    wrong_clock_since: BTreeMap<NodeId, Instant>,
 }
 
 impl NodeReporter {
-    pub(super) fn report(
+    pub(crate) fn report(
         &mut self,
         now: Instant,
         members: &Members,
         member: &Member,
-        seen: &Observation,
+        seen: &MemberState,
     ) -> NodeReport {
         let state = &seen.state;
         let faulty_links = state.silent.iter().chain(&state.slow).filter_map(|id| u16::try_from(*id).ok());
@@ -72,7 +72,7 @@ impl NodeReporter {
         }
     }
 
-    fn fitness(&mut self, now: Instant, members: &Members, member: &Member, seen: &Observation) -> Fitness {
+    fn fitness(&mut self, now: Instant, members: &Members, member: &Member, seen: &MemberState) -> Fitness {
         let (state, has_shards) = (&seen.state, members.has_shards(member.id));
         let has_workers = state.table.as_ref().is_some_and(has_ready_workers);
         let workers_due_at = self.workers_due_at.entry(member.id).or_insert(now + WORKERS_START_TIMEOUT);
@@ -113,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    fn with_workers(state: InstanceState) -> Observation {
+    fn with_workers(state: InstanceState) -> MemberState {
         let row = |pool| Instance {
             name: format!("{}@0", Daemon::Worker(pool)),
             state: state.into(),
@@ -121,14 +121,14 @@ mod tests {
             ..Instance::default()
         };
         let table = Table { instances: Pool::ALL.map(row).into(), ..Table::default() };
-        Observation { state: State { table: Some(table), ..State::default() }.into(), ..Observation::default() }
+        MemberState { state: State { table: Some(table), ..State::default() }.into(), ..MemberState::default() }
     }
 
     #[test]
     fn short_faults_do_not_cost_a_node_its_shards() {
         let (members, start, mut reporter) =
             (Members::distributed_for_test(3, &[1, 2]), Instant::now(), NodeReporter::default());
-        let mut fitness = |id, at_s, seen: &Observation| {
+        let mut fitness = |id, at_s, seen: &MemberState| {
             reporter.report(start + Duration::from_secs(at_s), &members, members.get(NodeId(id)).unwrap(), seen).fitness
         };
         let (ready, starting) = (with_workers(InstanceState::Ready), with_workers(InstanceState::Starting));
@@ -136,9 +136,9 @@ mod tests {
         assert_eq!(fitness(3, 0, &starting), Fitness::NoWorkers, "a node without shards must really be ready");
         assert_eq!(fitness(2, 40, &ready), Fitness::Fit);
         assert_eq!([42, 43].map(|at_s| fitness(2, at_s, &starting)), [Fitness::Fit, Fitness::NoWorkers]);
-        let wrong_clock = Observation { has_wrong_clock: true, ..with_workers(InstanceState::Ready) };
+        let wrong_clock = MemberState { has_wrong_clock: true, ..with_workers(InstanceState::Ready) };
         assert_eq!([50, 56].map(|at_s| fitness(2, at_s, &wrong_clock)), [Fitness::Fit, Fitness::WrongClock]);
-        let lagging = Observation { is_lagging: true, ..ready };
+        let lagging = MemberState { is_lagging: true, ..ready };
         assert_eq!([2, 3].map(|id| fitness(id, 60, &lagging)), [Fitness::Fit, Fitness::Unavailable]);
     }
 

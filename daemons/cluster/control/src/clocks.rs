@@ -1,4 +1,4 @@
-//! Compares the clocks of the nodes. Pure functions.
+//! Compares the clocks of the nodes.
 
 use std::time::Duration;
 

@@ -1,27 +1,61 @@
-//! Changes the voters and learners of one raft group, step by step, until they match the members of the cluster.
+//! Changes the voters and learners of each raft group, step by step, until they match the members of the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use wk_cluster_state::cluster::members::Members;
-use wk_raft::{Follower, Group, GroupError, Status};
+use wk_cluster_state::cluster::members::{MemberChange, Members};
+use wk_cluster_state::group::NODE_GROUP;
+use wk_raft::{Follower, GroupId, Status};
 use wk_types::NodeId;
 
-use crate::limits::{MEMBER_CHANGE_TIMEOUT, REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, VOTER_SILENCE_MAX};
+use crate::action::{Action, MembershipStep};
+use crate::limits::{REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, VOTER_SILENCE_MAX};
+use crate::observation::{GroupState, Observation};
 
-/// Next change that a group needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum MembershipStep {
-    /// Add a member as a learner, which then gets all data.
-    AddLearner(NodeId),
-    /// Make these nodes the voters.
-    SetVoters(Vec<NodeId>),
-    /// Remove a learner that has left the cluster, or that no longer keeps the group.
-    RemoveLearner(NodeId),
+/// Compares the groups that this node leads with the members. No progress is stored, so no step can hang, and a new
+/// leader continues where the old one stopped.
+#[derive(Debug, Default)]
+pub struct MembershipController {
+    /// Applied indexes of the local replicas in the previous round.
+    earlier_applied: Vec<u64>,
+}
+
+impl MembershipController {
+    /// Returns the next step of each group, and marks new members as synced when they have all their replicas.
+    pub fn step(&mut self, seen: &Observation) -> Vec<Action> {
+        let step_of = |GroupState { status, .. }: &GroupState| {
+            let step = next_step(status, &seen.members, seen.local_id)?;
+            (!hides_removal(seen, status, &step)).then_some(Action::ChangeMembership(status.group, step))
+        };
+        // The state of another node is a little old, so it is compared with indexes that are old too.
+        let reference = std::mem::replace(&mut self.earlier_applied, seen.local_state.applied.clone());
+        let joining = seen.members.list().iter().filter(|member| !member.is_synced && seen.leads_node_group());
+        let synced = joining.filter(|member| has_reached(seen, member.id, &reference));
+        let steps = seen.groups.iter().filter(|group| group.is_leader()).filter_map(step_of);
+        steps.chain(synced.map(|member| Action::Propose(MemberChange::Synced(member.id)))).collect()
+    }
+}
+
+/// Whether a node has all its replicas, and these are close to the applied indexes in `reference`.
+fn has_reached(seen: &Observation, id: NodeId, reference: &[u64]) -> bool {
+    let Some(state) = seen.peer(id).last_state.as_ref().filter(|_| !reference.is_empty()) else { return false };
+    let groups = (0..=2 * u32::from(seen.shard_count)).map(GroupId).enumerate();
+    groups.filter(|(_, group)| seen.members.keeps(id, *group)).all(|(index, _)| {
+        let [theirs, ours] = [&state.applied, reference].map(|applied| applied.get(index).copied().unwrap_or(0));
+        theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > ours
+    })
+}
+
+/// Whether a step would disconnect a removed node before it has applied its removal. That node would keep its clients
+/// for some seconds, although it can do nothing for them.
+fn hides_removal(seen: &Observation, status: &Status, step: &MembershipStep) -> bool {
+    let (NODE_GROUP, MembershipStep::RemoveLearner(id)) = (status.group, step) else { return false };
+    let applied = seen.peer(*id).last_state.as_ref().and_then(|state| state.applied.first().copied());
+    seen.is_reachable(*id) && applied.is_some_and(|applied| applied < status.applied.unwrap_or(0))
 }
 
 /// Returns the next step for a group that node `local_id` leads.
-pub(super) fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
+fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
     let is_in_group = |id: &NodeId| status.voters.contains(id) || status.learners.contains(id);
     let keeps = |id: NodeId| members.keeps(id, status.group);
     if let Some(joiner) = members.list().iter().find(|member| keeps(member.id) && !is_in_group(&member.id)) {
@@ -67,7 +101,7 @@ fn is_caught_up(status: &Status, node: NodeId, local_id: NodeId) -> bool {
 }
 
 /// Whether a node has nearly all log entries and answers, so that it could lead at once.
-pub(super) fn can_lead_now(status: &Status, node: NodeId, local_id: NodeId) -> bool {
+pub(crate) fn can_lead_now(status: &Status, node: NodeId, local_id: NodeId) -> bool {
     is_responsive(status, node, local_id, REPLICA_SILENCE_MAX)
 }
 
@@ -78,26 +112,10 @@ fn is_responsive(status: &Status, node: NodeId, local_id: NodeId, silence_max: D
     is_caught_up(status, node, local_id) && (node == local_id || status.followers.iter().any(has_responded))
 }
 
-/// Makes one step. If it fails, the next round repeats it.
-pub(super) async fn execute_step(group: Group, step: MembershipStep) {
-    let id = group.id().0;
-    let change = async {
-        match &step {
-            MembershipStep::AddLearner(node) => group.add_learner(*node).await,
-            MembershipStep::SetVoters(voters) => group.change_voters(voters).await,
-            MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
-        }
-    };
-    match tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, change).await.unwrap_or(Err(GroupError::Timeout)) {
-        Ok(()) => tracing::debug!(group = id, ?step, "membership change applied"),
-        Err(err) => tracing::debug!(group = id, ?step, %err, "membership change not applied yet"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use wk_cluster_state::cluster::members::{Member, MemberChange};
-    use wk_raft::{GroupId, Role};
+    use wk_cluster_state::cluster::members::Member;
+    use wk_raft::Role;
 
     use super::*;
 

@@ -1,0 +1,121 @@
+//! Ranks the nodes that could serve next, or lead a group.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
+use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
+use wk_types::NodeId;
+
+use crate::limits::LEADERLESS_TIMEOUT;
+use crate::liveness::is_stopping;
+use crate::observation::Observation;
+
+/// Reasons why a node should not serve. The order of the fields matters: a node with a wrong clock is better than a
+/// drained one, which is better than one that cannot store or is marked as down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Defects {
+    pub(crate) is_down: bool,
+    pub(crate) cannot_store: bool,
+    pub(crate) is_drained: bool,
+    pub(crate) has_wrong_clock: bool,
+}
+
+/// Current defects of each member.
+pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
+    let clocks = seen.clock_offsets();
+    let defects_of = |Member { id, drained, .. }: &Member| {
+        let is_leaving = if *id == seen.local_id { seen.is_leaving } else { is_stopping(seen.peer(*id)) };
+        Defects {
+            is_down: seen.members.is_down(*id),
+            cannot_store: is_leaving || seen.state(*id).is_some_and(|state| !state.cannot_store.is_empty()),
+            is_drained: *drained || is_leaving,
+            has_wrong_clock: clocks.is_outlier(*id),
+        }
+    };
+    seen.members.list().iter().map(|member| (member.id, defects_of(member))).collect()
+}
+
+/// The change that makes `node` the serving node. `graceful`: the proposer serves now, and hands its work over.
+pub(crate) fn set_serving(members: &Members, node: NodeId, graceful: bool) -> MemberChange {
+    MemberChange::SetServing { node, serving_term: members.serving_term() + 1, graceful }
+}
+
+/// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `is_alive`: whether
+/// a node is reachable.
+pub(crate) fn successors(
+    members: &Members,
+    is_alive: impl Fn(NodeId) -> bool,
+    defects_of: impl Fn(NodeId) -> Defects,
+) -> Vec<NodeId> {
+    let others = members.voters().into_iter().filter(|id| Some(*id) != members.serving_node() && is_alive(*id));
+    let mut successors: Vec<NodeId> = others.collect();
+    successors.sort_by_key(|id| defects_of(*id));
+    successors
+}
+
+/// Time for which a group must have been without a leader before node `local_id` campaigns. `None`: it does not.
+/// `candidates` campaign one after another, so that they do not split the votes. `after_failure`: the leader has
+/// failed. Otherwise the first candidate may just be starting, and the others give it more time.
+pub(crate) fn campaign_delay(candidates: &[NodeId], local_id: NodeId, after_failure: bool) -> Option<Duration> {
+    let rank = u32::try_from(candidates.iter().position(|id| *id == local_id)?).ok()?;
+    Some(match rank.checked_sub(1) {
+        Some(others_before) if !after_failure => LEADERLESS_TIMEOUT + PEER_STATE_INTERVAL * others_before,
+        _ => PEER_STATE_INTERVAL * rank,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successors_are_live_voters_sorted_by_defects() {
+        let mut members = Members::for_test(3);
+        let [one, two, three] = [1, 2, 3].map(NodeId);
+        let no_defects = |_| Defects::default();
+        assert_eq!(successors(&members, |_| true, no_defects), [two, three]);
+        assert_eq!(successors(&members, |id| id != two, no_defects), [three]);
+        let [cannot_store, is_drained] = [(true, false), (false, true)].map(|(cannot_store, is_drained)| Defects {
+            cannot_store,
+            is_drained,
+            ..Defects::default()
+        });
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { is_drained } else { Defects::default() }),
+            [three, two]
+        );
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { cannot_store } else { is_drained }),
+            [three, two],
+            "a full disk is worse"
+        );
+        let wrong_clock = Defects { has_wrong_clock: true, ..Defects::default() };
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { wrong_clock } else { Defects::default() }),
+            [three, two]
+        );
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { is_drained } else { wrong_clock }),
+            [three, two],
+            "a drain is obeyed"
+        );
+        assert!(members.apply(MemberChange::SetServing { node: three, serving_term: 1, graceful: false }));
+        assert_eq!(successors(&members, |_| true, no_defects), [one, two]);
+        assert_eq!(
+            successors(&Members::for_test(2), |_| true, no_defects),
+            [],
+            "in a cluster of two, the second node has no vote"
+        );
+    }
+
+    #[test]
+    fn candidates_campaign_in_staggered_order() {
+        let candidates = [2, 3, 1].map(NodeId);
+        let delays_ms = |after_failure| {
+            [2, 3, 1, 4].map(|id| campaign_delay(&candidates, NodeId(id), after_failure).map(|delay| delay.as_millis()))
+        };
+        assert_eq!(delays_ms(true), [Some(0), Some(250), Some(500), None]);
+        assert_eq!(delays_ms(false), [Some(0), Some(1_500), Some(1_750), None]);
+    }
+}

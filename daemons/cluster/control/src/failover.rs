@@ -1,0 +1,133 @@
+//! Chooses the *serving node*, replaces it when it is lost, and keeps a leader in every raft group.
+//!
+//! The serving node leads the node group, and the home of a shard leads its two groups. When a leader is silent, the
+//! others elect a new one. The leader of the node group then proposes the next serving node, and the next homes
+//! ([`crate::PlacementController`]). Proposals are entries of the raft log, so all nodes agree on them.
+//!
+//! No acknowledged message is lost, because each new leader has it in its log. The old node can store nothing more,
+//! because it no longer leads any group.
+//!
+//! Only the list of members is stored. Each node regularly compares it with the leaders of the groups, and makes the
+//! next step.
+
+mod leaders;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use wk_cluster_state::group::NODE_GROUP;
+use wk_raft::{GroupId, Status};
+use wk_types::NodeId;
+
+use crate::action::{Action, Decision};
+use crate::candidates::{Defects, defects, set_serving, successors};
+use crate::limits::{CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT};
+use crate::membership::can_lead_now;
+use crate::observation::{GroupState, Observation};
+use crate::session_loss::SessionLosses;
+
+use leaders::Leaders;
+
+/// Ensures that one node is always serving, and that every group has a leader.
+#[derive(Debug, Default)]
+pub struct FailoverController {
+    leaders: Leaders,
+    session_losses: SessionLosses,
+    /// Time since which this node has led the node group while another node is the serving node.
+    leading_since: Option<Instant>,
+    /// Time since which the clock of this node has been wrong.
+    clock_wrong_since: Option<Instant>,
+}
+
+/// An observation, with the conclusions that one round draws from it.
+struct Round<'a> {
+    seen: &'a Observation,
+    defects: BTreeMap<NodeId, Defects>,
+    /// The serving node, if it has restarted and cannot win the election in the node group.
+    overdue_serving_node: Option<NodeId>,
+}
+
+impl FailoverController {
+    /// Groups whose [`GroupState::leader_silence`] the next step needs, ascending. Asking a group wakes its task, so
+    /// most rounds ask none.
+    pub fn groups_to_probe(&mut self, seen: &Observation) -> Vec<GroupId> {
+        self.leaders.groups_to_probe(seen)
+    }
+
+    pub fn step(&mut self, seen: &Observation) -> Decision {
+        let Some(serving_node) = seen.members.serving_node() else { return Decision::default() };
+        let round = Round::new(seen, serving_node);
+        let replacement = self.replacement(&round, serving_node);
+        // Nothing is handed back to the node that is about to be replaced.
+        let groups = seen.groups.iter().filter(|group| replacement.is_none() || !round.leads_for_serving_node(group));
+        let Decision { mut actions, is_urgent } = self.leaders.step(&round, groups);
+        actions.extend(replacement.map(|next| Action::Propose(set_serving(&seen.members, next, false))));
+        actions.extend(self.session_losses.next_change(seen).map(Action::Propose));
+        actions.extend(self.step_down(&round));
+        Decision { actions, is_urgent: is_urgent || replacement.is_some() || seen.has_suspects() }
+    }
+
+    /// Node that should replace a failed serving node. Only the new leader of the node group decides that.
+    fn replacement(&mut self, round: &Round<'_>, serving_node: NodeId) -> Option<NodeId> {
+        let seen = round.seen;
+        let leads_for_other = !seen.is_serving() && seen.leads_node_group();
+        self.leading_since = leads_for_other.then(|| self.leading_since.unwrap_or(seen.now));
+        let cannot_lead = seen.now - self.leading_since? > CANNOT_LEAD_TIMEOUT;
+        let next = *successors(&seen.members, |id| !round.is_lost(id), |id| round.defects_of(id)).first()?;
+        let fixes_storage_outage = round.defects_of(serving_node).cannot_store && !round.defects_of(next).cannot_store;
+        (round.is_lost(serving_node) || cannot_lead || fixes_storage_outage).then_some(next)
+    }
+
+    /// Lets another node with all data serve, if this node stops, was drained, cannot store, or has a wrong clock.
+    fn step_down(&mut self, round: &Round<'_>) -> Option<Action> {
+        let seen = round.seen;
+        let current = round.defects_of(seen.local_id);
+        self.clock_wrong_since = current.has_wrong_clock.then(|| self.clock_wrong_since.unwrap_or(seen.now));
+        let local_defects = Defects {
+            cannot_store: seen.is_leaving || seen.has_storage_outage,
+            has_wrong_clock: self.clock_wrong_since.is_some_and(|since| seen.now - since > CLOCK_SKEW_TIMEOUT),
+            ..current
+        };
+        let reason = match local_defects {
+            _ if !seen.is_serving() => return None,
+            _ if seen.is_leaving => "it stops".to_owned(),
+            Defects { cannot_store: true, .. } => format!("it cannot store: {}", seen.local_state.cannot_store),
+            Defects { is_down: true, .. } => "it is marked as down".to_owned(),
+            Defects { is_drained: true, .. } => "it is drained".to_owned(),
+            Defects { has_wrong_clock: true, .. } => "its clock differs from all others".to_owned(),
+            _ => return None,
+        };
+        let is_ready = |status: &Status, id| status.voters.contains(&id) && can_lead_now(status, id, seen.local_id);
+        let handed_over = || seen.groups.iter().filter(|group| round.leads_for_serving_node(group));
+        let can_serve = |id: NodeId| !round.is_lost(id) && handed_over().all(|group| is_ready(&group.status, id));
+        let next = *successors(&seen.members, can_serve, |id| round.defects_of(id)).first()?;
+        (round.defects_of(next) < local_defects)
+            .then(|| Action::StepDown(set_serving(&seen.members, next, true), reason))
+    }
+}
+
+impl<'a> Round<'a> {
+    fn new(seen: &'a Observation, serving_node: NodeId) -> Self {
+        // An overdue node that leads the node group keeps its serving term. The others only campaign in the groups that
+        // it could not win, and hand them back.
+        let leads_node_group = seen.group(NODE_GROUP).is_some_and(|group| {
+            group.status.leader == Some(serving_node)
+                && group.leader_silence.is_some_and(|silence| silence <= seen.raft_lease)
+        });
+        let has_missed_election = seen.is_restart_overdue(serving_node) && !leads_node_group;
+        Self { seen, defects: defects(seen), overdue_serving_node: has_missed_election.then_some(serving_node) }
+    }
+
+    fn is_lost(&self, id: NodeId) -> bool {
+        self.seen.is_lost(id) || self.overdue_serving_node == Some(id)
+    }
+
+    fn defects_of(&self, id: NodeId) -> Defects {
+        self.defects.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Whether this node leads a group that the serving node should lead.
+    fn leads_for_serving_node(&self, group: &GroupState) -> bool {
+        group.is_leader() && self.seen.members.follows_serving_node(group.id())
+    }
+}

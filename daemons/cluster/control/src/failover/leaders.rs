@@ -1,0 +1,131 @@
+//! Gives each raft group its preferred leader: campaigns in groups without a leader, and transfers groups that another
+//! node should lead.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use wk_cluster_peer::limits::RECONCILE_INTERVAL;
+use wk_cluster_state::group::NODE_GROUP;
+use wk_raft::GroupId;
+use wk_types::NodeId;
+
+use super::Round;
+use crate::action::{Action, Decision};
+use crate::candidates::campaign_delay;
+use crate::limits::CAMPAIGN_RETRY_DELAY;
+use crate::liveness::leader_timeout;
+use crate::membership::can_lead_now;
+use crate::observation::{GroupState, Observation};
+
+/// A group without a living leader.
+#[derive(Debug)]
+struct LeaderlessGroup {
+    since: Instant,
+    /// Its last leader, or its preferred one, has failed.
+    after_failure: bool,
+    /// When this node last campaigned. A new election too early would invalidate votes that are on their way.
+    campaigned_at: Option<Instant>,
+}
+
+/// State kept between two rounds.
+#[derive(Debug, Default)]
+pub(super) struct Leaders {
+    leaderless: BTreeMap<GroupId, LeaderlessGroup>,
+    /// When all groups were last asked whether they still hear from their leaders.
+    contact_checked_at: Option<Instant>,
+}
+
+impl Round<'_> {
+    /// Whether a node can lead a group. The other nodes accept no entries of a shard from a node that is down.
+    fn may_lead(&self, id: NodeId, group: GroupId) -> bool {
+        !self.is_lost(id) && (group == NODE_GROUP || !self.seen.members.is_down(id))
+    }
+
+    /// Voters of a group that can lead it, the best first. The preferred leader may lack the last entries, so the
+    /// others are needed too.
+    fn candidates(&self, group: &GroupState) -> Vec<NodeId> {
+        let preferred = self.seen.members.preferred_leader(group.id());
+        // The lost home of a shard keeps its rank. That leaves time to name its successor, which then campaigns first.
+        let keeps_rank =
+            |id: NodeId| Some(id) == preferred && group.id() != NODE_GROUP && self.seen.members.shard_map().is_some();
+        let mut candidates = group.status.voters.clone();
+        candidates.retain(|id| self.may_lead(*id, group.id()) || (keeps_rank(*id) && *id != self.seen.local_id));
+        candidates.sort_by_key(|id| (Some(*id) != preferred, self.defects_of(*id)));
+        candidates
+    }
+
+    /// Whether the last known leader of a group is alive, but no longer leads. This happens if it lacks entries after a
+    /// restart, because the other nodes then do not elect it.
+    fn has_stopped_leading(&self, group: &GroupState, leader: NodeId) -> bool {
+        let Some(limit) = leader_timeout(self.seen.peer(leader), self.seen.raft_lease) else { return false };
+        group.leader_silence.is_some_and(|silence| silence > limit)
+    }
+
+    /// Node to which this node should transfer a group that it leads.
+    fn transfer_target(&self, group: &GroupState) -> Option<NodeId> {
+        let preferred = self.seen.members.preferred_leader(group.id()).filter(|id| *id != self.seen.local_id);
+        if preferred.is_none() && !group.is_transferring {
+            return None;
+        }
+
+        let is_ready = |id: &NodeId| {
+            *id != self.seen.local_id
+                && self.may_lead(*id, group.id())
+                && can_lead_now(&group.status, *id, self.seen.local_id)
+        };
+        // A transfer that has begun must be completed, because the group accepts no writes here. If it goes to another
+        // node than the preferred one, that node passes the group on.
+        let mut targets = self.candidates(group).into_iter().filter(is_ready);
+        targets.find(|id| Some(*id) == preferred || group.is_transferring)
+    }
+}
+
+impl Leaders {
+    /// Groups that may have lost contact with a leader whose node is alive.
+    pub(super) fn groups_to_probe(&mut self, seen: &Observation) -> Vec<GroupId> {
+        let checks_all = self.contact_checked_at.is_none_or(|checked_at| seen.now - checked_at >= RECONCILE_INTERVAL);
+        if checks_all {
+            self.contact_checked_at = Some(seen.now);
+        }
+        let is_due = |group: &&GroupState| {
+            group.status.leader.filter(|leader| *leader != seen.local_id && !seen.is_lost(*leader)).is_some_and(
+                |leader| checks_all || seen.is_restart_overdue(leader) || self.leaderless.contains_key(&group.id()),
+            )
+        };
+        seen.groups.iter().filter(is_due).map(GroupState::id).collect()
+    }
+
+    /// Makes one step in each group.
+    pub(super) fn step<'a>(&mut self, round: &Round<'_>, groups: impl Iterator<Item = &'a GroupState>) -> Decision {
+        let (seen, mut decision) = (round.seen, Decision::default());
+        for group in groups {
+            let (id, leader) = (group.id(), group.status.leader);
+            // Each round repeats a transfer, because its request may be lost, or arrive before the last entries.
+            if group.is_leader()
+                && let Some(target) = round.transfer_target(group)
+            {
+                decision.actions.push(Action::TransferLeader(id, target));
+                decision.is_urgent = true;
+            }
+            let is_leading = |leader| round.may_lead(leader, id) && !round.has_stopped_leading(group, leader);
+            if group.is_leader() || leader.is_some_and(is_leading) {
+                self.leaderless.remove(&id);
+                continue;
+            }
+            let new_entry = LeaderlessGroup { since: seen.now, after_failure: false, campaigned_at: None };
+            let entry = self.leaderless.entry(id).or_insert(new_entry);
+            let has_failed = |node: NodeId| !round.may_lead(node, id) || seen.is_restart_overdue(node);
+            entry.after_failure |= leader.into_iter().chain(seen.members.preferred_leader(id)).any(has_failed);
+            let Some(delay) = campaign_delay(&round.candidates(group), seen.local_id, entry.after_failure) else {
+                continue;
+            };
+            decision.is_urgent = true;
+            let may_retry = entry.campaigned_at.is_none_or(|at| seen.now - at > CAMPAIGN_RETRY_DELAY);
+            if seen.now - entry.since >= delay && may_retry {
+                entry.campaigned_at = Some(seen.now);
+                decision.actions.push(Action::Campaign(id));
+            }
+        }
+        decision
+    }
+}

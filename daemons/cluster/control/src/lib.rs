@@ -1,0 +1,37 @@
+//! Controllers of a cluster with several nodes (`docs/cluster-internals.md` §13, §15).
+//!
+//! A controller takes an [`Observation`], which includes the time, and returns [`Action`]s. The cluster daemon and the
+//! simulator both call them in rounds:
+//! - [`FailoverController`] keeps a serving node, and a leader in every raft group;
+//! - [`PlacementController`] runs the planner of the shard map;
+//! - [`MembershipController`] gives every raft group its voters and learners.
+//!
+//! [`lease`] decides whether the other daemons of a node may work, and [`remote_processes`] whom they talk to.
+//!
+//! Invariants:
+//! - equal observations give equal actions;
+//! - an action may fail, or take effect late. Controllers get no results: they see the effect in a later observation,
+//!   or return the action again.
+//!
+//! Absent on purpose: I/O, clocks, tasks and random numbers.
+
+mod action;
+mod candidates;
+pub mod clocks;
+mod failover;
+pub mod lease;
+pub mod limits;
+pub mod liveness;
+mod membership;
+pub mod node_report;
+mod observation;
+mod placement;
+pub mod remote_processes;
+pub mod replicas;
+pub mod session_loss;
+
+pub use action::{Action, Decision, MembershipStep};
+pub use failover::FailoverController;
+pub use membership::MembershipController;
+pub use observation::{GroupState, Observation, Peer};
+pub use placement::PlacementController;

@@ -1,0 +1,62 @@
+//! Timeouts and thresholds that decide when a node counts as failed.
+
+use std::time::Duration;
+
+/// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
+/// confirm a message.
+pub const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// Time limit of one membership change of a group. After it, the group is checked again.
+pub const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the groups are checked while a node is silent or leaders change. Elections take only a few ms.
+pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in
+/// flight.
+pub const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// After this time without a leader in a group, another node becomes a candidate, even if the preferred leader is
+/// reachable. That node may lack the last entries, and then cannot win the election.
+pub const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A serving node that is reachable but cannot lead is replaced after this time: its disk may hang.
+pub const CANNOT_LEAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// A failover begins when this node cannot store for this time, because its log or its state is stuck. A full disk
+/// counts at once.
+pub const STORAGE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The disk of the log counts as too slow after [`SLOW_SYNCS_MAX`] syncs in a row that took longer than this.
+pub const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(1_500);
+/// See [`SLOW_SYNC_THRESHOLD`].
+pub const SLOW_SYNCS_MAX: u64 = 3;
+/// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
+/// disk will probably fill up again soon.
+pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);
+/// Time for which the serving node asks the others not to fail over while its cluster daemon restarts.
+pub const RESTART_GRACE: Duration = Duration::from_secs(15);
+/// A replica that lacks fewer entries than this counts as complete.
+pub const REPLICA_LAG_ENTRIES_MAX: u64 = 100;
+/// A replica whose node was silent for longer does not count as complete.
+pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a
+/// new voter has died within this time.
+pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A node whose replica of any group lacks more entries than this forwards HTTP requests, and gets no first shard.
+pub const FOLLOWER_LAG_ENTRIES_MAX: u64 = 2_000;
+/// A node loses its shards when one of its pools has had no ready worker for this time.
+pub const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Like [`NO_WORKERS_TIMEOUT`], for a node whose workers have not been ready yet.
+pub const WORKERS_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Logins and writes are not passed on to a node that was silent for longer, because a failover may soon follow.
+pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// Largest accepted difference between the clocks of two nodes. Unit: ms.
+pub const CLOCK_SKEW_MS_MAX: i64 = 2_000;
+/// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this.
+/// Unit: ms.
+pub const RETENTION_SKEW_MS_MAX: u64 = 60_000;
+/// The clock of a silent node counts for this long after its last message.
+pub const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(3_600);
+/// The serving node hands its work over when its clock has been wrong for this time. After a short stall all other
+/// clocks seem to be behind.
+pub const CLOCK_SKEW_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A failover takes
+/// only a few such periods.
+pub const NO_SERVING_NODE_GRACE_LEASES: u32 = 24;
+/// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing
+/// is stored then, so clients should connect to another node.
+pub const NO_QUORUM_GRACE_LEASES: u32 = 4;

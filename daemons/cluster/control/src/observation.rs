@@ -1,0 +1,119 @@
+//! Input of the controllers.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use wk_cluster_peer::PeerStatus;
+use wk_cluster_peer::limits::{PEER_IDLE_TIMEOUT, UNREACHABLE_AFTER};
+use wk_cluster_state::cluster::members::Members;
+use wk_cluster_state::group::NODE_GROUP;
+use wk_proto::peer::v1::State;
+use wk_raft::{GroupId, Role, Status};
+use wk_types::NodeId;
+
+use crate::clocks::ClockOffsets;
+use crate::limits::SUSPECT_AFTER;
+use crate::liveness::{is_lost, is_restart_overdue};
+
+static UNKNOWN_PEER: LazyLock<PeerStatus> = LazyLock::new(PeerStatus::default);
+
+/// Everything that one node knows about the cluster at one moment.
+#[derive(Debug, Clone)]
+pub struct Observation {
+    pub now: Instant,
+    pub local_id: NodeId,
+    /// `raft.electionMax`. Followers vote for no other node for this time after each contact with their leader.
+    pub raft_lease: Duration,
+    pub shard_count: u16,
+    pub feature_level: u32,
+    /// As applied on this node.
+    pub members: Arc<Members>,
+    /// State that this node sends to the others.
+    pub local_state: Arc<State>,
+    /// This node is about to stop.
+    pub is_leaving: bool,
+    /// This node cannot store now. `local_state` keeps reporting that for a while after the fault has ended.
+    pub has_storage_outage: bool,
+    /// The other members, and removed nodes that may still connect.
+    pub peers: BTreeMap<NodeId, Peer>,
+    /// Local replicas, by ascending id.
+    pub groups: Vec<GroupState>,
+}
+
+/// Another node.
+#[derive(Debug, Clone, Default)]
+pub struct Peer {
+    pub status: PeerStatus,
+    /// Time since this process first saw the node. Silence is counted from then on, so that a new member does not count
+    /// as lost at once.
+    pub known_for: Duration,
+}
+
+/// A local replica of a raft group.
+#[derive(Debug, Clone)]
+pub struct GroupState {
+    pub status: Status,
+    /// This node has begun to transfer the leadership, and accepts no more proposals.
+    pub is_transferring: bool,
+    /// Time since the replica last heard from its leader. `None`: it waits for a disk, or was not asked
+    /// ([`crate::FailoverController::groups_to_probe`]).
+    pub leader_silence: Option<Duration>,
+}
+
+impl Observation {
+    /// Status of another node. It is empty for this node.
+    pub(crate) fn peer(&self, id: NodeId) -> &PeerStatus {
+        self.peers.get(&id).map_or(&UNKNOWN_PEER, |peer| &peer.status)
+    }
+
+    /// Last state of any node. `None`: it has not sent one.
+    pub(crate) fn state(&self, id: NodeId) -> Option<&Arc<State>> {
+        if id == self.local_id { Some(&self.local_state) } else { self.peer(id).last_state.as_ref() }
+    }
+
+    pub(crate) fn group(&self, id: GroupId) -> Option<&GroupState> {
+        self.groups.get(self.groups.binary_search_by_key(&id, GroupState::id).ok()?)
+    }
+
+    pub(crate) fn leads_node_group(&self) -> bool {
+        self.group(NODE_GROUP).is_some_and(GroupState::is_leader)
+    }
+
+    pub(crate) fn is_serving(&self) -> bool {
+        self.members.serving_node() == Some(self.local_id)
+    }
+
+    pub(crate) fn is_reachable(&self, id: NodeId) -> bool {
+        id == self.local_id || self.peer(id).silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
+    }
+
+    /// Whether another node has been silent for too long. False for this node.
+    pub fn is_lost(&self, id: NodeId) -> bool {
+        self.peers.get(&id).is_some_and(|peer| is_lost(&peer.status, self.raft_lease, peer.known_for))
+    }
+
+    pub(crate) fn is_restart_overdue(&self, id: NodeId) -> bool {
+        is_restart_overdue(self.peer(id), self.raft_lease)
+    }
+
+    /// Whether a node has recently fallen silent, so that a failover may be due soon.
+    pub(crate) fn has_suspects(&self) -> bool {
+        let is_suspect = |silence: Duration| (SUSPECT_AFTER..PEER_IDLE_TIMEOUT).contains(&silence);
+        self.peers.values().any(|peer| peer.status.silence.is_some_and(is_suspect))
+    }
+
+    pub fn clock_offsets(&self) -> ClockOffsets {
+        ClockOffsets::new(self.local_id, self.peers.iter().map(|(id, peer)| (*id, peer.status.clone())))
+    }
+}
+
+impl GroupState {
+    pub fn id(&self) -> GroupId {
+        self.status.group
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.status.role == Role::Leader
+    }
+}

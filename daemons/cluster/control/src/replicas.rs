@@ -1,0 +1,80 @@
+//! Which nodes have which channel groups, when the number of copies is limited (`docs/cluster-internals.md` §17). A
+//! node learns about the groups that it lacks from the states of the other nodes.
+
+use std::sync::Arc;
+
+use wk_cluster_state::cluster::members::Members;
+use wk_proto::peer::v1::{GroupMembers, State};
+use wk_raft::{CommittedMembers, GroupId};
+use wk_types::NodeId;
+
+/// Members of a group, for the state that is sent to other nodes.
+pub fn report_members(group: GroupId, members: CommittedMembers) -> GroupMembers {
+    let CommittedMembers { term, index, voters, learners } = members;
+    let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| node.0.into()).collect();
+    GroupMembers { group: group.0, term, index, voters: ids(voters), learners: ids(learners) }
+}
+
+/// The replicas of all nodes, as their last states show them.
+#[derive(Debug, Default)]
+pub struct ReplicaView {
+    /// The last state of each member that has sent one, and whether it is reachable.
+    states: Vec<(NodeId, Arc<State>, bool)>,
+}
+
+impl ReplicaView {
+    /// `state_of`: the last state of a member, and whether it is reachable. The view is empty if the number of copies
+    /// has never been limited.
+    pub fn new(members: &Members, state_of: impl Fn(NodeId) -> Option<(Arc<State>, bool)>) -> Self {
+        let reporting = members.list().iter().map(|member| member.id).filter(|_| members.replication().is_some());
+        Self {
+            states: reporting.filter_map(|id| state_of(id).map(|(state, reachable)| (id, state, reachable))).collect(),
+        }
+    }
+
+    pub fn states(&self) -> impl Iterator<Item = &State> + Clone {
+        self.states.iter().map(|(_, state, _)| &**state)
+    }
+
+    /// Newest committed members of a channel group. `None`: no node has reported the group.
+    pub fn members_of(&self, group: GroupId) -> Option<CommittedMembers> {
+        let reports = self.states.iter().flat_map(|(_, state, _)| &state.channel_groups);
+        let newest =
+            reports.filter(|report| report.group == group.0).max_by_key(|report| (report.term, report.index))?;
+        let ids = |nodes: &[u32]| nodes.iter().filter_map(|id| u16::try_from(*id).ok()).map(NodeId).collect();
+        let (voters, learners) = (ids(&newest.voters), ids(&newest.learners));
+        Some(CommittedMembers { term: newest.term, index: newest.index, voters, learners })
+    }
+
+    /// Voters of any group. Empty: they are not known. `local_voters`: those of the local replica, if there is one.
+    pub fn voters_of(&self, group: GroupId, local_voters: impl FnOnce() -> Option<Vec<NodeId>>) -> Vec<NodeId> {
+        self.members_of(group).map(|members| members.voters).or_else(local_voters).unwrap_or_default()
+    }
+
+    /// Applied index of a group on each reachable node. 0: the node has no replica.
+    pub fn applied(&self, group: GroupId) -> impl Iterator<Item = (NodeId, u64)> {
+        let reachable = self.states.iter().filter(|(.., is_reachable)| *is_reachable);
+        reachable.map(move |(node, state, _)| {
+            (*node, usize::try_from(group.0).ok().and_then(|index| state.applied.get(index)).copied().unwrap_or(0))
+        })
+    }
+
+    /// Reachable voters of a channel group that keep their replicas.
+    pub fn sources(&self, members: &Members, group: GroupId) -> Vec<NodeId> {
+        let voters = self.members_of(group).unwrap_or_default().voters;
+        let with_data = self.applied(group).filter(|(_, index)| *index > 0).map(|(node, _)| node);
+        with_data.filter(|node| voters.contains(node) && members.keeps(*node, group)).collect()
+    }
+
+    /// Whether the replicas of a channel group are on the right number of nodes, and nowhere else.
+    pub fn is_settled(&self, members: &Members, group: GroupId) -> bool {
+        let Some(replication) = members.replication() else { return true };
+        let (all, actual) = (members.list(), self.members_of(group).unwrap_or_default());
+        let planned: Vec<NodeId> = all.iter().map(|member| member.id).filter(|id| members.keeps(*id, group)).collect();
+        let copies = if replication.copies == 0 { all.len() } else { all.len().min(replication.copies.into()) };
+        planned.len() == copies
+            && planned.iter().all(|id| actual.contains(*id) && !replication.retiring.contains(id))
+            && actual.voters == members.group_voters(group)
+            && self.applied(group).all(|(node, index)| (index > 0) == planned.contains(&node))
+    }
+}

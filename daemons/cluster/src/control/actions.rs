@@ -1,0 +1,74 @@
+//! Carries out the actions of the controllers. Failures are only logged, because a later round repeats the action.
+
+use std::error::Error;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::timeout;
+use wk_base::clock::until_next_tick;
+use wk_cluster_control::limits::FAILOVER_POLL_INTERVAL;
+use wk_cluster_control::{Action, MembershipStep};
+use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
+use wk_cluster_state::cluster::members::MemberChange;
+use wk_cluster_state::cluster::shard_map_codec;
+use wk_cluster_state::group::NODE_GROUP;
+use wk_node::shard_map::MapChange;
+use wk_raft::Groups;
+
+use crate::limits::MEMBER_CHANGE_CONCURRENCY;
+
+pub(super) fn next_round_delay(is_urgent: bool) -> Duration {
+    if is_urgent { FAILOVER_POLL_INTERVAL } else { until_next_tick(PEER_STATE_INTERVAL) }
+}
+
+/// Returns when each action is done, has failed, or has reached its timeout.
+pub(super) async fn execute(groups: &Groups, actions: Vec<Action>, raft_lease: Duration) {
+    let execute_one = |action: Action| async move {
+        let result = timeout(action.timeout(raft_lease), try_execute(groups, &action)).await;
+        tracing::debug!(?action, ?result, "action of a controller");
+    };
+    stream::iter(actions).for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, execute_one).await;
+}
+
+async fn try_execute(groups: &Groups, action: &Action) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let group = |id| groups.get(id).ok_or("the group is closed");
+    match action {
+        Action::Campaign(id) => group(*id)?.campaign().await?,
+        Action::TransferLeader(id, node) => group(*id)?.transfer_leader(*node).await?,
+        Action::ChangeMembership(id, MembershipStep::AddLearner(node)) => group(*id)?.add_learner(*node).await?,
+        Action::ChangeMembership(id, MembershipStep::SetVoters(nodes)) => group(*id)?.change_voters(nodes).await?,
+        Action::ChangeMembership(id, MembershipStep::RemoveLearner(node)) => group(*id)?.remove_learner(*node).await?,
+        Action::Propose(change) | Action::StepDown(change, _) => {
+            if group(NODE_GROUP)?.propose(change.encode()).await?.response != b"1"[..] {
+                return Err("the change is outdated".into());
+            }
+            if let Action::StepDown(_, reason) = action {
+                tracing::warn!(reason, "this node gives up the serving role");
+            }
+            log_applied(change);
+        }
+    }
+    Ok(())
+}
+
+fn log_applied(change: &MemberChange) {
+    match change {
+        MemberChange::SetServing { node, .. } => {
+            tracing::warn!(%node, "failover: another node is now the serving node")
+        }
+        MemberChange::LoseSessions { node, .. } => {
+            tracing::warn!(%node, "a node does not respond: the others continue without its clients");
+        }
+        MemberChange::ShardMap { change: MapChange::Down { node, .. }, .. } => {
+            tracing::warn!(%node,
+                "a node is marked as down: the others take over its shards, and its clients reconnect");
+        }
+        MemberChange::ShardMap { change, .. } => {
+            tracing::info!(change = shard_map_codec::describe_change(change), "the shard map has changed");
+        }
+        MemberChange::Distribute { .. } => tracing::info!("from now on the shards are distributed over the nodes"),
+        MemberChange::Synced(node) => tracing::info!(%node, "the replicas of a node are in sync"),
+        // No controller proposes the others.
+        _ => {}
+    }
+}

@@ -15,6 +15,7 @@ use wk_types::NodeId;
 use crate::clocks::ClockOffsets;
 use crate::limits::SUSPECT_AFTER;
 use crate::liveness::{is_lost, is_restart_overdue};
+use crate::replicas::ReplicaView;
 
 static UNKNOWN_PEER: LazyLock<PeerStatus> = LazyLock::new(PeerStatus::default);
 
@@ -101,6 +102,10 @@ impl Observation {
     pub(crate) fn has_suspects(&self) -> bool {
         let is_suspect = |silence: Duration| (SUSPECT_AFTER..PEER_IDLE_TIMEOUT).contains(&silence);
         self.peers.values().any(|peer| peer.status.silence.is_some_and(is_suspect))
+    }
+
+    pub fn replica_view(&self) -> ReplicaView {
+        ReplicaView::new(&self.members, |id| Some((self.state(id)?.clone(), self.is_reachable(id))))
     }
 
     pub fn clock_offsets(&self) -> ClockOffsets {

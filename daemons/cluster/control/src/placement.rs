@@ -12,7 +12,6 @@ use crate::action::{Action, Decision};
 use crate::limits::{PROCESS_STALL_THRESHOLD, RESTART_GRACE};
 use crate::node_report::{MemberState, NodeReporter, is_lagging};
 use crate::observation::Observation;
-use crate::replicas::ReplicaView;
 
 /// Keeps the shards on nodes that can work, in equal numbers.
 #[derive(Debug)]
@@ -93,7 +92,7 @@ fn member_states(seen: &Observation, serving_node: NodeId) -> Vec<MemberState> {
 
 /// For each shard, the nodes that vote in both of its groups.
 fn shard_voters(seen: &Observation) -> Vec<Vec<NodeId>> {
-    let replicas = ReplicaView::new(&seen.members, |id| Some((seen.state(id)?.clone(), seen.is_reachable(id))));
+    let replicas = seen.replica_view();
     let voters_of = |id| replicas.voters_of(id, || Some(seen.group(id)?.status.voters.clone()));
     let in_both_groups = |shard| {
         let [slot_voters, mut voters] = [slot_group_id(shard), channel_group_id(shard)].map(voters_of);

@@ -15,7 +15,7 @@ pub(crate) const FLAG_ACK_ON_SETTLE: u8 = 4;
 pub(crate) const KIND_GAP: u8 = 0;
 
 /// Appends one item frame: `u32` body length, kind, flags, bucket, `u16` gap (0), body.
-pub(crate) fn put_item(out: &mut BytesMut, kind: u8, flags: u8, bucket: Bucket, body: &[u8]) {
+pub fn put_item(out: &mut BytesMut, kind: u8, flags: u8, bucket: Bucket, body: &[u8]) {
     out.reserve(ITEM_HEADER_BYTES + body.len());
     out.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
     out.put_u8(kind);

@@ -38,15 +38,13 @@ pub mod gateways;
 pub mod hook_responses;
 pub mod inbox;
 pub mod item;
-mod item_header;
+pub mod item_header;
 pub mod outbox;
 pub mod quarantine;
 pub mod receiver;
 pub mod record;
 pub mod routes;
 pub mod sender;
-#[cfg(test)]
-mod sim;
 
 pub use codec::DecodeError;
 pub use crash_record::{CrashRecord, PreviousExit};

@@ -28,7 +28,7 @@ use crate::outbox::Position;
 mod handover;
 mod remote_senders;
 
-pub(crate) use remote_senders::is_current_sender;
+pub use remote_senders::is_current_sender;
 
 /// An item for the process. Position 0: it belongs to a preamble, and must not be settled.
 pub use crate::inbox::Delivery;

@@ -53,12 +53,12 @@ pub enum ResponseValidity {
 }
 
 /// An item that waits for an owner. The flag is true when a previous owner may have seen it.
-pub(crate) type WaitingItem = (Outgoing, Completion, bool);
+pub type WaitingItem = (Outgoing, Completion, bool);
 
 impl Routes<WaitingItem> {
     /// Takes over the items of a receiver that will not return. Items for the owners of buckets wait here, before newer
     /// ones. Returns the items that were for this receiver only.
-    pub(crate) fn reclaim_from(&mut self, outbox: &mut Outbox) -> Vec<(Outgoing, Completion)> {
+    pub fn reclaim_from(&mut self, outbox: &mut Outbox) -> Vec<(Outgoing, Completion)> {
         self.prepend_waiting(outbox.take_routed().into_iter().map(|waiting| (waiting.0.bucket, waiting)));
         outbox.clear()
     }
@@ -66,7 +66,7 @@ impl Routes<WaitingItem> {
 
 /// Routes of one pool. `T` is a waiting item.
 #[derive(Debug)]
-pub(crate) struct Routes<T> {
+pub struct Routes<T> {
     /// Owner of each bucket. `None` before the first table, and when the node of the owner is down.
     owners: Box<[Option<ProcessAddr>]>,
     /// True after the first table.
@@ -86,7 +86,7 @@ impl<T> Default for Routes<T> {
 impl<T> Routes<T> {
     /// Applies a table. Returns the items that no longer wait, with their owner, in the order in which they were
     /// pushed.
-    pub(crate) fn apply_table(&mut self, table: &Table, pool: Daemon) -> Vec<(ProcessAddr, T)> {
+    pub fn apply_table(&mut self, table: &Table, pool: Daemon) -> Vec<(ProcessAddr, T)> {
         self.has_table = table.epoch > 0;
         let mut moving = [false; BUCKETS as usize];
         for ((owner, moving), [current, next]) in self.owners.iter_mut().zip(&mut moving).zip(table.owners(pool)) {
@@ -111,19 +111,19 @@ impl<T> Routes<T> {
     }
 
     /// Returns the owner that can get an item of this bucket now. `None`: the item must wait.
-    pub(crate) fn active_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
+    pub fn active_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
         self.owner(bucket).filter(|_| !self.migrating.contains(bucket))
     }
 
     /// Returns the owner, even while the bucket is migrating. `None` before the first table.
-    pub(crate) fn owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
+    pub fn owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
         self.owners.get(usize::from(bucket.index())).copied().flatten()
     }
 
     /// Returns the validity of a response from `addr` about keys of this bucket.
     /// Before the first table every response is valid, because it can only be for an item that was sent before a
     /// handover.
-    pub(crate) fn response_validity(&self, addr: ProcessAddr, bucket: Bucket) -> ResponseValidity {
+    pub fn response_validity(&self, addr: ProcessAddr, bucket: Bucket) -> ResponseValidity {
         match self.has_table {
             true if self.owner(bucket) != Some(addr) => ResponseValidity::Stale,
             true if self.migrating.contains(bucket) => ResponseValidity::Moving,
@@ -132,23 +132,23 @@ impl<T> Routes<T> {
     }
 
     /// Adds a waiting item.
-    pub(crate) fn push_waiting(&mut self, bucket: Bucket, item: T) {
+    pub fn push_waiting(&mut self, bucket: Bucket, item: T) {
         debug_assert!(self.active_owner(bucket).is_none(), "an open bucket keeps nothing back");
         self.waiting.push((bucket, item));
     }
 
     /// Adds items of an owner that is gone. They are placed before all others, in their order.
-    pub(crate) fn prepend_waiting(&mut self, items: impl IntoIterator<Item = (Bucket, T)>) {
+    pub fn prepend_waiting(&mut self, items: impl IntoIterator<Item = (Bucket, T)>) {
         self.waiting.splice(0..0, items);
     }
 
     /// Number of waiting items.
-    pub(crate) fn waiting_count(&self) -> usize {
+    pub fn waiting_count(&self) -> usize {
         self.waiting.len()
     }
 
     /// Buckets whose new items wait for the end of a move. Before the first table these are all buckets.
-    pub(crate) fn migrating(&self) -> &BucketSet {
+    pub fn migrating(&self) -> &BucketSet {
         &self.migrating
     }
 }

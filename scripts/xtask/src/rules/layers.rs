@@ -48,6 +48,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-cluster-state", Layer::ClusterLib(2)),
     ("wk-cluster-peer", Layer::ClusterLib(3)),
     ("wk-cluster-control", Layer::ClusterLib(4)),
+    ("wk-cluster-sim", Layer::ClusterLib(5)),
     ("wk-business", Layer::ApiLib),
     ("wk-backends", Layer::ApiLib),
     ("wk-import", Layer::ApiLib),

@@ -9,7 +9,8 @@ use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 use super::LinkServer;
 
-pub(crate) fn is_current_sender(table: &Table, addr: ProcessAddr, daemon: Daemon, incarnation: Incarnation) -> bool {
+/// True for a sender of this node, and for one of another node that the table lists.
+pub fn is_current_sender(table: &Table, addr: ProcessAddr, daemon: Daemon, incarnation: Incarnation) -> bool {
     addr.is_local() || table.row(daemon, addr).is_some_and(|row| row.incarnation == incarnation)
 }
 

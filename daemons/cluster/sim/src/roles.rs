@@ -1,34 +1,37 @@
 //! Minimal models of gateways, user workers and channel workers. They do only what is needed to check the delivery
 //! guarantees.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
+use wk_link::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
+use wk_link::item::Kind;
+use wk_link::outbox::Position;
+use wk_link::routes::ResponseValidity;
 use wk_rpc::Table;
 use wk_types::{Bucket, ConnId, Daemon, NodeId, Pool, ProcessAddr};
 
-use super::Protection;
-use super::message_log::LogWrite;
-use super::process::{CHANNELS, Effect, ItemBody, PeerId, Pid, ProcessIo, channel_bucket_for};
-use super::simulator::{LOAD_DURATION, MS, Simulator, Time, Violation};
-use crate::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
-use crate::item::Kind;
-use crate::outbox::Position;
-use crate::routes::ResponseValidity;
+use crate::message_log::{LogWrite, Write};
+use crate::outcome::Violation;
+use crate::process::{Effect, ItemBody, PeerId, Pid, ProcessIo, bucket_for};
+use crate::scenario::Protection;
+use crate::simulator::{MS, SHARDS, Simulator, Time};
 
-pub(super) const USER: Daemon = Daemon::Worker(Pool::User);
-const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
+pub(crate) const USER: Daemon = Daemon::Worker(Pool::User);
+pub(crate) const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
 
 /// A write without a response is retried after this time.
 const WRITE_TIMEOUT: u64 = 100 * MS;
+/// Maximum number of messages of one client without a response.
+const SENDS_IN_FLIGHT_MAX: usize = 8;
 
-pub(super) enum Role {
+pub(crate) enum Role {
     Gateway(Gateway),
     UserWorker(UserWorker),
     ChannelWorker(ChannelWorker),
 }
 
 impl Role {
-    pub(super) fn new(pid: Pid) -> Self {
+    pub(crate) fn new(pid: Pid) -> Self {
         match pid.daemon {
             Daemon::Gateway => Self::Gateway(Gateway::default()),
             USER => Self::UserWorker(UserWorker::default()),
@@ -36,7 +39,7 @@ impl Role {
         }
     }
 
-    pub(super) fn apply_table(&mut self, io: &mut ProcessIo, previous: &Table) {
+    pub(crate) fn apply_table(&mut self, io: &mut ProcessIo, previous: &Table) {
         match self {
             Self::Gateway(_) => {}
             Self::UserWorker(user) => user.apply_table(io, previous),
@@ -45,7 +48,7 @@ impl Role {
     }
 
     /// False while a worker has work left in the second step of a move.
-    pub(super) fn has_drained(&self, table: &Table) -> bool {
+    pub(crate) fn has_drained(&self, table: &Table) -> bool {
         match self {
             Self::Gateway(_) => true,
             Self::UserWorker(user) => !table.is_pool_draining(USER) || user.gateways.has_all_snapshots(),
@@ -57,7 +60,7 @@ impl Role {
     }
 
     /// Handles the first connection of a sender.
-    pub(super) fn on_new_sender(&mut self, (addr, daemon, incarnation): PeerId) {
+    pub(crate) fn on_new_sender(&mut self, (addr, daemon, incarnation): PeerId) {
         if let (Self::UserWorker(user), Daemon::Gateway) = (self, daemon) {
             let filter = user.gateways.on_new_incarnation(GatewayIncarnation { addr, incarnation });
             user.remove_stale(filter);
@@ -65,13 +68,13 @@ impl Role {
     }
 
     /// Number of logins and messages without a response.
-    pub(super) fn pending_requests(&self) -> usize {
+    pub(crate) fn pending_requests(&self) -> usize {
         let Self::Gateway(gateway) = self else { return 0 };
         gateway.clients.values().map(|client| client.in_flight.len() + usize::from(client.session.key == 0)).sum()
     }
 
     /// Handles an item at a worker.
-    pub(super) fn on_item(
+    pub(crate) fn on_item(
         &mut self,
         io: &mut ProcessIo,
         (addr, _, incarnation): PeerId,
@@ -89,7 +92,7 @@ impl Role {
     }
 
     /// Handles an item at a gateway.
-    pub(super) fn on_gateway_item(
+    pub(crate) fn on_gateway_item(
         &mut self,
         io: &mut ProcessIo,
         from: ProcessAddr,
@@ -105,10 +108,10 @@ impl Role {
 
 /// Clients of a gateway.
 #[derive(Default)]
-pub(super) struct Gateway {
+pub(crate) struct Gateway {
     clients: BTreeMap<ConnId, Client>,
     /// True when the clients of this gateway have missed a message.
-    pub(super) missed_message: bool,
+    pub(crate) missed_message: bool,
 }
 
 #[derive(Default)]
@@ -120,8 +123,30 @@ struct Client {
 
 impl Gateway {
     /// Returns the connections that are logged in.
-    pub(super) fn sessions(&self) -> impl Iterator<Item = ItemBody> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = ItemBody> {
         self.clients.values().map(|client| client.session).filter(|body| body.key > 0)
+    }
+
+    pub(crate) fn login(&mut self, io: &mut ProcessIo, conn: ConnId, uid: u64) {
+        let session = ItemBody { conn, uid, ..ItemBody::default() };
+        self.clients.insert(conn, Client { session, ..Client::default() });
+        io.send_to_owner(USER, session.user_bucket(), Kind::Connect, session, 0);
+    }
+
+    /// Closes a connection, unless it waits for a response.
+    pub(crate) fn logout(&mut self, io: &mut ProcessIo, conn: ConnId) {
+        if let Some(Client { session, .. }) = self.clients.get(&conn).filter(|client| client.in_flight.is_empty()) {
+            io.send_to_owner(USER, session.user_bucket(), Kind::Closed, *session, 0);
+            self.clients.remove(&conn);
+        }
+    }
+
+    pub(crate) fn send(&mut self, io: &mut ProcessIo, conn: ConnId, id: u64) {
+        if let Some(client) = self.clients.get_mut(&conn).filter(|client| client.in_flight.len() < SENDS_IN_FLIGHT_MAX)
+        {
+            let body = ItemBody { id, ..client.session };
+            client.in_flight.insert(id, io.send_to_owner(USER, body.user_bucket(), Kind::Send, body, 0));
+        }
     }
 
     fn on_gateway_item(
@@ -136,7 +161,7 @@ impl Gateway {
         if kind == Kind::Sendack {
             if let Some(ticket) = client.in_flight.remove(&body.id) {
                 ticket.into_iter().for_each(|ticket| io.settle_at_sender(USER, ticket));
-                io.effects.push(Effect::Acked(body.id));
+                io.effects.push(Effect::Acked(body));
             }
             return;
         }
@@ -144,6 +169,7 @@ impl Gateway {
             return;
         }
         client.session.key = body.key;
+        io.effects.push(Effect::LoggedIn(body.conn));
         if io.routes(USER).response_validity(from, body.user_bucket()) != ResponseValidity::Valid
             && disabled != Some(Protection::LoginForwarding)
         {
@@ -154,7 +180,7 @@ impl Gateway {
 
 /// Connections of users.
 #[derive(Default)]
-pub(super) struct UserWorker {
+pub(crate) struct UserWorker {
     gateways: GatewayTracker,
     sessions: BTreeMap<ConnId, (GatewayIncarnation, ItemBody)>,
     parked: VecDeque<UserItem>,
@@ -242,7 +268,7 @@ impl UserWorker {
 
 /// Channels of a worker.
 #[derive(Default)]
-pub(super) struct ChannelWorker {
+pub(crate) struct ChannelWorker {
     buckets: BTreeMap<Bucket, BucketState>,
     /// Writes without a response.
     writes: BTreeMap<u64, (Bucket, LogWrite)>,
@@ -255,12 +281,10 @@ struct BucketState {
     is_owned: bool,
     /// True when this worker has completed the takeover of the bucket.
     is_open: bool,
-    /// Log entry with which this worker took over the bucket.
-    takeover_index: usize,
-    waiting: VecDeque<(u64, ItemBody)>,
-    appending: Option<(u64, ItemBody)>,
-    /// Entries that have not reached their receivers.
-    undelivered: BTreeMap<usize, u64>,
+    waiting: Vec<(u64, ItemBody)>,
+    appending: Vec<(u64, ItemBody)>,
+    /// Messages that have not reached their receivers, each after the index of its entry.
+    undelivered: Vec<(usize, u64)>,
     fan_out_scheduled: bool,
     /// All messages before the log entry `cursor` have been delivered. `saved_cursor` is the last value of `cursor`
     /// that was written to the log.
@@ -276,13 +300,14 @@ impl BucketState {
 
 impl ChannelWorker {
     fn apply_table(&mut self, io: &mut ProcessIo) {
-        for bucket in (0..CHANNELS).map(channel_bucket_for).collect::<BTreeSet<_>>() {
+        for bucket in (0..SHARDS.into()).map(bucket_for) {
             let is_owned = io.table.owner(CHANNEL, bucket).is_some_and(ProcessAddr::is_local);
             let state = self.buckets.entry(bucket).or_default();
             match (std::mem::replace(&mut state.is_owned, is_owned), is_owned) {
                 (false, true) => self.write(io, bucket, LogWrite::TakeOver),
                 (true, false) => {
                     let BucketState { waiting, appending, .. } = std::mem::take(state);
+                    self.writes.retain(|_, (other, _)| *other != bucket);
                     let stranded = waiting.into_iter().chain(appending);
                     io.effects.extend(stranded.map(|(_, body)| Effect::Refused(body.conn, "bucket has moved")));
                 }
@@ -298,7 +323,7 @@ impl ChannelWorker {
     }
 
     fn on_item(&mut self, io: &mut ProcessIo, token: u64, body: ItemBody) {
-        self.buckets.entry(body.channel_bucket()).or_default().waiting.push_back((token, body));
+        self.buckets.entry(body.channel_bucket()).or_default().waiting.push((token, body));
         self.advance(io, body.channel_bucket());
     }
 
@@ -309,13 +334,12 @@ impl ChannelWorker {
         }
         let should_save = state.undelivered.is_empty() && state.cursor > state.saved_cursor;
         let cursor = LogWrite::Cursor(state.cursor);
-        if state.appending.is_none()
-            && let Some((token, body)) = state.waiting.pop_front()
-        {
-            state.appending = Some((token, body));
-            self.write(io, bucket, LogWrite::Append { conn: body.conn.0, id: body.id });
+        if state.appending.is_empty() && !state.waiting.is_empty() {
+            state.appending = std::mem::take(&mut state.waiting);
+            let batch = state.appending.iter().map(|(_, body)| *body).collect();
+            self.write(io, bucket, LogWrite::Append(batch));
         }
-        if should_save && !self.writes.values().any(|log_write| *log_write == (bucket, cursor)) {
+        if should_save && !self.writes.values().any(|(other, write)| *other == bucket && *write == cursor) {
             self.write(io, bucket, cursor);
         }
     }
@@ -333,24 +357,21 @@ impl ChannelWorker {
         self.advance(io, bucket);
     }
 
-    /// Handles the response to a write. `journal` has the messages of the bucket after its cursor, in the replica of
-    /// this node.
-    fn on_written(&mut self, io: &mut ProcessIo, write_id: u64, index: usize, journal: Vec<(usize, u64)>) {
+    /// Handles the response to a write. `journal` has its new messages, or for a takeover all after the cursor.
+    pub(crate) fn on_written(&mut self, io: &mut ProcessIo, write_id: u64, index: usize, journal: Vec<(usize, u64)>) {
         let Some((bucket, log_write)) = self.writes.remove(&write_id) else { return };
         let Some(state) = self.buckets.get_mut(&bucket) else { return };
         match log_write {
             LogWrite::TakeOver => {
                 state.is_open = true;
-                state.takeover_index = index;
-                state.undelivered = journal.into_iter().collect();
-                state.cursor = state.undelivered.first_key_value().map_or(index, |(first, _)| *first);
+
+                state.undelivered = journal;
+                state.cursor = state.undelivered.first().map_or(index, |(first, _)| *first);
             }
             LogWrite::Cursor(cursor) => state.saved_cursor = state.saved_cursor.max(cursor),
-            LogWrite::Append { id, .. } => {
-                if index > state.takeover_index {
-                    state.undelivered.insert(index, id);
-                }
-                if let Some((token, body)) = state.appending.take() {
+            LogWrite::Append(_) => {
+                state.undelivered.extend(journal);
+                for (token, body) in std::mem::take(&mut state.appending) {
                     io.send_to_gateway(Kind::Sendack, body, token).into_iter().for_each(|token| io.settle(token));
                 }
             }
@@ -360,17 +381,11 @@ impl ChannelWorker {
 }
 
 impl Simulator {
-    pub(super) fn apply_effect(&mut self, pid: Pid, effect: Effect) {
+    pub(crate) fn apply_effect(&mut self, pid: Pid, effect: Effect) {
         match effect {
             Effect::Write(write_id) => self.write_with_retry(pid, write_id, 0),
-            Effect::Acked(id) => {
-                self.acked.insert(id);
-                if self.rng.chance(10)
-                    && let Some(reader) = self.rng.choose(&self.other_nodes(0))
-                {
-                    self.read_message(reader, id);
-                }
-            }
+            Effect::LoggedIn(conn) => self.send_message(pid, conn),
+            Effect::Acked(body) => self.on_acked(pid, body),
             Effect::Delivered(id) => drop(self.delivered.insert(id)),
             Effect::FanOut(bucket) => {
                 let delay =
@@ -380,9 +395,9 @@ impl Simulator {
             Effect::Refused(conn, reason) => {
                 // A refusal is an error only if both nodes are up and the client is still connected.
                 let is_connected = |gateway: &mut Gateway| gateway.clients.contains_key(&conn);
-                if !self.control_group.is_down(pid.node)
-                    && !self.control_group.is_down(conn.node().0)
-                    && self.gateway(conn.node().0).is_some_and(is_connected)
+                if !self.committed.members.is_down(pid.node)
+                    && !self.committed.members.is_down(conn.node())
+                    && self.gateway(conn.node()).is_some_and(is_connected)
                 {
                     self.record_violation(Violation::CannotSend(format!("{conn}: {reason}")));
                 }
@@ -390,8 +405,8 @@ impl Simulator {
         }
     }
 
-    pub(super) fn gateway(&mut self, node: u16) -> Option<&mut Gateway> {
-        let node = self.nodes.get_mut(&node).filter(|node| node.running)?;
+    pub(crate) fn gateway(&mut self, node: NodeId) -> Option<&mut Gateway> {
+        let node = self.node_mut(node);
         if let Role::Gateway(gateway) = &mut node.processes.get_mut(&Daemon::Gateway)?.role {
             Some(gateway)
         } else {
@@ -399,7 +414,7 @@ impl Simulator {
         }
     }
 
-    fn with_channel_worker(&mut self, pid: Pid, action: impl FnOnce(&mut ChannelWorker, &mut ProcessIo)) {
+    pub(crate) fn with_channel_worker(&mut self, pid: Pid, action: impl FnOnce(&mut ChannelWorker, &mut ProcessIo)) {
         if let Some(process) = self.process(pid)
             && let Role::ChannelWorker(channel_worker) = &mut process.role
         {
@@ -413,10 +428,13 @@ impl Simulator {
     fn fan_out(&mut self, pid: Pid, bucket: Bucket) {
         let Some(gateways) = self.process(pid).map(|process| process.gateways()) else { return };
         if gateways.keys().any(|node| !self.has_tunnel(pid.node, *node)) {
-            return self.schedule(pid.node, 20 * MS, move |sim| sim.fan_out(pid, bucket));
+            return self.schedule(pid.node, 100 * MS, move |sim| sim.fan_out(pid, bucket));
         }
+        // A former owner cannot save its cursor, so the next one delivers these messages again.
+        let is_owner = self.log.is_owner(pid, bucket);
         for pid in self.pids(Daemon::Gateway) {
-            if gateways.get(&pid.node) != Some(&pid.incarnation)
+            if is_owner
+                && gateways.get(&pid.node) != Some(&pid.incarnation)
                 && let Some(gateway) = self.gateway(pid.node)
             {
                 let has_clients = gateway.sessions().next().is_some();
@@ -431,106 +449,10 @@ impl Simulator {
         let delay = delay + self.local_delay();
         self.schedule(pid.node, delay, move |sim| {
             let Some(Role::ChannelWorker(channel)) = sim.process(pid).map(|process| &process.role) else { return };
-            if let Some((bucket, log_write)) = channel.writes.get(&write_id).copied() {
-                sim.write_log(pid, write_id, bucket, log_write);
+            if let Some((bucket, log_write)) = channel.writes.get(&write_id).cloned() {
+                sim.write_log(Write { pid, id: write_id, bucket, content: log_write });
                 sim.write_with_retry(pid, write_id, WRITE_TIMEOUT);
             }
         });
-    }
-
-    pub(super) fn on_written(&mut self, pid: Pid, write_id: u64, index: usize) {
-        let applied_entries = self.nodes.get(&pid.node).map_or(0, |node| node.applied_entries);
-        let Some(Role::ChannelWorker(channel)) = self.process(pid).map(|process| &process.role) else { return };
-        let Some((bucket, log_write)) = channel.writes.get(&write_id).copied() else { return };
-        let journal =
-            if log_write == LogWrite::TakeOver { self.log.journal(bucket, applied_entries) } else { Vec::new() };
-        self.with_channel_worker(pid, |channel, io| channel.on_written(io, write_id, index, journal));
-    }
-
-    /// Clients of a node connect, disconnect and send.
-    pub(super) fn run_clients(&mut self, node: u16) {
-        let random = self.rng.next_u64() % 100;
-        let pid =
-            self.nodes.get(&node).and_then(|node| node.processes.get(&Daemon::Gateway)).map(|process| process.pid);
-        if let Some(pid) = pid.filter(|_| self.now < LOAD_DURATION) {
-            match random {
-                0..8 => self.login(pid),
-                8..12 => self.logout(pid),
-                _ => self.send_messages(pid),
-            }
-            self.flush(pid);
-            let delay = self.rng.in_range(3..40) * MS;
-            self.schedule(node, delay, move |sim| sim.run_clients(node));
-        } else if self.now < LOAD_DURATION {
-            self.schedule(node, 50 * MS, move |sim| sim.run_clients(node));
-        }
-    }
-
-    /// Makes many clients log in and send at once, so that a move meets them.
-    pub(super) fn client_burst(&mut self) {
-        for node in self.other_nodes(0) {
-            for round in 0..24 {
-                let delay = self.rng.in_range(0..100) * MS;
-                self.schedule(node, delay, move |sim| {
-                    let Some(pid) = sim.nodes[&node].processes.get(&Daemon::Gateway).map(|process| process.pid) else {
-                        return;
-                    };
-                    if round % 3 == 0 {
-                        sim.login(pid);
-                    }
-                    sim.send_messages(pid);
-                    sim.flush(pid);
-                });
-            }
-        }
-    }
-
-    fn login(&mut self, pid: Pid) {
-        if !self.admits_clients(pid) {
-            return;
-        }
-        let (counter, uid) = (self.next_id(), self.rng.next_u64() % 24);
-        let Some(process) = self.process(pid) else { return };
-        let Role::Gateway(gateway) = &mut process.role else { return };
-        let body = ItemBody { conn: ConnId::new(NodeId(pid.node), 0, counter), uid, ..ItemBody::default() };
-        gateway.clients.insert(body.conn, Client { session: body, ..Client::default() });
-        process.io.send_to_owner(USER, body.user_bucket(), Kind::Connect, body, 0);
-    }
-
-    fn logout(&mut self, pid: Pid) {
-        let random = self.rng.next_u64();
-        let Some(process) = self.process(pid) else { return };
-        let Role::Gateway(gateway) = &mut process.role else { return };
-        let is_idle = |client: &&Client| client.session.key > 0 && client.in_flight.is_empty();
-        let count = gateway.clients.values().filter(is_idle).count().max(1);
-        let body = gateway
-            .clients
-            .values()
-            .filter(is_idle)
-            .nth(usize::try_from(random).unwrap_or(0) % count)
-            .map(|client| client.session);
-        if let Some(body) = body {
-            gateway.clients.remove(&body.conn);
-            process.io.send_to_owner(USER, body.user_bucket(), Kind::Closed, body, 0);
-        }
-    }
-
-    fn send_messages(&mut self, pid: Pid) {
-        let (random, count) = (self.rng.next_u64(), self.rng.in_range(1..5));
-        let ids: Vec<u64> = (0..count).map(|_| self.next_id()).collect();
-        let Some(process) = self.process(pid) else { return };
-        let Role::Gateway(gateway) = &mut process.role else { return };
-        let can_send = |client: &&mut Client| client.session.key > 0 && client.in_flight.len() < 48;
-        let candidates = gateway.clients.values_mut().filter(can_send).count().max(1);
-        let Some(client) =
-            gateway.clients.values_mut().filter(can_send).nth(usize::try_from(random).unwrap_or(0) % candidates)
-        else {
-            return;
-        };
-        for id in ids {
-            let body = ItemBody { id, ..client.session };
-            let ticket = process.io.send_to_owner(USER, body.user_bucket(), Kind::Send, body, 0);
-            client.in_flight.insert(id, ticket);
-        }
     }
 }

@@ -3,38 +3,38 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use wk_link::inbox::{AckUrgency, Acks, Inbox};
+use wk_link::item::Kind;
+use wk_link::item_header::put_item;
+use wk_link::outbox::{Batch, Completion, Outbox, Outgoing, Position, Restart, RetainUntil};
+use wk_link::receiver::is_current_sender;
+use wk_link::routes::{Routes, WaitingItem};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::node::v1 as pb;
 use wk_rpc::{InstanceRow, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, NodeId, Pool, ProcessAddr};
 
-use super::Protection;
-use super::roles::{Role, USER};
-use super::simulator::{MS, Simulator};
-use crate::inbox::{AckUrgency, Acks, Inbox};
-use crate::item::Kind;
-use crate::item_header::put_item;
-use crate::outbox::{Batch, Completion, Outbox, Outgoing, Position, Restart, RetainUntil};
-use crate::receiver::is_current_sender;
-use crate::routes::{Routes, WaitingItem};
+use crate::roles::{Role, USER};
+use crate::scenario::Protection;
+use crate::simulator::{MS, SHARDS, Simulator};
 
 /// Identifies one run of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Pid {
-    pub(super) node: u16,
-    pub(super) daemon: Daemon,
-    pub(super) incarnation: Incarnation,
+pub(crate) struct Pid {
+    pub(crate) node: NodeId,
+    pub(crate) daemon: Daemon,
+    pub(crate) incarnation: Incarnation,
 }
 
 /// Body of every item.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct ItemBody {
-    pub(super) conn: ConnId,
+pub(crate) struct ItemBody {
+    pub(crate) conn: ConnId,
     /// Message id.
-    pub(super) id: u64,
+    pub(crate) id: u64,
     /// Key of the connection.
-    pub(super) key: u64,
-    pub(super) uid: u64,
+    pub(crate) key: u64,
+    pub(crate) uid: u64,
 }
 
 impl ItemBody {
@@ -49,32 +49,32 @@ impl ItemBody {
         Self { conn: ConnId(field()), id: field(), key: field(), uid: field() }
     }
 
-    pub(super) fn user_bucket(self) -> Bucket {
-        Bucket::for_key(&format!("u{}", self.uid))
+    pub(crate) fn user_bucket(self) -> Bucket {
+        bucket_for(self.uid)
     }
 
     /// Returns the channel to which this user sends.
-    pub(super) fn channel_bucket(self) -> Bucket {
-        channel_bucket_for(self.uid)
+    pub(crate) fn channel_bucket(self) -> Bucket {
+        bucket_for(self.uid / u64::from(SHARDS))
     }
 }
 
-/// Number of channels. Each node is the home of some.
-pub(super) const CHANNELS: u64 = 10;
-
-pub(super) fn channel_bucket_for(index: u64) -> Bucket {
-    Bucket::for_key(&format!("c{}", index % CHANNELS))
+/// Returns the bucket of a shard, modulo their number. Each shard has one bucket in use, whose index is its number.
+pub(crate) fn bucket_for(shard: u64) -> Bucket {
+    u16::try_from(shard % u64::from(SHARDS)).ok().and_then(Bucket::from_index).unwrap_or_default()
 }
 
 /// A sender, as its receivers see it.
-pub(super) type PeerId = (ProcessAddr, Daemon, Incarnation);
+pub(crate) type PeerId = (ProcessAddr, Daemon, Incarnation);
 
 /// Effect that a process requests from the simulated world, outside the links.
-pub(super) enum Effect {
+pub(crate) enum Effect {
     /// Send the write with this id to the log.
     Write(u64),
     /// The message is stored, and its client knows it.
-    Acked(u64),
+    Acked(ItemBody),
+    /// The client has received its CONNACK.
+    LoggedIn(ConnId),
     /// The message has reached its receivers.
     Delivered(u64),
     /// A message of a client is refused.
@@ -110,30 +110,30 @@ struct ReceiverEnd {
 }
 
 /// Links and table of a process, for its role.
-pub(super) struct ProcessIo {
-    pub(super) table: Table,
+pub(crate) struct ProcessIo {
+    pub(crate) table: Table,
     links: BTreeMap<Daemon, Links>,
     receivers: BTreeMap<PeerId, ReceiverEnd>,
     /// Unsettled items by token.
     unsettled: BTreeMap<u64, (PeerId, Position)>,
     last_token: u64,
-    pub(super) effects: Vec<Effect>,
+    pub(crate) effects: Vec<Effect>,
 }
 
-pub(super) struct Process {
-    pub(super) pid: Pid,
+pub(crate) struct Process {
+    pub(crate) pid: Pid,
     /// Newest table, which the process may not have read yet.
     latest_table: Table,
-    pub(super) io: ProcessIo,
-    pub(super) role: Role,
+    pub(crate) io: ProcessIo,
+    pub(crate) role: Role,
     /// Epoch of the newest map for which the process has done its part of a move.
-    pub(super) acked_epoch: u64,
+    pub(crate) acked_epoch: u64,
     redial_scheduled: bool,
 }
 
 impl ProcessIo {
     /// Sends an item to the owner of a bucket. Returns its location, unless it waits for an owner.
-    pub(super) fn send_to_owner(
+    pub(crate) fn send_to_owner(
         &mut self,
         target: Daemon,
         bucket: Bucket,
@@ -155,7 +155,7 @@ impl ProcessIo {
 
     /// Sends an item to the gateway of a connection. Returns the token if the gateway is already gone, so that the
     /// caller settles it at once.
-    pub(super) fn send_to_gateway(&mut self, kind: Kind, body: ItemBody, token: u64) -> Option<u64> {
+    pub(crate) fn send_to_gateway(&mut self, kind: Kind, body: ItemBody, token: u64) -> Option<u64> {
         let addr = body.conn.gateway_addr(self.table.cluster_node_id());
         let item =
             Outgoing { bucket: Bucket::default(), kind, body: body.encode(), retain_until: RetainUntil::Received };
@@ -172,18 +172,18 @@ impl ProcessIo {
         None
     }
 
-    pub(super) fn routes(&self, target: Daemon) -> &Routes<WaitingItem> {
+    pub(crate) fn routes(&self, target: Daemon) -> &Routes<WaitingItem> {
         &self.links[&target].routes
     }
 
     /// Settles an item at its sender, because its response has arrived over another link.
-    pub(super) fn settle_at_sender(&mut self, target: Daemon, (addr, position): (ProcessAddr, Position)) {
+    pub(crate) fn settle_at_sender(&mut self, target: Daemon, (addr, position): (ProcessAddr, Position)) {
         if let Some(sender) = self.links.get_mut(&target).and_then(|links| links.senders.get_mut(&addr)) {
             sender.outbox.settle(position);
         }
     }
 
-    pub(super) fn settle(&mut self, token: u64) {
+    pub(crate) fn settle(&mut self, token: u64) {
         if let Some((peer, position)) = self.unsettled.remove(&token)
             && let Some(receiver) = self.receivers.get_mut(&peer)
         {
@@ -233,7 +233,7 @@ fn completion_token(completion: &Completion) -> Option<u64> {
 }
 
 impl Process {
-    pub(super) fn new(pid: Pid) -> Self {
+    pub(crate) fn new(pid: Pid) -> Self {
         let targets: &[Daemon] = match pid.daemon {
             Daemon::Gateway => &[Daemon::Worker(Pool::User)],
             Daemon::Worker(Pool::User) => &[Daemon::Worker(Pool::Channel), Daemon::Gateway],
@@ -252,7 +252,7 @@ impl Process {
     }
 
     /// Returns true when the table has changed.
-    pub(super) fn publish(&mut self, local_table: pb::Table, cluster: cluster::ClusterTable) -> bool {
+    pub(crate) fn publish(&mut self, local_table: pb::Table, cluster: cluster::ClusterTable) -> bool {
         let table = Table::merged(local_table, cluster, &self.latest_table);
         let changed = table != self.latest_table;
         self.latest_table = table;
@@ -260,13 +260,17 @@ impl Process {
     }
 
     /// Returns the gateways to which messages must be delivered.
-    pub(super) fn gateways(&self) -> BTreeMap<u16, Incarnation> {
-        let node = |addr: ProcessAddr| if addr.is_local() { self.pid.node } else { addr.node().0 };
-        self.latest_table.rows_on_all_nodes(Daemon::Gateway).map(|(addr, row)| (node(addr), row.incarnation)).collect()
+    pub(crate) fn gateways(&self) -> BTreeMap<NodeId, Incarnation> {
+        let node = |addr: ProcessAddr| if addr.is_local() { self.pid.node } else { addr.node() };
+        self.latest_table
+            .rows_on_all_nodes(Daemon::Gateway)
+            .filter(|(_, row)| row.is_dialable())
+            .map(|(addr, row)| (node(addr), row.incarnation))
+            .collect()
     }
 
     /// Number of items that wait for an owner, and of clients that wait for a response.
-    pub(super) fn waiting_count(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.io.links.values().map(|links| links.routes.waiting_count()).sum::<usize>() + self.role.pending_requests()
     }
 
@@ -276,8 +280,9 @@ impl Process {
             links.senders.values().all(|sender| !sender.outbox.has_pending_in(links.routes.migrating()))
         };
         let epoch = self.io.table.source_epochs().cluster;
-        let can_ack =
-            epoch > self.acked_epoch && self.io.links.values().all(is_settled) && self.role.has_drained(&self.io.table);
+        let can_ack = epoch > self.acked_epoch
+            && self.io.links.iter().all(|(target, links)| *target == Daemon::Gateway || is_settled(links))
+            && self.role.has_drained(&self.io.table);
         if can_ack {
             self.acked_epoch = epoch;
         }
@@ -326,8 +331,8 @@ impl Process {
 
 impl Simulator {
     /// A process reads its newest table.
-    pub(super) fn apply_table(&mut self, pid: Pid) {
-        let disabled = self.disabled;
+    pub(crate) fn apply_table(&mut self, pid: Pid) {
+        let disabled = self.scenario.disabled;
         let Some(process) = self.process(pid).filter(|process| process.io.table != process.latest_table) else {
             return;
         };
@@ -367,7 +372,7 @@ impl Simulator {
                 if let Some(row) =
                     row.filter(|row| sender.stream == 0 || sender.receiver_incarnation != row.incarnation)
                 {
-                    let node = if addr.is_local() { pid.node } else { addr.node().0 };
+                    let node = if addr.is_local() { pid.node } else { addr.node() };
                     missing.push((*addr, Pid { node, daemon: *target, incarnation: row.incarnation }));
                 }
             }
@@ -375,7 +380,7 @@ impl Simulator {
         let failed = missing.into_iter().filter(|(addr, to)| !self.connect(pid, *addr, *to)).count();
         let Some(process) = self.process(pid) else { return };
         if failed > 0 && !std::mem::replace(&mut process.redial_scheduled, true) {
-            self.schedule(pid.node, 20 * MS, move |sim| {
+            self.schedule(pid.node, 100 * MS, move |sim| {
                 if let Some(process) = sim.process(pid) {
                     process.redial_scheduled = false;
                     sim.dial(pid);
@@ -443,11 +448,10 @@ impl Simulator {
     }
 
     /// Ends the streams between two nodes.
-    pub(super) fn close_streams(&mut self, node: u16, peer_node: u16) {
-        let Some(node_state) = self.nodes.get_mut(&node).filter(|node| node.running) else { return };
-        let is_on_peer_node = |addr: &ProcessAddr| addr.node() == NodeId(peer_node);
+    pub(crate) fn close_streams(&mut self, node: NodeId, peer_node: NodeId) {
+        let is_on_peer_node = |addr: &ProcessAddr| addr.node() == peer_node;
         let mut pids = Vec::new();
-        for process in node_state.processes.values_mut() {
+        for process in self.node_mut(node).processes.values_mut() {
             let senders = process.io.links.values_mut().flat_map(|links| links.senders.iter_mut());
             senders.filter(|(addr, _)| is_on_peer_node(addr)).for_each(|(_, sender)| sender.stream = 0);
             pids.push(process.pid);
@@ -470,12 +474,12 @@ impl Simulator {
     }
 
     /// Sends items as far as possible, applies the results, and acknowledges the table when that is due.
-    pub(super) fn flush(&mut self, pid: Pid) {
+    pub(crate) fn flush(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else { return };
         let (mut batches, mut pending_acks) = (Vec::new(), Vec::new());
         for (target, links) in &mut process.io.links {
             for (addr, sender) in links.senders.iter_mut().filter(|(_, sender)| sender.stream > 0) {
-                let node = if addr.is_local() { pid.node } else { addr.node().0 };
+                let node = if addr.is_local() { pid.node } else { addr.node() };
                 while let Some(batch) = sender.outbox.next_batch() {
                     batches.push((
                         Pid { node, daemon: *target, incarnation: sender.receiver_incarnation },
@@ -492,7 +496,7 @@ impl Simulator {
         }
         let effects = std::mem::take(&mut process.io.effects);
         if process.try_ack_table() {
-            self.broadcast_status(pid.node);
+            self.report_epochs(pid.node);
         }
         for (to, stream, batch) in batches {
             let from: PeerId = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);
@@ -530,7 +534,7 @@ impl Simulator {
         if !received.is_empty() {
             // The reactor of the process reads the items a moment later.
             let process_items = move |sim: &mut Self| {
-                let disabled = sim.disabled;
+                let disabled = sim.scenario.disabled;
                 let Some(process) = sim.process(pid) else { return };
                 received.into_iter().for_each(|(kind, body)| {
                     process.role.on_gateway_item(&mut process.io, from.0, kind, body, disabled)
@@ -559,6 +563,6 @@ impl Simulator {
 }
 
 /// Returns an address of one node, as another node sees it.
-fn addr_seen_by(node: u16, viewer: u16) -> ProcessAddr {
-    if node == viewer { ProcessAddr::local(0) } else { ProcessAddr::new(NodeId(node), 0) }
+fn addr_seen_by(node: NodeId, viewer: NodeId) -> ProcessAddr {
+    if node == viewer { ProcessAddr::local(0) } else { ProcessAddr::new(node, 0) }
 }

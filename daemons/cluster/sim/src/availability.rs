@@ -1,0 +1,178 @@
+//! Checks the availability rule: while a fault lasts, every shard with a healthy, connected majority stores messages
+//! again within 15 s, and so does the backend API.
+//!
+//! Which services have such a majority follows from the injected faults, not from what the nodes believe. Nodes that
+//! work must all reach each other, so the rule is about a *core*: a largest set of healthy nodes that all reach each
+//! other, and that has a majority of the node group. A shard counts if a healthy, connected majority of its voters has
+//! a node in the core. If there are several cores, that must hold for each.
+//!
+//! Some link faults force a choice between shards. So the healthy nodes that the cluster keeps up take the place of the
+//! cores, if they all reach each other and cover at least as many shards.
+
+use std::collections::BTreeMap;
+
+use wk_cluster_control::limits::RESTART_GRACE;
+use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
+use wk_raft::GroupId;
+use wk_types::NodeId;
+
+use crate::outcome::{KnownGap, Service, Stall, Violation};
+use crate::scenario::{Fault, WARM_UP};
+use crate::simulator::{MS, SECOND, SHARDS, Simulator, Time, micros};
+
+/// Counted from the last start or end of a fault.
+const RECOVERY_TIMEOUT: Time = 15 * SECOND;
+/// Time after [`RECOVERY_TIMEOUT`] for which a run checks that the progress continues.
+pub(crate) const OBSERVATION_PERIOD: Time = 8 * SECOND;
+/// Longest pause after the recovery. It is the deadline of a SEND.
+const PAUSE_MAX: Time = 5 * SECOND;
+/// Maximum number of role changes after the recovery.
+const LATE_ROLE_CHANGES_MAX: u32 = 3;
+/// Two nodes with a longer round trip do not count as connected.
+const ROUND_TRIP_MAX: Time = 300 * MS;
+const PROBE_INTERVAL: Time = 500 * MS;
+
+#[derive(Debug, Default)]
+pub(crate) struct Availability {
+    /// Start of the [`RECOVERY_TIMEOUT`].
+    changed_at: Time,
+    last_progress: BTreeMap<Service, Time>,
+    /// Number of role changes before the deadline.
+    timely_role_changes: u32,
+}
+
+impl Availability {
+    pub(crate) fn on_fault_change(&mut self, now: Time, fault: Fault) {
+        let grace = if matches!(fault, Fault::AnnouncedRestart(_)) { micros(RESTART_GRACE) } else { 0 };
+        self.changed_at = self.changed_at.max(now + grace);
+    }
+
+    pub(crate) fn deadline(&self) -> Time {
+        self.changed_at + RECOVERY_TIMEOUT
+    }
+
+    pub(crate) fn record_progress(&mut self, now: Time, service: Service) {
+        self.last_progress.insert(service, now);
+    }
+
+    fn pause(&self, now: Time, service: Service) -> Time {
+        now.saturating_sub(self.last_progress.get(&service).map_or(WARM_UP, |at| WARM_UP.max(*at)))
+    }
+}
+
+fn groups_of(shard: u16) -> [GroupId; 2] {
+    [slot_group_id(shard), channel_group_id(shard)]
+}
+
+fn services() -> impl Iterator<Item = Service> {
+    (0..SHARDS).map(Service::Shard).chain([Service::BackendApi])
+}
+
+impl Simulator {
+    /// Probes all services and checks the rule, for as long as the load runs.
+    pub(crate) fn watch_availability(&mut self) {
+        if !self.has_load {
+            return;
+        }
+        (0..SHARDS).for_each(|shard| self.probe(shard, self.now / PROBE_INTERVAL));
+        if self.committed.members.serving_node().is_some_and(|id| self.serves_backends(id)) {
+            self.availability.record_progress(self.now, Service::BackendApi);
+        }
+        let pauses = services().map(|service| self.availability.pause(self.now, service));
+        self.outcome.longest_pause = pauses.fold(self.outcome.longest_pause, Time::max);
+        // The last check before the deadline counts, so that a late recovery cannot fall between two checks.
+        if self.now + PROBE_INTERVAL > self.availability.deadline() {
+            self.check_rule();
+        } else {
+            self.availability.timely_role_changes = self.outcome.role_changes;
+        }
+        self.schedule(None, PROBE_INTERVAL, Self::watch_availability);
+    }
+
+    fn check_rule(&mut self) {
+        let mut services = self.covered_services();
+        if !self.active_faults.is_empty() {
+            self.outcome.rule_checks += services.len() as u64;
+        }
+        let is_slow = self.active_faults.iter().any(|fault| fault.is_long_delay());
+        if !is_slow && self.outcome.role_changes > self.availability.timely_role_changes + LATE_ROLE_CHANGES_MAX {
+            self.record_violation(Violation::Flapping);
+        }
+        services.retain(|service| self.availability.pause(self.now, *service) > PAUSE_MAX);
+        if services.is_empty() {
+            return;
+        }
+        let is_out_of_reach = services.iter().all(|service| self.is_out_of_reach(*service));
+        let known_gap =
+            is_slow.then_some(KnownGap::SlowDiskOrLink).or(is_out_of_reach.then_some(KnownGap::VoterOutOfReach));
+        if self.outcome.stall.as_ref().is_none_or(|stall| stall.known_gap.is_some() && known_gap.is_none()) {
+            self.log_event(format!("no progress in {services:?}, with {:?}", self.committed.map()));
+            self.outcome.stall = Some(Stall { services, known_gap });
+        }
+    }
+
+    /// See [`KnownGap::VoterOutOfReach`].
+    fn is_out_of_reach(&self, service: Service) -> bool {
+        let members = &self.committed.members;
+        let (Service::Shard(shard), Some(serving_node)) = (service, members.serving_node()) else { return false };
+        let link_count = |id: NodeId| self.nodes.keys().filter(|other| self.can_connect(id, **other)).count();
+        let could_serve = |id: &NodeId| {
+            let is_in_service = !members.is_down(*id) && members.get(*id).is_some_and(|member| !member.drained);
+            is_in_service && members.voters().contains(id)
+        };
+        let mut in_reach =
+            self.connected_sets().into_iter().filter(|set| set.iter().all(|id| self.can_connect(serving_node, *id)));
+        !in_reach.any(|set| groups_of(shard).iter().all(|group| self.is_majority(&set, *group)))
+            && self.healthy_nodes().filter(could_serve).all(|id| link_count(id) <= link_count(serving_node))
+    }
+
+    fn is_majority(&self, set: &[NodeId], group: GroupId) -> bool {
+        self.committed.membership(group).is_quorum(|id| set.contains(&id))
+    }
+
+    /// Services that have a healthy, connected majority.
+    fn covered_services(&self) -> Vec<Service> {
+        let sets = self.connected_sets();
+        let mut cores: Vec<&Vec<NodeId>> = sets.iter().filter(|set| self.is_majority(set, NODE_GROUP)).collect();
+        let Some(size) = cores.iter().map(|core| core.len()).max() else { return Vec::new() };
+        cores.retain(|core| core.len() == size);
+        let is_covered = |core: &[NodeId], service: &Service| {
+            let Service::Shard(shard) = *service else { return true };
+            let groups = groups_of(shard);
+            let votes = |id: &NodeId| groups.iter().all(|group| self.committed.membership(*group).is_voter(*id));
+            let majorities = sets.iter().filter(|set| groups.iter().all(|group| self.is_majority(set, *group)));
+            majorities.flatten().any(|id| core.contains(id) && votes(id))
+        };
+        let common: Vec<Service> =
+            services().filter(|service| cores.iter().all(|core| is_covered(core, service))).collect();
+        let is_up_set = |set: &&Vec<NodeId>| {
+            self.healthy_nodes().filter(|id| !self.committed.members.is_down(*id)).eq(set.iter().copied())
+        };
+        let chosen = sets
+            .iter()
+            .find(is_up_set)
+            .map(|up| services().filter(|service| is_covered(up, service)).collect::<Vec<_>>());
+        chosen.filter(|chosen| chosen.len() >= common.len()).unwrap_or(common)
+    }
+
+    fn healthy_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes
+            .keys()
+            .copied()
+            .filter(|id| self.active_faults.iter().all(|fault| fault.unhealthy_node() != Some(*id)))
+    }
+
+    /// All sets of healthy nodes that reach each other.
+    fn connected_sets(&self) -> Vec<Vec<NodeId>> {
+        let mut sets = vec![Vec::new()];
+        for id in self.healthy_nodes() {
+            let mut neighbours = self.other_nodes(id);
+            neighbours
+                .retain(|other| self.can_connect(id, *other) && self.added_round_trip(id, *other) <= ROUND_TRIP_MAX);
+            let extensible = sets.iter().filter(|set| set.iter().all(|other| neighbours.contains(other)));
+            let extended: Vec<Vec<NodeId>> = extensible.map(|set| [set, &[id][..]].concat()).collect();
+            sets.extend(extended);
+        }
+        sets
+    }
+}

@@ -1,0 +1,77 @@
+//! Collects what a simulated cluster daemon knows. It sees its own node, and the messages that have reached it.
+
+use std::time::Duration;
+
+use wk_cluster_control::replicas::report_members;
+use wk_cluster_control::{Observation, Peer};
+use wk_cluster_peer::PeerStatus;
+use wk_cluster_state::group::channel_group_id;
+use wk_proto::peer::v1::State;
+use wk_types::NodeId;
+use wk_types::features::LEVEL_NEWEST;
+
+use super::RAFT_LEASE;
+use crate::simulator::{MS, SHARDS, Simulator};
+
+/// Wall clock at the start of a run. Unit: ms since 1970.
+const START_UNIX_MS: i64 = 1_800_000_000_000;
+
+impl Simulator {
+    pub(super) fn unix_ms(&self) -> i64 {
+        START_UNIX_MS.saturating_add_unsigned(self.now / MS)
+    }
+
+    pub(super) fn peer_status(&self, id: NodeId, other: NodeId) -> PeerStatus {
+        let status = self.daemon(id).tracker.peer_status(self.instant(), other);
+        // It matters only before the first state.
+        PeerStatus { is_connected: status.silence.is_none() && self.can_connect(id, other), ..status }
+    }
+
+    pub(super) fn local_state(&self, id: NodeId) -> State {
+        let (node, daemon) = (&self.nodes[&id], self.daemon(id));
+        let reported_groups = (0..SHARDS)
+            .map(channel_group_id)
+            .filter(|group| node.members.replication().is_some() && node.replicas[group].is_open);
+        let state = daemon.processes.add_processes_to(State {
+            incarnation: daemon.incarnation,
+            features: LEVEL_NEWEST,
+            unix_ms: self.unix_ms(),
+            applied: node
+                .replicas
+                .values()
+                .map(|replica| if replica.is_open { replica.applied as u64 } else { 0 })
+                .collect(),
+            cannot_store: if node.disk.reports_outage(self.now) {
+                "the disk is slow".to_owned()
+            } else {
+                String::new()
+            },
+            silent: daemon.tracker.silent_nodes(self.instant(), RAFT_LEASE),
+            channel_groups: reported_groups
+                .filter_map(|group| Some(report_members(group, node.replicas[&group].committed_members()?)))
+                .collect(),
+            ..State::default()
+        });
+        State { epoch: state.epoch.min(node.members.table_epoch()), ..state }
+    }
+
+    pub(super) fn observe(&self, id: NodeId, with_groups: bool) -> Observation {
+        let node = &self.nodes[&id];
+        let known_for = Duration::from_micros(self.now - self.daemon(id).started_at);
+        let peer = |other| (other, Peer { status: self.peer_status(id, other), known_for });
+        let groups = node.replicas.values().filter(|replica| with_groups && replica.is_open);
+        Observation {
+            now: self.instant(),
+            local_id: id,
+            raft_lease: RAFT_LEASE,
+            shard_count: SHARDS,
+            feature_level: LEVEL_NEWEST,
+            members: node.members.clone(),
+            local_state: self.local_state(id).into(),
+            is_leaving: false,
+            has_storage_outage: node.disk.has_outage(self.now),
+            peers: self.other_nodes(id).into_iter().map(peer).collect(),
+            groups: groups.map(|replica| replica.observe(self.now)).collect(),
+        }
+    }
+}

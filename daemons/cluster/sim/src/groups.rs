@@ -1,0 +1,169 @@
+//! Runs the replicas of the raft groups: carries their messages, and applies their entries.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use wk_cluster_state::cluster::members::{MemberChange, Members};
+use wk_cluster_state::group::NODE_GROUP;
+use wk_node::shard_map::{MapChange, ShardMap};
+use wk_raft::GroupId;
+use wk_types::{NodeId, Pool};
+
+use crate::outcome::Violation;
+use crate::raft::{Entry, Io, Membership, Message, Payload, Replica};
+use crate::rng::Rng;
+use crate::scenario::{Protection, Scenario};
+use crate::simulator::{SHARDS, Simulator};
+
+/// Everything that any node has applied. Only the checks and the load read it.
+pub(crate) struct Committed {
+    pub(crate) members: Members,
+    memberships: BTreeMap<GroupId, Rc<Membership>>,
+    entries: BTreeMap<(GroupId, usize), Entry>,
+}
+
+pub(crate) fn group_ids() -> impl Iterator<Item = GroupId> {
+    (0..=2 * u32::from(SHARDS)).map(GroupId)
+}
+
+impl Committed {
+    /// The homes are spread evenly. The other replicas are random, so the planner may still move some.
+    pub(crate) fn initial(scenario: &Scenario, rng: &mut Rng) -> Self {
+        let ids = scenario.node_ids();
+        let homes: Vec<u16> = (0..SHARDS).map(|shard| shard % scenario.nodes + 1).collect();
+        let mut members = Members::distributed_for_test(scenario.nodes, &homes);
+        let random_replicas = |home: &u16| {
+            let mut nodes = ids.clone();
+            nodes.sort_by_cached_key(|id| (id.0 != *home, rng.next_u64()));
+            nodes.truncate(scenario.copies.into());
+            nodes.sort_unstable();
+            nodes
+        };
+        if scenario.copies > 0 {
+            members.apply(MemberChange::SetCopies(scenario.copies));
+            members.change_map_for_test(MapChange::Replicas(homes.iter().map(random_replicas).collect()));
+        }
+        let membership = |group| Membership {
+            voter_sets: vec![members.group_voters(group)],
+            nodes: ids.iter().copied().filter(|id| members.keeps(*id, group)).collect(),
+        };
+        let memberships = group_ids().map(|group| (group, membership(group).into())).collect();
+        Self { members, memberships, entries: BTreeMap::new() }
+    }
+
+    pub(crate) fn map(&self) -> &ShardMap {
+        self.members.shard_map().expect("a run begins with a shard map")
+    }
+
+    pub(crate) fn membership(&self, group: GroupId) -> &Rc<Membership> {
+        &self.memberships[&group]
+    }
+}
+
+impl Simulator {
+    /// Calls a replica. `None`: the node does not keep the group, or its cluster daemon does not run.
+    pub(crate) fn with_replica<T>(
+        &mut self,
+        id: NodeId,
+        group: GroupId,
+        call: impl FnOnce(&mut Replica, &mut Io<'_>) -> T,
+    ) -> Option<T> {
+        self.with_replicas(id, |replicas, io| {
+            Some(call(replicas.get_mut(&group).filter(|replica| replica.is_open)?, io))
+        })?
+    }
+
+    /// Calls any replicas of a node, and sends their messages in batches.
+    pub(crate) fn with_replicas<T>(
+        &mut self,
+        id: NodeId,
+        call: impl FnOnce(&mut BTreeMap<GroupId, Replica>, &mut Io<'_>) -> T,
+    ) -> Option<T> {
+        let (now, node) = (self.now, self.node_mut(id));
+        node.daemon.as_ref()?;
+        let mut io = Io { now, disk: &mut node.disk, outbox: BTreeMap::new() };
+        let result = call(&mut node.replicas, &mut io);
+        for ((leaves_at, to), batch) in io.outbox {
+            let receive = move |sim: &mut Self| sim.receive_batch(to, id, batch);
+            if to == id {
+                self.schedule_in_daemon(id, leaves_at - now, receive);
+            } else if leaves_at == now {
+                self.send(id, to, Box::new(receive));
+            } else {
+                self.schedule_in_daemon(id, leaves_at - now, move |sim| sim.send(id, to, Box::new(receive)));
+            }
+        }
+        Some(result)
+    }
+
+    fn receive_batch(&mut self, id: NodeId, from: NodeId, mut batch: Vec<(GroupId, Message)>) {
+        if self.nodes[&id].members.is_down(from) && self.scenario.disabled != Some(Protection::LogFence) {
+            batch.retain(|(group, message)| {
+                *group == NODE_GROUP || !matches!(message, Message::Append(_) | Message::VoteRequest(_))
+            });
+        }
+        let mut committed = Vec::new();
+        self.with_replicas(id, |replicas, io| {
+            for (group, message) in batch {
+                let Some(replica) = replicas.get_mut(&group).filter(|replica| replica.is_open) else { continue };
+                replica.receive(io, from, message);
+                committed
+                    .extend(std::iter::from_fn(|| replica.apply_next()).map(|(index, entry)| (group, index, entry)));
+            }
+        });
+        committed.into_iter().for_each(|(group, index, entry)| self.apply(id, group, index, &entry));
+    }
+
+    fn apply(&mut self, id: NodeId, group: GroupId, index: usize, entry: &Entry) {
+        match self.committed.entries.get(&(group, index)) {
+            Some(first) if first == entry => {}
+            Some(_) => self.record_violation(Violation::Diverged(group, index)),
+            None => self.record_commit(group, index, entry),
+        }
+        match &entry.payload {
+            Payload::Change(change) => {
+                let is_applied = Arc::make_mut(&mut self.node_mut(id).members).apply(MemberChange::clone(change));
+                if is_applied {
+                    self.on_members_changed(id, change);
+                }
+            }
+            Payload::Write(write) if write.pid.node == id => self.on_write_applied(index, write),
+            _ => {}
+        }
+    }
+
+    /// Records an entry when the first node applies it.
+    fn record_commit(&mut self, group: GroupId, index: usize, entry: &Entry) {
+        self.committed.entries.insert((group, index), entry.clone());
+        match &entry.payload {
+            Payload::Elected(leader) => {
+                self.log_event(format!("group {}: node {leader} leads in term {}", group.0, entry.term))
+            }
+            Payload::Membership(membership) => {
+                self.log_event(format!("group {}: {membership:?}", group.0));
+                self.committed.memberships.insert(group, membership.clone());
+            }
+            Payload::Change(change) => self.record_member_change(change),
+            Payload::Write(write) => {
+                if let Err(violation) = self.log.record(index, write) {
+                    self.record_violation(violation);
+                }
+            }
+        }
+    }
+
+    fn record_member_change(&mut self, change: &MemberChange) {
+        if !self.committed.members.apply(change.clone()) {
+            return;
+        }
+        self.log_event(format!("{change:?}"));
+        let map_change = if let MemberChange::ShardMap { change, .. } = change { Some(change) } else { None };
+        if matches!(change, MemberChange::SetServing { .. }) || matches!(map_change, Some(MapChange::Down { .. })) {
+            self.outcome.role_changes += 1;
+        }
+        if matches!(map_change, Some(MapChange::Down { .. } | MapChange::Up(_) | MapChange::Hold(Pool::User))) {
+            self.client_burst();
+        }
+    }
+}

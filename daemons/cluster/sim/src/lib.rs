@@ -1,0 +1,40 @@
+//! Simulation of 3 to 9 nodes in one thread with a simulated clock. A [`Scenario`] always gives the same run.
+//!
+//! The decisions are made by the real code: all of [`wk_cluster_control`], the planner, the members and the shard map,
+//! the tracking of peers and processes, and the state machines of the links. Everything else is a model:
+//! - [`network`], [`disk`], [`faults`]: the environment;
+//! - [`raft`], [`groups`]: consensus, with the leases and timeouts of openraft;
+//! - [`cluster`]: the loops of a cluster daemon; [`node`]: its supervisor;
+//! - [`process`], [`roles`], [`clients`]: gateways, workers and their load.
+//!
+//! A run checks safety ([`Violation`]), and the rule of [`availability`] while the faults last. Then all faults end,
+//! and the cluster must converge.
+//!
+//! Each [`Protection`] can be switched off. Then at least one run must violate a guarantee, which proves that the
+//! simulation can detect violations.
+//!
+//! Not simulated: joins and removals, snapshots, wrong clocks, older releases, and the status that operators see. The
+//! model of a channel worker opens each shard on its own.
+
+mod availability;
+mod clients;
+mod cluster;
+mod disk;
+mod faults;
+mod groups;
+mod message_log;
+mod network;
+mod node;
+mod outcome;
+mod process;
+mod raft;
+mod rng;
+mod roles;
+mod scenario;
+mod seeds;
+mod simulator;
+
+pub use outcome::{KnownGap, Outcome, Service, Stall, Violation};
+pub use scenario::{Fault, Protection, Scenario, TimedFault};
+pub use seeds::{Summary, run_seeds};
+pub use simulator::{MS, SECOND, Time, run};

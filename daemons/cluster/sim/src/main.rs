@@ -1,0 +1,41 @@
+//! Runs the random scenarios of some seeds on all processors.
+
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use wk_cluster_sim::{Scenario, Summary, run, run_seeds};
+
+const PROGRESS_INTERVAL_RUNS: u64 = 100;
+
+/// Simulates a cluster under random faults. Exits with 1 if a run fails.
+#[derive(Debug, Parser)]
+struct Args {
+    /// First seed
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
+    /// Number of runs, with consecutive seeds. A single run prints its events
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    runs: u64,
+}
+
+fn main() -> ExitCode {
+    let Args { seed, runs } = Args::parse();
+    let mut summary = Summary::default();
+    if runs == 1 {
+        let scenario = Scenario::random(seed);
+        let outcome = run(&scenario);
+        println!("{}", outcome.events.join("\n"));
+        summary.add(seed, &outcome);
+    } else {
+        run_seeds(seed..seed.saturating_add(runs), |seed, outcome| {
+            summary.add(seed, &outcome);
+            if summary.runs.is_multiple_of(PROGRESS_INTERVAL_RUNS) {
+                eprintln!("{} of {runs} runs, {} failed", summary.runs, summary.failures.len());
+            }
+        });
+    }
+    println!("{summary}");
+    if summary.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

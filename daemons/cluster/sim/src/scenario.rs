@@ -1,0 +1,179 @@
+//! Input of a run: the cluster and its faults.
+
+use std::time::Duration;
+
+use wk_node::planner::STABLE_AFTER;
+use wk_types::{Daemon, NodeId};
+
+use crate::node::DAEMONS;
+use crate::rng::Rng;
+use crate::simulator::{MS, SECOND, Time};
+
+/// Time at which a healthy cluster has started, and has clients.
+pub(crate) const WARM_UP: Time = 2 * SECOND;
+/// Longest sync or round trip that the cluster is known to work with.
+const TOLERATED_DELAY: Time = 150 * MS;
+
+#[derive(Debug, Clone)]
+pub struct Scenario {
+    /// Determines the first replicas, the load, and all delays.
+    pub seed: u64,
+    /// The nodes have the ids from 1. Node 1 serves at first.
+    pub nodes: u16,
+    /// Number of copies of the messages. 0: one on every node.
+    pub copies: u8,
+    /// See [`STABLE_AFTER`].
+    pub stable_after: Duration,
+    pub faults: Vec<TimedFault>,
+    pub disabled: Option<Protection>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TimedFault {
+    pub fault: Fault,
+    pub start: Time,
+    /// `None`: it lasts as long as the availability rule is checked.
+    pub duration: Option<Time>,
+}
+
+/// A fault, or a command of an operator that moves work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// The machine loses power, and with it the log entries that are not synced.
+    Crash(NodeId),
+    /// All processes are frozen. Their connections stay open.
+    Hang(NodeId),
+    /// The daemon crashes, and cannot start again.
+    DeadDaemon(NodeId, Daemon),
+    /// The cluster daemon announces a restart, and stops.
+    AnnouncedRestart(NodeId),
+    /// Each sync takes this time.
+    SlowDisk(NodeId, Time),
+    /// Packets from the first node to the second are lost.
+    BrokenLink(NodeId, NodeId),
+    /// A round trip between two nodes takes this time.
+    SlowLink(NodeId, NodeId, Time),
+    Drain(NodeId),
+    /// The number of copies changes from three to all, or from all to three.
+    ChangeCopies,
+}
+
+/// Mechanism that preserves a guarantee when shards move or a node fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protection {
+    /// The next owner of a user is informed of a login that the previous owner has answered.
+    LoginForwarding,
+    /// A gateway restarts when the cluster has dropped its sessions, because its clients have missed messages.
+    GatewayRestart,
+    /// A gateway takes clients only when the processes of all nodes that are up know it.
+    ClientAdmission,
+    /// Gateways send their sessions to the next owners.
+    SessionTransfer,
+    /// Items that were taken back from a failed owner reach the next owner before newer ones.
+    ReplayOrder,
+    /// A node refuses the log traffic of a node that is down.
+    LogFence,
+    /// A read waits until the local replica has applied as much as the leader.
+    Barrier,
+}
+
+impl Scenario {
+    /// A cluster with three copies and no faults.
+    pub fn new(seed: u64, nodes: u16) -> Self {
+        Self { seed, nodes, copies: 3, stable_after: STABLE_AFTER, faults: Vec::new(), disabled: None }
+    }
+
+    /// Adds faults that begin `delay` after the start of the cluster.
+    #[must_use]
+    pub fn with(mut self, faults: impl IntoIterator<Item = Fault>, delay: Time, duration: Option<Time>) -> Self {
+        self.faults.extend(faults.into_iter().map(|fault| TimedFault { fault, start: WARM_UP + delay, duration }));
+        self
+    }
+
+    /// A random cluster with up to four incidents, which may overlap.
+    pub fn random(seed: u64) -> Self {
+        let mut rng = Rng(!seed);
+        let mut scenario = Self::new(seed, rng.choose(&[3, 3, 3, 4, 5, 5, 5, 5, 6, 7, 8, 9]).unwrap_or(3));
+        if rng.chance(25) {
+            scenario.copies = 0;
+        }
+        // A node that returns then gets shards at once, so that these moves meet the next faults.
+        if rng.chance(60) {
+            scenario.stable_after = Duration::from_millis(400);
+        }
+        let mut delay = 0;
+        for _ in 0..rng.in_range(1..5) {
+            delay += if rng.chance(30) { rng.in_range(0..300 * MS) } else { rng.in_range(0..6 * SECOND) };
+            let duration = match rng.in_range(0..10) {
+                0..6 => None,
+                6..9 => Some(rng.in_range(2 * SECOND..12 * SECOND)),
+                _ => Some(rng.in_range(50 * MS..2 * SECOND)),
+            };
+            let faults = random_incident(&mut rng, &scenario.node_ids());
+            scenario = scenario.with(faults, delay, duration);
+        }
+        scenario
+    }
+
+    pub(crate) fn node_ids(&self) -> Vec<NodeId> {
+        (1..=self.nodes).map(NodeId).collect()
+    }
+}
+
+impl Fault {
+    /// See [`crate::KnownGap::SlowDiskOrLink`].
+    pub(crate) fn is_long_delay(self) -> bool {
+        matches!(self, Self::SlowDisk(_, delay) | Self::SlowLink(.., delay) if delay > TOLERATED_DELAY)
+    }
+
+    /// The node that is not healthy while this fault lasts.
+    pub(crate) fn unhealthy_node(self) -> Option<NodeId> {
+        match self {
+            Self::Crash(id) | Self::Hang(id) | Self::DeadDaemon(id, _) | Self::AnnouncedRestart(id) => Some(id),
+            Self::SlowDisk(id, sync_time) => (sync_time > TOLERATED_DELAY).then_some(id),
+            Self::BrokenLink(..) | Self::SlowLink(..) | Self::Drain(_) | Self::ChangeCopies => None,
+        }
+    }
+}
+
+/// Faults that begin and end together.
+fn random_incident(rng: &mut Rng, ids: &[NodeId]) -> Vec<Fault> {
+    let serving_node = NodeId(1);
+    let node = rng.choose(ids).filter(|_| rng.chance(65)).unwrap_or(serving_node);
+    let delay = rng.choose(&[30, 80, 150, 300, 1_000, 2_000, 6_000]).unwrap_or(0) * MS;
+    match rng.in_range(0..20) {
+        0..3 => vec![Fault::Crash(node)],
+        3 => vec![Fault::Hang(node)],
+        4..7 => rng.choose(&DAEMONS).map(|daemon| Fault::DeadDaemon(node, daemon)).into_iter().collect(),
+        7 => vec![Fault::DeadDaemon(node, Daemon::Cluster)],
+        8 => vec![Fault::AnnouncedRestart(node)],
+        9 | 10 => vec![Fault::SlowDisk(node, delay)],
+        11 => vec![Fault::Drain(node)],
+        12 => vec![if rng.chance(50) { Fault::ChangeCopies } else { Fault::Drain(node) }],
+        13 | 14 => {
+            random_links(rng, ids, node).into_iter().map(|(from, to)| Fault::SlowLink(from, to, delay)).collect()
+        }
+        _ => {
+            let links = random_links(rng, ids, node);
+            let reverse: Vec<_> = links.iter().filter(|_| rng.chance(60)).map(|(from, to)| (*to, *from)).collect();
+            links.into_iter().chain(reverse).map(|(from, to)| Fault::BrokenLink(from, to)).collect()
+        }
+    }
+}
+
+/// Some or all links of `node`, those between two sides, or any links. Each has a random direction.
+fn random_links(rng: &mut Rng, ids: &[NodeId], node: NodeId) -> Vec<(NodeId, NodeId)> {
+    let (shape, percent) = (rng.in_range(0..6), rng.in_range(10..45));
+    let side: Vec<NodeId> = ids.iter().copied().filter(|_| rng.chance(40)).collect();
+    let mut links = Vec::new();
+    for (one, other) in ids.iter().flat_map(|one| ids.iter().filter(move |id| one < *id).map(move |id| (*one, *id))) {
+        let is_affected = match shape {
+            0 | 1 => [one, other].contains(&node) && rng.chance(50),
+            2 => [one, other].contains(&node),
+            3 => side.contains(&one) != side.contains(&other),
+            _ => rng.chance(percent),
+        };
+        links.extend(is_affected.then(|| if rng.chance(50) { (one, other) } else { (other, one) }));
+    }
+    links
+}

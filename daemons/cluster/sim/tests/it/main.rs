@@ -1,0 +1,4 @@
+//! Simulated clusters under faults.
+
+mod availability;
+mod seeds;

@@ -1,0 +1,96 @@
+//! Random faults, and tests of the simulation itself.
+
+use wk_cluster_sim::{Fault, MS, Protection, SECOND, Scenario, Violation, run, run_seeds};
+use wk_types::{Daemon, NodeId};
+
+/// These runs take about a minute on two cores.
+const SEEDS: u64 = 100;
+/// Maximum number of runs until a missing protection must be detected.
+const DETECTION_RUNS_MAX: u64 = 30;
+
+#[test]
+fn fixed_seeds_are_safe() {
+    run_seeds(0..SEEDS, |seed, outcome| assert_eq!(outcome.violation, None, "seed {seed}"));
+}
+
+#[test]
+fn seed_always_gives_the_same_run() {
+    // The runs are on different threads, so their hash maps have different orders.
+    run_seeds(0..8, |seed, outcome| assert_eq!(outcome, run(&Scenario::random(seed)), "seed {seed}"));
+    assert_ne!(run(&Scenario::new(0, 3)).trace_hash, run(&Scenario::new(1, 3)).trace_hash);
+}
+
+/// Asserts that a scenario causes the expected violation without the protection, and that the same run passes with it.
+fn assert_detected(disabled: Protection, scenario: &Scenario, is_expected: fn(&Violation) -> bool) {
+    let scenario = |seed| Scenario { seed, ..scenario.clone() };
+    let violation = |seed: &u64| run(&Scenario { disabled: Some(disabled), ..scenario(*seed) }).violation;
+    let seed = (0..DETECTION_RUNS_MAX).find(|seed| violation(seed).as_ref().is_some_and(is_expected));
+    assert_eq!(seed.map(|seed| run(&scenario(seed)).failure()), Some(None), "{disabled:?}");
+}
+
+const DRAIN: Fault = Fault::Drain(NodeId(2));
+const CRASH: Fault = Fault::Crash(NodeId(2));
+
+fn three_nodes(fault: Fault) -> Scenario {
+    Scenario::new(0, 3).with([fault], 0, Some(4 * SECOND))
+}
+
+fn broken_link(from: u16, to: u16) -> Fault {
+    Fault::BrokenLink(NodeId(from), NodeId(to))
+}
+
+#[test]
+fn missing_login_forwarding_is_detected() {
+    assert_detected(Protection::LoginForwarding, &three_nodes(DRAIN), |violation| {
+        matches!(violation, Violation::CannotSend(..))
+    });
+}
+
+#[test]
+fn missing_session_transfer_is_detected() {
+    assert_detected(Protection::SessionTransfer, &three_nodes(DRAIN), |violation| {
+        matches!(violation, Violation::CannotSend(..))
+    });
+}
+
+#[test]
+fn missing_gateway_restart_is_detected() {
+    assert_detected(Protection::GatewayRestart, &three_nodes(broken_link(1, 3)), |violation| {
+        matches!(violation, Violation::Missed(..))
+    });
+}
+
+#[test]
+fn missing_client_admission_is_detected() {
+    // Node 3 learns late of the next gateway of node 2.
+    let scenario = three_nodes(Fault::DeadDaemon(NodeId(2), Daemon::Gateway)).with(
+        [broken_link(2, 3)],
+        3_900 * MS,
+        Some(1_200 * MS),
+    );
+    assert_detected(Protection::ClientAdmission, &scenario, |violation| matches!(violation, Violation::Missed(..)));
+}
+
+#[test]
+fn missing_replay_order_is_detected() {
+    assert_detected(Protection::ReplayOrder, &three_nodes(CRASH), |violation| {
+        matches!(violation, Violation::Reordered(..))
+    });
+}
+
+#[test]
+fn missing_log_fence_is_detected() {
+    // Node 5 does not learn that it is marked as down. It campaigns in its former shard when the next home crashes.
+    let scenario = Scenario { copies: 0, ..Scenario::new(0, 5) }
+        .with([broken_link(1, 5)], 0, None)
+        .with([CRASH], 4_500 * MS, None)
+        .with([2, 3, 4].map(|id| broken_link(id, 5)), 0, Some(3 * SECOND));
+    assert_detected(Protection::LogFence, &scenario, |violation| matches!(violation, Violation::TwoOwners(..)));
+}
+
+#[test]
+fn missing_barrier_is_detected() {
+    assert_detected(Protection::Barrier, &three_nodes(DRAIN), |violation| {
+        matches!(violation, Violation::StaleRead(..))
+    });
+}

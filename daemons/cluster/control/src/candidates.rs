@@ -1,5 +1,6 @@
 //! Ranks the nodes that could serve next, or lead a group.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -7,28 +8,35 @@ use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_types::NodeId;
 
+use crate::daemons::{runs_api, runs_workers};
 use crate::limits::LEADERLESS_TIMEOUT;
 use crate::liveness::is_stopping;
+use crate::membership::can_lead_now;
 use crate::observation::Observation;
 
-/// Reasons why a node should not serve. The order of the fields matters: a node with a wrong clock is better than a
-/// drained one, which is better than one that cannot store or is marked as down.
+/// Reasons why a node should not serve. The order of the fields matters: the first one is the worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Defects {
+    /// It does not reach a majority of the node group.
+    pub(crate) lacks_majority: bool,
     pub(crate) is_down: bool,
     pub(crate) cannot_store: bool,
+    /// Its api does not run, or one of its pools has no worker.
+    pub(crate) lacks_daemons: bool,
     pub(crate) is_drained: bool,
     pub(crate) has_wrong_clock: bool,
 }
 
 /// Current defects of each member.
 pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
-    let clocks = seen.clock_offsets();
+    let (clocks, voters) = (seen.clock_offsets(), seen.members.voters());
     let defects_of = |Member { id, drained, .. }: &Member| {
         let is_leaving = if *id == seen.local_id { seen.is_leaving } else { is_stopping(seen.peer(*id)) };
         Defects {
+            lacks_majority: seen.lacks_majority(*id, &voters),
             is_down: seen.members.is_down(*id),
             cannot_store: is_leaving || seen.state(*id).is_some_and(|state| !state.cannot_store.is_empty()),
+            lacks_daemons: seen.state(*id).is_some_and(|state| !runs_api(state) || !runs_workers(state)),
             is_drained: *drained || is_leaving,
             has_wrong_clock: clocks.is_outlier(*id),
         }
@@ -41,16 +49,32 @@ pub(crate) fn set_serving(members: &Members, node: NodeId, graceful: bool) -> Me
     MemberChange::SetServing { node, serving_term: members.serving_term() + 1, graceful }
 }
 
+/// The best of the nodes that `can_serve` next: the one with the fewest defects, and then with most working links.
+pub(crate) fn best_successor(
+    seen: &Observation,
+    defects: &BTreeMap<NodeId, Defects>,
+    can_serve: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    let rank_of = |id| (defects.get(&id), Reverse(seen.responsive_peers(id).len()));
+    successors(&seen.members, can_serve, rank_of).first().copied()
+}
+
+/// Whether a node could at once lead the groups that this node leads as the serving node.
+pub(crate) fn can_take_over(seen: &Observation, id: NodeId) -> bool {
+    let mut groups = seen.groups.iter().filter(|group| seen.leads_for_serving_node(group)).map(|group| &group.status);
+    !seen.is_lost(id) && groups.all(|status| status.voters.contains(&id) && can_lead_now(status, id, seen.local_id))
+}
+
 /// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `is_alive`: whether
 /// a node is reachable.
-pub(crate) fn successors(
+fn successors<Rank: Ord>(
     members: &Members,
     is_alive: impl Fn(NodeId) -> bool,
-    defects_of: impl Fn(NodeId) -> Defects,
+    rank_of: impl Fn(NodeId) -> Rank,
 ) -> Vec<NodeId> {
     let others = members.voters().into_iter().filter(|id| Some(*id) != members.serving_node() && is_alive(*id));
     let mut successors: Vec<NodeId> = others.collect();
-    successors.sort_by_key(|id| defects_of(*id));
+    successors.sort_by_key(|id| rank_of(*id));
     successors
 }
 

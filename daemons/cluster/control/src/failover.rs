@@ -16,14 +16,13 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use wk_cluster_state::group::NODE_GROUP;
-use wk_raft::{GroupId, Status};
+use wk_raft::GroupId;
 use wk_types::NodeId;
 
 use crate::action::{Action, Decision};
-use crate::candidates::{Defects, defects, set_serving, successors};
+use crate::candidates::{Defects, best_successor, can_take_over, defects, set_serving};
 use crate::limits::{CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT};
-use crate::membership::can_lead_now;
-use crate::observation::{GroupState, Observation};
+use crate::observation::Observation;
 use crate::session_loss::SessionLosses;
 
 use leaders::Leaders;
@@ -48,8 +47,8 @@ struct Round<'a> {
 }
 
 impl FailoverController {
-    /// Groups whose [`GroupState::leader_silence`] the next step needs, ascending. Asking a group wakes its task, so
-    /// most rounds ask none.
+    /// Groups whose [`crate::GroupState::leader_silence`] the next step needs, ascending. Asking a group wakes its
+    /// task, so most rounds ask none.
     pub fn groups_to_probe(&mut self, seen: &Observation) -> Vec<GroupId> {
         self.leaders.groups_to_probe(seen)
     }
@@ -59,7 +58,7 @@ impl FailoverController {
         let round = Round::new(seen, serving_node);
         let replacement = self.replacement(&round, serving_node);
         // Nothing is handed back to the node that is about to be replaced.
-        let groups = seen.groups.iter().filter(|group| replacement.is_none() || !round.leads_for_serving_node(group));
+        let groups = seen.groups.iter().filter(|group| replacement.is_none() || !seen.leads_for_serving_node(group));
         let Decision { mut actions, is_urgent } = self.leaders.step(&round, groups);
         actions.extend(replacement.map(|next| Action::Propose(set_serving(&seen.members, next, false))));
         actions.extend(self.session_losses.next_change(seen).map(Action::Propose));
@@ -73,9 +72,10 @@ impl FailoverController {
         let leads_for_other = !seen.is_serving() && seen.leads_node_group();
         self.leading_since = leads_for_other.then(|| self.leading_since.unwrap_or(seen.now));
         let cannot_lead = seen.now - self.leading_since? > CANNOT_LEAD_TIMEOUT;
-        let next = *successors(&seen.members, |id| !round.is_lost(id), |id| round.defects_of(id)).first()?;
+        let next = best_successor(seen, &round.defects, |id| !round.is_lost(id))?;
         let fixes_storage_outage = round.defects_of(serving_node).cannot_store && !round.defects_of(next).cannot_store;
-        (round.is_lost(serving_node) || cannot_lead || fixes_storage_outage).then_some(next)
+        let is_cut_off = round.defects_of(serving_node).lacks_majority && !round.defects_of(next).lacks_majority;
+        (round.is_lost(serving_node) || is_cut_off || cannot_lead || fixes_storage_outage).then_some(next)
     }
 
     /// Lets another node with all data serve, if this node stops, was drained, cannot store, or has a wrong clock.
@@ -97,12 +97,11 @@ impl FailoverController {
             Defects { has_wrong_clock: true, .. } => "its clock differs from all others".to_owned(),
             _ => return None,
         };
-        let is_ready = |status: &Status, id| status.voters.contains(&id) && can_lead_now(status, id, seen.local_id);
-        let handed_over = || seen.groups.iter().filter(|group| round.leads_for_serving_node(group));
-        let can_serve = |id: NodeId| !round.is_lost(id) && handed_over().all(|group| is_ready(&group.status, id));
-        let next = *successors(&seen.members, can_serve, |id| round.defects_of(id)).first()?;
-        (round.defects_of(next) < local_defects)
-            .then(|| Action::StepDown(set_serving(&seen.members, next, true), reason))
+        let next = best_successor(seen, &round.defects, |id| can_take_over(seen, id))?;
+        // A missing daemon may be restarting, so here it only cancels the same defect of the successor.
+        let theirs = round.defects_of(next);
+        let ours = Defects { lacks_daemons: current.lacks_daemons && theirs.lacks_daemons, ..local_defects };
+        (theirs < ours).then(|| Action::StepDown(set_serving(&seen.members, next, true), reason))
     }
 }
 
@@ -124,10 +123,5 @@ impl<'a> Round<'a> {
 
     fn defects_of(&self, id: NodeId) -> Defects {
         self.defects.get(&id).copied().unwrap_or_default()
-    }
-
-    /// Whether this node leads a group that the serving node should lead.
-    fn leads_for_serving_node(&self, group: &GroupState) -> bool {
-        group.is_leader() && self.seen.members.follows_serving_node(group.id())
     }
 }

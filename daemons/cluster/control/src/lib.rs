@@ -3,7 +3,7 @@
 //! A controller takes an [`Observation`], which includes the time, and returns [`Action`]s. The cluster daemon and the
 //! simulator both call them in rounds:
 //! - [`FailoverController`] keeps a serving node, and a leader in every raft group;
-//! - [`PlacementController`] runs the planner of the shard map;
+//! - [`PlacementController`] runs the planner of the shard map, and lets a half-broken serving node step down;
 //! - [`MembershipController`] gives every raft group its voters and learners.
 //!
 //! [`lease`] decides whether the other daemons of a node may work, and [`remote_processes`] whom they talk to.
@@ -18,6 +18,7 @@
 mod action;
 mod candidates;
 pub mod clocks;
+mod daemons;
 mod failover;
 pub mod lease;
 pub mod limits;

@@ -12,6 +12,9 @@ pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in
 /// flight.
 pub const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Each voter retries this much later than the one before it. With equal delays, two candidates that have split the
+/// votes once would split them every time.
+pub const CAMPAIGN_RETRY_STAGGER: Duration = Duration::from_millis(100);
 /// After this time without a leader in a group, another node becomes a candidate, even if the preferred leader is
 /// reachable. That node may lack the last entries, and then cannot win the election.
 pub const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -40,10 +43,15 @@ pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
 pub const FOLLOWER_LAG_ENTRIES_MAX: u64 = 2_000;
 /// A node loses its shards when one of its pools has had no ready worker for this time.
 pub const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Like [`NO_WORKERS_TIMEOUT`], for a node whose workers have not been ready yet.
+/// Like [`NO_WORKERS_TIMEOUT`], for a node that is still starting.
 pub const WORKERS_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Logins and writes are not passed on to a node that was silent for longer, because a failover may soon follow.
-pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// The serving node steps down when it has had no api for this time. A node without workers is evicted as late.
+pub const NO_API_TIMEOUT: Duration = NO_WORKERS_TIMEOUT.saturating_add(wk_node::planner::EVICT_AFTER);
+/// The serving node steps down when another voter has reached more nodes for this time. A node that returns needs less
+/// time to connect to all others.
+pub const FEWER_LINKS_TIMEOUT: Duration = wk_cluster_peer::limits::FIRST_PEER_STATE_TIMEOUT;
+/// Time for which a node that steps down plans nothing, so that it can transfer the leadership of the node group.
+pub const STEP_DOWN_PAUSE: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.
 pub const CLOCK_SKEW_MS_MAX: i64 = 2_000;
 /// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this.

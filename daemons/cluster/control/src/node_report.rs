@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use wk_cluster_peer::fence::has_restarted;
 use wk_cluster_state::cluster::members::{Member, Members};
 use wk_node::planner::{Fitness, NodeReport};
-use wk_proto::node::v1::{State as InstanceState, Table};
 use wk_proto::peer::v1::State;
-use wk_types::{Daemon, InstanceName, NodeId, Pool};
+use wk_types::NodeId;
 
+use crate::daemons::{has_working_workers, is_booting, runs_workers};
 use crate::limits::{CLOCK_SKEW_TIMEOUT, FOLLOWER_LAG_ENTRIES_MAX, NO_WORKERS_TIMEOUT, WORKERS_START_TIMEOUT};
 
 /// Whether any replica of a node is far behind `reference`. Both have the applied index of each group, or
@@ -18,22 +19,13 @@ pub fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
     applied.iter().zip(reference).any(|(index, reference)| *index > 0 && index + FOLLOWER_LAG_ENTRIES_MAX < *reference)
 }
 
-/// Whether each pool has a working worker that is ready. A cluster daemon that runs alone needs none.
-fn has_ready_workers(table: &Table) -> bool {
-    let has_worker = |pool: Pool| {
-        let mut ready =
-            table.instances.iter().filter(|row| row.state() == InstanceState::Ready && !row.link_socket.is_empty());
-        ready.any(|row| row.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == Daemon::Worker(pool)))
-    };
-    table.instances.is_empty() || Pool::ALL.into_iter().all(has_worker)
-}
-
 /// A member as this node sees it.
 #[derive(Debug, Default)]
 pub(crate) struct MemberState {
     /// Its last state. It is empty if the member has not sent one.
     pub(crate) state: Arc<State>,
     pub(crate) is_lost: bool,
+    pub(crate) lacks_majority: bool,
     pub(crate) is_lagging: bool,
     pub(crate) has_wrong_clock: bool,
     pub(crate) has_other_settings: bool,
@@ -60,7 +52,9 @@ impl NodeReporter {
         NodeReport {
             id: member.id,
             is_lost: seen.is_lost,
-            has_restarted: !state.starting && state.oldest_session_losses == u64::from(member.session_losses),
+            lacks_majority: seen.lacks_majority,
+            cannot_host: !runs_workers(state) || !state.cannot_store.is_empty(),
+            has_restarted: has_restarted(member, state),
             // A node that is still joining has no processes that use the map.
             has_applied_map: state.epoch >= members.table_epoch()
                 || (!member.is_synced && (state.starting || state.table.is_none())),
@@ -74,8 +68,11 @@ impl NodeReporter {
 
     fn fitness(&mut self, now: Instant, members: &Members, member: &Member, seen: &MemberState) -> Fitness {
         let (state, has_shards) = (&seen.state, members.has_shards(member.id));
-        let has_workers = state.table.as_ref().is_some_and(has_ready_workers);
+        let has_workers = has_working_workers(state);
         let workers_due_at = self.workers_due_at.entry(member.id).or_insert(now + WORKERS_START_TIMEOUT);
+        if !is_booting(state) {
+            *workers_due_at = (now + NO_WORKERS_TIMEOUT).min(*workers_due_at);
+        }
         // The table of a restarting cluster daemon is not current.
         if has_workers || (state.back_within_ms > 0 && *workers_due_at > now) {
             *workers_due_at = now + NO_WORKERS_TIMEOUT;
@@ -109,7 +106,8 @@ impl NodeReporter {
 mod tests {
     use std::time::Duration;
 
-    use wk_proto::node::v1::Instance;
+    use wk_proto::node::v1::{Instance, State as InstanceState, Table};
+    use wk_types::{Daemon, Pool};
 
     use super::*;
 

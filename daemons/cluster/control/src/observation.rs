@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use wk_cluster_peer::PeerStatus;
-use wk_cluster_peer::limits::{PEER_IDLE_TIMEOUT, UNREACHABLE_AFTER};
+use wk_cluster_peer::limits::{PEER_IDLE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::NODE_GROUP;
 use wk_proto::peer::v1::State;
@@ -13,7 +13,6 @@ use wk_raft::{GroupId, Role, Status};
 use wk_types::NodeId;
 
 use crate::clocks::ClockOffsets;
-use crate::limits::SUSPECT_AFTER;
 use crate::liveness::{is_lost, is_restart_overdue};
 use crate::replicas::ReplicaView;
 
@@ -81,6 +80,11 @@ impl Observation {
         self.group(NODE_GROUP).is_some_and(GroupState::is_leader)
     }
 
+    /// Whether this node leads a group that the serving node should lead.
+    pub(crate) fn leads_for_serving_node(&self, group: &GroupState) -> bool {
+        group.is_leader() && self.members.follows_serving_node(group.id())
+    }
+
     pub(crate) fn is_serving(&self) -> bool {
         self.members.serving_node() == Some(self.local_id)
     }
@@ -96,6 +100,21 @@ impl Observation {
 
     pub(crate) fn is_restart_overdue(&self, id: NodeId) -> bool {
         is_restart_overdue(self.peer(id), self.raft_lease)
+    }
+
+    /// Whether the last state of a node says that it has no contact with another one.
+    pub(crate) fn reports_silence(&self, id: NodeId, other: NodeId) -> bool {
+        self.state(id).is_some_and(|state| state.silent.contains(&other.0.into()))
+    }
+
+    /// Whether the last state of a node says that it has no contact with a majority of these voters.
+    pub(crate) fn lacks_majority(&self, id: NodeId, voters: &[NodeId]) -> bool {
+        voters.iter().filter(|voter| !self.reports_silence(id, **voter)).count() <= voters.len() / 2
+    }
+
+    /// Nodes that have just responded to a node. Empty also if it is of an older release.
+    pub(crate) fn responsive_peers(&self, id: NodeId) -> &[u32] {
+        self.state(id).map_or(&[], |state| &state.responsive)
     }
 
     /// Whether a node has recently fallen silent, so that a failover may be due soon.

@@ -1,4 +1,8 @@
 //! Runs the planner of the shard map while this node leads the node group.
+//!
+//! The other nodes keep its timers running. So the successor of a node that steps down evicts it without a new delay.
+
+mod step_down;
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +13,11 @@ use wk_types::NodeId;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
 use crate::action::{Action, Decision};
-use crate::limits::{PROCESS_STALL_THRESHOLD, RESTART_GRACE};
+use crate::limits::{PROCESS_STALL_THRESHOLD, RESTART_GRACE, STEP_DOWN_PAUSE};
 use crate::node_report::{MemberState, NodeReporter, is_lagging};
 use crate::observation::Observation;
+
+use step_down::StepDown;
 
 /// Keeps the shards on nodes that can work, in equal numbers.
 #[derive(Debug)]
@@ -20,14 +26,23 @@ pub struct PlacementController {
     started: Instant,
     previous_round: Instant,
     paused_until: Instant,
-    /// `None`: this node does not lead the node group.
-    leader_state: Option<(Planner, NodeReporter)>,
+    planner: Planner,
+    reporter: NodeReporter,
+    step_down: StepDown,
 }
 
 impl PlacementController {
     /// `stable_after`: see [`wk_node::planner::STABLE_AFTER`].
     pub fn new(now: Instant, stable_after: Duration) -> Self {
-        Self { stable_after, started: now, previous_round: now, paused_until: now, leader_state: None }
+        Self {
+            stable_after,
+            started: now,
+            previous_round: now,
+            paused_until: now,
+            planner: Planner::new(stable_after),
+            reporter: NodeReporter::default(),
+            step_down: StepDown::default(),
+        }
     }
 
     pub fn step(&mut self, seen: &Observation) -> Decision {
@@ -35,45 +50,55 @@ impl PlacementController {
         if seen.now - std::mem::replace(&mut self.previous_round, seen.now) > PROCESS_STALL_THRESHOLD {
             self.paused_until = seen.now + PROCESS_STALL_THRESHOLD;
         }
-        if !seen.leads_node_group() {
-            self.leader_state = None;
-            return Decision { actions: Vec::new(), is_urgent: seen.has_suspects() };
+        // No daemon can work without a majority, so that time counts against no node. Afterwards the nodes get time to
+        // answer, as after a stall.
+        if seen.members.serving_node().is_some() && seen.lacks_majority(seen.local_id, &seen.members.voters()) {
+            *self = Self { paused_until: seen.now + PROCESS_STALL_THRESHOLD, ..Self::new(seen.now, self.stable_after) };
         }
-        let change = if self.paused_until <= seen.now { self.next_change(seen) } else { None };
+        let action = if self.paused_until <= seen.now { self.next_action(seen) } else { None };
         let is_moving =
             seen.members.shard_map().is_some_and(|map| map.pools.iter().any(|pool| pool.nodes != map.targets));
         Decision {
-            actions: change.into_iter().map(Action::Propose).collect(),
-            is_urgent: is_moving || seen.has_suspects(),
+            actions: action.into_iter().collect(),
+            is_urgent: (is_moving && seen.leads_node_group()) || seen.has_suspects(),
         }
     }
 
-    fn next_change(&mut self, seen: &Observation) -> Option<MemberChange> {
+    fn next_action(&mut self, seen: &Observation) -> Option<Action> {
         let (members, serving_node) = (&seen.members, seen.members.serving_node()?);
         let states = member_states(seen, serving_node);
         let Some(map) = members.shard_map() else {
             let is_supported = seen.feature_level >= LEVEL_DISTRIBUTED
                 && states.iter().all(|member| member.state.features >= LEVEL_DISTRIBUTED && !member.state.starting);
-            return is_supported.then_some(MemberChange::Distribute { shard_count: seen.shard_count });
+            let change = MemberChange::Distribute { shard_count: seen.shard_count };
+            return (is_supported && seen.leads_node_group()).then_some(Action::Propose(change));
         };
-        let (planner, reporter) =
-            self.leader_state.get_or_insert_with(|| (Planner::new(self.stable_after), NodeReporter::default()));
-        let report = |(member, state)| reporter.report(seen.now, members, member, state);
+        let report = |(member, state)| self.reporter.report(seen.now, members, member, state);
         let nodes: Vec<NodeReport> = members.list().iter().zip(&states).map(report).collect();
         let view = ClusterView {
             now: seen.now - self.started,
             local_node: seen.local_id,
             serving_node,
             nodes: &nodes,
-            voters: &shard_voters(seen),
+            voters: &if seen.leads_node_group() { shard_voters(seen) } else { Vec::new() },
         };
-        planner.next_change(map, &view).map(|change| MemberChange::ShardMap { epoch: map.epoch, change })
+        if !seen.leads_node_group() {
+            self.planner.follow(map, &view);
+            self.step_down = StepDown::default();
+            return None;
+        }
+        if let Some(action) = self.step_down.check(seen, &nodes, self.planner.would_evict_local_node(map, &view)) {
+            self.paused_until = seen.now + STEP_DOWN_PAUSE;
+            return Some(action);
+        }
+        let change = self.planner.next_change(map, &view)?;
+        Some(Action::Propose(MemberChange::ShardMap { epoch: map.epoch, change }))
     }
 }
 
 /// State of each member, in the order of their list.
 fn member_states(seen: &Observation, serving_node: NodeId) -> Vec<MemberState> {
-    let clocks = seen.clock_offsets();
+    let (clocks, voters) = (seen.clock_offsets(), seen.members.voters());
     let settings = |id| seen.state(id).and_then(|state| state.table.as_ref()).map_or(&[][..], |table| &table.settings);
     let state_of = |Member { id, is_synced, .. }: &Member| {
         let state = seen.state(*id).cloned().unwrap_or_default();
@@ -81,6 +106,7 @@ fn member_states(seen: &Observation, serving_node: NodeId) -> Vec<MemberState> {
             state.starting && *is_synced && seen.peers.get(id).is_some_and(|peer| peer.known_for > RESTART_GRACE);
         MemberState {
             is_lost: seen.is_lost(*id) || seen.is_restart_overdue(*id) || is_start_overdue,
+            lacks_majority: seen.lacks_majority(*id, &voters),
             is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
             has_wrong_clock: clocks.is_outlier(*id),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
+use wk_cluster_peer::limits::SUSPECT_AFTER;
 use wk_cluster_peer::processes::is_gateway;
 use wk_cluster_peer::{PeerStatus, RemoteProcessId};
 use wk_cluster_state::cluster::members::{Member, Members};
@@ -12,8 +13,6 @@ use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1::{Instance, State as InstanceState, Table};
 use wk_proto::peer::v1::State;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
-
-use crate::limits::SUSPECT_AFTER;
 
 /// Table of processes, with the local sockets that lead to them.
 #[derive(Debug, Default, PartialEq)]

@@ -14,12 +14,13 @@
 //! - nothing but the handshake is read from a connection before its other side has authenticated itself;
 //! - a new connection from a node first closes the older connection from that node;
 //! - each snapshot has its own connection, so it never delays a heartbeat;
-//! - a node that is marked as down can write to no shard: its appends, vote requests and forwarded writes are refused.
+//! - a node that is marked as down gets no write of its workers into a shard ([`fence`]).
 
 mod backup;
 #[cfg(test)]
 mod compat_tests;
 mod config;
+pub mod fence;
 mod frame;
 pub mod handshake;
 pub mod identity;

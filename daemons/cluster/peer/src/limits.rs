@@ -32,6 +32,8 @@ pub const SNAPSHOT_BYTES_PER_S: u64 = 50 << 20;
 pub const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of nodes in a cluster: larger ones were not tested.
 pub const CLUSTER_NODES_MAX: usize = 16;
+/// Logins and writes are not passed on to a node that was silent for longer, because a failover may soon follow.
+pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// A node that was silent for longer counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// A second machine with the id of a member is reported when it has been refused for this time, and until it has been

@@ -430,11 +430,13 @@ impl SharedLinkState {
             |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
         let last_good = connected.into_iter().filter_map(address_entry).collect();
         let silent = self.tracker.lock().silent_nodes(std::time::Instant::now(), self.settings.raft_lease);
+        let responsive = self.tracker.lock().responsive_nodes(std::time::Instant::now(), self.settings.raft_lease);
         let state = self.processes.add_processes_to(pb::State {
             incarnation: self.incarnations.local,
             peer_addresses: last_good,
             unix_ms: self.unix_ms(),
             silent,
+            responsive,
             ..state
         });
         // The next owner of a row must not read it before the last writes of the previous one are applied.

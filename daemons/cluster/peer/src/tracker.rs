@@ -12,7 +12,7 @@ use wk_base::clock::{millis, millis_i64};
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
-use crate::limits::FIRST_PEER_STATE_TIMEOUT;
+use crate::limits::{FIRST_PEER_STATE_TIMEOUT, SUSPECT_AFTER};
 use crate::processes::is_gateway;
 
 /// Number of sent messages whose send time is remembered. This covers several seconds in the largest cluster.
@@ -246,6 +246,13 @@ impl PeerTracker {
             .filter(|(node, since)| is_silent(**node, **since))
             .map(|(node, _)| node.0.into())
             .collect()
+    }
+
+    /// Members that have responded within [`SUSPECT_AFTER`], or within a shorter `lease`.
+    pub fn responsive_nodes(&self, now: Instant, lease: Duration) -> Vec<u32> {
+        let limit = SUSPECT_AFTER.min(lease);
+        let responsive = self.peers.iter().filter(|(_, peer)| now.duration_since(peer.silent_since()) <= limit);
+        responsive.map(|(node, _)| node.0.into()).collect()
     }
 
     /// Adds a member, unless it is known.

@@ -14,6 +14,7 @@ use wk_cluster_control::remote_processes::RemoteProcesses;
 use wk_cluster_control::{
     Action, Decision, FailoverController, MembershipController, Observation, PlacementController,
 };
+use wk_cluster_peer::fence::is_fenced;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, RECONCILE_INTERVAL};
 use wk_cluster_peer::{PeerTracker, ProcessDirectory};
 use wk_cluster_state::cluster::members::MemberChange;
@@ -136,6 +137,10 @@ impl Simulator {
                 event(sim);
             }
         });
+    }
+
+    pub(crate) fn fences(&self, id: NodeId, other: NodeId) -> bool {
+        id != other && is_fenced(&self.nodes[&id].members, other, self.daemon(id).tracker.last_state(other))
     }
 
     pub(crate) fn on_members_changed(&mut self, id: NodeId, change: &MemberChange) {

@@ -98,7 +98,7 @@ impl Simulator {
     }
 
     fn receive_batch(&mut self, id: NodeId, from: NodeId, mut batch: Vec<(GroupId, Message)>) {
-        if self.nodes[&id].members.is_down(from) && self.scenario.disabled != Some(Protection::LogFence) {
+        if self.fences(id, from) && self.scenario.disabled != Some(Protection::LogFence) {
             batch.retain(|(group, message)| {
                 *group == NODE_GROUP || !matches!(message, Message::Append(_) | Message::VoteRequest(_))
             });

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use tokio::time::{sleep, timeout_at};
-use wk_cluster_control::limits::SUSPECT_AFTER;
 use wk_cluster_peer::PeerCalls;
+use wk_cluster_peer::limits::SUSPECT_AFTER;
 use wk_cluster_state::error::Refusal;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;

@@ -13,9 +13,11 @@ use wk_types::{NodeId, Pool};
 use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
 use homes::Balancer;
+use mesh::{best_mesh, can_lead, has_link_fault, keeps_majorities};
 use replicas::ReplicaPlanner;
 
 mod homes;
+mod mesh;
 mod replicas;
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,7 @@ mod tests;
 pub const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// A broken node that still has shards after this time is marked as down, because it cannot complete a planned move.
 /// So is a broken one that has not applied the map in this time, because every move would wait for it.
-const EVICT_AFTER: Duration = Duration::from_secs(5);
+pub const EVICT_AFTER: Duration = Duration::from_secs(5);
 /// Any other node is marked as down if it has not applied the map in this time. A restart of a process takes less.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
@@ -59,6 +61,10 @@ pub struct NodeReport {
     pub id: NodeId,
     /// The planner has not heard from it for too long.
     pub is_lost: bool,
+    /// It does not reach a majority of the node group, so its daemons get no lease.
+    pub lacks_majority: bool,
+    /// It lacks a worker or cannot store. Unlike `fitness`, this also tells something about a node that is down.
+    pub cannot_host: bool,
     /// None of its processes is older than the last time when it was marked as down.
     pub has_restarted: bool,
     /// All its processes have applied the current map.
@@ -80,7 +86,7 @@ pub struct NodeReport {
 pub struct ClusterView<'a> {
     /// Monotonic time.
     pub now: Duration,
-    /// The node on which the planner runs. It never marks itself as down.
+    /// The node on which the planner runs. It never marks itself as down: see [`Planner::would_evict_local_node`].
     pub local_node: NodeId,
     /// It has other work too, so it gets the smaller number of shards when they have to move anyway.
     pub serving_node: NodeId,
@@ -90,7 +96,7 @@ pub struct ClusterView<'a> {
     pub voters: &'a [Vec<NodeId>],
 }
 
-/// State of the planner. A new leader begins with a new one, and cancels a planned move that it finds.
+/// State of the planner. A new leader cancels a planned move that it finds.
 #[derive(Debug)]
 pub struct Planner {
     stable_after: Duration,
@@ -101,6 +107,8 @@ pub struct Planner {
     retry_backoff: Backoff,
     /// Fitness of each node that is up, and the time since which it has had it.
     fitness: BTreeMap<NodeId, (Fitness, Duration)>,
+    /// Time since which any node has been able to take over shards.
+    usable_since: Option<Duration>,
     /// Time since which two other nodes have had a fault between them.
     link_fault_since: Option<Duration>,
     /// Nodes that are up and have not applied the map, and the time since which that has been so.
@@ -116,25 +124,38 @@ impl Planner {
             paused_until: Duration::ZERO,
             retry_backoff: RETRY_BACKOFF,
             fitness: BTreeMap::new(),
+            usable_since: None,
             link_fault_since: None,
             unapplied_since: BTreeMap::new(),
         }
     }
 
+    /// Keeps the timers running while another node leads the node group. [`ClusterView::voters`] is not used.
+    pub fn follow(&mut self, map: &ShardMap, view: &ClusterView<'_>) {
+        self.observe(map, view);
+        (self.last_move, self.paused_until, self.link_fault_since) = (None, Duration::ZERO, None);
+        self.retry_backoff.reset();
+    }
+
+    /// Whether any other node in the state of this one would be marked as down. This node should then hand the node
+    /// group to another one.
+    pub fn would_evict_local_node(&mut self, map: &ShardMap, view: &ClusterView<'_>) -> bool {
+        self.observe(map, view).iter().any(|node| node.id == view.local_node && self.must_evict(map, view, node))
+    }
+
     /// Returns the change that is due for this map, if any. Call it again after each change, and regularly.
     pub fn next_change(&mut self, map: &ShardMap, view: &ClusterView<'_>) -> Option<MapChange> {
-        let up: Vec<&NodeReport> = view.nodes.iter().filter(|node| !map.is_down(node.id)).collect();
-        self.fitness.retain(|id, (fitness, _)| up.iter().any(|node| node.id == *id && node.fitness == *fitness));
-        for node in &up {
-            self.fitness.entry(node.id).or_insert((node.fitness, view.now));
-        }
-        let since = |node: &&NodeReport| (node.id, self.unapplied_since.get(&node.id).copied().unwrap_or(view.now));
-        self.unapplied_since = up.iter().filter(|node| !node.has_applied_map).map(since).collect();
-        if let Some(node) = self.failed_node(map, view, &up) {
+        let up = self.observe(map, view);
+        let mesh = best_mesh(map, view);
+        if let Some(node) = self.failed_node(map, view, &up, &mesh) {
             return Some(MapChange::Down { node, successors: successors(map, view, node) });
         }
         let is_applied = up.iter().all(|node| node.has_applied_map);
         let is_scaling = up.iter().any(|node| node.is_scaling);
+        let mut recovered = view
+            .nodes
+            .iter()
+            .filter(|node| map.is_down(node.id) && mesh.contains(&node.id) && has_recovered(node, &up));
         if let Some(pool) = map.pools.iter().find(|pool| !pool.next_nodes.is_empty()) {
             let is_failover = pool.nodes.iter().zip(&pool.next_nodes).any(|(old, new)| old != new && map.is_down(*old));
             let deadline = self.last_move.filter(|(epoch, _)| map.epoch <= epoch + 2).map(|(_, deadline)| deadline);
@@ -144,12 +165,19 @@ impl Planner {
                 }
                 return Some(MapChange::Cancel);
             }
+            // No node is marked as up during a move. So a failover that waits for a broken successor is withdrawn for a
+            // node that could take its place: without successors, nothing moves.
+            if self.waits_for_broken_successor(map, view, &up)
+                && let Some(node) = recovered.next()
+            {
+                return Some(MapChange::Down { node: node.id, successors: vec![node.id; map.targets.len()] });
+            }
             return is_applied.then_some(if pool.draining { MapChange::Switch } else { MapChange::Drain });
         }
         if !is_applied {
             return None;
         }
-        if let Some(node) = view.nodes.iter().find(|node| map.is_down(node.id) && has_recovered(node, &up)) {
+        if let Some(node) = recovered.next() {
             return Some(MapChange::Up(node.id));
         }
         if let Some(node) = map.down.iter().copied().find(|node| map.home_count(*node) > 0) {
@@ -161,6 +189,26 @@ impl Planner {
         }
         let next_move = if is_scaling { None } else { self.rebalance(map, view, &up) };
         next_move.or_else(|| self.place_replicas(map, view, &up))
+    }
+
+    /// Updates the timers. Returns the nodes that are up.
+    fn observe<'a>(&mut self, map: &ShardMap, view: &ClusterView<'a>) -> Vec<&'a NodeReport> {
+        let up: Vec<&NodeReport> = view.nodes.iter().filter(|node| !map.is_down(node.id)).collect();
+        self.fitness.retain(|id, (fitness, _)| up.iter().any(|node| node.id == *id && node.fitness == *fitness));
+        for node in &up {
+            self.fitness.entry(node.id).or_insert((node.fitness, view.now));
+        }
+        let since = |node: &&NodeReport| (node.id, self.unapplied_since.get(&node.id).copied().unwrap_or(view.now));
+        self.unapplied_since = up.iter().filter(|node| !node.has_applied_map).map(since).collect();
+        self.usable_since = up.iter().any(|node| is_usable(map, node)).then(|| self.usable_since.unwrap_or(view.now));
+        up
+    }
+
+    fn waits_for_broken_successor(&self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> bool {
+        let is_broken = |id: NodeId| up.iter().any(|node| node.id == id && node.fitness == Fitness::NoWorkers);
+        let mut moves = map.pools.iter().flat_map(|pool| pool.nodes.iter().zip(&pool.next_nodes));
+        self.unapplied_since.values().any(|since| *since + MOVE_TIMEOUT <= view.now)
+            && moves.any(|(home, next)| map.is_down(*home) && is_broken(*next))
     }
 
     /// Returns new nodes for the replicas, if their number is limited. A node that is only down keeps its replicas.
@@ -192,34 +240,40 @@ impl Planner {
     }
 
     /// Returns a node that has to be marked as down.
-    fn failed_node(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<NodeId> {
-        let others: Vec<&NodeReport> = up.iter().copied().filter(|node| node.id != view.local_node).collect();
-        if let Some(lost) = others.iter().find(|node| node.is_lost) {
+    fn failed_node(
+        &mut self,
+        map: &ShardMap,
+        view: &ClusterView<'_>,
+        up: &[&NodeReport],
+        mesh: &[NodeId],
+    ) -> Option<NodeId> {
+        let others = || up.iter().filter(|node| node.id != view.local_node);
+        if let Some(lost) = others().find(|node| node.is_lost) {
             return Some(lost.id);
         }
-        let best_fitness = up.iter().map(|node| node.fitness).min()?;
-        let must_evict = |node: &&&NodeReport| {
-            let is_overdue = |limit| self.unapplied_since.get(&node.id).is_some_and(|at| *at + limit <= view.now);
-            let is_broken = matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
-                && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
-            let blocks_moves = map.home_count(node.id) > 0 || is_overdue(EVICT_AFTER);
-            best_fitness < Fitness::CannotStore && ((is_broken && blocks_moves) || is_overdue(APPLY_TIMEOUT))
-        };
-        let broken: Vec<NodeId> = others.iter().filter(must_evict).map(|node| node.id).collect();
-        // Of the nodes with faulty links, choose the one with most of them, and then the one that more nodes report.
-        let fault_counts = |node: &&NodeReport| {
-            let reported_by = up.iter().filter(|other| other.faulty_links.contains(&node.id)).count();
-            (up.iter().filter(|other| has_link_fault(node, other)).count(), reported_by, node.id)
-        };
-        let isolated = others.iter().map(fault_counts).max().filter(|(faults, ..)| *faults > 0).map(|(.., id)| id);
+        let isolated = others().find(|node| !mesh.contains(&node.id));
         self.link_fault_since = isolated.map(|_| self.link_fault_since.unwrap_or(view.now));
         let isolated = isolated.filter(|_| self.link_fault_since.is_some_and(|at| at + LINK_FAULT_AFTER <= view.now));
-        // A node that is down cannot lead, so every shard must keep a majority of its voters up.
-        let keeps_majorities = |failed: &NodeId| {
-            let stays_up = |id: &&NodeId| *id != failed && !map.is_down(**id);
-            view.voters.iter().all(|voters| voters.iter().filter(stays_up).count() > voters.len() / 2)
+        others().find(|node| self.must_evict(map, view, node)).or(isolated).map(|node| node.id)
+    }
+
+    /// Whether a node that is reachable holds up shards or moves.
+    fn must_evict(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> bool {
+        // After a fault that all nodes have shared, those that recover a little later are not evicted.
+        if self.usable_since.is_none_or(|since| view.now < since + EVICT_AFTER) {
+            return false;
+        }
+        let is_overdue = |limit| self.unapplied_since.get(&node.id).is_some_and(|at| *at + limit <= view.now);
+        let is_broken = matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
+            && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
+        let has_successor =
+            |voters: &[NodeId]| view.nodes.iter().any(|other| is_usable(map, other) && voters.contains(&other.id));
+        let blocks_shards = || {
+            view.voters.iter().enumerate().any(|(shard, voters)| map.is_home(node.id, shard) && has_successor(voters))
         };
-        broken.into_iter().chain(isolated).find(keeps_majorities)
+        // A node that is only late may be waiting for another one, so every shard keeps a majority of its voters up.
+        (is_broken && (is_overdue(EVICT_AFTER) || blocks_shards()))
+            || (is_overdue(APPLY_TIMEOUT) && keeps_majorities(map, view, node.id))
     }
 
     /// Returns the next step towards equal numbers of shards.
@@ -258,8 +312,8 @@ impl Planner {
         // and another move would compete with that.
         let unmoved = map.pools().filter(|(_, homes)| homes.nodes != targets).map(|(pool, _)| pool);
         let pool = unmoved.min_by_key(|pool| *pool == Pool::Channel)?;
-        let can_lead = targets.iter().zip(view.voters).all(|(target, voters)| voters.contains(target));
-        if !can_lead || view.now < self.paused_until {
+        let are_voters = targets.iter().zip(view.voters).all(|(target, voters)| voters.contains(target));
+        if !are_voters || view.now < self.paused_until {
             return None;
         }
         self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT));
@@ -267,8 +321,9 @@ impl Planner {
     }
 }
 
-fn has_link_fault(node: &NodeReport, other: &NodeReport) -> bool {
-    node.faulty_links.contains(&other.id) || other.faulty_links.contains(&node.id)
+/// Whether a node could take over shards.
+fn is_usable(map: &ShardMap, node: &NodeReport) -> bool {
+    !map.is_down(node.id) && !node.is_lost && node.fitness < Fitness::CannotStore
 }
 
 /// Whether a node that is down can be marked as up. Its workers need not be ready: they wait for the other nodes.
@@ -285,8 +340,15 @@ fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<Nod
     for (shard, voters) in view.voters.iter().enumerate() {
         let load = |id: NodeId| homes.iter().filter(|home| **home == id).count();
         let candidates = alive.iter().filter(|node| voters.contains(&node.id));
-        let best = candidates
-            .min_by_key(|node| (node.fitness, !map.keeps(shard, node.id), load(node.id), node.id == view.serving_node));
+        let best = candidates.min_by_key(|node| {
+            (
+                !can_lead(view, node, voters),
+                node.fitness,
+                !map.keeps(shard, node.id),
+                load(node.id),
+                node.id == view.serving_node,
+            )
+        });
         let orphan = homes.get_mut(shard).filter(|home| **home == failed || map.is_down(**home));
         if let (Some(home), Some(best)) = (orphan, best) {
             *home = best.id;

@@ -7,7 +7,7 @@
 //! - A *planned* move takes one pool after the other. A SEND at a user worker is settled by a channel worker, so two
 //!   pools that hold their items at the same time would wait for each other.
 //! - When a node is marked as *down*, its shards begin to move at once, in all pools. This cancels a planned move, and
-//!   is never cancelled itself. It cannot skip the first step: a worker that has yet to apply the end of an earlier
+//!   has no timeout itself. It cannot skip the first step: a worker that has yet to apply the end of an earlier
 //!   move would then drop the sessions that the gateways have already sent to it.
 
 use std::collections::BTreeSet;
@@ -133,12 +133,14 @@ impl ShardMap {
         (0..self.targets.len()).filter_map(|shard| self.preferred_leader(shard)).collect()
     }
 
+    /// Whether a node is the home of a shard in any pool, now or after the current move.
+    pub(crate) fn is_home(&self, node: NodeId, shard: usize) -> bool {
+        self.pools.iter().any(|pool| pool.nodes.get(shard) == Some(&node) || pool.next_nodes.get(shard) == Some(&node))
+    }
+
     /// Number of shards of which a node is the home in any pool, now or after the current move.
     pub fn home_count(&self, node: NodeId) -> usize {
-        let is_home = |pool: &PoolHomes, shard: usize| {
-            pool.nodes.get(shard) == Some(&node) || pool.next_nodes.get(shard) == Some(&node)
-        };
-        (0..self.targets.len()).filter(|shard| self.pools.iter().any(|pool| is_home(pool, *shard))).count()
+        (0..self.targets.len()).filter(|shard| self.is_home(node, *shard)).count()
     }
 
     /// Homes of the pools, for the table of the processes.

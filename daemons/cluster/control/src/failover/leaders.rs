@@ -2,8 +2,10 @@
 //! node should lead.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
+use wk_cluster_peer::fence::is_fenced;
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_state::group::NODE_GROUP;
 use wk_raft::GroupId;
@@ -12,7 +14,7 @@ use wk_types::NodeId;
 use super::Round;
 use crate::action::{Action, Decision};
 use crate::candidates::campaign_delay;
-use crate::limits::CAMPAIGN_RETRY_DELAY;
+use crate::limits::{CAMPAIGN_RETRY_DELAY, CAMPAIGN_RETRY_STAGGER};
 use crate::liveness::leader_timeout;
 use crate::membership::can_lead_now;
 use crate::observation::{GroupState, Observation};
@@ -36,9 +38,10 @@ pub(super) struct Leaders {
 }
 
 impl Round<'_> {
-    /// Whether a node can lead a group. The other nodes accept no entries of a shard from a node that is down.
+    /// Whether a node can lead a group. The other nodes accept no entries of a shard from a node that is fenced.
     fn may_lead(&self, id: NodeId, group: GroupId) -> bool {
-        !self.is_lost(id) && (group == NODE_GROUP || !self.seen.members.is_down(id))
+        !self.is_lost(id)
+            && (group == NODE_GROUP || !is_fenced(&self.seen.members, id, self.seen.state(id).map(Arc::as_ref)))
     }
 
     /// Voters of a group that can lead it, the best first. The preferred leader may lack the last entries, so the
@@ -63,20 +66,35 @@ impl Round<'_> {
 
     /// Node to which this node should transfer a group that it leads.
     fn transfer_target(&self, group: &GroupState) -> Option<NodeId> {
-        let preferred = self.seen.members.preferred_leader(group.id()).filter(|id| *id != self.seen.local_id);
-        if preferred.is_none() && !group.is_transferring {
+        let (seen, status) = (self.seen, &group.status);
+        let preferred = seen.members.preferred_leader(group.id()).filter(|id| *id != seen.local_id);
+        // The heartbeats of a leader without a majority keep its last followers from electing another one.
+        let lacks_majority = seen.lacks_majority(seen.local_id, &status.voters);
+        if preferred.is_none() && !group.is_transferring && !lacks_majority {
             return None;
         }
-
         let is_ready = |id: &NodeId| {
-            *id != self.seen.local_id
-                && self.may_lead(*id, group.id())
-                && can_lead_now(&group.status, *id, self.seen.local_id)
+            *id != seen.local_id && self.may_lead(*id, group.id()) && can_lead_now(status, *id, seen.local_id)
         };
-        // A transfer that has begun must be completed, because the group accepts no writes here. If it goes to another
-        // node than the preferred one, that node passes the group on.
-        let mut targets = self.candidates(group).into_iter().filter(is_ready);
-        targets.find(|id| Some(*id) == preferred || group.is_transferring)
+        let reaches = |id: NodeId, other: NodeId| id == other || seen.responsive_peers(id).contains(&other.0.into());
+        let has_majority =
+            |id| status.voters.iter().filter(|voter| reaches(id, **voter)).count() > status.voters.len() / 2;
+        let unreachable_home = preferred.filter(|id| group.id() != NODE_GROUP && seen.is_lost(*id));
+        let replaces_down_leader =
+            |id| group.id() != NODE_GROUP && seen.members.is_down(seen.local_id) && !seen.members.is_down(id);
+        // A target that is not the preferred leader passes the group on.
+        let is_better = |id: &NodeId| match Some(*id) == preferred {
+            true => !seen.lacks_majority(*id, &status.voters),
+            false => {
+                has_majority(*id)
+                    && (lacks_majority
+                        || replaces_down_leader(*id)
+                        || unreachable_home.is_some_and(|home| reaches(*id, home)))
+            }
+        };
+        let ready: Vec<NodeId> = self.candidates(group).into_iter().filter(is_ready).collect();
+        // A transfer that has begun must be completed, because the group accepts no writes here.
+        ready.iter().copied().find(is_better).or(ready.first().copied().filter(|_| group.is_transferring))
     }
 }
 
@@ -116,11 +134,17 @@ impl Leaders {
             let entry = self.leaderless.entry(id).or_insert(new_entry);
             let has_failed = |node: NodeId| !round.may_lead(node, id) || seen.is_restart_overdue(node);
             entry.after_failure |= leader.into_iter().chain(seen.members.preferred_leader(id)).any(has_failed);
-            let Some(delay) = campaign_delay(&round.candidates(group), seen.local_id, entry.after_failure) else {
-                continue;
-            };
-            decision.is_urgent = true;
-            let may_retry = entry.campaigned_at.is_none_or(|at| seen.now - at > CAMPAIGN_RETRY_DELAY);
+            let mut candidates = round.candidates(group);
+            decision.is_urgent |= candidates.contains(&seen.local_id);
+            // A learner may have the longest log, if the entry that took its vote is not committed yet. Raft ignores
+            // the campaign of any other learner.
+            candidates.extend(
+                group.status.learners.iter().filter(|node| **node == seen.local_id && round.may_lead(**node, id)),
+            );
+            let Some(delay) = campaign_delay(&candidates, seen.local_id, entry.after_failure) else { continue };
+            let lower_voters = group.status.voters.iter().filter(|id| **id < seen.local_id);
+            let retry_delay = lower_voters.fold(CAMPAIGN_RETRY_DELAY, |delay, _| delay + CAMPAIGN_RETRY_STAGGER);
+            let may_retry = entry.campaigned_at.is_none_or(|at| seen.now - at > retry_delay);
             if seen.now - entry.since >= delay && may_retry {
                 entry.campaigned_at = Some(seen.now);
                 decision.actions.push(Action::Campaign(id));

@@ -19,6 +19,7 @@ use wk_types::NodeId;
 
 use super::address_book::observed_address;
 use super::{SharedLinkState, forwarding};
+use crate::fence::is_fenced;
 use crate::frame::{
     self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_READ, KIND_STATE, REFUSAL_BITS,
     RESPONSE_BIT,
@@ -86,10 +87,14 @@ impl ServerConn<'_> {
         }
     }
 
-    /// Whether the other node may not lead the group of a frame, because it is marked as down. Its workers may not know
-    /// yet that they have lost their buckets.
+    /// Whether the other node may not lead the group of a frame.
     fn is_fenced(&self, frame: &Frame) -> bool {
-        frame.group != NODE_GROUP && self.shared.is_down(self.node)
+        let Some(cluster_state) = self.shared.cluster_state.get().filter(|_| frame.group != NODE_GROUP) else {
+            return false;
+        };
+        let members = cluster_state.members();
+        // The first check spares the appends of healthy nodes the lock.
+        members.is_down(self.node) && is_fenced(&members, self.node, self.shared.tracker.lock().last_state(self.node))
     }
 
     fn on_state(&self, body: &Bytes) {

@@ -47,6 +47,7 @@ impl Simulator {
                 String::new()
             },
             silent: daemon.tracker.silent_nodes(self.instant(), RAFT_LEASE),
+            responsive: daemon.tracker.responsive_nodes(self.instant(), RAFT_LEASE),
             channel_groups: reported_groups
                 .filter_map(|group| Some(report_members(group, node.replicas[&group].committed_members()?)))
                 .collect(),

@@ -55,19 +55,58 @@ fn follower_without_a_worker_is_evicted() {
 }
 
 #[test]
-fn serving_node_without_api_stops_the_backend_api() {
-    assert_eq!(stalled_services(&lasting(3, [Fault::DeadDaemon(SERVING, Daemon::Api)])), [Service::BackendApi; 3]);
+fn serving_node_without_a_daemon_is_replaced_as_fast_as_a_follower() {
+    for daemon in [Daemon::Gateway, Daemon::Api].into_iter().chain(Pool::ALL.map(Daemon::Worker)) {
+        assert_recovers(&lasting(3, [Fault::DeadDaemon(SERVING, daemon)]), 10, 2);
+    }
 }
 
 #[test]
-fn serving_node_without_a_worker_stops_its_shards() {
-    let stalled = stalled_services(&lasting(3, [Fault::DeadDaemon(SERVING, CHANNEL_WORKER)]));
-    assert_eq!(stalled, [Service::Shard(0), Service::Shard(3)].repeat(3));
+fn serving_node_without_two_links_is_the_only_one_evicted() {
+    assert_recovers(&lasting(5, broken_links(&[(1, 4), (1, 5)])), 5, 2);
 }
 
 #[test]
-fn serving_node_without_two_links_stops_shards() {
-    assert_ne!(stalled_services(&lasting(5, broken_links(&[(1, 4), (1, 5)]))), []);
+fn serving_node_that_loses_its_links_one_by_one_is_replaced() {
+    assert_recovers(&lasting(5, broken_links(&[(1, 4)])).with(broken_links(&[(1, 5)]), 4 * SECOND, None), 7, 4);
+}
+
+#[test]
+fn broken_node_is_evicted_while_another_one_is_dead() {
+    assert_recovers(&lasting(5, [Fault::Crash(NodeId(4)), Fault::DeadDaemon(FOLLOWER, CHANNEL_WORKER)]), 10, 2);
+}
+
+#[test]
+fn evicted_node_replicates_the_log_that_only_it_has() {
+    // Each shard needs all three nodes that are left, and node 3 keeps appending until it learns of its eviction.
+    let faults = [4, 5].map(|id| Fault::Crash(NodeId(id)));
+    assert_recovers(
+        &Scenario { copies: 0, ..lasting(5, faults) }.with(broken_links(&[(1, 3)]), 5 * SECOND, None),
+        8,
+        5,
+    );
+}
+
+#[test]
+fn leader_without_a_majority_releases_its_last_follower() {
+    let faults = broken_links(&[(1, 4), (1, 5)]).chain([Fault::Crash(FOLLOWER)]);
+    assert_recovers(&Scenario { copies: 0, ..lasting(5, faults) }, 6, 3);
+}
+
+#[test]
+fn fault_that_all_nodes_share_changes_no_roles() {
+    for daemon in [Daemon::Api, CHANNEL_WORKER] {
+        // The serving node is the last one to recover.
+        let dead = |id| Fault::DeadDaemon(NodeId(id), daemon);
+        let scenario =
+            Scenario::new(0, 3).with([2, 3].map(dead), 0, Some(20 * SECOND)).with([dead(1)], 0, Some(23 * SECOND));
+        assert_recovers(&scenario, 25, 0);
+    }
+}
+
+#[test]
+fn node_that_returns_does_not_move_the_serving_role() {
+    assert_recovers(&Scenario::new(0, 5).with([4, 5].map(|id| Fault::Crash(NodeId(id))), 0, Some(6 * SECOND)), 11, 2);
 }
 
 #[test]

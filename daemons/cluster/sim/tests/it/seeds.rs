@@ -1,16 +1,33 @@
 //! Random faults, and tests of the simulation itself.
 
-use wk_cluster_sim::{Fault, MS, Protection, SECOND, Scenario, Violation, run, run_seeds};
+use wk_cluster_sim::{Fault, MS, Protection, SECOND, Scenario, Summary, Violation, run, run_seeds};
 use wk_types::{Daemon, NodeId};
 
 /// These runs take about a minute on two cores.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 300;
 /// Maximum number of runs until a missing protection must be detected.
 const DETECTION_RUNS_MAX: u64 = 30;
 
 #[test]
-fn fixed_seeds_are_safe() {
-    run_seeds(0..SEEDS, |seed, outcome| assert_eq!(outcome.violation, None, "seed {seed}"));
+fn fixed_seeds_are_safe_and_available() {
+    let mut summary = Summary::default();
+    run_seeds(0..SEEDS, |seed, outcome| summary.add(seed, &outcome));
+    assert!(summary.failures.is_empty(), "{summary}");
+    assert!(summary.checked_runs > SEEDS / 2, "the rule hardly ever applied\n{summary}");
+}
+
+/// Rare cases beyond [`SEEDS`]. A change of the random scenarios or of the model may make them ordinary ones.
+#[test]
+fn rare_cases_recover() {
+    let cases = [
+        (2_407, "a failover to a broken node"),
+        (4_522, "a failover to a broken serving node"),
+        (5_259, "the longest log is on a former voter"),
+    ];
+    for (seed, case) in cases {
+        let outcome = run(&Scenario::random(seed));
+        assert_eq!((outcome.violation, outcome.stall), (None, None), "{case}");
+    }
 }
 
 #[test]

@@ -294,6 +294,44 @@ fn link_fault_never_costs_a_majority() {
 }
 
 #[test]
+fn slow_links_to_all_nodes_mark_only_one_as_down() {
+    let mut cluster = Cluster::spread(3);
+    cluster.node(1).faulty_links = vec![NodeId(2), NodeId(3)];
+    assert_eq!(cluster.settle().wait(LINK_FAULT_AFTER).settle().wait(LINK_FAULT_AFTER).settle().map.down.len(), 1);
+}
+
+#[test]
+fn link_fault_spares_the_only_node_that_can_host_a_shard() {
+    let mut cluster = Cluster::spread(5);
+    cluster.voters[0] = [3, 4, 5].map(NodeId).into();
+    [4, 5].into_iter().for_each(|id| cluster.node(id).cannot_host = true);
+    cluster.node(2).faulty_links = vec![NodeId(3)];
+    assert_eq!(cluster.step(), None);
+    assert_eq!(cluster.wait(LINK_FAULT_AFTER).step_down(), 2);
+}
+
+#[test]
+fn broken_node_keeps_a_shard_that_no_other_node_can_take() {
+    let mut cluster = Cluster::spread(3);
+    cluster.voters = cluster.map.targets.iter().map(|home| vec![*home]).collect();
+    cluster.node(3).fitness = Fitness::NoWorkers;
+    assert_eq!(cluster.settle().wait(STABLE_AFTER).step(), None);
+}
+
+#[test]
+fn failover_to_a_broken_node_is_withdrawn_when_another_one_returns() {
+    let mut cluster = Cluster::spread(3);
+    cluster.nodes.iter_mut().for_each(|node| node.fitness = Fitness::NoWorkers);
+    cluster.node(3).is_lost = true;
+    assert_eq!(cluster.step_down(), 3);
+    assert_eq!(cluster.step(), None);
+    assert_eq!(cluster.wait(MOVE_TIMEOUT).step(), None);
+    cluster.node(3).is_lost = false;
+    assert_eq!(cluster.step_down(), 3);
+    assert_eq!(cluster.all_apply().step(), Some(MapChange::Up(NodeId(3))));
+}
+
+#[test]
 fn map_refuses_late_and_malformed_changes() {
     let mut map = ShardMap::new(NodeId(1), SHARDS);
     let before = map.clone();
@@ -306,6 +344,10 @@ fn map_refuses_late_and_malformed_changes() {
 /// Checks one change: planned moves take one pool, and a home changes only after all nodes that are up have drained.
 fn check_change(before: &ShardMap, nodes: &[NodeReport], after: &ShardMap) {
     let is_applied = nodes.iter().all(|node| node.has_applied_map || before.is_down(node.id));
+    let may_withdraw = !is_applied
+        && after.down == before.down
+        && nodes.iter().any(|node| !before.is_down(node.id) && node.fitness == Fitness::NoWorkers)
+        && nodes.iter().any(|node| before.is_down(node.id) && node.has_restarted && !node.is_lost);
     let mut planned_moves = 0;
     for (old, new) in before.pools.iter().zip(&after.pools) {
         assert!(new.nodes == old.nodes || (is_applied && old.draining && new.nodes == old.next_nodes));
@@ -313,9 +355,11 @@ fn check_change(before: &ShardMap, nodes: &[NodeReport], after: &ShardMap) {
         let moves = || new.nodes.iter().zip(&new.next_nodes).filter(|(home, next)| home != next);
         assert!(moves().all(|(_, next)| !after.is_down(*next)));
         planned_moves += usize::from(moves().any(|(home, _)| !after.is_down(*home)));
-        assert!(
-            new.nodes.iter().enumerate().all(|(shard, home)| !after.is_down(*home) || new.next_nodes[shard] != *home)
-        );
+        // The shards of a node that is down move, unless their failover was withdrawn, now or earlier.
+        for (shard, home) in new.nodes.iter().enumerate().filter(|(_, home)| after.is_down(**home)) {
+            let was_withdrawn = old.next_nodes.is_empty() && after.down.is_subset(&before.down);
+            assert!(new.next_nodes.get(shard).map_or(may_withdraw || was_withdrawn, |next| next != home));
+        }
     }
     assert!(planned_moves <= 1 && !after.is_down(NodeId(1)));
 }

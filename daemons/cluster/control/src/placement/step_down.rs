@@ -1,0 +1,122 @@
+//! Lets a half-broken serving node give up its role. The planner runs on that node and cannot evict it, and would blame
+//! the other end of each of its faulty links.
+//!
+//! The successor must be better by what both nodes report, so the role does not come back, and a fault that all nodes
+//! share moves nothing.
+
+use std::time::{Duration, Instant};
+
+use wk_cluster_peer::tracker::silence_timeout;
+use wk_node::planner::{Fitness, NodeReport};
+
+use crate::action::Action;
+use crate::candidates::{Defects, best_successor, can_take_over, defects, set_serving};
+use crate::daemons::{is_booting, runs_api};
+use crate::limits::{FEWER_LINKS_TIMEOUT, NO_API_TIMEOUT, WORKERS_START_TIMEOUT};
+use crate::observation::Observation;
+
+#[derive(Debug, Default)]
+pub(super) struct StepDown {
+    no_api_since: Option<Instant>,
+    fewer_links_since: Option<Instant>,
+}
+
+impl StepDown {
+    /// `would_be_evicted`: the planner would mark any other node in the state of this one as down.
+    pub(super) fn check(&mut self, seen: &Observation, nodes: &[NodeReport], would_be_evicted: bool) -> Option<Action> {
+        let (defects, previous) = (defects(seen), std::mem::take(self));
+        let next = best_successor(seen, &defects, |id| can_take_over(seen, id)).filter(|_| seen.is_serving())?;
+        let (ours, theirs) = (defects.get(&seen.local_id)?, defects.get(&next)?);
+        let [our_links, their_links] = [seen.local_id, next].map(|id| seen.responsive_peers(id).len());
+        let lacks_api = theirs < ours && !runs_api(&seen.local_state);
+        self.no_api_since = lacks_api.then(|| previous.no_api_since.unwrap_or(seen.now));
+        self.fewer_links_since = (their_links > our_links).then(|| previous.fewer_links_since.unwrap_or(seen.now));
+        let has_lasted =
+            |since: Option<Instant>, timeout: Duration| since.is_some_and(|since| since + timeout <= seen.now);
+        let api_timeout = if is_booting(&seen.local_state) { WORKERS_START_TIMEOUT } else { NO_API_TIMEOUT };
+        // With one faulty link, either end may go. With more, this node must not evict the others.
+        let is_about_to_evict =
+            seen.members.list().iter().any(|member| seen.is_lost(member.id) && !seen.members.is_down(member.id));
+        let is_working = |node: &NodeReport| node.has_applied_map && node.fitness < Fitness::CannotStore;
+        let is_better = theirs < ours || nodes.iter().any(|node| node.id == next && is_working(node));
+        // UNTIL 0.6: a node of 0.4 reports no links. It does not see a missing daemon as a defect, so if it has a
+        // defect itself, it hands the role back.
+        let hands_back = their_links == 0 && *theirs != Defects::default();
+        let reason = if theirs > ours || hands_back {
+            return None;
+        } else if would_be_evicted && is_better {
+            "its processes do not work".to_owned()
+        } else if has_lasted(self.no_api_since, api_timeout) {
+            "its api does not run".to_owned()
+        } else if has_lasted(self.fewer_links_since, silence_timeout(seen.raft_lease, FEWER_LINKS_TIMEOUT))
+            || (is_about_to_evict && their_links >= our_links + 2)
+        {
+            format!("it reaches {our_links} of the other nodes, and node {next} reaches {their_links}")
+        } else {
+            return None;
+        };
+        Some(Action::StepDown(set_serving(&seen.members, next, true), reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use wk_cluster_peer::PeerStatus;
+    use wk_cluster_state::cluster::members::{MemberChange, Members};
+    use wk_proto::node::v1::Table;
+    use wk_proto::peer::v1::State;
+    use wk_types::NodeId;
+
+    use super::*;
+    use crate::observation::Peer;
+
+    /// Node 1 serves. The other two report that they reach these nodes.
+    fn three_nodes(responsive: &[u32]) -> Observation {
+        let state = |responsive: &[u32]| {
+            Arc::new(State { table: Some(Table::default()), responsive: responsive.into(), ..State::default() })
+        };
+        let status =
+            PeerStatus { last_state: Some(state(responsive)), silence: Some(Duration::ZERO), ..PeerStatus::default() };
+        Observation {
+            now: Instant::now(),
+            local_id: NodeId(1),
+            raft_lease: Duration::from_millis(1_250),
+            shard_count: 1,
+            feature_level: wk_types::features::LEVEL_NEWEST,
+            members: Members::distributed_for_test(3, &[1]).into(),
+            local_state: state(&[2, 3]),
+            is_leaving: false,
+            has_storage_outage: false,
+            peers: [2, 3].map(|id| (NodeId(id), Peer { status: status.clone(), ..Peer::default() })).into(),
+            groups: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn late_node_does_not_hand_over_to_another_late_one() {
+        let steps_down = |has_applied_map| {
+            let nodes = [2, 3].map(|id| NodeReport { id: NodeId(id), has_applied_map, ..NodeReport::default() });
+            StepDown::default().check(&three_nodes(&[1]), &nodes, true).is_some()
+        };
+        assert!(steps_down(true));
+        assert!(!steps_down(false));
+    }
+
+    /// UNTIL 0.6: remove it with `hands_back`.
+    #[test]
+    fn drained_node_of_the_previous_release_does_not_get_the_role() {
+        let steps_down = |responsive: &[u32], drained| {
+            let mut seen = three_nodes(responsive);
+            Arc::make_mut(&mut seen.local_state).table = None;
+            for node in [2, 3].map(NodeId) {
+                Arc::make_mut(&mut seen.members).apply(MemberChange::Drain { node, drained });
+            }
+            StepDown::default().check(&seen, &[], true).is_some()
+        };
+        assert!(steps_down(&[1], true));
+        assert!(steps_down(&[], false));
+        assert!(!steps_down(&[], true));
+    }
+}

@@ -2,6 +2,7 @@
 //! they ask any known node for an address, repeat messages that were not acknowledged, and read missed ones. Clients of
 //! the other nodes stay connected. Each node is the home of some shards, so each fault hits workers and leaders.
 
+mod availability;
 mod compose_setup;
 mod faults;
 pub(crate) mod growth;
@@ -63,6 +64,10 @@ const FAULTS: [Fault; 24] = [
 /// cover the rest.
 const NODE_KILLS: [Fault; NODE_COUNT] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 const DAMAGES: [Fault; 3] = [Fault::DamageServingNode, Fault::DamageFollowerLog, Fault::DamageFollower];
+const PARTIAL_FAULTS: [Fault; 3] =
+    [Fault::CutServingLinks, Fault::StopServingDaemon("worker.channel"), Fault::StopServingDaemon("api")];
+/// Time within which everything must work again while a partial fault lasts.
+const PARTIAL_FAULT_GAP_MAX: Duration = Duration::from_secs(15);
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
 const ACK_GAP_MS_MAX: u64 = 5_000;
 /// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that the
@@ -94,6 +99,10 @@ pub(crate) async fn run_with_damaged_files(run: &ScenarioRun) -> anyhow::Result<
 pub(crate) async fn run_with_three_copies(run: &ScenarioRun) -> anyhow::Result<()> {
     let faults: Vec<Fault> = FAULTS.into_iter().filter(|fault| fault.keeps_quorum()).collect();
     run_faults(run, ConfigStyle::ThreeCopies, &faults).await
+}
+
+pub(crate) async fn run_with_partial_faults(run: &ScenarioRun) -> anyhow::Result<()> {
+    run_faults(run, ConfigStyle::ThreeCopies, &PARTIAL_FAULTS).await
 }
 
 /// A cluster under load.
@@ -164,6 +173,7 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
     let stall_monitor = StallMonitor::start();
     storm.cluster.sync_disks()?;
     for fault in faults {
+        let gap_max = if fault.is_partial() { gap_max.max(PARTIAL_FAULT_GAP_MAX) } else { gap_max };
         match run_round_with_retry(&mut storm.cluster, &storm.recorder, fault, gap_max, &stall_monitor).await {
             Ok(recovery) => recoveries.push(recovery),
             Err(err) => {
@@ -187,7 +197,7 @@ async fn run_round_with_retry(
 ) -> anyhow::Result<RecoveryTimes> {
     for attempt in 1.. {
         stall_monitor.take_longest_stall();
-        let recovery = run_round(cluster, recorder, fault).await?;
+        let recovery = run_round(cluster, recorder, fault, gap_max).await?;
         let stall = stall_monitor.take_longest_stall();
         let gap = Duration::from_secs_f64(fault_impact(&recovery, &recorder.records().0).ack_gap_ms / 1000.0);
         print_report(&format!(
@@ -207,7 +217,12 @@ async fn run_round_with_retry(
 
 /// Runs one fault. Before and after it, all nodes have complete replicas. Before it, each of them has shards and
 /// clients.
-async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault) -> anyhow::Result<RecoveryTimes> {
+async fn run_round(
+    cluster: &mut TestCluster,
+    recorder: &Recorder,
+    fault: Fault,
+    gap_max: Duration,
+) -> anyhow::Result<RecoveryTimes> {
     // The original's settings have the mode `release`, in which a node that is back waits 30 s for shards. But each
     // node is killed only once there, and has its shards until then.
     let serving = match cluster.config_style {
@@ -223,6 +238,10 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
     let injected_at = Instant::now();
     let connections_before = recorder.nodes_and_reconnects();
     cluster.inject(fault, serving, recorder).await?;
+    if fault.is_partial() {
+        cluster.wait_available((serving + 1) % NODE_COUNT, recorder, injected_at + gap_max).await?;
+        print_report(&format!("{}: all shards and webhooks work after {:.1?}", fault.name(), injected_at.elapsed()));
+    }
     let successor = if fault.causes_failover(serving) { cluster.wait_failover(serving).await? } else { serving };
     let marked_down = cluster.wait_follower_down(fault, serving).await?;
     let may_disconnect = |node: usize| fault.disconnects(node, serving) || marked_down == Some(node);

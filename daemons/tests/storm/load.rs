@@ -22,6 +22,8 @@ use crate::poison::POISON_UID_PREFIX;
 use crate::recorder::{Phase, Recorder};
 use crate::records::{HistoryEntry, MessageKey, WebhookRecord};
 
+/// Sender of the messages that show whether a shard works. They are not recorded.
+pub(crate) const PROBE_UID: &str = "probe";
 /// Time to wait for the answers to outstanding sends. A SEND is always answered within 5 s.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Groups that are created in parallel.
@@ -223,9 +225,9 @@ fn parse_webhooks(name: &str, body: &Value) -> Vec<WebhookRecord> {
         seq: m["message_seq"].as_u64().unwrap_or(0),
     };
     let is_planned = |m: &&Value| {
-        m["from_uid"]
-            .as_str()
-            .is_some_and(|uid| !uid.starts_with(POISON_UID_PREFIX) && !uid.starts_with(model_workload::ID_PREFIX))
+        m["from_uid"].as_str().is_some_and(|uid| {
+            uid != PROBE_UID && !uid.starts_with(POISON_UID_PREFIX) && !uid.starts_with(model_workload::ID_PREFIX)
+        })
     };
     body.as_array().map(|messages| messages.iter().filter(is_planned).map(parse).collect()).unwrap_or_default()
 }

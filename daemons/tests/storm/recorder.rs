@@ -193,6 +193,10 @@ impl Recorder {
         self.webhooks.lock().extend(webhooks);
     }
 
+    pub(crate) fn webhook_count(&self) -> usize {
+        self.webhooks.lock().len()
+    }
+
     /// Returns a copy of all records.
     pub(crate) fn records(&self) -> (Vec<SourceRecord>, Vec<WebhookRecord>) {
         (self.sources.iter().map(|s| s.lock().clone()).collect(), self.webhooks.lock().clone())

@@ -202,6 +202,11 @@ impl ScenarioRun {
         crate::cluster::run_with_three_copies(self).await
     }
 
+    /// Takes two links, a worker or the api from the serving node of five.
+    pub(crate) async fn half_broken(&self) -> anyhow::Result<()> {
+        crate::cluster::run_with_partial_faults(self).await
+    }
+
     /// Adds six nodes to three, and removes them again. It always has one round.
     pub(crate) async fn growth(&self) -> anyhow::Result<()> {
         crate::cluster::growth::run(self).await

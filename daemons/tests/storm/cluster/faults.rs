@@ -37,6 +37,10 @@ pub(super) enum Fault {
     HangFollower,
     /// Drops all packets between the two followers. Both still reach the node that serves.
     CutFollowerLink,
+    /// Drops all packets between the node that serves and the last two of five nodes.
+    CutServingLinks,
+    /// Stops this daemon of the node that serves.
+    StopServingDaemon(&'static str),
     /// Kills the cluster daemon of the node that serves with SIGKILL.
     KillClusterDaemon,
     /// Stops the cluster daemon of the node that serves with SIGSTOP.
@@ -85,6 +89,8 @@ impl Fault {
             Self::HangServingNode => "hang the serving node".into(),
             Self::HangFollower => "hang a follower".into(),
             Self::CutFollowerLink => "cut the link between followers".into(),
+            Self::CutServingLinks => "cut two links of the serving node".into(),
+            Self::StopServingDaemon(daemon) => format!("stop the serving node's {daemon}"),
             Self::KillClusterDaemon => "kill the serving cluster daemon".into(),
             Self::HangClusterDaemon => "hang the serving cluster daemon".into(),
             Self::KillFollowerClusterDaemon => "kill a follower's cluster daemon".into(),
@@ -115,6 +121,8 @@ impl Fault {
             | Self::Drain
             | Self::PowerCut
             | Self::DiskRollback
+            | Self::CutServingLinks
+            | Self::StopServingDaemon(_)
             | Self::DamageServingNode => true,
             // A node counts as down after 2 s without an answer.
             Self::Partition(seconds) | Self::OneWayPartition(seconds) => seconds > 4,
@@ -134,6 +142,11 @@ impl Fault {
             | Self::DamageFollowerLog
             | Self::Scale => false,
         }
+    }
+
+    /// Whether the node that serves stays reachable, but cannot do all its work.
+    pub(super) fn is_partial(self) -> bool {
+        matches!(self, Self::CutServingLinks | Self::StopServingDaemon(_))
     }
 
     /// Whether two nodes keep running.
@@ -180,6 +193,10 @@ impl TestCluster {
             Fault::HangServingNode => self.nodes[serving].signal_all(Signal::SIGSTOP),
             Fault::HangFollower => self.nodes[followers[0]].signal_all(Signal::SIGSTOP),
             Fault::CutFollowerLink => self.set_link_between(followers, false),
+            Fault::CutServingLinks => self.set_links_to_last_two(serving, false),
+            Fault::StopServingDaemon(daemon) => {
+                self.nodes[serving].wkctl_ok(&["stop", daemon, "--force-alone", "--fast"]).await.map(drop)
+            }
             Fault::KillClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGKILL).await,
             Fault::HangClusterDaemon => self.nodes[serving].signal("cluster@0", Signal::SIGSTOP).await,
             Fault::KillFollowerClusterDaemon => self.nodes[followers[0]].signal("cluster@0", Signal::SIGKILL).await,
@@ -260,6 +277,11 @@ impl TestCluster {
         self.network.set_reachable(second, first, is_up)
     }
 
+    fn set_links_to_last_two(&self, node: usize, is_up: bool) -> anyhow::Result<()> {
+        let others = (0..self.nodes.len()).rev().filter(|other| *other != node);
+        others.take(2).try_for_each(|other| self.set_link_between([node, other], is_up))
+    }
+
     /// If the fault lasts until a follower is marked as down, waits until that follower has lost its shards, and
     /// returns it.
     pub(super) async fn wait_follower_down(&self, fault: Fault, serving: usize) -> anyhow::Result<Option<usize>> {
@@ -303,6 +325,8 @@ impl TestCluster {
                 tokio::time::sleep(LINK_CUT_DURATION.saturating_sub(injected_at.elapsed())).await;
                 self.set_link_between(followers, true)
             }
+            Fault::CutServingLinks => self.set_links_to_last_two(serving, true),
+            Fault::StopServingDaemon(daemon) => self.nodes[serving].wkctl_ok(&["start", daemon]).await.map(drop),
             // The node is already back, or its supervisor restarts the process.
             Fault::RestartServingNode
             | Fault::PowerCutAll

@@ -36,7 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a backend's request, which may be slow.
 const BACKEND_TIMEOUT: Duration = Duration::from_secs(6);
 /// Polling interval while the test looks for the node that serves.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Polling interval for comparing all replicas. It is longer, because this check is expensive.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica counts as complete if it lags by at most this many entries. Some lag is normal, because messages are still
@@ -96,7 +96,7 @@ impl ConfigStyle {
         }
     }
 
-    fn shard_count(self) -> u64 {
+    pub(super) fn shard_count(self) -> u64 {
         match self {
             Self::Documented | Self::FrequentScrub => 4,
             Self::ThreeCopies => 5,

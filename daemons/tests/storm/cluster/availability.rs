@@ -1,0 +1,58 @@
+//! Checks that the backend API, each shard and the webhooks work again while a fault lasts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use futures_util::future::try_join_all;
+use serde_json::json;
+use wk_types::Bucket;
+
+use crate::cluster::harness::{POLL_INTERVAL, TestCluster};
+use crate::load::PROBE_UID;
+use crate::recorder::Recorder;
+
+/// A request may wait at the broken node for longer than the recovery takes.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl TestCluster {
+    /// Creates a group in each shard and sends to it, through the node `via`. Then waits for a further webhook.
+    pub(super) async fn wait_available(
+        &self,
+        via: usize,
+        recorder: &Recorder,
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        let (api, shard_count) = (&self.reader_apis()?[via], self.config_style.shard_count());
+        let probe = async |shard: u64| {
+            let is_in_shard = |group: &String| u64::from(Bucket::for_key(group).index()) % shard_count == shard;
+            let group = (0..u16::MAX).map(|n| format!("{PROBE_UID}{n}")).find(is_in_shard).context("a group")?;
+            let message = json!({ "channel_id": group, "channel_type": 2, "from_uid": PROBE_UID, "payload": "aGk=" });
+            let send = async || {
+                let response = api.post_ok("/message/send", &message).await?;
+                ensure!(response["data"]["reason"].as_u64().is_none_or(|reason| reason == 1), "{response}");
+                Ok(())
+            };
+            let created = retry_until(deadline, async || api.create_group(&group, &[PROBE_UID]).await).await;
+            created.with_context(|| format!("no group can be created in shard {shard}"))?;
+            retry_until(deadline, send).await.with_context(|| format!("shard {shard} stores nothing"))
+        };
+        try_join_all((0..shard_count).map(probe)).await?;
+        let earlier_webhooks = recorder.webhook_count();
+        retry_until(deadline, async || {
+            (recorder.webhook_count() > earlier_webhooks).then_some(()).context("no webhook is sent")
+        })
+        .await
+    }
+}
+
+async fn retry_until(deadline: Instant, attempt: impl AsyncFn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    loop {
+        let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
+        let result =
+            tokio::time::timeout_at(attempt_deadline.into(), attempt()).await.unwrap_or_else(|err| Err(err.into()));
+        if result.is_ok() || Instant::now() >= deadline {
+            return result;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -132,7 +132,11 @@ impl Sweeper {
                 if group.raft_group().is_none() {
                     break;
                 }
-                self.catch_up(placement.shard).await?;
+                // The task of the barrier also ends with `stop`, so this wait would last until its timeout.
+                let Some(caught_up) = stop.run_until_cancelled(self.catch_up(placement.shard)).await else {
+                    return Ok(());
+                };
+                caught_up?;
                 let (planner, unused_since_s) = (
                     planner.clone(),
                     cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),

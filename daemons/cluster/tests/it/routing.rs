@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
-use wk_cluster::config::Config;
+use wk_cluster::config::{Config, RetentionSettings};
+use wk_cluster::limits::BARRIER_TIMEOUT;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::query::Kind;
@@ -27,19 +28,26 @@ pub(crate) async fn write(client: &mut Client, op: Op) {
     .await;
 }
 
-#[tokio::test]
-async fn write_on_one_node_is_read_at_once_on_the_others() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+/// Starts three nodes, and waits until two of them are the home of one shard each.
+async fn start_spread_cluster(folders: &[TempDir; 3], retention: &RetentionSettings) -> Vec<Node> {
     let (first_port, mut nodes) = (free_port(), Vec::new());
     for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
         let config =
             if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
-        nodes.push(Node::open_with(folder, &Config { stable_after: Duration::ZERO, ..config }).await.unwrap());
+        let config = Config { stable_after: Duration::ZERO, retention: retention.clone(), ..config };
+        nodes.push(Node::open_with(folder, &config).await.expect("a node"));
     }
     wait_until("the two shards are on two nodes", async || {
         list_nodes(&nodes[0]).await.nodes.iter().filter(|node| node.home_shards == 1).count() == 2
     })
     .await;
+    nodes
+}
+
+#[tokio::test]
+async fn write_on_one_node_is_read_at_once_on_the_others() {
+    let folders = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let nodes = start_spread_cluster(&folders, &RetentionSettings::default()).await;
     let mut clients = join_all(nodes.iter().map(|node| Client::connect(&node.socket))).await;
     for round in 0..90_u8 {
         let (id, writer) = (format!("g{round}"), usize::from(round) % 3);
@@ -61,6 +69,25 @@ async fn write_on_one_node_is_read_at_once_on_the_others() {
     }
     drop(clients);
     for node in nodes.into_iter().rev() {
+        node.close().await;
+    }
+}
+
+#[tokio::test]
+async fn stop_does_not_wait_for_the_barrier_of_a_retention_sweep() {
+    let folders = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    // The interval follows from this age, so one sweep follows the other.
+    let retention = RetentionSettings { min_age: Duration::from_millis(6), ..RetentionSettings::default() };
+    let mut nodes = start_spread_cluster(&folders, &retention).await;
+    let home = list_nodes(&nodes[0]).await.nodes.iter().position(|node| node.home_shards == 1).unwrap();
+    let waits = nodes[home].engine().dispatcher().metrics.cluster.barrier_wait.clone();
+    let earlier_count = waits.get_sample_count();
+    wait_until("a sweep that uses the barrier", async || waits.get_sample_count() > earlier_count).await;
+
+    let earlier_s = waits.get_sample_sum();
+    nodes.remove(home).close().await;
+    assert!(waits.get_sample_sum() - earlier_s < BARRIER_TIMEOUT.as_secs_f64(), "a barrier has timed out");
+    for node in nodes {
         node.close().await;
     }
 }

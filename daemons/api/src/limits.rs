@@ -82,6 +82,9 @@ pub const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub const PROXY_TIMEOUT: Duration = Duration::from_secs(12);
 /// Like [`PROXY_TIMEOUT`], for probes, which have to answer soon.
 pub const PROXY_PROBE_TIMEOUT: Duration = HEALTH_DEADLINE;
+/// Time that a new connection to the serving node gets, even if the request may not wait for that node any longer. It
+/// takes six round trips.
+pub const PROXY_CONNECT_TIME_MIN: Duration = Duration::from_millis(2_500);
 /// Maximum number of retries of a forwarded request after the serving node has failed. It prevents one harmful request
 /// from crashing every node in turn.
 pub const PROXY_RETRIES_MAX: u32 = 2;

@@ -36,7 +36,8 @@ use super::retry::Retry;
 use super::upstream::{Connector, Upstream};
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_PERMIT_TIMEOUT, PROXY_CLIENT_REQUESTS_MAX, PROXY_CLIENT_UPLOADS_MAX,
-    PROXY_IDLE_CONNS_MAX, PROXY_IDLE_TIMEOUT, PROXY_RETRIES_MAX, READ_AHEAD_TIMEOUT, REPLAY_BUDGET_KIB,
+    PROXY_CONNECT_TIME_MIN, PROXY_IDLE_CONNS_MAX, PROXY_IDLE_TIMEOUT, PROXY_RETRIES_MAX, READ_AHEAD_TIMEOUT,
+    REPLAY_BUDGET_KIB,
 };
 
 const NO_SERVING_NODE: &str = "暂无节点提供服务，请稍后重试！ No node of the cluster serves now, nothing was done. \
@@ -212,6 +213,7 @@ impl Proxy {
         };
         let mut request = proxied.to_http(&host.ok_or(SendError::NotSent)?);
         let mut connection = capture_connection(&mut request);
+        let deadline = deadline.max(Instant::now() + PROXY_CONNECT_TIME_MIN);
         let connected = async { drop(connection.wait_for_connection_metadata().await) };
         let timed_out = async {
             // Once there is a connection, the request may have been sent, so the timeout no longer applies. `biased`

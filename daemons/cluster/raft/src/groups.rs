@@ -480,7 +480,9 @@ fn unreadable_state(group: GroupId, error: &dyn Error) -> OpenError {
 fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
     let config = Config {
         cluster_name: "wukongim".into(),
-        heartbeat_interval: millis(options.heartbeat_interval),
+        // openraft uses this as the timeout of a heartbeat, so it gets the largest valid value. `group::timers` sends
+        // the heartbeats.
+        heartbeat_interval: millis(options.election_timeout_min).saturating_sub(1),
         election_timeout_min: millis(options.election_timeout_min),
         election_timeout_max: millis(options.election_timeout_max),
         enable_pre_vote: Some(options.pre_vote),

@@ -13,8 +13,9 @@ use crate::framing::{self, PREFACE};
 
 /// Maximum number of messages that wait for the socket. The window of the outbox limits their items.
 const STREAM_QUEUE_LEN: usize = 4;
-/// A receiver that does not answer a Hello within this time is dialled again.
-const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
+/// A receiver that does not answer a Hello within this time is dialled again. For a process on another node, it
+/// includes the handshake between the nodes, which takes five round trips.
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A stream whose Hello was answered.
 pub(super) struct OpenStream {

@@ -102,6 +102,7 @@ mod bindings;
 mod error;
 pub mod events;
 mod locks;
+mod nodes;
 mod restrictions;
 pub mod search_plugin;
 

@@ -60,7 +60,7 @@ pub struct Config {
     /// Time for which a node without shards must be fit before it gets some.
     pub stable_after: Duration,
     /// Test switch: delay of each synced write of the log.
-    pub write_delay: Duration,
+    pub write_delay: Option<crate::fault::WriteDelay>,
 }
 
 /// Settings of the scrub in the background.
@@ -117,7 +117,7 @@ impl Config {
             peers: PeerConfig::from_file(file),
             feature_raise_delay: FEATURE_RAISE_DELAY,
             stable_after: wk_node::planner::STABLE_AFTER,
-            write_delay: Duration::ZERO,
+            write_delay: None,
         }
     }
 

@@ -8,6 +8,7 @@ mod admission;
 pub mod catch_up;
 mod client_admission;
 pub mod failover;
+pub mod local_node;
 pub mod lock_expiry;
 mod lost_entries;
 pub mod node_lease;

@@ -2,13 +2,15 @@
 //! `test`.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use wk_config::{Env, Mode};
 use wk_store::{FaultInjector, IoPoint, NoFaults};
 
-/// Environment variable: delay of each synced write of the log. Unit: ms.
+/// Environment variable: delay of each synced write of the log, or the absolute path of a file that has it.
+/// Unit: ms.
 pub const WRITE_DELAY_ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
 /// Environment variable: replaces the time after which new features are enabled for data of an older release. Unit: ms.
 pub const FEATURE_RAISE_DELAY_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
@@ -20,10 +22,24 @@ pub const STABLE_AFTER_ENV: &str = "WK_FAULT_STABLE_AFTER_MS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
 
-/// The write delay in the environment. Zero outside of mode `test`.
-pub fn write_delay(mode: Mode, env: &Env) -> Duration {
-    let ms = env.get(WRITE_DELAY_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).unwrap_or(0);
-    Duration::from_millis(DELAY_MS_MAX.min(ms))
+/// Delay of each synced write of the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WriteDelay {
+    Fixed(Duration),
+    /// The file has the delay, so a test can change it while the node runs. Without the file there is none.
+    File(PathBuf),
+}
+
+impl WriteDelay {
+    /// `None` outside of mode `test`.
+    pub fn from_env(mode: Mode, env: &Env) -> Option<Self> {
+        let text = env.get(WRITE_DELAY_ENV).filter(|_| mode == Mode::Test)?;
+        Some(if text.starts_with('/') { Self::File(text.into()) } else { Self::Fixed(parse_delay(text)) })
+    }
+}
+
+fn parse_delay(text: &str) -> Duration {
+    Duration::from_millis(text.trim().parse().unwrap_or(0).min(DELAY_MS_MAX))
 }
 
 /// The time in the environment variable `name`. `None` outside of mode `test`.
@@ -32,17 +48,17 @@ pub fn duration(mode: Mode, env: &Env, name: &str) -> Option<Duration> {
 }
 
 /// Faults with which the databases are opened.
-pub fn fault_injector(write_delay: Duration) -> Arc<dyn FaultInjector> {
-    if write_delay.is_zero() { Arc::new(NoFaults) } else { Arc::new(SlowSync(write_delay)) }
+pub fn fault_injector(write_delay: Option<WriteDelay>) -> Arc<dyn FaultInjector> {
+    if let Some(delay) = write_delay { Arc::new(delay) } else { Arc::new(NoFaults) }
 }
 
-#[derive(Debug)]
-struct SlowSync(Duration);
-
-impl FaultInjector for SlowSync {
+impl FaultInjector for WriteDelay {
     fn check(&self, point: IoPoint) -> io::Result<()> {
         if point == IoPoint::LogSync {
-            blocking_sleep(self.0);
+            blocking_sleep(match self {
+                Self::Fixed(delay) => *delay,
+                Self::File(path) => parse_delay(&std::fs::read_to_string(path).unwrap_or_default()),
+            });
         }
         Ok(())
     }
@@ -60,9 +76,9 @@ mod tests {
     #[test]
     fn switches_apply_only_in_test_mode() {
         let env = Env::from_pairs([(WRITE_DELAY_ENV, "500")]);
-        assert_eq!(write_delay(Mode::Test, &env), Duration::from_millis(500));
-        assert_eq!(write_delay(Mode::Release, &env), Duration::ZERO);
-        assert_eq!(write_delay(Mode::Test, &Env::from_pairs::<&str, &str>([])), Duration::ZERO);
+        assert_eq!(WriteDelay::from_env(Mode::Test, &env), Some(WriteDelay::Fixed(Duration::from_millis(500))));
+        assert_eq!(WriteDelay::from_env(Mode::Release, &env), None);
+        assert_eq!(WriteDelay::from_env(Mode::Test, &Env::from_pairs::<&str, &str>([])), None);
         let env = Env::from_pairs([(FEATURE_RAISE_DELAY_ENV, "0")]);
         assert_eq!(
             (

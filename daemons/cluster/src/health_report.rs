@@ -76,19 +76,19 @@ fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> Component
         false => reply.serving_node == reply.node,
     };
     let is_local_problem = has_work && (disk_full.is_some() || !reply.distributed);
-    let remote_problem =
-        Some(&reply.write_blocker).filter(|reason| !reason.is_empty() && !reply.no_majority && !is_local_problem);
+    let remote_problem = Some(&reply.write_blocker).filter(|_| reply.is_read_only() && !is_local_problem);
     match remote_problem {
         Some(reason) => ComponentHealth { is_healthy: false, text: Some(format!("nothing is stored: {reason}")) },
         None => ComponentHealth { is_healthy: disk_full.is_none() || !has_work, text: disk_full },
     }
 }
 
-/// Whether clients of this node can send and receive messages.
+/// Whether clients of this node can send and receive messages. While only some shards are stopped they can, and no other
+/// node could do more for them.
 fn majority_health(reply: &NodesReply) -> ComponentHealth {
-    let no_majority_text = reply.no_majority.then(|| format!("nothing is stored: {}", reply.write_blocker));
+    let stopped_text = reply.is_stopped().then(|| format!("nothing is stored: {}", reply.write_blocker));
     let local_without_clients = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
-    let text = no_majority_text.or_else(|| {
+    let text = stopped_text.or_else(|| {
         local_without_clients.map(|_| {
             format!("this node takes no clients, because node {} does not deliver to them", reply.serving_node)
         })
@@ -98,7 +98,7 @@ fn majority_health(reply: &NodesReply) -> ComponentHealth {
 
 #[cfg(test)]
 mod tests {
-    use wk_proto::cluster::v1::NodeState;
+    use wk_proto::cluster::v1::{NodeState, OutageCause, ShardOutage};
 
     use super::*;
 
@@ -125,6 +125,15 @@ mod tests {
             "nothing is stored: node 1 says: full"
         );
         assert_eq!(disk_space_health(&reply(1, ""), None), ComponentHealth { is_healthy: true, text: None });
+    }
+
+    #[test]
+    fn unhealthy_when_all_shards_are_stopped_but_not_when_some_are() {
+        let outages = vec![ShardOutage { cause: OutageCause::SlowNetwork.into(), ..ShardOutage::default() }];
+        let some_stopped = NodesReply { outages, ..NodesReply::default() };
+        assert!(majority_health(&some_stopped).is_healthy);
+        let all_stopped = NodesReply { write_blocker: "the network is slow".into(), ..some_stopped };
+        assert_eq!(majority_health(&all_stopped).text.unwrap(), "nothing is stored: the network is slow");
     }
 
     #[test]

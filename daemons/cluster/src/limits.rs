@@ -96,10 +96,12 @@ pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const SLOW_LINK_REPORT_TTL: Duration = Duration::from_secs(5);
 /// Longest time that a read waits for its barrier. It then fails with NO_LEADER.
 pub const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Like [`BARRIER_TIMEOUT`], for the queries of a partial lookup.
+/// Like [`BARRIER_TIMEOUT`], for the queries of a partial lookup. [`PARTIAL_LOOKUP_ROUND_TRIPS`] are added.
 pub const PARTIAL_BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
-/// Longest time that a partial lookup waits for the answers of another node.
+/// Longest time that a partial lookup waits for the answers of another node. [`PARTIAL_LOOKUP_ROUND_TRIPS`] are added.
 pub const PARTIAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// Round trips that a barrier may need: the request in flight, the next one, and the entries that it names.
+pub const PARTIAL_LOOKUP_ROUND_TRIPS: u32 = 3;
 /// Delay before a read is repeated, because the node with its messages is not available.
 pub const REMOTE_READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of one step of a barrier: the request to a leader, or applying the entries that it names.

@@ -9,7 +9,8 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, until_next_tick};
 use wk_base::error::error_chain;
-use wk_cluster_control::limits::{SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STORAGE_STALL_TIMEOUT};
+use wk_cluster_control::limits::{SLOW_SYNC_THRESHOLD, STORAGE_STALL_TIMEOUT};
+use wk_cluster_control::sync_times::SyncTimes;
 use wk_cluster_state::cluster::{ClusterLayout, ClusterState};
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::flush::blocking_flush;
@@ -50,14 +51,14 @@ impl Maintenance {
     pub async fn run(self, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(STATS_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let (mut last_stats, mut slow_syncs) = (WriterStats::default(), SlowSyncDetector::default());
+        let (mut last_stats, mut sync_times) = (WriterStats::default(), SyncTimes::default());
         loop {
             // Cancel-safe: both only wait.
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = stop.cancelled() => return self.record_stalls().await,
             }
-            self.update_write_gate(&mut slow_syncs);
+            self.update_write_gate(&mut sync_times);
             self.abort_if_failed();
             self.record_stalls().await;
             if let Err(err) = self.dispatcher.shards.refresh_content_epoch() {
@@ -96,7 +97,7 @@ impl Maintenance {
     }
 
     /// Decides whether writes are accepted.
-    fn update_write_gate(&self, slow_syncs: &mut SlowSyncDetector) {
+    fn update_write_gate(&self, sync_times: &mut SyncTimes) {
         let refusal = self.check_disk_space().or_else(|| self.check_write_stall());
         let grace = if refusal.as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull) {
             Duration::ZERO
@@ -104,7 +105,7 @@ impl Maintenance {
             STORAGE_STALL_TIMEOUT
         };
         let outage = refusal.as_ref().map(|refusal| (refusal.detail.clone().into_owned(), grace));
-        let slow_reason = self.check_slow_log(slow_syncs);
+        let slow_reason = self.check_slow_log(sync_times);
         if self.write_gate.set_log_slow(slow_reason.is_some()) {
             match &slow_reason {
                 Some(reason) => tracing::error!(%reason, "the log is too slow"),
@@ -152,14 +153,16 @@ impl Maintenance {
     }
 
     /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
-    fn check_slow_log(&self, slow_syncs: &mut SlowSyncDetector) -> Option<String> {
+    fn check_slow_log(&self, sync_times: &mut SyncTimes) -> Option<String> {
         let (stats, [_, folder]) = (self.log_writer.stats(), &self.folders);
-        let problem = match slow_syncs.record(stats.syncs, stats.sync_micros) {
-            _ if stats.current_write_time > STORAGE_STALL_TIMEOUT => {
-                format!("has not finished a write for {} s", stats.current_write_time.as_secs())
-            }
-            Some(average) => format!("needs {:.1} s for each write", average.as_secs_f64()),
-            None => return None,
+        let sync_time = sync_times.record(Instant::now(), stats.syncs, Duration::from_micros(stats.sync_micros));
+        self.write_gate.set_sync_time(sync_time);
+        let problem = if stats.current_write_time > STORAGE_STALL_TIMEOUT {
+            format!("has not finished a write for {} s", stats.current_write_time.as_secs())
+        } else if sync_time > SLOW_SYNC_THRESHOLD {
+            format!("needs {:.1} s for each write", sync_time.as_secs_f64())
+        } else {
+            return None;
         };
         Some(format!("the disk of {} {problem}: look for its errors with `dmesg`, and replace it", folder.display()))
     }
@@ -192,28 +195,6 @@ impl Maintenance {
         }
         leaders.into_iter().enumerate().for_each(|(kind, count)| metrics.leaders.at(kind).set(count));
         current
-    }
-}
-
-/// Counts the slow syncs of the log since the last fast one.
-#[derive(Debug, Default)]
-struct SlowSyncDetector {
-    /// Number and total duration of all syncs at the last check. Unit of the duration: µs.
-    totals: (u64, u64),
-    count: u64,
-    latest: Duration,
-}
-
-impl SlowSyncDetector {
-    /// Records the new totals. Returns the duration of the latest syncs if too many in a row were slow.
-    fn record(&mut self, sync_count: u64, micros: u64) -> Option<Duration> {
-        let previous = std::mem::replace(&mut self.totals, (sync_count, micros));
-        let new_syncs = sync_count.saturating_sub(previous.0);
-        if let Some(average) = micros.saturating_sub(previous.1).checked_div(new_syncs) {
-            self.latest = Duration::from_micros(average);
-            self.count = if self.latest > SLOW_SYNC_THRESHOLD { self.count + new_syncs } else { 0 };
-        }
-        (self.count >= SLOW_SYNCS_MAX).then_some(self.latest)
     }
 }
 
@@ -278,27 +259,5 @@ pub async fn flush_loop(groups: Groups, db: DataDb, interval: Duration, metrics:
         last_flush = Instant::now();
         metrics.store.flushes.inc();
         set_gauge(&metrics.store.flush_last_ms, millis(started.elapsed()));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_is_slow_after_several_slow_syncs_until_a_fast_one() {
-        let mut detector = SlowSyncDetector::default();
-        let totals = [
-            (1, 9_000),
-            (50, 9_100),
-            (51, 11_100),
-            (52, 13_100),
-            (52, 13_100),
-            (53, 15_100),
-            (53, 15_100),
-            (54, 15_101),
-        ];
-        let slow = totals.map(|(count, ms)| detector.record(count, ms * 1_000).map(|average| average.as_secs()));
-        assert_eq!(slow, [None, None, None, None, None, Some(2), Some(2), None]);
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use strum::VariantNames as _;
 use wk_cluster_state::apply_metrics::ApplyMetrics;
-use wk_proto::cluster::v1::NodesReply;
 use wk_proto::cluster::v1::request::Op;
+use wk_proto::cluster::v1::{NodesReply, TroubleKind};
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics as Registry};
 
 mod request_kind;
@@ -161,9 +161,11 @@ pub struct RetentionMetrics {
 /// Metrics of the cluster as a whole, as this node sees it.
 #[derive(Debug, Clone)]
 pub struct ClusterMetrics {
-    /// Number of nodes that may fail. -1: nothing can be stored.
+    /// Number of nodes that may fail. -1: some or all shards store nothing.
     spare_nodes: IntGauge,
-    /// Problems in the cluster, by [`PROBLEM_LABELS`].
+    /// Shards that work, and shards that are stopped.
+    shards: GaugeVec,
+    /// Problems in the cluster, by [`PROBLEM_KINDS`].
     problems: GaugeVec,
     home_shards: IntGauge,
     replica_shards: IntGauge,
@@ -175,21 +177,36 @@ pub struct ClusterMetrics {
     pub forwarded_requests: IntCounter,
 }
 
-/// Kinds of problems, in the order of `TroubleKind`.
-const PROBLEM_LABELS: [&str; 7] = ["away", "lacks", "cannot_store", "no_clients", "process", "waits", "cut"];
+/// Kinds of problems with their labels. Damaged files have their own metric.
+const PROBLEM_KINDS: [(TroubleKind, &str); 8] = [
+    (TroubleKind::Away, "away"),
+    (TroubleKind::Lacks, "lacks"),
+    (TroubleKind::CannotStore, "cannot_store"),
+    (TroubleKind::NoClients, "no_clients"),
+    (TroubleKind::Process, "process"),
+    (TroubleKind::Waits, "waits"),
+    (TroubleKind::Cut, "cut"),
+    (TroubleKind::Slow, "slow"),
+];
 
 impl ClusterMetrics {
     fn new(registry: &Registry) -> Self {
         Self {
             spare_nodes: registry.gauge(
                 "wk_cluster_spare_nodes",
-                "Nodes that can fail without stopping writes; -1: nothing is stored now.",
+                "Nodes that can fail without stopping writes; -1: some or all shards store nothing now.",
+            ),
+            shards: registry.gauge_vec(
+                "wk_cluster_shards",
+                "Shards of the cluster that store messages, and that do not.",
+                "state",
+                &["working", "stopped"],
             ),
             problems: registry.gauge_vec(
                 "wk_cluster_troubles",
                 "Problems of the nodes of the cluster, by kind.",
                 "kind",
-                &PROBLEM_LABELS,
+                &PROBLEM_KINDS.map(|(_, label)| label),
             ),
             home_shards: registry.gauge("wk_cluster_home_shards", "Shards whose workers and leaders are on this node."),
             replica_shards: registry.gauge("wk_cluster_replica_shards", "Shards of which this node has a replica."),
@@ -207,15 +224,15 @@ impl ClusterMetrics {
 
     /// Publishes the state of the cluster.
     pub fn update(&self, reply: &NodesReply) {
-        self.spare_nodes.set(if reply.write_blocker.is_empty() { reply.may_fail.into() } else { -1 });
+        let stopped = reply.stopped_shards();
+        self.spare_nodes.set(if stopped == 0 { reply.may_fail.into() } else { -1 });
+        self.shards.at(0).set((reply.shards - stopped).into());
+        self.shards.at(1).set(stopped.into());
         let local = reply.nodes.iter().find(|node| node.id == reply.node);
         self.home_shards.set(local.map_or(0, |node| node.home_shards.into()));
         self.replica_shards.set(local.map_or(0, |node| node.replica_shards.into()));
-        for (index, _) in PROBLEM_LABELS.iter().enumerate() {
-            let matching = reply
-                .problems
-                .iter()
-                .filter(|problem| usize::try_from(problem.kind).is_ok_and(|kind| kind == index + 1));
+        for (index, (kind, _)) in PROBLEM_KINDS.into_iter().enumerate() {
+            let matching = reply.problems.iter().filter(|problem| problem.kind() == kind);
             self.problems.at(index).set(i64::try_from(matching.count()).unwrap_or(i64::MAX));
         }
     }

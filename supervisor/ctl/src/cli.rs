@@ -446,6 +446,8 @@ pub(crate) enum NodesCommand {
         yes: bool,
     },
     /// Moves the work of a node to the others and waits for that; the drained node keeps its replicas and its clients
+    ///
+    /// If its shards cannot be moved in four attempts, they fail over, and its clients have to reconnect.
     Drain {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]

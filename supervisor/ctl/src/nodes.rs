@@ -98,7 +98,7 @@ pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Opt
         reply.voters.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
     let text =
         format!("waits up to a minute for node {} to confirm the newest messages", unreachable.join(" and node "));
-    (reply.no_majority || 2 * unreachable.len() >= reply.voters.len())
+    (reply.lacks_any_quorum() || 2 * unreachable.len() >= reply.voters.len())
         .then_some(text)
         .filter(|_| !unreachable.is_empty())
 }

@@ -20,6 +20,7 @@ pub mod messages;
 pub mod names;
 pub mod node_problems;
 mod operators;
+pub(crate) mod outages;
 pub mod overview;
 mod phrases;
 pub mod problem_key;

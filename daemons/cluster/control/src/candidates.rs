@@ -5,44 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
-use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
+use wk_cluster_state::cluster::members::{MemberChange, Members};
 use wk_types::NodeId;
 
-use crate::daemons::{runs_api, runs_workers};
+use crate::defects::Defects;
 use crate::limits::LEADERLESS_TIMEOUT;
-use crate::liveness::is_stopping;
 use crate::membership::can_lead_now;
 use crate::observation::Observation;
-
-/// Reasons why a node should not serve. The order of the fields matters: the first one is the worst.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Defects {
-    /// It does not reach a majority of the node group.
-    pub(crate) lacks_majority: bool,
-    pub(crate) is_down: bool,
-    pub(crate) cannot_store: bool,
-    /// Its api does not run, or one of its pools has no worker.
-    pub(crate) lacks_daemons: bool,
-    pub(crate) is_drained: bool,
-    pub(crate) has_wrong_clock: bool,
-}
-
-/// Current defects of each member.
-pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
-    let (clocks, voters) = (seen.clock_offsets(), seen.members.voters());
-    let defects_of = |Member { id, drained, .. }: &Member| {
-        let is_leaving = if *id == seen.local_id { seen.is_leaving } else { is_stopping(seen.peer(*id)) };
-        Defects {
-            lacks_majority: seen.lacks_majority(*id, &voters),
-            is_down: seen.members.is_down(*id),
-            cannot_store: is_leaving || seen.state(*id).is_some_and(|state| !state.cannot_store.is_empty()),
-            lacks_daemons: seen.state(*id).is_some_and(|state| !runs_api(state) || !runs_workers(state)),
-            is_drained: *drained || is_leaving,
-            has_wrong_clock: clocks.is_outlier(*id),
-        }
-    };
-    seen.members.list().iter().map(|member| (member.id, defects_of(member))).collect()
-}
 
 /// The change that makes `node` the serving node. `graceful`: the proposer serves now, and hands its work over.
 pub(crate) fn set_serving(members: &Members, node: NodeId, graceful: bool) -> MemberChange {
@@ -81,11 +50,18 @@ fn successors<Rank: Ord>(
 /// Time for which a group must have been without a leader before node `local_id` campaigns. `None`: it does not.
 /// `candidates` campaign one after another, so that they do not split the votes. `after_failure`: the leader has
 /// failed. Otherwise the first candidate may just be starting, and the others give it more time.
-pub(crate) fn campaign_delay(candidates: &[NodeId], local_id: NodeId, after_failure: bool) -> Option<Duration> {
+pub(crate) fn campaign_delay(
+    candidates: &[NodeId],
+    local_id: NodeId,
+    after_failure: bool,
+    round_trip: Duration,
+) -> Option<Duration> {
+    // The vote requests of a candidate arrive after one and a half round trips, because a pre-vote comes first.
+    let stagger = PEER_STATE_INTERVAL.max(2 * round_trip);
     let rank = u32::try_from(candidates.iter().position(|id| *id == local_id)?).ok()?;
     Some(match rank.checked_sub(1) {
-        Some(others_before) if !after_failure => LEADERLESS_TIMEOUT + PEER_STATE_INTERVAL * others_before,
-        _ => PEER_STATE_INTERVAL * rank,
+        Some(others_before) if !after_failure => LEADERLESS_TIMEOUT + stagger * others_before,
+        _ => stagger * rank,
     })
 }
 
@@ -136,10 +112,12 @@ mod tests {
     #[test]
     fn candidates_campaign_in_staggered_order() {
         let candidates = [2, 3, 1].map(NodeId);
-        let delays_ms = |after_failure| {
-            [2, 3, 1, 4].map(|id| campaign_delay(&candidates, NodeId(id), after_failure).map(|delay| delay.as_millis()))
+        let delays_ms = |after_failure, round_trip_ms| {
+            let round_trip = Duration::from_millis(round_trip_ms);
+            [2, 3, 1, 4].map(|id| Some(campaign_delay(&candidates, NodeId(id), after_failure, round_trip)?.as_millis()))
         };
-        assert_eq!(delays_ms(true), [Some(0), Some(250), Some(500), None]);
-        assert_eq!(delays_ms(false), [Some(0), Some(1_500), Some(1_750), None]);
+        assert_eq!(delays_ms(true, 1), [Some(0), Some(250), Some(500), None]);
+        assert_eq!(delays_ms(true, 300), [Some(0), Some(600), Some(1_200), None]);
+        assert_eq!(delays_ms(false, 1), [Some(0), Some(1_500), Some(1_750), None]);
     }
 }

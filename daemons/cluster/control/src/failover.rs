@@ -20,7 +20,8 @@ use wk_raft::GroupId;
 use wk_types::NodeId;
 
 use crate::action::{Action, Decision};
-use crate::candidates::{Defects, best_successor, can_take_over, defects, set_serving};
+use crate::candidates::{best_successor, can_take_over, set_serving};
+use crate::defects::{Defects, defects};
 use crate::limits::{CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT};
 use crate::observation::Observation;
 use crate::session_loss::SessionLosses;
@@ -73,12 +74,15 @@ impl FailoverController {
         self.leading_since = leads_for_other.then(|| self.leading_since.unwrap_or(seen.now));
         let cannot_lead = seen.now - self.leading_since? > CANNOT_LEAD_TIMEOUT;
         let next = best_successor(seen, &round.defects, |id| !round.is_lost(id))?;
-        let fixes_storage_outage = round.defects_of(serving_node).cannot_store && !round.defects_of(next).cannot_store;
-        let is_cut_off = round.defects_of(serving_node).lacks_majority && !round.defects_of(next).lacks_majority;
-        (round.is_lost(serving_node) || is_cut_off || cannot_lead || fixes_storage_outage).then_some(next)
+        // With these defects it may not win the election, so the node group is not handed back for it to step down.
+        let obstacles = |id| {
+            let Defects { lacks_majority, cannot_store, is_stalled, has_slow_disk, .. } = round.defects_of(id);
+            [lacks_majority, cannot_store, is_stalled, has_slow_disk]
+        };
+        (round.is_lost(serving_node) || cannot_lead || obstacles(next) < obstacles(serving_node)).then_some(next)
     }
 
-    /// Lets another node with all data serve, if this node stops, was drained, cannot store, or has a wrong clock.
+    /// Lets another node with all data serve, if this node stops or has a defect that is known to last.
     fn step_down(&mut self, round: &Round<'_>) -> Option<Action> {
         let seen = round.seen;
         let current = round.defects_of(seen.local_id);
@@ -93,6 +97,7 @@ impl FailoverController {
             _ if seen.is_leaving => "it stops".to_owned(),
             Defects { cannot_store: true, .. } => format!("it cannot store: {}", seen.local_state.cannot_store),
             Defects { is_down: true, .. } => "it is marked as down".to_owned(),
+            Defects { has_slow_disk: true, .. } => "its disk is much slower than the others".to_owned(),
             Defects { is_drained: true, .. } => "it is drained".to_owned(),
             Defects { has_wrong_clock: true, .. } => "its clock differs from all others".to_owned(),
             _ => return None,
@@ -123,5 +128,31 @@ impl<'a> Round<'a> {
 
     fn defects_of(&self, id: NodeId) -> Defects {
         self.defects.get(&id).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use wk_cluster_state::group::channel_group_id;
+    use wk_raft::{Follower, Role};
+
+    use super::*;
+
+    #[test]
+    fn transfer_goes_to_another_voter_when_its_target_dies() {
+        let (mut seen, id) = (Observation::for_test(), channel_group_id(1));
+        let group = seen.groups.iter_mut().find(|group| group.id() == id).unwrap();
+        // The transfer to node 2 has stopped the heartbeats.
+        let since_last_ack = Some(Duration::from_millis(1_200));
+        let follower = |node| Follower { node: NodeId(node), matched_index: group.status.last_index, since_last_ack };
+        group.status.followers = [2, 3].map(follower).into();
+        (group.status.role, group.status.leader, group.is_transferring) = (Role::Leader, Some(NodeId(1)), true);
+        assert_eq!(FailoverController::default().step(&seen).actions, [Action::TransferLeader(id, NodeId(2))]);
+
+        seen.peer_mut(2).silence = since_last_ack;
+        seen.state_mut(1).responsive = vec![3];
+        assert_eq!(FailoverController::default().step(&seen).actions, [Action::TransferLeader(id, NodeId(3))]);
     }
 }

@@ -6,7 +6,7 @@
 //! - [`PlacementController`] runs the planner of the shard map, and lets a half-broken serving node step down;
 //! - [`MembershipController`] gives every raft group its voters and learners.
 //!
-//! [`lease`] decides whether the other daemons of a node may work, and [`remote_processes`] whom they talk to.
+//! The [`HealthMonitor`] adds the progress of the shards to each observation. [`lease`] decides whether the other daemons of a node may work, and [`remote_processes`] whom they talk to.
 //!
 //! Invariants:
 //! - equal observations give equal actions;
@@ -19,20 +19,29 @@ mod action;
 mod candidates;
 pub mod clocks;
 mod daemons;
+mod defects;
 mod failover;
+mod health;
+pub mod latency;
 pub mod lease;
 pub mod limits;
 pub mod liveness;
 mod membership;
+mod monitor;
 pub mod node_report;
 mod observation;
 mod placement;
 pub mod remote_processes;
 pub mod replicas;
+#[cfg(test)]
+mod samples;
 pub mod session_loss;
+pub mod sync_times;
 
 pub use action::{Action, Decision, MembershipStep};
 pub use failover::FailoverController;
+pub use health::{Health, Outage};
 pub use membership::MembershipController;
+pub use monitor::HealthMonitor;
 pub use observation::{GroupState, Observation, Peer};
 pub use placement::PlacementController;

@@ -23,10 +23,29 @@ pub const CANNOT_LEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A failover begins when this node cannot store for this time, because its log or its state is stuck. A full disk
 /// counts at once.
 pub const STORAGE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The disk of the log counts as too slow after [`SLOW_SYNCS_MAX`] syncs in a row that took longer than this.
+/// The sync time of a disk is that of its fastest sync in this period.
+pub const SYNC_WINDOW: Duration = Duration::from_secs(3);
+/// The period is extended until it has this many syncs.
+pub const SYNC_WINDOW_SYNCS_MIN: u64 = 3;
+/// A node whose syncs take longer than this cannot store, because its gateway may get no message ids in time.
 pub const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(1_500);
-/// See [`SLOW_SYNC_THRESHOLD`].
-pub const SLOW_SYNCS_MAX: u64 = 3;
+/// A disk whose syncs all take longer than this is reported, and its node gives its work away if most others are much
+/// faster. A vote includes a sync, and times out after three quarters of `raft.electionMin`.
+pub const SYNC_TIME_MAX: Duration = Duration::from_millis(400);
+/// A slow disk counts against its node if it needs this many times as long as the median one.
+pub const SLOW_DISK_FACTOR: u32 = 4;
+/// A node gives its work away when its disk has counted against it for this time. The nodes notice a delay that they
+/// all share at different moments.
+pub const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(3);
+/// A link with a high latency counts as faulty if it needs this many times as long as the links of a majority.
+pub const SLOW_LINK_FACTOR: u32 = 2;
+/// A group with waiting entries counts as committing for this time after it has applied one.
+pub const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// A shard is reported when it has stored nothing for this time. A failover or a move takes less.
+pub const OUTAGE_AFTER: Duration = Duration::from_secs(3);
+/// A node loses its roles when one of its groups has not committed for this time, although the other voters could. It
+/// allows for an election that has to be repeated.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
 /// disk will probably fill up again soon.
 pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);

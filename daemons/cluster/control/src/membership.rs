@@ -90,7 +90,7 @@ fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Mem
 }
 
 /// Whether a node has nearly all log entries of a group that `local_id` leads.
-fn is_caught_up(status: &Status, node: NodeId, local_id: NodeId) -> bool {
+pub(crate) fn is_caught_up(status: &Status, node: NodeId, local_id: NodeId) -> bool {
     let last_index = status.last_index.unwrap_or(0);
     let is_recent = |matched: u64| last_index.saturating_sub(matched) < REPLICA_LAG_ENTRIES_MAX;
     node == local_id

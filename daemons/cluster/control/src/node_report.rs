@@ -11,6 +11,7 @@ use wk_proto::peer::v1::State;
 use wk_types::NodeId;
 
 use crate::daemons::{has_working_workers, is_booting, runs_workers};
+use crate::defects::Defects;
 use crate::limits::{CLOCK_SKEW_TIMEOUT, FOLLOWER_LAG_ENTRIES_MAX, NO_WORKERS_TIMEOUT, WORKERS_START_TIMEOUT};
 
 /// Whether any replica of a node is far behind `reference`. Both have the applied index of each group, or
@@ -25,9 +26,10 @@ pub(crate) struct MemberState {
     /// Its last state. It is empty if the member has not sent one.
     pub(crate) state: Arc<State>,
     pub(crate) is_lost: bool,
-    pub(crate) lacks_majority: bool,
+    pub(crate) defects: Defects,
+    /// Nodes to which its link is silent or slow.
+    pub(crate) faulty_links: Vec<NodeId>,
     pub(crate) is_lagging: bool,
-    pub(crate) has_wrong_clock: bool,
     pub(crate) has_other_settings: bool,
 }
 
@@ -47,13 +49,14 @@ impl NodeReporter {
         member: &Member,
         seen: &MemberState,
     ) -> NodeReport {
-        let state = &seen.state;
-        let faulty_links = state.silent.iter().chain(&state.slow).filter_map(|id| u16::try_from(*id).ok());
+        let MemberState { state, defects, .. } = seen;
+        let backlogged_links = state.slow.iter().filter_map(|id| NodeId::try_from(*id).ok());
         NodeReport {
             id: member.id,
             is_lost: seen.is_lost,
-            lacks_majority: seen.lacks_majority,
-            cannot_host: !runs_workers(state) || !state.cannot_store.is_empty(),
+            lacks_majority: defects.lacks_majority,
+            is_stalled: defects.is_stalled,
+            cannot_host: !runs_workers(state) || defects.cannot_store,
             has_restarted: has_restarted(member, state),
             // A node that is still joining has no processes that use the map.
             has_applied_map: state.epoch >= members.table_epoch()
@@ -62,12 +65,12 @@ impl NodeReporter {
             has_other_settings: seen.has_other_settings,
             refuses_replicas: !state.snapshot_refusal.is_empty(),
             fitness: self.fitness(now, members, member, seen),
-            faulty_links: faulty_links.map(NodeId).collect(),
+            faulty_links: seen.faulty_links.iter().copied().chain(backlogged_links).collect(),
         }
     }
 
     fn fitness(&mut self, now: Instant, members: &Members, member: &Member, seen: &MemberState) -> Fitness {
-        let (state, has_shards) = (&seen.state, members.has_shards(member.id));
+        let (MemberState { state, defects, .. }, has_shards) = (seen, members.has_shards(member.id));
         let has_workers = has_working_workers(state);
         let workers_due_at = self.workers_due_at.entry(member.id).or_insert(now + WORKERS_START_TIMEOUT);
         if !is_booting(state) {
@@ -77,11 +80,11 @@ impl NodeReporter {
         if has_workers || (state.back_within_ms > 0 && *workers_due_at > now) {
             *workers_due_at = now + NO_WORKERS_TIMEOUT;
         }
-        if !seen.has_wrong_clock {
+        if !defects.has_wrong_clock {
             self.wrong_clock_since.remove(&member.id);
         }
-        let has_wrong_clock =
-            seen.has_wrong_clock && *self.wrong_clock_since.entry(member.id).or_insert(now) + CLOCK_SKEW_TIMEOUT < now;
+        let has_wrong_clock = defects.has_wrong_clock
+            && *self.wrong_clock_since.entry(member.id).or_insert(now) + CLOCK_SKEW_TIMEOUT < now;
         let is_stopping = state.table.as_ref().is_some_and(|table| table.quiescing);
         // With two members only the serving node votes, so that the other one may fail.
         let may_vote = members.voters().len() > 1 || members.serving_node() == Some(member.id);
@@ -90,9 +93,11 @@ impl NodeReporter {
             Fitness::Unavailable
         } else if !has_workers && (!has_shards || *workers_due_at <= now) {
             Fitness::NoWorkers
-        } else if !state.cannot_store.is_empty() {
+        } else if defects.cannot_store {
             Fitness::CannotStore
-        } else if member.drained {
+        } else if defects.has_slow_disk {
+            Fitness::SlowDisk
+        } else if defects.is_drained {
             Fitness::Drained
         } else if has_wrong_clock {
             Fitness::WrongClock
@@ -134,7 +139,8 @@ mod tests {
         assert_eq!(fitness(3, 0, &starting), Fitness::NoWorkers, "a node without shards must really be ready");
         assert_eq!(fitness(2, 40, &ready), Fitness::Fit);
         assert_eq!([42, 43].map(|at_s| fitness(2, at_s, &starting)), [Fitness::Fit, Fitness::NoWorkers]);
-        let wrong_clock = MemberState { has_wrong_clock: true, ..with_workers(InstanceState::Ready) };
+        let defects = Defects { has_wrong_clock: true, ..Defects::default() };
+        let wrong_clock = MemberState { defects, ..with_workers(InstanceState::Ready) };
         assert_eq!([50, 56].map(|at_s| fitness(2, at_s, &wrong_clock)), [Fitness::Fit, Fitness::WrongClock]);
         let lagging = MemberState { is_lagging: true, ..ready };
         assert_eq!([2, 3].map(|id| fitness(id, 60, &lagging)), [Fitness::Fit, Fitness::Unavailable]);

@@ -13,6 +13,8 @@ use wk_raft::{GroupId, Role, Status};
 use wk_types::NodeId;
 
 use crate::clocks::ClockOffsets;
+use crate::health::Health;
+use crate::latency::{high_latency, is_disk_outlier, is_link_outlier};
 use crate::liveness::{is_lost, is_restart_overdue};
 use crate::replicas::ReplicaView;
 
@@ -27,7 +29,7 @@ pub struct Observation {
     pub raft_lease: Duration,
     pub shard_count: u16,
     pub feature_level: u32,
-    /// As applied on this node.
+    /// See [`wk_cluster_peer::PeerTracker::newest_members`].
     pub members: Arc<Members>,
     /// State that this node sends to the others.
     pub local_state: Arc<State>,
@@ -39,6 +41,10 @@ pub struct Observation {
     pub peers: BTreeMap<NodeId, Peer>,
     /// Local replicas, by ascending id.
     pub groups: Vec<GroupState>,
+    /// See [`wk_cluster_peer::PeerTracker::longest_round_trip`].
+    pub round_trip: Duration,
+    /// Last result of the [`crate::HealthMonitor`].
+    pub health: Arc<Health>,
 }
 
 /// Another node.
@@ -85,7 +91,7 @@ impl Observation {
         group.is_leader() && self.members.follows_serving_node(group.id())
     }
 
-    pub(crate) fn is_serving(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         self.members.serving_node() == Some(self.local_id)
     }
 
@@ -102,19 +108,49 @@ impl Observation {
         is_restart_overdue(self.peer(id), self.raft_lease)
     }
 
-    /// Whether the last state of a node says that it has no contact with another one.
-    pub(crate) fn reports_silence(&self, id: NodeId, other: NodeId) -> bool {
-        self.state(id).is_some_and(|state| state.silent.contains(&other.0.into()))
+    /// Last state of a node that is reachable.
+    fn current_state(&self, id: NodeId) -> Option<&State> {
+        self.state(id).filter(|_| self.is_reachable(id)).map(Arc::as_ref)
     }
 
-    /// Whether the last state of a node says that it has no contact with a majority of these voters.
+    /// Whether the disk of a node is much slower than most others.
+    pub(crate) fn has_slow_disk(&self, id: NodeId) -> bool {
+        let all = self.members.list().iter().filter_map(|member| self.current_state(member.id));
+        self.state(id).is_some_and(|state| is_disk_outlier(state, all))
+    }
+
+    pub(crate) fn reports_high_latency(&self, id: NodeId, other: NodeId) -> bool {
+        self.state(id).is_some_and(|state| high_latency(state, other).is_some())
+    }
+
+    /// Whether the last state of a node says that its link to another one is much slower than those of a majority.
+    fn reports_slow_link(&self, id: NodeId, other: NodeId) -> bool {
+        let state = self.state(id).filter(|state| !state.high_latency.is_empty());
+        state.is_some_and(|state| is_link_outlier((state, other), &self.members.voters(), |id| self.current_state(id)))
+    }
+
+    /// Whether the last state of a node says that its link to another one is silent or slow.
+    pub(crate) fn reports_link_fault(&self, id: NodeId, other: NodeId) -> bool {
+        self.state(id).is_some_and(|state| state.silent.contains(&other.0.into())) || self.reports_slow_link(id, other)
+    }
+
+    /// Whether the last state of a node says that it has no working links to a majority of these voters.
     pub(crate) fn lacks_majority(&self, id: NodeId, voters: &[NodeId]) -> bool {
-        voters.iter().filter(|voter| !self.reports_silence(id, **voter)).count() <= voters.len() / 2
+        voters.iter().filter(|voter| !self.reports_link_fault(id, **voter)).count() <= voters.len() / 2
     }
 
-    /// Nodes that have just responded to a node. Empty also if it is of an older release.
-    pub(crate) fn responsive_peers(&self, id: NodeId) -> &[u32] {
-        self.state(id).map_or(&[], |state| &state.responsive)
+    /// Nodes that have just responded to a node, on a link that is not slow. Empty also if it is of an older release.
+    pub(crate) fn responsive_peers(&self, id: NodeId) -> Vec<NodeId> {
+        let reported = self.state(id).into_iter().flat_map(|state| &state.responsive);
+        let others = reported.filter_map(|other| NodeId::try_from(*other).ok());
+        others.filter(|other| !self.reports_slow_link(id, *other)).collect()
+    }
+
+    /// Voters of each group. They are empty if they are not known.
+    pub(crate) fn group_voters(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
+        let replicas = self.replica_view();
+        let voters_of = |id| (id, replicas.voters_of(id, || Some(self.group(id)?.status.voters.clone())));
+        (0..=2 * u32::from(self.shard_count)).map(GroupId).map(voters_of).collect()
     }
 
     /// Whether a node has recently fallen silent, so that a failover may be due soon.

@@ -13,6 +13,7 @@ use wk_types::NodeId;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
 use crate::action::{Action, Decision};
+use crate::defects::defects;
 use crate::limits::{PROCESS_STALL_THRESHOLD, RESTART_GRACE, STEP_DOWN_PAUSE};
 use crate::node_report::{MemberState, NodeReporter, is_lagging};
 use crate::observation::Observation;
@@ -50,9 +51,8 @@ impl PlacementController {
         if seen.now - std::mem::replace(&mut self.previous_round, seen.now) > PROCESS_STALL_THRESHOLD {
             self.paused_until = seen.now + PROCESS_STALL_THRESHOLD;
         }
-        // No daemon can work without a majority, so that time counts against no node. Afterwards the nodes get time to
-        // answer, as after a stall.
-        if seen.members.serving_node().is_some() && seen.lacks_majority(seen.local_id, &seen.members.voters()) {
+        // That time counts against no node. Afterwards the nodes get time to answer, as after a stall.
+        if is_node_group_unavailable(seen) {
             *self = Self { paused_until: seen.now + PROCESS_STALL_THRESHOLD, ..Self::new(seen.now, self.stable_after) };
         }
         let action = if self.paused_until <= seen.now { self.next_action(seen) } else { None };
@@ -80,6 +80,7 @@ impl PlacementController {
             local_node: seen.local_id,
             serving_node,
             nodes: &nodes,
+            round_trip: seen.round_trip,
             voters: &if seen.leads_node_group() { shard_voters(seen) } else { Vec::new() },
         };
         if !seen.leads_node_group() {
@@ -96,19 +97,29 @@ impl PlacementController {
     }
 }
 
+/// Whether the daemons lose their leases for a reason that no failover cures: this node reaches no majority, or the node
+/// group commits nothing although the serving node is not at fault.
+fn is_node_group_unavailable(seen: &Observation) -> bool {
+    let Some(serving_node) = seen.members.serving_node() else { return false };
+    let lacks_majority = |id| seen.lacks_majority(id, &seen.members.voters());
+    let is_at_fault = |id| seen.is_lost(id) || seen.health.stalled_nodes.contains(&id) || lacks_majority(id);
+    lacks_majority(seen.local_id) || (seen.health.is_node_group_stopped && !is_at_fault(serving_node))
+}
+
 /// State of each member, in the order of their list.
 fn member_states(seen: &Observation, serving_node: NodeId) -> Vec<MemberState> {
-    let (clocks, voters) = (seen.clock_offsets(), seen.members.voters());
+    let defects = defects(seen);
     let settings = |id| seen.state(id).and_then(|state| state.table.as_ref()).map_or(&[][..], |table| &table.settings);
     let state_of = |Member { id, is_synced, .. }: &Member| {
         let state = seen.state(*id).cloned().unwrap_or_default();
         let is_start_overdue =
             state.starting && *is_synced && seen.peers.get(id).is_some_and(|peer| peer.known_for > RESTART_GRACE);
+        let others = seen.members.list().iter().map(|other| other.id);
         MemberState {
             is_lost: seen.is_lost(*id) || seen.is_restart_overdue(*id) || is_start_overdue,
-            lacks_majority: seen.lacks_majority(*id, &voters),
+            defects: defects.get(id).copied().unwrap_or_default(),
+            faulty_links: others.filter(|other| seen.reports_link_fault(*id, *other)).collect(),
             is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
-            has_wrong_clock: clocks.is_outlier(*id),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),
             state,
         }
@@ -118,8 +129,8 @@ fn member_states(seen: &Observation, serving_node: NodeId) -> Vec<MemberState> {
 
 /// For each shard, the nodes that vote in both of its groups.
 fn shard_voters(seen: &Observation) -> Vec<Vec<NodeId>> {
-    let replicas = seen.replica_view();
-    let voters_of = |id| replicas.voters_of(id, || Some(seen.group(id)?.status.voters.clone()));
+    let group_voters = seen.group_voters();
+    let voters_of = |id| group_voters.get(&id).cloned().unwrap_or_default();
     let in_both_groups = |shard| {
         let [slot_voters, mut voters] = [slot_group_id(shard), channel_group_id(shard)].map(voters_of);
         voters.retain(|id| slot_voters.contains(id));

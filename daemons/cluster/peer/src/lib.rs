@@ -4,6 +4,7 @@
 //! - [`join`]: joining a cluster;
 //! - [`links`]: the port, the connections, and the requests on them;
 //! - [`tracker`]: reachability of nodes; [`processes`]: their processes; [`shared_settings`]: differing settings;
+//! - [`round_trip`]: latency of a link; [`relay`]: members for a node that is cut off from the leader;
 //! - [`handshake`]: accepts only nodes of this cluster; [`frame`]: frames as bytes;
 //! - [`tls`]: encryption; [`identity`]: the ids of this node and of its cluster.
 //!
@@ -29,6 +30,8 @@ pub mod limits;
 pub mod links;
 mod process_problems;
 pub mod processes;
+mod relay;
+pub mod round_trip;
 mod shared_settings;
 mod tls;
 pub mod tracker;

@@ -36,6 +36,11 @@ pub const CLUSTER_NODES_MAX: usize = 16;
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// A node that was silent for longer counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// Longest round trip between two nodes that counts as normal with the default `raft.electionMax`. Above 500 ms,
+/// heartbeats no longer renew a lease in time, and nodes become suspects.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
+/// A link has a high latency when all its round trips have been too long for this time.
+pub const HIGH_LATENCY_AFTER: Duration = Duration::from_secs(5);
 /// A second machine with the id of a member is reported when it has been refused for this time, and until it has been
 /// silent for this time. A node that restarts may also be refused for a moment.
 pub const DUPLICATE_NODE_REPORT_DELAY: Duration = Duration::from_secs(5);

@@ -33,7 +33,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, unix_ms};
-use wk_cluster_state::cluster::ClusterState;
+use wk_cluster_state::cluster::{ClusterState, Members};
 use wk_config::{ClusterTokens, HostPort, PeerNode};
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Groups, Network};
@@ -42,6 +42,7 @@ use wk_types::NodeId;
 use crate::handshake::{self, Handshake, HandshakeError};
 use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_TCP_USER_TIMEOUT, UNREACHABLE_AFTER};
 use crate::processes::ProcessDirectory;
+use crate::round_trip::round_trip_limit;
 use crate::tls::{ChannelBinding, PeerStream, TlsContext};
 use crate::tracker::{PeerStatus, PeerTracker};
 
@@ -162,11 +163,11 @@ impl PeerLinks {
         let shared = Arc::new(SharedLinkState {
             tls: (!settings.insecure).then(TlsContext::new).transpose()?,
             address_book: watch::channel(dialer::load_address_book(settings.address_file.as_deref())).0,
+            tracker: Mutex::new(PeerTracker::new(incarnations.local, settings.raft_lease)),
             settings,
             listen_addr,
             cluster_id: Mutex::new(cluster_id.to_owned()),
             peers: watch::channel(None).0,
-            tracker: Mutex::new(PeerTracker::for_incarnation(incarnations.local)),
             clients: Mutex::default(),
             inbound_conns: Mutex::default(),
             snapshot_limiter: SnapshotLimiter::default(),
@@ -324,6 +325,11 @@ impl PeerLinks {
         self.shared.local_state()
     }
 
+    /// See [`PeerTracker::newest_members`].
+    pub fn newest_members(&self, applied: Arc<Members>) -> Arc<Members> {
+        self.shared.tracker.lock().newest_members(applied)
+    }
+
     /// `raft.electionMax`, which is equal on all nodes.
     pub fn raft_lease(&self) -> Duration {
         self.shared.settings.raft_lease
@@ -429,21 +435,19 @@ impl SharedLinkState {
         let address_entry =
             |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
         let last_good = connected.into_iter().filter_map(address_entry).collect();
-        let silent = self.tracker.lock().silent_nodes(std::time::Instant::now(), self.settings.raft_lease);
-        let responsive = self.tracker.lock().responsive_nodes(std::time::Instant::now(), self.settings.raft_lease);
+        let members = self.cluster_state.get().map(ClusterState::members).unwrap_or_default();
+        // A node without processes has nothing to apply but the map itself.
+        let table_epoch = self.cluster_state.get().map_or(0, |_| members.table_epoch());
+        let state = self.tracker.lock().add_links_to(std::time::Instant::now(), members, state);
         let state = self.processes.add_processes_to(pb::State {
             incarnation: self.incarnations.local,
             peer_addresses: last_good,
             unix_ms: self.unix_ms(),
-            silent,
-            responsive,
             ..state
         });
         // The next owner of a row must not read it before the last writes of the previous one are applied.
         let has_late_writes =
             self.members().into_iter().any(|node| self.is_down(node) && self.forward_server.has_writes_of(node));
-        // A node without processes has nothing to apply but the map itself.
-        let table_epoch = self.cluster_state.get().map_or(0, |cluster_state| cluster_state.members().table_epoch());
         pb::State { epoch: if has_late_writes { 0 } else { state.epoch.min(table_epoch) }, ..state }
     }
 
@@ -513,8 +517,10 @@ impl SharedLinkState {
         (purpose, process): (Purpose, &str),
         handshake_lock: &HandshakeLock,
     ) -> Result<(Box<dyn PeerStream>, pb::Hello), HandshakeError> {
+        let (started, mut round_trip) = (std::time::Instant::now(), Duration::ZERO);
         let opening = async {
             let mut socket = TcpStream::connect(address).await.map_err(explain_connect_error)?;
+            round_trip = started.elapsed();
             set_socket_timeouts(&socket, purpose)?;
             handshake::exchange_preamble(&mut socket, true, self.settings.insecure).await?;
             let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &self.tls {
@@ -535,14 +541,23 @@ impl SharedLinkState {
             }
             Ok((conn, hello))
         };
-        let timeout_error = |_| {
-            HandshakeError::Io(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "no answer within 3 s: check the address and firewalls",
-            ))
-        };
-        tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, opening).await.map_err(timeout_error)?
+        let result = tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, opening).await;
+        result.map_err(|_| explain_timeout(round_trip, round_trip_limit(self.settings.raft_lease)))?
     }
+}
+
+/// `round_trip`: time that the TCP connection took. Zero: there is none.
+fn explain_timeout(round_trip: Duration, limit: Duration) -> io::Error {
+    let text = match round_trip > limit {
+        // The time is rounded, because each new text is logged.
+        true => format!(
+            "a round trip takes {:.1} s, and the limit is {} ms: check the network",
+            round_trip.as_secs_f64(),
+            limit.as_millis()
+        ),
+        false => "no answer within 3 s: check the address and firewalls".to_owned(),
+    };
+    io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
 /// Adds advice for the operator to an error of a connection attempt.

@@ -2,18 +2,21 @@
 //!
 //! Each node numbers its state messages. Each message also contains the last number that it has received from each
 //! other node. So both sides notice a network fault in one direction: one side receives nothing, and the other side
-//! sees that its messages do not arrive.
+//! sees that its messages do not arrive. These confirmations also measure the round trips.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use wk_base::clock::{millis, millis_i64};
+use wk_cluster_state::cluster::members::Members;
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
-use crate::limits::{FIRST_PEER_STATE_TIMEOUT, SUSPECT_AFTER};
+use crate::limits::{FIRST_PEER_STATE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
 use crate::processes::is_gateway;
+use crate::relay::{self, MembersRelay};
+use crate::round_trip::{RoundTrip, round_trip_limit};
 
 /// Number of sent messages whose send time is remembered. This covers several seconds in the largest cluster.
 const SENT_HISTORY_MAX: usize = 2_048;
@@ -36,6 +39,7 @@ struct PeerRecord {
     acked_at: Option<Instant>,
     /// End of the previous cluster daemon on that node. Set until the new one knows the processes there.
     restart: Option<Restart>,
+    round_trip: RoundTrip,
 }
 
 /// End of a previous cluster daemon on another node.
@@ -94,6 +98,8 @@ pub struct PeerStatus {
     /// Time since the node's last message, or since we sent the newest message that it has confirmed, whichever is
     /// longer. `None`: nothing was received yet.
     pub silence: Option<Duration>,
+    /// Time since the node's last message. On a slow link it is much shorter than `silence`.
+    pub since_message: Option<Duration>,
     /// How much the clock of the node is ahead of ours. Unit: ms.
     pub clock_offset_ms: i64,
     /// Reason why we cannot connect to the node. Empty: we can.
@@ -115,6 +121,8 @@ impl PeerStatus {
 /// States of all other nodes, as this node knows them.
 #[derive(Debug, Default)]
 pub struct PeerTracker {
+    /// `raft.electionMax`.
+    raft_lease: Duration,
     last_sent_seq: u64,
     /// Numbers of our newest messages, with the times when they were sent.
     send_times: VecDeque<(u64, Instant)>,
@@ -124,13 +132,49 @@ pub struct PeerTracker {
     connect_errors: BTreeMap<NodeId, String>,
     /// Length of the absence that this node announces. 0: none. Unit: ms.
     absence_ms: u64,
+    relay: MembersRelay,
 }
 
 impl PeerTracker {
     /// `incarnation`: random number of this process. It determines the first message number, so that confirmations for
     /// an earlier process do not count.
-    pub fn for_incarnation(incarnation: u64) -> Self {
-        Self { last_sent_seq: incarnation >> 16, ..Self::default() }
+    pub fn new(incarnation: u64, raft_lease: Duration) -> Self {
+        Self { raft_lease, last_sent_seq: incarnation >> 16, ..Self::default() }
+    }
+
+    /// Adds the links of this node to its state, and what it knows about the members. `applied`: those of its log.
+    pub fn add_links_to(&self, now: Instant, applied: Arc<Members>, state: pb::State) -> pb::State {
+        let peers_where = |condition: &dyn Fn(&PeerRecord) -> bool| {
+            self.peers.iter().filter(|(_, peer)| condition(peer)).map(|(node, _)| node.0.into()).collect()
+        };
+        let has_responded = |peer: &PeerRecord, limit| now.duration_since(peer.silent_since()) <= limit;
+        let responsive_limit = SUSPECT_AFTER.min(self.raft_lease);
+        let round_trip =
+            |(node, peer): (&NodeId, &PeerRecord)| Some((node.0.into(), millis(peer.round_trip.estimate()?)));
+        let members = self.newest_members(applied);
+        let reachable = self.peers.iter().filter(|(_, peer)| has_responded(peer, UNREACHABLE_AFTER));
+        pb::State {
+            silent: self.silent_nodes(now),
+            responsive: peers_where(&|peer| has_responded(peer, responsive_limit)),
+            high_latency: peers_where(&|peer| peer.round_trip.is_high()),
+            round_trips_ms: self.peers.iter().filter_map(round_trip).collect(),
+            known_epoch: members.table_epoch(),
+            relayed_members: relay::encode_if_needed(&members, reachable.map(|(id, peer)| (*id, &*peer.last_state))),
+            ..state
+        }
+    }
+
+    /// Returns the members that this node has `applied`, unless other nodes have told it that it is marked as down
+    /// since.
+    pub fn newest_members(&self, applied: Arc<Members>) -> Arc<Members> {
+        self.relay.newest(applied)
+    }
+
+    /// Longest round trip to a node that responds, for timeouts that must allow for it. It is at most the limit.
+    pub fn longest_round_trip(&self, now: Instant) -> Duration {
+        let responsive = self.peers.values().filter(|peer| now.duration_since(peer.silent_since()) <= SUSPECT_AFTER);
+        let longest = responsive.filter_map(|peer| peer.round_trip.estimate()).max().unwrap_or_default();
+        longest.min(round_trip_limit(self.raft_lease))
     }
 
     /// Creates the next message about this node. `local_state` supplies all fields that this module does not track.
@@ -141,11 +185,13 @@ impl PeerTracker {
             self.send_times.pop_front();
         }
         let acks = self.peers.iter().map(|(node, peer)| (u32::from(node.0), peer.last_state.number)).collect();
+        let ack_delay = |(node, peer): (&NodeId, &PeerRecord)| (node.0.into(), millis(now - peer.received_at));
         let connect_errors =
             self.connect_errors.iter().map(|(node, reason)| (u32::from(node.0), reason.clone())).collect();
         pb::State {
             number: self.last_sent_seq,
             last_received: acks,
+            ack_delays_ms: self.peers.iter().map(ack_delay).collect(),
             unreachable: connect_errors,
             back_within_ms: self.absence_ms,
             ..local_state
@@ -166,6 +212,14 @@ impl PeerTracker {
         let acked_at = self.send_times.iter().rfind(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
         let restart = previous.and_then(|peer| peer.detect_restart(&message));
+        let mut round_trip = previous.map(|peer| peer.round_trip.clone()).unwrap_or_default();
+        if let Some(sent_at) = acked_at.filter(|_| acked_at > previous.and_then(|peer| peer.acked_at))
+            && let Some(ack_delay_ms) = message.ack_delays_ms.get(&local_id.0.into())
+        {
+            let sample = (now - sent_at).saturating_sub(Duration::from_millis(*ack_delay_ms));
+            round_trip.record(sent_at, sample, round_trip_limit(self.raft_lease));
+        }
+        self.relay.record(local_id, &message);
         // Keep the newest confirmation. A new process could not confirm anything yet, so its silence begins now.
         let is_new_process = previous.is_some_and(|peer| peer.last_state.incarnation != message.incarnation);
         let acked_at = if is_new_process { Some(now) } else { acked_at.max(previous.and_then(|peer| peer.acked_at)) };
@@ -187,7 +241,14 @@ impl PeerTracker {
         });
         self.peers.insert(
             node,
-            PeerRecord { last_state: message.into(), received_at: now, clock_offset_ms: 0, acked_at, restart },
+            PeerRecord {
+                last_state: message.into(),
+                received_at: now,
+                clock_offset_ms: 0,
+                acked_at,
+                restart,
+                round_trip,
+            },
         );
         // Silent nodes are updated too, because our own clock may have jumped since their last message.
         for peer in self.peers.values_mut() {
@@ -215,6 +276,7 @@ impl PeerTracker {
         PeerStatus {
             last_state: Some(Arc::clone(&peer.last_state)),
             silence,
+            since_message: Some(now.duration_since(peer.received_at)),
             clock_offset_ms: peer.clock_offset_ms,
             connect_error,
             is_connected: false,
@@ -232,8 +294,9 @@ impl PeerTracker {
         self.peers.get(&node).map(|peer| now.duration_since(peer.silent_since()))
     }
 
-    /// Members that have been silent for too long. `lease`: `raft.electionMax`.
-    pub fn silent_nodes(&self, now: Instant, lease: Duration) -> Vec<u32> {
+    /// Members that have been silent for too long.
+    fn silent_nodes(&self, now: Instant) -> Vec<u32> {
+        let lease = self.raft_lease;
         let is_silent = |node: NodeId, known_since: Instant| match self.peers.get(&node) {
             Some(peer) => {
                 let absence = Duration::from_millis(peer.last_state.back_within_ms);
@@ -246,13 +309,6 @@ impl PeerTracker {
             .filter(|(node, since)| is_silent(**node, **since))
             .map(|(node, _)| node.0.into())
             .collect()
-    }
-
-    /// Members that have responded within [`SUSPECT_AFTER`], or within a shorter `lease`.
-    pub fn responsive_nodes(&self, now: Instant, lease: Duration) -> Vec<u32> {
-        let limit = SUSPECT_AFTER.min(lease);
-        let responsive = self.peers.iter().filter(|(_, peer)| now.duration_since(peer.silent_since()) <= limit);
-        responsive.map(|(node, _)| node.0.into()).collect()
     }
 
     /// Adds a member, unless it is known.
@@ -281,167 +337,4 @@ impl PeerTracker {
 }
 
 #[cfg(test)]
-mod tests {
-    use wk_proto::node::v1::{Instance, Table};
-
-    use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    #[test]
-    fn one_way_partition_is_detected_on_both_sides() {
-        let one = NodeId(1);
-        let two = NodeId(2);
-        let started = Instant::now();
-        let (mut left, mut right) = (PeerTracker::default(), PeerTracker::default());
-        let mut now = started;
-        for _ in 0..3 {
-            now += SECOND;
-            let message = left.next_message(now, pb::State { unix_ms: 5_000, ..pb::State::default() });
-            right.record_message(now, two, 3_000, one, message);
-            let message = right.next_message(now, pb::State::default());
-            left.record_message(now, one, 0, two, message);
-        }
-        assert_eq!(left.peer_status(now, two).silence, Some(Duration::ZERO));
-        assert!(left.is_acked_since(now, started, SECOND) && !left.is_acked_since(now, now, SECOND));
-        assert!(left.is_acked_since(now + 5 * SECOND, now, SECOND), "a silent node is ignored");
-        assert_eq!(
-            (right.peer_status(now, one).silence, right.peer_status(now, one).clock_offset_ms),
-            (Some(SECOND), 2_000),
-            "its last message is not confirmed yet"
-        );
-        // From now on messages of `right` are lost.
-        for _ in 0..5 {
-            now += SECOND;
-            let message = left.next_message(now, pb::State::default());
-            right.record_message(now, two, 0, one, message);
-            right.next_message(now, pb::State::default());
-        }
-        assert_eq!(left.peer_status(now, two).silence, Some(5 * SECOND));
-        assert_eq!(
-            right.peer_status(now, one).silence,
-            Some(5 * SECOND),
-            "`right` notices that its messages do not arrive"
-        );
-    }
-
-    #[test]
-    fn ack_for_earlier_incarnation_is_ignored() {
-        let local_id = NodeId(1);
-        let node = NodeId(2);
-        let now = Instant::now();
-        let mut previous = PeerTracker::for_incarnation(5 << 40);
-        let last = previous.next_message(now, pb::State::default()).number;
-        let mut tracker = PeerTracker::for_incarnation(9 << 40);
-        tracker.next_message(now, pb::State::default());
-        tracker.record_message(
-            now,
-            local_id,
-            0,
-            node,
-            pb::State { last_received: [(1, last)].into(), ..pb::State::default() },
-        );
-        assert!(!tracker.is_acked_since(now, now - SECOND, SECOND));
-    }
-
-    #[test]
-    fn gateway_stays_listed_while_cluster_daemon_restarts() {
-        let mut tracker = PeerTracker::default();
-        let node = NodeId(3);
-        let now = Instant::now();
-        let table = |gateway| {
-            let instance = |name: &str, incarnation| Instance { name: name.into(), incarnation, ..Instance::default() };
-            Some(Table {
-                instances: vec![instance("api@0", gateway), instance("gateway@0", gateway)],
-                ..Table::default()
-            })
-        };
-        let incarnations = |tracker: &PeerTracker| {
-            let table =
-                tracker.peer_status(now, node).last_state.and_then(|message| message.table.clone()).unwrap_or_default();
-            table.instances.iter().map(|instance| instance.incarnation).collect::<Vec<_>>()
-        };
-        let mut receive = |message: pb::State| {
-            let changed = tracker.record_message(now, NodeId(1), 0, node, message);
-            let message = tracker.peer_status(now, node).last_state.unwrap();
-            (changed, message.session_losses, message.starting, incarnations(&tracker))
-        };
-        let starting = |table| pb::State { table, starting: true, ..pb::State::default() };
-        assert_eq!(receive(starting(table(7))), (true, 0, true, vec![7, 7]), "a gateway that was never listed");
-        let message =
-            pb::State { table: table(7), session_losses: 2, applied_epochs: [(1, 7)].into(), ..pb::State::default() };
-        assert_eq!(receive(message), (true, 2, false, vec![7, 7]));
-        assert_eq!(receive(starting(None)), (false, 2, false, vec![7, 7]));
-        assert_eq!(receive(starting(table(7))), (false, 2, false, vec![7, 7]));
-        assert_eq!(receive(starting(table(8))), (true, 2, false, vec![8]), "the new gateway has no clients yet");
-        assert_eq!(receive(starting(table(7))), (true, 2, false, vec![7]), "a dropped gateway is not listed again");
-        assert!(receive(pb::State::default()).3.is_empty(), "an earlier release reports no processes");
-    }
-
-    #[test]
-    fn restart_time_counts_from_last_message_until_ready() {
-        let (node, started) = (NodeId(3), Instant::now());
-        let incarnations = [7, 5, 9];
-        let mut tracker = PeerTracker::default();
-        let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {
-            let now = started + at_s * SECOND;
-            let message = pb::State {
-                incarnation: incarnations[process],
-                number: seq,
-                starting,
-                back_within_ms,
-                ..pb::State::default()
-            };
-            tracker.record_message(now, NodeId(1), 0, node, message);
-            tracker.peer_status(now, node).restart
-        };
-        assert_eq!(
-            [receive(0, 0, 1, true, 0), receive(1, 0, 9, false, 9_000)],
-            [None, None],
-            "it was not known before"
-        );
-        assert_eq!(receive(3, 1, 1, true, 0), Some((2 * SECOND, 9 * SECOND)));
-        assert_eq!(
-            receive(5, 2, 1, true, 0),
-            Some((4 * SECOND, 9 * SECOND)),
-            "a process that never became ready does not reset the time"
-        );
-        assert_eq!([receive(6, 2, 2, false, 0), receive(7, 2, 3, true, 0)], [None, None]);
-    }
-
-    #[test]
-    fn connect_error_is_reported_only_on_change() {
-        let (mut tracker, node) = (PeerTracker::default(), NodeId(3));
-        let refused = || Some("connection refused".to_owned());
-        assert_eq!(
-            [
-                tracker.set_connect_error(node, refused()),
-                tracker.set_connect_error(node, refused()),
-                tracker.set_connect_error(node, None),
-                tracker.set_connect_error(node, None)
-            ],
-            [true, false, true, false]
-        );
-        tracker.set_connect_error(node, refused());
-        assert_eq!(tracker.next_message(Instant::now(), pb::State::default()).unreachable.len(), 1);
-        assert_eq!(
-            tracker.peer_status(Instant::now(), node),
-            PeerStatus { connect_error: "connection refused".into(), ..PeerStatus::default() }
-        );
-        tracker.remove(node);
-        assert_eq!(tracker.peer_status(Instant::now(), node), PeerStatus::default());
-    }
-
-    #[test]
-    fn local_clock_jump_updates_offset_of_silent_node() {
-        let (mut tracker, started, [local_id, silent_node, other_node]) =
-            (PeerTracker::default(), Instant::now(), [1, 2, 3].map(NodeId));
-        let state_at = |unix_ms| pb::State { unix_ms, ..pb::State::default() };
-        tracker.record_message(started, local_id, 10_000, silent_node, state_at(10_000));
-        tracker.record_message(started + SECOND, local_id, 91_000, other_node, state_at(11_000));
-        assert_eq!(
-            [silent_node, other_node].map(|node| tracker.peer_status(started + SECOND, node).clock_offset_ms),
-            [-80_000; 2]
-        );
-    }
-}
+mod tests;

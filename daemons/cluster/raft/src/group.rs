@@ -339,6 +339,11 @@ impl Group {
         self.inner.progress.applied.lock().log_id.map_or(0, |id| id.index)
     }
 
+    /// Index of the last log entry. 0: there is none.
+    pub fn last_index(&self) -> u64 {
+        self.inner.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
+    }
+
     /// Waits until the entry at `index` is applied here.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
 //! Checks the availability rule: while a fault lasts, every shard with a healthy, connected majority stores messages
-//! again within 15 s, and so does the backend API.
+//! again within 15 s, and so does the backend API. The status names every shard that does not.
 //!
 //! Which services have such a majority follows from the injected faults, not from what the nodes believe. Nodes that
 //! work must all reach each other, so the rule is about a *core*: a largest set of healthy nodes that all reach each
@@ -16,7 +16,7 @@ use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
 use wk_raft::GroupId;
 use wk_types::NodeId;
 
-use crate::outcome::{KnownGap, Service, Stall, Violation};
+use crate::outcome::{Service, Violation};
 use crate::scenario::{Fault, WARM_UP};
 use crate::simulator::{MS, SECOND, SHARDS, Simulator, Time, micros};
 
@@ -37,6 +37,8 @@ pub(crate) struct Availability {
     /// Start of the [`RECOVERY_TIMEOUT`].
     changed_at: Time,
     last_progress: BTreeMap<Service, Time>,
+    /// Time since which the status of a node has named a shard.
+    reported_since: BTreeMap<(NodeId, u16), Time>,
     /// Number of role changes before the deadline.
     timely_role_changes: u32,
 }
@@ -83,6 +85,7 @@ impl Simulator {
         // The last check before the deadline counts, so that a late recovery cannot fall between two checks.
         if self.now + PROBE_INTERVAL > self.availability.deadline() {
             self.check_rule();
+            self.check_status();
         } else {
             self.availability.timely_role_changes = self.outcome.role_changes;
         }
@@ -94,36 +97,37 @@ impl Simulator {
         if !self.active_faults.is_empty() {
             self.outcome.rule_checks += services.len() as u64;
         }
-        let is_slow = self.active_faults.iter().any(|fault| fault.is_long_delay());
-        if !is_slow && self.outcome.role_changes > self.availability.timely_role_changes + LATE_ROLE_CHANGES_MAX {
+        if self.outcome.role_changes > self.availability.timely_role_changes + LATE_ROLE_CHANGES_MAX {
             self.record_violation(Violation::Flapping);
         }
         services.retain(|service| self.availability.pause(self.now, *service) > PAUSE_MAX);
-        if services.is_empty() {
-            return;
-        }
-        let is_out_of_reach = services.iter().all(|service| self.is_out_of_reach(*service));
-        let known_gap =
-            is_slow.then_some(KnownGap::SlowDiskOrLink).or(is_out_of_reach.then_some(KnownGap::VoterOutOfReach));
-        if self.outcome.stall.as_ref().is_none_or(|stall| stall.known_gap.is_some() && known_gap.is_none()) {
-            self.log_event(format!("no progress in {services:?}, with {:?}", self.committed.map()));
-            self.outcome.stall = Some(Stall { services, known_gap });
+        if !services.is_empty() {
+            self.log_event(format!("{:?}", self.committed.map()));
+            self.record_violation(Violation::Unavailable(services));
         }
     }
 
-    /// See [`KnownGap::VoterOutOfReach`].
-    fn is_out_of_reach(&self, service: Service) -> bool {
-        let members = &self.committed.members;
-        let (Service::Shard(shard), Some(serving_node)) = (service, members.serving_node()) else { return false };
-        let link_count = |id: NodeId| self.nodes.keys().filter(|other| self.can_connect(id, **other)).count();
-        let could_serve = |id: &NodeId| {
-            let is_in_service = !members.is_down(*id) && members.get(*id).is_some_and(|member| !member.drained);
-            is_in_service && members.voters().contains(id)
-        };
-        let mut in_reach =
-            self.connected_sets().into_iter().filter(|set| set.iter().all(|id| self.can_connect(serving_node, *id)));
-        !in_reach.any(|set| groups_of(shard).iter().all(|group| self.is_majority(&set, *group)))
-            && self.healthy_nodes().filter(could_serve).all(|id| link_count(id) <= link_count(serving_node))
+    /// Checks the status of each healthy node that is up. Other nodes may not see that a shard works.
+    fn check_status(&mut self) {
+        for id in self.healthy_nodes().filter(|id| !self.committed.members.is_down(*id)).collect::<Vec<_>>() {
+            let Some(health) = self.nodes[&id].daemon.as_ref().map(|daemon| daemon.health.clone()) else { continue };
+            for (shard, outage) in (0..).zip(&health.outages) {
+                let (pause, reported_at) = (self.availability.pause(self.now, Service::Shard(shard)), (id, shard));
+                if outage.is_none() {
+                    self.availability.reported_since.remove(&reported_at);
+                    if pause > OBSERVATION_PERIOD {
+                        self.record_violation(Violation::HiddenOutage(id, shard));
+                    }
+                    continue;
+                }
+                let since = *self.availability.reported_since.entry(reported_at).or_insert(self.now);
+                let is_covered = || self.covered_services().contains(&Service::Shard(shard));
+                if self.now - since > PAUSE_MAX + pause && is_covered() {
+                    self.log_event(format!("{outage:?}"));
+                    self.record_violation(Violation::FalseOutage(id, shard));
+                }
+            }
+        }
     }
 
     fn is_majority(&self, set: &[NodeId], group: GroupId) -> bool {

@@ -5,6 +5,7 @@ mod observation;
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -12,7 +13,7 @@ use wk_cluster_control::lease::{Renewal, is_gateway_served, renewal};
 use wk_cluster_control::limits::{FAILOVER_POLL_INTERVAL, RESTART_GRACE};
 use wk_cluster_control::remote_processes::RemoteProcesses;
 use wk_cluster_control::{
-    Action, Decision, FailoverController, MembershipController, Observation, PlacementController,
+    Action, Decision, FailoverController, Health, HealthMonitor, MembershipController, Observation, PlacementController,
 };
 use wk_cluster_peer::fence::is_fenced;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, RECONCILE_INTERVAL};
@@ -64,6 +65,8 @@ pub(crate) struct ClusterDaemon {
     tracker: PeerTracker,
     pub(crate) processes: ProcessDirectory,
     local_changes: watch::Receiver<()>,
+    monitor: HealthMonitor,
+    pub(crate) health: Arc<Health>,
     failover: FailoverController,
     placement: PlacementController,
     membership: MembershipController,
@@ -79,7 +82,7 @@ pub(crate) struct ClusterDaemon {
 impl Simulator {
     pub(crate) fn start_cluster_daemon(&mut self, id: NodeId) {
         let (now, incarnation, processes) = (self.now, self.rng.next_u64(), ProcessDirectory::default());
-        let mut tracker = PeerTracker::for_incarnation(incarnation);
+        let mut tracker = PeerTracker::new(incarnation, RAFT_LEASE);
         self.other_nodes(id).into_iter().for_each(|other| tracker.add(self.instant(), other));
         self.node_mut(id).daemon = Some(ClusterDaemon {
             incarnation,
@@ -87,6 +90,8 @@ impl Simulator {
             tracker,
             local_changes: processes.subscribe_local(),
             processes,
+            monitor: HealthMonitor::default(),
+            health: Arc::default(),
             failover: FailoverController::default(),
             placement: PlacementController::new(self.instant(), self.scenario.stable_after),
             membership: MembershipController::default(),
@@ -278,6 +283,7 @@ impl Simulator {
         let mut seen = self.observe(id, true);
         let Decision { actions, is_urgent } = match task {
             Task::Failover => {
+                seen.health = self.check_health(&seen);
                 let probed = self.daemon_mut(id).failover.groups_to_probe(&seen);
                 for group in seen.groups.iter_mut().filter(|group| probed.contains(&group.id())) {
                     group.leader_silence = Some(self.nodes[&id].replicas[&group.id()].leader_silence(self.now));
@@ -296,6 +302,21 @@ impl Simulator {
             _ if is_urgent => FAILOVER_POLL_INTERVAL,
             _ => PEER_STATE_INTERVAL,
         }
+    }
+
+    fn check_health(&mut self, seen: &Observation) -> Arc<Health> {
+        let daemon = self.daemon_mut(seen.local_id);
+        let health = Arc::new(daemon.monitor.step(seen));
+        let previous = std::mem::replace(&mut daemon.health, health.clone());
+        if seen.is_serving() && (previous.outages != health.outages || previous.stalled_nodes != health.stalled_nodes) {
+            let outages: Vec<_> =
+                (0..).zip(&health.outages).filter_map(|(n, outage)| Some((n, outage.as_ref()?))).collect();
+            self.log_event(format!(
+                "status of node {}: {outages:?}, stalled: {:?}",
+                seen.local_id, health.stalled_nodes
+            ));
+        }
+        health
     }
 
     fn awaits_proposal(&self, id: NodeId, task: Task) -> bool {

@@ -1,6 +1,8 @@
 //! Model of the disk of a node's raft log.
 
-use wk_cluster_control::limits::{OUTAGE_RECOVERY_DELAY, SLOW_SYNC_THRESHOLD, SLOW_SYNCS_MAX, STORAGE_STALL_TIMEOUT};
+use wk_cluster_control::limits::{
+    OUTAGE_RECOVERY_DELAY, SLOW_SYNC_THRESHOLD, STORAGE_STALL_TIMEOUT, SYNC_WINDOW, SYNC_WINDOW_SYNCS_MIN,
+};
 
 use crate::simulator::{MS, Time, micros};
 
@@ -12,6 +14,8 @@ pub(crate) struct Disk {
     slow_sync_time: Option<Time>,
     /// Start and end of the newest sync, which may not have begun yet.
     last_sync: (Time, Time),
+    /// Time from which the node knows `slow_sync_time`.
+    measured_from: Time,
     /// Time from which the node knows that the disk is too slow.
     outage_from: Option<Time>,
     /// The node reports an earlier outage until this time.
@@ -36,9 +40,14 @@ impl Disk {
         if self.has_outage(now) {
             self.reported_until = now + micros(OUTAGE_RECOVERY_DELAY);
         }
+        self.measured_from = now + micros(SYNC_WINDOW).max(SYNC_WINDOW_SYNCS_MIN * sync_time.unwrap_or(0));
         let stall_timeout = micros(STORAGE_STALL_TIMEOUT);
-        let detected_at = |time| now + if time > stall_timeout { stall_timeout } else { SLOW_SYNCS_MAX * time };
+        let detected_at = |time| if time > stall_timeout { now + stall_timeout } else { self.measured_from };
         self.outage_from = sync_time.filter(|time| *time > micros(SLOW_SYNC_THRESHOLD)).map(detected_at);
+    }
+
+    pub(crate) fn measured_sync_time(&self, now: Time) -> Time {
+        self.slow_sync_time.filter(|_| self.measured_from <= now).unwrap_or(HEALTHY_SYNC_TIME)
     }
 
     pub(crate) fn has_outage(&self, now: Time) -> bool {

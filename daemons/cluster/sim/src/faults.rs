@@ -66,6 +66,8 @@ impl Simulator {
                     );
                 }
             }
+            // The next message of each group lets it apply its entries.
+            Fault::StuckApply(_) => {}
             Fault::Drain(node) => self.run_command(&MemberChange::Drain { node, drained: is_active }),
             Fault::ChangeCopies => {
                 let is_limited = (self.scenario.copies == 0) == is_active;

@@ -13,7 +13,7 @@ use wk_types::{NodeId, Pool};
 use crate::outcome::Violation;
 use crate::raft::{Entry, Io, Membership, Message, Payload, Replica};
 use crate::rng::Rng;
-use crate::scenario::{Protection, Scenario};
+use crate::scenario::{Fault, Protection, Scenario};
 use crate::simulator::{SHARDS, Simulator};
 
 /// Everything that any node has applied. Only the checks and the load read it.
@@ -103,11 +103,14 @@ impl Simulator {
                 *group == NODE_GROUP || !matches!(message, Message::Append(_) | Message::VoteRequest(_))
             });
         }
-        let mut committed = Vec::new();
+        let (mut committed, is_stuck) = (Vec::new(), self.has_fault(Fault::StuckApply(id)));
         self.with_replicas(id, |replicas, io| {
             for (group, message) in batch {
                 let Some(replica) = replicas.get_mut(&group).filter(|replica| replica.is_open) else { continue };
                 replica.receive(io, from, message);
+                if is_stuck && group != NODE_GROUP {
+                    continue;
+                }
                 committed
                     .extend(std::iter::from_fn(|| replica.apply_next()).map(|(index, entry)| (group, index, entry)));
             }

@@ -13,7 +13,7 @@
 //! Each [`Protection`] can be switched off. Then at least one run must violate a guarantee, which proves that the
 //! simulation can detect violations.
 //!
-//! Not simulated: joins and removals, snapshots, wrong clocks, older releases, and the status that operators see. The
+//! Not simulated: joins and removals, snapshots, wrong clocks, and older releases. The
 //! model of a channel worker opens each shard on its own.
 
 mod availability;
@@ -34,7 +34,7 @@ mod scenario;
 mod seeds;
 mod simulator;
 
-pub use outcome::{KnownGap, Outcome, Service, Stall, Violation};
+pub use outcome::{Outcome, Service, Violation};
 pub use scenario::{Fault, Protection, Scenario, TimedFault};
 pub use seeds::{Summary, run_seeds};
 pub use simulator::{MS, SECOND, Time, run};

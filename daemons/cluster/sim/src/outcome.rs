@@ -10,8 +10,6 @@ use crate::simulator::Time;
 pub struct Outcome {
     /// The first violated guarantee. It ends the run.
     pub violation: Option<Violation>,
-    /// The first breach of the availability rule that is not a known gap, or else the first one that is.
-    pub stall: Option<Stall>,
     /// Number of times that the availability rule applied to a service while a fault lasted.
     pub rule_checks: u64,
     pub acked_messages: usize,
@@ -42,6 +40,12 @@ pub enum Violation {
     Missed(NodeId),
     /// A client is logged in but cannot send.
     CannotSend(String),
+    /// These services make no progress, although they have a healthy, connected majority.
+    Unavailable(Vec<Service>),
+    /// This shard makes no progress, and the status of this node does not name it.
+    HiddenOutage(NodeId, u16),
+    /// The status of this node names a shard that works.
+    FalseOutage(NodeId, u16),
     /// Roles keep changing, although the faults do not.
     Flapping,
     /// The faults have ended, but a node stays down, a move does not end, or a client waits forever.
@@ -57,32 +61,4 @@ pub enum Service {
     Shard(u16),
     /// The api of the serving node, which answers backends and sends webhooks.
     BackendApi,
-}
-
-/// Services that made no progress, although they had a healthy, connected majority.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stall {
-    pub services: Vec<Service>,
-    /// `None`: the stall fails the run.
-    pub known_gap: Option<KnownGap>,
-}
-
-/// A case in which the cluster is known to break the availability rule, because no node measures the progress of a
-/// shard. Such runs are counted. They must still be safe, and converge afterwards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KnownGap {
-    /// A sync or a round trip takes more than 150 ms.
-    SlowDiskOrLink,
-    /// Several links are broken, so that a shard needs a voter that the serving node does not reach, and no node that
-    /// could serve reaches more nodes. That voter does not learn that it is marked as down, so it stays fenced.
-    VoterOutOfReach,
-}
-
-impl Outcome {
-    /// Why the run has failed. `None`: it has passed, or has only shown a known gap.
-    pub fn failure(&self) -> Option<String> {
-        let stall = self.stall.as_ref().filter(|stall| stall.known_gap.is_none());
-        let violation = self.violation.as_ref().map(|violation| format!("{violation:?}"));
-        violation.or_else(|| stall.map(|stall| format!("no progress in {:?}", stall.services)))
-    }
 }

@@ -178,6 +178,11 @@ impl Replica {
         (self.accepts_writes(now) && self.has_applied_current_term()).then_some(self.applied)
     }
 
+    /// See [`wk_proto::peer::v1::Progress::leader_indexes`].
+    pub(crate) fn leader_index(&self, now: Time) -> u64 {
+        self.lease_read_index(now).map_or(0, |_| self.log.len() as u64)
+    }
+
     pub(crate) fn leader_silence(&self, now: Time) -> Duration {
         Duration::from_micros(now - self.leader_contact_at)
     }

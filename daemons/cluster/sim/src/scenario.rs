@@ -11,8 +11,8 @@ use crate::simulator::{MS, SECOND, Time};
 
 /// Time at which a healthy cluster has started, and has clients.
 pub(crate) const WARM_UP: Time = 2 * SECOND;
-/// Longest sync or round trip that the cluster is known to work with.
-const TOLERATED_DELAY: Time = 150 * MS;
+/// Longest sync of a disk that counts as healthy.
+const HEALTHY_SYNC_TIME_MAX: Time = 150 * MS;
 
 #[derive(Debug, Clone)]
 pub struct Scenario {
@@ -49,6 +49,8 @@ pub enum Fault {
     AnnouncedRestart(NodeId),
     /// Each sync takes this time.
     SlowDisk(NodeId, Time),
+    /// The replicas of a node apply no entries of shards. Nothing but the missing progress shows it.
+    StuckApply(NodeId),
     /// Packets from the first node to the second are lost.
     BrokenLink(NodeId, NodeId),
     /// A round trip between two nodes takes this time.
@@ -121,16 +123,15 @@ impl Scenario {
 }
 
 impl Fault {
-    /// See [`crate::KnownGap::SlowDiskOrLink`].
-    pub(crate) fn is_long_delay(self) -> bool {
-        matches!(self, Self::SlowDisk(_, delay) | Self::SlowLink(.., delay) if delay > TOLERATED_DELAY)
-    }
-
     /// The node that is not healthy while this fault lasts.
     pub(crate) fn unhealthy_node(self) -> Option<NodeId> {
         match self {
-            Self::Crash(id) | Self::Hang(id) | Self::DeadDaemon(id, _) | Self::AnnouncedRestart(id) => Some(id),
-            Self::SlowDisk(id, sync_time) => (sync_time > TOLERATED_DELAY).then_some(id),
+            Self::Crash(id)
+            | Self::Hang(id)
+            | Self::DeadDaemon(id, _)
+            | Self::AnnouncedRestart(id)
+            | Self::StuckApply(id) => Some(id),
+            Self::SlowDisk(id, sync_time) => (sync_time > HEALTHY_SYNC_TIME_MAX).then_some(id),
             Self::BrokenLink(..) | Self::SlowLink(..) | Self::Drain(_) | Self::ChangeCopies => None,
         }
     }
@@ -147,6 +148,7 @@ fn random_incident(rng: &mut Rng, ids: &[NodeId]) -> Vec<Fault> {
         4..7 => rng.choose(&DAEMONS).map(|daemon| Fault::DeadDaemon(node, daemon)).into_iter().collect(),
         7 => vec![Fault::DeadDaemon(node, Daemon::Cluster)],
         8 => vec![Fault::AnnouncedRestart(node)],
+        9 | 10 if delay == 30 * MS => vec![Fault::StuckApply(node)],
         9 | 10 => vec![Fault::SlowDisk(node, delay)],
         11 => vec![Fault::Drain(node)],
         12 => vec![if rng.chance(50) { Fault::ChangeCopies } else { Fault::Drain(node) }],

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::mpsc::sync_channel;
 use std::{fmt, thread};
 
-use crate::outcome::{KnownGap, Outcome, Violation};
+use crate::outcome::{Outcome, Violation};
 use crate::scenario::Scenario;
 use crate::simulator::run;
 
@@ -14,40 +14,26 @@ pub struct Summary {
     pub runs: u64,
     /// Runs in which the availability rule applied while a fault lasted.
     pub checked_runs: u64,
-    /// Seeds that broke the rule only under a known gap.
-    pub known_gaps: BTreeMap<KnownGap, Vec<u64>>,
     pub acked_messages: usize,
-    /// Reason of each failure, by seed.
-    pub failures: BTreeMap<u64, String>,
+    pub failures: BTreeMap<u64, Violation>,
 }
 
 impl Summary {
     pub fn add(&mut self, seed: u64, outcome: &Outcome) {
         self.runs += 1;
         self.checked_runs += u64::from(outcome.rule_checks > 0);
-        if let Some(gap) = outcome.stall.as_ref().and_then(|stall| stall.known_gap) {
-            self.known_gaps.entry(gap).or_default().push(seed);
-        }
         self.acked_messages += outcome.acked_messages;
-        self.failures.extend(outcome.failure().map(|reason| (seed, reason)));
+        self.failures.extend(outcome.violation.clone().map(|violation| (seed, violation)));
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (seed, reason) in &self.failures {
-            writeln!(f, "wk-cluster-sim --seed {seed}: {reason}")?;
+        for (seed, violation) in &self.failures {
+            writeln!(f, "wk-cluster-sim --seed {seed}: {violation:?}")?;
         }
         writeln!(f, "runs: {}, with {} acknowledged messages", self.runs, self.acked_messages)?;
         writeln!(f, "with a lasting fault and a healthy majority: {}", self.checked_runs)?;
-        for (gap, seeds) in &self.known_gaps {
-            writeln!(
-                f,
-                "stalled by the known gap {gap:?}: {}, first seed {}",
-                seeds.len(),
-                seeds.iter().min().unwrap_or(&0)
-            )?;
-        }
         write!(f, "failed: {}", self.failures.len())
     }
 }

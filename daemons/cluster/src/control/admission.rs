@@ -15,7 +15,8 @@ use wk_proto::peer::v1 as pb;
 use wk_store::abort_process;
 use wk_types::{NodeId, features};
 
-use super::reconciler::{LocalNode, Reconciler};
+use super::local_node::LocalNode;
+use super::reconciler::Reconciler;
 use crate::limits::UNDISTRIBUTED_NODES_MAX;
 
 /// What this process remembers of join requests. It may be lost: the log decides which node gets an id.

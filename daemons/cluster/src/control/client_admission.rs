@@ -7,7 +7,8 @@ use wk_cluster_control::lease::reaches_majority;
 use wk_cluster_control::node_report::is_lagging;
 use wk_raft::Group;
 
-use super::reconciler::{Reconciler, applied_indexes};
+use super::local_node::indexes_by_group;
+use super::reconciler::Reconciler;
 
 impl Reconciler {
     /// Whether a majority of the voters has sent a message within `timeout`. A node that has never sent one counts as
@@ -35,7 +36,8 @@ impl Reconciler {
         let (groups, serving_state) = (local.shards.groups().list(), self.links().peer_status(serving_node).last_state);
         members.get(local.node).is_some_and(|member| member.is_synced)
             && groups.iter().all(Group::is_replica_intact)
-            && serving_state.is_none_or(|state| !is_lagging(&applied_indexes(&groups), &state.applied))
+            && serving_state
+                .is_none_or(|state| !is_lagging(&indexes_by_group(&groups, Group::applied_index), &state.applied))
             && local.write_gate.outage_reason().is_none()
             && !local.damage.has_damage()
             && self.links().differing_settings(local.node, serving_node).is_empty()

@@ -1,4 +1,5 @@
-//! Runs the [`FailoverController`], confirms that this node serves, and hands its roles over when it stops.
+//! Runs the [`HealthMonitor`] and the [`FailoverController`], confirms that this node serves, and hands its roles over
+//! when it stops.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,16 +13,17 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::until_next_tick;
 use wk_base::error::error_chain;
-use wk_cluster_control::FailoverController;
 use wk_cluster_control::limits::{FAILOVER_POLL_INTERVAL, MEMBER_CHANGE_TIMEOUT, RESTART_GRACE};
 use wk_cluster_control::liveness::{is_lost, is_stopping};
+use wk_cluster_control::{FailoverController, HealthMonitor};
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_raft::{Group, GroupId, ReadError};
 
 use super::actions::{execute, next_round_delay};
-use super::reconciler::{LocalNode, Reconciler};
+use super::local_node::LocalNode;
+use super::reconciler::Reconciler;
 use crate::groups::ids::IdService;
 use crate::limits::{ANNOUNCE_STOP_TIMEOUT, LEAVE_TIMEOUT, MEMBER_CHANGE_CONCURRENCY};
 
@@ -63,12 +65,12 @@ impl Failover {
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let mut controller = FailoverController::default();
+        let (mut monitor, mut controller) = (HealthMonitor::default(), FailoverController::default());
         let mut members_rx = self.reconciler.subscribe_members();
         let rounds = async {
             loop {
                 members_rx.mark_unchanged();
-                let delay = self.run_round(&mut controller).await;
+                let delay = self.run_round(&mut monitor, &mut controller).await;
                 // The result is ignored: the next round begins after the delay, or when the members change.
                 drop(timeout(delay, members_rx.changed()).await);
             }
@@ -100,10 +102,12 @@ impl Failover {
     }
 
     /// Returns the delay until the next round.
-    async fn run_round(&self, controller: &mut FailoverController) -> Duration {
+    async fn run_round(&self, monitor: &mut HealthMonitor, controller: &mut FailoverController) -> Duration {
         let LocalNode { shards, write_gate, .. } = self.local();
         let groups = shards.groups().list();
         let mut seen = self.reconciler.observe(&groups);
+        seen.health = monitor.step(&seen).into();
+        self.reconciler.set_health(Arc::clone(&seen.health));
         write_gate.set_clocks_differ(seen.clock_offsets().has_large_skew());
         if seen.members.serving_node().is_some() {
             // Disable elections by raft timers, because several candidates would split the votes.

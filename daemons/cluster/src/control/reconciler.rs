@@ -10,43 +10,23 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::unix_ms;
 use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
-use wk_cluster_control::replicas::report_members;
-use wk_cluster_control::{GroupState, MembershipController, Observation, Peer};
+use wk_cluster_control::{GroupState, Health, MembershipController, Observation, Peer};
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{PeerAddress, PeerConfig, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
 use wk_cluster_state::cluster::members::{Member, Members};
-use wk_cluster_state::cluster::state_machine::ClusterState;
-use wk_cluster_state::group::channel_group_id;
 use wk_cluster_state::messages::command::encode_record_loss;
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
-use wk_cluster_state::messages::rows::len_u32;
 use wk_lifecycle::NodeLease;
 use wk_proto::peer::v1 as pb;
 use wk_raft::Group;
 use wk_types::{NodeId, features};
 
+use super::actions;
 use super::admission::Admission;
+use super::local_node::LocalNode;
 use super::repair_permission::RepairPermissions;
-use super::{actions, lost_entries};
-use crate::groups::append::WriteGate;
-use crate::groups::shards::Shards;
-use crate::integrity::DamageRecord;
 use crate::limits::{FORCED_RECONNECT_COOLDOWN, SLOW_LINK_REPORT_TTL};
-
-/// The groups of this node, and the state that all nodes share.
-#[derive(Debug, Clone)]
-pub struct LocalNode {
-    pub node: NodeId,
-    pub shards: Shards,
-    pub node_group: Group,
-    /// Layout and members of the cluster.
-    pub cluster_state: ClusterState,
-    /// Whether this node can write to its disk.
-    pub write_gate: Arc<WriteGate>,
-    pub damage: Arc<DamageRecord>,
-}
 
 #[derive(Debug)]
 struct Inner {
@@ -60,6 +40,7 @@ struct Inner {
     /// Time at which each other node was first observed.
     first_seen: Mutex<HashMap<NodeId, Instant>>,
     leaving_since: OnceLock<Instant>,
+    health: Mutex<Arc<Health>>,
 }
 
 /// Clones share their state.
@@ -104,6 +85,7 @@ impl Reconciler {
             slow_links: Mutex::default(),
             first_seen: Mutex::default(),
             leaving_since: OnceLock::new(),
+            health: Mutex::default(),
         };
         let reconciler = Self { inner: Arc::new(inner) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
@@ -125,12 +107,21 @@ impl Reconciler {
         &self.inner.leaving_since
     }
 
+    /// Last result of the health monitor.
+    pub(crate) fn health(&self) -> Arc<Health> {
+        Arc::clone(&self.inner.health.lock())
+    }
+
+    pub(super) fn set_health(&self, health: Arc<Health>) {
+        *self.inner.health.lock() = health;
+    }
+
     /// Collects the input of the controllers. `groups` must be sorted.
     pub(super) fn observe(&self, groups: &[Group]) -> Observation {
         let Inner { local, links, first_seen, leaving_since, .. } = &*self.inner;
         // The members are read after the state, so that they include all entries that it reports as applied.
         let local_state = links.local_state().into();
-        let members = local.cluster_state.members();
+        let members = links.newest_members(local.cluster_state.members());
         let ids = members.list().iter().map(|member| member.id).chain(links.peers().into_iter().map(|peer| peer.node));
         let others: BTreeSet<NodeId> = ids.filter(|id| *id != local.node).collect();
         let peer = |id: NodeId| {
@@ -153,6 +144,8 @@ impl Reconciler {
             has_storage_outage: local.write_gate.should_fail_over(),
             peers: others.into_iter().map(peer).collect(),
             groups: groups.iter().map(group_state).collect(),
+            round_trip: links.calls().longest_round_trip(),
+            health: self.health(),
             // The time is read last, so that the controllers notice a stall that has made the peers seem silent.
             now: Instant::now(),
         }
@@ -315,58 +308,6 @@ impl Reconciler {
                 tracing::debug!(group = channel_group.placement().group.0, "lost entries are not recorded yet");
             }
         }
-    }
-}
-
-/// Applied index of each group, by group number. `groups` must be sorted.
-pub(super) fn applied_indexes(groups: &[Group]) -> Vec<u64> {
-    let mut applied = Vec::with_capacity(groups.len());
-    for group in groups {
-        applied.resize(group.id().0 as usize, 0);
-        applied.push(group.applied_index());
-    }
-    applied
-}
-
-impl LocalNode {
-    /// State of this node, as the others receive it.
-    #[must_use]
-    pub fn local_state(&self) -> pb::State {
-        let groups = self.shards.groups().list();
-        let applied = applied_indexes(&groups);
-        let version = env!("CARGO_PKG_VERSION").into();
-        let state_bytes = self.shards.db().stored_and_staged_bytes();
-        let snapshot_refusal = self.shards.db().snapshot_refusal().unwrap_or_default();
-        let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
-        let unix_ms = unix_ms();
-        let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
-        let damaged = self.damage.describe().unwrap_or_default();
-        // Any group may have rows in a damaged file.
-        let incomplete_groups = if damaged.is_empty() { incomplete_groups } else { len_u32(groups.len()) };
-        let mut state = pb::State {
-            damaged,
-            features: features::LEVEL_NEWEST,
-            version,
-            unix_ms,
-            applied,
-            state_bytes,
-            snapshot_refusal,
-            cannot_store: storage_problem,
-            incomplete_groups,
-            lost_entries: loss_text,
-            lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
-            ..pb::State::default()
-        };
-        if self.cluster_state.members().replication().is_some() {
-            let channel_groups =
-                (0..self.shards.shard_count()).filter_map(|shard| self.shards.shard_group(channel_group_id(shard)));
-            state.channel_groups = channel_groups
-                .filter_map(|group| Some(report_members(group.id(), group.committed_members()?)))
-                .collect();
-            state.message_changes = self.shards.last_change().local_count();
-            state.content_epoch = self.shards.content_epoch();
-        }
-        state
     }
 }
 

@@ -29,7 +29,7 @@ impl Dispatcher {
     /// Carries out a read on the nodes that have its messages.
     pub(super) async fn gather(self: &Arc<Self>, barrier: &Barrier, op: Op) -> Outcome {
         let time_limit = match &op {
-            Op::Lookup(request) if request.partial => PARTIAL_READ_TIMEOUT,
+            Op::Lookup(request) if request.partial => barrier.with_round_trips(PARTIAL_READ_TIMEOUT),
             Op::Journal(request) => BARRIER_TIMEOUT + Duration::from_millis(request.wait_ms.min(JOURNAL_WAIT_MS_MAX)),
             _ => BARRIER_TIMEOUT,
         };

@@ -111,7 +111,7 @@ impl Dispatcher {
     async fn read_after_barrier(self: &Arc<Self>, barrier: &Barrier, read: LocalRead, responder: PendingResponse) {
         let LocalRead { op, groups, scope, is_backlogged } = read;
         let is_partial = matches!(&op, Op::Lookup(request) if request.partial);
-        let limit = if is_partial { PARTIAL_BARRIER_TIMEOUT } else { BARRIER_TIMEOUT };
+        let limit = if is_partial { barrier.with_round_trips(PARTIAL_BARRIER_TIMEOUT) } else { BARRIER_TIMEOUT };
         let failed_shards = if groups.is_empty() { Vec::new() } else { barrier.wait(groups, limit).await };
         match op {
             op if failed_shards.is_empty() => match scope {
@@ -227,7 +227,9 @@ impl Dispatcher {
                 }
                 _ => Vec::new(),
             };
-            if groups.is_empty() || barrier.wait(groups, PARTIAL_BARRIER_TIMEOUT).await.is_empty() {
+            if groups.is_empty()
+                || barrier.wait(groups, barrier.with_round_trips(PARTIAL_BARRIER_TIMEOUT)).await.is_empty()
+            {
                 self.execute_to_end(op, responder, false).await;
             } else {
                 responder.refuse(&Refusal::no_leader());

@@ -24,7 +24,7 @@ use wk_types::NodeId;
 use super::waiters::Waiters;
 use super::{ReadSet, usable_leader};
 use crate::groups::Shards;
-use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL};
+use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL, PARTIAL_LOOKUP_ROUND_TRIPS};
 use crate::metrics::ClusterMetrics;
 
 /// The read barrier of a node that may have other nodes.
@@ -47,6 +47,11 @@ impl Barrier {
     /// Groups of a read that this node does not lead with a valid lease. Without any, a read can run at once.
     pub fn unleased_groups(&self, read_set: &ReadSet) -> Vec<GroupId> {
         read_set.groups().filter(|id| !self.shards.has_lease(*id)).collect()
+    }
+
+    /// Adds the time that the network needs to a timeout that is too short for it.
+    pub fn with_round_trips(&self, limit: Duration) -> Duration {
+        limit + self.peers.longest_round_trip() * PARTIAL_LOOKUP_ROUND_TRIPS
     }
 
     /// Like [`Barrier::wait`], for a read that needs all its groups.

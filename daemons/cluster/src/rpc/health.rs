@@ -1,20 +1,32 @@
-//! Pure functions that derive the state of the cluster from the reports of its nodes. `wkctl`, pages, metrics and
-//! alerts all show these results.
+//! Pure functions that describe the [`Health`] of the cluster and the problems of its nodes. `wkctl`, `/readyz`, pages,
+//! metrics and alerts all show these results.
 
+use std::collections::BTreeMap;
+
+use wk_cluster_control::{Health, Outage};
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
-use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, TroubleKind};
+use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, OutageCause, ShardOutage, TroubleKind};
 
 fn is_reachable(node: &NodeState) -> bool {
     node.silent_ms.is_some_and(|silence| u128::from(silence) <= UNREACHABLE_AFTER.as_millis())
 }
 
-/// Problems of a node, the worst first. `link_problems`: its missing connections; `other_problems`: other problems;
-/// `sender`: a node that does not deliver to it, if it has `no_clients`.
+/// Problems of a node that its [`NodeState`] does not show.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// A node that does not deliver to it, if it has `no_clients`.
+    pub(super) sender: u32,
+    /// Its missing connections.
+    pub(super) links: Vec<String>,
+    /// Its slow disk and slow links.
+    pub(super) delays: Vec<String>,
+    pub(super) others: Vec<String>,
+}
+
+/// Problems of a node, the worst first.
 pub(super) fn node_problems(
     node: &NodeState,
-    sender: u32,
-    link_problems: &[String],
-    other_problems: &[String],
+    Findings { sender, links, delays, others }: &Findings,
 ) -> Vec<NodeProblem> {
     let problem = |kind: TroubleKind, text: String| NodeProblem {
         node: node.id,
@@ -23,7 +35,7 @@ pub(super) fn node_problems(
         process: String::new(),
     };
     if !is_reachable(node) {
-        let reason = link_problems.first().map(|reason| format!(": it {reason}")).unwrap_or_default();
+        let reason = links.first().or(delays.first()).map(|reason| format!(": it {reason}")).unwrap_or_default();
         return vec![problem(TroubleKind::Away, format!("is away{reason}"))];
     }
     let mut problems = Vec::new();
@@ -46,68 +58,113 @@ pub(super) fn node_problems(
             format!("takes no clients, because node {sender} does not deliver to them"),
         ));
     }
-    problems.extend(link_problems.iter().map(|text| problem(TroubleKind::Cut, text.clone())));
-    problems.extend(other_problems.iter().map(|text| problem(TroubleKind::Waits, text.clone())));
+    for (kind, texts) in [(TroubleKind::Slow, delays), (TroubleKind::Cut, links), (TroubleKind::Waits, others)] {
+        problems.extend(texts.iter().map(|text| problem(kind, text.clone())));
+    }
     problems
 }
 
-/// Adds to a reply whether messages can be stored, and how many nodes may fail. `voter_sets`: the voters of each
-/// group, of which the worst counts.
-pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]) -> NodesReply {
+/// Adds to a reply which shards store messages, and how many nodes may fail. `voter_sets`: the voters of each group, by
+/// its number.
+pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>], health: &Health) -> NodesReply {
     if reply.removed || reply.nodes.len() < 2 {
         return reply;
     }
     reply.problems.sort_by_key(|problem| problem.kind);
-    let node = |id: u32| reply.nodes.iter().find(|node| node.id == id);
-    let is_intact = |id: u32| node(id).is_some_and(|node| is_reachable(node) && node.lost_entries.is_empty());
-    // A node with a full disk cannot store further messages, so it does not count.
-    let is_writable =
-        |id: u32| is_intact(id) && node(id).is_some_and(|node| node.cannot_store.is_empty() && node.damaged.is_empty());
-    let quorum_of = |voters: &[u32]| voters.len() / 2 + 1;
-    let margin = |voters: &[u32]| {
-        let count = |counts: &dyn Fn(u32) -> bool| voters.iter().filter(|id| counts(**id)).count();
-        (count(&is_intact) >= quorum_of(voters), count(&is_writable).saturating_sub(quorum_of(voters)))
-    };
+    reply.outages = group_outages(&reply, health);
     // A new replica does not know its voters yet.
-    let known_sets = voter_sets.iter().map(Vec::as_slice).filter(|voters| !voters.is_empty());
-    let voters = known_sets.min_by_key(|voters| margin(voters)).unwrap_or(&reply.voters);
-    let (has_majority, spare_voters) = margin(voters);
-    let missing: Vec<u32> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
-    let has_work = |node: &&NodeState| node.home_shards > 0 || (node.id == reply.serving_node && !reply.distributed);
-    // A damaged node gives its shards away, but stores while it has them.
-    let is_unwritable =
-        |node: &&NodeState| is_reachable(node) && !node.cannot_store.is_empty() && node.damaged.is_empty();
-    let unwritable_home = reply.nodes.iter().filter(has_work).find(is_unwritable);
-    reply.no_majority = !has_majority;
-    if reply.no_majority {
-        let all_unreachable = missing.iter().all(|id| node(*id).is_none_or(|node| !is_reachable(node)));
-        let (names, verb) = format_node_list(&missing);
-        reply.write_blocker = format!("{names} {verb} {}", if all_unreachable { "away" } else { "away or not whole" });
-    } else if let Some(home) = unwritable_home {
-        reply.write_blocker = match home.id == reply.serving_node {
-            true => format!("node {}, which serves, says: {}", home.id, home.cannot_store),
-            false => format!("node {}, which has shards, says: {}", home.id, home.cannot_store),
-        };
+    let node_voters = voter_sets.first().filter(|voters| !voters.is_empty()).unwrap_or(&reply.voters);
+    let is_intact = |id: u32| find(&reply, id).is_some_and(|node| is_reachable(node) && node.lost_entries.is_empty());
+    let missing: Vec<u32> = node_voters.iter().copied().filter(|id| !is_intact(*id)).collect();
+    let no_majority = 2 * missing.len() >= node_voters.len();
+    if no_majority {
+        reply.write_blocker = describe_cause(&reply, OutageCause::NoQuorum, &missing);
+    } else if reply.stopped_shards() >= reply.shards {
+        // With one cause for each home, the first one is enough.
+        reply.write_blocker = reply.outages.first().map(|outage| outage.text.clone()).unwrap_or_default();
+    } else if reply.outages.is_empty() {
+        reply.may_fail = spare_voters(&reply, voter_sets);
     }
-    let failures_tolerated = if reply.write_blocker.is_empty() { spare_voters } else { 0 };
-    reply.may_fail = u32::try_from(failures_tolerated).unwrap_or(u32::MAX);
+    reply.no_majority = no_majority;
     reply.summary = summary_text(&reply);
     reply
 }
 
-/// Names of the nodes, as `node 3` or `nodes 2 and 3`, and the matching verb.
-fn format_node_list(ids: &[u32]) -> (String, &'static str) {
-    let names: Vec<String> = ids.iter().map(u32::to_string).collect();
+fn find(reply: &NodesReply, id: u32) -> Option<&NodeState> {
+    reply.nodes.iter().find(|node| node.id == id)
+}
+
+/// Number of voters that the worst group has beyond its quorum, without those that a quorum cannot rely on.
+fn spare_voters(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> u32 {
+    let is_reliable = |node: &NodeState| {
+        let faults = [&node.lost_entries, &node.cannot_store, &node.damaged];
+        is_reachable(node) && !node.down && !node.slow_disk && faults.iter().all(|text| text.is_empty())
+    };
+    let spare_count = |voters: &Vec<u32>| {
+        let reliable = voters.iter().filter(|id| find(reply, **id).is_some_and(is_reliable));
+        reliable.count().saturating_sub(voters.len() / 2 + 1)
+    };
+    let fewest = voter_sets.iter().filter(|voters| !voters.is_empty()).map(spare_count).min();
+    u32::try_from(fewest.unwrap_or_else(|| spare_count(&reply.voters))).unwrap_or(u32::MAX)
+}
+
+fn group_outages(reply: &NodesReply, health: &Health) -> Vec<ShardOutage> {
+    // Nothing shows that a shard works before the first check.
+    let unchecked = Some(Outage { cause: OutageCause::Unspecified, nodes: Vec::new() });
+    let outages = health.outages.iter().chain(std::iter::repeat(&unchecked));
+    let mut by_cause = BTreeMap::<&Outage, Vec<u32>>::new();
+    for (shard, outage) in (0..reply.shards).zip(outages) {
+        outage.iter().for_each(|outage| by_cause.entry(outage).or_default().push(shard));
+    }
+    let describe = |(Outage { cause, nodes }, shards): (&Outage, Vec<u32>)| {
+        let nodes: Vec<u32> = nodes.iter().map(|id| id.0.into()).collect();
+        ShardOutage { shards, cause: (*cause).into(), text: describe_cause(reply, *cause, &nodes), nodes }
+    };
+    by_cause.into_iter().map(describe).collect()
+}
+
+fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> String {
+    let (names, [is, has]) =
+        (format_list("node", nodes), if nodes.len() > 1 { ["are", "have"] } else { ["is", "has"] });
+    let mut states = nodes.iter().filter_map(|id| find(reply, *id));
+    match cause {
+        OutageCause::NoQuorum if states.any(is_reachable) => format!("{names} {is} away or not whole"),
+        OutageCause::NoQuorum => format!("{names} {is} away"),
+        OutageCause::CannotStore => {
+            let role = if nodes.contains(&reply.serving_node) { "serves" } else { "has shards" };
+            format!("{names}, which {role}, says: {}", states.next().map_or("", |node| &node.cannot_store))
+        }
+        OutageCause::HomeDown => format!("{names} is down, and no other node has taken over"),
+        OutageCause::SlowNetwork => format!("the round trips between {names} and the other nodes are too long"),
+        OutageCause::SlowDisk => format!("{names} {has} a slow disk"),
+        OutageCause::NoCommits => format!("{names} is not elected, or commits nothing"),
+        OutageCause::NoWorkers => format!("the workers of {names} are not ready"),
+        OutageCause::Moving => format!("the move from {names} does not finish"),
+        OutageCause::Unspecified => "this node has not checked the shards yet".to_owned(),
+    }
+}
+
+/// Such as `node 3`, or `nodes 2 and 3`.
+fn format_list(noun: &str, numbers: &[u32]) -> String {
+    let names: Vec<String> = numbers.iter().map(u32::to_string).collect();
     match names.split_last() {
-        Some((last, rest)) if !rest.is_empty() => (format!("nodes {} and {last}", rest.join(", ")), "are"),
-        _ => (format!("node {}", names.concat()), "is"),
+        Some((last, rest)) if !rest.is_empty() => format!("{noun}s {} and {last}", rest.join(", ")),
+        _ => format!("{noun} {}", names.concat()),
     }
 }
 
 fn summary_text(reply: &NodesReply) -> String {
     let prefix = if reply.problems.is_empty() { "All is well" } else { "Messages are stored" };
+    let describe = |ShardOutage { shards, text, .. }: &ShardOutage| {
+        format!(
+            "{} {} nothing: {text}.",
+            format_list("Shard", shards),
+            if shards.len() > 1 { "store" } else { "stores" }
+        )
+    };
     match (reply.may_fail, reply.voters.as_slice()) {
         _ if !reply.write_blocker.is_empty() => format!("Nothing is stored: {}.", reply.write_blocker),
+        _ if !reply.outages.is_empty() => reply.outages.iter().map(describe).collect::<Vec<_>>().join(" "),
         (0, [only]) => format!("{prefix}, but node {only} may not fail. With three nodes any one may."),
         (0, _) => format!("{prefix}, but no other node may fail now."),
         (1, _) => format!("{prefix}. One node may fail."),
@@ -117,137 +174,4 @@ fn summary_text(reply: &NodesReply) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn node(id: u32) -> NodeState {
-        NodeState { id, has_all_replicas: true, silent_ms: Some(40), ..NodeState::default() }
-    }
-
-    /// Builds the reply for a cluster in which node 1 serves and the first `voter_count` nodes vote.
-    fn assess_cluster(nodes: Vec<NodeState>, voter_count: u32) -> NodesReply {
-        let problems = nodes.iter().flat_map(|node| node_problems(node, 1, &[], &[])).collect();
-        let votes: Vec<u32> = (1..=voter_count).collect();
-        let reply =
-            NodesReply { node: 1, serving_node: 1, nodes, voters: votes.clone(), problems, ..NodesReply::default() };
-        assess_availability(reply, &[votes])
-    }
-
-    fn unreachable(id: u32) -> NodeState {
-        NodeState { silent_ms: Some(9_000), ..node(id) }
-    }
-
-    #[test]
-    fn summary_states_availability_and_fault_tolerance() {
-        let summary = |nodes: Vec<NodeState>, voter_count| assess_cluster(nodes, voter_count).summary;
-        assert_eq!(summary(vec![node(1), node(2), node(3)], 3), "All is well. One node may fail.");
-        assert_eq!(summary((1..=5).map(node).collect(), 5), "All is well. Two nodes may fail.");
-        assert_eq!(
-            summary(vec![node(1), node(2), unreachable(3)], 3),
-            "Messages are stored, but no other node may fail now."
-        );
-        assert_eq!(
-            summary(vec![node(1), unreachable(2), unreachable(3)], 3),
-            "Nothing is stored: nodes 2 and 3 are away."
-        );
-        assert_eq!(summary(vec![unreachable(1), node(2)], 1), "Nothing is stored: node 1 is away.");
-        assert_eq!(
-            summary(vec![node(1), node(2)], 1),
-            "All is well, but node 1 may not fail. With three nodes any one may."
-        );
-        assert_eq!(summary(vec![node(1)], 1), "", "it is alone");
-    }
-
-    #[test]
-    fn replica_with_lost_entries_does_not_count() {
-        let outdated = NodeState { lost_entries: "has an old disk".into(), ..node(2) };
-        let reply = assess_cluster(vec![node(1), outdated.clone(), node(3)], 3);
-        assert_eq!((reply.may_fail, reply.write_blocker.as_str()), (0, ""));
-        assert_eq!(
-            reply.problems,
-            [NodeProblem {
-                node: 2,
-                kind: TroubleKind::Lacks.into(),
-                text: "has an old disk".into(),
-                ..NodeProblem::default()
-            }]
-        );
-        assert_eq!(
-            assess_cluster(vec![node(1), outdated, unreachable(3)], 3).write_blocker,
-            "nodes 2 and 3 are away or not whole"
-        );
-    }
-
-    #[test]
-    fn full_disk_blocks_writes_only_on_serving_node() {
-        let full_disk = |id| NodeState { cannot_store: "the disk of /data is full".into(), ..node(id) };
-        let full_follower = assess_cluster(vec![node(1), full_disk(2), node(3)], 3);
-        assert_eq!(
-            (full_follower.may_fail, full_follower.write_blocker.as_str(), full_follower.problems.len()),
-            (0, "", 1)
-        );
-        assert_eq!(
-            assess_cluster(vec![full_disk(1), node(2), node(3)], 3).write_blocker,
-            "node 1, which serves, says: the disk of /data is full"
-        );
-    }
-
-    #[test]
-    fn lists_all_problems_unless_node_is_unreachable() {
-        let failing =
-            NodeState { process_problems: vec!["gateway@0 keeps crashing".into()], no_clients: true, ..node(3) };
-        let named = NodeState { problem_processes: vec!["gateway@0".into()], ..failing.clone() };
-        assert_eq!(node_problems(&named, 1, &[], &[])[0].process, "gateway@0");
-        let problem_texts = |node: &NodeState, link_problems: &[&str]| -> Vec<String> {
-            let link_problems: Vec<String> = link_problems.iter().map(|reason| (*reason).to_owned()).collect();
-            node_problems(node, 1, &link_problems, &["its clock is wrong".to_owned()])
-                .into_iter()
-                .map(|problem| problem.text)
-                .collect()
-        };
-        assert_eq!(
-            problem_texts(&failing, &["cannot reach node 1"]),
-            ["gateway@0 keeps crashing", "cannot reach node 1", "its clock is wrong"]
-        );
-        assert_eq!(
-            problem_texts(&NodeState { no_clients: true, ..node(3) }, &[])[0],
-            "takes no clients, because node 1 does not deliver to them"
-        );
-        assert_eq!(
-            problem_texts(&NodeState { silent_ms: Some(9_000), ..failing }, &["is unreachable at a:1: refused"]),
-            ["is away: it is unreachable at a:1: refused"]
-        );
-        let both = assess_cluster(
-            vec![
-                node(1),
-                NodeState { process_problems: vec!["gateway@0 does not run".into()], ..node(2) },
-                unreachable(3),
-            ],
-            3,
-        );
-        assert_eq!(
-            both.problems.iter().map(|problem| problem.node).collect::<Vec<_>>(),
-            [3, 2],
-            "the worst comes first"
-        );
-    }
-
-    #[test]
-    fn worst_shard_and_every_home_count() {
-        let assess = |nodes| {
-            let reply = NodesReply { node: 1, serving_node: 1, nodes, distributed: true, ..NodesReply::default() };
-            assess_availability(reply, &[vec![1, 2, 3], vec![], vec![1, 2, 4]])
-        };
-        assert_eq!(assess((1..=4).map(node).collect()).may_fail, 1);
-        assert_eq!(assess(vec![node(1), node(2), node(3), unreachable(4)]).may_fail, 0);
-        assert_eq!(
-            assess(vec![node(1), unreachable(2), node(3), unreachable(4)]).write_blocker,
-            "nodes 2 and 4 are away"
-        );
-        let full_home = NodeState { home_shards: 1, cannot_store: "full".into(), ..node(4) };
-        assert_eq!(
-            assess(vec![node(1), node(2), node(3), full_home]).write_blocker,
-            "node 4, which has shards, says: full"
-        );
-    }
-}
+mod tests;

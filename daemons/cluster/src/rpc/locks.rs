@@ -15,7 +15,7 @@ use wk_proto::cluster::v1::locks_server::{Locks, LocksServer};
 use wk_raft::ProposeError;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
-use crate::control::reconciler::LocalNode;
+use crate::control::local_node::LocalNode;
 use crate::control::{Reconciler, lock_expiry};
 
 /// Timeout of a call, retries included. It is long enough for an election.

@@ -5,8 +5,9 @@ mod copies;
 mod describe;
 mod preconditions;
 mod removal;
+mod status;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,17 +34,12 @@ use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_proto::node::v1::Table;
 use wk_raft::{GroupId, ProposeError};
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
-use wk_types::{NodeId, features};
+use wk_types::NodeId;
 
 use super::refusal_status;
 use crate::control::Reconciler;
-use crate::control::reconciler::LocalNode;
-use crate::rpc::health;
+use crate::control::local_node::LocalNode;
 
-use describe::{
-    connection_problems, duplicate_node_problem, emptied_problem, expected_state, foreign_address_problem,
-    is_gateway_unserved, node_state, persistent_problems, wanted_voters,
-};
 use preconditions::{failover_blocker, first_unreachable, quorum_blocker, slow_node_reconnect};
 
 #[derive(Debug, Clone)]
@@ -196,15 +192,6 @@ impl NodesService {
         self.reconciler.as_ref().map(|reconciler| reconciler.links().peer_status(node)).unwrap_or_default()
     }
 
-    /// Configuration keys whose values differ between `node` and `serving_node`.
-    fn differing_settings(&self, node: NodeId, serving_node: NodeId) -> Vec<String> {
-        self.reconciler
-            .iter()
-            .flat_map(|reconciler| reconciler.links().differing_settings(node, serving_node))
-            .map(str::to_owned)
-            .collect()
-    }
-
     fn replica_view(&self) -> ReplicaView {
         let members = self.local.cluster_state.members();
         self.reconciler.as_ref().map(|reconciler| reconciler.replica_view(&members)).unwrap_or_default()
@@ -223,110 +210,6 @@ impl NodesService {
         let view = self.replica_view();
         let shards = 0..self.local.shards.shard_count();
         shards.map(|shard| u32::from(!view.is_settled(members, channel_group_id(shard)))).sum()
-    }
-
-    /// All nodes, and the state of the cluster.
-    pub(crate) fn cluster_status(&self) -> pb::NodesReply {
-        let (local_id, members) = (self.local.node, self.local.cluster_state.members());
-        let (local_state, active_level) = (self.local.local_state(), self.local.cluster_state.feature_level());
-        let voter_sets = self.group_voters();
-        let wanted_voters = wanted_voters(&members, &voter_sets);
-        let (voters, shard_count) = (members.voters(), u32::from(self.local.shards.shard_count()));
-        let peers: HashMap<NodeId, PeerStatus> =
-            members.list().iter().map(|member| (member.id, self.peer_status(member.id))).collect();
-        let mut problems = Vec::new();
-        let states: Vec<(pb::NodeState, u32)> = members
-            .list()
-            .iter()
-            .map(|member| {
-                let peer = peers.get(&member.id).cloned().unwrap_or_default();
-                let supported_level = peer.last_state.as_ref().map_or(0, |reported| reported.features);
-                let lacks_vote = |(actual, wanted): &(&Vec<NodeId>, &Vec<NodeId>)| {
-                    voters.contains(&member.id) && wanted.contains(&member.id) && !actual.contains(&member.id)
-                };
-                let groups_without_vote = voter_sets.iter().zip(&wanted_voters).filter(lacks_vote).count();
-                let serving_node = members.serving_node().unwrap_or(local_id);
-                let senders = peers
-                    .iter()
-                    .filter(|(id, _)| **id != member.id && members.has_shards(**id) && !members.is_down(**id));
-                let unserved_by = senders
-                    .filter(|(_, sender)| is_gateway_unserved(member.id, &peer, sender))
-                    .map(|(id, _)| *id)
-                    .min();
-                let link_problems = emptied_problem(member, peers.values())
-                    .map_or_else(|| connection_problems(member, &peer, local_id), |problem| vec![problem]);
-                let mut blockers = persistent_problems(&peer);
-                let differing = self.differing_settings(member.id, serving_node);
-                let state = pb::NodeState {
-                    differing_keys: differing,
-                    no_clients: unserved_by.is_some() || members.is_down(member.id),
-                    down: members.is_down(member.id),
-                    home_shards: match members.shard_map() {
-                        Some(map) => u32::try_from(map.home_count(member.id)).unwrap_or(u32::MAX),
-                        None => shard_count * u32::from(member.id == serving_node),
-                    },
-                    ..node_state(
-                        member,
-                        groups_without_vote,
-                        &peer,
-                        [link_problems.clone(), blockers.clone()].concat(),
-                        &expected_state(&local_state, &members, member.id),
-                    )
-                };
-                // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
-                blockers.extend(foreign_address_problem(
-                    member,
-                    |id| peers.get(&id)?.last_state.as_deref().cloned(),
-                    members.list(),
-                ));
-                blockers.extend(
-                    self.reconciler
-                        .as_ref()
-                        .and_then(|reconciler| reconciler.links().duplicate_node_ip(member.id))
-                        .map(|ip| duplicate_node_problem(&state, ip)),
-                );
-                let sender = unserved_by.unwrap_or(serving_node).0.into();
-                problems.extend(health::node_problems(&state, sender, &link_problems, &blockers));
-                (state, supported_level)
-            })
-            .collect();
-        let supported_level = states
-            .iter()
-            .map(|(_, supported_level)| *supported_level)
-            .min()
-            .unwrap_or(features::LEVEL_SINGLE_NODE_AUTO);
-        let single_node_state = || pb::NodeState {
-            id: local_id.0.into(),
-            has_all_replicas: true,
-            silent_ms: Some(0),
-            home_shards: shard_count,
-            replica_shards: shard_count,
-            version: env!("CARGO_PKG_VERSION").into(),
-            ..Default::default()
-        };
-        let nodes = if states.is_empty() {
-            vec![single_node_state()]
-        } else {
-            states.into_iter().map(|(state, _)| state).collect()
-        };
-        let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
-        let reply = pb::NodesReply {
-            node: local_id.0.into(),
-            serving_node: members.serving_node().unwrap_or(local_id).0.into(),
-            features: active_level,
-            features_supported: supported_level,
-            nodes,
-            voters: voter_ids.into_iter().collect(),
-            removed: members.is_removed(local_id),
-            problems,
-            shards: shard_count,
-            distributed: members.shard_map().is_some(),
-            replication_factor: members.replication().map_or(0, |replication| replication.copies.into()),
-            shards_moving: self.moving_shard_count(&members),
-            ..pb::NodesReply::default()
-        };
-        let ids = |voters: &Vec<NodeId>| voters.iter().map(|id| u32::from(id.0)).collect();
-        health::assess_availability(reply, &voter_sets.iter().map(ids).collect::<Vec<_>>())
     }
 
     /// Whether a node has been in contact within [`UNREACHABLE_AFTER`].

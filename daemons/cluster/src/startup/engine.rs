@@ -25,7 +25,7 @@ use wk_store::{DataDb, GroupId, LogWriter, RaftDb, StoreError, WriterOptions};
 use super::repair;
 use crate::backup::Backups;
 use crate::config::Config;
-use crate::control::reconciler::LocalNode;
+use crate::control::local_node::LocalNode;
 use crate::control::{Failover, Reconciler, placement};
 use crate::dispatch::{DataService, Dispatcher, TextSearchPool};
 use crate::groups::Shards;

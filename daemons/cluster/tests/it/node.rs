@@ -44,7 +44,7 @@ pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
         raft: RaftOptions { threads: threads::thread_count(), ..RaftOptions::default() },
         feature_raise_delay: Duration::ZERO,
         stable_after: Duration::from_secs(3_600),
-        write_delay: Duration::ZERO,
+        write_delay: None,
     }
 }
 
@@ -271,7 +271,8 @@ fn owner(generation: u64) -> pb::Owner {
 #[tokio::test]
 async fn old_owner_is_fenced_after_ownership_change() {
     let folder = tempfile::tempdir().unwrap();
-    let slow_config = Config { write_delay: Duration::from_millis(20), ..node_config(folder.path(), 1) };
+    let write_delay = Some(wk_cluster::fault::WriteDelay::Fixed(Duration::from_millis(20)));
+    let slow_config = Config { write_delay, ..node_config(folder.path(), 1) };
     let node = Node::open_with(folder.path(), &slow_config).await.unwrap();
     let (mut old, mut new) = (Client::connect(&node.socket).await, Client::connect(&node.socket).await);
     // Each append fills a whole log entry, so most appends wait in the queue of the group.

@@ -33,6 +33,14 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
 /// the planner notices that itself within this time.
 const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
+/// A planned move gets this many round trips on top of [`MOVE_TIMEOUT`]. Each of its first two steps needs two, and so
+/// do the messages in flight.
+const MOVE_ROUND_TRIPS: u32 = 6;
+/// When this many planned moves in a row were cancelled, the shards that have to leave a node fail over instead.
+const CANCELLED_MOVES_MAX: u32 = 4;
+/// Time without shards for a node that has stalled. Its fault may show only while it has shards, so the time grows with
+/// each stall.
+const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(1_800));
 /// Pauses after cancelled moves. They grow, because each attempt holds items back for [`MOVE_TIMEOUT`].
 const RETRY_BACKOFF: Backoff = Backoff::new(MOVE_RETRY_DELAY, Duration::from_secs(30));
 
@@ -46,6 +54,8 @@ pub enum Fitness {
     WrongClock,
     /// An operator has drained it.
     Drained,
+    /// Its disk is much slower than most others, so it may not win elections.
+    SlowDisk,
     /// Its disk is full or hangs.
     CannotStore,
     /// It is stopping, or its replicas are not in sync.
@@ -63,6 +73,8 @@ pub struct NodeReport {
     pub is_lost: bool,
     /// It does not reach a majority of the node group, so its daemons get no lease.
     pub lacks_majority: bool,
+    /// A group that it should lead has not committed for too long, although the other voters could.
+    pub is_stalled: bool,
     /// It lacks a worker or cannot store. Unlike `fitness`, this also tells something about a node that is down.
     pub cannot_host: bool,
     /// None of its processes is older than the last time when it was marked as down.
@@ -92,6 +104,8 @@ pub struct ClusterView<'a> {
     pub serving_node: NodeId,
     /// All members.
     pub nodes: &'a [NodeReport],
+    /// Longest round trip to a node that responds.
+    pub round_trip: Duration,
     /// For each shard, the nodes that vote in both of its groups, ascending. Only these can lead them.
     pub voters: &'a [Vec<NodeId>],
 }
@@ -104,7 +118,10 @@ pub struct Planner {
     last_move: Option<(u64, Duration)>,
     /// No move begins before this time.
     paused_until: Duration,
-    retry_backoff: Backoff,
+    /// Number of planned moves in a row that were cancelled.
+    cancelled_moves: u32,
+    /// For each node that has stalled: how often, and when it may get shards again.
+    stalls: BTreeMap<NodeId, (u32, Duration)>,
     /// Fitness of each node that is up, and the time since which it has had it.
     fitness: BTreeMap<NodeId, (Fitness, Duration)>,
     /// Time since which any node has been able to take over shards.
@@ -122,7 +139,8 @@ impl Planner {
             stable_after,
             last_move: None,
             paused_until: Duration::ZERO,
-            retry_backoff: RETRY_BACKOFF,
+            cancelled_moves: 0,
+            stalls: BTreeMap::new(),
             fitness: BTreeMap::new(),
             usable_since: None,
             link_fault_since: None,
@@ -134,7 +152,7 @@ impl Planner {
     pub fn follow(&mut self, map: &ShardMap, view: &ClusterView<'_>) {
         self.observe(map, view);
         (self.last_move, self.paused_until, self.link_fault_since) = (None, Duration::ZERO, None);
-        self.retry_backoff.reset();
+        self.cancelled_moves = 0;
     }
 
     /// Whether any other node in the state of this one would be marked as down. This node should then hand the node
@@ -161,7 +179,8 @@ impl Planner {
             let deadline = self.last_move.filter(|(epoch, _)| map.epoch <= epoch + 2).map(|(_, deadline)| deadline);
             if !is_failover && (is_scaling || deadline.is_none_or(|deadline| deadline <= view.now)) {
                 if self.last_move.take().is_some() {
-                    self.paused_until = view.now + self.retry_backoff.next_delay();
+                    self.cancelled_moves += u32::from(!is_scaling);
+                    self.paused_until = view.now + RETRY_BACKOFF.delay_after(self.cancelled_moves);
                 }
                 return Some(MapChange::Cancel);
             }
@@ -171,6 +190,9 @@ impl Planner {
                 && let Some(node) = recovered.next()
             {
                 return Some(MapChange::Down { node: node.id, successors: vec![node.id; map.targets.len()] });
+            }
+            if is_applied && pool.draining {
+                self.cancelled_moves = 0;
             }
             return is_applied.then_some(if pool.draining { MapChange::Switch } else { MapChange::Drain });
         }
@@ -198,10 +220,22 @@ impl Planner {
         for node in &up {
             self.fitness.entry(node.id).or_insert((node.fitness, view.now));
         }
+        for node in up.iter().filter(|node| node.is_stalled) {
+            self.record_stall(node.id, view.now);
+        }
         let since = |node: &&NodeReport| (node.id, self.unapplied_since.get(&node.id).copied().unwrap_or(view.now));
         self.unapplied_since = up.iter().filter(|node| !node.has_applied_map).map(since).collect();
         self.usable_since = up.iter().any(|node| is_usable(map, node)).then(|| self.usable_since.unwrap_or(view.now));
         up
+    }
+
+    fn record_stall(&mut self, node: NodeId, now: Duration) {
+        let (count, until) = self.stalls.entry(node).or_default();
+        if *until <= now {
+            // Stalls that are long ago say nothing about this one.
+            *count = if *until + STALL_BACKOFF.delay_after(u32::MAX) < now { 1 } else { *count + 1 };
+            *until = now + STALL_BACKOFF.delay_after(*count);
+        }
     }
 
     fn waits_for_broken_successor(&self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> bool {
@@ -266,13 +300,18 @@ impl Planner {
         let is_overdue = |limit| self.unapplied_since.get(&node.id).is_some_and(|at| *at + limit <= view.now);
         let is_broken = matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
             && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
-        let has_successor =
-            |voters: &[NodeId]| view.nodes.iter().any(|other| is_usable(map, other) && voters.contains(&other.id));
+        let has_successor = |voters: &[NodeId]| {
+            view.nodes.iter().any(|other| other.id != node.id && is_usable(map, other) && voters.contains(&other.id))
+        };
         let blocks_shards = || {
             view.voters.iter().enumerate().any(|(shard, voters)| map.is_home(node.id, shard) && has_successor(voters))
         };
+        let cannot_drain = self.cancelled_moves >= CANCELLED_MOVES_MAX
+            && node.fitness != Fitness::Fit
+            && map.targets.iter().enumerate().any(|(shard, target)| *target != node.id && map.is_home(node.id, shard));
         // A node that is only late may be waiting for another one, so every shard keeps a majority of its voters up.
         (is_broken && (is_overdue(EVICT_AFTER) || blocks_shards()))
+            || ((node.is_stalled || cannot_drain) && blocks_shards())
             || (is_overdue(APPLY_TIMEOUT) && keeps_majorities(map, view, node.id))
     }
 
@@ -280,9 +319,12 @@ impl Planner {
     fn rebalance(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
         let best_fitness = up.iter().map(|node| node.fitness).min().filter(|best| *best < Fitness::Unavailable)?;
         let fittest: Vec<&NodeReport> = up.iter().copied().filter(|node| node.fitness == best_fitness).collect();
-        // A node with other settings, or one that has only just become fit, gets shards only if there is no better one.
+        // A node with other settings, or one that has only just become fit or has stalled, gets shards only if there is
+        // no better one.
         let drawbacks = |node: &NodeReport| {
-            let is_new = map.home_count(node.id) == 0 && self.fitness_age(node.id, view.now) < self.stable_after;
+            let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
+            let is_new = map.home_count(node.id) == 0
+                && (has_stalled || self.fitness_age(node.id, view.now) < self.stable_after);
             (node.has_other_settings, is_new)
         };
         let least = fittest.iter().map(|node| drawbacks(node)).min()?;
@@ -304,8 +346,7 @@ impl Planner {
             *target = hosts.min_by_key(|node| (node.fitness, node.id != *target)).map_or(*target, |node| node.id);
         }
         if targets != map.targets {
-            self.paused_until = view.now;
-            self.retry_backoff.reset();
+            (self.paused_until, self.cancelled_moves) = (view.now, 0);
             return Some(MapChange::Plan(targets));
         }
         // The channel pool moves last. Messages wait until its new owners lead their groups and have read the journal,
@@ -316,14 +357,14 @@ impl Planner {
         if !are_voters || view.now < self.paused_until {
             return None;
         }
-        self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT));
+        self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT + view.round_trip * MOVE_ROUND_TRIPS));
         Some(MapChange::Hold(pool))
     }
 }
 
 /// Whether a node could take over shards.
 fn is_usable(map: &ShardMap, node: &NodeReport) -> bool {
-    !map.is_down(node.id) && !node.is_lost && node.fitness < Fitness::CannotStore
+    !map.is_down(node.id) && !node.is_lost && !node.is_stalled && node.fitness < Fitness::CannotStore
 }
 
 /// Whether a node that is down can be marked as up. Its workers need not be ready: they wait for the other nodes.
@@ -343,6 +384,7 @@ fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<Nod
         let best = candidates.min_by_key(|node| {
             (
                 !can_lead(view, node, voters),
+                node.is_stalled,
                 node.fitness,
                 !map.keeps(shard, node.id),
                 load(node.id),

@@ -1,7 +1,7 @@
 //! Formats the nodes as a table, and as JSON.
 
 use serde_json::{Value, json};
-use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply};
+use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, ShardOutage};
 use wk_types::features::LEVEL_DISTRIBUTED;
 
 use super::{UNREACHABLE_AFTER_MS, copies};
@@ -61,7 +61,12 @@ pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
         let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
         json!({ "node": problem.node, "kind": kind, "text": problem.text })
     };
+    let outage_json = |outage: &ShardOutage| {
+        let cause = outage.cause().as_str_name().trim_start_matches("OUTAGE_CAUSE_").to_ascii_lowercase();
+        json!({ "shards": outage.shards, "cause": cause, "nodes": outage.nodes, "text": outage.text })
+    };
     json!({
+        "outages": reply.outages.iter().map(outage_json).collect::<Vec<_>>(),
         "outlook": reply.summary,
         "may_fail": reply.may_fail,
         "nothing_stored": reply.write_blocker,

@@ -28,11 +28,14 @@ pub(super) const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(super) async fn drain(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<String, Failure> {
     call(client.drain(DrainRequest { node: id, drained: true })).await?;
     let (started_at, mut progress) = (Instant::now(), MoveProgress::new("shards", id, output));
+    let mut was_down = false;
     loop {
         let reply = call(client.list(NodesRequest {})).await?;
+        was_down |= reply.nodes.iter().any(|node| node.id == id && node.down && node.home_shards > 0);
         let count = movable_shards(&reply, id);
         if reply.serving_node != id && count == 0 {
-            return Ok(drained_message(&reply, id));
+            let failover = if was_down { ". Its shards have failed over, so its clients had to reconnect" } else { "" };
+            return Ok(drained_message(&reply, id) + failover);
         }
         if reply.serving_node == id && started_at.elapsed() > FAILOVER_TIMEOUT {
             let text = format!("node {id} keeps serving until another node has caught up: see `wkctl nodes`");

@@ -41,7 +41,7 @@ pub(super) async fn run(
         }
         let now = call(client.list(NodesRequest {})).await?;
         let is_copying =
-            !now.no_majority && (now.shards_moving > 0 || now.nodes.iter().any(|node| !node.has_all_replicas));
+            !now.lacks_any_quorum() && (now.shards_moving > 0 || now.nodes.iter().any(|node| !node.has_all_replicas));
         let wait_max = if is_copying { REPLICA_MOVE_TIMEOUT } else { MOVE_TIMEOUT };
         if status.code() != Code::Unavailable || changed_at.elapsed() > wait_max {
             return Err(status_failure(&status));

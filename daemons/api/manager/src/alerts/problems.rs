@@ -7,6 +7,7 @@ use wk_proto::supervisor::v1::Snapshot;
 use wk_types::NodeId;
 
 use crate::pages::lang::Lang;
+use crate::pages::outages::describe_blocker;
 use crate::pages::overview::issues::{Issue, collect_issues};
 use crate::pages::overview::state_cache::HealthSample;
 use crate::pages::problem_key::ProblemKey;
@@ -91,12 +92,12 @@ fn backlog_start_ms(key: &ProblemKey, sample: &HealthSample) -> i64 {
     webhook.map_or(0, |webhook| sample.now_ms - webhook.lag_s * 1_000)
 }
 
-/// Returns the problem of a node that has lost the majority: it cannot store messages, and the other nodes may not
-/// know.
+/// Returns the problem of a node that has lost the majority, or whose cluster has stopped for another reason: it cannot
+/// store messages, and the other nodes may not know.
 pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Option<Problem> {
-    let text = t.translate(&reply.write_blocker);
+    let text = describe_blocker(t, reply);
     let title = t.nothing_is_stored().to_owned();
-    reply.no_majority.then(|| Problem {
+    reply.is_stopped().then(|| Problem {
         key: ProblemKey::NoQuorum.to_string(),
         node: local_node.0,
         title,

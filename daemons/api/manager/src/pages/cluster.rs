@@ -226,6 +226,7 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
     let joining: Vec<String> =
         nodes.nodes.iter().filter(|node| !node.has_all_replicas).map(|node| node.id.to_string()).collect();
     let (title, lead) = match (replication.health, problem) {
+        (_, Some(problem)) if !nodes.outages.is_empty() => return (problem.title, problem.text, "bad"),
         (Health::Leaderless, _) => (
             t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()),
             t.cluster_leaderless_lead().into(),

@@ -4,6 +4,7 @@
 use wk_proto::cluster::v1::{self as pb, NodesReply, TroubleKind};
 
 use super::lang::{Lang, texts};
+use super::outages::{describe_blocker, describe_outages};
 use super::problem_key::ProblemKey;
 
 texts! {
@@ -15,6 +16,8 @@ texts! {
     node_problem(node, details) = "Node {node}: {details}", "节点 {node}：{details}";
     node_partitioned(node) = "Node {node} cannot reach all other nodes", "节点 {node} 无法与所有其他节点通信";
     node_blocked(node) = "Node {node} is blocked", "节点 {node} 的工作受阻";
+    node_slow(node) = "Node {node} is slow", "节点 {node} 过慢";
+    some_shards_stopped = "Messaging continues only in the shards that work.", "仅正常的分片可以收发消息。";
     nothing_is_stored = "Messages cannot be stored", "目前无法存储任何数据";
     no_node_may_fail = "Messaging continues, but stops if one more node fails.",
         "消息照常收发；若再有一个节点故障就会中断。";
@@ -26,9 +29,10 @@ texts! {
         "消息照常收发，还可承受 {count} 个节点故障。";
 }
 
-/// A problem of a node.
+/// A problem of a node, or of the shards.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeProblem {
+    /// 0: the problem is about the shards.
     pub node: u32,
     /// The node itself uses the same key.
     pub key: ProblemKey,
@@ -42,8 +46,9 @@ pub(crate) struct NodeProblem {
 pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
     match reply.may_fail {
         _ if !reply.write_blocker.is_empty() => {
-            format!("{}: {}", t.nothing_is_stored(), t.translate(&reply.write_blocker))
+            format!("{}: {}", t.nothing_is_stored(), describe_blocker(t, reply))
         }
+        _ if !reply.outages.is_empty() => t.some_shards_stopped().into(),
         0 => t.no_node_may_fail().into(),
         1 => t.one_node_may_fail().into(),
         count => t.nodes_may_fail(count),
@@ -57,7 +62,9 @@ pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
         report.node == reply.node
             && matches!(report.kind(), TroubleKind::Process | TroubleKind::CannotStore | TroubleKind::Damaged)
     };
-    let mut problems: Vec<NodeProblem> = Vec::new();
+    let stopped_shards =
+        |(title, text)| NodeProblem { node: 0, key: ProblemKey::ShardsStopped, is_urgent: true, title, text };
+    let mut problems = Vec::from_iter(describe_outages(t, reply).map(stopped_shards));
     for report in reply.problems.iter().filter(|report| !is_local(report)) {
         let problem = describe_problem(t, reply, report);
         match problems.iter_mut().find(|existing| (existing.node, &existing.key) == (problem.node, &problem.key)) {
@@ -79,6 +86,7 @@ fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> No
         TroubleKind::CannotStore => (ProblemKey::Disk, t.node_cannot_store(node), details),
         TroubleKind::Damaged => (ProblemKey::LostEntries, t.node_damaged(node), details),
         TroubleKind::NoClients => (ProblemKey::NoClients, t.node_refuses_clients(node), details),
+        TroubleKind::Slow => (ProblemKey::NodeSlow, t.node_slow(node), details),
         TroubleKind::Process => {
             // UNTIL 0.5: the first word of the text. A cluster daemon of 0.3 does not name the process separately.
             let process = match report.process.as_str() {
@@ -90,13 +98,38 @@ fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> No
         }
         TroubleKind::Waits | TroubleKind::Unspecified => (ProblemKey::NodeBlocked, t.node_blocked(node), details),
     };
-    let is_urgent = !matches!(report.kind(), TroubleKind::Cut | TroubleKind::Waits | TroubleKind::Unspecified);
+    let is_urgent =
+        !matches!(report.kind(), TroubleKind::Cut | TroubleKind::Slow | TroubleKind::Waits | TroubleKind::Unspecified);
     NodeProblem { node, key, is_urgent, title, text }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stopped_shards_come_first_in_both_languages() {
+        let outage = |shards: &[u32], cause: pb::OutageCause, nodes: &[u32]| pb::ShardOutage {
+            shards: shards.into(),
+            cause: cause.into(),
+            nodes: nodes.into(),
+            text: String::new(),
+        };
+        let reply = NodesReply {
+            shards: 16,
+            problems: vec![pb::NodeProblem { node: 4, kind: TroubleKind::Away.into(), ..Default::default() }],
+            outages: vec![
+                outage(&[1, 7], pb::OutageCause::NoQuorum, &[4, 5]),
+                outage(&[2], pb::OutageCause::SlowDisk, &[3]),
+            ],
+            ..NodesReply::default()
+        };
+        let problems = list_problems(Lang::English, &reply);
+        assert_eq!(problems[0].title, "No messages are stored in 3 of 16 shards");
+        assert_eq!(problems[0].text, "Shard 1, 7: no quorum without node 4, 5. Shard 2: slow disk on node 3.");
+        assert_eq!(problems[1].text, "Messaging continues only in the shards that work.");
+        assert_eq!(list_problems(Lang::Chinese, &reply)[0].title, "16 个分片中有 3 个无法存储消息");
+    }
 
     #[test]
     fn lists_remote_problems_once_and_skips_local_ones() {

@@ -78,6 +78,14 @@ const PHRASES: &[(&str, &str)] = &[
         "本节点不接受客户端，因为节点 {} 无法向其投递消息",
     ),
     ("is marked as down until all other nodes reach it", "已被标记为下线，直到其他所有节点都能与其通信"),
+    (
+        "needs {} ms for a round trip to node {}, and the limit is {} ms: check the network",
+        "往返时延为 {} 毫秒（到节点 {}），上限为 {} 毫秒：请检查网络",
+    ),
+    (
+        "needs {} s for each write to its disk: check the disk, and what else uses it",
+        "每次写入磁盘需要 {} 秒：请检查磁盘，以及是否有其他程序占用",
+    ),
     // Damaged files.
     ("reports that {}", "{}"),
     (

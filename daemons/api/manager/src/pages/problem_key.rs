@@ -14,7 +14,9 @@ pub enum ProblemKey {
     LostEntries,
     NoClients,
     NodeBlocked,
+    NodeSlow,
     NoQuorum,
+    ShardsStopped,
     Hook,
     Datasource,
     Disk,
@@ -36,6 +38,8 @@ impl ProblemKey {
             "clients" => Self::NoClients,
             "waits" => Self::NodeBlocked,
             "majority" => Self::NoQuorum,
+            "slow" => Self::NodeSlow,
+            "shards" => Self::ShardsStopped,
             "hook" => Self::Hook,
             "datasource" => Self::Datasource,
             "disk" => Self::Disk,
@@ -57,6 +61,7 @@ impl ProblemKey {
         matches!(
             self,
             Self::Backup
+                | Self::ShardsStopped
                 | Self::TokenAuthDisabled
                 | Self::Hook
                 | Self::Datasource
@@ -79,6 +84,8 @@ impl fmt::Display for ProblemKey {
             Self::NoClients => "clients",
             Self::NodeBlocked => "waits",
             Self::NoQuorum => "majority",
+            Self::NodeSlow => "slow",
+            Self::ShardsStopped => "shards",
             Self::Hook => "hook",
             Self::Datasource => "datasource",
             Self::Disk => "disk",
@@ -99,7 +106,7 @@ mod tests {
     #[test]
     fn released_keys_round_trip() {
         let keys = "process api@0,webhook crm,dead letters crm,plugin wk.filter,node,copy,clients,waits,majority,hook,\
-                    datasource,disk,backup,supervisor,configuration,settings,news,logins";
+                    datasource,disk,backup,supervisor,configuration,settings,news,logins,slow,shards";
         for text in keys.split(',') {
             assert_eq!(ProblemKey::parse(text).unwrap().to_string(), text);
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use wk_cluster_peer::fence::is_fenced;
-use wk_cluster_peer::limits::RECONCILE_INTERVAL;
+use wk_cluster_peer::limits::{RECONCILE_INTERVAL, SUSPECT_AFTER};
 use wk_cluster_state::group::NODE_GROUP;
 use wk_raft::GroupId;
 use wk_types::NodeId;
@@ -16,7 +16,7 @@ use crate::action::{Action, Decision};
 use crate::candidates::campaign_delay;
 use crate::limits::{CAMPAIGN_RETRY_DELAY, CAMPAIGN_RETRY_STAGGER};
 use crate::liveness::leader_timeout;
-use crate::membership::can_lead_now;
+use crate::membership::{can_lead_now, is_caught_up};
 use crate::observation::{GroupState, Observation};
 
 /// A group without a living leader.
@@ -40,8 +40,11 @@ pub(super) struct Leaders {
 impl Round<'_> {
     /// Whether a node can lead a group. The other nodes accept no entries of a shard from a node that is fenced.
     fn may_lead(&self, id: NodeId, group: GroupId) -> bool {
-        !self.is_lost(id)
-            && (group == NODE_GROUP || !is_fenced(&self.seen.members, id, self.seen.state(id).map(Arc::as_ref)))
+        !self.is_lost(id) && !self.is_fenced(id, group)
+    }
+
+    fn is_fenced(&self, id: NodeId, group: GroupId) -> bool {
+        group != NODE_GROUP && is_fenced(&self.seen.members, id, self.seen.state(id).map(Arc::as_ref))
     }
 
     /// Voters of a group that can lead it, the best first. The preferred leader may lack the last entries, so the
@@ -73,10 +76,15 @@ impl Round<'_> {
         if preferred.is_none() && !group.is_transferring && !lacks_majority {
             return None;
         }
+        // A transfer stops the heartbeats, so the states of the nodes then show which of them are alive.
+        let responsive = seen.responsive_peers(seen.local_id);
         let is_ready = |id: &NodeId| {
-            *id != seen.local_id && self.may_lead(*id, group.id()) && can_lead_now(status, *id, seen.local_id)
+            let is_alive = group.is_transferring && responsive.contains(id);
+            *id != seen.local_id
+                && self.may_lead(*id, group.id())
+                && (can_lead_now(status, *id, seen.local_id) || (is_alive && is_caught_up(status, *id, seen.local_id)))
         };
-        let reaches = |id: NodeId, other: NodeId| id == other || seen.responsive_peers(id).contains(&other.0.into());
+        let reaches = |id: NodeId, other: NodeId| id == other || seen.responsive_peers(id).contains(&other);
         let has_majority =
             |id| status.voters.iter().filter(|voter| reaches(id, **voter)).count() > status.voters.len() / 2;
         let unreachable_home = preferred.filter(|id| group.id() != NODE_GROUP && seen.is_lost(*id));
@@ -93,8 +101,18 @@ impl Round<'_> {
             }
         };
         let ready: Vec<NodeId> = self.candidates(group).into_iter().filter(is_ready).collect();
+        // On very slow links all followers seem lost, but they still get the heartbeats.
+        let is_last_resort = |id: &NodeId| {
+            lacks_majority
+                && seen.peer(*id).since_message.is_some_and(|time| time <= SUSPECT_AFTER)
+                && !self.is_fenced(*id, group.id())
+                && has_majority(*id)
+                && is_caught_up(status, *id, seen.local_id)
+        };
+        let better =
+            ready.iter().copied().find(is_better).or_else(|| status.voters.iter().copied().find(is_last_resort));
         // A transfer that has begun must be completed, because the group accepts no writes here.
-        ready.iter().copied().find(is_better).or(ready.first().copied().filter(|_| group.is_transferring))
+        better.or(ready.first().copied().filter(|_| group.is_transferring))
     }
 }
 
@@ -141,9 +159,12 @@ impl Leaders {
             candidates.extend(
                 group.status.learners.iter().filter(|node| **node == seen.local_id && round.may_lead(**node, id)),
             );
-            let Some(delay) = campaign_delay(&candidates, seen.local_id, entry.after_failure) else { continue };
+            let Some(delay) = campaign_delay(&candidates, seen.local_id, entry.after_failure, seen.round_trip) else {
+                continue;
+            };
             let lower_voters = group.status.voters.iter().filter(|id| **id < seen.local_id);
-            let retry_delay = lower_voters.fold(CAMPAIGN_RETRY_DELAY, |delay, _| delay + CAMPAIGN_RETRY_STAGGER);
+            let stagger = CAMPAIGN_RETRY_STAGGER.max(seen.round_trip);
+            let retry_delay = lower_voters.fold(CAMPAIGN_RETRY_DELAY, |delay, _| delay + stagger);
             let may_retry = entry.campaigned_at.is_none_or(|at| seen.now - at > retry_delay);
             if seen.now - entry.since >= delay && may_retry {
                 entry.campaigned_at = Some(seen.now);

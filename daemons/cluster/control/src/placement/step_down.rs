@@ -10,8 +10,9 @@ use wk_cluster_peer::tracker::silence_timeout;
 use wk_node::planner::{Fitness, NodeReport};
 
 use crate::action::Action;
-use crate::candidates::{Defects, best_successor, can_take_over, defects, set_serving};
+use crate::candidates::{best_successor, can_take_over, set_serving};
 use crate::daemons::{is_booting, runs_api};
+use crate::defects::{Defects, defects};
 use crate::limits::{FEWER_LINKS_TIMEOUT, NO_API_TIMEOUT, WORKERS_START_TIMEOUT};
 use crate::observation::Observation;
 
@@ -35,8 +36,8 @@ impl StepDown {
             |since: Option<Instant>, timeout: Duration| since.is_some_and(|since| since + timeout <= seen.now);
         let api_timeout = if is_booting(&seen.local_state) { WORKERS_START_TIMEOUT } else { NO_API_TIMEOUT };
         // With one faulty link, either end may go. With more, this node must not evict the others.
-        let is_about_to_evict =
-            seen.members.list().iter().any(|member| seen.is_lost(member.id) && !seen.members.is_down(member.id));
+        let mut up = seen.members.list().iter().map(|member| member.id).filter(|id| !seen.members.is_down(*id));
+        let is_about_to_evict = up.any(|id| seen.is_lost(id) || seen.reports_link_fault(seen.local_id, id));
         let is_working = |node: &NodeReport| node.has_applied_map && node.fitness < Fitness::CannotStore;
         let is_better = theirs < ours || nodes.iter().any(|node| node.id == next && is_working(node));
         // UNTIL 0.6: a node of 0.4 reports no links. It does not see a missing daemon as a defect, so if it has a
@@ -44,6 +45,8 @@ impl StepDown {
         let hands_back = their_links == 0 && *theirs != Defects::default();
         let reason = if theirs > ours || hands_back {
             return None;
+        } else if would_be_evicted && is_better && ours.is_stalled {
+            "its shards commit nothing".to_owned()
         } else if would_be_evicted && is_better {
             "its processes do not work".to_owned()
         } else if has_lasted(self.no_api_since, api_timeout) {
@@ -63,35 +66,16 @@ impl StepDown {
 mod tests {
     use std::sync::Arc;
 
-    use wk_cluster_peer::PeerStatus;
-    use wk_cluster_state::cluster::members::{MemberChange, Members};
-    use wk_proto::node::v1::Table;
-    use wk_proto::peer::v1::State;
+    use wk_cluster_state::cluster::members::MemberChange;
     use wk_types::NodeId;
 
     use super::*;
-    use crate::observation::Peer;
 
     /// Node 1 serves. The other two report that they reach these nodes.
     fn three_nodes(responsive: &[u32]) -> Observation {
-        let state = |responsive: &[u32]| {
-            Arc::new(State { table: Some(Table::default()), responsive: responsive.into(), ..State::default() })
-        };
-        let status =
-            PeerStatus { last_state: Some(state(responsive)), silence: Some(Duration::ZERO), ..PeerStatus::default() };
-        Observation {
-            now: Instant::now(),
-            local_id: NodeId(1),
-            raft_lease: Duration::from_millis(1_250),
-            shard_count: 1,
-            feature_level: wk_types::features::LEVEL_NEWEST,
-            members: Members::distributed_for_test(3, &[1]).into(),
-            local_state: state(&[2, 3]),
-            is_leaving: false,
-            has_storage_outage: false,
-            peers: [2, 3].map(|id| (NodeId(id), Peer { status: status.clone(), ..Peer::default() })).into(),
-            groups: Vec::new(),
-        }
+        let mut seen = Observation { groups: Vec::new(), ..Observation::for_test() };
+        [2, 3].into_iter().for_each(|id| seen.state_mut(id).responsive = responsive.into());
+        seen
     }
 
     #[test]
@@ -109,7 +93,7 @@ mod tests {
     fn drained_node_of_the_previous_release_does_not_get_the_role() {
         let steps_down = |responsive: &[u32], drained| {
             let mut seen = three_nodes(responsive);
-            Arc::make_mut(&mut seen.local_state).table = None;
+            seen.state_mut(1).table = None;
             for node in [2, 3].map(NodeId) {
                 Arc::make_mut(&mut seen.members).apply(MemberChange::Drain { node, drained });
             }

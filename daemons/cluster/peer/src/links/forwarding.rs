@@ -95,6 +95,11 @@ impl PeerCalls {
         self.0.tracker.lock().silence(Instant::now(), node)
     }
 
+    /// See [`crate::PeerTracker::longest_round_trip`].
+    pub fn longest_round_trip(&self) -> Duration {
+        self.0.tracker.lock().longest_round_trip(Instant::now())
+    }
+
     /// Asks a node how far it has applied the groups that it leads.
     pub async fn read_barrier(&self, node: NodeId) -> Result<BarrierReply, NetworkError> {
         let response = client::call(&self.0, node, KIND_BARRIER, Bytes::new()).await?;

@@ -6,7 +6,7 @@ use wk_cluster_control::replicas::report_members;
 use wk_cluster_control::{Observation, Peer};
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_state::group::channel_group_id;
-use wk_proto::peer::v1::State;
+use wk_proto::peer::v1::{Progress, State};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_NEWEST;
 
@@ -46,19 +46,23 @@ impl Simulator {
             } else {
                 String::new()
             },
-            silent: daemon.tracker.silent_nodes(self.instant(), RAFT_LEASE),
-            responsive: daemon.tracker.responsive_nodes(self.instant(), RAFT_LEASE),
+            progress: Some(Progress {
+                leader_indexes: node.replicas.values().map(|replica| replica.leader_index(self.now)).collect(),
+                refuses_writes: false,
+                sync_ms: node.disk.measured_sync_time(self.now) / MS,
+            }),
             channel_groups: reported_groups
                 .filter_map(|group| Some(report_members(group, node.replicas[&group].committed_members()?)))
                 .collect(),
             ..State::default()
         });
+        let state = daemon.tracker.add_links_to(self.instant(), node.members.clone(), state);
         State { epoch: state.epoch.min(node.members.table_epoch()), ..state }
     }
 
     pub(super) fn observe(&self, id: NodeId, with_groups: bool) -> Observation {
-        let node = &self.nodes[&id];
-        let known_for = Duration::from_micros(self.now - self.daemon(id).started_at);
+        let (node, daemon) = (&self.nodes[&id], self.daemon(id));
+        let known_for = Duration::from_micros(self.now - daemon.started_at);
         let peer = |other| (other, Peer { status: self.peer_status(id, other), known_for });
         let groups = node.replicas.values().filter(|replica| with_groups && replica.is_open);
         Observation {
@@ -67,12 +71,14 @@ impl Simulator {
             raft_lease: RAFT_LEASE,
             shard_count: SHARDS,
             feature_level: LEVEL_NEWEST,
-            members: node.members.clone(),
+            members: daemon.tracker.newest_members(node.members.clone()),
             local_state: self.local_state(id).into(),
             is_leaving: false,
             has_storage_outage: node.disk.has_outage(self.now),
             peers: self.other_nodes(id).into_iter().map(peer).collect(),
             groups: groups.map(|replica| replica.observe(self.now)).collect(),
+            round_trip: daemon.tracker.longest_round_trip(self.instant()),
+            health: daemon.health.clone(),
         }
     }
 }

@@ -6,8 +6,8 @@ use wk_types::NodeId;
 use super::{Entry, Io, LEASE, LogId, Message, Payload, Replica, State};
 use crate::simulator::{MS, Time};
 
-/// openraft uses the heartbeat interval as the timeout.
-const HEARTBEAT_TIMEOUT: Time = 250 * MS;
+/// Default of `raft.electionMin`.
+const HEARTBEAT_TIMEOUT: Time = 750 * MS;
 
 /// A node as its leader knows it.
 #[derive(Debug)]

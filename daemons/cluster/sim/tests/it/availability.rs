@@ -1,11 +1,14 @@
 //! Chosen faults.
 
-use wk_cluster_sim::{Fault, MS, Outcome, SECOND, Scenario, Service, run};
+use std::time::Duration;
+
+use wk_cluster_sim::{Fault, MS, Outcome, SECOND, Scenario, run};
 use wk_types::{Daemon, NodeId, Pool};
 
 const SERVING: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(3);
 const CHANNEL_WORKER: Daemon = Daemon::Worker(Pool::Channel);
+const ALL_LINKS: &[(u16, u16)] = &[(1, 2), (1, 3), (2, 3)];
 
 fn lasting(nodes: u16, faults: impl IntoIterator<Item = Fault>) -> Scenario {
     Scenario::new(0, nodes).with(faults, SECOND, None)
@@ -16,7 +19,7 @@ fn broken_links(links: &[(u16, u16)]) -> impl Iterator<Item = Fault> {
     directions.map(|(from, to)| Fault::BrokenLink(NodeId(from), NodeId(to)))
 }
 
-/// Runs a scenario with three seeds, and so with different replicas and delays. No run may violate safety.
+/// Runs a scenario with three seeds, and so with different replicas and delays. No run may violate a guarantee.
 fn outcomes(scenario: &Scenario) -> [Outcome; 3] {
     [0, 1, 2].map(|seed| {
         let outcome = run(&Scenario { seed, ..scenario.clone() });
@@ -25,8 +28,9 @@ fn outcomes(scenario: &Scenario) -> [Outcome; 3] {
     })
 }
 
-fn stalled_services(scenario: &Scenario) -> Vec<Service> {
-    outcomes(scenario).into_iter().filter_map(|outcome| outcome.stall).flat_map(|stall| stall.services).collect()
+/// A delay on each of these links.
+fn slow_links(links: &[(u16, u16)], round_trip_ms: u64) -> impl Iterator<Item = Fault> {
+    links.iter().map(move |(one, other)| Fault::SlowLink(NodeId(*one), NodeId(*other), round_trip_ms * MS))
 }
 
 /// Asserts that no service pauses for longer than `pause_s`, and that roles change at most `role_changes` times.
@@ -125,24 +129,55 @@ fn short_restarts_change_no_roles() {
 fn rule_does_not_apply_without_a_majority_of_the_node_group() {
     for outcome in outcomes(&lasting(3, [Fault::Crash(SERVING), Fault::Crash(FOLLOWER)])) {
         assert!(outcome.longest_pause > 20 * SECOND);
-        assert_eq!((outcome.rule_checks, outcome.stall), (0, None));
+        assert_eq!(outcome.rule_checks, 0);
     }
 }
 
-/// When this test fails, narrow or remove its `KnownGap`.
 #[test]
-fn known_gap_slow_disk_gets_shards_that_it_cannot_lead() {
-    let scenario =
-        lasting(3, [Fault::SlowDisk(FOLLOWER, SECOND)]).with([Fault::Crash(FOLLOWER)], SECOND, Some(4 * SECOND));
-    assert_ne!(stalled_services(&Scenario { stable_after: std::time::Duration::from_secs(1), ..scenario }), []);
+fn slow_disk_hands_its_work_over_without_an_eviction() {
+    assert_recovers(&lasting(3, [Fault::SlowDisk(FOLLOWER, SECOND)]), 4, 0);
+    assert_recovers(&lasting(3, [Fault::SlowDisk(SERVING, SECOND)]), 4, 1);
 }
 
-/// When this test fails, narrow or remove its `KnownGap`.
 #[test]
-fn known_gap_long_round_trips_stop_the_cluster() {
-    let with_round_trip = |ms| {
-        lasting(3, [(1, 2), (1, 3), (2, 3)].map(|(one, other)| Fault::SlowLink(NodeId(one), NodeId(other), ms * MS)))
-    };
-    assert_recovers(&with_round_trip(150), 2, 0);
-    assert_eq!(stalled_services(&with_round_trip(280)).len(), 3 * 7, "all shards and the api, in each run");
+fn node_that_restarts_with_a_slow_disk_gets_no_shards() {
+    for node in [FOLLOWER, SERVING] {
+        let scenario = lasting(3, [Fault::SlowDisk(node, SECOND)]).with([Fault::Crash(node)], SECOND, Some(4 * SECOND));
+        assert_recovers(&Scenario { stable_after: Duration::from_secs(1), ..scenario }, 4, 2);
+    }
+}
+
+#[test]
+fn node_whose_groups_commit_nothing_is_evicted() {
+    for node in [FOLLOWER, SERVING] {
+        assert_recovers(&lasting(3, [Fault::StuckApply(node)]), 11, 2);
+    }
+}
+
+#[test]
+fn round_trips_of_300_ms_allow_failovers_and_drains() {
+    let slow = || lasting(3, slow_links(ALL_LINKS, 300));
+    assert_recovers(&slow(), 3, 0);
+    assert_recovers(&slow().with([Fault::Drain(SERVING)], 4 * SECOND, None), 5, 1);
+    assert_recovers(&slow().with([Fault::Crash(SERVING)], 4 * SECOND, None), 9, 2);
+}
+
+#[test]
+fn node_with_long_round_trips_is_the_only_one_evicted() {
+    assert_recovers(&lasting(3, slow_links(&[(1, 3), (2, 3)], 1_000)), 10, 1);
+    assert_recovers(&lasting(3, slow_links(&[(1, 2), (1, 3)], 1_000)), 12, 2);
+}
+
+#[test]
+fn delay_that_all_nodes_share_changes_no_roles() {
+    let during = |faults: Vec<Fault>| Scenario::new(0, 3).with(faults, SECOND, Some(20 * SECOND));
+    for round_trip_ms in [450, 1_000] {
+        assert_recovers(&during(slow_links(ALL_LINKS, round_trip_ms).collect()), 25, 0);
+    }
+    assert_recovers(&during([1, 2, 3].map(|id| Fault::SlowDisk(NodeId(id), 2 * SECOND)).into()), 25, 0);
+    for sync_time in [600 * MS, SECOND] {
+        // The serving node is the first one to be slow, and the last one to recover.
+        let slow = |id| Fault::SlowDisk(NodeId(id), sync_time);
+        assert_recovers(&during([2, 3].map(slow).into()).with([slow(1)], 0, Some(22 * SECOND)), 25, 0);
+    }
 }

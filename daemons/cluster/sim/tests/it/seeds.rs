@@ -25,8 +25,7 @@ fn rare_cases_recover() {
         (5_259, "the longest log is on a former voter"),
     ];
     for (seed, case) in cases {
-        let outcome = run(&Scenario::random(seed));
-        assert_eq!((outcome.violation, outcome.stall), (None, None), "{case}");
+        assert_eq!(run(&Scenario::random(seed)).violation, None, "{case}");
     }
 }
 
@@ -42,7 +41,7 @@ fn assert_detected(disabled: Protection, scenario: &Scenario, is_expected: fn(&V
     let scenario = |seed| Scenario { seed, ..scenario.clone() };
     let violation = |seed: &u64| run(&Scenario { disabled: Some(disabled), ..scenario(*seed) }).violation;
     let seed = (0..DETECTION_RUNS_MAX).find(|seed| violation(seed).as_ref().is_some_and(is_expected));
-    assert_eq!(seed.map(|seed| run(&scenario(seed)).failure()), Some(None), "{disabled:?}");
+    assert_eq!(seed.map(|seed| run(&scenario(seed)).violation), Some(None), "{disabled:?}");
 }
 
 const DRAIN: Fault = Fault::Drain(NodeId(2));

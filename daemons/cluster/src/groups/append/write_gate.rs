@@ -1,11 +1,12 @@
 //! Decides whether writes are accepted. A background task updates the decision once a second, and every write checks
 //! it. The gate also has flags for a nearly full disk, a slow log and differing clocks.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use wk_base::clock::millis;
 use wk_cluster_control::limits::OUTAGE_RECOVERY_DELAY;
 use wk_cluster_state::error::Refusal;
 use wk_proto::cluster::v1::Code;
@@ -17,6 +18,7 @@ pub struct WriteGate {
     refusal: watch::Sender<Option<Refusal>>,
     disk_low: AtomicBool,
     log_slow: AtomicBool,
+    sync_ms: AtomicU64,
     clocks_differ: AtomicBool,
     outage: Mutex<Outage>,
 }
@@ -53,6 +55,7 @@ impl Default for WriteGate {
             refusal: watch::channel(None).0,
             disk_low: AtomicBool::new(false),
             log_slow: AtomicBool::new(false),
+            sync_ms: AtomicU64::new(0),
             clocks_differ: AtomicBool::new(false),
             outage: Mutex::default(),
         }
@@ -102,6 +105,15 @@ impl WriteGate {
     /// Sets whether the disk of the log is too slow. Returns whether this has changed.
     pub fn set_log_slow(&self, slow: bool) -> bool {
         self.log_slow.swap(slow, Ordering::Relaxed) != slow
+    }
+
+    /// Duration of the fastest recent sync of the log. Zero: it is not known yet.
+    pub fn sync_time(&self) -> Duration {
+        Duration::from_millis(self.sync_ms.load(Ordering::Relaxed))
+    }
+
+    pub fn set_sync_time(&self, time: Duration) {
+        self.sync_ms.store(millis(time), Ordering::Relaxed);
     }
 
     /// Whether the clocks of the nodes differ so much that nothing may be removed because of its age.

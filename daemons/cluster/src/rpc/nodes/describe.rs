@@ -1,12 +1,15 @@
 //! Describes the state of a member for operators.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use wk_base::clock::millis;
+use wk_cluster_control::latency::{high_latency, slow_sync_time};
 use wk_cluster_control::limits::CLOCK_SKEW_MS_MAX;
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_peer::processes::is_gateway;
+use wk_cluster_peer::round_trip::round_trip_limit;
 use wk_cluster_state::cluster::members::{Member, Members};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1::{Instance, State as InstanceState};
@@ -47,6 +50,24 @@ pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<String> {
     let snapshot_refusal =
         peer.last_state.as_ref().map(|reported| reported.snapshot_refusal.clone()).filter(|reason| !reason.is_empty());
     clock_problem.into_iter().chain(snapshot_refusal).collect()
+}
+
+/// Reports the slow disk and the slowest link of a member. `raft_lease`: `raft.electionMax`.
+pub(super) fn delay_problems(peer: &PeerStatus, members: &Members, raft_lease: Duration) -> Vec<String> {
+    let Some(state) = &peer.last_state else { return Vec::new() };
+    let latencies = members.list().iter().filter_map(|other| Some((high_latency(state, other.id)?, other.id)));
+    let link = latencies.max().map(|(time, other)| {
+        format!(
+            "needs {} ms for a round trip to node {other}, and the limit is {} ms: check the network",
+            time.as_millis(),
+            round_trip_limit(raft_lease).as_millis()
+        )
+    });
+    // A disk that is even slower is already reported as unable to store.
+    let disk = slow_sync_time(state).filter(|_| state.cannot_store.is_empty()).map(|time| {
+        format!("needs {:.1} s for each write to its disk: check the disk, and what else uses it", time.as_secs_f64())
+    });
+    link.into_iter().chain(disk).collect()
 }
 
 /// Reports a member that gives clients the address of another node. This happens when that node's configuration file
@@ -147,6 +168,7 @@ pub(super) fn node_state(
         });
     }
     pb::NodeState {
+        slow_disk: slow_sync_time(&reported).is_some(),
         id: member.id.0.into(),
         address: if reported.address.is_empty() { member.address.to_string() } else { reported.address },
         has_all_replicas: is_synced,

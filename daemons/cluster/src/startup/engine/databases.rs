@@ -38,7 +38,7 @@ pub(super) struct OpenedStorage {
 pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedStorage, OpenError> {
     let lock = DataLock::acquire(&config.folder)?;
     let options = Options::new(config.cache_bytes).with_write_buffers(config.write_buffer_bytes);
-    let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay));
+    let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay.clone()));
     options.accepted_loss.clone_from(&config.accepted_loss);
     options.disk_reserve_bytes = config.disk_reserve_bytes;
     if !options.accepted_loss.is_empty() {

@@ -15,6 +15,7 @@ struct Cluster {
     now: Duration,
     serving_node: NodeId,
     nodes: Vec<NodeReport>,
+    round_trip: Duration,
     voters: Vec<Vec<NodeId>>,
 }
 
@@ -27,6 +28,7 @@ impl Cluster {
             now: Duration::ZERO,
             serving_node: NodeId(1),
             nodes: ids.iter().copied().map(healthy).collect(),
+            round_trip: Duration::ZERO,
             voters: vec![ids; SHARDS],
         }
     }
@@ -45,7 +47,14 @@ impl Cluster {
     /// Applies the next change to the map. No node has applied the new map yet.
     fn step(&mut self) -> Option<MapChange> {
         let Self { now, serving_node, .. } = *self;
-        let view = ClusterView { now, local_node: NodeId(1), serving_node, nodes: &self.nodes, voters: &self.voters };
+        let view = ClusterView {
+            now,
+            local_node: NodeId(1),
+            serving_node,
+            nodes: &self.nodes,
+            round_trip: self.round_trip,
+            voters: &self.voters,
+        };
         let (epoch, change) = (self.map.epoch, self.planner.next_change(&self.map, &view)?);
         assert!(self.map.apply(epoch, &change));
         self.nodes.iter_mut().for_each(|node| node.has_applied_map = false);
@@ -128,6 +137,52 @@ fn slow_move_is_cancelled_and_retried_with_backoff() {
         assert_eq!(cluster.wait(MS).step(), Some(MapChange::Hold(Pool::User)));
     }
     assert_eq!(cluster.settle().counts(), [8, 0, 8]);
+}
+
+#[test]
+fn move_gets_more_time_on_a_slow_network() {
+    let mut cluster = Cluster { round_trip: 300 * MS, ..Cluster::spread(3) };
+    assert_eq!(cluster.begin_drain(2).wait(MOVE_TIMEOUT + 1_799 * MS).step(), None);
+    assert_eq!(cluster.wait(MS).step(), Some(MapChange::Cancel));
+}
+
+#[test]
+fn drain_that_cannot_finish_becomes_a_failover() {
+    let mut cluster = Cluster::spread(3);
+    cluster.begin_drain(2);
+    for count in 1..CANCELLED_MOVES_MAX {
+        assert_eq!(cluster.wait(MOVE_TIMEOUT).step(), Some(MapChange::Cancel));
+        assert_eq!(
+            cluster.all_apply().wait(RETRY_BACKOFF.delay_after(count)).step(),
+            Some(MapChange::Hold(Pool::User))
+        );
+    }
+    assert_eq!(cluster.wait(MOVE_TIMEOUT).step(), Some(MapChange::Cancel));
+    assert_eq!(cluster.step_down(), 2);
+    assert_eq!(cluster.settle().counts(), [8, 0, 8]);
+}
+
+#[test]
+fn rebalancing_that_cannot_finish_evicts_nobody() {
+    let mut cluster = Cluster::new(3);
+    assert!(matches!(cluster.settle().wait(STABLE_AFTER).step(), Some(MapChange::Plan(_))));
+    for _ in 0..2 * CANCELLED_MOVES_MAX {
+        assert_eq!(cluster.all_apply().wait(STABLE_AFTER).step(), Some(MapChange::Hold(Pool::User)));
+        assert_eq!(cluster.wait(MOVE_TIMEOUT).step(), Some(MapChange::Cancel));
+    }
+}
+
+#[test]
+fn stalled_node_is_evicted_and_waits_longer_for_shards_each_time() {
+    let mut cluster = Cluster::spread(3);
+    for count in 1..4 {
+        cluster.node(3).is_stalled = true;
+        assert_eq!(cluster.step_down(), 3);
+        cluster.node(3).is_stalled = false;
+        let delay = STALL_BACKOFF.delay_after(count);
+        assert_eq!(cluster.settle().wait(delay.saturating_sub(MS)).settle().counts(), [8, 8, 0]);
+        assert_eq!(cluster.wait(MS).settle().counts(), [5, 6, 5]);
+    }
 }
 
 #[test]
@@ -389,7 +444,7 @@ proptest! {
         node_count in 2u16..8,
         events in prop::collection::vec((0u16..8, 0u8..24, 0u32..12), 1..150),
     ) {
-        use Fitness::{CannotStore, Drained, Fit, NoWorkers, Unavailable, WrongClock};
+        use Fitness::{CannotStore, Drained, Fit, NoWorkers, SlowDisk, Unavailable, WrongClock};
         let mut cluster = Cluster::spread(node_count);
         for (node, event, time) in events {
             let id = node % node_count + 1;
@@ -400,13 +455,14 @@ proptest! {
                 3 => cluster.node(id).has_other_settings ^= true,
                 4 => cluster.node(id).faulty_links = vec![NodeId(id % node_count + 1)],
                 5 | 6 => {
-                    let choices = [Fit, WrongClock, Drained, CannotStore, Unavailable, NoWorkers];
+                    let choices = [Fit, WrongClock, Drained, SlowDisk, CannotStore, Unavailable, NoWorkers];
                     cluster.node(id).fitness = choices[time as usize % choices.len()];
                 }
                 7 => cluster.planner = Planner::new(STABLE_AFTER),
                 8 => cluster.serving_node = NodeId(id),
                 9 => cluster.now += STABLE_AFTER,
                 10..13 => *cluster.node(id) = healthy(NodeId(id)),
+                13 => cluster.node(id).is_stalled ^= true,
                 _ => _ = cluster.all_apply(),
             }
             let (before, nodes) = (cluster.map.clone(), cluster.nodes.clone());
@@ -415,7 +471,7 @@ proptest! {
         }
         // Nodes that are lost stay lost, and all others recover.
         cluster.nodes.iter_mut().for_each(|node| *node = NodeReport { is_lost: node.is_lost, ..healthy(node.id) });
-        cluster.settle().wait(STABLE_AFTER).settle();
+        cluster.settle().wait(STALL_BACKOFF.delay_after(u32::MAX)).settle();
         let alive = cluster.nodes.iter().filter(|node| !node.is_lost).count();
         for (node, count) in cluster.nodes.iter().zip(cluster.counts()) {
             let expected = if node.is_lost { 0..=0 } else { SHARDS / alive..=SHARDS.div_ceil(alive) };

@@ -1,0 +1,34 @@
+//! Which shards store messages, and which nodes stall theirs. The controllers, the status, `/readyz` and the alerts all
+//! use this one result of the [`crate::HealthMonitor`].
+
+use std::collections::BTreeSet;
+
+use wk_proto::cluster::v1::OutageCause;
+use wk_types::NodeId;
+
+/// Health of the cluster, as one node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Health {
+    /// For each shard, why it stores no messages. `None`: it does. Empty before the first check.
+    pub outages: Vec<Option<Outage>>,
+    /// The serving node has not committed in the node group for a while, so the leases of the nodes run out.
+    pub is_node_group_stopped: bool,
+    /// Nodes that should lead a group and have not committed for [`crate::limits::STALL_TIMEOUT`], although the other
+    /// voters could have.
+    pub stalled_nodes: BTreeSet<NodeId>,
+    /// Nodes whose disks have been much slower than most others for [`crate::limits::SLOW_DISK_TIMEOUT`].
+    pub slow_disk_nodes: BTreeSet<NodeId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Outage {
+    pub cause: OutageCause,
+    /// The nodes that the cause is about, ascending.
+    pub nodes: Vec<NodeId>,
+}
+
+impl Outage {
+    pub(crate) fn at(cause: OutageCause, node: NodeId) -> Self {
+        Self { cause, nodes: vec![node] }
+    }
+}

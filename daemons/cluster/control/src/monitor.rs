@@ -1,0 +1,205 @@
+//! Derives the [`Health`] of the cluster from the progress that its nodes report.
+//!
+//! A group *commits* while its leader has a valid lease, and applies entries if any are waiting. A shard works while
+//! both of its groups commit, its home leads the channel group, and the workers of its homes are ready.
+
+mod fault_time;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
+use wk_proto::cluster::v1::OutageCause;
+use wk_proto::peer::v1::State;
+use wk_raft::GroupId;
+use wk_types::{NodeId, Pool};
+
+use crate::daemons::has_working_workers;
+use crate::health::{Health, Outage};
+use crate::latency::slow_sync_time;
+use crate::limits::{COMMIT_INTERVAL_MAX, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT, STALL_TIMEOUT};
+use crate::observation::Observation;
+
+use fault_time::{FaultTime, NodeFaults};
+
+/// Runs on every node, so that a new leader of the node group need not start its timers again.
+#[derive(Debug, Default)]
+pub struct HealthMonitor {
+    previous_round: Option<Instant>,
+    /// For each group: the applied index at its leader, and when that last grew or reached the end of the log.
+    applied: BTreeMap<GroupId, (u64, Instant)>,
+    /// For each shard: how long it has not worked, and the last reason.
+    pauses: BTreeMap<u16, (FaultTime, Option<Outage>)>,
+    serving_term: u64,
+    /// How long the node group has not committed in this `serving_term`.
+    node_group_pause: FaultTime,
+    /// How long each node has been the only reason why a group does not commit.
+    stalls: NodeFaults,
+    slow_disks: NodeFaults,
+}
+
+/// An observation, with the conclusions that one round draws from it.
+struct Round<'a> {
+    seen: &'a Observation,
+    voters: BTreeMap<GroupId, Vec<NodeId>>,
+    /// Groups that do not commit, each with the node that should lead it.
+    stopped_groups: BTreeMap<GroupId, NodeId>,
+}
+
+impl HealthMonitor {
+    /// [`Observation::health`] is not used.
+    pub fn step(&mut self, seen: &Observation) -> Health {
+        // A stall of this process makes all other nodes seem silent, so it counts for little.
+        let since_previous = self.previous_round.replace(seen.now).map_or(Duration::ZERO, |at| seen.now - at);
+        let elapsed = since_previous.min(PROCESS_STALL_THRESHOLD);
+        let voters = seen.group_voters();
+        let preferred_leaders = voters.keys().filter_map(|id| Some((*id, seen.members.preferred_leader(*id)?)));
+        let stopped_groups = preferred_leaders.filter(|(id, leader)| !self.commits(seen, *id, *leader)).collect();
+        let round = Round { seen, voters, stopped_groups };
+
+        let blamed = round.blamed_leaders();
+        let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, |id| blamed.contains(&id));
+        let slow_disk_nodes = self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, |id| seen.has_slow_disk(id));
+        if std::mem::replace(&mut self.serving_term, seen.members.serving_term()) != self.serving_term {
+            self.node_group_pause = FaultTime::default();
+        }
+        let is_node_group_stopped =
+            self.node_group_pause.advance(round.stopped_groups.contains_key(&NODE_GROUP), elapsed, OUTAGE_AFTER);
+        let outages = (0..seen.shard_count).map(|shard| self.debounce(shard, round.outage(shard), elapsed));
+        Health { outages: outages.collect(), is_node_group_stopped, stalled_nodes, slow_disk_nodes }
+    }
+
+    /// Whether a group commits under its `preferred` leader. Any leader will do for a slot group, because its reads and
+    /// writes are forwarded.
+    fn commits(&mut self, seen: &Observation, group: GroupId, preferred: NodeId) -> bool {
+        let report_of = |id: NodeId| seen.state(id).filter(|_| seen.is_reachable(id) && !seen.members.is_down(id));
+        let indexes_at = |id: NodeId| leader_indexes(report_of(id)?, group);
+        let is_slot_group = group.0 % 2 == 1;
+        let mut others = seen.members.list().iter().map(|member| member.id).filter(|_| is_slot_group);
+        let Some((applied, last)) = indexes_at(preferred).or_else(|| others.find_map(indexes_at)) else { return false };
+        let (previous, progress_at) = self.applied.entry(group).or_insert((applied, seen.now));
+        if std::mem::replace(previous, applied) < applied || applied >= last {
+            *progress_at = seen.now;
+        }
+        seen.now - *progress_at <= COMMIT_INTERVAL_MAX
+    }
+
+    /// Hides short pauses, such as those of elections and moves. Two causes have had their own timeouts.
+    fn debounce(&mut self, shard: u16, outage: Option<Outage>, elapsed: Duration) -> Option<Outage> {
+        // A shard counts as stopped until it is first seen to work.
+        let (pause, last_outage) = self.pauses.entry(shard).or_insert((FaultTime(OUTAGE_AFTER), None));
+        let is_certain = matches!(outage, Some(Outage { cause: OutageCause::NoQuorum | OutageCause::CannotStore, .. }));
+        let has_lasted = pause.advance(outage.is_some(), elapsed, OUTAGE_AFTER);
+        *last_outage = outage.or(last_outage.take());
+        last_outage.clone().filter(|_| has_lasted || is_certain)
+    }
+}
+
+/// The applied and the last index of a group, if a node leads it with a valid lease.
+fn leader_indexes(state: &State, group: GroupId) -> Option<(u64, u64)> {
+    let at_group = |indexes: &[u64]| indexes.get(usize::try_from(group.0).ok()?).copied();
+    let applied = at_group(&state.applied).unwrap_or(0);
+    match &state.progress {
+        Some(progress) => at_group(&progress.leader_indexes).filter(|last| *last > 0).map(|last| (applied, last)),
+        // UNTIL 0.6: a node of 0.4 reports no progress, so it is assumed to commit.
+        None => Some((applied, applied)),
+    }
+}
+
+impl Round<'_> {
+    fn voters(&self, group: GroupId) -> &[NodeId] {
+        self.voters.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    /// The first reason why a shard stores nothing at this moment.
+    fn outage(&self, shard: u16) -> Option<Outage> {
+        let (seen, groups) = (self.seen, [channel_group_id(shard), slot_group_id(shard)]);
+        let leader = seen.members.preferred_leader(channel_group_id(shard))?;
+        let homes = self.homes(shard);
+        let at_home = |cause, has_fault: &dyn Fn(NodeId) -> bool| {
+            homes.iter().find(|(home, _)| has_fault(*home)).map(|(home, _)| Outage::at(cause, *home))
+        };
+        let stopped_group = groups.into_iter().find(|group| self.stopped_groups.contains_key(group));
+        let lacks_workers = |id| !seen.state(id).is_some_and(|state| has_working_workers(state));
+        let moving = homes.iter().find(|(_, is_moving)| *is_moving);
+        stopped_group
+            .and_then(|_| groups.into_iter().find_map(|group| self.missing_quorum(group)))
+            .or_else(|| at_home(OutageCause::HomeDown, &|id| !seen.is_reachable(id) || seen.members.is_down(id)))
+            .or_else(|| self.refuses_writes(leader).then(|| Outage::at(OutageCause::CannotStore, leader)))
+            .or_else(|| stopped_group.map(|group| self.explain_stopped_group(group, leader)))
+            .or_else(|| at_home(OutageCause::NoWorkers, &lacks_workers))
+            .or_else(|| moving.map(|(home, _)| Outage::at(OutageCause::Moving, *home)))
+    }
+
+    /// The home of a shard in each pool, and whether new messages wait for a move in that pool.
+    fn homes(&self, shard: u16) -> Vec<(NodeId, bool)> {
+        let members = &self.seen.members;
+        let Some(map) = members.shard_map() else { return Vec::from_iter(members.serving_node().zip(Some(false))) };
+        let homes = map.pools().filter_map(|(pool, homes)| {
+            let home = homes.nodes.get(usize::from(shard))?;
+            let is_moving = homes.next_nodes.get(usize::from(shard)).is_some_and(|next| next != home);
+            Some((*home, is_moving && pool != Pool::Push))
+        });
+        homes.collect()
+    }
+
+    fn refuses_writes(&self, id: NodeId) -> bool {
+        self.seen.state(id).is_some_and(|state| {
+            // UNTIL 0.6: a node of 0.4 reports no progress, and a damaged one stores while it has shards.
+            let refuses = state.progress.as_ref().map_or(state.damaged.is_empty(), |progress| progress.refuses_writes);
+            refuses && !state.cannot_store.is_empty()
+        })
+    }
+
+    fn missing_quorum(&self, group: GroupId) -> Option<Outage> {
+        let (seen, voters) = (self.seen, self.voters(group));
+        let is_intact = |id| seen.is_reachable(id) && seen.state(id).is_some_and(|state| state.incomplete_groups == 0);
+        let nodes: Vec<NodeId> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
+        (!nodes.is_empty() && 2 * nodes.len() >= voters.len()).then_some(Outage { cause: OutageCause::NoQuorum, nodes })
+    }
+
+    fn explain_stopped_group(&self, group: GroupId, leader: NodeId) -> Outage {
+        let voters = self.voters(group).iter().copied();
+        let has_high_latency = |id: NodeId| self.seen.reports_high_latency(leader, id);
+        let slow_disks: Vec<NodeId> = voters.clone().filter(|id| self.has_slow_syncs(*id)).collect();
+        if voters.clone().any(has_high_latency) {
+            Outage::at(OutageCause::SlowNetwork, leader)
+        } else if slow_disks.is_empty() {
+            Outage::at(OutageCause::NoCommits, leader)
+        } else {
+            Outage { cause: OutageCause::SlowDisk, nodes: slow_disks }
+        }
+    }
+
+    fn has_slow_syncs(&self, id: NodeId) -> bool {
+        self.seen.state(id).is_some_and(|state| slow_sync_time(state).is_some())
+    }
+
+    /// Nodes that should lead a stopped group whose other voters form a healthy, connected majority. A voter that has
+    /// stopped groups itself is not healthy, so a fault that all nodes share is blamed on none.
+    fn blamed_leaders(&self) -> BTreeSet<NodeId> {
+        let seen = self.seen;
+        let is_running = |id: NodeId| {
+            let is_settled = |state: &State| !state.starting && state.back_within_ms == 0;
+            seen.is_reachable(id) && seen.state(id).is_some_and(|state| is_settled(state))
+        };
+        // A group without a quorum says nothing about the node that should lead it.
+        let candidates = || self.stopped_groups.iter().filter(|(group, _)| self.missing_quorum(**group).is_none());
+        let suspects: BTreeSet<NodeId> = candidates().map(|(_, leader)| *leader).collect();
+        let is_healthy = |id: &NodeId| is_running(*id) && !suspects.contains(id) && !self.has_slow_syncs(*id);
+        let has_healthy_majority = |voters: &[NodeId]| {
+            let healthy: Vec<NodeId> = voters.iter().copied().filter(is_healthy).collect();
+            let link_count = |id| healthy.iter().filter(|other| !seen.reports_link_fault(id, **other)).count();
+            healthy.iter().any(|id| !seen.members.is_down(*id) && link_count(*id) > voters.len() / 2)
+        };
+        let is_blamed = |(group, leader): &(GroupId, NodeId)| {
+            is_running(*leader)
+                && (*group == NODE_GROUP || !seen.members.is_down(*leader))
+                && has_healthy_majority(self.voters(*group))
+        };
+        candidates().map(|(group, leader)| (*group, *leader)).filter(is_blamed).map(|(_, leader)| leader).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,142 @@
+use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
+use wk_proto::peer::v1::Progress;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A monitor that has seen all shards work.
+struct Cluster {
+    seen: Observation,
+    monitor: HealthMonitor,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self { seen: Observation::for_test(), monitor: HealthMonitor::default() };
+        assert_eq!(cluster.run(2 * SECOND), Health { outages: vec![None; 3], ..Health::default() });
+        cluster
+    }
+
+    fn run(&mut self, duration: Duration) -> Health {
+        let end = self.seen.now + duration;
+        loop {
+            self.seen.now += PEER_STATE_INTERVAL;
+            let health = self.monitor.step(&self.seen);
+            if self.seen.now >= end {
+                return health;
+            }
+        }
+    }
+
+    fn progress(&mut self, id: u16) -> &mut Progress {
+        self.seen.state_mut(id).progress.as_mut().unwrap()
+    }
+
+    fn lose_leases(&mut self, id: u16) -> Vec<u64> {
+        std::mem::take(&mut self.progress(id).leader_indexes)
+    }
+}
+
+fn outage(cause: OutageCause, node: u16) -> Option<Outage> {
+    Some(Outage::at(cause, NodeId(node)))
+}
+
+#[test]
+fn home_without_leases_is_reported_and_then_blamed() {
+    let mut cluster = Cluster::new();
+    let leases = cluster.lose_leases(3);
+    assert_eq!(cluster.run(2 * SECOND).outages, [None, None, None], "an election may take this long");
+    let health = cluster.run(SECOND);
+    assert_eq!(health, Health { outages: vec![None, None, outage(OutageCause::NoCommits, 3)], ..Health::default() });
+    assert_eq!(cluster.run(3 * SECOND).stalled_nodes, [NodeId(3)].into());
+    cluster.progress(3).leader_indexes = leases;
+    assert_eq!(cluster.run(SECOND), Health { outages: vec![None; 3], ..Health::default() });
+}
+
+#[test]
+fn shard_is_stopped_until_it_is_first_seen_to_work() {
+    let mut cluster = Cluster { seen: Observation::for_test(), monitor: HealthMonitor::default() };
+    cluster.lose_leases(3);
+    assert_eq!(cluster.run(Duration::ZERO).outages, [None, None, outage(OutageCause::NoCommits, 3)]);
+}
+
+#[test]
+fn busy_group_works_only_while_it_applies_entries() {
+    let mut cluster = Cluster::new();
+    let group = channel_group_id(1).0 as usize;
+    cluster.progress(2).leader_indexes[group] = 1_000;
+    for _ in 0..10 {
+        cluster.seen.state_mut(2).applied[group] += 1;
+        assert_eq!(cluster.run(SECOND).outages[1], None);
+    }
+    assert_eq!(cluster.run(4 * SECOND).outages[1], outage(OutageCause::NoCommits, 2));
+}
+
+#[test]
+fn short_success_does_not_hide_an_outage() {
+    let mut cluster = Cluster::new();
+    let leases = cluster.lose_leases(3);
+    cluster.run(10 * SECOND);
+    cluster.progress(3).leader_indexes = leases;
+    let health = cluster.run(PEER_STATE_INTERVAL);
+    assert_eq!((health.outages[2].clone(), health.stalled_nodes.len()), (outage(OutageCause::NoCommits, 3), 1));
+}
+
+#[test]
+fn shared_fault_is_named_but_blamed_on_no_node() {
+    let mut cluster = Cluster::new();
+    for id in 1..=3 {
+        cluster.lose_leases(id);
+        let state = cluster.seen.state_mut(id);
+        state.high_latency.clone_from(&state.responsive);
+        state.round_trips_ms = state.responsive.iter().map(|other| (*other, 900)).collect();
+    }
+    let outages = [1, 2, 3].map(|id| outage(OutageCause::SlowNetwork, id)).into();
+    assert_eq!(cluster.run(20 * SECOND), Health { outages, is_node_group_stopped: true, ..Health::default() });
+}
+
+#[test]
+fn home_is_not_blamed_while_it_restarts_or_the_others_are_unhealthy() {
+    let faults: [fn(&mut Cluster); 4] = [
+        |cluster| cluster.seen.state_mut(3).back_within_ms = 15_000,
+        |cluster| cluster.seen.state_mut(3).starting = true,
+        |cluster| cluster.seen.peer_mut(2).silence = Some(9 * SECOND),
+        |cluster| cluster.progress(2).sync_ms = 900,
+    ];
+    for (index, fault) in faults.into_iter().enumerate() {
+        let mut cluster = Cluster::new();
+        cluster.lose_leases(3);
+        fault(&mut cluster);
+        let health = cluster.run(20 * SECOND);
+        assert!(health.outages[2].is_some(), "fault {index}");
+        assert_eq!(health.stalled_nodes, BTreeSet::new(), "fault {index}");
+    }
+}
+
+#[test]
+fn lost_quorum_and_full_disk_are_reported_at_once() {
+    let mut cluster = Cluster::new();
+    cluster.progress(1).refuses_writes = true;
+    cluster.seen.state_mut(1).cannot_store = "the disk is full".into();
+    assert_eq!(cluster.run(Duration::ZERO).outages[0], outage(OutageCause::CannotStore, 1));
+    [2, 3].into_iter().for_each(|id| cluster.seen.peer_mut(id).silence = Some(9 * SECOND));
+    let no_quorum = Outage { cause: OutageCause::NoQuorum, nodes: vec![NodeId(2), NodeId(3)] };
+    assert_eq!(cluster.run(Duration::ZERO).outages[1], Some(no_quorum));
+}
+
+#[test]
+fn home_without_workers_stops_its_shards() {
+    let mut cluster = Cluster::new();
+    cluster.seen.state_mut(2).table = None;
+    let outages = vec![None, outage(OutageCause::NoWorkers, 2), None];
+    assert_eq!(cluster.run(10 * SECOND), Health { outages, ..Health::default() });
+}
+
+/// UNTIL 0.6: remove it.
+#[test]
+fn node_of_the_previous_release_is_assumed_to_commit() {
+    let mut cluster = Cluster::new();
+    cluster.seen.state_mut(2).progress = None;
+    assert_eq!(cluster.run(10 * SECOND), Health { outages: vec![None; 3], ..Health::default() });
+}

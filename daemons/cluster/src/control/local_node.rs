@@ -1,0 +1,88 @@
+//! The parts of this node that the controllers use, and the state that it reports to the other nodes.
+
+use std::sync::Arc;
+
+use wk_base::clock::{millis, unix_ms};
+use wk_cluster_control::replicas::report_members;
+use wk_cluster_state::cluster::state_machine::ClusterState;
+use wk_cluster_state::group::channel_group_id;
+use wk_cluster_state::messages::rows::len_u32;
+use wk_proto::peer::v1 as pb;
+use wk_raft::Group;
+use wk_types::{NodeId, features};
+
+use super::lost_entries;
+use crate::groups::append::WriteGate;
+use crate::groups::shards::Shards;
+use crate::integrity::DamageRecord;
+
+/// The groups of this node, and the state that all nodes share.
+#[derive(Debug, Clone)]
+pub struct LocalNode {
+    pub node: NodeId,
+    pub shards: Shards,
+    pub node_group: Group,
+    /// Layout and members of the cluster.
+    pub cluster_state: ClusterState,
+    /// Whether this node can write to its disk.
+    pub write_gate: Arc<WriteGate>,
+    pub damage: Arc<DamageRecord>,
+}
+
+impl LocalNode {
+    /// State of this node, as the others receive it.
+    #[must_use]
+    pub fn local_state(&self) -> pb::State {
+        let groups = self.shards.groups().list();
+        let applied = indexes_by_group(&groups, Group::applied_index);
+        let leader_index = |group: &Group| group.lease_read_index().map_or(0, |_| group.last_index());
+        let version = env!("CARGO_PKG_VERSION").into();
+        let state_bytes = self.shards.db().stored_and_staged_bytes();
+        let snapshot_refusal = self.shards.db().snapshot_refusal().unwrap_or_default();
+        let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
+        let unix_ms = unix_ms();
+        let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
+        let damaged = self.damage.describe().unwrap_or_default();
+        // Any group may have rows in a damaged file.
+        let incomplete_groups = if damaged.is_empty() { incomplete_groups } else { len_u32(groups.len()) };
+        let mut state = pb::State {
+            damaged,
+            features: features::LEVEL_NEWEST,
+            version,
+            unix_ms,
+            applied,
+            state_bytes,
+            snapshot_refusal,
+            cannot_store: storage_problem,
+            incomplete_groups,
+            lost_entries: loss_text,
+            lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
+            progress: Some(pb::Progress {
+                leader_indexes: indexes_by_group(&groups, leader_index),
+                refuses_writes: self.write_gate.check().is_err(),
+                sync_ms: millis(self.write_gate.sync_time()),
+            }),
+            ..pb::State::default()
+        };
+        if self.cluster_state.members().replication().is_some() {
+            let channel_groups =
+                (0..self.shards.shard_count()).filter_map(|shard| self.shards.shard_group(channel_group_id(shard)));
+            state.channel_groups = channel_groups
+                .filter_map(|group| Some(report_members(group.id(), group.committed_members()?)))
+                .collect();
+            state.message_changes = self.shards.last_change().local_count();
+            state.content_epoch = self.shards.content_epoch();
+        }
+        state
+    }
+}
+
+/// An index of each group, by group number. It is 0 for missing groups. `groups` must be sorted.
+pub(super) fn indexes_by_group(groups: &[Group], index_of: impl Fn(&Group) -> u64) -> Vec<u64> {
+    let mut indexes = Vec::with_capacity(groups.len());
+    for group in groups {
+        indexes.resize(group.id().0 as usize, 0);
+        indexes.push(index_of(group));
+    }
+    indexes
+}

@@ -1,0 +1,135 @@
+use wk_types::NodeId;
+
+use super::*;
+
+const SHARDS: u32 = 4;
+
+fn node(id: u32) -> NodeState {
+    NodeState { id, has_all_replicas: true, silent_ms: Some(40), ..NodeState::default() }
+}
+
+fn unreachable(id: u32) -> NodeState {
+    NodeState { silent_ms: Some(9_000), ..node(id) }
+}
+
+fn outage(cause: OutageCause, nodes: &[u16]) -> Outage {
+    Outage { cause, nodes: nodes.iter().copied().map(NodeId).collect() }
+}
+
+/// Node 1 serves. `outages`: those of the first shards; the others work.
+fn assess(nodes: Vec<NodeState>, voter_sets: &[Vec<u32>], outages: &[Outage]) -> NodesReply {
+    let problems = nodes.iter().flat_map(|node| node_problems(node, &Findings::default())).collect();
+    let voters = voter_sets[0].clone();
+    let reply = NodesReply { node: 1, serving_node: 1, shards: SHARDS, nodes, voters, problems, ..Default::default() };
+    let outages = (0..SHARDS as usize).map(|shard| outages.get(shard).cloned()).collect();
+    assess_availability(reply, voter_sets, &Health { outages, ..Health::default() })
+}
+
+/// All shards work, and the first `voter_count` nodes vote.
+fn assess_cluster(nodes: Vec<NodeState>, voter_count: u32) -> NodesReply {
+    assess(nodes, &[(1..=voter_count).collect()], &[])
+}
+
+#[test]
+fn summary_states_availability_and_fault_tolerance() {
+    let summary = |nodes: Vec<NodeState>, voter_count| assess_cluster(nodes, voter_count).summary;
+    assert_eq!(summary(vec![node(1), node(2), node(3)], 3), "All is well. One node may fail.");
+    assert_eq!(summary((1..=5).map(node).collect(), 5), "All is well. Two nodes may fail.");
+    assert_eq!(
+        summary(vec![node(1), node(2), unreachable(3)], 3),
+        "Messages are stored, but no other node may fail now."
+    );
+    assert_eq!(summary(vec![node(1), unreachable(2), unreachable(3)], 3), "Nothing is stored: nodes 2 and 3 are away.");
+    assert_eq!(summary(vec![unreachable(1), node(2)], 1), "Nothing is stored: node 1 is away.");
+    assert_eq!(
+        summary(vec![node(1), node(2)], 1),
+        "All is well, but node 1 may not fail. With three nodes any one may."
+    );
+    assert_eq!(summary(vec![node(1)], 1), "", "it is alone");
+}
+
+#[test]
+fn summary_names_each_stopped_shard_with_its_cause() {
+    let (no_quorum, no_commits) = (outage(OutageCause::NoQuorum, &[4, 5]), outage(OutageCause::NoCommits, &[2]));
+    let nodes = vec![node(1), node(2), node(3), unreachable(4), unreachable(5)];
+    let reply = assess(nodes, &[(1..=5).collect()], &[no_quorum.clone(), no_commits, no_quorum]);
+    assert_eq!(
+        reply.summary,
+        "Shards 0 and 2 store nothing: nodes 4 and 5 are away. Shard 1 stores nothing: node 2 is not elected, or commits \
+         nothing."
+    );
+    assert_eq!((reply.no_majority, reply.write_blocker.as_str(), reply.may_fail), (false, "", 0));
+}
+
+#[test]
+fn reachable_voters_do_not_hide_that_nothing_is_stored() {
+    let outages = [1, 2, 3, 1].map(|id| outage(OutageCause::SlowNetwork, &[id]));
+    assert_eq!(
+        assess((1..=3).map(node).collect(), &[vec![1, 2, 3]], &outages).summary,
+        "Nothing is stored: the round trips between node 1 and the other nodes are too long."
+    );
+    let unchecked = NodesReply { shards: SHARDS, nodes: vec![node(1), node(2)], ..NodesReply::default() };
+    assert_eq!(assess_availability(unchecked, &[vec![1]], &Health::default()).stopped_shards(), SHARDS);
+}
+
+#[test]
+fn replica_with_lost_entries_does_not_count() {
+    let outdated = NodeState { lost_entries: "has an old disk".into(), ..node(2) };
+    let reply = assess_cluster(vec![node(1), outdated.clone(), node(3)], 3);
+    assert_eq!((reply.may_fail, reply.write_blocker.as_str()), (0, ""));
+    let kind = TroubleKind::Lacks.into();
+    assert_eq!(reply.problems, [NodeProblem { node: 2, kind, text: "has an old disk".into(), ..Default::default() }]);
+    assert_eq!(
+        assess_cluster(vec![node(1), outdated, unreachable(3)], 3).write_blocker,
+        "nodes 2 and 3 are away or not whole"
+    );
+}
+
+#[test]
+fn full_disk_of_a_home_is_quoted() {
+    let full_disk = |id| NodeState { cannot_store: "full".into(), ..node(id) };
+    let blocker = |home| {
+        let outages = vec![outage(OutageCause::CannotStore, &[home]); SHARDS as usize];
+        assess((1..=3).map(full_disk).collect(), &[vec![1, 2, 3]], &outages).write_blocker
+    };
+    assert_eq!(blocker(1), "node 1, which serves, says: full");
+    assert_eq!(blocker(2), "node 2, which has shards, says: full");
+}
+
+#[test]
+fn only_reliable_voters_of_the_worst_group_are_spare() {
+    let may_fail =
+        |fourth| assess(vec![node(1), node(2), node(3), fourth], &[vec![1, 2, 3], vec![], vec![1, 2, 4]], &[]).may_fail;
+    assert_eq!(may_fail(node(4)), 1);
+    assert_eq!(may_fail(unreachable(4)), 0);
+    assert_eq!(may_fail(NodeState { cannot_store: "full".into(), ..node(4) }), 0);
+    assert_eq!(may_fail(NodeState { down: true, ..node(4) }), 0);
+    assert_eq!(may_fail(NodeState { slow_disk: true, ..node(4) }), 0);
+}
+
+#[test]
+fn lists_all_problems_unless_node_is_unreachable() {
+    let failing = NodeState { process_problems: vec!["gateway@0 keeps crashing".into()], no_clients: true, ..node(3) };
+    let named = NodeState { problem_processes: vec!["gateway@0".into()], ..failing.clone() };
+    assert_eq!(node_problems(&named, &Findings::default())[0].process, "gateway@0");
+    let problem_texts = |node: &NodeState, links: &[&str]| -> Vec<String> {
+        let links = links.iter().map(|reason| (*reason).to_owned()).collect();
+        let findings = Findings { sender: 1, links, delays: Vec::new(), others: vec!["its clock is wrong".into()] };
+        node_problems(node, &findings).into_iter().map(|problem| problem.text).collect()
+    };
+    assert_eq!(
+        problem_texts(&failing, &["cannot reach node 1"]),
+        ["gateway@0 keeps crashing", "cannot reach node 1", "its clock is wrong"]
+    );
+    assert_eq!(
+        problem_texts(&NodeState { no_clients: true, ..node(3) }, &[])[0],
+        "takes no clients, because node 1 does not deliver to them"
+    );
+    assert_eq!(
+        problem_texts(&NodeState { silent_ms: Some(9_000), ..failing }, &["is unreachable at a:1: refused"]),
+        ["is away: it is unreachable at a:1: refused"]
+    );
+    let crashed = NodeState { process_problems: vec!["gateway@0 does not run".into()], ..node(2) };
+    let both = assess_cluster(vec![node(1), crashed, unreachable(3)], 3);
+    assert_eq!(both.problems.iter().map(|problem| problem.node).collect::<Vec<_>>(), [3, 2], "the worst comes first");
+}

@@ -1,0 +1,28 @@
+//! Conclusions from the status of the cluster that the daemon, `wkctl` and the manager share.
+
+use crate::cluster::v1::{NodesReply, OutageCause};
+
+impl NodesReply {
+    /// Number of shards that store no messages.
+    pub fn stopped_shards(&self) -> u32 {
+        let named: usize = self.outages.iter().map(|outage| outage.shards.len()).sum();
+        if self.write_blocker.is_empty() { self.shards.min(named.try_into().unwrap_or(u32::MAX)) } else { self.shards }
+    }
+
+    /// Whether nothing is stored only because the homes refuse writes. Reads still work then.
+    pub fn is_read_only(&self) -> bool {
+        !self.write_blocker.is_empty()
+            && !self.no_majority
+            && self.outages.iter().all(|outage| outage.cause() == OutageCause::CannotStore)
+    }
+
+    /// Whether no shard works at all.
+    pub fn is_stopped(&self) -> bool {
+        !self.write_blocker.is_empty() && !self.is_read_only()
+    }
+
+    /// Whether any raft group has too few available voters.
+    pub fn lacks_any_quorum(&self) -> bool {
+        self.no_majority || self.outages.iter().any(|outage| outage.cause() == OutageCause::NoQuorum)
+    }
+}

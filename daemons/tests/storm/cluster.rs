@@ -4,6 +4,7 @@
 
 mod availability;
 mod compose_setup;
+mod delays;
 mod faults;
 pub(crate) mod growth;
 mod harness;
@@ -66,6 +67,13 @@ const NODE_KILLS: [Fault; NODE_COUNT] = [Fault::KillNode(0), Fault::KillNode(1),
 const DAMAGES: [Fault; 3] = [Fault::DamageServingNode, Fault::DamageFollowerLog, Fault::DamageFollower];
 const PARTIAL_FAULTS: [Fault; 3] =
     [Fault::CutServingLinks, Fault::StopServingDaemon("worker.channel"), Fault::StopServingDaemon("api")];
+const DELAYS: [Fault; 5] = [
+    Fault::SlowServingDisk,
+    Fault::SlowFollowerDisk,
+    Fault::DrainOnSlowNetwork,
+    Fault::SlowServingLinks,
+    Fault::TooSlowNetwork,
+];
 /// Time within which everything must work again while a partial fault lasts.
 const PARTIAL_FAULT_GAP_MAX: Duration = Duration::from_secs(15);
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
@@ -103,6 +111,10 @@ pub(crate) async fn run_with_three_copies(run: &ScenarioRun) -> anyhow::Result<(
 
 pub(crate) async fn run_with_partial_faults(run: &ScenarioRun) -> anyhow::Result<()> {
     run_faults(run, ConfigStyle::ThreeCopies, &PARTIAL_FAULTS).await
+}
+
+pub(crate) async fn run_with_delays(run: &ScenarioRun) -> anyhow::Result<()> {
+    run_faults(run, ConfigStyle::Documented, &DELAYS).await
 }
 
 /// A cluster under load.
@@ -238,13 +250,21 @@ async fn run_round(
     let injected_at = Instant::now();
     let connections_before = recorder.nodes_and_reconnects();
     cluster.inject(fault, serving, recorder).await?;
-    if fault.is_partial() {
-        cluster.wait_available((serving + 1) % NODE_COUNT, recorder, injected_at + gap_max).await?;
-        print_report(&format!("{}: all shards and webhooks work after {:.1?}", fault.name(), injected_at.elapsed()));
-    }
     let successor = if fault.causes_failover(serving) { cluster.wait_failover(serving).await? } else { serving };
     let marked_down = cluster.wait_follower_down(fault, serving).await?;
+    // A slow node still works at first, so the probes begin when the cluster has reacted.
+    let observer = (serving + 2) % NODE_COUNT;
+    cluster.wait_delay_reported(fault, serving, observer).await?;
+    if fault.is_partial() {
+        // Messages continue during a drain, which takes long on a slow network.
+        let since = if fault == Fault::DrainOnSlowNetwork { Instant::now() } else { injected_at };
+        cluster.wait_available(observer, recorder, since + gap_max).await?;
+        print_report(&format!("{}: all shards and webhooks work after {:.1?}", fault.name(), injected_at.elapsed()));
+    }
     let may_disconnect = |node: usize| fault.disconnects(node, serving) || marked_down == Some(node);
+    if fault == Fault::TooSlowNetwork {
+        cluster.end_delays()?;
+    }
     let ready_us = recorder.now_us();
     let wait_acks = async { (recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await, recorder.now_us()) };
     let ((acks, recovered_us), heal_result) =

@@ -207,6 +207,11 @@ impl ScenarioRun {
         crate::cluster::run_with_partial_faults(self).await
     }
 
+    /// Slows down a disk or the links of one of three nodes, and then all links.
+    pub(crate) async fn delays(&self) -> anyhow::Result<()> {
+        crate::cluster::run_with_delays(self).await
+    }
+
     /// Adds six nodes to three, and removes them again. It always has one round.
     pub(crate) async fn growth(&self) -> anyhow::Result<()> {
         crate::cluster::growth::run(self).await

@@ -1,10 +1,15 @@
-//! Simulates several machines with network namespaces on a bridge, whose cables can be pulled. Needs root.
+//! Simulates several machines with network namespaces on a bridge, whose cables can be pulled or made slow. Needs
+//! root.
 
 use std::net::Ipv4Addr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use anyhow::Context;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 
 /// Largest number of machines in a network. Addresses have four bits for them.
 pub const MACHINES_MAX: u8 = 13;
@@ -12,6 +17,7 @@ pub const MACHINES_MAX: u8 = 13;
 const HOST_ADDRESS_SUFFIX: u8 = 14;
 /// Hardware address that no machine has.
 const BLACKHOLE_MAC: &str = "02:00:00:00:00:99";
+const SLOW_LINK_MAC: &str = "02:00:00:00:00:98";
 
 /// A bridge with its machines. Dropping it removes them.
 #[derive(Debug)]
@@ -31,6 +37,18 @@ pub struct Machine {
     pub namespace: PathBuf,
     /// Replacement for `/etc/hosts`. `None`: the file of the host is used.
     pub hosts_file: Option<PathBuf>,
+}
+
+/// Delays the packets between two machines until it is dropped.
+#[derive(Debug)]
+pub struct SlowLink(Child);
+
+impl Drop for SlowLink {
+    fn drop(&mut self) {
+        // The devices and their routes end with the processes. An error means that they have ended already.
+        i32::try_from(self.0.id()).ok().and_then(|group| killpg(Pid::from_raw(group), Signal::SIGKILL).ok());
+        drop(self.0.wait());
+    }
 }
 
 impl Machine {
@@ -115,6 +133,32 @@ impl Network {
         }
     }
 
+    /// Routes the packets between two machines through a cable with this round-trip time. Open connections continue.
+    /// The delay is made by a program, because many kernels lack netem.
+    ///
+    /// # Errors
+    /// `ip` has failed, or the Debian package vde2 is missing.
+    pub async fn slow_link(&self, [one, other]: [u8; 2], round_trip: Duration) -> anyhow::Result<SlowLink> {
+        let device = |from: u8, to: u8| format!("{}d{from:x}{to:x}", self.name);
+        let (first, second, delay_ms) = (device(one, other), device(other, one), round_trip.as_millis() / 2);
+        let pipeline = format!("vde_plug tap://{first} = wirefilter -d {delay_ms} = vde_plug tap://{second}");
+        let mut command = Command::new("dpipe");
+        command.args(pipeline.split(' ')).process_group(0).stdin(Stdio::null()).stderr(Stdio::null());
+        let link = SlowLink(command.spawn().context("run dpipe (Debian package vde2)")?);
+        for (from, to) in [(one, other), (other, one)] {
+            let (namespace, device) = (format!("{}n{from}", self.name), device(from, to));
+            let move_device = async || Ok(run_ip(&format!("link set {device} netns {namespace}")).ok());
+            crate::wait_until("a tap device", move_device).await?;
+            // ARP would delay the first packets by a further round trip. Without it, both ends need the same address.
+            run_ip(&format!("-n {namespace} link set {device} address {SLOW_LINK_MAC} arp off up"))?;
+        }
+        for (from, to) in [(one, other), (other, one)] {
+            let (source, target, device) = (self.address(from), self.address(to), device(from, to));
+            run_ip(&format!("-n {}n{from} route add {target} dev {device} src {source}", self.name))?;
+        }
+        Ok(link)
+    }
+
     fn address(&self, number: u8) -> Ipv4Addr {
         Ipv4Addr::from(self.subnet | u32::from(number))
     }
@@ -157,6 +201,19 @@ mod tests {
 
     fn is_unreachable(network: &Network, from: u8, to: Ipv4Addr) -> bool {
         !probe(network, from, to, "1")
+    }
+
+    #[tokio::test]
+    async fn slow_link_delays_packets_until_it_is_dropped() {
+        if !nix::unistd::geteuid().is_root() {
+            return crate::skip("networks need root");
+        }
+        let network = Network::new(2).unwrap();
+        let link = network.slow_link([1, 2], Duration::from_millis(1_200)).await.unwrap();
+        let second_ip = network.machine(2).ip;
+        assert!(is_reachable(&network, 1, second_ip) && is_unreachable(&network, 1, second_ip));
+        drop(link);
+        crate::wait_until("a fast link", async || Ok(probe(&network, 1, second_ip, "1").then_some(()))).await.unwrap();
     }
 
     #[test]

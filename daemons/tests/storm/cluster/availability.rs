@@ -15,7 +15,8 @@ use crate::recorder::Recorder;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl TestCluster {
-    /// Creates a group in each shard and sends to it, through the node `via`. Then waits for a further webhook.
+    /// Creates a group in each shard and sends to it, through the node `via`. Then waits for a further webhook, and
+    /// until the status of that node names no stopped shard.
     pub(super) async fn wait_available(
         &self,
         via: usize,
@@ -40,6 +41,12 @@ impl TestCluster {
         let earlier_webhooks = recorder.webhook_count();
         retry_until(deadline, async || {
             (recorder.webhook_count() > earlier_webhooks).then_some(()).context("no webhook is sent")
+        })
+        .await?;
+        retry_until(deadline, async || {
+            let status = self.status(via).await?;
+            ensure!(status["outages"] == json!([]), "the status names shards that work: {status}");
+            Ok(())
         })
         .await
     }

@@ -11,6 +11,7 @@ use wk_testkit::node::Node;
 use wk_testkit::shards::{HomeCounts, wait_home_counts};
 use wk_testkit::wait_until;
 
+use crate::cluster::delays::{LONG_ROUND_TRIP, SLOW_SYNC, SUPPORTED_ROUND_TRIP};
 use crate::cluster::harness::{NODE_COUNT, TestCluster, machine_number, node_id};
 use crate::recorder::Recorder;
 
@@ -79,6 +80,14 @@ pub(super) enum Fault {
     DamageFollower,
     /// Kills another node, and starts it again with a raft log that cannot be opened.
     DamageFollowerLog,
+    SlowServingDisk,
+    SlowFollowerDisk,
+    /// Delays all links of the node that serves, so that it cannot lead.
+    SlowServingLinks,
+    /// Delays all links as much as the cluster must tolerate, and drains the node that serves.
+    DrainOnSlowNetwork,
+    /// Delays all links so much that no node can lead.
+    TooSlowNetwork,
 }
 
 impl Fault {
@@ -109,6 +118,11 @@ impl Fault {
             Self::DamageServingNode => "damage the serving node's messages".into(),
             Self::DamageFollower => "damage a follower's messages".into(),
             Self::DamageFollowerLog => "damage a follower's raft log".into(),
+            Self::SlowServingDisk => "slow disk in the serving node".into(),
+            Self::SlowFollowerDisk => "slow disk in a follower".into(),
+            Self::SlowServingLinks => "slow links to the serving node".into(),
+            Self::DrainOnSlowNetwork => "drain on a slow network".into(),
+            Self::TooSlowNetwork => "network too slow for all".into(),
         }
     }
 
@@ -123,6 +137,9 @@ impl Fault {
             | Self::DiskRollback
             | Self::CutServingLinks
             | Self::StopServingDaemon(_)
+            | Self::SlowServingDisk
+            | Self::SlowServingLinks
+            | Self::DrainOnSlowNetwork
             | Self::DamageServingNode => true,
             // A node counts as down after 2 s without an answer.
             Self::Partition(seconds) | Self::OneWayPartition(seconds) => seconds > 4,
@@ -140,18 +157,28 @@ impl Fault {
             | Self::ChangeAddress
             | Self::DamageFollower
             | Self::DamageFollowerLog
+            | Self::SlowFollowerDisk
+            | Self::TooSlowNetwork
             | Self::Scale => false,
         }
     }
 
-    /// Whether the node that serves stays reachable, but cannot do all its work.
+    /// Whether all nodes stay reachable, and all shards must work while the fault lasts.
     pub(super) fn is_partial(self) -> bool {
-        matches!(self, Self::CutServingLinks | Self::StopServingDaemon(_))
+        matches!(
+            self,
+            Self::CutServingLinks
+                | Self::StopServingDaemon(_)
+                | Self::SlowServingDisk
+                | Self::SlowFollowerDisk
+                | Self::SlowServingLinks
+                | Self::DrainOnSlowNetwork
+        )
     }
 
-    /// Whether two nodes keep running.
+    /// Whether two nodes keep working together.
     pub(super) fn keeps_quorum(self) -> bool {
-        !matches!(self, Self::KillBothFollowers | Self::PowerCutAll)
+        !matches!(self, Self::KillBothFollowers | Self::PowerCutAll | Self::TooSlowNetwork)
     }
 
     /// Whether the nodes need simulated disks.
@@ -171,7 +198,9 @@ impl Fault {
             | Self::DamageFollowerLog
             | Self::ChangeAddress => node == (serving + 1) % NODE_COUNT,
             // The node hands its work over, and keeps its clients.
-            Self::Drain | Self::Scale => false,
+            Self::Drain | Self::DrainOnSlowNetwork | Self::Scale | Self::SlowServingDisk | Self::SlowFollowerDisk => {
+                false
+            }
             // The cluster chooses the node that loses its clients: see `wait_follower_down`.
             Self::CutFollowerLink => false,
             _ => node == serving || !self.keeps_quorum(),
@@ -204,6 +233,14 @@ impl TestCluster {
             Fault::PartitionFollower(_) => self.network.set_link_up(machine_number(followers[0]), false),
             Fault::OneWayPartition(_) => self.set_reaches_others(serving, false),
             Fault::Drain => self.run_nodes_command(serving, "drain", serving).await,
+            Fault::SlowServingDisk => self.set_sync_time(serving, SLOW_SYNC),
+            Fault::SlowFollowerDisk => self.set_sync_time(followers[0], SLOW_SYNC),
+            Fault::SlowServingLinks => self.slow_down_links(Some(serving), LONG_ROUND_TRIP).await,
+            Fault::TooSlowNetwork => self.slow_down_links(None, LONG_ROUND_TRIP).await,
+            Fault::DrainOnSlowNetwork => {
+                self.slow_down_links(None, SUPPORTED_ROUND_TRIP).await?;
+                self.run_nodes_command(serving, "drain", serving).await
+            }
             Fault::Scale => self.scale(serving, 2).await,
             Fault::PowerCut => self.cut_power(&[serving]).await,
             Fault::PowerCutAll => {
@@ -339,7 +376,13 @@ impl TestCluster {
             | Fault::ChangeAddress => Ok(()),
             // The node repairs itself.
             Fault::DamageServingNode | Fault::DamageFollower | Fault::DamageFollowerLog => Ok(()),
-            Fault::Drain => self.run_nodes_command(self.wait_failover(serving).await?, "resume", serving).await,
+            Fault::Drain | Fault::DrainOnSlowNetwork => {
+                self.end_delays()?;
+                self.run_nodes_command(self.wait_failover(serving).await?, "resume", serving).await
+            }
+            Fault::SlowServingDisk | Fault::SlowFollowerDisk | Fault::SlowServingLinks | Fault::TooSlowNetwork => {
+                self.end_delays()
+            }
             Fault::Scale => self.scale(serving, 1).await,
             Fault::KillNode(node) => self.nodes[node].respawn(),
             Fault::KillFollower => self.nodes[followers[0]].respawn(),

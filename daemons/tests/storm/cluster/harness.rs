@@ -15,7 +15,7 @@ use wk_rpc::{ClusterDataClient, Op};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::disk::SimulatedDisk;
 use wk_testkit::http::Api;
-use wk_testkit::network::{Machine, Network};
+use wk_testkit::network::{Machine, Network, SlowLink};
 use wk_testkit::node::{MACHINE_PORTS, Node, NodeOptions};
 use wk_testkit::shards::{wait_home_counts, wait_spread};
 use wk_types::channel::person_channel_id;
@@ -48,6 +48,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_LIMIT: u32 = 10_000;
 /// Name of the file that replaces `/etc/hosts` with the settings of the original.
 const HOSTS_FILE: &str = "hosts";
+/// Name of the file in the folder of a node that has the delay of its syncs.
+pub(super) const WRITE_DELAY_FILE: &str = "write-delay-ms";
 /// Port for other nodes.
 const PEER_PORT: u16 = 11_110;
 /// Port for other nodes after a move.
@@ -67,6 +69,7 @@ pub(super) struct TestCluster {
     disks: Vec<SimulatedDisk>,
     /// Other parts that must live as long as the nodes.
     proxy_and_dir: (Option<Proxy>, TempDir),
+    pub(super) slow_links: Vec<SlowLink>,
     /// Dropped after the nodes.
     pub(super) network: Network,
 }
@@ -137,6 +140,7 @@ impl TestCluster {
             extra_yaml: format!("{extra_yaml}\n{}", send_plugin::CONFIG),
             disks,
             proxy_and_dir: (proxy, folder),
+            slow_links: Vec::new(),
             network,
         };
         for _ in 0..NODE_COUNT {
@@ -172,19 +176,20 @@ impl TestCluster {
     pub(super) fn spawn_node(&mut self) -> anyhow::Result<()> {
         let n = self.nodes.len();
         let machine = self.network.machine(machine_number(n));
-        let (machine, env) = match self.config_style {
+        let (machine, mut env) = match self.config_style {
             ConfigStyle::OriginalCompose => (
                 Machine { hosts_file: Some(self.proxy_and_dir.1.path().join(HOSTS_FILE)), ..machine },
                 compose_setup::node_env(machine_number(n), self.network.host_ip()),
             ),
             _ => (machine, Vec::new()),
         };
-        let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let folder = self
             .disks
             .get(n)
             .map_or_else(Node::create_dir, |disk: &SimulatedDisk| Node::create_dir_in(disk.mount_point()))?;
         send_plugin::install(folder.path())?;
+        env.push(("WK_FAULT_WRITE_DELAY_MS".into(), folder.path().join(WRITE_DELAY_FILE).display().to_string()));
+        let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let extra_yaml = format!("{}\n{}", self.extra_yaml, cluster_config(self.config_style, n, &self.network));
         self.apis.push(Api::with_failover([api_url(machine.ip)], PROBE_TIMEOUT)?);
         self.nodes.push(Node::spawn_in(folder, Some(machine), &NodeOptions { extra_yaml }, &env)?);
@@ -309,6 +314,7 @@ impl TestCluster {
 
     /// Undoes all possible faults.
     pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
+        self.end_delays()?;
         for n in 0..self.nodes.len() {
             self.network.set_link_up(machine_number(n), true)?;
             self.set_reaches_others(n, true)?;
@@ -357,9 +363,14 @@ impl TestCluster {
         }
     }
 
+    /// Output of `wkctl nodes -o json` on the node `via`.
+    pub(super) async fn status(&self, via: usize) -> anyhow::Result<Value> {
+        Ok(serde_json::from_str(&self.nodes[via].wkctl_ok(&["nodes", "-o", "json"]).await?)?)
+    }
+
     /// Returns what is missing on some node, according to the node `via`.
     async fn sync_problem(&self, via: usize) -> anyhow::Result<Option<String>> {
-        let status: Value = serde_json::from_str(&self.nodes[via].wkctl_ok(&["nodes", "-o", "json"]).await?)?;
+        let status = self.status(via).await?;
         let nodes = status["nodes"].as_array().context("nodes")?;
         let is_in_sync = |node: &Value| {
             node["state"] == "up"

@@ -31,12 +31,24 @@ groups:
           description: "`wkctl why {{ $labels.process }}` says why. Without gateway clients are not connected, without cluster or workers messages wait."
 
       - alert: WuKongIMNothingStored
-        expr: wk_cluster_spare_nodes{job="wukongim"} == -1
+        expr: wk_cluster_spare_nodes{job="wukongim"} == -1 unless on (job, instance) wk_cluster_shards{state="working"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Nothing is stored on {{ $labels.instance }}"
-          description: "Its cluster has no majority, or the disk of a node with shards is full. `wkctl nodes` says which."
+          description: "Its cluster has no majority, or no shard commits. `wkctl nodes` says why."
+
+      # Reported by the serving node, because a node that is marked as down may not see that a shard works.
+      - alert: WuKongIMShardsStopped
+        expr: |
+          wk_cluster_shards{job="wukongim", state="stopped"} > 0
+            and on (job, instance) wk_cluster_shards{state="working"} > 0
+            and on (job, instance) (wk_cluster_group_leaders{kind="node"} > 0)
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Stopped shards in the cluster of {{ $labels.instance }}: {{ $value }}"
+          description: "Their users and channels store no messages. `wkctl nodes` names them, and says why."
 
       # Reported by the serving node. A node that does not answer Prometheus either is reported by WuKongIMNodeDown.
       - alert: WuKongIMNodeInTrouble

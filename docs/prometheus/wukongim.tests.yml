@@ -316,9 +316,38 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "c:5300", id: "1003", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: Nothing is stored on c:5300
-              description: "Its cluster has no majority, or the disk of a node with shards is full. `wkctl nodes` says which."
+              description: "Its cluster has no majority, or no shard commits. `wkctl nodes` says why."
       - {eval_time: 6m, alertname: WuKongIMNodeInTrouble}
       - {eval_time: 6m, alertname: WuKongIMNothingStored}
+
+  - name: some shards stop, and then all
+    interval: 1m
+    input_series:
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", kind="node"}', values: "1x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", kind="node"}', values: "0x9"}
+      - {series: 'wk_cluster_spare_nodes{job="wukongim", instance="a:5300"}', values: "1 -1 -1 -1 -1 -1 -1 1"}
+      - {series: 'wk_cluster_shards{job="wukongim", instance="a:5300", state="working"}', values: "16 11 11 11 0 0 0 16"}
+      - {series: 'wk_cluster_shards{job="wukongim", instance="a:5300", state="stopped"}', values: "0 5 5 5 16 16 16 0"}
+      - {series: 'wk_cluster_shards{job="wukongim", instance="b:5300", state="working"}', values: "16 11 11 11 0 0 0 16"}
+      - {series: 'wk_cluster_shards{job="wukongim", instance="b:5300", state="stopped"}', values: "0 5 5 5 16 16 16 0"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: WuKongIMShardsStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "a:5300", state: stopped}
+            exp_annotations:
+              summary: "Stopped shards in the cluster of a:5300: 5"
+              description: "Their users and channels store no messages. `wkctl nodes` names them, and says why."
+      - {eval_time: 3m, alertname: WuKongIMNothingStored}
+      - {eval_time: 6m, alertname: WuKongIMShardsStopped}
+      - eval_time: 6m
+        alertname: WuKongIMNothingStored
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "a:5300"}
+            exp_annotations:
+              summary: Nothing is stored on a:5300
+              description: "Its cluster has no majority, or no shard commits. `wkctl nodes` says why."
+      - {eval_time: 7m, alertname: WuKongIMNothingStored}
 
   - name: a node is lost, once for Prometheus too and once for the others alone
     interval: 1m

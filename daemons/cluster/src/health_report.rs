@@ -83,8 +83,8 @@ fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> Component
     }
 }
 
-/// Whether clients of this node can send and receive messages. While only some shards are stopped they can, and no other
-/// node could do more for them.
+/// Whether clients of this node can send and receive messages. While only some shards are stopped they can, and no
+/// other node could do more for them.
 fn majority_health(reply: &NodesReply) -> ComponentHealth {
     let stopped_text = reply.is_stopped().then(|| format!("nothing is stored: {}", reply.write_blocker));
     let local_without_clients = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);

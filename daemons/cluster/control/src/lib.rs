@@ -6,7 +6,8 @@
 //! - [`PlacementController`] runs the planner of the shard map, and lets a half-broken serving node step down;
 //! - [`MembershipController`] gives every raft group its voters and learners.
 //!
-//! The [`HealthMonitor`] adds the progress of the shards to each observation. [`lease`] decides whether the other daemons of a node may work, and [`remote_processes`] whom they talk to.
+//! The [`HealthMonitor`] adds the progress of the shards to each observation. [`lease`] decides whether the other
+//! daemons of a node may work, and [`remote_processes`] whom they talk to.
 //!
 //! Invariants:
 //! - equal observations give equal actions;

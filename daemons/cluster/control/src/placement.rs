@@ -97,8 +97,8 @@ impl PlacementController {
     }
 }
 
-/// Whether the daemons lose their leases for a reason that no failover cures: this node reaches no majority, or the node
-/// group commits nothing although the serving node is not at fault.
+/// Whether the daemons lose their leases for a reason that no failover cures: this node reaches no majority, or the
+/// node group commits nothing although the serving node is not at fault.
 fn is_node_group_unavailable(seen: &Observation) -> bool {
     let Some(serving_node) = seen.members.serving_node() else { return false };
     let lacks_majority = |id| seen.lacks_majority(id, &seen.members.voters());

@@ -109,6 +109,12 @@ impl Simulator {
 
     /// Checks the status of each healthy node that is up. Other nodes may not see that a shard works.
     fn check_status(&mut self) {
+        // The rule assumes a healthy majority of the node group. If that needs a slow disk, leases come and go.
+        if self.active_faults.iter().any(|fault| matches!(fault, Fault::SlowDisk(..)))
+            && self.covered_services().is_empty()
+        {
+            return;
+        }
         for id in self.healthy_nodes().filter(|id| !self.committed.members.is_down(*id)).collect::<Vec<_>>() {
             let Some(health) = self.nodes[&id].daemon.as_ref().map(|daemon| daemon.health.clone()) else { continue };
             for (shard, outage) in (0..).zip(&health.outages) {

@@ -131,8 +131,11 @@ fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Stri
         OutageCause::NoQuorum if states.any(is_reachable) => format!("{names} {is} away or not whole"),
         OutageCause::NoQuorum => format!("{names} {is} away"),
         OutageCause::CannotStore => {
-            let role = if nodes.contains(&reply.serving_node) { "serves" } else { "has shards" };
-            format!("{names}, which {role}, says: {}", states.next().map_or("", |node| &node.cannot_store))
+            let (id, reason) = states.next().map_or((0, ""), |node| (node.id, &node.cannot_store));
+            match id == reply.serving_node {
+                true => format!("node {id}, which serves, says: {reason}"),
+                false => format!("node {id}, which has shards, says: {reason}"),
+            }
         }
         OutageCause::HomeDown => format!("{names} is down, and no other node has taken over"),
         OutageCause::SlowNetwork => format!("the round trips between {names} and the other nodes are too long"),

@@ -126,7 +126,10 @@ mod tests {
         };
         let problems = list_problems(Lang::English, &reply);
         assert_eq!(problems[0].title, "No messages are stored in 3 of 16 shards");
-        assert_eq!(problems[0].text, "Shard 1, 7: no quorum without node 4, 5. Shard 2: slow disk on node 3.");
+        assert_eq!(
+            problems[0].text,
+            "Shards 1, 7: no quorum (missing nodes: 4, 5). Shard 2: disks are too slow (nodes: 3)."
+        );
         assert_eq!(problems[1].text, "Messaging continues only in the shards that work.");
         assert_eq!(list_problems(Lang::Chinese, &reply)[0].title, "16 个分片中有 3 个无法存储消息");
     }

@@ -7,12 +7,13 @@ use super::lang::{Lang, texts};
 texts! {
     shards_stopped(count, total) = "No messages are stored in {count} of {total} shards",
         "{total} 个分片中有 {count} 个无法存储消息";
-    outage_of_shards(shards, cause) = "Shard {shards}: {cause}.", "分片 {shards}：{cause}。";
-    outage_no_quorum(nodes) = "no quorum without node {nodes}", "缺少节点 {nodes}，无法形成多数派";
+    outage_of_shard(shard, cause) = "Shard {shard}: {cause}.", "分片 {shard}：{cause}。";
+    outage_of_shards(shards, cause) = "Shards {shards}: {cause}.", "分片 {shards}：{cause}。";
+    outage_no_quorum(nodes) = "no quorum (missing nodes: {nodes})", "缺少节点 {nodes}，无法形成多数派";
     outage_home_down(node) = "node {node} is down, and no other node has taken over", "节点 {node} 已下线，尚无其他节点接替";
     outage_slow_network(node) = "the round trips between node {node} and the other nodes are too long",
         "节点 {node} 与其他节点之间的往返时延过长";
-    outage_slow_disk(nodes) = "slow disk on node {nodes}", "节点 {nodes} 的磁盘过慢";
+    outage_slow_disk(nodes) = "disks are too slow (nodes: {nodes})", "节点 {nodes} 的磁盘过慢";
     outage_no_commits(node) = "node {node} is not elected, or commits nothing", "节点 {node} 未当选，或无法提交日志";
     outage_no_workers(node) = "the workers of node {node} are not ready", "节点 {node} 的 worker 未就绪";
     outage_moving(node) = "the move from node {node} does not finish", "从节点 {node} 迁出的操作未能完成";
@@ -20,7 +21,10 @@ texts! {
 
 /// Title and text. `None`: all shards work.
 pub(crate) fn describe_outages(t: Lang, reply: &NodesReply) -> Option<(String, String)> {
-    let describe = |outage: &ShardOutage| t.outage_of_shards(join(&outage.shards), describe_cause(t, outage));
+    let describe = |outage: &ShardOutage| match outage.shards.as_slice() {
+        [shard] => t.outage_of_shard(shard, describe_cause(t, outage)),
+        shards => t.outage_of_shards(join(shards), describe_cause(t, outage)),
+    };
     let sentences: Vec<String> = reply.outages.iter().map(describe).collect();
     (!sentences.is_empty()).then(|| (t.shards_stopped(reply.stopped_shards(), reply.shards), sentences.join(" ")))
 }

@@ -113,10 +113,16 @@ impl Observation {
         self.state(id).filter(|_| self.is_reachable(id)).map(Arc::as_ref)
     }
 
-    /// Whether the disk of a node is much slower than most others.
+    /// Whether the disk of a node is much slower than most others. That does not count while a group that it leads
+    /// needs its vote: the vote might be too late for any successor, so it is better if it keeps leading.
     pub(crate) fn has_slow_disk(&self, id: NodeId) -> bool {
         let all = self.members.list().iter().filter_map(|member| self.current_state(member.id));
-        self.state(id).is_some_and(|state| is_disk_outlier(state, all))
+        let can_elect_without_it = |group: GroupId| {
+            let voters = self.members.group_voters(group);
+            voters.iter().filter(|voter| **voter != id && self.is_reachable(**voter)).count() > voters.len() / 2
+        };
+        let mut led_groups = self.group_ids().filter(|group| self.members.preferred_leader(*group) == Some(id));
+        self.state(id).is_some_and(|state| is_disk_outlier(state, all)) && led_groups.all(can_elect_without_it)
     }
 
     pub(crate) fn reports_high_latency(&self, id: NodeId, other: NodeId) -> bool {
@@ -150,7 +156,11 @@ impl Observation {
     pub(crate) fn group_voters(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
         let replicas = self.replica_view();
         let voters_of = |id| (id, replicas.voters_of(id, || Some(self.group(id)?.status.voters.clone())));
-        (0..=2 * u32::from(self.shard_count)).map(GroupId).map(voters_of).collect()
+        self.group_ids().map(voters_of).collect()
+    }
+
+    fn group_ids(&self) -> impl Iterator<Item = GroupId> {
+        (0..=2 * u32::from(self.shard_count)).map(GroupId)
     }
 
     /// Whether a node has recently fallen silent, so that a failover may be due soon.

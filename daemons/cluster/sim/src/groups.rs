@@ -162,9 +162,9 @@ impl Simulator {
         }
         self.log_event(format!("{change:?}"));
         let map_change = if let MemberChange::ShardMap { change, .. } = change { Some(change) } else { None };
-        if matches!(change, MemberChange::SetServing { .. }) || matches!(map_change, Some(MapChange::Down { .. })) {
-            self.outcome.role_changes += 1;
-        }
+        let is_eviction = matches!(map_change, Some(MapChange::Down { .. }));
+        self.outcome.evictions += u32::from(is_eviction);
+        self.outcome.role_changes += u32::from(is_eviction || matches!(change, MemberChange::SetServing { .. }));
         if matches!(map_change, Some(MapChange::Down { .. } | MapChange::Up(_) | MapChange::Hold(Pool::User))) {
             self.client_burst();
         }

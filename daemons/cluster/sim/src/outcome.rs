@@ -15,6 +15,8 @@ pub struct Outcome {
     pub acked_messages: usize,
     /// Number of times that a node was marked as down, or that the serving node changed.
     pub role_changes: u32,
+    /// Number of times that a node was marked as down.
+    pub evictions: u32,
     /// Longest time in which any service made no progress, whether or not the rule applied.
     pub longest_pause: Time,
     /// Faults, elections and changes of the members, with their times.

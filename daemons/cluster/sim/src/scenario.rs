@@ -26,6 +26,8 @@ pub struct Scenario {
     pub stable_after: Duration,
     pub faults: Vec<TimedFault>,
     pub disabled: Option<Protection>,
+    /// False: a node learns only from its log that it is marked as down, like one of release 0.4.
+    pub relays_members: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,7 +84,15 @@ pub enum Protection {
 impl Scenario {
     /// A cluster with three copies and no faults.
     pub fn new(seed: u64, nodes: u16) -> Self {
-        Self { seed, nodes, copies: 3, stable_after: STABLE_AFTER, faults: Vec::new(), disabled: None }
+        Self {
+            seed,
+            nodes,
+            copies: 3,
+            stable_after: STABLE_AFTER,
+            faults: Vec::new(),
+            disabled: None,
+            relays_members: true,
+        }
     }
 
     /// Adds faults that begin `delay` after the start of the cluster.

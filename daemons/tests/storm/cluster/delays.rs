@@ -49,7 +49,10 @@ impl TestCluster {
         let status = wait_until("a status that names the delay", async || {
             let status = self.status(via).await?;
             let has_reacted = match fault {
-                Fault::TooSlowNetwork => status["nothing_stored"].as_str().is_some_and(|text| !text.is_empty()),
+                Fault::TooSlowNetwork => {
+                    let named_shards = rows(&status, "outages").flat_map(|outage| rows(outage, "shards")).count();
+                    status["nothing_stored"] != "" && status["shards"] == named_shards
+                }
                 _ => rows(&status, "nodes").any(|node| node["id"] == node_id(slow_node) && node["homes"] == 0),
             };
             let is_reported = has_reacted && rows(&status, "troubles").any(is_named);

@@ -56,7 +56,10 @@ impl Simulator {
                 .collect(),
             ..State::default()
         });
-        let state = daemon.tracker.add_links_to(self.instant(), node.members.clone(), state);
+        let mut state = daemon.tracker.add_links_to(self.instant(), node.members.clone(), state);
+        if !self.scenario.relays_members {
+            state.relayed_members.clear();
+        }
         State { epoch: state.epoch.min(node.members.table_epoch()), ..state }
     }
 

@@ -140,6 +140,16 @@ fn slow_disk_hands_its_work_over_without_an_eviction() {
 }
 
 #[test]
+fn slow_disk_that_a_quorum_needs_keeps_its_work() {
+    let crashes = lasting(5, [4, 5].map(|id| Fault::Crash(NodeId(id))));
+    assert_recovers(
+        &Scenario { copies: 0, ..crashes }.with([Fault::SlowDisk(FOLLOWER, 600 * MS)], 6 * SECOND, None),
+        4,
+        2,
+    );
+}
+
+#[test]
 fn node_that_restarts_with_a_slow_disk_gets_no_shards() {
     for node in [FOLLOWER, SERVING] {
         let scenario = lasting(3, [Fault::SlowDisk(node, SECOND)]).with([Fault::Crash(node)], SECOND, Some(4 * SECOND));
@@ -174,10 +184,18 @@ fn delay_that_all_nodes_share_changes_no_roles() {
     for round_trip_ms in [450, 1_000] {
         assert_recovers(&during(slow_links(ALL_LINKS, round_trip_ms).collect()), 25, 0);
     }
-    assert_recovers(&during([1, 2, 3].map(|id| Fault::SlowDisk(NodeId(id), 2 * SECOND)).into()), 25, 0);
     for sync_time in [600 * MS, SECOND] {
         // The serving node is the first one to be slow, and the last one to recover.
         let slow = |id| Fault::SlowDisk(NodeId(id), sync_time);
         assert_recovers(&during([2, 3].map(slow).into()).with([slow(1)], 0, Some(22 * SECOND)), 25, 0);
+    }
+}
+
+/// The first node that cannot store gives its roles away at once, because it cannot know that the others will follow.
+#[test]
+fn disks_that_all_become_too_slow_evict_nobody() {
+    let faults = [1, 2, 3].map(|id| Fault::SlowDisk(NodeId(id), 2 * SECOND));
+    for outcome in outcomes(&Scenario::new(0, 3).with(faults, SECOND, Some(20 * SECOND))) {
+        assert!(outcome.role_changes <= 1 && outcome.evictions == 0, "{}", outcome.events.join("\n"));
     }
 }

@@ -97,11 +97,19 @@ fn missing_replay_order_is_detected() {
 #[test]
 fn missing_log_fence_is_detected() {
     // Node 5 does not learn that it is marked as down. It campaigns in its former shard when the next home crashes.
-    let scenario = Scenario { copies: 0, ..Scenario::new(0, 5) }
+    let scenario = Scenario { copies: 0, relays_members: false, ..Scenario::new(0, 5) }
         .with([broken_link(1, 5)], 0, None)
         .with([CRASH], 4_500 * MS, None)
         .with([2, 3, 4].map(|id| broken_link(id, 5)), 0, Some(3 * SECOND));
     assert_detected(Protection::LogFence, &scenario, |violation| matches!(violation, Violation::TwoOwners(..)));
+}
+
+#[test]
+fn node_out_of_reach_blocks_a_shard_unless_it_gets_the_members() {
+    // With the broken links of this seed, a shard needs a voter that the serving node does not reach.
+    let violation = |relays_members| run(&Scenario { relays_members, ..Scenario::random(270) }).violation;
+    assert!(matches!(violation(false), Some(Violation::Unavailable(_))));
+    assert_eq!(violation(true), None);
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::action::Action;
 use crate::candidates::{best_successor, can_take_over, set_serving};
 use crate::daemons::{is_booting, runs_api};
 use crate::defects::{Defects, defects};
+use crate::latency::slow_sync_time;
 use crate::limits::{FEWER_LINKS_TIMEOUT, NO_API_TIMEOUT, WORKERS_START_TIMEOUT};
 use crate::observation::Observation;
 
@@ -31,7 +32,11 @@ impl StepDown {
         let [our_links, their_links] = [seen.local_id, next].map(|id| seen.responsive_peers(id).len());
         let lacks_api = theirs < ours && !runs_api(&seen.local_state);
         self.no_api_since = lacks_api.then(|| previous.no_api_since.unwrap_or(seen.now));
-        self.fewer_links_since = (their_links > our_links).then(|| previous.fewer_links_since.unwrap_or(seen.now));
+        // A slow disk is no defect while a quorum needs it, but more links do not make up for it.
+        let has_slow_syncs = |id| seen.state(id).is_some_and(|state| slow_sync_time(state).is_some());
+        let is_slower = has_slow_syncs(next) && !has_slow_syncs(seen.local_id);
+        let extra_links = if is_slower { 0 } else { their_links.saturating_sub(our_links) };
+        self.fewer_links_since = (extra_links > 0).then(|| previous.fewer_links_since.unwrap_or(seen.now));
         let has_lasted =
             |since: Option<Instant>, timeout: Duration| since.is_some_and(|since| since + timeout <= seen.now);
         let api_timeout = if is_booting(&seen.local_state) { WORKERS_START_TIMEOUT } else { NO_API_TIMEOUT };
@@ -52,7 +57,7 @@ impl StepDown {
         } else if has_lasted(self.no_api_since, api_timeout) {
             "its api does not run".to_owned()
         } else if has_lasted(self.fewer_links_since, silence_timeout(seen.raft_lease, FEWER_LINKS_TIMEOUT))
-            || (is_about_to_evict && their_links >= our_links + 2)
+            || (is_about_to_evict && extra_links >= 2)
         {
             format!("it reaches {our_links} of the other nodes, and node {next} reaches {their_links}")
         } else {

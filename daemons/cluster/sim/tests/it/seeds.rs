@@ -21,6 +21,7 @@ fn fixed_seeds_are_safe_and_available() {
 fn rare_cases_recover() {
     let cases = [
         (2_407, "a failover to a broken node"),
+        (4_389, "the node with most links has a slow disk"),
         (4_522, "a failover to a broken serving node"),
         (5_259, "the longest log is on a former voter"),
     ];

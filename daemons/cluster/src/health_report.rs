@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn unhealthy_only_without_majority_or_deliveries() {
+    fn unhealthy_without_majority_or_deliveries() {
         let reply = |no_majority, node_without_clients| {
             let nodes = vec![NodeState { id: node_without_clients, no_clients: true, ..NodeState::default() }];
             NodesReply {

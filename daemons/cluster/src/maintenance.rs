@@ -61,6 +61,7 @@ impl Maintenance {
             self.update_write_gate(&mut sync_times);
             self.abort_if_failed();
             self.record_stalls().await;
+            self.dispatcher.shards.conditions().check_clock();
             if let Err(err) = self.dispatcher.shards.refresh_content_epoch() {
                 tracing::warn!(err = error_chain(&err), "cannot read the record of restores");
             }

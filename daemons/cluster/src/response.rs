@@ -35,6 +35,7 @@ pub struct NodeStatus {
     pub content_epoch: u64,
     /// Read when the response is sent, so that the response to an edit includes that edit.
     pub last_change: LastChangeTime,
+    pub clock: wk_rpc::ClusterClock,
 }
 
 impl PendingResponse {
@@ -70,7 +71,7 @@ impl PendingResponse {
     }
 
     fn build_reply(&self, error: Option<pb::Error>, result: Option<ReplyResult>) -> pb::Reply {
-        let NodeStatus { feature_level, disk_low, content_epoch, ref last_change } = self.node_status;
+        let NodeStatus { feature_level, disk_low, content_epoch, ref last_change, clock } = self.node_status;
         pb::Reply {
             id: self.id,
             error,
@@ -79,6 +80,8 @@ impl PendingResponse {
             disk_low,
             content_epoch,
             changed_ms: last_change.get(),
+            clock_correction_ms: clock.correction_ms,
+            clocks_valid_since_ms: clock.valid_since_ms,
         }
     }
 

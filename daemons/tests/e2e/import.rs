@@ -13,6 +13,8 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::original::FakeOriginal;
 use wk_types::Reason;
 
+use crate::cluster::{MACHINE_LOCK, start_three_nodes};
+
 const TOKEN_AUTH_CONFIG: &str = "tokenAuthOn: true";
 
 /// Runs an import to its end. Returns the number of imported entries by kind, and the final state.
@@ -295,6 +297,16 @@ async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
     import_result?;
     assert_eq!(assert_same_history(&original, &node, "user01", "group01", 2).await?, 1042);
     assert_eq!(assert_same_history(&original, &node, "user01", "user02", 1).await?, 30);
+    Ok(())
+}
+
+#[tokio::test]
+async fn import_waits_for_a_failover() -> anyhow::Result<()> {
+    let _machine_lock = MACHINE_LOCK.lock().await;
+    let (original, [mut serving, follower, _third]) = (start_original().await?, start_three_nodes().await?);
+    serving.kill_all().await?;
+    run_import(&follower, &[&original.url()]).await?;
+    assert_eq!(assert_same_history(&original, &follower, "user01", "user02", 1).await?, 30);
     Ok(())
 }
 

@@ -34,7 +34,7 @@ async fn try_acquire(api: &Api, name: &str, holder: &str, duration: Duration) ->
 }
 
 /// Repeats a step until it succeeds.
-async fn retry<T>(mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub(crate) async fn retry<T>(mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let started_at = Instant::now();
     loop {
         match step().await {

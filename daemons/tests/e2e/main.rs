@@ -3,7 +3,7 @@
 //!
 //! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions
 //! that begin with `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), the
-//! module `prometheus`, and the module `locks::contention` (libfaketime).
+//! module `prometheus`, and the modules `locks::contention` and `wrong_clock` (libfaketime).
 
 mod alerts;
 mod assistant;
@@ -48,3 +48,4 @@ mod systemd;
 mod tls;
 mod webhook;
 mod webhook_endpoints;
+mod wrong_clock;

@@ -34,5 +34,6 @@ pub mod permissions;
 pub mod receiver_tag;
 pub mod registry;
 pub mod state;
+mod stopped_shards;
 pub mod stream;
 mod tag_listing;

@@ -68,6 +68,14 @@ pub const PLUGIN_HOST_REPORTS_MAX: usize = 64;
 /// Time after a step of a move in which a user worker reports the end of unknown connections in the moving buckets.
 /// The gateways send these ends as soon as the buckets have their new owner. Unit: ms.
 pub const INHERITED_CLOSES_MS: u64 = 10_000;
+/// A sign-out that lies in the future is judged only by a state of the clocks that is this recent. Unit: ms.
+pub const CLOCK_STATE_AGE_MS_MAX: u64 = 100;
+/// Buckets whose online connections are read from the cluster at the same time.
+pub const ONLINE_READS_IN_FLIGHT: usize = 32;
+/// Online connections in one such read.
+pub const ONLINE_ROWS_PER_READ: u32 = 1_000;
+/// Delay before a failed read or write of online connections is repeated. Unit: ms.
+pub const ONLINE_RETRY_DELAY_MS: u64 = 500;
 /// A message from a backend may overtake messages that wait for a hook, if it is among this many messages at the front
 /// of the channel's queue.
 pub const OVERTAKE_DEPTH_MAX: usize = 1_024;
@@ -92,6 +100,8 @@ pub const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Dura
 /// Delay before a request is repeated because this node does not lead its group yet. It does not grow, because the
 /// refusal is cheap and messages are waiting.
 pub const LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Interval at which a worker checks whether it can open the buckets of a shard that had no quorum.
+pub const STOPPED_SHARD_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time limit for one attempt of an append. After it, the outcome counts as unknown.
 pub const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the response to a first message between two users waits for their conversations. After it, the

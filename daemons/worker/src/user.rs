@@ -21,6 +21,7 @@ pub mod login;
 pub mod logouts;
 pub mod lookup;
 pub mod online_file;
+pub mod online_replica;
 pub mod online_reporter;
 pub mod output;
 pub mod parking;

@@ -20,6 +20,8 @@ use crate::systemd;
 
 /// Longest wait for a daemon that is restarting.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for a daemon of the serving node in a cluster. Another node takes over within this time.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait until the cluster daemon reports the other nodes. If it hangs, it is restarted within this time.
 const CLUSTER_TABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -54,7 +56,8 @@ pub(crate) async fn dial(
             node_table = cluster_table;
         }
     }
-    let socket = timeout(RESTART_TIMEOUT, node_table.wait_for(active_socket)).await.map_err(|_| not_running())?;
+    let limit = if node_table.get().cluster_node_id().0 == 0 { RESTART_TIMEOUT } else { FAILOVER_TIMEOUT };
+    let socket = timeout(limit, node_table.wait_for(active_socket)).await.map_err(|_| not_running())?;
     // Connect once directly, because only this error tells whether the permission is missing.
     match UnixStream::connect(&socket) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
+use tonic::{Response, Status};
 use wk_base::clock::unix_ms_u64;
 use wk_config::Env;
 use wk_proto::api::v1::import_client::ImportClient;
@@ -38,6 +39,25 @@ async fn dial(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Resul
     Ok(ImportClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?))
 }
 
+/// Makes an idempotent call. If the api does not answer, it is repeated, because another node may be taking over.
+async fn call_with_retry<T>(
+    dial: &impl AsyncFn() -> Result<ApiClient, Failure>,
+    call: impl AsyncFn(ApiClient) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    let (deadline, mut is_first) = (Instant::now() + UNRESPONSIVE_TIMEOUT, true);
+    loop {
+        match await_response(call(dial().await?)).await {
+            Err(failure) if failure.code == Exit::Unreachable.code() && Instant::now() < deadline => {
+                if std::mem::take(&mut is_first) {
+                    writeln!(io::stderr(), "the api does not answer: waiting for a restart or a failover")?;
+                }
+            }
+            result => return result,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Starts, stops or follows an import.
 pub(crate) async fn run(
     args: &ImportArgs,
@@ -46,9 +66,9 @@ pub(crate) async fn run(
     output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let mut api = dial(runtime_dir, node, env).await?;
+    let dial = async || dial(runtime_dir, node, env).await;
     if args.stop {
-        let state = await_response(api.stop(pb::StopImportRequest {})).await?;
+        let state = call_with_retry(&dial, async |mut api| api.stop(pb::StopImportRequest {}).await).await?;
         let text = if state.run == 0 {
             "no import is running; all channels are open for writing"
         } else {
@@ -58,12 +78,9 @@ pub(crate) async fn run(
     }
     if let Some(address) = &args.address {
         let token = args.token.clone().or_else(|| env.get(TOKEN_ENV_VAR).map(str::to_owned)).unwrap_or_default();
-        let address = address.clone();
-        let dry_run = args.dry_run;
-        let hold = args.hold;
-        let parallel = args.parallel;
-        let reply =
-            await_response(api.start(pb::StartImportRequest { address, token, dry_run, hold, parallel })).await?;
+        let ImportArgs { dry_run, hold, parallel, .. } = *args;
+        let request = pb::StartImportRequest { address: address.clone(), token, dry_run, hold, parallel };
+        let reply = call_with_retry(&dial, async |mut api| api.start(request.clone()).await).await?;
         if let Some(pb::ImportEnd { code, text }) = reply.refused {
             return Err(Failure::with_code(code, text));
         }
@@ -71,7 +88,7 @@ pub(crate) async fn run(
     let mut interrupt = signal(SignalKind::interrupt())?;
     // Both branches are cancel-safe, because the import goes on without this command.
     let state = tokio::select! {
-        state = follow_progress(api, output, || dial(runtime_dir, node, env)) => state?,
+        state = follow_progress(output, &dial) => state?,
         _ = interrupt.recv() => {
             writeln!(io::stderr(), "\nthe import continues: `wkctl import` follows it, `wkctl import --stop` ends it")?;
             return Ok(Exit::TimedOut);
@@ -81,14 +98,11 @@ pub(crate) async fn run(
 }
 
 /// Shows the progress until the import has ended.
-async fn follow_progress<F>(
-    mut api_client: ApiClient,
+async fn follow_progress(
     output: OutputFormat,
-    dial: impl Fn() -> F,
-) -> Result<ImportState, Failure>
-where
-    F: Future<Output = Result<ApiClient, Failure>>,
-{
+    dial: &impl AsyncFn() -> Result<ApiClient, Failure>,
+) -> Result<ImportState, Failure> {
+    let mut api_client = dial().await?;
     let mut printer = ProgressPrinter {
         output,
         is_terminal: io::stdout().is_terminal(),

@@ -174,7 +174,8 @@ pub async fn prepare(ctx: &WebhookContext, endpoints: &[Arc<Endpoint>]) -> Resul
 }
 
 async fn unregister(consumers: &ConsumerRegistry, consumer: &str) -> Result<(), CallError> {
-    let cursors = consumers.remove(consumer).await?;
+    // No endpoint waits for a shard without a quorum. Its cursors are removed at the next start.
+    let (cursors, _) = consumers.remove_where_possible(consumer).await?;
     if cursors > 0 {
         tracing::info!(consumer, cursors, "webhooks are off: their cursors are removed");
     }

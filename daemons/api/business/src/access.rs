@@ -64,8 +64,9 @@ pub async fn authenticate_user(
     for (device_flag, value) in DeviceFlag::STANDARD.into_iter().zip(found) {
         let device = pb::DeviceRow::decode(&*value).ok_or_report_row("device row", uid);
         let Some(pb::DeviceRow { token: stored, quit_ms, .. }) = device else { continue };
+        let signed_out_ms = node.clock().limit_to_past(quit_ms, now_ms);
         let signature_check =
-            user_token_keys.verify_login(token, &LoginAttempt { uid, device_flag, signed_out_ms: quit_ms, now_ms });
+            user_token_keys.verify_login(token, &LoginAttempt { uid, device_flag, signed_out_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
         cause = signature_check.err().filter(|refusal| *refusal != TokenRefusal::FlagMismatch).unwrap_or(cause);
         is_valid |=

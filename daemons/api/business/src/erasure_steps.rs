@@ -320,7 +320,7 @@ async fn erase_user_rows(
     let _guard = lock_row(uid).await;
     let mut commands = vec![user.clear_command(pb::List::Deny), user.clear_command(pb::List::Allow)];
     commands.push(user.command(Change::Delete(row(pb::Table::User, 0))));
-    let signed_out_ms = (!services.config.clients.secret.is_empty()).then(unix_ms);
+    let signed_out_ms = (!services.config.clients.secret.is_empty()).then(|| services.node.clock().now_ms());
     commands.extend(
         devices.iter().map(|(flag, _)| user.command(erase_device_change(row(pb::Table::Device, *flag), signed_out_ms))),
     );
@@ -347,7 +347,7 @@ async fn erase_user_rows(
     user.submit(services.node, commands).await?;
     deleted.devices += devices.len() as u64;
     if signed_out_ms.is_some() {
-        crate::users::sleep_to_next_second().await;
+        crate::users::sleep_to_next_second(services.node).await;
     }
     Ok(is_restricted)
 }

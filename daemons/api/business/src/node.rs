@@ -16,7 +16,7 @@ use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, MessagesDeleted, Sen
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as worker;
-use wk_rpc::{CallError, ClusterDataClient, IdAllocator};
+use wk_rpc::{CallError, ClusterClock, ClusterDataClient, IdAllocator};
 use wk_telemetry::trace::{self, Step};
 use wk_types::features::{LEVEL_CONVERSATIONS, LEVEL_RETENTION};
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, Reason};
@@ -144,6 +144,10 @@ pub trait Node: Send + Sync + 'static {
     async fn change_channel(&self, routing_id: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Makes every channel worker read the system accounts again. Returns when all of them have done so.
     async fn reload_system_uids(&self) -> Result<(), NodeError>;
+    /// State of the clocks, according to the last reply of the cluster daemon.
+    fn clock(&self) -> ClusterClock {
+        ClusterClock::default()
+    }
     /// False while a part of the node is of an earlier release, which does not support events.
     fn supports_events(&self) -> bool;
     /// Sends an event of a stream to the owner of its channel, and returns the outcome.
@@ -278,6 +282,10 @@ impl Node for LiveNode {
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {
         Ok(self.owners.set_token(request).await?)
+    }
+
+    fn clock(&self) -> ClusterClock {
+        self.cluster_client.clock()
     }
 
     async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError> {

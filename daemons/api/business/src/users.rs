@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use wk_base::clock::unix_ms;
 use wk_proto::worker::v1 as pb;
 use wk_types::SYSTEM_UID;
 use wk_types::channel::has_special_chars;
@@ -60,7 +59,7 @@ pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) 
         .await
         .map_err(|err| internal_error(GENERIC_FAILURE, &err))
     {
-        Ok(()) if revokes => sleep_to_next_second().await,
+        Ok(()) if revokes => sleep_to_next_second(node).await,
         Err(_) if revokes => {
             return Err(ApiError::Unavailable(
                 "the sign-out may not be stored, so signed tokens may still be valid: send it again",
@@ -73,8 +72,8 @@ pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) 
 
 /// Waits until the next second begins. Most libraries write `iat` in whole seconds, so a token from the second of a
 /// sign-out counts as revoked.
-pub(crate) async fn sleep_to_next_second() {
-    sleep(Duration::from_millis(1_001 - unix_ms().unsigned_abs() % 1_000)).await;
+pub(crate) async fn sleep_to_next_second(node: &dyn Node) {
+    sleep(Duration::from_millis(1_001 - node.clock().now_ms().unsigned_abs() % 1_000)).await;
 }
 
 /// `POST /user/onlinestatus`: one entry per live connection, users in the order they were asked for.

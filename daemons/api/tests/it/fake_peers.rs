@@ -224,6 +224,7 @@ impl FakePeers {
                 let cursors =
                     cursors.iter().filter(|((consumer, _), _)| *consumer == load.consumer).map(cursor).collect();
                 OpResult::LoadCursors(cluster::LoadCursorsReply {
+                    stopped_groups: Vec::new(),
                     cursors,
                     applied: vec![self.state.message_log.lock().len() as u64],
                 })

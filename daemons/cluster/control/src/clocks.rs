@@ -1,7 +1,8 @@
 //! Compares the clocks of the nodes.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use wk_base::clock::millis_i64;
 use wk_cluster_peer::PeerStatus;
 use wk_types::NodeId;
 
@@ -33,9 +34,42 @@ impl ClockOffsets {
             && self.0.iter().any(|(id, offset_ms)| agrees_with_any(*id, *offset_ms))
     }
 
+    /// Offset of the time on which the other nodes agree, if the clock of node `local_id` is an outlier. Otherwise 0.
+    pub fn correction_ms(&self, local_id: NodeId) -> i64 {
+        let agreed = self.0.iter().filter(|(id, _)| !self.is_outlier(*id));
+        let mut offsets: Vec<i64> = agreed.map(|(_, offset_ms)| *offset_ms).collect();
+        offsets.sort_unstable();
+        offsets.get(offsets.len() / 2).copied().filter(|_| self.is_outlier(local_id)).unwrap_or(0)
+    }
+
     /// Whether a clock differs so much from our own that the age of messages is uncertain.
     pub fn has_large_skew(&self) -> bool {
         self.0.iter().any(|(_, offset_ms)| offset_ms.unsigned_abs() > RETENTION_SKEW_MS_MAX)
+    }
+}
+
+/// Finds the time since which no clock is known to have been ahead. A stored time that lies in the future was taken
+/// before it.
+#[derive(Debug, Default)]
+pub struct ClockHistory {
+    /// Monotonic and system time of the previous step.
+    previous: Option<(Instant, i64)>,
+    valid_since_ms: i64,
+}
+
+impl ClockHistory {
+    /// Returns that time, or 0 while the clocks differ ([`ClockOffsets::has_large_skew`]). Unit: ms since 1970.
+    pub fn step(&mut self, now: Instant, unix_ms: i64, clocks_differ: bool) -> i64 {
+        let previous = self.previous.replace((now, unix_ms));
+        let previous_step_ms = unix_ms - previous.map_or(0, |(at, _)| millis_i64(now - at));
+        let was_set_back = previous.is_some_and(|(_, old_ms)| old_ms - previous_step_ms > CLOCK_SKEW_MS_MAX);
+        if clocks_differ {
+            self.valid_since_ms = 0;
+        } else if was_set_back || self.valid_since_ms == 0 {
+            // Rounded down, because this is compared with times in whole seconds.
+            self.valid_since_ms = previous_step_ms / 1_000 * 1_000;
+        }
+        self.valid_since_ms
     }
 }
 
@@ -51,6 +85,27 @@ mod tests {
             ..PeerStatus::default()
         };
         ClockOffsets::new(NodeId(1), (2..).map(NodeId).zip(peers.iter().map(to_status)))
+    }
+
+    const DAY_MS: i64 = 86_400_000;
+
+    #[test]
+    fn only_an_outlier_is_corrected() {
+        let correction = |peers: &[(i64, u64)]| offsets(peers).correction_ms(NodeId(1));
+        assert_eq!(correction(&[(-DAY_MS, 0), (-DAY_MS, 0)]), -DAY_MS);
+        assert_eq!(correction(&[(DAY_MS, 0), (900, 0)]), 0, "another clock is wrong");
+        assert_eq!(correction(&[(DAY_MS, 0)]), 0, "of two clocks, either may be right");
+    }
+
+    #[test]
+    fn clocks_are_valid_since_the_start_or_their_correction() {
+        let (mut history, start) = (ClockHistory::default(), Instant::now());
+        let mut step = |second: u64, unix_ms, peer_offset_ms| {
+            history.step(start + Duration::from_secs(second), unix_ms, offsets(&[(peer_offset_ms, 0)]).has_large_skew())
+        };
+        assert_eq!([step(0, DAY_MS + 500, 0), step(1, DAY_MS + 1_500, 0)], [DAY_MS; 2]);
+        assert_eq!([step(2, 7_500, 0), step(3, 8_500, 0)], [6_000; 2], "our clock was set back");
+        assert_eq!([step(4, 9_500, DAY_MS), step(5, 10_500, 0)], [0, 9_000], "another clock was ahead");
     }
 
     #[test]

@@ -11,6 +11,9 @@ use wk_types::NodeId;
 pub struct Health {
     /// For each shard, why it stores no messages. `None`: it does. Empty before the first check.
     pub outages: Vec<Option<Outage>>,
+    /// Shards that have had no quorum for [`crate::limits::NO_QUORUM_TIMEOUT`], while the node group had one. Nothing
+    /// waits for them, so that their requests do not hold up those of other shards.
+    pub stopped_shards: BTreeSet<u16>,
     /// The serving node has not committed in the node group for a while, so the leases of the nodes run out.
     pub is_node_group_stopped: bool,
     /// Nodes that should lead a group and have not committed for [`crate::limits::STALL_TIMEOUT`], although the other

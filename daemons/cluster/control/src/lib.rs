@@ -40,6 +40,7 @@ pub mod session_loss;
 pub mod sync_times;
 
 pub use action::{Action, Decision, MembershipStep};
+pub use clocks::ClockHistory;
 pub use failover::FailoverController;
 pub use health::{Health, Outage};
 pub use membership::MembershipController;

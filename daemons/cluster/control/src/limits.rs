@@ -87,3 +87,7 @@ pub const NO_SERVING_NODE_GRACE_LEASES: u32 = 24;
 /// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing
 /// is stored then, so clients should connect to another node.
 pub const NO_QUORUM_GRACE_LEASES: u32 = 4;
+
+/// Requests wait this long for a shard without a quorum, which covers the restart of a cluster daemon. Later ones are
+/// refused at once.
+pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);

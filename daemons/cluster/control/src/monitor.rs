@@ -17,7 +17,9 @@ use wk_types::{NodeId, Pool};
 use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
 use crate::latency::slow_sync_time;
-use crate::limits::{COMMIT_INTERVAL_MAX, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT, STALL_TIMEOUT};
+use crate::limits::{
+    COMMIT_INTERVAL_MAX, NO_QUORUM_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
+};
 use crate::observation::Observation;
 
 use fault_time::{FaultTime, NodeFaults};
@@ -30,6 +32,8 @@ pub struct HealthMonitor {
     applied: BTreeMap<GroupId, (u64, Instant)>,
     /// For each shard: how long it has not worked, and the last reason.
     pauses: BTreeMap<u16, (FaultTime, Option<Outage>)>,
+    /// For each shard: how long it has had no quorum.
+    quorum_losses: BTreeMap<u16, Duration>,
     serving_term: u64,
     /// How long the node group has not committed in this `serving_term`.
     node_group_pause: FaultTime,
@@ -65,8 +69,23 @@ impl HealthMonitor {
         }
         let is_node_group_stopped =
             self.node_group_pause.advance(round.stopped_groups.contains_key(&NODE_GROUP), elapsed, OUTAGE_AFTER);
-        let outages = (0..seen.shard_count).map(|shard| self.debounce(shard, round.outage(shard), elapsed));
-        Health { outages: outages.collect(), is_node_group_stopped, stalled_nodes, slow_disk_nodes }
+        let outages: Vec<_> = (0..seen.shard_count).map(|shard| round.outage(shard)).collect();
+        let stopped_shards = self.stopped_shards(&round, &outages, elapsed);
+        let outages = (0..).zip(outages).map(|(shard, outage)| self.debounce(shard, outage, elapsed));
+        Health { outages: outages.collect(), stopped_shards, is_node_group_stopped, stalled_nodes, slow_disk_nodes }
+    }
+
+    /// Without a quorum in the node group, this node may be the one that is cut off, and all shards wait together.
+    fn stopped_shards(&mut self, round: &Round<'_>, outages: &[Option<Outage>], elapsed: Duration) -> BTreeSet<u16> {
+        let has_majority = round.missing_quorum(NODE_GROUP).is_none();
+        let lacks_quorum = |outage: &Option<Outage>| {
+            has_majority && outage.as_ref().is_some_and(|outage| outage.cause == OutageCause::NoQuorum)
+        };
+        let duration = |shard| self.quorum_losses.get(&shard).map_or(Duration::ZERO, |duration| *duration + elapsed);
+        let shards = (0..).zip(outages).filter(|(_, outage)| lacks_quorum(outage));
+        self.quorum_losses = shards.map(|(shard, _)| (shard, duration(shard))).collect();
+        let overdue = self.quorum_losses.iter().filter(|(_, duration)| **duration >= NO_QUORUM_TIMEOUT);
+        overdue.map(|(shard, _)| *shard).collect()
     }
 
     /// Whether a group commits under its `preferred` leader. Any leader will do for a slot group, because its reads and

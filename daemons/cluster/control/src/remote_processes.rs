@@ -57,6 +57,7 @@ impl RemoteProcesses {
             nodes: Vec::new(),
             applied_epoch: u64::MAX,
             distributed,
+            stopped_shards: Vec::new(),
         };
         let mut remote = Self { table, ..Self::default() };
         // UNTIL 0.5: without a shard map, followers see only the serving node, and that sees only their gateways.

@@ -103,12 +103,12 @@ impl Failover {
 
     /// Returns the delay until the next round.
     async fn run_round(&self, monitor: &mut HealthMonitor, controller: &mut FailoverController) -> Duration {
-        let LocalNode { shards, write_gate, .. } = self.local();
+        let shards = &self.local().shards;
         let groups = shards.groups().list();
         let mut seen = self.reconciler.observe(&groups);
         seen.health = monitor.step(&seen).into();
         self.reconciler.set_health(Arc::clone(&seen.health));
-        write_gate.set_clocks_differ(seen.clock_offsets().has_large_skew());
+        shards.conditions().update(&seen);
         if seen.members.serving_node().is_some() {
             // Disable elections by raft timers, because several candidates would split the votes.
             groups.iter().for_each(|group| group.set_auto_election(false));

@@ -181,11 +181,15 @@ impl Dispatcher {
             }
             _ => self.metrics.others_in_flight(),
         };
+        if matches!(op, Some(Op::Lookup(_))) {
+            self.shards.conditions().check_clock();
+        }
         let node_status = NodeStatus {
             feature_level: self.shards.feature_level(),
             disk_low: self.appender.write_gate().is_disk_low(),
             content_epoch: self.shards.content_epoch(),
             last_change: self.shards.last_change().clone(),
+            clock: self.shards.conditions().clock(),
         };
         PendingResponse::new(id, permit, in_flight.clone(), node_status)
     }
@@ -240,7 +244,7 @@ impl Dispatcher {
             Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 query::list_edited(db, &request).map(ReplyResult::Edited)
             }),
-            Op::Search(_) | Op::TextSearch(_) | Op::Newest(_) | Op::Channels(_) | Op::LoadCursors(_) => {
+            Op::Search(_) | Op::TextSearch(_) | Op::Newest(_) | Op::Channels(_) | Op::LoadCursors(_) | Op::Spool(_) => {
                 self.list(self.shards.db().clone(), op, responder);
             }
             Op::Find(request) => {
@@ -267,11 +271,6 @@ impl Dispatcher {
             Op::Events(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 stream_events::read(db, request).map(ReplyResult::Events)
             }),
-            Op::Spool(request) => self.submit_read(
-                &self.slow_read_pool,
-                responder,
-                reads::spool_read(request, self.appender.write_gate().clocks_differ()),
-            ),
             other_op => self.submit_read(&self.slow_read_pool, responder, move |db| reads::slow_read(db, other_op)),
         }
         None
@@ -281,6 +280,10 @@ impl Dispatcher {
     pub(super) fn list(&self, db: DataDb, op: Op, responder: PendingResponse) {
         match op {
             Op::LoadCursors(request) => self.load_cursors(&db, responder, request.consumer),
+            Op::Spool(request) => {
+                let clocks_differ = self.shards.conditions().clocks_differ();
+                self.submit_read(&self.slow_read_pool, responder, move |_| reads::spool(&db, &request, clocks_differ));
+            }
             Op::Search(_) => self.submit_search(&self.search_pool, db, responder, op),
             Op::TextSearch(request) => self.search_text(&db, request, responder),
             Op::Channels(request) if !request.newest || request.last_bucket.is_none() => {
@@ -508,7 +511,7 @@ impl Dispatcher {
             for placement in placements {
                 cursors.extend(channel_read::read_cursors(db, placement.group, placement.shard, &consumer)?);
             }
-            Ok(ReplyResult::LoadCursors(pb::LoadCursorsReply { cursors, applied }))
+            Ok(ReplyResult::LoadCursors(pb::LoadCursorsReply { cursors, applied, stopped_groups: Vec::new() }))
         });
     }
 }

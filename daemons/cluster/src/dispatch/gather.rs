@@ -41,6 +41,21 @@ impl Dispatcher {
         }
     }
 
+    /// Reads the cursors or the spool of those shards that have a quorum.
+    pub(super) async fn read_working_shards(self: Arc<Self>, op: Op, read_set: ReadSet) -> Outcome {
+        let is_stopped = |shard: &u16| self.shards.conditions().is_stopped(*shard);
+        let (stopped, working): (Vec<u16>, Vec<u16>) =
+            read_set.metadata.iter().chain(&read_set.messages).copied().partition(is_stopped);
+        if read_set.messages.is_empty() {
+            return into_outcome(self.read_here(op, working).await);
+        }
+        let mut reply = self.read_shards(&op, &working, Instant::now() + BARRIER_TIMEOUT).await?;
+        if let ReplyResult::LoadCursors(reply) = &mut reply {
+            reply.stopped_groups = stopped.into_iter().map(u32::from).collect();
+        }
+        Ok(reply)
+    }
+
     async fn read_everywhere(self: &Arc<Self>, op: Op, deadline: Instant) -> Outcome {
         let shard_count = self.shards.shard_count();
         let shards = match Route::of(&op, shard_count) {
@@ -75,7 +90,9 @@ impl Dispatcher {
                     Some(host) => self.forwarder.read_on(host, op, shards, deadline).await,
                     None => into_outcome(Arc::clone(self).read_here(op.clone(), shards.to_vec()).await),
                 };
-                if !may_retry || !outcome.as_ref().is_err_and(Refusal::is_no_leader) || Instant::now() >= deadline {
+                let is_stopped = || shards.iter().any(|shard| self.shards.conditions().is_stopped(*shard));
+                let is_transient = outcome.as_ref().is_err_and(Refusal::is_no_leader) && !is_stopped();
+                if !may_retry || !is_transient || Instant::now() >= deadline {
                     return outcome;
                 }
                 sleep(REMOTE_READ_RETRY_DELAY).await;

@@ -49,13 +49,8 @@ pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
 }
 
 /// Returns the read of a spool. `clocks_differ` is passed on to the caller, which decides about the expiry of rows.
-pub(super) fn spool_read(
-    request: pb::SpoolRequest,
-    clocks_differ: bool,
-) -> impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> {
-    move |db| {
-        spool::read_oldest(db, &request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
-    }
+pub(super) fn spool(db: &DataDb, request: &pb::SpoolRequest, clocks_differ: bool) -> Result<ReplyResult, Refusal> {
+    spool::read_oldest(db, request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
 }
 
 /// Runs a search, or lists the newest entries, unless the request has waited for too long. `received_at`: time of the

@@ -22,7 +22,7 @@ use crate::limits::{
     BARRIER_TIMEOUT, CLAIM_LEADERSHIP_TIMEOUT, CURSORS_PER_SAVE_MAX, LEADER_POLL_INTERVAL, PARTIAL_BARRIER_TIMEOUT,
 };
 use crate::response::{PendingResponse, into_outcome};
-use crate::routing::{Barrier, ReadSet, Route, shard_of_query};
+use crate::routing::{Barrier, ReadSet, Route, reads_global_settings, shard_of_query};
 
 /// Read for which this node has all replicas.
 struct LocalRead {
@@ -47,6 +47,14 @@ impl Dispatcher {
         let work = match Route::of(&op, self.shards.shard_count()) {
             Route::Local => return self.execute(op, responder, is_backlogged),
             Route::Journal(shard) if self.can_read(&[shard]) => return self.execute(op, responder, is_backlogged),
+            Route::Read(read_set) if self.leaves_out_shards(&op) => {
+                async move { responder.finish(this.read_working_shards(op, read_set).await) }.boxed()
+            }
+            Route::Read(read_set)
+                if reads_global_settings(&op) && read_set.groups().any(|group| self.shards.is_stopped(group)) =>
+            {
+                return self.execute(op, responder, is_backlogged);
+            }
             Route::Read(read_set) => {
                 let pin = self.shards.pin_replicas();
                 if !self.can_read(&read_set.messages) {
@@ -65,6 +73,15 @@ impl Dispatcher {
             Route::Split => async move { responder.finish(this.run_parts(&barrier, op).await) }.boxed(),
         };
         Some(work)
+    }
+
+    /// Whether a read covers only the shards that have a quorum.
+    fn leaves_out_shards(&self, op: &Op) -> bool {
+        match op {
+            Op::LoadCursors(request) => request.partial,
+            Op::Spool(request) => request.all_nodes && !self.shards.conditions().stopped_flags().is_empty(),
+            _ => false,
+        }
     }
 
     async fn execute_to_end(self: &Arc<Self>, op: Op, responder: PendingResponse, is_backlogged: bool) {
@@ -90,7 +107,12 @@ impl Dispatcher {
                     let responder = responder.with_pin(self.shards.pin_replicas());
                     let is_list = matches!(
                         op,
-                        Op::Search(_) | Op::TextSearch(_) | Op::Channels(_) | Op::Newest(_) | Op::LoadCursors(_)
+                        Op::Search(_)
+                            | Op::TextSearch(_)
+                            | Op::Channels(_)
+                            | Op::Newest(_)
+                            | Op::LoadCursors(_)
+                            | Op::Spool(_)
                     );
                     let scope = is_list.then(|| {
                         self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count)))

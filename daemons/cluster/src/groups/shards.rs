@@ -24,6 +24,7 @@ use wk_store::{DataDb, GroupId, StoreError, abort_process};
 use wk_types::{Bucket, NodeId};
 
 use super::append::ChannelGroup;
+use super::conditions::Conditions;
 use crate::limits::{OPEN_CONCURRENCY, STARTUP_ELECTION_TIMEOUT};
 use crate::metrics::Metrics;
 
@@ -73,6 +74,7 @@ struct Inner {
     reclaimer: Reclaimer,
     content_epoch: AtomicU64,
     last_change: LastChangeTime,
+    conditions: Conditions,
     /// Counts the reads that began since the last deletion of a replica.
     readers: Mutex<TaskTracker>,
 }
@@ -133,6 +135,7 @@ impl Shards {
                 reclaimer,
                 content_epoch,
                 last_change,
+                conditions: Conditions::new(shard_count),
                 readers: Mutex::default(),
             }),
         }
@@ -145,6 +148,15 @@ impl Shards {
 
     pub fn last_change(&self) -> &LastChangeTime {
         &self.inner.last_change
+    }
+
+    pub fn conditions(&self) -> &Conditions {
+        &self.inner.conditions
+    }
+
+    /// Whether a group belongs to a shard without a quorum, for which nothing should wait.
+    pub fn is_stopped(&self, group: GroupId) -> bool {
+        wk_cluster_state::group::shard_of_group(group).is_some_and(|shard| self.conditions().is_stopped(shard))
     }
 
     pub fn layout(&self) -> &ClusterLayout {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until, timeout};
 use wk_cluster_peer::PeerCalls;
+use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::shard_of_group;
 use wk_proto::peer::v1::BarrierReply;
@@ -51,7 +52,7 @@ impl Barrier {
 
     /// Adds the time that the network needs to a timeout that is too short for it.
     pub fn with_round_trips(&self, limit: Duration) -> Duration {
-        limit + self.peers.longest_round_trip() * PARTIAL_LOOKUP_ROUND_TRIPS
+        limit + self.shards.conditions().round_trip() * PARTIAL_LOOKUP_ROUND_TRIPS
     }
 
     /// Like [`Barrier::wait`], for a read that needs all its groups.
@@ -64,21 +65,32 @@ impl Barrier {
     }
 
     /// Waits until the local replicas of these groups have everything that was acknowledged before the call. Returns
-    /// the shards for which that has not happened within `limit`.
+    /// the shards for which that has not happened within `limit`. It does not wait for a shard without a quorum.
     ///
     /// # Cancel safety
     /// Safe.
     pub async fn wait(&self, groups: Vec<GroupId>, limit: Duration) -> Vec<u16> {
-        let arrived_at = Instant::now();
-        let done = self.waiters.lock().add(arrived_at, groups.clone());
+        let (arrived_at, is_stopped) = (Instant::now(), |id: &GroupId| self.shards.is_stopped(*id));
+        let (mut failed, awaited): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_stopped);
+        let done = self.waiters.lock().add(arrived_at, awaited.clone());
         self.wake.notify_one();
-        let is_done = matches!(timeout(limit, done).await, Ok(Ok(())));
+        let quorum_lost = async {
+            while !awaited.iter().any(is_stopped) {
+                sleep(PEER_STATE_INTERVAL).await;
+            }
+        };
+        // Cancel-safe: both branches only wait.
+        let is_done = tokio::select! {
+            biased;
+            result = timeout(limit, done) => matches!(result, Ok(Ok(()))),
+            () = quorum_lost, if limit > PEER_STATE_INTERVAL => false,
+        };
         self.metrics.barrier_wait.observe(arrived_at.elapsed().as_secs_f64());
-        if is_done {
-            return Vec::new();
+        if !is_done {
+            let waiters = self.waiters.lock();
+            failed.extend(awaited.iter().filter(|id| !waiters.is_confirmed(**id, arrived_at)));
         }
-        let waiters = self.waiters.lock();
-        groups.into_iter().filter(|id| !waiters.is_confirmed(*id, arrived_at)).filter_map(shard_of_group).collect()
+        failed.into_iter().filter_map(shard_of_group).collect()
     }
 
     /// Serves the waiting reads. Never returns.

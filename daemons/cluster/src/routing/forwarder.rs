@@ -35,7 +35,7 @@ impl Forwarder {
     }
 
     /// Carries out `op` on the leader of a group. If that is this node, `run_locally` is called instead. While the
-    /// group has no leader, the write is retried for [`FORWARD_RETRY_TIMEOUT`].
+    /// group has no leader, the write is retried for [`FORWARD_RETRY_TIMEOUT`], unless its shard has no quorum.
     ///
     /// # Errors
     /// [`Refusal`]. A write with an unknown outcome is not retried.
@@ -50,7 +50,7 @@ impl Forwarder {
     ) -> Result<ReplyResult, Refusal> {
         let Some(peers) = &self.peers else { return run_locally().await };
         let deadline = Instant::now() + FORWARD_RETRY_TIMEOUT;
-        loop {
+        while !self.shards.is_stopped(group) {
             let leader = self.leader_of(group);
             let outcome = match leader {
                 _ if self.shards.shard_group(group).is_some_and(|group| group.is_leader()) => run_locally().await,
@@ -63,6 +63,7 @@ impl Forwarder {
             }
             sleep(LEADER_POLL_INTERVAL).await;
         }
+        Err(Refusal::no_leader())
     }
 
     /// Leader of a group. Without a replica this node cannot know it, and assumes that it is the preferred one.

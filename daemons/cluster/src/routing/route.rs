@@ -94,6 +94,20 @@ fn reads_messages(query: &pb::Query) -> bool {
     }
 }
 
+/// Whether a read is about the few values that exist once in a cluster, such as the system accounts. All shards depend
+/// on them, so while their own shard has no quorum, the local replica answers.
+pub fn reads_global_settings(op: &Op) -> bool {
+    let is_system_row =
+        |query: &pb::Query| matches!(&query.kind, Some(Kind::Row(key)) if key.table() == pb::Table::System);
+    match op {
+        Op::Scan(pb::ScanRequest { list: Some(key), .. }) => {
+            matches!(key.list(), pb::List::SystemUids | pb::List::Plugins)
+        }
+        Op::Lookup(request) => matches!(request.queries.as_slice(), [query] if is_system_row(query)),
+        _ => false,
+    }
+}
+
 pub(super) fn sorted(shards: impl Iterator<Item = u16>) -> Vec<u16> {
     let mut shards: Vec<u16> = shards.collect();
     shards.sort_unstable();
@@ -141,7 +155,11 @@ impl Route {
             }
             Op::Recent(request) => messages(sorted(request.channels.iter().map(|head| shard(&head.channel)))),
             Op::Changed(request) => messages(sorted(request.keys.iter().map(|key| shard_of_key(key, shard_count)))),
+            Op::LoadCursors(request) if scope.is_none() && !request.buckets.is_empty() => {
+                messages(sorted(request.buckets.iter().copied().map(shard_at)))
+            }
             Op::LoadCursors(_) => messages(all()),
+            Op::Spool(request) if !request.all_nodes => metadata(vec![shard_of(&request.queue, shard_count)]),
             Op::Scan(request) => metadata(vec![shard_of(list_id(request.list.as_ref()), shard_count)]),
             Op::Conversations(request) => metadata(vec![shard_of(&request.uid, shard_count)]),
             Op::Events(request) => metadata(sorted(request.streams.iter().map(|stream| shard(&stream.channel)))),

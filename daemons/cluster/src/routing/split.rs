@@ -105,7 +105,7 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
             ReplyResult::Changed(pb::ChangedReply { last_seqs, last_ms })
         }
         Op::LoadCursors(_) => {
-            let mut merged = pb::LoadCursorsReply { cursors: Vec::new(), applied: vec![0; shard_count.into()] };
+            let mut merged = pb::LoadCursorsReply { applied: vec![0; shard_count.into()], ..Default::default() };
             for (_, reply) in replies!(parts, LoadCursors) {
                 merged.cursors.extend(reply.cursors);
                 merged.applied.iter_mut().zip(reply.applied).for_each(|(index, part)| *index = part.max(*index));

@@ -109,6 +109,7 @@ impl NodesService {
                     RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &socket_dir, |node| {
                         reconciler.links().peer_status(node)
                     });
+                remote.table.stopped_shards = self.local.shards.conditions().stopped_flags();
                 let error = reconciler
                     .links()
                     .sync_tunnels(std::mem::take(&mut remote.sockets))

@@ -114,7 +114,7 @@ impl Journal for SimulatedJournal {
 
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
         let (client, consumer) = (self.client.clone(), consumer.to_owned());
-        self.in_real_time(async move { client.load_cursors(&consumer).await }).await
+        self.in_real_time(async move { client.load_cursors(&consumer, &[]).await }).await
     }
 
     async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError> {

@@ -327,7 +327,9 @@ async fn restore_redelivers_only_to_lagging_consumers() {
         let node = Node::open_with(folder.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         for consumer in ["webhook", "plugin"] {
-            let loaded = match client.call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: consumer.into() })).await
+            let loaded = match client
+                .call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: consumer.into(), ..Default::default() }))
+                .await
             {
                 Ok(ReplyResult::LoadCursors(loaded)) => loaded,
                 other => unreachable!("{other:?}"),

@@ -140,7 +140,10 @@ impl Client {
     }
 
     pub(crate) async fn load_cursors(&mut self) -> pb::LoadCursorsReply {
-        match self.call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into() })).await {
+        match self
+            .call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into(), ..Default::default() }))
+            .await
+        {
             Ok(ReplyResult::LoadCursors(reply)) => reply,
             other => unreachable!("not cursors: {other:?}"),
         }

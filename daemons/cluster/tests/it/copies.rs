@@ -77,7 +77,7 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
         }),
         Op::Recent(pb::RecentRequest { channels: all().map(head_of).collect(), limit: 2 }),
         Op::Current(pb::CurrentRequest { messages: all().map(copy).collect() }),
-        Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into() }),
+        Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into(), ..Default::default() }),
         Op::Channels(channels.clone()),
         Op::Channels(pb::ChannelsRequest { newest: true, ..channels.clone() }),
         Op::Channels(pb::ChannelsRequest { newest: true, prefix: "g1".into(), ..channels.clone() }),

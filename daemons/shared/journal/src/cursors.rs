@@ -2,15 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::MutexGuard;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::LogRateLimiter;
 
 use crate::journal::Journal;
 use crate::limits::CURSOR_SAVE_INTERVAL;
+
+static FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
 /// Special bucket number for a cursor that applies to a whole group.
 const ALL_BUCKETS: u32 = 0xffff;
@@ -57,7 +61,9 @@ impl UnsavedCursors {
         }
         let cursors = unsaved.iter().map(|((consumer, group), index)| group_cursor(consumer, *group, *index));
         if let Err(err) = journal.save_cursors(cursors.collect()).await {
-            tracing::warn!(%err, "cursors of the journal were not saved");
+            if let Some(suppressed) = FAILURE_LOG.check() {
+                tracing::warn!(%err, suppressed, "cursors of the journal were not saved");
+            }
             let mut current = self.unsaved.lock();
             for (key, index) in unsaved {
                 // If a cursor has moved again meanwhile, the newer index stays.

@@ -11,7 +11,8 @@ pub trait Journal: Send + Sync + 'static {
     async fn read(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError>;
     /// Saves cursors.
     async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError>;
-    /// Returns the saved cursors of a consumer, and the newest index of each group.
+    /// Returns the saved cursors of a consumer, and the newest index of each group. Groups without a quorum are left
+    /// out.
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError>;
     /// Stores a dead letter.
     async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError>;
@@ -35,6 +36,15 @@ pub trait Journal: Send + Sync + 'static {
     }
 }
 
+/// Refuses a reply that has left out groups.
+pub(crate) fn require_all_groups(loaded: pb::LoadCursorsReply) -> Result<pb::LoadCursorsReply, CallError> {
+    if loaded.stopped_groups.is_empty() { Ok(loaded) } else { Err(no_quorum()) }
+}
+
+pub(crate) fn no_quorum() -> CallError {
+    pb::Error { code: pb::Code::NoLeader.into(), detail: "a shard has no quorum".into(), ..pb::Error::default() }.into()
+}
+
 #[tonic::async_trait]
 impl Journal for ClusterDataClient {
     async fn read(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
@@ -46,7 +56,7 @@ impl Journal for ClusterDataClient {
     }
 
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
-        self.load_cursors(consumer).await
+        self.load_cursors(consumer, &[]).await
     }
 
     async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError> {

@@ -12,7 +12,7 @@ use wk_rpc::CallError;
 
 use crate::consumer::Consumer;
 use crate::cursors::{UnsavedCursors, group_cursor};
-use crate::journal::Journal;
+use crate::journal::{Journal, no_quorum, require_all_groups};
 use crate::limits::RETENTION_INTERVAL;
 use crate::seek;
 use crate::subscription::{ConsumerConfig, Subscription, TaskScope};
@@ -39,6 +39,8 @@ pub struct Registration {
     pub(crate) start_indexes: Vec<u64>,
     /// End index of each group. `None`: the feeds have no end.
     pub(crate) end_indexes: Option<Vec<u64>>,
+    /// Groups that had no quorum. Their feeds find their indexes later.
+    pub(crate) stopped_groups: Vec<u32>,
 }
 
 impl ConsumerRegistry {
@@ -62,7 +64,7 @@ impl ConsumerRegistry {
         if !new_cursors.is_empty() {
             self.journal.save_cursors(new_cursors).await?;
         }
-        Ok(self.registration(name, starts, None))
+        Ok(Registration { stopped_groups: loaded.stopped_groups, ..self.registration(name, starts, None) })
     }
 
     /// Registers a consumer for a replay. It gets the messages stored between `time_ms` and now, and then ends. Also
@@ -73,7 +75,7 @@ impl ConsumerRegistry {
     /// [`CallError`]. Then the consumer is not registered.
     pub async fn register_since(&self, name: &str, time_ms: i64) -> Result<(Registration, i64), CallError> {
         self.remove(name).await?;
-        let ends = self.journal.load_cursors(name).await?.applied;
+        let ends = require_all_groups(self.journal.load_cursors(name).await?)?.applied;
         let mut starts = Vec::with_capacity(ends.len());
         let mut oldest_ms = None;
         let mut has_older = false;
@@ -107,11 +109,19 @@ impl ConsumerRegistry {
     pub async fn unfinished_replay(&self, name: &str) -> Result<Option<Registration>, CallError> {
         let loaded = self.journal.load_cursors(name).await?;
         let (starts, _) = resolve_starts(name, &loaded);
-        Ok((!loaded.cursors.is_empty()).then(|| self.registration(name, starts, Some(loaded.applied))))
+        let pb::LoadCursorsReply { cursors, applied, stopped_groups } = loaded;
+        let registration = Registration { stopped_groups, ..self.registration(name, starts, Some(applied)) };
+        Ok((!cursors.is_empty()).then_some(registration))
     }
 
     fn registration(&self, name: &str, start_indexes: Vec<u64>, end_indexes: Option<Vec<u64>>) -> Registration {
-        Registration { consumers: self.clone(), name: name.into(), start_indexes, end_indexes }
+        Registration {
+            consumers: self.clone(),
+            name: name.into(),
+            start_indexes,
+            end_indexes,
+            stopped_groups: Vec::new(),
+        }
     }
 
     /// Removes a consumer whose feeds have ended, so that the journal keeps nothing for it. Returns the number of its
@@ -120,6 +130,15 @@ impl ConsumerRegistry {
     /// # Errors
     /// Cursors could not be loaded or removed. The caller should retry.
     pub async fn remove(&self, name: &str) -> Result<usize, CallError> {
+        let (count, is_complete) = self.remove_where_possible(name).await?;
+        if is_complete { Ok(count) } else { Err(no_quorum()) }
+    }
+
+    /// Like [`Self::remove`], but leaves out the groups without a quorum. Also returns whether there were none.
+    ///
+    /// # Errors
+    /// See [`Self::remove`].
+    pub async fn remove_where_possible(&self, name: &str) -> Result<(usize, bool), CallError> {
         let _guard = self.cursors.pause_saving().await;
         self.cursors.discard(name);
         let loaded = self.journal.load_cursors(name).await?;
@@ -128,7 +147,7 @@ impl ConsumerRegistry {
         if count > 0 {
             self.journal.save_cursors(removals).await?;
         }
-        Ok(count)
+        Ok((count, loaded.stopped_groups.is_empty()))
     }
 
     /// Keeps the journal entries of the last `retention`, even if every consumer has read them. Runs until `stop`.
@@ -165,6 +184,7 @@ fn resolve_starts(name: &str, loaded: &pb::LoadCursorsReply) -> (Vec<u64>, Vec<p
     let starts = (0_u32..).zip(&loaded.applied).map(|(group, &applied)| {
         match loaded.cursors.iter().find(|c| c.group == group) {
             Some(cursor) => cursor.index,
+            None if loaded.stopped_groups.contains(&group) => 0,
             None => {
                 new_cursors.push(group_cursor(name, group, applied));
                 applied

@@ -2,9 +2,9 @@
 //! writes the rows. Workers write them while the api daemon is unavailable.
 //!
 //! There is one queue for each endpoint, event and node (`line` in the proto): `default/msg.offline/1001`. Its rows
-//! keep the order in which they were written. A node writes only its own queue, but reads those of all nodes, because
-//! an earlier serving node may have left rows. Format 1 of a row's value: the version, then the kind and the body of
-//! each item. Golden vector: `testdata/spool/v1`.
+//! keep the order in which they were written. A node writes its own queue, or another one while the shard of its own
+//! has no quorum. It reads those of all nodes, because an earlier serving node may have left rows. Format 1 of a row's
+//! value: the version, then the kind and the body of each item. Golden vector: `testdata/spool/v1`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use wk_link::codec::{DecodeError, Reader, put_blob};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_rpc::{CallError, ClusterDataClient};
-use wk_types::{Incarnation, NodeId};
+use wk_types::{Bucket, Incarnation, NodeId};
 
 const VERSION: u8 = 1;
 
@@ -131,7 +131,7 @@ pub struct Spool {
     row_counter: AtomicU64,
     /// Time of the newest row. It keeps the order when the clock is set back.
     newest_ms: Mutex<u64>,
-    /// Queue names of the rows of other nodes that were read and are not removed yet.
+    /// Queue names of the rows of other nodes that were read or written, and are not removed yet.
     foreign_queues: Mutex<HashMap<RowPosition, String>>,
 }
 
@@ -171,16 +171,20 @@ impl Spool {
         while values.peek().is_some() {
             let written_count = positions.len();
             let mut commands = Vec::new();
-            let mut bytes = 0;
+            let (mut bytes, queue) = (0, self.writable_queue());
             while let Some(value) =
                 values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX)
             {
                 let position = self.next_position();
                 bytes += value.len();
                 positions.push(position);
+                if queue != self.queue_name {
+                    self.foreign_queues.lock().insert(position, queue.clone());
+                }
+                let key = Some(pb::SpoolKey { queue: queue.clone(), ..self.key(position) });
                 commands.push(pb::Command {
-                    routing_id: self.queue_name.clone(),
-                    change: Some(Change::Spool(pb::SpoolRow { key: Some(self.key(position)), value })),
+                    routing_id: queue.clone(),
+                    change: Some(Change::Spool(pb::SpoolRow { key, value })),
                 });
             }
             if let Err(err) = self.cluster.propose(commands).await {
@@ -260,6 +264,13 @@ impl Spool {
             }
             self.remove(&rows.iter().map(|row| row.position).collect::<Vec<_>>()).await?;
         }
+    }
+
+    fn writable_queue(&self) -> String {
+        let base_name = self.queue_name.rsplit_once('/').map_or("", |(base_name, _)| base_name);
+        let mut names =
+            std::iter::once(self.queue_name.clone()).chain(NodeId::all().map(|node| format!("{base_name}/{node}")));
+        names.find(|name| !self.cluster.is_stopped(Bucket::for_key(name))).unwrap_or_else(|| self.queue_name.clone())
     }
 
     fn next_position(&self) -> RowPosition {

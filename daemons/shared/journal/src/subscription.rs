@@ -14,8 +14,8 @@ use wk_telemetry::{IntCounter, IntGauge};
 use crate::consumer::{Consumer, Failure};
 use crate::cursors::group_cursor;
 use crate::feed::Feed;
-use crate::journal::Journal;
-use crate::limits::{COUNT_TIMEOUT, STOP_GRACE};
+use crate::journal::{Journal, no_quorum, require_all_groups};
+use crate::limits::{COUNT_TIMEOUT, READ_RETRY_DELAY, STOP_GRACE};
 use crate::poison_detector::RequestSeqs;
 use crate::queue::Batch;
 use crate::registry::{ConsumerRegistry, Registration};
@@ -120,8 +120,40 @@ impl SubscriptionState {
 
     /// Returns the newest index of a group.
     pub(crate) async fn applied_index(&self, group: u32) -> Result<u64, CallError> {
-        let applied = self.journal().load_cursors(&self.name).await?.applied;
-        Ok(usize::try_from(group).ok().and_then(|group| applied.get(group).copied()).unwrap_or(0))
+        self.load_position(group).await.map(|(_, applied)| applied)
+    }
+
+    /// Returns the saved cursor in a group, and its newest index.
+    async fn load_position(&self, group: u32) -> Result<(Option<u64>, u64), CallError> {
+        let loaded = self.journal().load_cursors(&self.name).await?;
+        if loaded.stopped_groups.contains(&group) {
+            return Err(no_quorum());
+        }
+        let cursor = loaded.cursors.iter().find(|cursor| cursor.group == group).map(|cursor| cursor.index);
+        Ok((cursor, index_of(&loaded.applied, group)))
+    }
+
+    /// Waits until a group has a quorum again. Returns the start and the end index of its feed.
+    async fn wait_for_position(&self, group: u32, has_end: bool) -> (u64, Option<u64>) {
+        let registered_ms = self.journal().now_ms();
+        let position = || async move {
+            let (cursor, applied) = self.load_position(group).await?;
+            let start = match cursor {
+                Some(index) => index,
+                None if has_end => applied,
+                // The group may have stored messages just before this attempt.
+                None => seek::last_older_than(self.journal(), group, 0, applied, registered_ms).await?,
+            };
+            self.consumers.cursors.advance(&self.name, group, start);
+            Ok::<_, CallError>((start, has_end.then_some(applied)))
+        };
+        loop {
+            match position().await {
+                Ok(position) => return position,
+                Err(err) => tracing::debug!(consumer = &*self.name, group, %err, "feed has not started yet"),
+            }
+            sleep(READ_RETRY_DELAY).await;
+        }
     }
 
     /// Sends a batch to the consumer. `None`: the process stopped first.
@@ -188,7 +220,7 @@ impl Subscription {
         config: ConsumerConfig,
         scope: &TaskScope,
     ) -> Self {
-        let Registration { consumers, name, start_indexes, end_indexes } = registration;
+        let Registration { consumers, name, start_indexes, end_indexes, stopped_groups } = registration;
         let progress = start_indexes.iter().map(|_| Mutex::default()).collect();
         let last_accepted_seq = std::array::from_fn(|_| AtomicU64::new(0));
         let shared = Arc::new(SubscriptionState {
@@ -200,7 +232,7 @@ impl Subscription {
             last_request_seq: AtomicU64::new(0),
             last_accepted_seq,
         });
-        let running = spawn_feeds(&shared, &start_indexes, end_indexes.as_deref(), scope);
+        let running = spawn_feeds(&shared, &start_indexes, end_indexes.as_deref(), &stopped_groups, scope);
         Self { shared, scope: scope.clone(), running: running.into() }
     }
 
@@ -256,7 +288,7 @@ impl Subscription {
         let mut running = self.running.lock().await;
         let lag = self.lag().await?;
         let name = &self.shared.name;
-        let applied = self.shared.journal().load_cursors(name).await?.applied;
+        let applied = require_all_groups(self.shared.journal().load_cursors(name).await?)?.applied;
         // Saved cursors never decrease, so a late save by the old feeds has no effect.
         self.shared
             .journal()
@@ -265,7 +297,7 @@ impl Subscription {
         running.stop.cancel();
         running.feeds.wait().await;
         self.shared.consumers.cursors.discard(name);
-        *running = spawn_feeds(&self.shared, &applied, None, &self.scope);
+        *running = spawn_feeds(&self.shared, &applied, None, &[], &self.scope);
         Ok(lag)
     }
 
@@ -281,18 +313,32 @@ impl Subscription {
     }
 }
 
+fn index_of(indexes: &[u64], group: u32) -> u64 {
+    usize::try_from(group).ok().and_then(|group| indexes.get(group).copied()).unwrap_or(0)
+}
+
 /// Starts a feed for each group, from its start index up to its end index, if it has one.
 fn spawn_feeds(
     shared: &Arc<SubscriptionState>,
     starts: &[u64],
     ends: Option<&[u64]>,
+    stopped_groups: &[u32],
     scope: &TaskScope,
 ) -> RunningFeeds {
     let (feeds, stop) = (TaskTracker::new(), scope.stop.child_token());
     for (group, start_index) in (0_u32..).zip(starts) {
-        let end_index =
-            ends.map(|ends| usize::try_from(group).ok().and_then(|group| ends.get(group).copied()).unwrap_or(0));
-        feeds.spawn(Feed::new(Arc::clone(shared), group, *start_index, end_index, stop.clone()).run());
+        let (shared, stop) = (Arc::clone(shared), stop.clone());
+        let (end_index, start_index) = (ends.map(|ends| index_of(ends, group)), *start_index);
+        if !stopped_groups.contains(&group) {
+            feeds.spawn(Feed::new(shared, group, start_index, end_index, stop).run());
+            continue;
+        }
+        feeds.spawn(async move {
+            let position = stop.run_until_cancelled(shared.wait_for_position(group, end_index.is_some())).await;
+            if let Some((start_index, end_index)) = position {
+                Feed::new(shared, group, start_index, end_index, stop).run().await;
+            }
+        });
     }
     feeds.close();
     let has_end = ends.is_some();

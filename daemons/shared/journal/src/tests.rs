@@ -31,6 +31,7 @@ struct MemoryJournal {
     cursors: Mutex<BTreeMap<(String, u32), u64>>,
     applied: Mutex<Vec<u64>>,
     appended: Notify,
+    stopped_groups: Mutex<Vec<u32>>,
     saves_fail: AtomicBool,
     /// Unit: ms.
     save_delay_ms: AtomicU64,
@@ -48,6 +49,7 @@ impl MemoryJournal {
             cursors: Mutex::default(),
             applied: Mutex::new(vec![0; groups]),
             appended: Notify::default(),
+            stopped_groups: Mutex::default(),
             saves_fail: AtomicBool::default(),
             save_delay_ms: AtomicU64::default(),
             disk_low: AtomicBool::default(),
@@ -151,9 +153,10 @@ impl Journal for MemoryJournal {
 
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
         let stored = self.cursors.lock();
-        let matching = stored.iter().filter(|((name, _), _)| name == consumer);
+        let stopped_groups = self.stopped_groups.lock().clone();
+        let matching = stored.iter().filter(|((name, group), _)| name == consumer && !stopped_groups.contains(group));
         let cursors = matching.map(|((name, group), index)| cursors::group_cursor(name, *group, *index)).collect();
-        Ok(pb::LoadCursorsReply { cursors, applied: self.applied.lock().clone() })
+        Ok(pb::LoadCursorsReply { cursors, applied: self.applied.lock().clone(), stopped_groups })
     }
 
     async fn put_dead_letter(&self, dead_letter: pb::DeadLetter) -> Result<(), CallError> {
@@ -363,6 +366,19 @@ async fn hung_group_does_not_block_other_groups() {
     fixture.journal.wait_saved(1, 2).await;
     let (journal, consumer) = fixture.shutdown().await;
     assert_eq!((journal.cursor(0), consumer.accepted_ids()), (Some(0), vec![11, 12]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_without_quorum_delays_only_its_own_messages() {
+    let journal = MemoryJournal::new(2);
+    journal.append(0, 1, 0, &[1]);
+    journal.append(1, 1, 0, &[2]);
+    journal.stopped_groups.lock().push(0);
+    let fixture = Fixture::start(journal, Arc::default(), 10).await;
+    fixture.wait_until(|fixture| fixture.consumer.accepted_ids() == [2]).await;
+    assert!(fixture.subscription.skip_backlog().await.is_err(), "the end of one group is not known");
+    fixture.journal.stopped_groups.lock().clear();
+    fixture.wait_until(|fixture| fixture.consumer.accepted_ids() == [2, 1]).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ use wk_types::{BUCKETS, Bucket, Daemon, ProcessAddr};
 use crate::outbox::{Completion, Outbox, Outgoing};
 
 /// A set of buckets.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BucketSet([u64; BITSET_WORDS]);
 
 const BITSET_WORDS: usize = BUCKETS as usize / 64;

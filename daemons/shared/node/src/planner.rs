@@ -207,7 +207,9 @@ impl Planner {
             let (change, mut changed) =
                 (MapChange::Down { node, successors: successors(map, view, node) }, map.clone());
             changed.apply(map.epoch, &change);
-            return (changed.pools != map.pools).then_some(change);
+            if changed.pools != map.pools {
+                return Some(change);
+            }
         }
         let next_move = if is_scaling { None } else { self.rebalance(map, view, &up) };
         next_move.or_else(|| self.place_replicas(map, view, &up))
@@ -332,6 +334,10 @@ impl Planner {
             fittest.iter().filter(|node| drawbacks(node) == least).map(|node| node.id).collect();
         let pinned: Vec<NodeId> = fittest.iter().map(|node| node.id).filter(|id| !receivers.contains(id)).collect();
         let may_host = |shard: usize, id: NodeId| {
+            // The move of a shard without a quorum could not finish, and would be cancelled together with all others.
+            if view.voters.get(shard).is_some_and(|voters| lacks_quorum(view, voters)) {
+                return map.targets.get(shard) == Some(&id);
+            }
             let has_data = || {
                 map.targets.get(shard) == Some(&id) || view.voters.get(shard).is_some_and(|voters| voters.contains(&id))
             };
@@ -365,6 +371,11 @@ impl Planner {
 /// Whether a node could take over shards.
 fn is_usable(map: &ShardMap, node: &NodeReport) -> bool {
     !map.is_down(node.id) && !node.is_lost && !node.is_stalled && node.fitness < Fitness::CannotStore
+}
+
+fn lacks_quorum(view: &ClusterView<'_>, voters: &[NodeId]) -> bool {
+    let lost = view.nodes.iter().filter(|node| node.is_lost && voters.contains(&node.id)).count();
+    lost > 0 && 2 * lost >= voters.len()
 }
 
 /// Whether a node that is down can be marked as up. Its workers need not be ready: they wait for the other nodes.

@@ -9,7 +9,10 @@
 //! Not included: retries (except for reads whose stream has ended), delays to collect batches, and an order between
 //! calls. A caller that needs at most one append in flight for each channel has to ensure that itself.
 
+pub use clock::ClusterClock;
+
 mod calls;
+mod clock;
 mod driver;
 mod pending;
 
@@ -135,6 +138,9 @@ struct Shared {
     content_epoch: AtomicU64,
     /// See [`ClusterDataClient::last_change_ms`].
     last_change_ms: AtomicI64,
+    /// See [`ClusterClock`].
+    clock_correction_ms: AtomicI64,
+    clocks_valid_since_ms: AtomicI64,
 }
 
 /// Open requests and the sender to the current stream. They change together, so that no request is given to a stream
@@ -158,6 +164,8 @@ impl ClusterDataClient {
             disk_low: AtomicBool::new(false),
             content_epoch: AtomicU64::new(0),
             last_change_ms: AtomicI64::new(0),
+            clock_correction_ms: AtomicI64::new(0),
+            clocks_valid_since_ms: AtomicI64::new(0),
         });
         let task = tokio::spawn(driver::run(table.clone(), Arc::clone(&shared)));
         Self { shared, table, _driver: Arc::new(DriverGuard(task)) }
@@ -237,6 +245,19 @@ impl ClusterDataClient {
     /// messages need no check with [`Self::current_versions`]. Unit: ms since 1970.
     pub fn last_change_ms(&self) -> i64 {
         self.shared.last_change_ms.load(Ordering::Relaxed)
+    }
+
+    /// State of the clocks, according to the last reply.
+    pub fn clock(&self) -> ClusterClock {
+        ClusterClock {
+            correction_ms: self.shared.clock_correction_ms.load(Ordering::Relaxed),
+            valid_since_ms: self.shared.clocks_valid_since_ms.load(Ordering::Relaxed),
+        }
+    }
+
+    /// See [`crate::Table::is_stopped`].
+    pub fn is_stopped(&self, bucket: wk_types::Bucket) -> bool {
+        self.table.get().is_stopped(bucket)
     }
 
     /// Number of open requests: `0..=`[`CALLS_IN_FLIGHT_MAX`].

@@ -20,7 +20,7 @@ pub mod socket;
 pub mod status;
 pub mod table;
 
-pub use client::{CallError, ClusterDataClient, Op};
+pub use client::{CallError, ClusterClock, ClusterDataClient, Op};
 pub use dial::{DialError, dial, dial_lazy};
 pub use epochs::EpochAcker;
 pub use http::ApiHttpClient;

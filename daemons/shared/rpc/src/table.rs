@@ -178,6 +178,12 @@ impl Table {
         if home == next_home { pool.next_owner(bucket) } else { pool.owner(bucket) }.map(addr_on(next_home))
     }
 
+    /// True while the shard of a bucket has no quorum. Nothing should wait for it.
+    pub fn is_stopped(&self, bucket: Bucket) -> bool {
+        let flags = self.cluster.as_ref().map_or(&[][..], |cluster| &cluster.stopped_shards);
+        usize::from(bucket.index()).checked_rem(flags.len()).and_then(|shard| flags.get(shard)) == Some(&true)
+    }
+
     /// Returns the owners of all buckets, now and after the current move.
     pub fn owners(&self, daemon: Daemon) -> impl Iterator<Item = [Option<ProcessAddr>; 2]> {
         let is_moving = self.is_moving(daemon);

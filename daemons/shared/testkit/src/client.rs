@@ -17,6 +17,9 @@ use wk_wire::{Connack, Connect, Flags, Recvack, SendRef, ServerFrame, Setting, V
 use crate::TEST_TIMEOUT;
 use crate::cert_authority::tls_connector;
 
+/// The time that every client states in its CONNECT. Unit: ms since 1970.
+pub const CLIENT_TIMESTAMP: i64 = 1_700_000_000_000;
+
 /// Data of a login.
 #[derive(Debug, Clone)]
 pub struct Login {
@@ -158,7 +161,7 @@ impl Client {
             device_id: login.device_id.clone(),
             uid: login.uid.clone(),
             token: login.token.clone(),
-            client_timestamp: 1_700_000_000_000,
+            client_timestamp: CLIENT_TIMESTAMP,
             client_key: key_pair.public_b64(),
         };
         let version = Version::negotiate(login.version);

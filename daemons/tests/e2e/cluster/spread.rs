@@ -2,6 +2,7 @@
 //! noticed by clients.
 
 mod copies;
+mod lost_quorum;
 
 use wk_testkit::shards::wait_home_counts;
 use wk_testkit::wait_until;

@@ -1,82 +1,22 @@
 //! Clients compete for one lock while nodes fail and their clocks jump. The clocks need Debian's `libfaketime`.
 
 use std::cell::{Cell, RefCell};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
-use tempfile::TempDir;
+use serde_json::json;
 use tokio::time::sleep;
 use wk_config::Env;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, bin_dir};
+use wk_testkit::node::Node;
 
 use super::{POLL_INTERVAL, SHORTEST, retry, serving_lock, try_acquire};
 use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env};
-use crate::roll_worker::BINARIES;
+use crate::wrong_clock::FakeClock;
 
 const FAULT_KINDS: usize = 4;
-
-/// The system clock of the daemons of one node. Their monotonic clock is not affected.
-struct FakeClock {
-    /// Has the offset of the clock, and a script for each daemon. The supervisor would not pass on `LD_PRELOAD`.
-    dir: TempDir,
-}
-
-impl FakeClock {
-    fn new() -> anyhow::Result<Self> {
-        let clock = Self { dir: tempfile::tempdir()? };
-        clock.set_offset(0)?;
-        for name in BINARIES {
-            // The dynamic linker replaces `$LIB` with the library folder of the architecture.
-            let script = format!(
-                "#!/bin/sh\nexport LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME_DONT_FAKE_MONOTONIC=1\n\
-                 export FAKETIME_TIMESTAMP_FILE='{}' FAKETIME_CACHE_DURATION=1\nexec '{}' \"$@\"\n",
-                clock.offset_file().display(),
-                bin_dir()?.join(name).display()
-            );
-            fs::write(clock.dir.path().join(name), script)?;
-            fs::set_permissions(clock.dir.path().join(name), Permissions::from_mode(0o755))?;
-        }
-        Ok(clock)
-    }
-
-    fn offset_file(&self) -> PathBuf {
-        self.dir.path().join("offset")
-    }
-
-    fn env(&self) -> anyhow::Result<[(&str, &str); 1]> {
-        Ok([("WK_BIN_DIR", self.dir.path().to_str().context("a path")?)])
-    }
-
-    fn set_offset(&self, seconds: i64) -> anyhow::Result<()> {
-        // The file is replaced, so that no process reads it while it is empty.
-        let next = self.offset_file().with_extension("next");
-        fs::write(&next, format!("{seconds:+}\n"))?;
-        Ok(fs::rename(next, self.offset_file())?)
-    }
-
-    /// Sets the clock of `node`, and waits until the node sees that the clocks of the others differ by as much.
-    async fn jump_to(&self, node: &Node, seconds: i64) -> anyhow::Result<()> {
-        self.set_offset(seconds)?;
-        retry(async || {
-            let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
-            let offsets_ms = status["nodes"].as_array().context("nodes")?.iter().map(|node| &node["clock_ms"]);
-            let largest_ms = offsets_ms.filter_map(Value::as_i64).max_by_key(|ms| ms.abs()).context("clocks")?;
-            ensure!(
-                (largest_ms / 1000 + seconds).abs() < 60,
-                "the clock is not set; is libfaketime installed? {status}"
-            );
-            Ok(())
-        })
-        .await
-    }
-}
 
 /// Period in which a client was entitled to use the lock.
 #[derive(Debug)]

@@ -23,7 +23,7 @@ use wk_types::{Bucket, InstanceName};
 use super::executor::Control;
 use crate::fault::InjectedBug;
 use crate::inbox::{Event, Inbox};
-use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT, LEADER_RETRY_DELAY};
+use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT, LEADER_RETRY_DELAY, STOPPED_SHARD_RETRY_DELAY};
 
 /// Consumer name of the dispatch cursors.
 pub const CURSOR_CONSUMER: &str = "dispatch";
@@ -75,7 +75,11 @@ impl Activation {
             }
             // An earlier owner may have used this epoch. In that case, use the newer epoch of the node table.
             let owner = pb::Owner { epoch: self.owner.epoch.max(table.owner_epoch()), ..self.owner };
-            match self.try_activate(&buckets, owner).await {
+            match self.try_activate(&mut buckets, owner).await {
+                Ok(()) if !buckets.is_empty() => {
+                    tokio::time::sleep(STOPPED_SHARD_RETRY_DELAY).await;
+                    continue;
+                }
                 Ok(()) | Err(ActivateError::PoolClosed) => return,
                 Err(ActivateError::Call(err)) if matches!(err.code(), Code::NotLeader | Code::NoLeader) => {
                     tracing::debug!(%err, "buckets wait until this node leads their groups");
@@ -96,9 +100,10 @@ impl Activation {
         }
     }
 
-    async fn try_activate(&self, buckets: &[u16], owner: pb::Owner) -> Result<(), ActivateError> {
+    /// Opens the buckets whose shards have a quorum. The others stay in `pending`.
+    async fn try_activate(&self, pending: &mut Vec<u16>, owner: pb::Owner) -> Result<(), ActivateError> {
         let (cluster, inbox) = (&self.cluster, &*self.inbox);
-        let mut loaded = cluster.load_cursors(CURSOR_CONSUMER).await?;
+        let mut loaded = cluster.load_cursors(CURSOR_CONSUMER, pending).await?;
         if self.bug == Some(InjectedBug::NoCursor) {
             loaded.cursors.clear();
         }
@@ -106,7 +111,12 @@ impl Activation {
         if group_count == 0 {
             return Err(ActivateError::NoGroups);
         }
-        let start_indexes = start_indexes(&loaded, group_count, buckets);
+        let (stopped, buckets): (Vec<u16>, Vec<u16>) =
+            pending.iter().partition(|bucket| loaded.stopped_groups.contains(&(u32::from(**bucket) % group_count)));
+        if buckets.is_empty() {
+            return Ok(());
+        }
+        let start_indexes = start_indexes(&loaded, group_count, &buckets);
         let cursors =
             start_indexes.iter().map(|(bucket, index)| dispatch_cursor(*bucket, group_count, *index)).collect();
         let applied_indexes = match self.bug {
@@ -132,8 +142,9 @@ impl Activation {
             replay_group(cluster, inbox, group, start_indexes, last_index)
         });
         stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect::<()>().await?;
-        inbox.push(Event::Control(Control::OpenBuckets(self.id, buckets.to_vec())));
-        tracing::info!(buckets = buckets.len(), group_count, "buckets are open");
+        tracing::info!(buckets = buckets.len(), without_quorum = stopped.len(), group_count, "buckets are open");
+        inbox.push(Event::Control(Control::OpenBuckets(self.id, buckets)));
+        *pending = stopped;
         Ok(())
     }
 }
@@ -211,6 +222,7 @@ mod tests {
         let loaded = pb::LoadCursorsReply {
             cursors: vec![dispatch_cursor(1, 2, 7), dispatch_cursor(900, 2, 3)],
             applied: vec![10, 20],
+            stopped_groups: Vec::new(),
         };
         let start_indexes = start_indexes(&loaded, 2, &[0, 1, 2, 3]);
         assert_eq!(start_indexes, BTreeMap::from([(0, 10), (1, 7), (2, 10), (3, 20)]));

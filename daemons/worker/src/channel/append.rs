@@ -311,18 +311,22 @@ impl ChannelWorker {
             }
             return false;
         }
-        let Some(append) = channel.append.take() else { return false };
-        for mut decided in append.entries.into_iter().rev() {
-            if is_overdue(&decided) {
-                decided.verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
-                self.counts.expired += 1;
-            }
-            channel.append_queue.push_front(decided);
+        for decided in append.entries.iter_mut().filter(|entry| is_overdue(entry)) {
+            decided.verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
+            self.counts.expired += 1;
         }
-        self.release_cursor_floor(channel_index, append.cursor_floor);
+        self.cancel_append(channel_index);
         self.channels.mark_dirty(channel_index);
         self.advance_queue(channel_index, now, output);
         true
+    }
+
+    /// Puts the messages of an append back into the queue. None of them may have been stored.
+    pub(super) fn cancel_append(&mut self, channel_index: usize) {
+        let Some(channel) = self.channels.get_mut(channel_index) else { return };
+        let Some(append) = channel.append.take() else { return };
+        append.entries.into_iter().rev().for_each(|decided| channel.append_queue.push_front(decided));
+        self.release_cursor_floor(channel_index, append.cursor_floor);
     }
 }
 
@@ -332,7 +336,7 @@ fn respond(incoming: &IncomingMessage, reason: Reason, id_and_seq: (i64, u64), o
 }
 
 /// Like [`respond`], with the error of the cluster.
-fn respond_with_code(
+pub(super) fn respond_with_code(
     incoming: &IncomingMessage,
     reason: Reason,
     code: Code,
@@ -354,8 +358,8 @@ fn respond_with_code(
 /// gathers a new one from the queue.
 fn prepare_batch(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
     channel.in_append_queue = false;
-    if !buckets.is_open(channel.bucket) {
-        // The channel is queued again when its bucket opens.
+    if !buckets.is_open(channel.bucket) || buckets.is_stopped(channel.bucket) {
+        // The channel is queued again when that changes.
         return None;
     }
     let append = match channel.append.take() {

@@ -1,5 +1,6 @@
 //! State of all buckets: whether this worker processes their messages, and how far these messages are distributed.
 
+use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{BUCKETS, Bucket};
 
@@ -25,6 +26,8 @@ pub struct Buckets {
     states: Box<[BucketState]>,
     /// A node table has been received.
     has_table: bool,
+    /// Buckets of shards without a quorum.
+    stopped: BucketSet,
     /// Number of activations so far.
     last_activation_id: u64,
     /// Number of channel groups; 0: not known yet.
@@ -36,7 +39,14 @@ pub struct Buckets {
 impl Default for Buckets {
     fn default() -> Self {
         let states = (0..BUCKETS).map(|_| BucketState::default()).collect();
-        Self { states, has_table: false, last_activation_id: 0, group_count: 0, group_max_index: Vec::new() }
+        Self {
+            states,
+            has_table: false,
+            stopped: BucketSet::default(),
+            last_activation_id: 0,
+            group_count: 0,
+            group_max_index: Vec::new(),
+        }
     }
 }
 
@@ -60,9 +70,25 @@ impl Buckets {
         self.states[usize::from(bucket.index())].owned
     }
 
-    /// True once every owned bucket is open. A worker may own none yet.
+    /// True once every owned bucket is open, except those that cannot be. A worker may own none yet.
     pub fn are_all_open(&self) -> bool {
-        self.has_table && self.states.iter().all(|state| state.open || !state.owned)
+        let is_pending =
+            |(bucket, state): (Bucket, &BucketState)| state.owned && !state.open && !self.is_stopped(bucket);
+        self.has_table && !Bucket::all().zip(&self.states).any(is_pending)
+    }
+
+    /// True while the shard of a bucket has no quorum.
+    pub fn is_stopped(&self, bucket: Bucket) -> bool {
+        self.stopped.contains(bucket)
+    }
+
+    pub fn has_stopped(&self) -> bool {
+        !self.stopped.is_empty()
+    }
+
+    /// Sets the buckets of shards without a quorum. Returns whether they have changed.
+    pub fn set_stopped(&mut self, stopped: BucketSet) -> bool {
+        std::mem::replace(&mut self.stopped, stopped) != self.stopped
     }
 
     /// Sets the owned buckets. Returns those that are new.
@@ -143,10 +169,12 @@ impl Buckets {
         }
         let (group_count, group_max_index) = (self.group_count, &self.group_max_index);
         let mut cursors = Vec::new();
-        for (bucket, state) in (0_u32..).zip(&mut self.states) {
-            if !state.open {
+        for (bucket, state) in Bucket::all().zip(&mut self.states) {
+            // One stopped shard would make the save of all cursors fail.
+            if !state.open || self.stopped.contains(bucket) {
                 continue;
             }
+            let bucket = u32::from(bucket.index());
             let group = bucket % group_count;
             let max_index = usize::try_from(group)
                 .ok()

@@ -17,8 +17,8 @@ use std::collections::VecDeque;
 
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
-use wk_types::ChannelType;
 use wk_types::channel::strip_cmd_suffix;
+use wk_types::{ChannelKey, ChannelType};
 
 use super::handler::{ChannelWorker, Output};
 use super::permissions::{Kind, QueryContext};
@@ -124,14 +124,9 @@ impl ChannelWorker {
         let is_system_account = |uid: &str| self.system_uids.as_ref().is_none_or(|uids| uids.contains(uid));
         let skips_allowlist =
             self.rules.person_allowlist_disabled || rules::has_system_account(&channel.key.id, is_system_account);
-        let row_version_sum = match channel.key.kind {
-            ChannelType::PERSON | ChannelType::AGENT | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS => {
-                let participants = strip_cmd_suffix(&channel.key.id).split(['@', '|']);
-                // The sum also changes when a user becomes a system account.
-                participants.fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(self.row_versions.get(uid)))
-            }
-            _ => 0,
-        };
+        // The sum also changes when a user becomes a system account.
+        let row_version_sum = user_ids(&channel.key)
+            .fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(self.row_versions.get(uid)));
         match channel.conversation_state {
             ConversationState::Pending(_) => return,
             ConversationState::Ready(cached_sum) if cached_sum == row_version_sum => return,
@@ -228,6 +223,15 @@ impl ChannelWorker {
             }
         }
     }
+}
+
+/// The uids that are part of a channel id.
+pub(super) fn user_ids(key: &ChannelKey) -> impl Iterator<Item = &str> {
+    let has_uids = matches!(
+        key.kind,
+        ChannelType::PERSON | ChannelType::AGENT | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS
+    );
+    has_uids.then(|| strip_cmd_suffix(&key.id).split(['@', '|'])).into_iter().flatten()
 }
 
 /// Records whether a user has the conversation. A missing response counts as yes, so that no message waits forever.

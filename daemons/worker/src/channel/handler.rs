@@ -305,7 +305,8 @@ impl ChannelWorker {
     fn accept_message(&mut self, incoming: IncomingMessage, send: &item::ChannelSend<'_>, now: Now) {
         self.counts.received += 1;
         let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
-        if incoming.dedup == DedupState::Pending {
+        let is_stopped = self.channels.get(index).is_some_and(|channel| self.buckets.is_stopped(channel.bucket));
+        if incoming.dedup == DedupState::Pending && !is_stopped {
             self.query_duplicate(index, &incoming, &send.message);
         }
         if let Some(channel) = self.channels.mark_dirty(index) {
@@ -334,7 +335,9 @@ impl ChannelWorker {
 
     /// Gives verdicts to the messages of a channel, in order. Stops when permission data is missing.
     fn assign_verdicts(&mut self, index: usize, now: Now, output: &mut impl Output) {
-        if !self.channels.get(index).is_some_and(|channel| self.buckets.is_open(channel.bucket)) {
+        if self.refuse_if_stopped(index, now, output)
+            || !self.channels.get(index).is_some_and(|channel| self.buckets.is_open(channel.bucket))
+        {
             return;
         }
         if self.creates_conversations

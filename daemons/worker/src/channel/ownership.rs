@@ -5,11 +5,12 @@
 //! owner. After such a refusal, the bucket is activated again if the node table still names this worker. Otherwise its
 //! waiting messages are refused. Other buckets are not affected.
 
+use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1::Code;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr, Reason};
 
 use super::handler::{ChannelWorker, Output};
-use super::state::Verdict;
+use super::state::{Channel, Verdict};
 use crate::types::Now;
 
 const CHANNEL_POOL: Daemon = Daemon::Worker(Pool::Channel);
@@ -23,6 +24,7 @@ impl ChannelWorker {
         for index in self.distribution.on_table(table) {
             self.unblock(index);
         }
+        self.set_stopped(BucketSet::from_fn(|bucket| table.is_stopped(bucket)));
         table.epoch > 0 && self.set_owned(|bucket| table.owner(CHANNEL_POOL, bucket) == Some(own_addr), output)
     }
 
@@ -63,12 +65,17 @@ impl ChannelWorker {
     /// Opens buckets whose journals have been read. Their messages are processed from now on.
     pub fn open_buckets(&mut self, activation_id: u64, buckets: &[u16]) {
         self.buckets.open(activation_id, buckets);
+        self.resume_channels();
+    }
+
+    /// Processes all channels with messages again, after the state of their buckets has changed.
+    pub(super) fn resume_channels(&mut self) {
         for (index, channel) in self.channels.iter_mut() {
             if channel.append.as_ref().is_some_and(|append| !append.in_flight) {
                 self.appends.enqueue(index, channel);
             }
         }
-        self.channels.mark_dirty_where(|channel| !channel.incoming.is_empty() || !channel.append_queue.is_empty());
+        self.channels.mark_dirty_where(Channel::has_messages);
     }
 
     /// Handles an append that the cluster refused because it knows a newer owner.

@@ -149,7 +149,7 @@ impl UserAdmin for UserAdminService {
             Err(_) => DeviceFlag::STANDARD.to_vec(),
         };
         let (_, _, devices) = self.read_rows(&req.uid, &flags).await?;
-        let now_ms = unix_ms();
+        let now_ms = self.cluster.clock().now_ms();
         let row = pb::DeviceRow {
             token: String::new(),
             level: u32::from(DeviceLevel::MASTER.0),

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 use wk_link::item;
 use wk_proto::worker::v1::Cause;
+use wk_rpc::ClusterClock;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
 
 use super::cache::{RowKind, Session};
 use super::handler::{HandleOutcome, Output, UserWorker, WorkItem};
 use super::login::Credential;
 use super::{kick, login};
+use crate::limits::CLOCK_STATE_AGE_MS_MAX;
 use crate::types::{Now, SettleToken};
 
 /// Result of an accepted login.
@@ -67,6 +69,13 @@ impl UserWorker {
             }
             let device = device.get_or_insert_default();
             device.quit_ms = device.quit_ms.max(all_quit_ms);
+        }
+        if let Some(device) = device.as_mut().filter(|device| ClusterClock::is_future(device.quit_ms, now.unix_ms)) {
+            if self.clock_read_at_ms.abs_diff(now.unix_ms) > CLOCK_STATE_AGE_MS_MAX {
+                // The reply to any lookup has the current state of the clocks.
+                return HandleOutcome::NeedsRow(RowKind::Restrictions);
+            }
+            device.quit_ms = self.clock.limit_to_past(device.quit_ms, now.unix_ms);
         }
         let Some(restrictions) = self.row_cache.restrictions(connect.uid, now.unix_ms) else {
             return HandleOutcome::NeedsRow(RowKind::Restrictions);

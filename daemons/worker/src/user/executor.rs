@@ -17,11 +17,14 @@ use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName};
 use super::handler::UserWorker;
 use super::kick;
 use super::online_file::FileWrite;
+use super::online_replica::ReplicaReply;
+use super::online_reporter::OnlineReporter;
 use super::output::Links;
 use crate::clock::now;
 use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::limits::LOOKUP_QUERIES_MAX;
 use crate::metrics::UserMetrics;
+use crate::moves::recovered_buckets;
 use crate::peers::Peers;
 use crate::rpc::change_tracker::ChangeTracker;
 use crate::state::PoolState;
@@ -51,6 +54,7 @@ pub enum Reply {
     Lookup(usize, Option<Vec<pb::QueryResult>>),
     /// Result of a write to the file of reported connections.
     FileWrite(io::Result<()>),
+    Replica(ReplicaReply),
 }
 
 /// User pool.
@@ -90,6 +94,11 @@ impl PoolHandler for UserPool {
         if !table.is_moving(daemon) && (owners_changed || previous.is_moving(daemon)) {
             // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
             self.worker.retain_owned(is_owned, &mut self.links);
+        }
+        if let Some(reporter) = self.links.reporter.as_mut().filter(|_| table.cluster_node_id().0 != 0) {
+            let owned = BucketSet::from_fn(|bucket| table.owner(daemon, bucket) == Some(self.instance.process_addr()));
+            let (recovered, stopped) = (recovered_buckets(table, previous, daemon), self.worker.stopped.clone());
+            reporter.enable_replica().set_buckets(owned, &recovered, stopped, now.mono_ms);
         }
     }
 
@@ -136,7 +145,16 @@ impl PoolHandler for UserPool {
 
     fn on_reply(&mut self, reply: Reply, now: Now) {
         match reply {
+            Reply::Replica(reply) => {
+                let Some(OnlineReporter { replica: Some(replica), file, .. }) = &mut self.links.reporter else {
+                    return;
+                };
+                let mut conns = replica.on_reply(reply, now.mono_ms);
+                conns.retain(|entry| !file.contains(entry.conn));
+                self.worker.inherit_online_conns(conns, now, &mut self.links);
+            }
             Reply::Lookup(request_id, responses) => {
+                self.worker.set_clock(self.cluster.clock(), now);
                 self.worker.on_lookup_done(request_id, responses, now, &mut self.links)
             }
             Reply::FileWrite(outcome) => {
@@ -161,6 +179,11 @@ impl PoolHandler for UserPool {
         self.links.flush(now);
         if let Some(write) = self.links.reporter.as_mut().and_then(|reporter| reporter.file.next_write()) {
             calls.push(Box::pin(async { Reply::FileWrite(run_write(write).await) }));
+        }
+        let replica = self.links.reporter.as_mut().and_then(|reporter| reporter.replica.as_mut());
+        if let Some(request) = replica.and_then(|replica| replica.next_request(now.mono_ms)) {
+            let cluster = self.cluster.clone();
+            calls.push(Box::pin(async move { Reply::Replica(request.run(&cluster).await) }));
         }
         self.worker.flush(&mut self.links);
         for (request_id, queries) in self.links.lookups.drain(..) {

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use wk_base::clock::millis;
 use wk_link::item::{self, Body as _};
 use wk_link::record::Message;
+use wk_link::routes::BucketSet;
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::LogoutCause;
@@ -174,6 +175,12 @@ pub struct UserWorker {
     pub(super) logouts: LogoutLog,
     /// Plugin host whose plugins want to see messages, and the devices of their senders.
     send_hook_host: Option<Incarnation>,
+    /// Buckets of shards without a quorum.
+    pub(super) stopped: BucketSet,
+    /// State of the clocks at the last lookup.
+    pub(super) clock: wk_rpc::ClusterClock,
+    /// Time of that lookup. Unit: ms since 1970.
+    pub(super) clock_read_at_ms: i64,
     pub(super) counts: Counts,
 }
 
@@ -181,6 +188,10 @@ impl UserWorker {
     /// A worker without sessions yet.
     pub fn new(rules: Rules) -> Self {
         Self { rate_limiter: RateLimiter::new(rules.messages_per_second), rules, ..Self::default() }
+    }
+
+    pub fn set_clock(&mut self, clock: wk_rpc::ClusterClock, now: Now) {
+        (self.clock, self.clock_read_at_ms) = (clock, now.unix_ms);
     }
 
     pub fn presence(&self) -> &Presence {
@@ -223,6 +234,7 @@ impl UserWorker {
         for filter in self.gateways.apply_table(table) {
             self.end_stale_sessions(filter, now, output);
         }
+        self.stopped = BucketSet::from_fn(|bucket| table.is_stopped(bucket));
         if owners_changed {
             self.row_cache.clear();
         }

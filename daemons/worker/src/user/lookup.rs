@@ -5,8 +5,9 @@ use wk_link::Kind;
 use wk_link::item::{self, Body as _};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::Cause;
-use wk_types::Reason;
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::limits::SEND_DEADLINE;
+use wk_types::{Bucket, Reason};
 
 use super::cache::{RowKind, row_query};
 use super::handler::{DecodedItem, Output, UserQueue, UserWorker, WorkItem};
@@ -87,7 +88,8 @@ impl UserWorker {
         output: &mut impl Output,
     ) {
         if let Some(error) = &response.error {
-            if error.code().is_retryable() {
+            // An item that is never settled would fill the outbox of its gateway, and so stop the users of all shards.
+            if error.code().is_retryable() && !self.stopped.contains(query_bucket(&context, &query)) {
                 self.lookups.retry_later(context, query);
             } else {
                 self.fail_queue(&context, now, output);
@@ -173,6 +175,15 @@ impl UserWorker {
             }
             self.run_queue(&uid, queue, now, output);
         }
+    }
+}
+
+fn query_bucket(context: &QueryContext, query: &pb::Query) -> Bucket {
+    match &query.kind {
+        Some(pb::query::Kind::Stored(pb::StoredKey { channel: Some(channel), .. })) => {
+            Bucket::for_key(strip_cmd_suffix(&channel.id))
+        }
+        _ => Bucket::for_key(&context.uid),
     }
 }
 

@@ -75,24 +75,18 @@ impl OnlineFile {
                 HashMap::new()
             }
         };
-        let entries = conns
-            .iter()
-            .map(|(conn, (flag, uid))| OnlineEntry { conn: *conn, device_flag: *flag, uid: Arc::clone(uid) })
-            .collect();
-        let path = Arc::new(path);
-        (
-            Self {
-                path,
-                conns,
-                changes: BytesMut::new(),
-                records_in_file: 0,
-                last_seq: 0,
-                written_seq: 0,
-                writing_seq: None,
-                rewrite: true,
-            },
-            entries,
-        )
+        let file = Self {
+            path: Arc::new(path),
+            conns,
+            changes: BytesMut::new(),
+            records_in_file: 0,
+            last_seq: 0,
+            written_seq: 0,
+            writing_seq: None,
+            rewrite: true,
+        };
+        let entries = file.entries().collect();
+        (file, entries)
     }
 
     /// Adds a connection that is going to be reported. It is on disk when [`OnlineFile::written_seq`] reaches the
@@ -114,6 +108,18 @@ impl OnlineFile {
             self.records_in_file += 1;
             self.last_seq += 1;
         }
+    }
+
+    pub fn contains(&self, conn: ConnId) -> bool {
+        self.conns.contains_key(&conn)
+    }
+
+    pub fn entries(&self) -> impl Iterator<Item = OnlineEntry> {
+        self.conns.iter().map(|(conn, (flag, uid))| OnlineEntry {
+            conn: *conn,
+            device_flag: *flag,
+            uid: Arc::clone(uid),
+        })
     }
 
     /// Number of changes on disk.

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use slab::Slab;
 use wk_link::Kind;
 use wk_link::item::{self, Encoder};
-use wk_types::ConnId;
 
 use super::handler::PresenceChange;
 use super::online_file::{OnlineEntry, OnlineFile};
+use super::online_replica::OnlineReplica;
 use crate::notices::NoticeSender;
 use crate::types::{Now, SettleToken};
 
@@ -35,32 +35,47 @@ pub struct OnlineReporter {
     notices: NoticeSender,
     /// Connections that were reported to the backend.
     pub file: OnlineFile,
+    /// `None`: there are no other nodes.
+    pub replica: Option<OnlineReplica>,
     queue: VecDeque<QueuedReport>,
     /// Reports of closed connections that are in flight, each with the item that waits for it.
-    closes_in_flight: Slab<(ConnId, Option<SettleToken>)>,
+    closes_in_flight: Slab<(OnlineEntry, Option<SettleToken>)>,
 }
 
 impl OnlineReporter {
     pub fn new(notices: NoticeSender, file: OnlineFile) -> Self {
-        Self { notices, file, queue: VecDeque::new(), closes_in_flight: Slab::new() }
+        Self { notices, file, replica: None, queue: VecDeque::new(), closes_in_flight: Slab::new() }
+    }
+
+    /// Begins to copy the connections to the cluster, unless that has begun already.
+    pub fn enable_replica(&mut self) -> &mut OnlineReplica {
+        self.replica.get_or_insert_with(|| {
+            let mut replica = OnlineReplica::default();
+            self.file.entries().for_each(|entry| replica.record(entry, true));
+            replica
+        })
+    }
+
+    /// Records a connection whose end has to be reported. Returns the result of [`OnlineFile::insert`].
+    pub fn track(&mut self, entry: &OnlineEntry) -> u64 {
+        if let Some(replica) = self.replica.as_mut().filter(|_| !self.file.contains(entry.conn)) {
+            replica.record(entry.clone(), true);
+        }
+        self.file.insert(entry.conn, entry.device_flag, &entry.uid)
     }
 
     /// Queues the report of a connection that was opened or closed. When the backend has the report,
     /// [`OnlineReporter::on_settled`] returns `settle_token`.
     pub fn enqueue(&mut self, change: PresenceChange<'_>, settle_token: Option<SettleToken>) {
         let PresenceChange { conn, uid, device_flag, online, conn_counts } = change;
+        let entry = OnlineEntry { conn, device_flag, uid: Arc::clone(uid) };
         let (required_seq, token) = if online {
-            (self.file.insert(conn, device_flag, uid), settle_token.map_or(0, SettleToken::to_raw))
+            (self.track(&entry), settle_token.map_or(0, SettleToken::to_raw))
         } else {
-            (0, CLOSED_TOKEN_BIT | u64::try_from(self.closes_in_flight.insert((conn, settle_token))).unwrap_or(0))
+            let index = self.closes_in_flight.insert((entry.clone(), settle_token));
+            (0, CLOSED_TOKEN_BIT | u64::try_from(index).unwrap_or(0))
         };
-        self.queue.push_back(QueuedReport {
-            entry: OnlineEntry { conn, device_flag, uid: Arc::clone(uid) },
-            online,
-            conn_counts,
-            required_seq,
-            token,
-        });
+        self.queue.push_back(QueuedReport { entry, online, conn_counts, required_seq, token });
     }
 
     /// Sends the reports whose connections are on disk.
@@ -89,9 +104,12 @@ impl OnlineReporter {
         if token & CLOSED_TOKEN_BIT == 0 {
             return SettleToken::from_raw(token);
         }
-        let (conn, settle_token) =
+        let (entry, settle_token) =
             self.closes_in_flight.try_remove(usize::try_from(token & !CLOSED_TOKEN_BIT).ok()?)?;
-        self.file.remove(conn);
+        self.file.remove(entry.conn);
+        if let Some(replica) = &mut self.replica {
+            replica.record(entry, false);
+        }
         settle_token
     }
 
@@ -102,6 +120,7 @@ impl OnlineReporter {
 
     /// Number of reports that have not reached the backend and are not stored, plus one if a write is in progress.
     pub fn pending_count(&self) -> usize {
-        self.queue.len() + self.notices.pending_count() + usize::from(self.file.is_writing())
+        let is_writing = self.file.is_writing() || self.replica.as_ref().is_some_and(OnlineReplica::is_in_flight);
+        self.queue.len() + self.notices.pending_count() + usize::from(is_writing)
     }
 }

@@ -9,6 +9,7 @@ use wk_types::{Bucket, ConnId, Reason};
 
 use super::cache::Session;
 use super::handler::{Output, PresenceChange};
+use super::online_file::OnlineEntry;
 use super::online_reporter::OnlineReporter;
 use crate::fault::FaultInjector;
 use crate::peers::Peers;
@@ -106,7 +107,11 @@ impl Output for Links {
 
     fn track_conn(&mut self, session: &Session) {
         if let Some(reporter) = &mut self.reporter {
-            reporter.file.insert(session.conn, session.device_flag, &session.uid);
+            reporter.track(&OnlineEntry {
+                conn: session.conn,
+                device_flag: session.device_flag,
+                uid: session.uid.clone(),
+            });
         }
     }
 

@@ -1,6 +1,6 @@
-//! Connections that this worker reported to the backend before a restart. If no gateway has such a connection any more,
-//! it ended while the worker was not running. Its end is reported to the backend before a new connection is accepted.
-//! So a user who has reconnected is not reported offline after the new login.
+//! Connections that were reported to the backend before a restart of this worker, or by a worker of a lost node. If no
+//! gateway has such a connection any more, its end is reported. After a restart, that happens before a new connection
+//! is accepted. So a user who has reconnected is not reported offline after the new login.
 
 use hashbrown::HashSet;
 use wk_link::item::ConnClosed;
@@ -50,6 +50,12 @@ impl UserWorker {
     /// Sets the connections that were reported to the backend before the restart.
     pub fn restore_online_conns(&mut self, conns: Vec<OnlineEntry>) {
         self.recovery.unconfirmed = conns;
+    }
+
+    /// Adds connections that an earlier owner has reported to the backend, and reports those that have ended.
+    pub fn inherit_online_conns(&mut self, conns: Vec<OnlineEntry>, now: Now, output: &mut impl Output) {
+        self.recovery.unconfirmed.extend(conns);
+        self.finish_recovery(now, output);
     }
 
     /// Records the buckets that are moving, or have just moved.

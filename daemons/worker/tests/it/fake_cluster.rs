@@ -289,6 +289,7 @@ impl State {
                     remove: false,
                 });
                 ReplyResult::LoadCursors(pb::LoadCursorsReply {
+                    stopped_groups: Vec::new(),
                     cursors: cursors.collect(),
                     applied: self.applied_index.to_vec(),
                 })

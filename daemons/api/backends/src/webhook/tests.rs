@@ -232,7 +232,7 @@ impl Journal for MemoryJournal {
 
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
         let cursors = self.0.lock().iter().filter(|cursor| cursor.consumer == consumer).cloned().collect();
-        Ok(pb::LoadCursorsReply { cursors, applied: vec![9] })
+        Ok(pb::LoadCursorsReply { cursors, applied: vec![9], stopped_groups: Vec::new() })
     }
 
     async fn put_dead_letter(&self, _: pb::DeadLetter) -> Result<(), CallError> {

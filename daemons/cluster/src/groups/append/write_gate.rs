@@ -1,5 +1,5 @@
 //! Decides whether writes are accepted. A background task updates the decision once a second, and every write checks
-//! it. The gate also has flags for a nearly full disk, a slow log and differing clocks.
+//! it. The gate also has flags for a nearly full disk and a slow log.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,14 +12,13 @@ use wk_cluster_state::error::Refusal;
 use wk_proto::cluster::v1::Code;
 
 /// Stores whether writes are accepted and, if not, the refusal to return. Its flags tell whether a disk is nearly full,
-/// the log is slow, or the clocks of the nodes differ. Cheap to check.
+/// or the log is slow. Cheap to check.
 #[derive(Debug)]
 pub struct WriteGate {
     refusal: watch::Sender<Option<Refusal>>,
     disk_low: AtomicBool,
     log_slow: AtomicBool,
     sync_ms: AtomicU64,
-    clocks_differ: AtomicBool,
     outage: Mutex<Outage>,
 }
 
@@ -56,7 +55,6 @@ impl Default for WriteGate {
             disk_low: AtomicBool::new(false),
             log_slow: AtomicBool::new(false),
             sync_ms: AtomicU64::new(0),
-            clocks_differ: AtomicBool::new(false),
             outage: Mutex::default(),
         }
     }
@@ -114,15 +112,6 @@ impl WriteGate {
 
     pub fn set_sync_time(&self, time: Duration) {
         self.sync_ms.store(millis(time), Ordering::Relaxed);
-    }
-
-    /// Whether the clocks of the nodes differ so much that nothing may be removed because of its age.
-    pub fn clocks_differ(&self) -> bool {
-        self.clocks_differ.load(Ordering::Relaxed)
-    }
-
-    pub fn set_clocks_differ(&self, differ: bool) {
-        self.clocks_differ.store(differ, Ordering::Relaxed);
     }
 
     /// Sets the reason why this node cannot store, and how long this may last before another node should serve.

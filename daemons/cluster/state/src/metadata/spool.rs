@@ -130,10 +130,11 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
 /// to a node that was removed, or to the cluster from which a backup was made.
 fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
     queue_prefix(&request.queue)?;
-    let names: Vec<String> = match request.queue.rsplit_once('/').filter(|_| request.all_nodes) {
+    let mut names: Vec<String> = match request.queue.rsplit_once('/').filter(|_| request.all_nodes) {
         Some((base_name, _)) => NodeId::all().map(|node| format!("{base_name}/{node}")).collect(),
         None => vec![request.queue.clone()],
     };
+    names.retain(|name| db.covers(bucket(name)));
     let sizes = db.multi_get(Cf::Meta, &names.iter().map(|name| counter_key(name)).collect::<Vec<_>>())?;
     let non_empty =
         names.into_iter().zip(sizes).filter_map(|(name, size)| Some(decode_number(&size?).map(|bytes| (name, bytes))));

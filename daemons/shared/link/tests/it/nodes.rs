@@ -27,8 +27,14 @@ fn table_with_homes(local_node: u32, epoch: u64, homes: Option<PoolHomes>, rows:
         pb::Table { epoch: 1, node_id: id, instances, pools: vec![pool.clone()], ..pb::Table::default() }
     };
     let nodes = rows.iter().filter(|(id, _)| *id != local_node).map(|(id, _)| node(*id)).collect();
-    let cluster =
-        ClusterTable { epoch, pools: Vec::from_iter(homes), nodes, applied_epoch: u64::MAX, distributed: true };
+    let cluster = ClusterTable {
+        epoch,
+        pools: Vec::from_iter(homes),
+        nodes,
+        applied_epoch: u64::MAX,
+        distributed: true,
+        stopped_shards: Vec::new(),
+    };
     Table::merged(node(local_node), cluster, &Table::default())
 }
 

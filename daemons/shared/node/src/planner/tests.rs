@@ -120,6 +120,16 @@ fn pools_move_in_turn_and_each_step_waits_for_all_nodes() {
 }
 
 #[test]
+fn shard_without_a_quorum_stays_while_the_others_move() {
+    let mut cluster = Cluster::spread(5);
+    let shard = cluster.map.targets.iter().position(|home| *home == NodeId(2)).unwrap();
+    cluster.voters[shard] = [2, 4, 5].map(NodeId).into();
+    [4, 5].into_iter().for_each(|id| cluster.node(id).is_lost = true);
+    cluster.settle().node(2).fitness = Fitness::Drained;
+    assert_eq!((cluster.settle().counts()[1], cluster.map.targets[shard]), (1, NodeId(2)));
+}
+
+#[test]
 fn change_of_the_serving_node_moves_nothing() {
     let mut cluster = Cluster::spread(3);
     cluster.serving_node = NodeId(2);
@@ -469,7 +479,9 @@ proptest! {
             cluster.wait(MS * (1 << time)).step();
             check_change(&before, &nodes, &cluster.map);
         }
-        // Nodes that are lost stay lost, and all others recover.
+        // Nodes that are lost stay lost, and all others recover. They vote, so that every shard has a quorum.
+        let alive = cluster.nodes.iter().filter(|node| !node.is_lost).map(|node| node.id);
+        cluster.voters = vec![alive.collect(); SHARDS];
         cluster.nodes.iter_mut().for_each(|node| *node = NodeReport { is_lost: node.is_lost, ..healthy(node.id) });
         cluster.settle().wait(STALL_BACKOFF.delay_after(u32::MAX)).settle();
         let alive = cluster.nodes.iter().filter(|node| !node.is_lost).count();

@@ -487,12 +487,14 @@ impl ClusterDataClient {
         Ok(reply?.applied)
     }
 
-    /// Returns all saved cursors of a consumer, and the applied index of each channel group.
+    /// Returns the saved cursors of a consumer, and the applied index of each channel group. It covers the groups of
+    /// `buckets`, or all if that is empty, except [`pb::LoadCursorsReply::stopped_groups`].
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
-        let request = pb::LoadCursorsRequest { consumer: consumer.to_owned() };
+    pub async fn load_cursors(&self, consumer: &str, buckets: &[u16]) -> Result<pb::LoadCursorsReply, CallError> {
+        let buckets = buckets.iter().copied().map(u32::from).collect();
+        let request = pb::LoadCursorsRequest { consumer: consumer.to_owned(), buckets, partial: true };
         call!(self, LoadCursors(request), self.read_deadline(CONTROL_DEADLINE))
     }
 }

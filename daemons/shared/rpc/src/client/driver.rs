@@ -71,6 +71,8 @@ async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(
         shared.disk_low.store(reply.disk_low, Ordering::Relaxed);
         shared.content_epoch.fetch_max(reply.content_epoch, Ordering::Relaxed);
         shared.last_change_ms.fetch_max(reply.changed_ms, Ordering::Relaxed);
+        shared.clock_correction_ms.store(reply.clock_correction_ms, Ordering::Relaxed);
+        shared.clocks_valid_since_ms.store(reply.clocks_valid_since_ms, Ordering::Relaxed);
         let waiter = shared.state.lock().pending.take(reply.id);
         let Some(waiter) = waiter else { continue };
         let response = match (reply.error, reply.result) {

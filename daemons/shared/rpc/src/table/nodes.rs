@@ -128,6 +128,8 @@ pub(super) struct Cluster {
     pub(super) other_nodes: BTreeMap<NodeId, Node>,
     /// Newest epoch of this node's table that the processes on the other nodes have acknowledged.
     pub(super) remote_acked_epoch: u64,
+    /// For each shard, whether it has no quorum. Empty: all have one.
+    pub(super) stopped_shards: Vec<bool>,
 }
 
 impl Cluster {
@@ -146,6 +148,7 @@ impl Cluster {
             is_distributed: table.distributed,
             other_nodes: others.filter(|(id, _)| id.0 != 0).collect(),
             remote_acked_epoch: table.applied_epoch,
+            stopped_shards: table.stopped_shards,
         }
     }
 

@@ -27,6 +27,7 @@ fn node(id: u32, epoch: u64, [slots, next]: [u32; 2]) -> pb::Table {
 fn cluster(epoch: u64, serving_node: u32, up_nodes: &[u32]) -> ClusterTable {
     let pool_nodes = PbHomes { daemon: USER.to_string(), nodes: vec![serving_node], ..PbHomes::default() };
     ClusterTable {
+        stopped_shards: Vec::new(),
         epoch,
         pools: vec![pool_nodes],
         nodes: up_nodes.iter().map(|id| node(*id, 5, [1, 0])).collect(),

@@ -21,7 +21,7 @@ use crate::edits::edit_message;
 
 const NODE_IDS: [u16; 4] = [1001, 1002, 1003, 1004];
 /// With three copies, each node lacks two of them.
-const SHARDS: u64 = 8;
+pub(super) const SHARDS: u64 = 8;
 /// Number of groups, and of person chats, that the read routes are asked about.
 const CHAT_COUNT: usize = 12;
 /// Time between the messages of the client. It leaves the processors to the nodes.
@@ -36,7 +36,8 @@ async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Resu
     let _machine_lock = MACHINE_LOCK.lock().await;
     let (dir, sink) = (tempfile::tempdir()?, WebhookSink::start().await?);
     let (full, increment) = (dir.path().join("full.tar"), dir.path().join("increment.tar"));
-    let nodes = start_nodes(&format!("webhook: {{httpAddr: '{}', focusEvents: [msg.notify]}}\n", sink.url())).await?;
+    let webhook = format!("webhook: {{httpAddr: '{}', focusEvents: [msg.notify]}}\n", sink.url());
+    let nodes = start_nodes(&vec![webhook; NODE_IDS.len()]).await?;
     let run = async {
         wait_spread(&nodes[0], &NODE_IDS, SHARDS).await?;
         let message_id = populate(&nodes[0].api().await?).await.context("write")?;
@@ -78,9 +79,11 @@ async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Resu
     check_stored(&restored, &backed_up_ids).await.with_context(|| format!("after the restore: {}", restored.log_tail()))
 }
 
-async fn start_nodes(extra_yaml: &str) -> anyhow::Result<Vec<Node>> {
+/// Starts one node for each text, which is added to the section `cluster` of its configuration. Their ids begin at
+/// 1001.
+pub(super) async fn start_nodes(extra_yaml: &[String]) -> anyhow::Result<Vec<Node>> {
     let (mut nodes, mut seed) = (Vec::new(), String::new());
-    for (id, port) in NODE_IDS.into_iter().zip(free_ports()) {
+    for ((id, port), extra_yaml) in (1001..).zip(free_ports()).zip(extra_yaml) {
         let yaml = node_options(id, port, &format!("  {TOKEN_CONFIG}\n{seed}{extra_yaml}")).extra_yaml;
         let yaml = yaml.replace(&format!("slotGroupCount: {SHARD_COUNT}"), &format!("slotGroupCount: {SHARDS}"));
         nodes.push(Node::start(&NodeOptions { extra_yaml: yaml }).await?);
@@ -91,7 +94,7 @@ async fn start_nodes(extra_yaml: &str) -> anyhow::Result<Vec<Node>> {
     Ok(nodes)
 }
 
-async fn cluster_status(node: &Node) -> anyhow::Result<Value> {
+pub(super) async fn cluster_status(node: &Node) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?)
 }
 

@@ -14,6 +14,7 @@ mod lost_entries;
 pub mod node_lease;
 pub mod placement;
 pub mod reconciler;
+mod recovery;
 pub(crate) mod repair_permission;
 mod replicas;
 

@@ -466,10 +466,20 @@ pub(crate) enum NodesCommand {
     ///
     /// With an address, the command is safe to repeat: it also drains a serving node, waits until the replicas of the
     /// other nodes are complete, and succeeds if no node has that address.
+    ///
+    /// With --force, it removes nodes that are lost for good, although shards have no majority without them. Each such
+    /// shard continues from its most complete replica, so its newest messages may be lost. Without --yes, this only
+    /// shows what would happen.
     Remove {
-        /// Node id, or the address that `wkctl nodes` shows
-        #[arg(value_name = "NODE", value_parser = parse_node)]
-        id: NodeRef,
+        /// Node id, or the address that `wkctl nodes` shows; several only with --force
+        #[arg(value_name = "NODE", value_parser = parse_node, required = true, value_delimiter = ',')]
+        nodes: Vec<NodeRef>,
+        /// Remove nodes that no member reaches, and restart the shards that have stopped with them
+        #[arg(long)]
+        force: bool,
+        /// Confirm the forced removal
+        #[arg(long, requires = "force")]
+        yes: bool,
     },
 }
 

@@ -16,6 +16,7 @@ use crate::{daemon_client, json};
 
 mod copies;
 mod display;
+mod forced_removal;
 mod moves;
 mod remove_address;
 
@@ -66,15 +67,19 @@ pub(crate) async fn run(
             let shards = if gets_shards { "; its shards return after 30 s" } else { "" };
             format!("node {id} is available for failover again{shards}")
         }
-        Some(NodesCommand::Remove { id: NodeRef::Address(address) }) => {
-            remove_address::run(&mut client, address, output).await?
+        Some(NodesCommand::Remove { nodes, force: true, yes }) => {
+            return forced_removal::run(&mut client, nodes, *yes, output).await;
         }
-        Some(NodesCommand::Remove { id: NodeRef::Id(id) }) => {
-            let lost_replicas = remove(&mut client, (*id).into(), output).await?;
-            let reply = call(client.list(NodesRequest {})).await.ok();
-            let is_rebuilding = lost_replicas && reply.as_ref().is_none_or(|reply| reply.shards_moving > 0);
-            removed_message(*id, reply.map_or(0, |reply| reply.nodes.len()), is_rebuilding)
-        }
+        Some(NodesCommand::Remove { nodes, .. }) => match nodes.as_slice() {
+            [NodeRef::Address(address)] => remove_address::run(&mut client, address, output).await?,
+            [NodeRef::Id(id)] => {
+                let lost_replicas = remove(&mut client, (*id).into(), output).await?;
+                let reply = call(client.list(NodesRequest {})).await.ok();
+                let is_rebuilding = lost_replicas && reply.as_ref().is_none_or(|reply| reply.shards_moving > 0);
+                removed_message(*id, reply.map_or(0, |reply| reply.nodes.len()), is_rebuilding)
+            }
+            _ => return Err(Failure::new(Exit::Usage, "without --force, remove one node at a time")),
+        },
     };
     json::print_success(output, &text)
 }

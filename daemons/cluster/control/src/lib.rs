@@ -32,6 +32,7 @@ mod monitor;
 pub mod node_report;
 mod observation;
 mod placement;
+pub mod recovery;
 pub mod remote_processes;
 pub mod replicas;
 #[cfg(test)]

@@ -26,6 +26,8 @@ pub(crate) const KIND_FORWARD: u8 = 12;
 pub(crate) const KIND_READ: u8 = 13;
 /// Any message on a connection for a backup.
 pub(crate) const KIND_BACKUP: u8 = 14;
+/// `wk.peer.v1.RecoveryRequest`. The answer is a `RecoveryReply`.
+pub(crate) const KIND_RECOVERY: u8 = 15;
 /// Bit that is set in the kind of an answer. The other bits are the kind of the request.
 pub(crate) const RESPONSE_BIT: u8 = 0x80;
 /// Bits that are set in the kind of a refusal.

@@ -28,6 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
@@ -90,6 +91,8 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn join(&self, request: pb::JoinRequest) -> BoxFuture<'static, pb::JoinReply>;
     /// Proposes a command of the node group for another node. `None`: this node does not lead the group.
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Option<Bytes>>;
+    /// Carries out a step of a forced removal. `None`: it has failed.
+    fn recover(&self, request: pb::RecoveryRequest) -> BoxFuture<'static, Option<pb::RecoveryReply>>;
     /// State of this node, to be sent to the others.
     fn local_state(&self) -> pb::State;
 }
@@ -376,6 +379,12 @@ impl PeerLinks {
         client::forward_proposal(&self.shared, node, command).await
     }
 
+    /// Sends a step of a forced removal to a node. It has no timeout. `None`: it has failed.
+    pub async fn recover(&self, node: NodeId, request: &pb::RecoveryRequest) -> Option<pb::RecoveryReply> {
+        let response = client::call(&self.shared, node, crate::frame::KIND_RECOVERY, request.encode_to_vec().into());
+        pb::RecoveryReply::decode(response.await.ok()?).ok()
+    }
+
     /// Finds an address at which a joining node answers. Also returns this node's own address on that connection.
     /// `advertised`: the address that the joining node reports for itself.
     ///
@@ -456,9 +465,13 @@ impl SharedLinkState {
         self.cluster_state.get().is_some_and(|cluster_state| cluster_state.members().is_down(node))
     }
 
-    /// Proposes a command of the node group for another node.
-    async fn propose(&self, command: Bytes) -> Option<Bytes> {
-        self.handler.get()?.propose(command).await
+    /// Passes a proposal for the node group, or a step of a forced removal, to the handler.
+    async fn serve_control(&self, kind: u8, body: Bytes) -> Option<Bytes> {
+        let handler = self.handler.get()?;
+        if kind != crate::frame::KIND_RECOVERY {
+            return handler.propose(body).await;
+        }
+        Some(handler.recover(pb::RecoveryRequest::decode(body).ok()?).await?.encode_to_vec().into())
     }
 
     fn members(&self) -> Vec<NodeId> {

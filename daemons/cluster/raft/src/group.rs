@@ -1,6 +1,7 @@
 //! An open raft group.
 
 mod membership;
+mod recovery;
 mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -339,6 +339,11 @@ impl PeerHandler for RequestHandler {
         async move { Some(reconciler?.inner.local.node_group.propose(command).await.ok()?.response) }.boxed()
     }
 
+    fn recover(&self, request: pb::RecoveryRequest) -> BoxFuture<'static, Option<pb::RecoveryReply>> {
+        let reconciler = self.reconciler();
+        async move { reconciler?.serve_recovery(request).await }.boxed()
+    }
+
     fn local_state(&self) -> pb::State {
         let Some(inner) = self.0.upgrade() else { return pb::State::default() };
         let members = inner.local.cluster_state.members();

@@ -148,7 +148,7 @@ fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Stri
 }
 
 /// Such as `node 3`, or `nodes 2 and 3`.
-fn format_list(noun: &str, numbers: &[u32]) -> String {
+pub(super) fn format_list(noun: &str, numbers: &[u32]) -> String {
     let names: Vec<String> = numbers.iter().map(u32::to_string).collect();
     match names.split_last() {
         Some((last, rest)) if !rest.is_empty() => format!("{noun}s {} and {last}", rest.join(", ")),

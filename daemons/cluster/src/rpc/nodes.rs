@@ -3,6 +3,7 @@
 
 mod copies;
 mod describe;
+mod forced_removal;
 mod preconditions;
 mod removal;
 mod status;
@@ -250,7 +251,8 @@ impl NodesService {
         if self.local.cluster_state.members().is_removed(local_id) {
             return Err(tonic::Status::failed_precondition(removed_message(local_id)));
         }
-        if let Some(reason) = quorum_blocker(&self.group_voters(), |id| self.is_reachable(id)) {
+        // Shards without a quorum do not keep the node group from changing.
+        if let Some(reason) = quorum_blocker(&[self.local.node_group.voters()], |id| self.is_reachable(id)) {
             return Err(tonic::Status::failed_precondition(reason));
         }
         match self.local.node_group.propose(command.clone()).await {
@@ -314,6 +316,13 @@ impl Nodes for NodesService {
             pb::RemoveRequest { address, .. } => self.remove_by_address(&address).await?,
         }
         Ok(Response::new(pb::RemoveReply {}))
+    }
+
+    async fn force_remove(
+        &self,
+        request: Request<pb::ForceRemoveRequest>,
+    ) -> Result<Response<pb::ForceRemoveReply>, tonic::Status> {
+        Box::pin(self.remove_by_force(request.into_inner())).await.map(Response::new)
     }
 
     async fn set_copies(

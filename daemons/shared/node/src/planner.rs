@@ -374,8 +374,8 @@ fn is_usable(map: &ShardMap, node: &NodeReport) -> bool {
 }
 
 fn lacks_quorum(view: &ClusterView<'_>, voters: &[NodeId]) -> bool {
-    let lost = view.nodes.iter().filter(|node| node.is_lost && voters.contains(&node.id)).count();
-    lost > 0 && 2 * lost >= voters.len()
+    let remaining = view.nodes.iter().filter(|node| !node.is_lost && voters.contains(&node.id)).count();
+    !voters.is_empty() && remaining <= voters.len() / 2
 }
 
 /// Whether a node that is down can be marked as up. Its workers need not be ready: they wait for the other nodes.

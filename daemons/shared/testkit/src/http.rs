@@ -25,13 +25,19 @@ pub struct Api {
 /// Largest answer that is read. Unit: bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-async fn read_body(mut response: Response) -> anyhow::Result<String> {
+pub(crate) async fn read_body(mut response: Response) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         bytes.extend_from_slice(&chunk);
         anyhow::ensure!(bytes.len() <= RESPONSE_BYTES_MAX, "answer is over {RESPONSE_BYTES_MAX} bytes");
     }
     Ok(String::from_utf8(bytes)?)
+}
+
+pub(crate) fn client_builder() -> reqwest::ClientBuilder {
+    // An error means that another test of this process has installed it.
+    drop(rustls::crypto::ring::default_provider().install_default());
+    reqwest::Client::builder().timeout(crate::TEST_TIMEOUT)
 }
 
 impl Api {
@@ -48,9 +54,7 @@ impl Api {
     /// # Errors
     /// See [`Api::new`].
     pub fn with_failover(base_urls: impl IntoIterator<Item = String>, timeout: Duration) -> anyhow::Result<Self> {
-        // An error means that another test of this process has installed it.
-        drop(rustls::crypto::ring::default_provider().install_default());
-        Ok(Self::from_parts(base_urls.into_iter().collect(), reqwest::Client::builder().timeout(timeout).build()?))
+        Ok(Self::from_parts(base_urls.into_iter().collect(), client_builder().timeout(timeout).build()?))
     }
 
     fn from_parts(base_urls: Arc<[String]>, http: reqwest::Client) -> Self {
@@ -62,9 +66,8 @@ impl Api {
     /// # Errors
     /// See [`Api::new`].
     pub fn with_tls(base_url: impl Into<String>, ca_pem: &str) -> anyhow::Result<Self> {
-        drop(rustls::crypto::ring::default_provider().install_default());
         let ca_cert = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
-        let http = reqwest::Client::builder().timeout(crate::TEST_TIMEOUT).tls_certs_only([ca_cert]).build()?;
+        let http = client_builder().tls_certs_only([ca_cert]).build()?;
         Ok(Self::from_parts([base_url.into()].into(), http))
     }
 
@@ -117,6 +120,15 @@ impl Api {
         let response = self.send(path, |url| self.http.get(url)).await.with_context(|| format!("GET {path}"))?;
         let status = response.status().as_u16();
         Ok((status, read_body(response).await?))
+    }
+
+    /// Returns the header `X-WK-Content-Epoch` of the answer to a read.
+    ///
+    /// # Errors
+    /// No answer, or one without this header.
+    pub async fn content_epoch(&self) -> anyhow::Result<u64> {
+        let response = self.send("/channel/messagesync", |url| self.http.post(url).json(&json!({}))).await?;
+        Ok(response.headers().get("x-wk-content-epoch").context("no content epoch")?.to_str()?.parse()?)
     }
 
     /// Sends a POST that must be answered with 200.

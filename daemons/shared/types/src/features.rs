@@ -17,10 +17,12 @@ pub const LEVEL_EDITS: u32 = 6;
 pub const LEVEL_MESSAGE_CHANGES: u32 = 7;
 /// Shards that are distributed over the nodes, up to 16 nodes, and locks.
 pub const LEVEL_DISTRIBUTED: u32 = 8;
+/// Forced removals, zones, the files of operators and plugins in the log, and the running time of locks.
+pub const LEVEL_RECOVERY: u32 = 9;
 /// Newest level that this release knows.
-pub const LEVEL_NEWEST: u32 = LEVEL_DISTRIBUTED;
+pub const LEVEL_NEWEST: u32 = LEVEL_RECOVERY;
 /// Highest level that a cluster of one node enables automatically.
-pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_DISTRIBUTED;
+pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_RECOVERY;
 
 /// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because
 /// replies of the first release lack the field, so it reads as 0. Only this function and [`from_wire_level`] use this

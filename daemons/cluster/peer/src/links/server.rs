@@ -21,8 +21,8 @@ use super::address_book::observed_address;
 use super::{SharedLinkState, forwarding};
 use crate::fence::is_fenced;
 use crate::frame::{
-    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_READ, KIND_STATE, REFUSAL_BITS,
-    RESPONSE_BIT,
+    self, Frame, KIND_APPEND, KIND_BARRIER, KIND_FORWARD, KIND_JOIN, KIND_PROPOSE, KIND_READ, KIND_RECOVERY,
+    KIND_STATE, REFUSAL_BITS, RESPONSE_BIT,
 };
 use crate::limits::{APPENDS_IN_FLIGHT_MAX, PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, PEER_QUEUE_FRAMES_MAX};
 use crate::tls::PeerStream;
@@ -76,7 +76,7 @@ impl ServerConn<'_> {
                 (KIND_STATE, _) => self.on_state(&frame.body),
                 (KIND_APPEND, _) => self.on_append(frame).await,
                 (KIND_JOIN, _) => self.on_join(frame),
-                (KIND_PROPOSE, _) => self.on_propose(frame),
+                (KIND_PROPOSE | KIND_RECOVERY, _) => self.on_control(frame),
                 (KIND_BARRIER, _) => self.on_barrier(&frame).await,
                 (KIND_FORWARD, _) => self.on_forward(frame),
                 (KIND_READ, _) => self.on_read(frame),
@@ -198,10 +198,10 @@ impl ServerConn<'_> {
         });
     }
 
-    fn on_propose(&mut self, frame: Frame) {
+    fn on_control(&mut self, frame: Frame) {
         let (shared, frame_tx) = (Arc::clone(self.shared), self.frame_tx.clone());
         self.tasks.spawn(async move {
-            let response = shared.propose(frame.body.clone()).await.ok_or(NetworkError::Refused);
+            let response = shared.serve_control(frame.kind, frame.body.clone()).await.ok_or(NetworkError::Refused);
             drop(frame_tx.send(response_frame(&frame, response)).await);
         });
     }

@@ -1,5 +1,6 @@
 //! Decides whether the list of nodes can be changed now, and explains why not.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use wk_base::clock::millis;
@@ -34,15 +35,29 @@ fn voters_without_quorum(group_voters: &[Vec<NodeId>], remains: impl Fn(NodeId) 
     known_voters.find(|voters| voters.iter().filter(|id| remains(**id)).count() <= voters.len() / 2).map(Vec::as_slice)
 }
 
-/// Explains why nothing can be changed now. `is_reachable`: whether a node is reachable.
+/// Explains why nothing can be changed now. `group_voters` begins with the node group. `is_reachable`: whether a node
+/// is reachable.
 pub(super) fn quorum_blocker(group_voters: &[Vec<NodeId>], is_reachable: impl Fn(NodeId) -> bool) -> Option<String> {
-    let voters = voters_without_quorum(group_voters, &is_reachable)?;
-    let unreachable: Vec<String> = voters.iter().filter(|id| !is_reachable(**id)).map(NodeId::to_string).collect();
+    let (node_group, shard_groups) = group_voters.split_at_checked(1)?;
+    let unreachable = |voters: &[NodeId]| {
+        let ids: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !is_reachable(*id)).collect();
+        ids.iter().map(NodeId::to_string).collect::<Vec<_>>()
+    };
+    if let Some(voters) = voters_without_quorum(node_group, &is_reachable) {
+        return Some(format!(
+            "no majority to change anything: of the {} voters, these are unreachable: {}. Bring them back. If they are \
+             lost for good: `wkctl backup --rescue` on a node that is left, then `wkctl restore` on a new machine",
+            voters.len(),
+            unreachable(voters).join(", ")
+        ));
+    }
+    voters_without_quorum(shard_groups, &is_reachable)?;
+    let nodes = unreachable(&shard_groups.concat());
     Some(format!(
-        "no majority to change anything: of the {} voters, these are unreachable: {}. Bring them back. If they are \
-         lost for good: `wkctl backup` on a node that is left, then `wkctl restore` on a new machine",
-        voters.len(),
-        unreachable.join(", ")
+        "some shards have no majority, because these nodes are unreachable: {}. Bring them back. If they are lost for \
+         good, `wkctl nodes remove {} --force` shows how the shards can continue without them",
+        nodes.join(", "),
+        nodes.join(" ")
     ))
 }
 
@@ -209,6 +224,7 @@ mod tests {
         assert!(members.apply(MemberChange::Leave(five)) && members.apply(MemberChange::Leave(four)));
         assert!(removal_blocker(&members, three, &five_voters, |_| true).unwrap().contains("try again"));
         assert_eq!(quorum_blocker(&mixed_voters, |id| id != two), None);
-        assert!(quorum_blocker(&mixed_voters, |id| id == one).unwrap().contains("unreachable: 2, 3."));
+        assert!(quorum_blocker(&mixed_voters, |id| id == one).unwrap().contains("`wkctl nodes remove 2 3 --force`"));
+        assert!(quorum_blocker(&five_voters, |id| id <= two).unwrap().contains("unreachable: 3, 4, 5."));
     }
 }

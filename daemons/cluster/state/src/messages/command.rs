@@ -25,6 +25,8 @@ pub const IMPORT_VERSION: u8 = 4;
 pub const EDIT_VERSION: u8 = 5;
 /// Version of edits and deletions that write a journal row. Used only after the cluster has enabled the feature.
 pub const JOURNALED_CHANGE_VERSION: u8 = 6;
+/// Version of the restart of a group after a forced removal. Used only after the cluster has enabled the feature.
+pub const RECOVERY_VERSION: u8 = 7;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
 
@@ -37,6 +39,7 @@ const KIND_IMPORT: u8 = 6;
 const KIND_EDIT: u8 = 7;
 const KIND_RECORD_LOSS: u8 = 8;
 const KIND_STREAM_END: u8 = 9;
+const KIND_RECORD_RECOVERY: u8 = 10;
 
 /// A decoded command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +75,13 @@ pub enum Command<'a> {
     /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::RestoreHistory::record_loss`].
     RecordLoss {
         /// Time at which a node noticed it. Unit: ms since 1970.
+        at_ms: i64,
+    },
+    /// Records that the group was restarted from one replica, see
+    /// [`super::restore_gap::RestoreHistory::record_recovery`]. Unit: ms since 1970.
+    RecordRecovery {
+        /// Time of the newest message of that replica.
+        newest_message_ms: i64,
         at_ms: i64,
     },
 }
@@ -293,6 +303,15 @@ pub fn encode_record_loss(at_ms: i64) -> Bytes {
     out.freeze()
 }
 
+/// Encodes a [`Command::RecordRecovery`].
+#[must_use]
+pub fn encode_record_recovery(newest_message_ms: i64, at_ms: i64) -> Bytes {
+    let mut out = BytesMut::new();
+    put_header(&mut out, RECOVERY_VERSION, KIND_RECORD_RECOVERY, at_ms);
+    out.put_i64_le(newest_message_ms);
+    out.freeze()
+}
+
 fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
     out.put_u8(version);
     out.put_u8(kind);
@@ -303,7 +322,7 @@ fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
     let mut reader = Reader::new(command);
     match reader.u8("version") {
-        Ok(version @ BASE_VERSION..=JOURNALED_CHANGE_VERSION) => {
+        Ok(version @ BASE_VERSION..=RECOVERY_VERSION) => {
             decode_body(&mut reader, version).map_err(|_| CommandError::Malformed)
         }
         Ok(version) => Err(CommandError::UnsupportedVersion(version)),
@@ -344,6 +363,9 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
             row: reader.rest(),
         })),
         KIND_RECORD_LOSS if version >= EDIT_VERSION => Ok(Command::RecordLoss { at_ms: now_ms }),
+        KIND_RECORD_RECOVERY if version >= RECOVERY_VERSION => {
+            Ok(Command::RecordRecovery { newest_message_ms: reader.i64("newest_message_ms")?, at_ms: now_ms })
+        }
         KIND_STREAM_END if version >= JOURNALED_CHANGE_VERSION => {
             Body::read(reader, "stream end").map(Command::StreamEnd)
         }

@@ -113,6 +113,15 @@ impl RestoreHistory {
         is_new
     }
 
+    /// Records that the group continues from a replica that may lack the messages after `newest_message_ms`; 0: it has
+    /// none. For clients this is a restore of a backup from that time. Unit: ms since 1970.
+    pub fn record_recovery(&mut self, newest_message_ms: i64, at_ms: i64) {
+        // The lost nodes may have stored times of a clock that was ahead.
+        let restored_at_ms = self.clamp_time_ms(at_ms.max(newest_message_ms)) + 1;
+        let backup_ms = if newest_message_ms > 0 { newest_message_ms } else { restored_at_ms };
+        self.0.push(Restore { backup_ms, restored_at_ms, id_boundary_ms: 0, applied_index: self.applied_index() });
+    }
+
     /// Last log index that the newest backup contains. 0: the group was never restored.
     pub fn applied_index(&self) -> u64 {
         self.0.last().map_or(0, |last| last.applied_index)
@@ -191,6 +200,15 @@ mod tests {
 
     fn restore(backup_ms: i64, restored_at_ms: i64) -> Restore {
         Restore { backup_ms, restored_at_ms, id_boundary_ms: backup_ms + 8_000, applied_index: 7 }
+    }
+
+    #[test]
+    fn recovery_skips_as_many_sequences_as_a_restore_of_its_newest_message() {
+        let (mut recovered, old_row) = (RestoreHistory::default(), row(NOW_MS - DAY_MS, NOW_MS - HOUR_MS));
+        recovered.record_recovery(NOW_MS - HOUR_MS, NOW_MS - 1);
+        let restored = RestoreHistory(vec![restore(NOW_MS - HOUR_MS, NOW_MS)]);
+        assert_eq!(recovered.gap_for_channel(&old_row, 50_000), restored.gap_for_channel(&old_row, 50_000));
+        assert_eq!((recovered.content_epoch(), recovered.applied_index()), (restored.content_epoch(), 0));
     }
 
     fn row(first_ms: i64, last_time_ms: i64) -> ChannelRow {

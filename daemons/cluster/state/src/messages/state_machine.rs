@@ -229,6 +229,11 @@ impl ChannelStateMachine {
                 .writer(state, entry, end.now_ms, true)
                 .end_stream(&end)
                 .map_err(to_error("read rows while ending a stream")),
+            Command::RecordRecovery { newest_message_ms, at_ms } => {
+                state.restores.record_recovery(newest_message_ms, at_ms);
+                self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());
+                Ok(Bytes::new())
+            }
             Command::RecordLoss { at_ms } => {
                 if state.restores.record_loss(at_ms) {
                     self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());

@@ -98,11 +98,8 @@ impl Survivors<'_> {
             poll_until("a ready node", async || Ok(node.api().await?.get("/readyz").await?.0 == 200)).await?;
         }
         self.send_and_wait_for_webhooks(&self.working, "after-restart").await?;
-        let metrics = self.nodes[0].api().await?.get("/metrics").await?.1;
-        ensure!(
-            metrics.contains(&format!("wk_cluster_shards{{state=\"stopped\"}} {}\n", self.stopped.len())),
-            "{metrics}"
-        );
+        let stopped_count = super::counter(&self.nodes[0], "wk_cluster_shards", "state=\"stopped\"").await?;
+        ensure!(stopped_count == u64::try_from(self.stopped.len())?, "the metric has {stopped_count} stopped shards");
 
         let mut client = Client::connect(self.nodes[0].tcp_addr().await?, &Login::new(&name_in(shard, "c"))).await?;
         for shard in &self.stopped {
@@ -111,6 +108,50 @@ impl Survivors<'_> {
             ensure!(client.wait_ack(client_seq).await?.reason == Reason::SYSTEM_ERROR);
         }
         Ok(())
+    }
+
+    async fn check_refusals(&self) -> anyhow::Result<()> {
+        for (args, advice) in [
+            ("1001", "`wkctl nodes remove 1001 1002 --force`"),
+            ("1001 1002 1004 --force --yes", "node 1004 is not lost"),
+            ("1001 1002 --force", "`wkctl nodes remove 1001 1002 --force --yes`"),
+        ] {
+            let args: Vec<&str> = ["nodes", "remove"].into_iter().chain(args.split(' ')).collect();
+            let output = self.nodes[0].wkctl(&args).await?;
+            ensure!(
+                output.status.code() == Some(64) && String::from_utf8_lossy(&output.stderr).contains(advice),
+                "{output:?}"
+            );
+        }
+        ensure!(cluster_status(&self.nodes[0]).await?["nodes"].as_array().is_some_and(|nodes| nodes.len() == 5));
+        Ok(())
+    }
+
+    /// The nodes are removed one at a time. The shards wait for the second, which might come back with more entries.
+    async fn check_forced_removal(&self) -> anyhow::Result<()> {
+        let remove = async |id| {
+            let text = self.nodes[1].wkctl_ok(&["nodes", "remove", id, "--force", "--yes", "-o", "json"]).await?;
+            let shards =
+                serde_json::from_str::<Value>(&text)?["restarted_shards"].as_array().cloned().context("shards")?;
+            anyhow::Ok(shards.iter().filter_map(|shard| shard["shard"].as_u64()).collect::<BTreeSet<_>>())
+        };
+        let old_epoch = self.nodes[0].api().await?.content_epoch().await?;
+        ensure!(remove("1001").await?.is_empty() && remove("1002").await? == self.stopped);
+        ensure!(remove("1002").await?.is_empty(), "the command can be repeated");
+        self.send_and_wait_for_webhooks(&(0..SHARDS).collect(), "after-recovery").await?;
+        self.wait_offline(&self.stopped).await?;
+        wait_replicas_placed(&self.nodes[0]).await?;
+        for (node, shard) in self.nodes.iter().flat_map(|node| (0..SHARDS).map(move |shard| (node, shard))) {
+            let history = node.api().await?.history("ann", &name_in(shard, "g"), 2).await?;
+            let seqs: Vec<u64> = history.iter().filter_map(|message| message["message_seq"].as_u64()).collect();
+            let has_gap = matches!(seqs[..], [1, next] if next > 10_001);
+            ensure!(
+                if self.stopped.contains(&shard) { has_gap } else { seqs == [1, 2, 3, 4] },
+                "shard {shard}: {seqs:?}"
+            );
+        }
+        poll_until("a new content epoch", async || Ok(self.nodes[0].api().await?.content_epoch().await? != old_epoch))
+            .await
     }
 }
 
@@ -150,6 +191,19 @@ async fn shards_fail_alone_and_a_forced_removal_restarts_them() -> anyhow::Resul
         let working = (0..SHARDS).filter(|shard| !stopped.contains(shard)).collect();
         let survivors = Survivors { nodes: remaining, sink: &sink, working, stopped };
         survivors.check_shards_fail_alone().await?;
+        survivors.check_refusals().await?;
+        survivors.check_forced_removal().await?;
+
+        for node in &mut *lost {
+            node.respawn()?;
+        }
+        poll_until("the refusal of a lost node", async || {
+            let output = lost[0].wkctl(&["nodes"]).await?;
+            Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains("1001 is no member any more"))
+        })
+        .await?;
+        survivors.send_and_wait_for_webhooks(&(0..SHARDS).collect(), "after-return").await?;
+        ensure!(cluster_status(&remaining[0]).await?["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3));
         anyhow::Ok(())
     };
     let result = Box::pin(run).await;

@@ -1,0 +1,220 @@
+//! Removes nodes that are lost for good, and restarts the shards that have lost their quorum with them
+//! (`docs/cluster-internals.md` §18). No progress is stored: a repeated call continues where the last one has ended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
+use wk_cluster_control::limits::NO_QUORUM_GRACE_LEASES;
+use wk_cluster_control::recovery::{Survivor, choose_survivors};
+use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
+use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
+use wk_cluster_state::cluster::state_machine::ClusterLayout;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::peer::v1::{RecoveryReply, RecoveryRequest};
+use wk_types::NodeId;
+use wk_types::features::LEVEL_RECOVERY;
+
+use super::preconditions::quorum_blocker;
+use super::{NodesService, find_member};
+use crate::control::Reconciler;
+use crate::rpc::health::format_list;
+
+/// Time limit for each step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One call of the command.
+struct ForcedRemoval<'a> {
+    service: &'a NodesService,
+    reconciler: &'a Reconciler,
+    lost: Vec<NodeId>,
+    /// Members that stay, and are reachable.
+    remaining: Vec<NodeId>,
+}
+
+impl NodesService {
+    pub(super) async fn remove_by_force(
+        &self,
+        request: pb::ForceRemoveRequest,
+    ) -> Result<pb::ForceRemoveReply, Status> {
+        let members = self.local.cluster_state.members();
+        let resolve = |id: &u32| match NodeId::try_from(*id) {
+            Ok(removed) if members.is_removed(removed) => Ok(removed),
+            _ => find_member(&members, *id).map(|member| member.id),
+        };
+        let lost: Vec<NodeId> = request.nodes.iter().map(resolve).collect::<Result<_, _>>()?;
+        let reconciler = self.reconciler.as_ref().filter(|_| !lost.is_empty());
+        let reconciler = reconciler.ok_or_else(|| Status::invalid_argument("name the nodes that are lost"))?;
+        let others = members.list().iter().map(|member| member.id).filter(|id| !lost.contains(id));
+        let (remaining, unreachable): (Vec<_>, Vec<_>) = others.partition(|id| self.is_reachable(*id));
+        let removal = ForcedRemoval { service: self, reconciler, lost, remaining };
+        removal.check_members()?;
+        let mut survivors = removal.inspect().await?.0;
+        if !unreachable.is_empty() {
+            survivors.clear();
+        }
+        let reply = pb::ForceRemoveReply {
+            shards: removal.describe(&survivors),
+            unreachable: unreachable.iter().map(|id| id.0.into()).collect(),
+        };
+        if request.confirmed {
+            removal.carry_out(!survivors.is_empty()).await?;
+        }
+        Ok(reply)
+    }
+}
+
+impl ForcedRemoval<'_> {
+    fn members(&self) -> Arc<Members> {
+        self.service.local.cluster_state.members()
+    }
+
+    fn check_members(&self) -> Result<(), Status> {
+        let local = &self.service.local;
+        if let Some(id) = self.lost.iter().find(|id| self.service.is_reachable(**id)) {
+            return Err(not_lost(local.node, *id));
+        }
+        if let Some(reason) = quorum_blocker(&[local.node_group.voters()], |id| self.service.is_reachable(id)) {
+            return Err(Status::failed_precondition(reason));
+        }
+        let level_of = |id| self.service.peer_status(id).last_state.map_or(0, |state| state.features);
+        match self.remaining.iter().find(|id| level_of(**id) < LEVEL_RECOVERY) {
+            Some(id) => Err(Status::failed_precondition(format!("node {id} runs an older version: upgrade it first"))),
+            None => Ok(()),
+        }
+    }
+
+    async fn ask(&self, node: NodeId, restart_groups: Vec<u32>) -> Result<(NodeId, RecoveryReply), Status> {
+        let request = RecoveryRequest { lost_nodes: self.lost.iter().map(|id| id.0.into()).collect(), restart_groups };
+        let reply = async {
+            match node == self.service.local.node {
+                true => self.reconciler.serve_recovery(request).await,
+                false => self.reconciler.links().recover(node, &request).await,
+            }
+        };
+        let reply = timeout(STEP_TIMEOUT, reply).await.ok().flatten();
+        let failed = || Status::unavailable(format!("node {node} has failed, or does not answer: see its log"));
+        Ok((node, reply.ok_or_else(failed)?))
+    }
+
+    /// Asks all remaining members. Returns the replicas to restart, and whether the lost nodes can no longer connect.
+    async fn inspect(&self) -> Result<(Vec<Survivor>, bool), Status> {
+        let replies = try_join_all(self.remaining.iter().map(|node| self.ask(*node, Vec::new()))).await?;
+        for (node, reply) in &replies {
+            if let Some(reached) = self.lost.iter().find(|id| reply.reached_nodes.contains(&id.0.into())) {
+                return Err(not_lost(*node, *reached));
+            }
+        }
+        let survivors = choose_survivors(&replies, self.service.local.shards.shard_count()).map_err(|shards| {
+            let shards = format_list("shard", &shards.into_iter().map(u32::from).collect::<Vec<_>>());
+            Status::failed_precondition(format!(
+                "no reachable node has an intact replica of {shards}: bring a node back, or restore a backup"
+            ))
+        })?;
+        Ok((survivors, replies.iter().all(|(_, reply)| reply.is_fenced)))
+    }
+
+    fn describe(&self, survivors: &[Survivor]) -> Vec<pb::RestartedShard> {
+        let states: Vec<_> = self.lost.iter().filter_map(|id| self.service.peer_status(*id).last_state).collect();
+        let missing_entries = |Survivor { replica, .. }: &Survivor| {
+            let applied = states.iter().filter_map(|state| state.applied.get(usize::try_from(replica.group).ok()?));
+            applied.max().map_or(0, |applied| applied.saturating_sub(replica.index))
+        };
+        let describe_shard = |groups: &[Survivor]| {
+            groups.first().map(|first| pb::RestartedShard {
+                shard: first.shard.into(),
+                node: first.node.0.into(),
+                newest_message_ms: first.replica.newest_message_ms,
+                missing_entries: groups.iter().map(missing_entries).sum(),
+            })
+        };
+        survivors.chunk_by(|a, b| a.shard == b.shard).filter_map(describe_shard).collect()
+    }
+
+    async fn carry_out(&self, restarts_groups: bool) -> Result<(), Status> {
+        if restarts_groups {
+            let serving_term = self.members().serving_term();
+            retry(|| self.replace_serving_node(serving_term)).await?;
+            retry(|| self.service.propose(ClusterLayout::raise_features_command(LEVEL_RECOVERY))).await?;
+        }
+        for id in &self.lost {
+            retry(|| self.leave(*id)).await?;
+        }
+        if !restarts_groups {
+            return Ok(());
+        }
+        let fenced = || async {
+            let is_fenced = self.inspect().await?.1;
+            is_fenced.then_some(()).ok_or_else(|| Status::unavailable("a member has not applied the removal"))
+        };
+        retry(fenced).await?;
+        // If the lost nodes are only cut off, their leaders and daemons work until their leases have ended.
+        sleep(self.reconciler.links().raft_lease() * (NO_QUORUM_GRACE_LEASES + 1)).await;
+        retry(|| self.restart_groups()).await
+    }
+
+    /// The readers of the journal run on the serving node. They may have read entries that are about to be lost, and
+    /// would skip the new entries with the same indexes. On another node they start from their stored cursors.
+    async fn replace_serving_node(&self, serving_term: u64) -> Result<(), Status> {
+        let members = self.members();
+        if members.serving_term() > serving_term {
+            return Ok(());
+        }
+        let (voters, serving_node) = (members.voters(), members.serving_node());
+        let can_serve = |member: &&Member| {
+            Some(member.id) != serving_node && voters.contains(&member.id) && self.remaining.contains(&member.id)
+        };
+        let candidates = members.list().iter().filter(can_serve);
+        if let Some(next) = candidates.min_by_key(|member| (members.is_down(member.id), member.drained)) {
+            let change = MemberChange::SetServing { node: next.id, serving_term: serving_term + 1, graceful: true };
+            self.service.propose(change.encode()).await?;
+        }
+        Err(Status::unavailable("no other node has become the serving node"))
+    }
+
+    async fn leave(&self, id: NodeId) -> Result<(), Status> {
+        if self.members().is_removed(id) {
+            return Ok(());
+        }
+        if self.service.propose(MemberChange::Leave(id).encode()).await? {
+            tracing::warn!(node = %id, "a lost node was removed by force");
+        }
+        Err(Status::unavailable(format!("the work of node {id} has not failed over")))
+    }
+
+    /// Succeeds when every group has a quorum, and no shard is known to be stopped.
+    async fn restart_groups(&self) -> Result<(), Status> {
+        let survivors = self.inspect().await?.0;
+        if survivors.is_empty() && self.service.local.shards.conditions().stopped_flags().is_empty() {
+            return Ok(());
+        }
+        for node in &self.remaining {
+            let chosen = survivors.iter().filter(|survivor| survivor.node == *node);
+            self.ask(*node, chosen.map(|survivor| survivor.replica.group).collect()).await?;
+        }
+        Err(Status::unavailable("some shards have not restarted"))
+    }
+}
+
+fn not_lost(witness: NodeId, id: NodeId) -> Status {
+    Status::failed_precondition(format!(
+        "node {id} is not lost: node {witness} reaches it. Remove it without --force, or stop it first"
+    ))
+}
+
+/// Repeats a step while it answers UNAVAILABLE.
+async fn retry<T, F: Future<Output = Result<T, Status>>>(step: impl Fn() -> F) -> Result<T, Status> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    loop {
+        match step().await {
+            Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {}
+            Err(status) if status.code() == Code::Unavailable => {
+                return Err(Status::unavailable(format!("{}. Repeat the command to continue", status.message())));
+            }
+            result => return result,
+        }
+        sleep(PEER_STATE_INTERVAL).await;
+    }
+}

@@ -22,6 +22,7 @@ affinity:
       - {weight: 1, preference: {matchExpressions: [{key: disk, operator: Exists}]}}
 topologySpreadConstraints:
   - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {team: chat}}}
+zones: true
 nodeSelector: {kubernetes.io/os: linux}
 tolerations: [{key: chat, operator: Exists}]
 priorityClassName: high

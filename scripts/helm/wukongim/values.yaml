@@ -20,6 +20,8 @@ config:
   #   slotGroupCount: 48          # for more than nine nodes; only before the first start
 # false: a change of `config` restarts no pod, and takes effect with `wkctl reload --apply` in each.
 restartOnConfigChange: true
+# true: upgrade although some pods are not ready, which may stop the cluster. Set it back after the repair.
+allowUnreadyPods: false
 env: {}                           # for example WK_LOG_FORMAT: json
 envFrom: []
 
@@ -73,6 +75,9 @@ podSecurityContext:
   seccompProfile: {type: RuntimeDefault}
 affinity: {}                      # not set: pods prefer different machines
 topologySpreadConstraints: []
+# true: the pods are spread over zones, and so are replicas and voters. Needs the label topology.kubernetes.io/zone on
+# each pod, which Kubernetes 1.35 copies from its machine.
+zones: false
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

@@ -14,6 +14,7 @@ use crate::steps::{Steps, run_quiet, stdout_of};
 use crate::workspace::root;
 
 mod pod_settings;
+mod quorum_hook;
 
 /// File name of the packed chart, as `helm package` would choose it.
 pub(crate) const PACKAGE_NAME: &str = concat!("wukongim-", env!("CARGO_PKG_VERSION"), ".tgz");
@@ -92,6 +93,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         }
         ensure!(templates.len() == 1, "the template of the pods depends on their number");
         Ok(())
+    });
+    steps.run("an upgrade is refused while only some pods are ready", || {
+        let hook = |args| Manifests::render(&package, args).map(|all| all.0.into_iter().find(quorum_hook::is_hook));
+        ensure!(hook(&["--set", "allowUnreadyPods=true"])?.is_none(), "the override has no effect");
+        quorum_hook::check(&hook(&["--set", "replicas=3"])?.context("there is no hook")?)
     });
     steps.run("other sizes are refused", || {
         for replicas in [0, 17] {

@@ -7,6 +7,7 @@ use wk_cluster_state::cluster::members::{MemberChange, Members};
 use wk_cluster_state::group::NODE_GROUP;
 use wk_raft::{Follower, GroupId, Status};
 use wk_types::NodeId;
+use wk_types::features::LEVEL_RECOVERY;
 
 use crate::action::{Action, MembershipStep};
 use crate::limits::{REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, VOTER_SILENCE_MAX};
@@ -32,8 +33,18 @@ impl MembershipController {
         let joining = seen.members.list().iter().filter(|member| !member.is_synced && seen.leads_node_group());
         let synced = joining.filter(|member| has_reached(seen, member.id, &reference));
         let steps = seen.groups.iter().filter(|group| group.is_leader()).filter_map(step_of);
-        steps.chain(synced.map(|member| Action::Propose(MemberChange::Synced(member.id)))).collect()
+        let changes = zone_changes(seen).chain(synced.map(|member| MemberChange::Synced(member.id)));
+        steps.chain(changes.map(Action::Propose)).collect()
     }
+}
+
+/// Stores the zones that the nodes report, so that all nodes choose the same voters, also while some are down.
+fn zone_changes(seen: &Observation) -> impl Iterator<Item = MemberChange> {
+    let may_propose = seen.leads_node_group() && seen.feature_level >= LEVEL_RECOVERY;
+    seen.members.list().iter().filter(move |_| may_propose).filter_map(|member| {
+        let zone = seen.state(member.id)?.zone.as_deref()?;
+        (zone != seen.members.zones().get(member.id)).then(|| MemberChange::SetZone(member.id, zone.into()))
+    })
 }
 
 /// Whether a node has all its replicas, and these are close to the applied indexes in `reference`.

@@ -64,6 +64,7 @@ impl NodeReporter {
             is_scaling: state.table.iter().flat_map(|table| &table.pools).any(|pool| !pool.next.is_empty()),
             has_other_settings: seen.has_other_settings,
             refuses_replicas: !state.snapshot_refusal.is_empty(),
+            zone: members.zones().get(member.id).into(),
             fitness: self.fitness(now, members, member, seen),
             faulty_links: seen.faulty_links.iter().copied().chain(backlogged_links).collect(),
         }

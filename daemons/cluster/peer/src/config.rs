@@ -15,6 +15,8 @@ pub struct PeerConfig {
     pub auto_id: bool,
     /// `cluster.serverAddr`, or this node's entry without an id in `cluster.initNodes`.
     pub server_addr: Option<HostPort>,
+    /// `cluster.zone`, in lower case.
+    pub zone: String,
     /// `cluster.token`.
     pub token: ClusterTokens,
     /// `cluster.insecure`.
@@ -34,6 +36,7 @@ impl PeerConfig {
             listen: cluster.addr,
             auto_id: cluster.node_id.is_auto,
             server_addr: cluster.own_addr(),
+            zone: cluster.zone.trim().to_lowercase().replace(char::is_control, " "),
             token: cluster.token.clone(),
             insecure: cluster.insecure,
             init_nodes: cluster.init_nodes.clone(),

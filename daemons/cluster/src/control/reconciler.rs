@@ -355,7 +355,8 @@ impl PeerHandler for RequestHandler {
         let slow =
             slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
         let emptied = inner.admission.emptied_members(&members, &inner.links);
-        pb::State { clients: inner.peer_config.client_addrs().tcp, slow, emptied, ..inner.local.local_state() }
+        let (clients, zone) = (inner.peer_config.client_addrs().tcp, Some(inner.peer_config.zone.clone()));
+        pb::State { clients, slow, emptied, zone, ..inner.local.local_state() }
     }
 }
 

@@ -1,11 +1,12 @@
 //! Pure functions that describe the [`Health`] of the cluster and the problems of its nodes. `wkctl`, `/readyz`, pages,
 //! metrics and alerts all show these results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use wk_cluster_control::{Health, Outage};
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, OutageCause, ShardOutage, TroubleKind};
+use wk_types::features::LEVEL_RECOVERY;
 
 fn is_reachable(node: &NodeState) -> bool {
     node.silent_ms.is_some_and(|silence| u128::from(silence) <= UNREACHABLE_AFTER.as_millis())
@@ -87,6 +88,11 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     }
     reply.no_majority = no_majority;
     reply.summary = summary_text(&reply);
+    if reply.nodes.iter().any(|node| !node.zone.is_empty()) {
+        let blocker = zone_blocker(&reply, voter_sets);
+        reply.zone_may_fail = Some(blocker.is_none());
+        reply.zone_summary = blocker.unwrap_or_else(|| "A whole zone may fail.".to_owned());
+    }
     reply
 }
 
@@ -94,12 +100,37 @@ fn find(reply: &NodesReply, id: u32) -> Option<&NodeState> {
     reply.nodes.iter().find(|node| node.id == id)
 }
 
+/// Whether a quorum can rely on a node.
+fn is_reliable(node: &NodeState) -> bool {
+    let faults = [&node.lost_entries, &node.cannot_store, &node.damaged];
+    is_reachable(node) && !node.down && !node.slow_disk && faults.iter().all(|text| text.is_empty())
+}
+
+/// Explains why not every zone may fail.
+fn zone_blocker(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> Option<String> {
+    let without_zone: Vec<u32> = reply.nodes.iter().filter(|node| node.zone.is_empty()).map(|node| node.id).collect();
+    if !without_zone.is_empty() {
+        let nodes = format_list("node", &without_zone);
+        return Some(format!("It is not known whether a zone may fail: set cluster.zone on {nodes}."));
+    }
+    let survives = |voters: &Vec<u32>, zone: &str| {
+        let others = voters.iter().filter_map(|id| find(reply, *id)).filter(|node| node.zone != zone);
+        others.filter(|node| is_reliable(node)).count() > voters.len() / 2
+    };
+    let zones: BTreeSet<&str> = reply.nodes.iter().map(|node| node.zone.as_str()).collect();
+    let needed: Vec<&str> =
+        zones.iter().copied().filter(|zone| !voter_sets.iter().all(|voters| survives(voters, zone))).collect();
+    let advice = match zones.len() {
+        ..=2 => " To survive the loss of a zone, a cluster needs three.",
+        _ if reply.features < LEVEL_RECOVERY => " Zones are used after `wkctl nodes upgrade`.",
+        _ => "",
+    };
+    let zones = format_list("Zone", &needed);
+    (!needed.is_empty()).then(|| format!("{zones} may not fail: shards would lose their majority.{advice}"))
+}
+
 /// Number of voters that the worst group has beyond its quorum, without those that a quorum cannot rely on.
 fn spare_voters(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> u32 {
-    let is_reliable = |node: &NodeState| {
-        let faults = [&node.lost_entries, &node.cannot_store, &node.damaged];
-        is_reachable(node) && !node.down && !node.slow_disk && faults.iter().all(|text| text.is_empty())
-    };
     let spare_count = |voters: &Vec<u32>| {
         let reliable = voters.iter().filter(|id| find(reply, **id).is_some_and(is_reliable));
         reliable.count().saturating_sub(voters.len() / 2 + 1)
@@ -148,8 +179,8 @@ fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Stri
 }
 
 /// Such as `node 3`, or `nodes 2 and 3`.
-pub(super) fn format_list(noun: &str, numbers: &[u32]) -> String {
-    let names: Vec<String> = numbers.iter().map(u32::to_string).collect();
+pub(super) fn format_list(noun: &str, items: &[impl ToString]) -> String {
+    let names: Vec<String> = items.iter().map(ToString::to_string).collect();
     match names.split_last() {
         Some((last, rest)) if !rest.is_empty() => format!("{noun}s {} and {last}", rest.join(", ")),
         _ => format!("{noun} {}", names.concat()),

@@ -23,5 +23,6 @@ pub mod planner;
 pub mod probe;
 pub mod shard_map;
 pub mod table;
+pub mod zones;
 
 pub use epoch::EpochFile;

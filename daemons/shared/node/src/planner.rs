@@ -87,6 +87,8 @@ pub struct NodeReport {
     pub has_other_settings: bool,
     /// Its disk has no space for further replicas, although it may have some for new messages.
     pub refuses_replicas: bool,
+    /// Its failure domain. Empty: it has none.
+    pub zone: Box<str>,
     /// Whether it should have shards.
     pub fitness: Fitness,
     /// Nodes that it does not hear, or to which its network is too slow.
@@ -262,6 +264,7 @@ impl Planner {
             replication,
             homes: &map.targets,
             members: &view.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
+            zones: &view.nodes.iter().map(|node| (node.id, &*node.zone)).collect(),
             voters: view.voters,
             full: &up.iter().filter(is_full).map(|node| node.id).collect::<Vec<_>>(),
             receivers: &receivers,

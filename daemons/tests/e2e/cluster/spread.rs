@@ -3,6 +3,7 @@
 
 mod copies;
 mod lost_quorum;
+mod zones;
 
 use wk_testkit::shards::wait_home_counts;
 use wk_testkit::wait_until;

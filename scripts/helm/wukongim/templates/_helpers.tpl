@@ -126,6 +126,10 @@ env:
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
   - name: WK_CLUSTER_SERVERADDR
     value: $(POD_NAME).{{ include "wukongim.podDomain" . }}:11110
+  {{- if .Values.zones }}
+  - name: WK_CLUSTER_ZONE
+    valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+  {{- end }}
   {{- range $name, $value := .Values.env }}
   - name: {{ $name }}
     value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}

@@ -7,7 +7,8 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ include "wukongim.name" . }}-headless
-  # No pod is ready without a majority, so none may wait for the pod before it.
+  # No pod is ready without a majority, so none may wait for the pod before it. An update then waits only for pods
+  # that it has replaced already, so the hook `quorum` checks the others.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "wukongim.nodeLabels" . | nindent 6 }}
@@ -38,8 +39,15 @@ spec:
                 labelSelector:
                   matchLabels: {{- include "wukongim.nodeLabels" . | nindent 20 }}
         {{- end }}
-      {{- with .Values.topologySpreadConstraints }}
-      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- if .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml .Values.topologySpreadConstraints | nindent 8 }}
+      {{- else if .Values.zones }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {{- include "wukongim.nodeLabels" . | nindent 14 }}
       {{- end }}
       containers:
         - name: wukongim

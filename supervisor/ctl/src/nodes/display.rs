@@ -20,6 +20,7 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
         json!({
             "id": node.id,
             "address": node.address,
+            "zone": Some(&node.zone).filter(|zone| !zone.is_empty()),
             "state": state_label(node),
             "drained": node.drained,
             "serves": node.id == reply.serving_node,
@@ -69,6 +70,7 @@ pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
         "outages": reply.outages.iter().map(outage_json).collect::<Vec<_>>(),
         "outlook": reply.summary,
         "may_fail": reply.may_fail,
+        "zone_may_fail": reply.zone_may_fail,
         "nothing_stored": reply.write_blocker,
         "troubles": reply.problems.iter().map(problem_json).collect::<Vec<_>>(),
     })
@@ -122,7 +124,10 @@ pub(super) fn render_table(reply: &NodesReply) -> String {
             reply.node
         );
     }
-    let mut table = plain_table(&["ID", "ADDRESS", "STATE", "ROLE", "HOMES", "COPIES", "COPY", "CLOCK", "VERSION"], 9);
+    let has_zones = reply.zone_may_fail.is_some();
+    let mut headers = vec!["ID", "ADDRESS", "STATE", "ROLE", "HOMES", "COPIES", "COPY", "CLOCK", "VERSION"];
+    headers.extend(has_zones.then_some("ZONE"));
+    let mut table = plain_table(&headers, headers.len());
     // UNTIL 0.5: the dash. A cluster daemon of 0.3 does not count shards.
     let format_count = |count: u32| if reply.shards == 0 { "-".to_owned() } else { count.to_string() };
     for node in &reply.nodes {
@@ -134,7 +139,7 @@ pub(super) fn render_table(reply: &NodesReply) -> String {
         let clock = if node.clock_ms.abs() < 1_000 { "ok".to_owned() } else { format!("{:+} s", node.clock_ms / 1000) };
         let address = if node.address.is_empty() { "-".to_owned() } else { node.address.clone() };
         let version = if node.version.is_empty() { "-".to_owned() } else { node.version.clone() };
-        table.add_row(vec![
+        let cells = [
             node.id.to_string(),
             address,
             state,
@@ -144,7 +149,9 @@ pub(super) fn render_table(reply: &NodesReply) -> String {
             replica_status(node),
             clock,
             version,
-        ]);
+        ];
+        let zone = has_zones.then(|| if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() });
+        table.add_row(cells.into_iter().chain(zone).collect::<Vec<_>>());
     }
     let mut text = table_to_string(&table);
     reply.problems.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
@@ -174,6 +181,9 @@ pub(super) fn render_table(reply: &NodesReply) -> String {
     }
     if !reply.summary.is_empty() {
         text.push_str(&format!("\n\n{}", reply.summary));
+    }
+    if has_zones {
+        text.push_str(&format!("\n{}", reply.zone_summary));
     }
     // UNTIL 0.5: this hint.
     if reply.features < LEVEL_DISTRIBUTED {

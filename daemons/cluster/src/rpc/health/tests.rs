@@ -133,3 +133,23 @@ fn lists_all_problems_unless_node_is_unreachable() {
     let both = assess_cluster(vec![node(1), crashed, unreachable(3)], 3);
     assert_eq!(both.problems.iter().map(|problem| problem.node).collect::<Vec<_>>(), [3, 2], "the worst comes first");
 }
+
+#[test]
+fn zone_may_fail_only_if_every_group_keeps_a_reliable_majority() {
+    let blocker = |zones: [&str; 4], away: u32, voters: &[u32]| {
+        let node = |(id, zone): (u32, &str)| NodeState {
+            id,
+            zone: zone.into(),
+            silent_ms: (id != away).then_some(0),
+            ..NodeState::default()
+        };
+        let nodes = (1..).zip(zones).map(node).collect();
+        let reply = NodesReply { nodes, features: LEVEL_RECOVERY, ..NodesReply::default() };
+        zone_blocker(&reply, &[vec![1, 2, 3], voters.to_vec()]).unwrap_or_default()
+    };
+    assert_eq!(blocker(["a", "b", "c", "a"], 0, &[2, 3, 4]), "");
+    assert_eq!(blocker(["a", "b", "c", "a"], 0, &[1, 2, 4]), "Zone a may not fail: shards would lose their majority.");
+    assert!(blocker(["a", "b", "c", "a"], 4, &[2, 3, 4]).starts_with("Zones b and c may not fail"));
+    assert!(blocker(["a", "b", "b", "a"], 0, &[2, 3, 4]).ends_with("needs three."));
+    assert!(blocker(["a", "b", "c", ""], 0, &[2, 3, 4]).ends_with("set cluster.zone on node 4."));
+}

@@ -108,7 +108,7 @@ impl ForcedRemoval<'_> {
             }
         }
         let survivors = choose_survivors(&replies, self.service.local.shards.shard_count()).map_err(|shards| {
-            let shards = format_list("shard", &shards.into_iter().map(u32::from).collect::<Vec<_>>());
+            let shards = format_list("shard", &shards);
             Status::failed_precondition(format!(
                 "no reachable node has an intact replica of {shards}: bring a node back, or restore a backup"
             ))

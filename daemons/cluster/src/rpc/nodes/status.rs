@@ -60,8 +60,6 @@ impl NodesService {
         }
         let supported_levels = peers.values().map(|peer| peer.last_state.as_ref().map_or(0, |state| state.features));
         let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
-        // A node that was removed while it was away learns of that only from the refusal of its connections.
-        let refusal = wk_cluster_state::cluster::members::removed_message(local_id);
         let reply = pb::NodesReply {
             node: local_id.0.into(),
             serving_node: members.serving_node().unwrap_or(local_id).0.into(),
@@ -69,7 +67,7 @@ impl NodesService {
             features_supported: supported_levels.min().unwrap_or(features::LEVEL_SINGLE_NODE_AUTO),
             nodes,
             voters: voter_ids.into_iter().collect(),
-            removed: members.is_removed(local_id) || peers.values().any(|peer| peer.connect_error.contains(&refusal)),
+            removed: members.is_removed(local_id),
             problems: problems.concat(),
             shards: shard_count,
             distributed: members.shard_map().is_some(),
@@ -102,6 +100,11 @@ impl NodesService {
             differing_keys: self.differing_settings(member.id, serving_node),
             no_clients: unserved_by.is_some() || members.is_down(member.id),
             down: members.is_down(member.id),
+            zone: peer
+                .last_state
+                .as_ref()
+                .and_then(|state| state.zone.clone())
+                .unwrap_or_else(|| members.zones().get(member.id).to_owned()),
             home_shards: match members.shard_map() {
                 Some(map) => u32::try_from(map.home_count(member.id)).unwrap_or(u32::MAX),
                 None => u32::from(self.local.shards.shard_count()) * u32::from(member.id == serving_node),

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use wk_node::shard_map::{MapChange, Replication, ShardMap};
+use wk_node::zones::Zones;
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Cf, DataDb, GroupId, StoreError};
 use wk_types::{NodeId, features};
@@ -51,6 +52,7 @@ pub struct Members {
     removed_ids: Vec<NodeId>,
     /// `None`: the serving node is the home of all shards. UNTIL 0.5: that is only so below feature level 8.
     shard_map: Option<ShardMap>,
+    zones: Zones,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +104,8 @@ pub enum MemberChange {
     SetCopies(u8),
     /// Drains a node, and moves its replicas to other nodes. The end of the drain cancels this.
     Retire(NodeId),
+    /// A node has reported another zone; empty: none. Needs feature level 9.
+    SetZone(NodeId, Box<str>),
 }
 
 /// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the
@@ -151,14 +155,19 @@ impl Members {
     }
 
     /// Members that vote in the node group, ascending. Only members with full replicas vote, and the serving node
-    /// always does.
+    /// always does. They are spread over the zones.
     pub fn voters(&self) -> Vec<NodeId> {
         let mut voters: Vec<NodeId> =
             self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
         voters.sort_by_key(|id| Some(*id) != self.serving_node);
+        voters = self.zones.interleave(&voters);
         voters.truncate(voter_count(voters.len()));
         voters.sort_unstable();
         voters
+    }
+
+    pub fn zones(&self) -> &Zones {
+        &self.zones
     }
 
     /// The homes of the shards. `None`: the serving node does all the work.
@@ -220,10 +229,12 @@ impl Members {
             voters.extend(replicas.iter().filter(|id| !self.is_removed(**id)));
             return voters.into_iter().collect();
         }
-        for id in &node_voters {
-            if voters.len() < node_voters.len() || node_voters.len() == 1 {
-                voters.insert(*id);
-            }
+        if node_voters.len() == 1 {
+            voters.extend(&node_voters);
+        }
+        while voters.len() < node_voters.len() {
+            let others = node_voters.iter().filter(|id| !voters.contains(id));
+            voters.extend(others.min_by_key(|id| self.zones.neighbours(**id, &voters)).copied());
         }
         voters.into_iter().collect()
     }
@@ -299,6 +310,7 @@ impl Members {
                 if can_leave {
                     self.list.retain(|member| member.id != id);
                     self.removed_ids.push(id);
+                    self.zones.set(id, "");
                     if let Some(map) = &mut self.shard_map {
                         map.down.remove(&id);
                         map.replication.iter_mut().for_each(|replication| _ = replication.retiring.remove(&id));
@@ -318,6 +330,7 @@ impl Members {
             MemberChange::SetCopies(copies) => {
                 self.shard_map.as_mut().map(|map| map.replication.get_or_insert_default().copies = copies).is_some()
             }
+            MemberChange::SetZone(id, zone) => self.get(id).is_some() && self.zones.set(id, &zone),
             MemberChange::Retire(id) => {
                 let is_applied =
                     self.get(id).is_some() && self.replication_mut().is_some_and(|current| current.retiring.insert(id));
@@ -392,6 +405,23 @@ mod tests {
         assert_eq!((members.voters(), members.next_free_id(&[])), (vec![NodeId(1)], Some(NodeId(4))));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(Members::decode(&[9]).is_err());
+    }
+
+    #[test]
+    fn no_zone_has_a_majority_of_any_group() {
+        let mut members = Members::distributed_for_test(9, &[1, 2, 3, 4, 5, 6, 7, 8, 9]);
+        assert_eq!(members.voters(), [1, 2, 3, 4, 5].map(NodeId));
+        for (id, zone) in (1..).map(NodeId).zip("aaabbbccc".chars()) {
+            assert!(members.apply(MemberChange::SetZone(id, zone.to_string().into())));
+        }
+        assert_eq!(members.voters(), [1, 2, 4, 5, 7].map(NodeId));
+        for voters in (0..=18).map(|group| members.group_voters(GroupId(group))) {
+            assert_eq!(voters.len(), 5);
+            assert!(voters.iter().all(|id| members.zones().neighbours(*id, &voters) < 2), "{voters:?}");
+        }
+        assert!(members.apply(MemberChange::SetServing { node: NodeId(5), serving_term: 1, graceful: false }));
+        assert_eq!(members.voters(), [1, 2, 4, 5, 7].map(NodeId), "a failover moves no votes");
+        assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
     }
 
     #[test]

@@ -20,6 +20,9 @@ section! {
         addr: ListenAddr = ListenAddr::any(11110), "addr" => restart(ALL);
         /// Address at which other nodes reach this one; empty: derived from `addr`.
         server_addr: Option<HostPort> = None, "serverAddr" => restart(ALL);
+        /// Failure domain of this node, such as an availability zone or a rack. Replicas and voters are spread over the
+        /// zones. Letter case does not count. Empty: the node shares a zone with no other one.
+        zone: String = String::new(), "zone" => restart(ALL);
         /// No effect. In the original: base URL for HTTP requests that are forwarded between nodes.
         api_url: String = String::new(), "apiUrl" => restart(ALL);
         /// Initial members; empty: a cluster of one node. Other nodes use them as seeds.

@@ -1,8 +1,11 @@
 //! Chooses the nodes that keep the messages of each shard, when the number of copies is limited.
 
+use std::cmp::{Ordering, Reverse};
+
 use wk_types::NodeId;
 
 use crate::shard_map::Replication;
+use crate::zones::Zones;
 
 /// What the choice depends on.
 pub(super) struct ReplicaPlanner<'a> {
@@ -10,6 +13,7 @@ pub(super) struct ReplicaPlanner<'a> {
     /// Home of each shard. It keeps its replica.
     pub(super) homes: &'a [NodeId],
     pub(super) members: &'a [NodeId],
+    pub(super) zones: &'a Zones,
     /// Nodes that have the data of each shard now. Empty: they are not known.
     pub(super) voters: &'a [Vec<NodeId>],
     /// Nodes that have no space for further replicas.
@@ -24,6 +28,12 @@ type Table = Vec<Vec<NodeId>>;
 
 fn replica_count(table: &Table, node: NodeId) -> usize {
     table.iter().filter(|row| row.contains(&node)).count()
+}
+
+fn replace(row: &mut Vec<NodeId>, from: NodeId, to: NodeId) {
+    row.retain(|id| *id != from);
+    row.push(to);
+    row.sort_unstable();
 }
 
 impl ReplicaPlanner<'_> {
@@ -45,6 +55,7 @@ impl ReplicaPlanner<'_> {
             while self.move_one(&mut table, self.receivers, |_, _| true) {}
         } else if table == *old_table {
             // One replica of a shard moves at a time, so that the others stay a majority.
+            self.spread_over_zones(&mut table);
             while self.move_one(&mut table, self.balanced, |shard, row| old_table.get(shard) == Some(row)) {}
         }
         table
@@ -70,14 +81,40 @@ impl ReplicaPlanner<'_> {
                 own_rows.flatten().filter(|partner| row.contains(partner)).count()
             };
             let candidates = self.receivers.iter().filter(|id| !row.contains(id));
-            let best = candidates.min_by_key(|id| (lacks_data(id), replica_count(table, **id), shared(id)));
+            let neighbours = |id: &NodeId| self.zones.neighbours(*id, row.iter().filter(|other| stays(other)));
+            let best =
+                candidates.min_by_key(|id| (neighbours(id), lacks_data(id), replica_count(table, **id), shared(id)));
             let Some(best) = best else { break };
             row.push(*best);
         }
         row.sort_by_key(|id| (!stays(id), *id != home, replica_count(table, *id)));
+        row = self.zones.interleave(&row);
+        row.sort_by_key(|id| !stays(id));
         row.truncate(copies);
         row.sort_unstable();
         row
+    }
+
+    /// Compares the zones of a move within a shard. Greater: the replica leaves a zone with more replicas than it
+    /// finds.
+    fn spread_gain(&self, row: &[NodeId], from: NodeId, to: NodeId) -> Ordering {
+        let others = || row.iter().filter(|id| **id != from);
+        self.zones.neighbours(from, others()).cmp(&self.zones.neighbours(to, others()))
+    }
+
+    /// In each shard, moves one replica to a zone that has fewer of them, if there is one.
+    fn spread_over_zones(&self, table: &mut Table) {
+        for (shard, home) in self.homes.iter().enumerate() {
+            let row = table.get(shard).cloned().unwrap_or_default();
+            let targets = || self.balanced.iter().filter(|to| !row.contains(to));
+            let moves = row.iter().filter(|from| *from != home).flat_map(|from| targets().map(|to| (*from, *to)));
+            let best = moves
+                .filter(|(from, to)| self.spread_gain(&row, *from, *to).is_gt())
+                .min_by_key(|(from, to)| (replica_count(table, *to), Reverse(replica_count(table, *from))));
+            if let (Some((from, to)), Some(row)) = (best, table.get_mut(shard)) {
+                replace(row, from, to);
+            }
+        }
     }
 
     /// Moves one replica from a node with many to a node with few. Returns false if there is no such move.
@@ -88,12 +125,14 @@ impl ReplicaPlanner<'_> {
             for (_, to) in counts.iter().filter(|(low, _)| low + 1 < *high) {
                 let mut rows = table.iter_mut().zip(self.homes).enumerate();
                 let found = rows.find(|(shard, (row, home))| {
-                    *home != from && row.contains(from) && !row.contains(to) && may_change(*shard, row)
+                    *home != from
+                        && row.contains(from)
+                        && !row.contains(to)
+                        && may_change(*shard, row)
+                        && self.spread_gain(row, *from, *to).is_ge()
                 });
                 if let Some((_, (row, _))) = found {
-                    row.retain(|id| id != from);
-                    row.push(*to);
-                    row.sort_unstable();
+                    replace(row, *from, *to);
                     return true;
                 }
             }

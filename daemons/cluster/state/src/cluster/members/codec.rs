@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{DecodeError, Reader, put_text};
+use wk_node::zones::Zones;
 use wk_types::NodeId;
 
 use super::{Member, MemberChange, Members, VERSION};
@@ -17,6 +18,7 @@ const KIND_DISTRIBUTE: u8 = 10;
 const KIND_SHARD_MAP: u8 = 11;
 const KIND_SET_COPIES: u8 = 12;
 const KIND_RETIRE: u8 = 13;
+const KIND_SET_ZONE: u8 = 14;
 /// Row version of an earlier release, in which the first member always served.
 const ROW_VERSION_V1: u8 = 1;
 const ROW_VERSION: u8 = 2;
@@ -24,10 +26,20 @@ const ROW_VERSION: u8 = 2;
 const ROW_VERSION_SHARD_MAP: u8 = 3;
 /// Version of a row whose shard map also has the nodes of the replicas.
 const ROW_VERSION_REPLICAS: u8 = 4;
+/// Version of a row with zones. They are followed by a row of another version.
+const ROW_VERSION_ZONES: u8 = 5;
 
 impl Members {
     pub fn encode_row(&self) -> BytesMut {
         let mut out = BytesMut::new();
+        if let Ok(count @ 1..) = u16::try_from(self.zones.iter().len()) {
+            out.put_u8(ROW_VERSION_ZONES);
+            out.put_u16_le(count);
+            for (id, zone) in self.zones.iter() {
+                out.put_u16_le(id.0);
+                put_text(&mut out, zone);
+            }
+        }
         out.put_u8(match &self.shard_map {
             Some(map) if map.replication.is_some() => ROW_VERSION_REPLICAS,
             Some(_) => ROW_VERSION_SHARD_MAP,
@@ -55,14 +67,21 @@ impl Members {
     /// Decodes the database row.
     pub fn decode(row: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader::new(row);
-        let (has_terms, shard_map) = match r.u8("version")? {
+        let (mut version, mut zones) = (r.u8("version")?, Zones::default());
+        if version == ROW_VERSION_ZONES {
+            for _ in 0..r.u16("zones")? {
+                zones.set(NodeId(r.u16("node")?), r.text("zone")?);
+            }
+            version = r.u8("version")?;
+        }
+        let (has_terms, shard_map) = match version {
             ROW_VERSION_V1 => (false, None),
             ROW_VERSION => (true, None),
             ROW_VERSION_SHARD_MAP => (true, Some(shard_map_codec::read_map(&mut r, false)?)),
             ROW_VERSION_REPLICAS => (true, Some(shard_map_codec::read_map(&mut r, true)?)),
             _ => return Err(DecodeError::OutOfRange("version")),
         };
-        let mut members = Self { shard_map, ..Self::default() };
+        let mut members = Self { shard_map, zones, ..Self::default() };
         if has_terms {
             members.serving_node = Some(NodeId(r.u16("node that serves")?)).filter(|serving_node| serving_node.0 != 0);
             members.serving_term = r.u64("turn")?;
@@ -147,6 +166,11 @@ impl MemberChange {
                 shard_map_codec::put_change(&mut out, change);
             }
             Self::SetCopies(copies) => out.put_slice(&[KIND_SET_COPIES, *copies]),
+            Self::SetZone(id, zone) => {
+                out.put_u8(KIND_SET_ZONE);
+                out.put_u16_le(id.0);
+                put_text(&mut out, zone);
+            }
             Self::Retire(id) => {
                 out.put_u8(KIND_RETIRE);
                 out.put_u16_le(id.0);
@@ -174,6 +198,7 @@ impl MemberChange {
                 Some(Self::ShardMap { epoch: r.u64("epoch").ok()?, change: shard_map_codec::read_change(r)? })
             }
             KIND_SET_COPIES => r.u8("copies").ok().map(Self::SetCopies),
+            KIND_SET_ZONE => Some(Self::SetZone(read_id(r)?, r.text("zone").ok()?.into())),
             KIND_RETIRE => read_id(r).map(Self::Retire),
             _ => None,
         }
@@ -193,6 +218,7 @@ impl MemberChange {
             Self::ShardMap { change, .. } => shard_map_codec::describe_change(change),
             Self::SetCopies(0) => "every node keeps all messages".to_owned(),
             Self::SetCopies(copies) => format!("{copies} nodes keep each message"),
+            Self::SetZone(id, zone) => format!("node {id} is in zone {zone:?}"),
             Self::Retire(id) => format!("the replicas of node {id} move to other nodes"),
         }
     }

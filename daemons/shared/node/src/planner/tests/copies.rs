@@ -53,6 +53,29 @@ fn replicas_and_homes_are_even_for_any_size() {
 }
 
 #[test]
+fn replicas_are_spread_over_zones_from_the_start_or_one_at_a_time() {
+    for (zones, copies, neighbours_max) in
+        [("aabbcc", 3, 0), ("aaabbbccc", 3, 0), ("aaaabc", 3, 0), ("aaabbbccc", 5, 1), ("aabb", 3, 1)]
+    {
+        for is_set_later in [false, true] {
+            let count = u16::try_from(zones.len()).unwrap();
+            let mut cluster = if is_set_later { Cluster::with_copies(count, copies) } else { Cluster::spread(count) };
+            for (node, zone) in cluster.nodes.iter_mut().zip(zones.chars()) {
+                node.zone = zone.to_string().into();
+            }
+            cluster.map.replication.get_or_insert_default().copies = copies;
+            let before = cluster.replicas();
+            let after = cluster.settle().replicas();
+            assert!(before.iter().zip(&after).all(|(old, new)| new.iter().filter(|id| !old.contains(id)).count() <= 1));
+            let table = cluster.copy_data().replicas();
+            let zones: crate::zones::Zones = cluster.nodes.iter().map(|node| (node.id, &*node.zone)).collect();
+            let is_spread = |row: &Vec<NodeId>| row.iter().all(|id| zones.neighbours(*id, row) <= neighbours_max);
+            assert!(table.iter().all(|row| row.len() == usize::from(copies) && is_spread(row)), "{zones:?}: {table:?}");
+        }
+    }
+}
+
+#[test]
 fn cluster_grows_and_shrinks_with_one_replica_of_a_shard_at_a_time() {
     let mut cluster = Cluster::with_copies(3, 3);
     cluster.nodes.extend((4..=9).map(NodeId).map(healthy));

@@ -107,3 +107,6 @@ mod restrictions;
 pub mod search_plugin;
 
 pub use bindings::Binding;
+
+/// Beginning of the names of the spool's queues that hold the files of a daemon of the serving node.
+pub const FILE_QUEUE_PREFIX: &str = "@files/";

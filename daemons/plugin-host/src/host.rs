@@ -76,6 +76,8 @@ pub(crate) struct HostParams {
     pub(crate) data_root: PathBuf,
     /// Records of the known plugins.
     pub(crate) record_store: Arc<RecordStore>,
+    /// Stores the records in the cluster.
+    pub(crate) file_log: wk_lifecycle::FileLog,
     /// Files and processes of the plugins.
     pub(crate) programs: Arc<dyn Programs>,
     /// HTTP API of this node.
@@ -338,13 +340,14 @@ impl Host {
                 Some(Ok(_)) | None => {}
             }
         }
-        self.update_record(plugin_no, |record| record.config = Some(change.to_store)).await?;
+        // If the record is not stored, it is in effect anyway, so the plugin has to get it too.
+        let stored = self.update_record(plugin_no, |record| record.config = Some(change.to_store)).await;
         tracing::info!(plugin_no, changed = ?change.names, "plugin configured");
         let result = call("/plugin/config_update").await;
         if let Some(Err(err)) = &result {
             tracing::warn!(plugin_no, %err, "plugin does not accept its new configuration");
         }
-        Ok(pb::ConfigureReply { pushed: matches!(result, Some(Ok(_))), changed: change.names })
+        stored.map(|()| pb::ConfigureReply { pushed: matches!(result, Some(Ok(_))), changed: change.names })
     }
 
     /// Records the problem that a plugin reports. An empty text ends it.
@@ -413,7 +416,8 @@ impl Host {
             Some(record) => store.save(&record),
             None => store.remove(&plugin_no),
         };
-        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)??;
+        self.inner.params.file_log.commit().await.map_err(|_| io::Error::other(wk_lifecycle::NOT_REPLICATED))
     }
 
     /// Lists the plugins for operators. If `filter` is not empty, lists only the plugin with this `plugin_no` or file

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use wk_config::{Config, Env, Plugin as PluginConfig};
-use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _, ReplicatedFiles};
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, FileLog, InFlight, OrExit as _, ReplicatedFiles};
 use wk_rpc::http::ApiHttpClient;
 use wk_types::{Daemon, NodeId};
 
@@ -73,6 +73,7 @@ fn replicated_files(context: &Context) -> ReplicatedFiles {
         folder,
         node,
         append_only: &[],
+        logged: &[""],
         charts_file: "",
         delete_extraneous: true,
     }
@@ -89,7 +90,12 @@ fn records_dir(config: &Config) -> PathBuf {
 pub async fn run(context: Context) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let manager = Arc::new(ProgramManager::new(programs_config(context.config())));
-    let host = create_host(&context, &manager)?;
+    let cluster = context.cluster_client();
+    let file_log = FileLog::new(replicated_files(&context), &context, &cluster);
+    if shutdown.run_until_cancelled(file_log.recover()).await.is_none() {
+        return Ok(());
+    }
+    let host = create_host(&context, &manager, cluster, file_log)?;
     let (tasks, stop_links) = (TaskTracker::new(), CancellationToken::new());
     let (links, link_server) = WorkerLinks::start(&context, &host, &tasks, &stop_links);
     context.set_in_flight_source({
@@ -125,7 +131,12 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     result
 }
 
-fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host, Failure> {
+fn create_host(
+    context: &Context,
+    manager: &Arc<ProgramManager>,
+    cluster: wk_rpc::ClusterDataClient,
+    file_log: FileLog,
+) -> Result<Host, Failure> {
     let config = context.config();
     let params = HostParams {
         node: NodeId(config.cluster.node_id.id),
@@ -136,7 +147,8 @@ fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host,
         programs: Arc::clone(manager) as Arc<dyn Programs>,
         node_api: NodeApi(ApiHttpClient::new(context.node_table())),
         metrics: PluginMetrics::register(context.metrics()),
-        cluster: context.cluster_client(),
+        cluster,
+        file_log,
     };
     Host::new(params).or_exit(Exit::BadConfig)
 }

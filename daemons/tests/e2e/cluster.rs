@@ -13,6 +13,7 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::shards::wait_spread;
 
+mod acknowledged_files;
 mod auto_ids;
 mod repair;
 mod rolling;

@@ -83,6 +83,29 @@ async fn lock_on_a_single_node_is_renewed_survives_a_crash_and_expires() -> anyh
     Ok(())
 }
 
+/// The node never runs for as long as the lock lasts.
+#[tokio::test]
+async fn running_time_of_a_lock_adds_up_over_restarts() -> anyhow::Result<()> {
+    const DURATION: Duration = Duration::from_secs(16);
+    const UPTIME: Duration = Duration::from_secs(12);
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    let sent_at = Instant::now();
+    try_acquire(&node.api().await?, "job", "ann", DURATION).await?.context("a free lock")?;
+    for _ in 0..4 {
+        let (api, started_at) = (node.api().await?, Instant::now());
+        while started_at.elapsed() < UPTIME {
+            if find_lock(&api, "job").await?.is_none() {
+                ensure!(sent_at.elapsed() >= DURATION, "it has expired early");
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        node.kill_all().await?;
+        node.restart().await?;
+    }
+    bail!("the lock is held for ever")
+}
+
 #[tokio::test]
 async fn restore_frees_locks_and_skips_numbers() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;

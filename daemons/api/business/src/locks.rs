@@ -47,7 +47,7 @@ pub async fn release(client: &dyn LockClient, request: ReleaseLock) -> Result<()
 /// `GET /locks`.
 pub async fn list(client: &dyn LockClient) -> Result<LockList, ApiError> {
     let to_info =
-        |pb::Lock { name, holder, number, seconds, renewals }| LockInfo { name, holder, number, seconds, renewals };
+        |pb::Lock { name, holder, number, seconds, renewals, .. }| LockInfo { name, holder, number, seconds, renewals };
     let reply = client.list().await.map_err(to_api_error)?;
     Ok(LockList { status: 200, locks: reply.locks.into_iter().map(to_info).collect() })
 }

@@ -113,6 +113,8 @@ pub struct ApiState {
     pub metrics_history: History,
     /// Erasures of users.
     pub(crate) erasures: Erasures,
+    /// Stores the files of operators, the audit log and erasures in the cluster.
+    pub(crate) file_log: wk_lifecycle::FileLog,
 }
 
 impl From<ApiState> for Api {
@@ -245,6 +247,7 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
         .merge(protected)
         .with_state(api.clone())
         .merge(pages::router(pages))
+        .layer(middleware::from_fn_with_state(api.clone(), audit::commit_changes))
         .layer(middleware::from_fn_with_state(api, layers::offload_to_pool))
         .layer(middleware::from_fn_with_state(metrics, layers::record_metrics))
 }

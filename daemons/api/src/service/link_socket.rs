@@ -9,7 +9,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use wk_business::operators::access_service::AccessService;
-use wk_lifecycle::Context;
+use wk_lifecycle::{Context, FileLog, NOT_REPLICATED};
+use wk_proto::cluster::v1::Code;
+use wk_rpc::status::with_code;
 
 use super::components::Components;
 use super::replicated_files;
@@ -24,7 +26,8 @@ pub(super) fn serve_links(context: &Context, components: &Components) -> JoinHan
         .add_service(components.alerts.clone().into_service())
         .add_service(components.imports.clone().into_service())
         .add_service(replicated_files(context).into_service());
-    let routes = routes.into_axum_router().layer(from_fn_with_state(components.serving.clone(), hold_until_serving));
+    let routes = routes.into_axum_router().layer(from_fn_with_state(components.api.file_log.clone(), commit_changes));
+    let routes = routes.layer(from_fn_with_state(components.serving.clone(), hold_until_serving));
     let context = context.clone();
     tokio::spawn(async move {
         if let Err(err) = context.serve_link_with(Routes::from(routes), socket_handlers, std::future::pending()).await {
@@ -37,4 +40,16 @@ pub(super) fn serve_links(context: &Context, components: &Components) -> JoinHan
 async fn hold_until_serving(State(serving): State<CancellationToken>, request: Request, next: Next) -> Response {
     serving.cancelled().await;
     next.run(request).await
+}
+
+/// Stores a new password, and the audit log of `wkctl`, in the cluster before the caller gets the answer.
+async fn commit_changes(State(file_log): State<FileLog>, request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    let sets_password = path.starts_with("/wk.api.v1.Access/");
+    let changes_files = sets_password || path.starts_with("/wk.api.v1.Webhooks/");
+    let response = next.run(request).await;
+    if changes_files && file_log.commit().await.is_err() && sets_password {
+        return with_code(Code::NotReady, NOT_REPLICATED).into_http();
+    }
+    response
 }

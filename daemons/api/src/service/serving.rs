@@ -40,6 +40,7 @@ pub(super) async fn start(
         follower.local_routes.init(components.business_router.clone(), components.client_router.clone(), token);
         follower.run_until_serving(context, &components.request_gate).await;
     }
+    components.api.file_log.recover().await;
     components.api.authenticator.load_signing_key();
     components.serving.cancel();
     context.wait_activated().await;

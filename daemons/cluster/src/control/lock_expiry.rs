@@ -2,21 +2,27 @@
 //!
 //! Each node measures the duration on its monotonic clock, from the moment at which it first sees a grant or renewal:
 //! after it has applied the command, installed a snapshot, or started. All of these come after the holder has sent its
-//! request, so a lock may expire late, but never early. Only the leader proposes the expiry.
+//! request, so a lock may expire late, but never early. Only the leader proposes the expiry. It also stores the time
+//! that has passed, so that a node that starts counts only the rest.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::millis;
 use wk_cluster_state::cluster::ClusterState;
 use wk_cluster_state::cluster::locks::encode_command;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::lock_command::Action;
 use wk_raft::Group;
+use wk_types::features::LEVEL_RECOVERY;
 
 /// Interval at which a node checks whether it leads, while a lock is overdue.
 const OVERDUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Interval at which the leader stores the running time. A restart prolongs a lock by at most this and its downtime.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Deadline of each lock, by its number and its count of renewals.
 #[derive(Debug, Default)]
@@ -28,8 +34,22 @@ impl Deadlines {
         let previous = std::mem::take(&mut self.0);
         for lock in locks {
             let version = (lock.number, lock.renewals);
-            self.0.insert(version, previous.get(&version).copied().unwrap_or(now + Duration::from_secs(lock.seconds)));
+            let deadline =
+                now + Duration::from_secs(lock.seconds).saturating_sub(Duration::from_millis(lock.elapsed_ms));
+            self.0.insert(version, previous.get(&version).map_or(deadline, |earlier| deadline.min(*earlier)));
         }
+    }
+
+    /// Running time of the locks whose stored one is at least [`PROGRESS_INTERVAL`] behind.
+    fn progress(&self, locks: &[pb::Lock], now: Instant) -> pb::LockProgress {
+        let of_lock = |&pb::Lock { number, renewals, seconds, elapsed_ms, .. }: &pb::Lock| {
+            let remaining = self.0.get(&(number, renewals))?.saturating_duration_since(now);
+            let elapsed = Duration::from_secs(seconds).saturating_sub(remaining);
+            let is_behind = elapsed >= Duration::from_millis(elapsed_ms) + PROGRESS_INTERVAL;
+            is_behind.then(|| (pb::LockVersion { number, renewals }, millis(elapsed)))
+        };
+        let (versions, elapsed_ms) = locks.iter().filter_map(of_lock).unzip();
+        pb::LockProgress { versions, elapsed_ms }
     }
 
     fn overdue(&self, now: Instant) -> Vec<pb::LockVersion> {
@@ -39,7 +59,8 @@ impl Deadlines {
 
     /// Time of the next check. `None`: there are no locks.
     fn next_check(&self, now: Instant) -> Option<Instant> {
-        self.0.values().min().map(|&deadline| if deadline <= now { now + OVERDUE_POLL_INTERVAL } else { deadline })
+        let deadline = *self.0.values().min()?;
+        Some(if deadline <= now { now + OVERDUE_POLL_INTERVAL } else { deadline.min(now + PROGRESS_INTERVAL) })
     }
 }
 
@@ -52,11 +73,16 @@ pub async fn run(node_group: Group, cluster_state: ClusterState, stop: Cancellat
         deadlines.update(table.borrow_and_update().locks(), Instant::now());
         let now = Instant::now();
         let versions = deadlines.overdue(now);
-        if !versions.is_empty() && node_group.is_leader() {
-            let command = encode_command(Action::Expire(pb::ExpireLocks { versions }));
-            if let Some(Err(err)) = stop.run_until_cancelled(node_group.propose(command)).await {
-                tracing::debug!(%err, "expired locks cannot be freed yet");
-            }
+        let progress = deadlines.progress(table.borrow().locks(), now);
+        let stores_progress = !progress.versions.is_empty() && cluster_state.feature_level() >= LEVEL_RECOVERY;
+        let action = match versions.is_empty() {
+            true => stores_progress.then_some(Action::Progress(progress)),
+            false => Some(Action::Expire(pb::ExpireLocks { versions })),
+        };
+        if let Some(action) = action.filter(|_| node_group.is_leader())
+            && let Some(Err(err)) = stop.run_until_cancelled(node_group.propose(encode_command(action))).await
+        {
+            tracing::debug!(%err, "the time of locks cannot be stored yet");
         }
         let next_check = deadlines.next_check(now);
         // Cancel-safe: all three only wait. The sender of the table lives as long as `cluster_state`.
@@ -71,6 +97,21 @@ pub async fn run(node_group: Group, cluster_state: ClusterState, stop: Cancellat
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn running_time_adds_up_over_restarts() {
+        let (start, mut lock) = (Instant::now(), pb::Lock { seconds: 40, ..pb::Lock::default() });
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut before = Deadlines::default();
+        before.update(&[lock.clone()], at(0));
+        assert!(before.progress(&[lock.clone()], at(4)).versions.is_empty());
+        lock.elapsed_ms = before.progress(&[lock.clone()], at(25)).elapsed_ms[0];
+        before.update(&[lock.clone()], at(26));
+        let mut restarted = Deadlines::default();
+        restarted.update(&[lock], at(30));
+        assert_eq!([39, 40].map(|seconds| before.overdue(at(seconds)).len()), [0, 1]);
+        assert_eq!([44, 45].map(|seconds| restarted.overdue(at(seconds)).len()), [0, 1]);
+    }
 
     #[test]
     fn only_a_grant_or_renewal_starts_the_time() {

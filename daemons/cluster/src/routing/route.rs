@@ -103,6 +103,7 @@ pub fn reads_global_settings(op: &Op) -> bool {
         Op::Scan(pb::ScanRequest { list: Some(key), .. }) => {
             matches!(key.list(), pb::List::SystemUids | pb::List::Plugins)
         }
+        Op::Spool(request) => request.queue.starts_with(wk_proto::FILE_QUEUE_PREFIX),
         Op::Lookup(request) => matches!(request.queries.as_slice(), [query] if is_system_row(query)),
         _ => false,
     }

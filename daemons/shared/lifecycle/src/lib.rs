@@ -44,5 +44,5 @@ pub use launch::{
 pub use log_file::follow_log_rotation;
 pub use panic::{Panicked, catch_panic};
 pub use reexec::{Handover, ReexecCommand, ReexecState, ReexecStep, exec_with_state, respond_to_trial, state_formats};
-pub use replicated_files::{FileFollower, FilesService, ReplicatedFiles};
+pub use replicated_files::{CommitError, FileFollower, FileLog, FilesService, NOT_REPLICATED, ReplicatedFiles};
 pub use run::{DaemonSpec, run};

@@ -1,13 +1,15 @@
-//! Replicates the files that a daemon needs when another node becomes the serving node: operator accounts, their audit
-//! log, and plugin settings.
+//! Replicates the files that a daemon needs when another node becomes the serving node.
 //!
 //! The serving node sends them ([`sender`]), and every other node keeps a replica ([`receiver`]). A change is copied
-//! within a second. If the serving node dies, its last changes may be lost.
+//! within a second, so the last ones may be lost. Files whose changes are acknowledged to somebody are also stored in
+//! the raft log ([`file_log`]), from which the next serving node corrects its replicas.
 
+mod chunks;
+mod file_log;
 mod receiver;
 mod sender;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,15 +17,23 @@ use std::path::PathBuf;
 use std::thread;
 
 use tokio::runtime::Builder;
+use wk_base::clock::unix_ms;
 use wk_proto::link::v1::FileState;
 use wk_proto::link::v1::files_server::FilesServer;
 use wk_rpc::NodeTableWatch;
 use wk_types::Daemon;
 
+pub use file_log::{CommitError, FileLog, NOT_REPLICATED};
 pub use receiver::FileFollower;
 pub use sender::FilesService;
 
 type FileStates = BTreeMap<String, FileState>;
+/// Listings of subfolders, with the time of the folder's last change. Unit: ms since 1970.
+type Listings = HashMap<String, (i64, FileStates)>;
+
+/// A folder can change twice within the resolution of its time stamp. So a listing is reused only if it was made at
+/// least this long after the last change. Unit: ms.
+const MTIME_RESOLUTION_MS: i64 = 1_000;
 
 /// Files of one daemon. Files whose names end with `lock` or `.new`, or begin with a dot, are not copied.
 #[derive(Debug, Clone)]
@@ -36,6 +46,8 @@ pub struct ReplicatedFiles {
     pub node: u16,
     /// Names of append-only files. Only the appended part is copied, unless the file was replaced.
     pub append_only: &'static [&'static str],
+    /// Beginnings of the names of the files that are also stored in the raft log.
+    pub logged: &'static [&'static str],
     /// Name of the file with chart data, which changes all the time.
     /// It is copied only every few minutes, so recent data is lost if the serving node dies.
     pub charts_file: &'static str,
@@ -56,6 +68,25 @@ impl ReplicatedFiles {
     /// The thread cannot be started.
     pub fn follow(self, table: NodeTableWatch) -> io::Result<FileFollower> {
         FileFollower::start(self, table)
+    }
+
+    /// Returns all files. A subfolder is listed again only when a file in it was added, removed or replaced.
+    fn list(&self, listings: &mut Listings) -> io::Result<FileStates> {
+        let (mut all, folders) = self.list_folder("")?;
+        for (name, changed_ms) in folders {
+            let cached = listings.get(&name).filter(|(at_ms, _)| *at_ms == changed_ms);
+            let file_states = match cached {
+                Some((_, file_states)) => file_states.clone(),
+                None => {
+                    let (file_states, now_ms) = (self.list_folder(&format!("{name}/"))?.0, unix_ms());
+                    let is_stable = (changed_ms + MTIME_RESOLUTION_MS..).contains(&now_ms);
+                    listings.insert(name, (if is_stable { changed_ms } else { 0 }, file_states.clone()));
+                    file_states
+                }
+            };
+            all.extend(file_states);
+        }
+        Ok(all)
     }
 
     /// Returns the files of one folder, and its subfolders with the time of their last change.

@@ -13,6 +13,7 @@ pub mod debugger;
 pub mod disk;
 pub mod http;
 pub mod json_client;
+pub mod manager;
 pub mod model;
 pub mod moderator;
 pub mod network;

@@ -7,11 +7,12 @@ use axum::body::Bytes;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
 use wk_business::audit_actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
 use wk_business::audit_log::{AuditLog, BACKEND_AUTHOR};
+use wk_business::error::ApiError;
 use wk_business::infra::text::redact_url;
 
 use super::Api;
@@ -84,8 +85,29 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
         status => status.as_str().to_owned(),
     };
     // On another thread, so that a busy disk delays only this answer.
+    let is_erasure = entry.path == "/user/erase";
     drop(spawn_blocking(move || drop(entry)).await);
-    response
+    commit_files(&api, is_erasure, response).await
+}
+
+/// Stores what a request to the manager's port has changed in the files, before the caller gets the answer.
+pub(super) async fn commit_changes(State(api): State<Api>, request: Request, next: Next) -> Response {
+    if request.method().is_safe() {
+        return next.run(request).await;
+    }
+    let path = request.uri().path();
+    let is_required = path.starts_with("/web/operators/") || path.ends_with("/erase");
+    commit_files(&api, is_required, next.run(request).await).await
+}
+
+/// `is_required`: the change itself is in the files. Otherwise only its line of the audit log is, which fails no
+/// request.
+async fn commit_files(api: &Api, is_required: bool, response: Response) -> Response {
+    let is_refused = response.status().is_client_error() || response.status().is_server_error();
+    match api.file_log.commit().await {
+        Err(_) if is_required && !is_refused => ApiError::Unavailable(wk_lifecycle::NOT_REPLICATED).into_response(),
+        _ => response,
+    }
 }
 
 /// Describes the change of a request. Fields that the action does not use are appended as text, except for secrets.

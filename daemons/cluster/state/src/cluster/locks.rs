@@ -46,6 +46,7 @@ pub(super) fn describe(action: &Action) -> String {
         Action::Release(request) => format!("release lock {:?}, number {}", request.name, request.number),
         Action::List(_) => "list locks".to_owned(),
         Action::Expire(expire) => format!("expired locks: {}", expire.versions.len()),
+        Action::Progress(progress) => format!("running time of locks: {}", progress.versions.len()),
     }
 }
 
@@ -103,6 +104,18 @@ impl LockTable {
                 };
                 (self.remove(is_expired), Vec::new())
             }
+            Action::Progress(progress) => {
+                for (version, elapsed_ms) in progress.versions.iter().zip(progress.elapsed_ms) {
+                    let is_same =
+                        |lock: &&mut pb::Lock| (lock.number, lock.renewals) == (version.number, version.renewals);
+                    self.0
+                        .locks
+                        .iter_mut()
+                        .filter(is_same)
+                        .for_each(|lock| lock.elapsed_ms = lock.elapsed_ms.max(elapsed_ms));
+                }
+                (true, Vec::new())
+            }
         };
         LockOutcome { changed, response: response.into() }
     }
@@ -115,7 +128,7 @@ impl LockTable {
             if is_renewal {
                 // The duration never falls, or a delayed request could cut short a later and longer renewal.
                 lock.seconds = lock.seconds.max(request.seconds);
-                lock.renewals += 1;
+                (lock.renewals, lock.elapsed_ms) = (lock.renewals + 1, 0);
             }
             return is_renewal;
         }
@@ -129,6 +142,7 @@ impl LockTable {
             number: table.number_offset + 2 * table.grants,
             seconds: request.seconds,
             renewals: 0,
+            elapsed_ms: 0,
         };
         insert_sorted(&mut table.locks, lock);
         true
@@ -190,6 +204,23 @@ mod tests {
         let second = acquire(&mut table, "job", "bob", 5).unwrap();
         assert!(second.holder == "bob" && second.number > first.number);
         assert!(!release(&mut table, "job", first.number), "a repeated release does not free the next grant");
+    }
+
+    #[test]
+    fn running_time_only_grows_and_ends_with_a_renewal() {
+        let mut table = LockTable::default();
+        let number = acquire(&mut table, "job", "ann", 60).unwrap().number;
+        let record = |table: &mut LockTable, elapsed_ms| {
+            let versions = vec![pb::LockVersion { number, renewals: 0 }];
+            table.apply(
+                Action::Progress(pb::LockProgress { versions, elapsed_ms: vec![elapsed_ms] }),
+                &Members::default(),
+            );
+            table.locks()[0].elapsed_ms
+        };
+        assert_eq!([9_000, 5_000].map(|elapsed_ms| record(&mut table, elapsed_ms)), [9_000; 2]);
+        acquire(&mut table, "job", "ann", 60);
+        assert_eq!(record(&mut table, 14_000), 0, "this time was measured before the renewal");
     }
 
     #[test]

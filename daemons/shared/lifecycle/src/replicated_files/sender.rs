@@ -10,11 +10,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use wk_base::clock::unix_ms;
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_server;
 
-use super::{FileStates, ReplicatedFiles, file_state, spawn_on_thread};
+use super::{Listings, ReplicatedFiles, file_state, spawn_on_thread};
 
 /// Interval at which the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,9 +21,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CHARTS_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum size of a part of a file. Unit: bytes.
 const PART_BYTES: usize = 256 << 10;
-/// A folder can change twice within the resolution of its time stamp. So a listing is reused only if it was made at
-/// least this long after the last change. Unit: ms.
-const MTIME_RESOLUTION_MS: i64 = 1_000;
 
 /// Service that sends the files.
 #[derive(Debug, Clone)]
@@ -53,8 +49,7 @@ struct FileSender {
     files: ReplicatedFiles,
     /// Files that the caller has.
     peer_files: HashMap<String, pb::FileState>,
-    /// Listings of subfolders, with the time of the folder's last change. Unit: ms since 1970.
-    listings: HashMap<String, (i64, FileStates)>,
+    listings: Listings,
     /// Time at which the charts were last sent.
     charts_sent_at: Option<Instant>,
 }
@@ -76,7 +71,7 @@ impl FileSender {
     }
 
     async fn send_changes(&mut self, out: &mpsc::Sender<Result<pb::FilePart, Status>>) -> io::Result<()> {
-        let current = self.list()?;
+        let current = self.files.list(&mut self.listings)?;
         let deleted: Vec<String> =
             self.peer_files.keys().filter(|name| !current.contains_key(*name)).cloned().collect();
         for name in deleted {
@@ -124,25 +119,6 @@ impl FileSender {
         }
         self.peer_files.insert(name, state);
         Ok(())
-    }
-
-    /// Returns all files. A subfolder is listed again only when a file in it was added, removed or replaced.
-    fn list(&mut self) -> io::Result<FileStates> {
-        let (mut all, folders) = self.files.list_folder("")?;
-        for (name, changed_ms) in folders {
-            let cached = self.listings.get(&name).filter(|(at_ms, _)| *at_ms == changed_ms);
-            let file_states = match cached {
-                Some((_, file_states)) => file_states.clone(),
-                None => {
-                    let (file_states, now_ms) = (self.files.list_folder(&format!("{name}/"))?.0, unix_ms());
-                    let is_stable = (changed_ms + MTIME_RESOLUTION_MS..).contains(&now_ms);
-                    self.listings.insert(name, (if is_stable { changed_ms } else { 0 }, file_states.clone()));
-                    file_states
-                }
-            };
-            all.extend(file_states);
-        }
-        Ok(all)
     }
 }
 

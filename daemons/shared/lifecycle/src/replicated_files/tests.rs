@@ -70,6 +70,7 @@ fn replicated_files(node: u16, data: &Path) -> ReplicatedFiles {
         folder: data.join("api"),
         node,
         append_only: &["ledger"],
+        logged: &[],
         charts_file: "past",
         delete_extraneous: false,
     }

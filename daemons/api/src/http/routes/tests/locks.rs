@@ -9,7 +9,7 @@ use super::*;
 pub(super) struct FakeLocks;
 
 fn fake_lock(name: &str, holder: &str) -> pb::Lock {
-    pb::Lock { name: name.into(), holder: holder.into(), number: 8, seconds: 60, renewals: 1 }
+    pb::Lock { name: name.into(), holder: holder.into(), number: 8, seconds: 60, renewals: 1, elapsed_ms: 0 }
 }
 
 #[tonic::async_trait]

@@ -1,0 +1,82 @@
+//! Operators, the audit log, erasures and plugin settings survive a failover, although their files were not copied.
+
+use wk_testkit::manager::ManagerSession;
+use wk_testkit::node::bin_dir;
+
+use super::*;
+
+const PASSWORD: &str = "eight-letters";
+const PLUGIN_NO: &str = "wk.plugin.assistant";
+const IDS: [u16; 3] = [251, 252, 253];
+/// Daemons that receive the files of the serving node.
+const RECEIVERS: [&str; 2] = ["api", "plugin-host"];
+
+/// Starts three nodes on data that release 0.4 has written, at feature level 8.
+async fn start_old_cluster() -> anyhow::Result<[Node; 3]> {
+    let ports: Vec<u16> = free_ports().take(3).collect();
+    let options = |index: usize, seed: &str| {
+        let extra_yaml = format!("  {TOKEN_CONFIG}\n{seed}auth: {{users: ['root:{PASSWORD}:*']}}\n");
+        let yaml = node_options(IDS[index], ports[index], &extra_yaml).extra_yaml;
+        NodeOptions { extra_yaml: yaml.replace(&format!("slotGroupCount: {SHARD_COUNT}"), "slotGroupCount: 16") }
+    };
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-8");
+    let seed = format!("  seed: 251@127.0.0.1:{}\n", ports[0]);
+    let first = Node::start_with_data(&data, &options(0, ""), &[]).await?;
+    let nodes = [first, Node::start(&options(1, &seed)).await?, Node::start(&options(2, &seed)).await?];
+    wait_spread(&nodes[0], &IDS, 16).await?;
+    Ok(nodes)
+}
+
+async fn plugin_settings(node: &Node) -> anyhow::Result<String> {
+    Ok(String::from_utf8(node.wkctl(&["plugin", "configure", PLUGIN_NO]).await?.stdout)?)
+}
+
+#[tokio::test]
+async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::Result<()> {
+    let _machine_lock = MACHINE_LOCK.lock().await;
+    let [mut first, second, third] = start_old_cluster().await?;
+    let root = ManagerSession::sign_in(&first, "root", PASSWORD).await?.context("root")?;
+    for name in ["ann", "eve"] {
+        root.submit("/web/operators/make", &format!("name={name}&password={PASSWORD}")).await?;
+    }
+    first.api().await?.post_ok("/user/erase", &json!({"uid": "early"})).await?;
+    std::fs::create_dir_all(first.dir().join("plugins"))?;
+    std::os::unix::fs::symlink(bin_dir()?.join("wk-assistant"), first.dir().join("plugins/assistant.wkp"))?;
+    poll_until("the plugin", async || Ok(plugin_settings(&first).await?.contains("model"))).await?;
+    poll_until("copies of the files", async || {
+        let has_eve = |node: &&Node| {
+            std::fs::read_to_string(node.dir().join("data/api/operators")).is_ok_and(|text| text.contains("eve"))
+        };
+        Ok([&second, &third].iter().all(has_eve))
+    })
+    .await?;
+    ensure!(first.wkctl_ok(&["nodes", "upgrade"]).await?.contains("9 now, 8 before"));
+
+    let receivers = || [&second, &third].into_iter().flat_map(|node| RECEIVERS.map(|daemon| (node, daemon)));
+    for (node, daemon) in receivers() {
+        node.wkctl_ok(&["stop", daemon, "--force-alone"]).await?;
+    }
+    root.submit("/web/operators/remove", "name=eve").await?;
+    root.submit("/web/users/late/erase", "word=late").await?;
+    first.wkctl_ok(&["plugin", "configure", PLUGIN_NO, "model=the-last-one"]).await?;
+    first.kill_all().await?;
+    for node in [&second, &third] {
+        std::fs::remove_dir_all(node.dir().join("data/api/erased"))?;
+    }
+    for (node, daemon) in receivers() {
+        node.wkctl_ok(&["start", daemon]).await?;
+    }
+
+    let successor = wait_serving_node([(&second, IDS[1]), (&third, IDS[2])]).await?;
+    ensure!(ManagerSession::sign_in(successor, "eve", PASSWORD).await?.is_none(), "a removed operator is back");
+    ensure!(ManagerSession::sign_in(successor, "ann", PASSWORD).await?.is_some());
+    let root = ManagerSession::sign_in(successor, "root", PASSWORD).await?.context("root")?;
+    let audit_log = root.get("/web/ledger").await?;
+    ensure!(audit_log.contains("eve was removed"), "{audit_log}");
+    for uid in ["early", "late"] {
+        let report = successor.api().await?.get(&format!("/user/erase?uid={uid}")).await?.1;
+        ensure!(serde_json::from_str::<Value>(&report)?["asked"] != 0, "the erasure of {uid} is lost");
+    }
+    poll_until("the settings of the plugin", async || Ok(plugin_settings(successor).await?.contains("the-last-one")))
+        .await
+}

@@ -91,3 +91,7 @@ pub const NO_QUORUM_GRACE_LEASES: u32 = 4;
 /// Requests wait this long for a shard without a quorum, which covers the restart of a cluster daemon. Later ones are
 /// refused at once.
 pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// When the node group has not committed for this long, and no other node has begun to serve, all shards count as
+/// stopped. Their own groups may still commit, but the leases of the nodes are ending.
+pub const NODE_GROUP_TIMEOUT: Duration = Duration::from_secs(8);

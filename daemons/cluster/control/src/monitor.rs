@@ -18,7 +18,8 @@ use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
 use crate::latency::slow_sync_time;
 use crate::limits::{
-    COMMIT_INTERVAL_MAX, NO_QUORUM_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
+    COMMIT_INTERVAL_MAX, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD,
+    SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
@@ -37,6 +38,8 @@ pub struct HealthMonitor {
     serving_term: u64,
     /// How long the node group has not committed in this `serving_term`.
     node_group_pause: FaultTime,
+    /// The same without announced restarts.
+    node_group_outage: FaultTime,
     /// How long each node has been the only reason why a group does not commit.
     stalls: NodeFaults,
     slow_disks: NodeFaults,
@@ -65,11 +68,14 @@ impl HealthMonitor {
         let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, |id| blamed.contains(&id));
         let slow_disk_nodes = self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, |id| seen.has_slow_disk(id));
         if std::mem::replace(&mut self.serving_term, seen.members.serving_term()) != self.serving_term {
-            self.node_group_pause = FaultTime::default();
+            (self.node_group_pause, self.node_group_outage) = Default::default();
         }
         let is_node_group_stopped =
             self.node_group_pause.advance(round.stopped_groups.contains_key(&NODE_GROUP), elapsed, OUTAGE_AFTER);
-        let outages: Vec<_> = (0..seen.shard_count).map(|shard| round.outage(shard)).collect();
+        let common = round.node_group_outage();
+        let has_lasted = self.node_group_outage.advance(common.is_some(), elapsed, NODE_GROUP_TIMEOUT);
+        let common = common.filter(|_| has_lasted);
+        let outages: Vec<_> = (0..seen.shard_count).map(|shard| round.outage(shard).or(common.clone())).collect();
         let stopped_shards = self.stopped_shards(&round, &outages, elapsed);
         let outages = (0..).zip(outages).map(|(shard, outage)| self.debounce(shard, outage, elapsed));
         Health { outages: outages.collect(), stopped_shards, is_node_group_stopped, stalled_nodes, slow_disk_nodes }
@@ -148,6 +154,14 @@ impl Round<'_> {
             .or_else(|| stopped_group.map(|group| self.explain_stopped_group(group, leader)))
             .or_else(|| at_home(OutageCause::NoWorkers, &lacks_workers))
             .or_else(|| moving.map(|(home, _)| Outage::at(OutageCause::Moving, *home)))
+    }
+
+    /// Why the node group commits nothing, unless the serving node has announced a restart.
+    fn node_group_outage(&self) -> Option<Outage> {
+        let serving_node = *self.stopped_groups.get(&NODE_GROUP)?;
+        let is_restarting = self.seen.state(serving_node).is_some_and(|state| state.back_within_ms > 0);
+        let outage = || self.missing_quorum(NODE_GROUP).unwrap_or(self.explain_stopped_group(NODE_GROUP, serving_node));
+        (!is_restarting).then(outage)
     }
 
     /// The home of a shard in each pool, and whether new messages wait for a move in that pool.

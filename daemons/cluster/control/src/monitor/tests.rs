@@ -115,6 +115,14 @@ fn home_is_not_blamed_while_it_restarts_or_the_others_are_unhealthy() {
 }
 
 #[test]
+fn all_shards_are_stopped_when_the_node_group_stays_stopped() {
+    let mut cluster = Cluster::new();
+    cluster.progress(1).leader_indexes[0] = 0;
+    assert_eq!(cluster.run(7 * SECOND).outages, [None, None, None]);
+    assert_eq!(cluster.run(5 * SECOND).outages, vec![outage(OutageCause::NoCommits, 1); 3]);
+}
+
+#[test]
 fn lost_quorum_and_full_disk_are_reported_at_once() {
     let mut cluster = Cluster::new();
     cluster.progress(1).refuses_writes = true;

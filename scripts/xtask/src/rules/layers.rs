@@ -25,6 +25,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-base", Layer::Base),
     ("wk-workspace-hack", Layer::Base),
     ("wk-types", Layer::Types),
+    ("wk-admission", Layer::Types),
     ("wk-plugin", Layer::Types),
     ("wk-sst", Layer::Types),
     ("wk-words", Layer::Types),

@@ -1,0 +1,163 @@
+//! Runs the control against a model of a node, in steps of one ms.
+
+use std::collections::VecDeque;
+
+use super::*;
+
+/// Messages that the node stores in each ms.
+const CAPACITY: u64 = 30;
+const SENDERS: usize = 4_000;
+const START_MS: u64 = 100_000;
+
+#[derive(Debug, Default)]
+struct Outcome {
+    stored: u64,
+    refused: u64,
+    delay_max_ms: u64,
+}
+
+/// A queue with a fixed capacity. Responses come in batches, after a base delay.
+struct Node {
+    admission: Admission,
+    now_ms: u64,
+    senders: Vec<SenderRate>,
+    next_sender: usize,
+    /// Sends one message a second.
+    light_sender: SenderRate,
+    light: Outcome,
+    /// Time of each admission, and whether it is of the light sender.
+    queue: VecDeque<(u64, bool)>,
+    /// Messages that are being written, with the time of their response.
+    writing: VecDeque<(u64, (u64, bool))>,
+    capacity: u64,
+    base_delay_ms: u64,
+}
+
+impl Node {
+    fn new() -> Self {
+        let mut node = Self {
+            admission: Admission::new(64),
+            now_ms: START_MS,
+            senders: vec![SenderRate::default(); SENDERS],
+            next_sender: 0,
+            light_sender: SenderRate::default(),
+            light: Outcome::default(),
+            queue: VecDeque::new(),
+            writing: VecDeque::new(),
+            capacity: CAPACITY,
+            base_delay_ms: 1,
+        };
+        node.run(2_000, |_| 1);
+        node
+    }
+
+    /// `offered` returns the number of messages that arrive in this ms.
+    fn run(&mut self, duration_ms: u64, offered: impl Fn(&Self) -> u64) -> Outcome {
+        let mut outcome = Outcome::default();
+        for _ in 0..duration_ms {
+            self.now_ms += 1;
+            for _ in 0..offered(self) {
+                self.next_sender = (self.next_sender + 1) % self.senders.len();
+                if self.admission.admit(&mut self.senders[self.next_sender], self.now_ms) {
+                    self.queue.push_back((self.now_ms, false));
+                } else {
+                    outcome.refused += 1;
+                }
+            }
+            if self.now_ms % 1_000 == 200 {
+                if self.admission.admit(&mut self.light_sender, self.now_ms) {
+                    self.queue.push_back((self.now_ms, true));
+                } else {
+                    self.light.refused += 1;
+                }
+            }
+            let due_ms = (self.now_ms + self.base_delay_ms).next_multiple_of(20);
+            let count = self.queue.len().min(usize::try_from(self.capacity).unwrap());
+            self.writing.extend(self.queue.drain(..count).map(|message| (due_ms, message)));
+            while let Some((_, (admitted_ms, is_light))) = self.writing.pop_front_if(|(due, _)| *due <= self.now_ms) {
+                self.admission.on_response(admitted_ms, self.now_ms);
+                let outcome = if is_light { &mut self.light } else { &mut outcome };
+                outcome.stored += 1;
+                outcome.delay_max_ms = outcome.delay_max_ms.max(self.now_ms - admitted_ms);
+            }
+        }
+        outcome
+    }
+
+    fn in_flight(&self) -> u64 {
+        (self.queue.len() + self.writing.len()) as u64
+    }
+}
+
+#[test]
+fn overload_keeps_the_throughput_spares_light_senders_and_ends_at_once() {
+    let mut node = Node::new();
+    let overload = node.run(60_000, |_| 3 * CAPACITY);
+    assert!(overload.stored > 59_000 * CAPACITY && overload.delay_max_ms < 1_500, "{overload:?}");
+    assert!(node.light.refused == 0 && node.light.delay_max_ms < 1_000, "{:?}", node.light);
+    node.run(500, |_| CAPACITY / 2);
+    let after = node.run(10_000, |_| CAPACITY / 2);
+    assert!(after.refused == 0 && after.delay_max_ms < 300 && node.admission.window.is_none(), "{after:?}");
+}
+
+#[test]
+fn mild_overload_is_detected_before_the_deadline_of_a_message() {
+    let outcome = Node::new().run(60_000, |_| CAPACITY + 3);
+    assert!(outcome.stored > 59_000 * CAPACITY && outcome.delay_max_ms < 3_000, "{outcome:?}");
+}
+
+#[test]
+fn overload_by_light_senders_alone_is_limited_too() {
+    let mut node = Node::new();
+    node.senders = vec![SenderRate::default(); 500_000];
+    node.run(3_000, |_| 3 * CAPACITY);
+    node.run(2_000, |_| 3 * CAPACITY);
+    let outcome = node.run(20_000, |_| 3 * CAPACITY);
+    assert!(outcome.stored > 19_900 * CAPACITY && outcome.delay_max_ms < 1_000, "{outcome:?}");
+}
+
+#[test]
+fn stall_and_its_backlog_are_no_overload() {
+    let mut node = Node::new();
+    node.run(1_000, |_| CAPACITY / 2);
+    node.capacity = 0;
+    let stall = node.run(3_000, |_| CAPACITY / 2);
+    node.capacity = CAPACITY;
+    let recovery = node.run(10_000, |_| CAPACITY / 2);
+    assert_eq!((stall.refused, recovery.refused), (0, 0));
+    assert!(recovery.delay_max_ms > 2_900);
+}
+
+#[test]
+fn slow_start_of_a_new_process_is_no_overload() {
+    let refused = |is_announced: bool| {
+        let mut node = Node::new();
+        node.capacity = CAPACITY / 10;
+        if is_announced {
+            node.admission.set_disrupted_at(node.now_ms);
+        }
+        let slow = node.run(2_000, |_| CAPACITY / 2);
+        node.capacity = CAPACITY;
+        slow.refused + node.run(10_000, |_| CAPACITY / 2).refused
+    };
+    assert!(refused(true) == 0 && refused(false) > 0);
+}
+
+#[test]
+fn bursts_and_clients_that_wait_for_responses_are_no_overload() {
+    let mut node = Node::new();
+    node.run(1, |_| 2_000 * CAPACITY);
+    assert_eq!(node.run(5_000, |_| CAPACITY / 10).refused, 0);
+    let closed_loop = node.run(20_000, |node| (1_000 * CAPACITY).saturating_sub(node.in_flight()));
+    assert!(closed_loop.refused == 0 && closed_loop.delay_max_ms >= 1_000, "{closed_loop:?}");
+}
+
+#[test]
+fn window_adapts_to_a_slow_disk() {
+    let mut node = Node::new();
+    node.base_delay_ms = 800;
+    let overload = node.run(30_000, |_| 3 * CAPACITY);
+    assert!(overload.refused > 0 && overload.delay_max_ms < 5_000, "{overload:?}");
+    node.run(15_000, |_| CAPACITY / 2);
+    assert_eq!(node.run(10_000, |_| CAPACITY / 2).refused, 0);
+}

@@ -1,0 +1,42 @@
+//! Thresholds and periods. Times are in ms.
+
+/// Fewer messages in flight are never overload. It is eight times what one connection may have by default.
+pub(crate) const OVERLOAD_IN_FLIGHT_MIN: u32 = 512;
+/// Shortest period over which arrivals and responses are counted while no load is shed.
+pub(crate) const SAMPLE_MS: u64 = 100;
+/// No overload is detected for this time after a process or node has changed its state. The backlog of a failover or a
+/// roll drains by itself.
+pub(crate) const DISRUPTION_GRACE_MS: u64 = 3_000;
+/// Responses that wait longer than this in queues are late.
+pub(crate) const QUEUE_DELAY_MS: f64 = 50.0;
+/// The backlog grows fast if there are this many arrivals for each response.
+pub(crate) const FAST_GROWTH_RATIO: f64 = 1.25;
+/// Number of samples in a row with late responses and fast growth that show overload.
+pub(crate) const FAST_GROWTH_SAMPLES: u32 = 3;
+/// A backlog that grows slowly, or that has reached another limit, is overload if responses wait this long in queues …
+pub(crate) const STANDING_DELAY_MS: f64 = 1_500.0;
+/// … for this time, without getting faster.
+pub(crate) const STANDING_PERIOD_MS: u64 = 3_000;
+
+/// Delay in queues at which the window aims. A shorter one would make batches smaller, and so reduce the throughput.
+pub(crate) const TARGET_DELAY_MS: f64 = 300.0;
+/// Shortest period between two adjustments of the window.
+pub(crate) const ADJUST_INTERVAL_MS: u64 = 500;
+/// Smallest window. Unit: messages.
+pub(crate) const WINDOW_MIN: f64 = 64.0;
+/// The window is lifted when it has refused nothing for this time.
+pub(crate) const WINDOW_IDLE_MS: u64 = 5_000;
+/// With at most this many messages in flight there are no queues, so their delay is that of disks and network.
+pub(crate) const UNLOADED_IN_FLIGHT_MAX: u32 = 128;
+/// Upper bound for that delay. It keeps the target well below the deadline of a message.
+pub(crate) const BASE_DELAY_MAX_MS: f64 = 1_000.0;
+
+/// Time constant with which the messages of a sender are forgotten.
+pub(crate) const RATE_DECAY_MS: f32 = 2_000.0;
+/// A sender with at most this score is a light sender. One message a second gives 2.5.
+pub(crate) const LIGHT_SCORE_MAX: f64 = 3.0;
+/// Share of the throughput that light senders get even when the window is full.
+pub(crate) const LIGHT_SHARE: f64 = 0.5;
+
+/// Overload is shown to operators until no message was refused for this time.
+pub(crate) const STATUS_HOLD_MS: u64 = 10_000;

@@ -1,0 +1,43 @@
+//! Text for operators about refused messages.
+
+use crate::limits::STATUS_HOLD_MS;
+
+/// Follows a counter of refused messages.
+#[derive(Debug, Default)]
+pub struct ShedStatus {
+    total: u64,
+    /// Value of the counter before the current overload, and the time of the last refusal.
+    overload: Option<(u64, u64)>,
+}
+
+impl ShedStatus {
+    /// Reads the counter. Returns true if [`ShedStatus::problem`] has changed.
+    pub fn update(&mut self, total: u64, now_ms: u64) -> bool {
+        let previous = std::mem::replace(&mut self.total, total);
+        if total == previous {
+            return self.overload.take_if(|(_, last_ms)| now_ms >= *last_ms + STATUS_HOLD_MS).is_some();
+        }
+        self.overload = Some((self.overload.map_or(previous, |(before, _)| before), now_ms));
+        true
+    }
+
+    /// Describes the current overload. `None`: there is none.
+    pub fn problem(&self) -> Option<String> {
+        let count = self.total.saturating_sub(self.overload?.0);
+        Some(format!("overloaded: {count} messages were refused; reduce the load, or add processors"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_each_overload_from_zero_and_ends_after_a_quiet_period() {
+        let mut status = ShedStatus::default();
+        assert!(!status.update(0, 0) && status.update(3, 500) && status.update(10, 1_000));
+        assert!(!status.update(10, 10_999) && status.problem().unwrap().starts_with("overloaded: 10 messages"));
+        assert!(status.update(10, 11_000) && status.problem().is_none());
+        assert!(status.update(12, 12_000) && status.problem().unwrap().starts_with("overloaded: 2 messages"));
+    }
+}

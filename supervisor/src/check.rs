@@ -85,6 +85,7 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
     }
     findings.extend(check_kernel());
     findings.extend(io_uring::check(loaded.as_ref().map(|(config, _)| config), &run_as));
+    findings.extend(run_as.usable_memory().map(resource_limits::check_memory));
     findings.push(check_open_files(&run_as));
     (findings, loaded.filter(|(_, is_valid)| *is_valid).map(|(config, _)| config))
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use wk_base::memory;
 use wk_cluster_peer::PeerConfig;
 use wk_config::Config as ConfigFile;
 use wk_raft::RaftOptions;
@@ -12,7 +13,6 @@ use wk_types::NodeId;
 use crate::limits::{FEATURE_RAISE_DELAY, SHARDS_MAX};
 
 mod extra_files;
-mod memory;
 mod retention;
 
 pub use extra_files::ExtraFiles;
@@ -111,7 +111,7 @@ impl Config {
             write_buffer_bytes: usize::try_from(memory_quarter.unwrap_or(u64::MAX))
                 .unwrap_or(usize::MAX)
                 .min(WRITE_BUFFERS_BYTES),
-            channel_cache_rows: usize::try_from(file.channel_runtime.cache).unwrap_or(usize::MAX),
+            channel_cache_rows: file.cached_channels_max(),
             retention: RetentionSettings::from_config(&file.retention),
             raft,
             peers: PeerConfig::from_file(file),

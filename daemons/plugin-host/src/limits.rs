@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use wk_base::backoff::Backoff;
+use wk_base::memory::ScaledLimit;
 
 /// Maximum total size of the frames that are queued for one plugin. Further frames are refused. Unit: bytes.
-pub(crate) const OUTBOX_BYTES_MAX: usize = 32 << 20;
+pub(crate) const OUTBOX_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(8 << 20);
 /// Small frames are combined into one write of at most this size. Unit: bytes.
 pub(crate) const WRITE_BYTES_MAX: usize = 64 << 10;
 /// Buffer space for each read from a plugin. Unit: bytes.
@@ -91,7 +92,7 @@ pub(crate) const RECEIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of `Receive` messages that are queued for all plugins. Beyond it, the heaviest sender loses messages.
 pub(crate) const RECEIVE_QUEUED_MAX: usize = 10_000;
 /// Like [`RECEIVE_QUEUED_MAX`], for their total size. Unit: bytes.
-pub(crate) const RECEIVE_QUEUED_BYTES_MAX: usize = 32 << 20;
+pub(crate) const RECEIVE_QUEUED_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(4 << 20);
 /// Number of recent `Receive` messages that are remembered, so that duplicates can be ignored.
 pub(crate) const RECEIVE_DEDUP_CAPACITY: usize = 20_000;
 
@@ -177,4 +178,4 @@ pub(crate) const INSTALL_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of redirects of a download.
 pub(crate) const INSTALL_REDIRECTS_MAX: usize = 5;
 
-const _: () = assert!(WRITE_BYTES_MAX < OUTBOX_BYTES_MAX, "one write must fit what may wait");
+const _: () = assert!(WRITE_BYTES_MAX < OUTBOX_BYTES_MAX.full(), "one write must fit what may wait");

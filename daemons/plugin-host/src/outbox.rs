@@ -31,7 +31,7 @@ struct State {
 impl Outbox {
     pub(crate) fn push(&self, frame: Bytes) -> Result<(), OutboxFull> {
         let mut state = self.state.lock();
-        if state.bytes + frame.len() > OUTBOX_BYTES_MAX {
+        if state.bytes + frame.len() > OUTBOX_BYTES_MAX.get() {
             return Err(OutboxFull);
         }
         state.bytes += frame.len();
@@ -100,6 +100,6 @@ mod tests {
         let outbox = Outbox::default();
         let frame = Bytes::from(vec![0; 8 << 20]);
         let accepted = (0..100).take_while(|_| outbox.push(frame.clone()).is_ok()).count();
-        assert_eq!(accepted, OUTBOX_BYTES_MAX / frame.len());
+        assert_eq!(accepted, OUTBOX_BYTES_MAX.get() / frame.len());
     }
 }

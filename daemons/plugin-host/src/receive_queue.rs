@@ -59,7 +59,7 @@ struct Share {
 impl QueuedMessage {
     /// Small messages have a minimum cost, so that one budget limits both number and size.
     fn cost(&self) -> usize {
-        self.packet.encoded_len().max(RECEIVE_QUEUED_BYTES_MAX / RECEIVE_QUEUED_MAX)
+        self.packet.encoded_len().max(RECEIVE_QUEUED_BYTES_MAX.get() / RECEIVE_QUEUED_MAX)
     }
 
     fn chat(&self) -> Chat {
@@ -91,7 +91,7 @@ impl ReceiveQueue {
 
     /// Removes one message if the budget is exceeded.
     pub(crate) fn evict(&mut self) -> Option<QueuedMessage> {
-        if self.shares.values().map(|share| share.cost).sum::<usize>() <= RECEIVE_QUEUED_BYTES_MAX {
+        if self.shares.values().map(|share| share.cost).sum::<usize>() <= RECEIVE_QUEUED_BYTES_MAX.get() {
             return None;
         }
         let (_, id) = *self.shares.values().max_by_key(|share| share.cost)?.ranking.last()?;
@@ -213,7 +213,7 @@ mod tests {
         for _ in 0..300 {
             assert!(!push(&mut queue, ("kim", "c", "bot"), 700_000).contains(&"ann".into()));
         }
-        assert!(queue.messages.values().map(QueuedMessage::cost).sum::<usize>() <= RECEIVE_QUEUED_BYTES_MAX);
+        assert!(queue.messages.values().map(QueuedMessage::cost).sum::<usize>() <= RECEIVE_QUEUED_BYTES_MAX.get());
         assert!(!queue.close_if_empty("bot"));
         assert_eq!(drain(&mut queue, "bot", "")[..3], ["eve a", "ann b", "kim c"]);
         assert!(queue.close_if_empty("bot") && queue.messages.is_empty() && queue.shares["bot"].senders.is_empty());

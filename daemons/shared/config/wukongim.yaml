@@ -188,7 +188,7 @@ retention:                        # how much of the messages is kept; not set, o
   #   2:
   #     maxCount: 1000
 channelRuntime:
-  cache: 100000
+  cache: 100000                   # channels in memory; shrinks with less than 8GB of memory, unless it is set higher
   idle: 10m
   batchMessages: 256
   batchBytes: 512KB
@@ -200,6 +200,7 @@ gateway:
   subReactors: 0                  # 0: max(1, cores / 2)
   reactor: auto                   # auto: io_uring, or epoll where that is not allowed (Docker); io_uring: no start without it; epoll
   pingAfter: 30s                  # silent WebSockets get a PING: nginx closes them after 60s. The PONG does not reset connIdleTime
+  onSendTimeout: wait             # for a SEND without an outcome after 5s. refuse: reason 15, although it may still be stored
 proxyProtocol:
   mode: auto                      # auto, off, required
   # trusted: [10.0.0.0/8]         # addresses that may send a PROXY header; not set: all
@@ -210,7 +211,8 @@ limits:
   bytesUnsettled: 256KB
   parseAheadBytes: 1MB
   outboundBytes: 8MB
-  outboundTotalBytes: 256MB
+  outboundTotalBytes: 256MB       # shrinks with less than 8GB of memory, unless it is set higher
+  shedLoad: true                  # an overloaded node refuses the messages that it cannot store in time, of the heaviest senders first
   connectionsPerAddress: 0        # 0: no limit
   messagesPerSecond: 0            # for all connections of a user together; 0: no limit. Above it a SENDACK has reason 22; bursts of 5s are allowed
 workers:                          # processes of each pool, 1 to 64

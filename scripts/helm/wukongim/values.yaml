@@ -36,7 +36,7 @@ persistence:
   storageClass: ""                # not set: the default class
 resources:
   requests: {cpu: 100m, memory: 256Mi}
-  limits: {memory: 2Gi}           # the cache of the database takes a quarter
+  limits: {memory: 2Gi}           # at least 512Mi; caches and buffers follow it
 
 # Service for clients. Backends and operators use the Service NAME-api, which is always internal.
 service:

@@ -1,7 +1,8 @@
-//! Checks control groups, and whether the configured limits can be enforced.
+//! Checks memory and control groups, and whether the configured limits can be enforced.
 
 use std::path::Path;
 
+use wk_base::memory::{FULL_LIMITS_BYTES, NODE_BYTES_MIN};
 use wk_config::DaemonPolicy;
 
 use super::finding::{Finding, error, passed, warning};
@@ -20,6 +21,19 @@ pub(super) fn check_nofile_limit(config: &Config, run_as: &RunAs) -> Option<Find
         _ => can_open_files(files),
     });
     refusal.map(|refusal| error("limits", refusal.to_string(), "correct it there, then check again"))
+}
+
+/// Reports the memory that the node may use, and the minimum.
+pub(super) fn check_memory(usable_bytes: u64) -> Finding {
+    let [usable_mib, min_mib, full_mib] = [usable_bytes, NODE_BYTES_MIN, FULL_LIMITS_BYTES].map(|bytes| bytes >> 20);
+    let text = format!("{usable_mib} MiB; a node needs at least {min_mib} MiB");
+    if usable_bytes < NODE_BYTES_MIN {
+        warning("memory", text, "raise the limit of the container or unit, or the kernel may kill daemons under load")
+    } else if usable_bytes < FULL_LIMITS_BYTES {
+        passed("memory", format!("{text}. Below {full_mib} MiB, buffers and caches shrink in proportion"))
+    } else {
+        passed("memory", text)
+    }
 }
 
 /// Reports how processes are grouped, and each limit that cannot be enforced (row 79 of `docs/faults.md`).
@@ -91,6 +105,16 @@ fn unit_controllers(run_as: &RunAs) -> Result<(String, Vec<String>), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_the_minimum_memory_and_warns_below_it() {
+        let [small, enough] = [256 << 20, 512 << 20].map(check_memory);
+        assert_eq!(
+            (small.level, &*small.text),
+            (crate::check::Level::Warning, "256 MiB; a node needs at least 512 MiB")
+        );
+        assert!(enough.advice.is_empty() && enough.text.contains("shrink"), "{enough:?}");
+    }
 
     #[test]
     fn reports_limit_without_its_controller() {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Gid, Group, User};
 use rustix::fs::Access;
+use wk_base::memory;
 use wk_config::Env;
 use wk_ctl::installation::Unit;
 
@@ -212,19 +213,14 @@ impl RunAs {
     /// so the caller's limit counts. Unit: bytes.
     pub(super) fn memlock_limit(&self, default: u64) -> Option<u64> {
         let Some(value) = self.unit.as_ref()?.value("LimitMEMLOCK") else { return Some(default) };
-        let soft = value.split(':').next().unwrap_or(value);
-        let digits = soft.trim_end_matches(|c: char| !c.is_ascii_digit());
-        let shift = match soft.get(digits.len()..) {
-            Some("K") => 10,
-            Some("M") => 20,
-            Some("G") => 30,
-            _ => 0,
-        };
-        if soft == "infinity" {
-            Some(u64::MAX)
-        } else {
-            digits.parse::<u64>().ok().map(|n| n.saturating_mul(1 << shift))
-        }
+        parse_size(value.split(':').next().unwrap_or(value))
+    }
+
+    /// Memory that the node may use: the limit of the unit, or of the caller's control groups if there is no unit, and
+    /// at most that of the machine. Unit: bytes.
+    pub(super) fn usable_memory(&self) -> Option<u64> {
+        let Some(unit) = &self.unit else { return memory::usable_bytes() };
+        unit.value("MemoryMax").and_then(parse_size).into_iter().chain(memory::machine_bytes()).min()
     }
 
     /// Controllers that the unit delegates. `None`: it delegates nothing.
@@ -258,6 +254,23 @@ fn join_paths(list: &[PathBuf]) -> String {
 
 fn unit_name(unit: &Unit) -> String {
     unit.path.file_name().map_or_else(String::new, |n| n.to_string_lossy().into_owned())
+}
+
+/// Parses a size of systemd. Unit: bytes.
+fn parse_size(text: &str) -> Option<u64> {
+    if text == "infinity" {
+        return Some(u64::MAX);
+    }
+    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let shift = match text.get(digits.len()..)? {
+        "" | "B" => 0,
+        "K" => 10,
+        "M" => 20,
+        "G" => 30,
+        "T" => 40,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok().map(|n| n.saturating_mul(1 << shift))
 }
 
 #[cfg(test)]

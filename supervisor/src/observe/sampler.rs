@@ -72,8 +72,7 @@ pub fn has_binary_changed(pid: u32, exe: &Path) -> bool {
 fn read_sample(pid: u32) -> Sample {
     let limit = proc::process(pid).and_then(|process| Some(process.limits().ok()?.max_open_files.soft_limit));
     let fds_max = if let Some(LimitValue::Value(max)) = limit { max } else { 0 };
-    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    let memory_max = wk_config::memory_limits(Path::new("/sys/fs/cgroup"), &groups).into_iter().min().unwrap_or(0);
+    let memory_max = wk_base::memory::cgroup_limit(pid).unwrap_or(0);
     Sample { usage: read_usage(pid), fds_max, memory_max }
 }
 

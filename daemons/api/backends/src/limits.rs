@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
+
 /// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an
 /// operator has tested it. A single bad event cannot trigger this, because fewer requests are needed to halve its batch
 /// until it is alone.
@@ -53,7 +55,7 @@ pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// Notices in the queue between the links and the webhook tasks.
 pub const NOTICE_QUEUE_CAPACITY: usize = 65_536;
 /// Maximum bytes of notices in memory while the cluster cannot store them. Above this limit the oldest are dropped.
-pub const UNSPOOLED_BYTES_MAX: usize = 32 << 20;
+pub const UNSPOOLED_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(4 << 20);
 /// Rows per read from the spool, the cluster's storage for notices that have to wait.
 pub const SPOOL_PAGE_ROWS: u32 = 16;
 /// No more rows are read from the spool while the queue has this many notices. The queue can grow because the notices

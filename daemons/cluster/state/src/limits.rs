@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX, STREAM_BYTES_MAX, STREAM_KEYS_MAX};
 
 /// Maximum length of an internal channel id: two uids, the separator and the command suffix. Unit: bytes.
@@ -92,7 +93,7 @@ const _: () = assert!(2 * SEARCHED_PAYLOAD_BYTES_MAX < TEXT_SEARCH_REPLY_BYTES_M
 pub const LIST_PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Memory for the cached ids and times of lists sorted by age. Enough for 1.5 million entries with usual ids. Unit:
 /// bytes.
-pub const AGE_CACHE_BYTES_MAX: usize = 64 << 20;
+pub const AGE_CACHE_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);
 /// Maximum number of channels with the same id prefix that are sorted by their newest message. Reading them costs no
 /// more than a page sorted by id.
 pub const ACTIVITY_SORT_CHANNELS_MAX: usize = 50_000;

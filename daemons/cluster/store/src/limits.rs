@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
+
 /// Maximum size of the values in one synced log batch. Unit: bytes. Source: `docs/storage.md` §2.
 pub const WRITER_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of items in one synced log batch. Source: `docs/storage.md` §2.
@@ -10,7 +12,7 @@ pub const WRITER_BATCH_ITEMS_MAX: usize = 8_192;
 pub const WRITER_QUEUE_ITEMS_MAX: usize = 65_536;
 /// Maximum size of the items that wait for the log writer. Beyond it `try_submit` refuses, and `submit` waits. Unit:
 /// bytes.
-pub const WRITER_QUEUE_BYTES_MAX: usize = 64 << 20;
+pub const WRITER_QUEUE_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20).at_least(4 * WRITER_BATCH_BYTES_MAX);
 /// Longest time that a lazy log item, such as a committed id or a purge, stays unsynced when no other item needs a
 /// sync.
 pub const WRITER_LAZY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +40,7 @@ pub const WRITE_BUFFERS_BYTES: usize = 768 << 20;
 /// Size of the write-ahead log of `raftdb` above which RocksDB flushes. Unit: bytes.
 pub const RAFT_WAL_BYTES_MAX: u64 = 512 << 20;
 /// Size of the block cache of `raftdb`. Unit: bytes.
-pub const RAFT_CACHE_BYTES: usize = 32 << 20;
+pub const RAFT_CACHE_BYTES: ScaledLimit = ScaledLimit::new(32 << 20);
 /// Size at which the manifest of a database is rewritten. It grows with each flush and compaction, and each start reads
 /// it. RocksDB allows more if the list of the current files alone is a large part of this. Unit: bytes.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
@@ -80,6 +82,5 @@ pub const INGEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Size of one read of a file that is verified. A sync of the log may have to wait for it. Unit: bytes.
 pub const VERIFY_READ_BYTES: usize = 256 << 10;
 
-const _: () = assert!(WRITER_BATCH_BYTES_MAX <= WRITER_QUEUE_BYTES_MAX, "a full batch must fit the queue");
 const _: () = assert!(WRITER_BATCH_ITEMS_MAX <= WRITER_QUEUE_ITEMS_MAX, "a full batch must fit the queue");
-const _: () = assert!(WRITER_QUEUE_BYTES_MAX < RAFT_WRITE_BUFFER_BYTES, "one queue must fit one write buffer");
+const _: () = assert!(WRITER_QUEUE_BYTES_MAX.full() < RAFT_WRITE_BUFFER_BYTES, "one queue must fit one write buffer");

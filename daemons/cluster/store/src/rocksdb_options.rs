@@ -85,7 +85,7 @@ pub(crate) fn raft_options(options: &Options, path: &Path) -> DbOptions {
 }
 
 pub(crate) fn raft_families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
-    let cache = Cache::new_lru_cache(RAFT_CACHE_BYTES);
+    let cache = Cache::new_lru_cache(RAFT_CACHE_BYTES.get());
     [LOG_CF, RAFT_META_CF]
         .into_iter()
         .map(|name| {

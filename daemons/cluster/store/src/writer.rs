@@ -59,7 +59,7 @@ impl Default for WriterOptions {
             batch_items_max: WRITER_BATCH_ITEMS_MAX,
             batch_bytes_max: WRITER_BATCH_BYTES_MAX,
             queue_items_max: WRITER_QUEUE_ITEMS_MAX,
-            queue_bytes_max: WRITER_QUEUE_BYTES_MAX,
+            queue_bytes_max: WRITER_QUEUE_BYTES_MAX.get(),
             lazy_delay_max: WRITER_LAZY_DELAY_MAX,
             on_fatal: Box::new(abort_process),
         }

@@ -1,4 +1,4 @@
-//! Utilities for all programs: clocks, backoff, atomic files, error texts.
+//! Utilities for all programs: clocks, backoff, atomic files, error texts, memory limits.
 //!
 //! Not included: async code, logging, and anything that is specific to messaging (crate `wk-types`).
 
@@ -8,3 +8,4 @@ pub mod backoff;
 pub mod clock;
 pub mod error;
 pub mod file;
+pub mod memory;

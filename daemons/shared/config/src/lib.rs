@@ -5,7 +5,7 @@
 //! the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in the same way.
 //!
 //! Only these functions do I/O: [`Env::from_process`], [`load_file`], [`load()`] for secrets in files, and those that
-//! read the state of the machine, such as [`DiskSpace::for_folder`], [`memory_limits`] and [`runtime_dir`].
+//! read the state of the machine, such as [`DiskSpace::for_folder`] and [`runtime_dir`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -24,7 +24,6 @@ mod key_hints;
 mod kubernetes;
 mod load;
 mod machine;
-mod memory;
 mod paths;
 mod plausibility;
 mod problem;
@@ -43,7 +42,6 @@ pub use disk::DiskSpace;
 pub use env::Env;
 pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};
-pub use memory::memory_limits;
 pub use problem::{ConfigError, Problem, Source};
 pub use reload::{Effect, Reload};
 pub use relocate::relocate;

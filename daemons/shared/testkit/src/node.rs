@@ -17,6 +17,9 @@ use crate::TEST_TIMEOUT;
 use crate::http::Api;
 use crate::network::Machine;
 
+/// If the folder of a node has this subfolder, the node sees it in place of `/sys/fs/cgroup`.
+const CGROUP_DIR: &str = "cgroup";
+
 /// Returns the folder of the binaries: `WK_BIN_DIR`, set by `cargo xtask e2e`.
 ///
 /// # Errors
@@ -139,6 +142,20 @@ impl Node {
             let destination = dir.path().join("data").join(file.strip_prefix(data)?);
             std::fs::create_dir_all(destination.parent().context("a folder")?)?;
             std::fs::copy(file, destination)?;
+        }
+        Ok(dir)
+    }
+
+    /// Like [`Node::create_dir`], for a node that sees this memory limit. The kernel does not enforce it. Starting the
+    /// node needs root.
+    ///
+    /// # Errors
+    /// The folder cannot be created.
+    pub fn create_dir_with_memory_limit(bytes: u64) -> anyhow::Result<tempfile::TempDir> {
+        let dir = Self::create_dir()?;
+        std::fs::create_dir_all(dir.path().join(CGROUP_DIR).join("memory"))?;
+        for file in ["memory.max", "memory/memory.limit_in_bytes"] {
+            std::fs::write(dir.path().join(CGROUP_DIR).join(file), bytes.to_string())?;
         }
         Ok(dir)
     }
@@ -519,6 +536,12 @@ fn spawn_supervisor<'a>(
     let log_file = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("supervisor.out"))?;
     let program = bin_dir()?.join("wksupervisor");
     let mut command = match machine {
+        None if dir.join(CGROUP_DIR).is_dir() => {
+            let mut command = Command::new("unshare");
+            command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /sys/fs/cgroup && exec \"$@\""]);
+            command.arg(dir.join(CGROUP_DIR)).arg(program);
+            command
+        }
         None => Command::new(program),
         Some(machine) => Command::from(machine.command(&program)),
     };

@@ -353,13 +353,13 @@ fn refresh(
         *cached = BucketEntries::load(db, list_kind, bucket)?;
         bytes += cached.memory_bytes();
         reloaded += 1;
-        if bytes > AGE_CACHE_BYTES_MAX {
+        if bytes > AGE_CACHE_BYTES_MAX.get() {
             cached_lists.clear();
             return Err(Refusal::too_large("there are too many entries to sort them by time"));
         }
     }
     // The memory limit also applies to all lists together. If it is exceeded, the other lists are dropped.
-    if cached_lists.values().flatten().map(BucketEntries::memory_bytes).sum::<usize>() > AGE_CACHE_BYTES_MAX {
+    if cached_lists.values().flatten().map(BucketEntries::memory_bytes).sum::<usize>() > AGE_CACHE_BYTES_MAX.get() {
         cached_lists.retain(|other, _| *other == list_kind);
     }
     Ok(reloaded)

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
+
 use super::{SIZE_MAX, TIME_MAX, hours, millis, secs};
 use crate::reload::{
     ALL, API, CLUSTER, GATEWAY, LIVE, NO_DAEMON, PLUGIN_HOST, THIS_DAEMON, USER, WORKERS, pinned, restart,
@@ -108,7 +110,7 @@ section! {
 section! {
     /// Channel workers.
     ChannelRuntime {
-        /// Number of channels that are kept in memory. Default 100000.
+        /// Number of channels that are kept in memory. Default 100000, or fewer with little memory.
         cache: u32 = 100_000, "cache", 16..=100_000_000 => restart(CLUSTER | WORKERS);
         /// A channel that is unused for this time is removed from memory. Default 10m.
         idle: Duration = secs(600), "idle", secs(1)..=hours(24) => restart(CLUSTER | WORKERS);
@@ -140,6 +142,19 @@ section! {
         /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s.
         /// Default 30s.
         ping_after: Duration = secs(30), "pingAfter", secs(1)..=hours(24) => restart(GATEWAY);
+        /// Handling of a SEND whose outcome is still unknown after 5 s. Default wait.
+        on_send_timeout: OnSendTimeout = OnSendTimeout::Wait, "onSendTimeout" => restart(GATEWAY);
+    }
+}
+
+named_enum! {
+    /// Handling of a SEND whose outcome is unknown at its deadline.
+    OnSendTimeout {
+        /// Wait for the outcome. After 30 s, close the connection, so that the client repeats the SEND.
+        #[default]
+        Wait = "wait",
+        /// Respond with reason 15, although the message may still be stored.
+        Refuse = "refuse",
     }
 }
 
@@ -199,12 +214,14 @@ section! {
         /// Default 8MB.
         outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1)
             => restart(GATEWAY);
-        /// Maximum size of the waiting data of all connections of a gateway. Default 256MB.
+        /// Maximum size of the waiting data of all connections of a gateway. Default 256MB, or less with little memory.
         outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64)
             => restart(GATEWAY);
         /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
         /// A short burst of up to five times this number is allowed.
         messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000 => restart(API | USER);
+        /// True: an overloaded node refuses the messages that it cannot store in time. Default true.
+        shed_load: bool = true, "shedLoad" => restart(GATEWAY | API);
         /// Maximum number of connections from one address; 0: no limit.
         connections_per_address: u32 = 0, "connectionsPerAddress" => restart(GATEWAY);
     }
@@ -385,6 +402,19 @@ section! {
         on: bool = false, "on" => restart(API);
         /// No effect. In the original: a required header.
         token: Secret = Secret::default(), "token" => restart(API);
+    }
+}
+
+impl super::Config {
+    /// Effective `channelRuntime.cache` for this process.
+    pub fn cached_channels_max(&self) -> usize {
+        ScaledLimit::new(ChannelRuntime::default().cache as usize).cap(self.channel_runtime.cache as usize)
+    }
+
+    /// Effective `limits.outboundTotalBytes` for this process.
+    pub fn outbound_total_bytes(&self) -> usize {
+        let default_bytes = Limits::default().outbound_total_bytes.as_usize();
+        ScaledLimit::new(default_bytes).cap(self.limits.outbound_total_bytes.as_usize())
     }
 }
 

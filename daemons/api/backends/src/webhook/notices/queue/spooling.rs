@@ -110,7 +110,7 @@ impl NoticeQueue {
     /// Drops the oldest notices above the memory limit, while the spool cannot be written.
     fn enforce_memory_limit(&mut self) {
         let mut bytes: usize = self.queue.iter().chain(&self.deferred).map(|notice| notice.body.len()).sum();
-        while bytes > UNSPOOLED_BYTES_MAX {
+        while bytes > UNSPOOLED_BYTES_MAX.get() {
             let Some(notice) = self.queue.pop_front().or_else(|| self.deferred.pop_front()) else { return };
             bytes -= notice.body.len();
             self.metrics.webhook_notices_dropped.inc();

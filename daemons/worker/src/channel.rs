@@ -22,6 +22,8 @@ pub mod calls;
 pub mod conversation_setup;
 pub mod cursor;
 pub mod datasource;
+mod deadlines;
+mod delivery_window;
 pub mod distribute;
 pub mod executor;
 pub mod handler;

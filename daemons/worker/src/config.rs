@@ -34,7 +34,7 @@ pub fn channel_rules(config: &Config) -> channel::handler::Rules {
         bug: None,
         tag_expire_ms: millis(config.tag.expire),
         idle_ttl_ms: millis(runtime.idle),
-        channels_max: usize::try_from(runtime.cache).unwrap_or(usize::MAX),
+        channels_max: config.cached_channels_max(),
         batch_messages_max: usize::try_from(runtime.batch_messages).unwrap_or(usize::MAX),
         batch_bytes_max: usize::try_from(runtime.batch_bytes.0).unwrap_or(usize::MAX),
     }

@@ -3,16 +3,20 @@
 use std::time::Duration;
 
 use wk_base::backoff::Backoff;
+use wk_base::memory::ScaledLimit;
 use wk_types::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX, SEND_DEADLINE};
 
 /// Maximum number of cached rows of each kind (info, device, visitor) in a user worker.
-pub const USER_ROWS_MAX: usize = 200_000;
+pub const USER_ROWS_MAX: ScaledLimit = ScaledLimit::new(200_000);
 /// Maximum number of CONNECTs and SENDs that wait in a user worker until the gateways have reported their sessions.
 /// Further ones are refused with reason 15.
 pub const PARKED_ITEMS_MAX: usize = 65_536;
 /// Outdated entries allowed in the file of reported connections ([`crate::user::online_file`]). It is rewritten when it
 /// has more changes than this number plus twice the open connections.
 pub const ONLINE_FILE_STALE_MAX: usize = 4_096;
+/// A replayed SEND that is passed on without checks is made older by this time, so that it has expired by the clock of
+/// every node. Unit: ms.
+pub const EXPIRED_SEND_MARGIN_MS: u64 = 1_000;
 /// Refused logins that a user worker remembers.
 pub const REFUSED_LOGINS_MAX: usize = 1024;
 /// Sessions ended by the server that a user worker remembers. The crash of a gateway ends thousands at once.
@@ -115,13 +119,20 @@ pub const CONVERSATION_BATCH_MAX: usize = 256;
 /// Uids in one Deliver.
 pub const RECEIVERS_PER_DELIVER: usize = 1000;
 /// Uids in all receiver tags of a process. Above it, a tag is dropped after a few seconds without use.
-pub const RECEIVER_TAG_UIDS_MAX: usize = 4_000_000;
+pub const RECEIVER_TAG_UIDS_MAX: ScaledLimit = ScaledLimit::new(4_000_000);
 /// Bytes of uids in one response about tags.
 pub const TAGS_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Members read with one scan of a list.
 pub const SCAN_PAGE_MEMBERS: u32 = 10_000;
-/// Bytes of messages that wait for distribution. Above it, no new appends start. Unit: bytes.
-pub const UNDISTRIBUTED_BYTES_MAX: usize = 64 << 20;
+/// Receivers of one channel's messages that push workers have not settled. Above it, further messages of this channel
+/// wait. A message of another channel waits behind at most this many receivers and one more message.
+pub const CHANNEL_RECEIVERS_IN_FLIGHT_MAX: u64 = 50_000;
+/// If a channel stays above [`CHANNEL_RECEIVERS_IN_FLIGHT_MAX`] for this time, its limit grows by the same amount. The
+/// cause is then a slow node or backend, which must not stop the delivery to other receivers. Unit: ms.
+pub const DELIVERY_WINDOW_GROWTH_MS: u64 = 1_000;
+/// Bytes of messages that wait for distribution. Above it, no new appends start. A channel stops appending earlier,
+/// when it has more of these bytes than are still free. Unit: bytes.
+pub const UNDISTRIBUTED_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);
 /// Journal entries read with one request while a bucket is opened.
 pub const JOURNAL_PAGE_ENTRIES: u32 = 256;
 /// Journals read at the same time while buckets are opened.
@@ -140,7 +151,7 @@ pub const SYSTEM_UIDS_TTL: Duration = Duration::from_secs(10);
 pub const STREAMS_MAX: usize = 50_000;
 /// Bytes of stream texts in memory. Above it, the less recently used half of the streams is dropped, except unsaved
 /// ones. Unit: bytes.
-pub const STREAM_TEXTS_BYTES_MAX: usize = 256 << 20;
+pub const STREAM_TEXTS_BYTES_MAX: ScaledLimit = ScaledLimit::new(256 << 20);
 /// Time without events after which a stream is dropped from memory. The stream itself stays open.
 pub const STREAM_IDLE_TTL: Duration = Duration::from_secs(600);
 /// Time without events after which an ended stream leaves memory. Clients often read a stream shortly after its end.
@@ -184,7 +195,7 @@ pub const FAN_OUT_ITEM_BYTES_MAX: usize = 1 << 18;
 pub const GATEWAY_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Bytes of messages that are buffered for gateways of other nodes whose links are full. Below this limit, delivery to
 /// other clients continues. Unit: bytes.
-pub const BACKLOG_BYTES_MAX: usize = 64 << 20;
+pub const BACKLOG_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);
 /// Frames per connection that wait for their RECVACK. Above it, a new frame replaces the oldest one.
 pub const RETRY_FRAMES_MAX: usize = 256;
 /// Maximum number of messages that one request compares with the stored ones before they are resent.
@@ -199,7 +210,7 @@ pub const RECONNECT_GRACE_MS: u64 = 5_000;
 pub const SUSPEND_SCAN_INTERVAL_MS: u64 = 2_000;
 /// Bytes of messages that are kept while their users may reconnect ([`RECONNECT_GRACE_MS`]). Above it, the backend is
 /// notified of them at once. Unit: bytes.
-pub const MISSED_BYTES_MAX: usize = 64 << 20;
+pub const MISSED_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);
 
 /// Time for the api to settle a notice for the backend. After it, the worker stores the notice itself. Unit: ms.
 pub const NOTICE_SETTLE_TIMEOUT_MS: u64 = 1_000;

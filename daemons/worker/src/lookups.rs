@@ -78,11 +78,6 @@ impl<C> Lookups<C> {
             self.queued.push((context, query));
         }
     }
-
-    /// True while a response is outstanding or a query has failed.
-    pub fn has_outstanding(&self) -> bool {
-        !self.to_retry.is_empty() || !self.in_flight.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -98,12 +93,12 @@ mod tests {
         let (request_id, queries) = lookups.next_request(2).expect("three are wanted");
         assert_eq!(queries.len(), 2);
         assert!(lookups.complete(request_id, Some(vec![pb::QueryResult::default()])).is_none(), "an answer is missing");
-        assert!(lookups.complete(request_id, None).is_none() && lookups.has_outstanding());
+        assert!(lookups.complete(request_id, None).is_none());
         lookups.requeue_failed(|context| *context += 10);
         let (request_id, _) = lookups.next_request(9).expect("all three");
         let responses =
             lookups.complete(request_id, Some(vec![pb::QueryResult::default(); 3])).expect("as many as were asked");
         assert_eq!(responses.map(|((context, _), _)| context).collect::<Vec<_>>(), [3, 11, 12]);
-        assert!(!lookups.has_outstanding() && lookups.next_request(9).is_none());
+        assert!(lookups.next_request(9).is_none());
     }
 }

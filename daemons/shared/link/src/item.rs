@@ -16,7 +16,7 @@ mod hook;
 mod message;
 mod notice;
 
-pub use clock::to_local_clock;
+pub use clock::{send_accepted_ms, to_local_clock};
 pub use conn::{ConnClosed, Connack, Connect, Kick, Session, Subscription};
 pub use datasource::{DatasourceOutcome, DatasourceRequest, DatasourceResponse};
 pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};

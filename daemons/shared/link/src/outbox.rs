@@ -14,7 +14,7 @@ use wk_types::Bucket;
 use wk_types::limits::BATCH_BYTES_MAX;
 
 use crate::inbox::Acks;
-use crate::item::{Kind, Kinds};
+use crate::item::{Kind, Kinds, send_accepted_ms};
 use crate::item_header::{FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, FLAG_REPLAY, put_gap, put_item};
 use crate::routes::BucketSet;
 
@@ -245,6 +245,21 @@ impl Outbox {
         let mut positions: Vec<Position> = (self.next..self.end_position()).collect();
         positions.retain(|position| self.entry(*position).is_some_and(|entry| !supported.contains(entry.kind)));
         let removed = positions.into_iter().filter_map(|position| self.take(position)).collect();
+        self.pop_done();
+        removed
+    }
+
+    /// Removes the messages that were accepted until `accepted_until_ms`, and that no receiver has seen.
+    pub fn take_unsent_messages(&mut self, accepted_until_ms: u64) -> Vec<(Outgoing, Completion)> {
+        let mut removed = Vec::new();
+        for position in self.base.max(self.highest_sent + 1)..self.end_position() {
+            let entry = self.entry(position).filter(|entry| !entry.is_replay);
+            match entry.and_then(|entry| send_accepted_ms(entry.kind, &entry.body)) {
+                Some(accepted_ms) if accepted_ms > accepted_until_ms => break,
+                Some(_) => removed.extend(self.take(position)),
+                None => {}
+            }
+        }
         self.pop_done();
         removed
     }

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::memory::ScaledLimit;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 
@@ -19,6 +20,7 @@ use crate::quarantine::Quarantine;
 use crate::routes::{ResponseValidity, Routes, WaitingItem};
 
 mod dial;
+mod expiry;
 mod handover;
 mod lag;
 mod moves;
@@ -28,7 +30,7 @@ pub use handover::SenderHandover;
 use stream::LastReceiver;
 
 /// Default size limit of the items in an outbox. Unit: bytes.
-const OUTBOX_BYTES_DEFAULT: usize = 64 << 20;
+const OUTBOX_BYTES_DEFAULT: ScaledLimit = ScaledLimit::new(64 << 20);
 
 /// Items that a new run of a receiver must get before the items of the outbox.
 pub trait Preamble: Send + Sync {
@@ -122,22 +124,22 @@ pub struct LinkSetConfig {
     pub incarnation: Incarnation,
     /// [`LinkSet::is_congested`] returns true when an outbox has this many items.
     pub outbox_items_max: usize,
-    /// [`LinkSet::is_congested`] returns true when an outbox has items of this size. For other nodes it is at least 64
-    /// MiB. Unit: bytes.
+    /// [`LinkSet::is_congested`] returns true when an outbox has items of this size. For other nodes it is at least the
+    /// default. Unit: bytes.
     pub outbox_bytes_max: usize,
     /// Credit of each link.
     pub window: Window,
 }
 
 impl LinkSetConfig {
-    /// Creates settings with the usual limits for each link: 65,536 items or 64 MiB.
+    /// Creates settings with the usual limits for each link: 65,536 items, or 64 MiB on a large machine.
     pub fn new(target: Daemon, instance: InstanceName, incarnation: Incarnation) -> Self {
         Self {
             target,
             instance,
             incarnation,
             outbox_items_max: 65_536,
-            outbox_bytes_max: OUTBOX_BYTES_DEFAULT,
+            outbox_bytes_max: OUTBOX_BYTES_DEFAULT.get(),
             window: Window::default(),
         }
     }
@@ -254,7 +256,14 @@ impl LinkSet {
         token: u64,
     ) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
-        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, Link::push_routed)
+        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, false, Link::push_routed)
+    }
+
+    /// Like [`LinkSet::push`], for an item that is kept until it is settled, and that an earlier run of this process
+    /// may have sent.
+    pub fn push_replay(&self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
+        let item = Outgoing { bucket, kind, body, retain_until: RetainUntil::Settled };
+        self.push_to_owner(item, Completion::Token(token), true, Link::push_routed);
     }
 
     /// Like [`LinkSet::push`], but the item can wait until [`LinkSet::flush`]. So a thread outside the runtime wakes
@@ -268,7 +277,7 @@ impl LinkSet {
         token: u64,
     ) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
-        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, Link::buffer_routed)
+        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, false, Link::buffer_routed)
     }
 
     /// Sends the items of [`LinkSet::push_buffered`].
@@ -281,7 +290,7 @@ impl LinkSet {
     /// item can never be done.
     pub fn push_to_owner_acked(&self, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        self.push_to_owner(item, Completion::Waiter(sender), Link::push_routed);
+        self.push_to_owner(item, Completion::Waiter(sender), false, Link::push_routed);
         receiver
     }
 
@@ -289,21 +298,22 @@ impl LinkSet {
         &self,
         item: Outgoing,
         completion: Completion,
+        is_replay: bool,
         push_fn: fn(&Link, Outgoing, Completion, bool) -> Ticket,
     ) -> Option<Ticket> {
         let bucket = item.bucket;
         {
             let routing = self.shared.routing.read();
             if let Some(link) = routing.routes.active_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
-                return Some(push_fn(link, item, completion, false));
+                return Some(push_fn(link, item, completion, is_replay));
             }
         }
         let mut routing = self.shared.routing.write();
         // The bucket may have been opened between the two locks.
         if let Some(link) = routing.routes.active_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
-            return Some(push_fn(link, item, completion, false));
+            return Some(push_fn(link, item, completion, is_replay));
         }
-        routing.routes.push_waiting(bucket, (item, completion, false));
+        routing.routes.push_waiting(bucket, (item, completion, is_replay));
         None
     }
 
@@ -426,7 +436,7 @@ impl Link {
         let bytes_max = if self.addr.is_local() {
             config.outbox_bytes_max
         } else {
-            config.outbox_bytes_max.max(OUTBOX_BYTES_DEFAULT)
+            config.outbox_bytes_max.max(OUTBOX_BYTES_DEFAULT.get())
         };
         let outbox = self.outbox.lock();
         outbox.len() >= config.outbox_items_max || outbox.bytes() >= bytes_max

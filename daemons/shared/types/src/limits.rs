@@ -17,9 +17,10 @@ pub const BATCH_ITEMS_MAX: usize = 1024;
 pub const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of batches in flight, for each direction of a link. Two batches give the best throughput.
 pub const BATCHES_IN_FLIGHT: usize = 2;
-/// Longest time from accepting a SEND until its response. After this time the gateway responds with reason 15 (system
-/// error).
+/// A SEND that has not reached its first append within this time is refused with reason 15 (system error).
 pub const SEND_DEADLINE: Duration = Duration::from_secs(5);
+/// Longest wait for the outcome of a SEND that may have been stored. The gateway then closes the connection.
+pub const SEND_OUTCOME_DEADLINE: Duration = Duration::from_secs(30);
 /// Duration of a lease for message ids. A process creates ids without asking the cluster daemon during this time.
 pub const ID_LEASE_DURATION: Duration = Duration::from_secs(8);
 /// Interval at which the lease is renewed. The time that is then left of the lease is enough for a restart of the
@@ -42,6 +43,11 @@ pub const IO_URING_LOCKED_BYTES_MAX: u64 = 576 << 10;
 pub const fn client_fd_limit(fd_limit: u64) -> u64 {
     let reserved = fd_limit / 8;
     fd_limit - if reserved < 256 { reserved } else { 256 }
+}
+
+/// Returns the time that is added to the timeout of each step of a reexec, for a gateway with this many sockets.
+pub const fn reexec_extra_time(sockets: u64) -> Duration {
+    Duration::from_micros(sockets.saturating_mul(20))
 }
 
 const _: () = assert!(BATCH_BYTES_MAX < FRAME_BODY_BYTES_MAX, "a large frame travels in a batch of its own");

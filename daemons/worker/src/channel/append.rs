@@ -125,12 +125,18 @@ impl ChannelWorker {
         }
     }
 
-    /// Sends the next requests, with one batch per ready channel. Sends nothing while too many bytes wait for
-    /// distribution.
+    /// Sends the next requests, with one batch per ready channel. A channel starts no append while too many bytes wait
+    /// for distribution. It is queued again when it distributes some.
     pub(super) fn start_appends(&mut self, output: &mut impl Output) {
         if self.distribution.has_capacity() {
-            let prepare =
-                |channel_index| prepare_batch(self.channels.get_mut(channel_index)?, &mut self.buckets, &self.rules);
+            let prepare = |channel_index| {
+                let channel = self.channels.get_mut(channel_index)?;
+                channel.in_append_queue = false;
+                let can_start = channel.append_queue.front().is_some_and(|front| front.verdict == Verdict::Store)
+                    && self.distribution.has_capacity_for(channel);
+                (channel.append.is_some() || can_start)
+                    .then(|| prepare_batch(channel, &mut self.buckets, &self.rules))?
+            };
             self.counts.appends += self.appends.send(prepare, output);
         }
     }
@@ -245,7 +251,10 @@ impl ChannelWorker {
         let should_retry = self.should_retry_append(channel_index, code);
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
         let Some(append) = &mut channel.append else { return };
-        append.outcome_unknown |= code == Code::UnknownOutcome;
+        if code == Code::UnknownOutcome {
+            append.outcome_unknown = true;
+            append.entries.iter_mut().for_each(|entry| entry.incoming.may_be_stored |= entry.verdict == Verdict::Store);
+        }
         if should_retry {
             self.counts.append_retries += 1;
             let backoff_ms = millis(match code {
@@ -271,7 +280,7 @@ impl ChannelWorker {
         }
     }
 
-    /// Queues appends whose retry is due. Responds to clients whose deadline has passed.
+    /// Queues appends whose retry is due, and applies the deadlines of their messages.
     pub(super) fn retry_appends(&mut self, now: Now, output: &mut impl Output) {
         let due: Vec<_> = self.appends.retries.extract_if(.., |(due_ms, _)| *due_ms <= now.mono_ms).collect();
         for (_, channel_index) in due {
@@ -291,36 +300,6 @@ impl ChannelWorker {
         }
     }
 
-    /// Responds to clients that have waited too long, with reason 15. Returns true if the append was cancelled, which
-    /// is possible only if none of its messages was stored. Its messages are then in the queue again.
-    fn expire_append(&mut self, channel_index: usize, now: Now, output: &mut impl Output) -> bool {
-        let Some(channel) = self.channels.get_mut(channel_index) else { return false };
-        let Some(append) = &mut channel.append else { return false };
-        let is_overdue = |entry: &DecidedMessage| {
-            entry.verdict == Verdict::Store && !entry.incoming.responded && Self::is_expired(&entry.incoming, now)
-        };
-        if !append.entries.iter().any(is_overdue) {
-            return false;
-        }
-        if append.outcome_unknown || append.in_flight {
-            // Later messages of the channel still wait for this append, but the client does not.
-            for decided in append.entries.iter_mut().filter(|entry| is_overdue(entry)) {
-                respond(&decided.incoming, Reason::SYSTEM_ERROR, (decided.incoming.message_id, 0), output);
-                decided.incoming.responded = true;
-                self.counts.expired += 1;
-            }
-            return false;
-        }
-        for decided in append.entries.iter_mut().filter(|entry| is_overdue(entry)) {
-            decided.verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
-            self.counts.expired += 1;
-        }
-        self.cancel_append(channel_index);
-        self.channels.mark_dirty(channel_index);
-        self.advance_queue(channel_index, now, output);
-        true
-    }
-
     /// Puts the messages of an append back into the queue. None of them may have been stored.
     pub(super) fn cancel_append(&mut self, channel_index: usize) {
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
@@ -335,7 +314,8 @@ fn respond(incoming: &IncomingMessage, reason: Reason, id_and_seq: (i64, u64), o
     respond_with_code(incoming, reason, Code::Unspecified, id_and_seq, output);
 }
 
-/// Like [`respond`], with the error of the cluster.
+/// Like [`respond`], with the error of the cluster. Reason 15 tells a client that its message is not stored. If that is
+/// uncertain, the client gets no response, and its gateway closes the connection in the end.
 pub(super) fn respond_with_code(
     incoming: &IncomingMessage,
     reason: Reason,
@@ -343,7 +323,9 @@ pub(super) fn respond_with_code(
     id_and_seq: (i64, u64),
     output: &mut impl Output,
 ) {
-    if !incoming.responded {
+    if reason == Reason::SYSTEM_ERROR && incoming.may_be_stored && incoming.wants_ack() {
+        output.settle(incoming.settle_token);
+    } else if !incoming.responded {
         let ack = item::Sendack {
             message_id: incoming.message_id,
             stored_id: id_and_seq.0,
@@ -357,7 +339,6 @@ pub(super) fn respond_with_code(
 /// Returns the encoded batch of a channel's append and the number of its messages. Repeats an unfinished append, or
 /// gathers a new one from the queue.
 fn prepare_batch(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
-    channel.in_append_queue = false;
     if !buckets.is_open(channel.bucket) || buckets.is_stopped(channel.bucket) {
         // The channel is queued again when that changes.
         return None;

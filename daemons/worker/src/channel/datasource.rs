@@ -65,7 +65,7 @@ impl ChannelWorker {
             return None;
         }
         let refusal = Some(Verdict::Refuse(Reason::SYSTEM_ERROR));
-        let is_expired = Self::is_expired(front, now);
+        let is_expired = front.is_expired(now);
         match self.refresh_datasource_state(index, now) {
             DatasourceState::Loaded(_) => None,
             DatasourceState::Failed(_) => Some(refusal),

@@ -20,13 +20,16 @@ use super::receiver_tag::{PushOwners, ReceiverTag};
 use super::state::{Channel, DeferredAck, IncomingMessage, MemberDelta, OutgoingMessage, ReceiverTagState};
 use super::stream::completion::is_streaming_message;
 use crate::fault::InjectedBug;
-use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, UNDISTRIBUTED_BYTES_MAX};
+use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, RECEIVERS_PER_DELIVER, UNDISTRIBUTED_BYTES_MAX};
 use crate::moves::is_planned_move;
 use crate::types::{Now, SettleToken};
 
 /// Delivers of one message that are in flight.
 #[derive(Debug)]
 struct InFlightMessage {
+    channel_index: usize,
+    /// Receivers that count towards the delivery window of the channel.
+    receivers: u64,
     bucket: Bucket,
     /// Journal index; 0: no cursor waits for the message.
     journal_index: u64,
@@ -85,7 +88,13 @@ impl Distribution {
 
     /// True while more messages may be queued for distribution.
     pub(super) fn has_capacity(&self) -> bool {
-        self.undistributed_bytes <= UNDISTRIBUTED_BYTES_MAX
+        self.undistributed_bytes <= UNDISTRIBUTED_BYTES_MAX.get()
+    }
+
+    /// True while this channel may queue more messages. A busy channel leaves as much capacity to the others as it
+    /// uses.
+    pub(super) fn has_capacity_for(&self, channel: &Channel) -> bool {
+        self.undistributed_bytes + channel.outgoing_bytes <= UNDISTRIBUTED_BYTES_MAX.get()
     }
 
     /// Sizes for metrics; `channel_count` is the number of channels in memory.
@@ -160,6 +169,7 @@ impl ChannelWorker {
     pub(super) fn enqueue(&mut self, channel_index: usize, outgoing: OutgoingMessage) {
         if let Some(channel) = self.channels.mark_dirty(channel_index) {
             self.distribution.undistributed_bytes += outgoing.message.len();
+            channel.outgoing_bytes += outgoing.message.len();
             channel.outgoing.push_back(outgoing);
         }
     }
@@ -208,11 +218,12 @@ impl ChannelWorker {
         }
     }
 
-    /// Sends the Delivers of a channel's queue, in order. Stops when receivers are not known or distribution is paused.
+    /// Sends the Delivers of a channel's queue, in order. Stops when receivers are not known, the channel's window is
+    /// full, or distribution is paused.
     pub(super) fn distribute(&mut self, channel_index: usize, now: Now, output: &mut impl Output) {
         loop {
             let Some(channel) = self.channels.get_mut(channel_index) else { return };
-            if channel.outgoing.is_empty() || channel.blocked {
+            if channel.outgoing.is_empty() || channel.blocked || !channel.delivery_window.is_open(now.mono_ms) {
                 return;
             }
             if self.distribution.is_paused(output) {
@@ -228,7 +239,8 @@ impl ChannelWorker {
             let Some(outgoing) = channel.outgoing.pop_front() else { return };
             let bytes = &mut self.distribution.undistributed_bytes;
             *bytes = bytes.saturating_sub(outgoing.message.len());
-            self.send_to_receivers(channel_index, outgoing, &tag, output);
+            channel.outgoing_bytes = channel.outgoing_bytes.saturating_sub(outgoing.message.len());
+            self.send_to_receivers(channel_index, outgoing, &tag, now, output);
         }
     }
 
@@ -262,6 +274,7 @@ impl ChannelWorker {
         channel_index: usize,
         outgoing: OutgoingMessage,
         tag: &ReceiverTag,
+        now: Now,
         output: &mut impl Output,
     ) {
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
@@ -273,7 +286,11 @@ impl ChannelWorker {
         }
         let retain_until = if outgoing.deferred_ack.is_some() { RetainUntil::Confirmed } else { RetainUntil::Settled };
         let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.audience.sender_conn()));
+        let receivers = tag.uid_count as u64;
+        channel.delivery_window.add(receivers, now.mono_ms);
         let slot = self.distribution.in_flight.insert(InFlightMessage {
+            channel_index,
+            receivers,
             bucket,
             journal_index: outgoing.journal_index,
             cursor_generation: outgoing.cursor_generation,
@@ -377,6 +394,14 @@ impl ChannelWorker {
     pub fn on_deliver_settled(&mut self, slot: usize, output: &mut impl Output) {
         let Some(message) = self.distribution.in_flight.get_mut(slot) else { return };
         message.unsettled = message.unsettled.saturating_sub(1);
+        let unsettled_receivers = message.receivers.min(u64::from(message.unsettled) * RECEIVERS_PER_DELIVER as u64);
+        let settled_receivers = std::mem::replace(&mut message.receivers, unsettled_receivers) - unsettled_receivers;
+        if let Some(channel) = self.channels.get_mut(message.channel_index).filter(|_| settled_receivers > 0) {
+            channel.delivery_window.remove(settled_receivers);
+            if !channel.outgoing.is_empty() {
+                self.channels.mark_dirty(message.channel_index);
+            }
+        }
         if message.unsettled > 0 {
             return;
         }

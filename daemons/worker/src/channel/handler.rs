@@ -6,14 +6,12 @@
 
 use bytes::Bytes;
 use hashbrown::HashSet;
-use wk_base::clock::millis;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::Ticket;
 use wk_link::{Delivery, Kind, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::limits::SEND_DEADLINE;
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr};
 
 use super::append::AppendQueue;
@@ -140,7 +138,7 @@ pub struct Counts {
     pub duplicates: u64,
     /// Messages refused.
     pub refused: u64,
-    /// SENDs answered because their deadline had passed.
+    /// SENDs whose deadline has passed.
     pub expired: u64,
     /// Append requests.
     pub appends: u64,
@@ -305,8 +303,11 @@ impl ChannelWorker {
     fn accept_message(&mut self, incoming: IncomingMessage, send: &item::ChannelSend<'_>, now: Now) {
         self.counts.received += 1;
         let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
-        let is_stopped = self.channels.get(index).is_some_and(|channel| self.buckets.is_stopped(channel.bucket));
-        if incoming.dedup == DedupState::Pending && !is_stopped {
+        // Until the bucket is open, an append of its previous owner may still be on its way.
+        let can_query = |bucket| self.buckets.is_open(bucket) && !self.buckets.is_stopped(bucket);
+        if incoming.dedup == DedupState::Pending
+            && self.channels.get(index).is_some_and(|channel| can_query(channel.bucket))
+        {
             self.query_duplicate(index, &incoming, &send.message);
         }
         if let Some(channel) = self.channels.mark_dirty(index) {
@@ -366,7 +367,6 @@ impl ChannelWorker {
 
     /// Runs with each tick: retries lookups and appends, applies deadlines, frees memory.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
-        let stalled = self.lookups.has_outstanding();
         self.retry_lookups();
         for index in std::mem::take(&mut self.member_retries) {
             if let Some(channel) = self.channels.mark_dirty(index) {
@@ -377,10 +377,10 @@ impl ChannelWorker {
         self.expire_hook_requests(now, output);
         self.expire_datasource_requests(now, output);
         self.retry_appends(now, output);
-        if stalled || self.system_uids.is_none() {
-            // Refuse messages whose deadline has passed while they waited for a lookup.
-            self.channels
-                .mark_dirty_where(|channel| channel.incoming.front().is_some_and(|first| Self::is_expired(first, now)));
+        self.expire_queued(now, output);
+        // The delivery window of a channel grows with time.
+        for index in self.channels.busy_where(|channel| !channel.outgoing.is_empty()) {
+            self.channels.mark_dirty(index);
         }
         self.unblock_all(now, output);
         self.channels.sweep(&self.rules, now);
@@ -389,11 +389,6 @@ impl ChannelWorker {
     /// Number of messages that are accepted and not distributed. A graceful stop waits for them.
     pub fn in_flight(&self) -> usize {
         self.channels.message_count() + self.sizes().delivering
-    }
-
-    /// True when a client has waited for its response longer than [`SEND_DEADLINE`].
-    pub(super) fn is_expired(incoming: &IncomingMessage, now: Now) -> bool {
-        incoming.wants_ack() && now.mono_ms >= incoming.accepted_ms.saturating_add(millis(SEND_DEADLINE))
     }
 }
 

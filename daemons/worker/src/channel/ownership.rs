@@ -65,6 +65,8 @@ impl ChannelWorker {
     /// Opens buckets whose journals have been read. Their messages are processed from now on.
     pub fn open_buckets(&mut self, activation_id: u64, buckets: &[u16]) {
         self.buckets.open(activation_id, buckets);
+        let opened = BucketSet::from_fn(|bucket| buckets.contains(&bucket.index()) && self.buckets.is_open(bucket));
+        self.query_waiting_duplicates(|bucket| opened.contains(bucket));
         self.resume_channels();
     }
 

@@ -6,7 +6,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_telemetry::Damaged;
 use wk_types::channel::{SYSTEM_UID, addressee, person_peer, strip_cmd_suffix};
 use wk_types::permission::{self, ChannelFlags, MissingData, PermissionData, PermissionQuery};
-use wk_types::{ChannelType, Reason};
+use wk_types::{Bucket, ChannelType, Reason};
 
 use prost::Message as _;
 
@@ -63,13 +63,13 @@ impl ChannelWorker {
             return Some(Verdict::StoreFailed(code));
         }
         match front.dedup {
-            DedupState::Pending if Self::is_expired(front, now) => return Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            DedupState::Pending if front.is_dedup_expired(now) => return Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
             DedupState::Pending => return None,
             DedupState::Stored(id, seq) => return Some(Verdict::Duplicate(id, seq)),
             DedupState::NotNeeded | DedupState::NotStored => {}
         }
         match self.check_permission(channel, front) {
-            Some(Ok(Reason::SUCCESS)) if Self::is_expired(front, now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            Some(Ok(Reason::SUCCESS)) if front.is_expired(now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
             Some(Ok(Reason::SUCCESS)) if self.hooks.is_enabled() => self.hooks_verdict(index),
             Some(Ok(Reason::SUCCESS)) => Some(front.verdict_if_allowed()),
             Some(Ok(reason)) => Some(Verdict::Refuse(reason)),
@@ -78,7 +78,7 @@ impl ChannelWorker {
                 self.counts.malformed += 1;
                 Some(Verdict::Refuse(Reason::SYSTEM_ERROR))
             }
-            Some(Err(_)) if Self::is_expired(front, now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            Some(Err(_)) if front.is_expired(now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
             Some(Err(_)) => {
                 self.prefetch_permissions(index);
                 None
@@ -226,6 +226,23 @@ impl ChannelWorker {
         self.lookups.enqueue(QueryContext::new(index, Kind::Dedup(incoming.message_id, by_payload)), query);
     }
 
+    /// Makes the queries of [`ChannelWorker::query_duplicate`] that had to wait for the opening of a bucket.
+    pub(super) fn query_waiting_duplicates(&mut self, is_opened: impl Fn(Bucket) -> bool) {
+        for index in self.channels.busy_where(|channel| is_opened(channel.bucket)) {
+            let Some(queue) = self.channels.get_mut(index).map(|channel| std::mem::take(&mut channel.incoming)) else {
+                continue;
+            };
+            for incoming in queue.iter().filter(|incoming| incoming.dedup == DedupState::Pending) {
+                if let Some(message) = incoming.decode_message() {
+                    self.query_duplicate(index, incoming, &message);
+                }
+            }
+            if let Some(channel) = self.channels.get_mut(index) {
+                channel.incoming = queue;
+            }
+        }
+    }
+
     /// Sends all collected queries, at most [`LOOKUP_QUERIES_MAX`] in each request.
     pub(super) fn send_lookups(&mut self, output: &mut impl Output) {
         while let Some((request_id, queries)) = self.lookups.next_request(LOOKUP_QUERIES_MAX) {
@@ -280,6 +297,7 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::Qu
             {
                 // Without a response, assume that it is not stored: the append finds a stored message by itself.
                 incoming.dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
+                incoming.may_be_stored &= response.is_none();
             }
         }
         Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),

@@ -79,6 +79,11 @@ impl ChannelRegistry {
         self.busy.iter().filter_map(|index| self.channels.get(*index)).map(Channel::message_count).sum()
     }
 
+    /// Indexes of the channels with messages that match `predicate`.
+    pub(super) fn busy_where(&self, predicate: impl Fn(&Channel) -> bool) -> Vec<usize> {
+        self.busy.iter().copied().filter(|index| self.channels.get(*index).is_some_and(&predicate)).collect()
+    }
+
     /// Returns the channel at an index, and marks it as changed. The next flush processes it.
     pub(super) fn mark_dirty(&mut self, index: usize) -> Option<&mut Channel> {
         let channel = self.channels.get_mut(index)?;
@@ -130,7 +135,7 @@ impl ChannelRegistry {
         // Above a bound, drop everything that was unused for one sweep period.
         let effective_ttl =
             |ttl_ms: u64, over_limit: bool| if over_limit { SWEEP_INTERVAL_MS.min(ttl_ms) } else { ttl_ms };
-        let tag_ttl_ms = effective_ttl(rules.tag_expire_ms, tag_uids > RECEIVER_TAG_UIDS_MAX);
+        let tag_ttl_ms = effective_ttl(rules.tag_expire_ms, tag_uids > RECEIVER_TAG_UIDS_MAX.get());
         let idle_ttl_ms = effective_ttl(rules.idle_ttl_ms, self.channels.len() > rules.channels_max);
         let indexes = &mut self.indexes;
         self.channels.retain(|_, channel| {

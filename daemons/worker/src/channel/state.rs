@@ -15,6 +15,7 @@ use wk_wire::Flags;
 
 use super::conversation_setup::ConversationState;
 use super::datasource::DatasourceState;
+use super::delivery_window::DeliveryWindow;
 use super::hooks::HookState;
 use super::receiver_tag::ReceiverTag;
 use crate::lookups::DedupState;
@@ -40,7 +41,11 @@ pub struct IncomingMessage {
     pub dedup: DedupState,
     /// The data for the permission check cannot be read, so the message is refused.
     pub lookup_error: Option<Code>,
-    /// The client was answered already, because the deadline passed while the outcome was unknown.
+    /// An earlier process or attempt may have stored the message, so its client must not get reason 15.
+    pub may_be_stored: bool,
+    /// The item was settled without a response, because its deadline passed while an append was in flight.
+    pub released: bool,
+    /// The api was told already that the outcome is unknown.
     pub responded: bool,
     /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
     pub sender_channel_id: Box<str>,
@@ -66,6 +71,8 @@ impl IncomingMessage {
             replay,
             dedup: if replay && is_persistent { DedupState::Pending } else { DedupState::NotNeeded },
             lookup_error: None,
+            may_be_stored: replay && is_persistent,
+            released: false,
             responded: false,
             sender_channel_id: send.sender_channel_id.into(),
             receivers: (!is_persistent && !send.receivers.is_empty())
@@ -269,6 +276,9 @@ pub struct Channel {
     pub append: Option<PendingAppend>,
     /// Messages that wait for their distribution, in order.
     pub outgoing: VecDeque<OutgoingMessage>,
+    /// Size of the messages in `outgoing`. Unit: bytes.
+    pub outgoing_bytes: usize,
+    pub delivery_window: DeliveryWindow,
     pub permissions: PermissionCache,
     /// Conversations of the users whose uids are part of the channel id.
     pub conversation_state: ConversationState,
@@ -309,6 +319,8 @@ impl Channel {
             append_queue: VecDeque::new(),
             append: None,
             outgoing: VecDeque::new(),
+            outgoing_bytes: 0,
+            delivery_window: DeliveryWindow::default(),
             permissions: PermissionCache::default(),
             conversation_state: ConversationState::Unknown,
             datasource_state: DatasourceState::Unknown,
@@ -372,6 +384,7 @@ impl Channel {
             && self.append_queue.is_empty()
             && self.append.is_none()
             && self.outgoing.is_empty()
+            && self.delivery_window.is_empty()
             && self.pending_queries == 0
             && !self.conversation_state.is_busy()
             && !self.dirty

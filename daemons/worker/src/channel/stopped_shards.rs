@@ -40,6 +40,8 @@ impl ChannelWorker {
                 if matches!(decided.verdict, Verdict::Store | Verdict::DistributeOnly) {
                     decided.verdict = Verdict::StoreFailed(Code::NoLeader);
                 }
+                // An earlier copy of a replay may be in the append.
+                decided.incoming.may_be_stored |= decided.incoming.replay && !decided.incoming.no_persist();
                 self.apply_verdict(index, decided, now, output);
             }
         }
@@ -48,15 +50,25 @@ impl ChannelWorker {
     }
 
     /// Cancels the append of a channel. One that may have been stored is kept, because its messages must be distributed
-    /// if it was. Its senders are told that the outcome is unknown.
+    /// if it was. Its clients wait for the outcome, and the api is told that it is unknown.
     fn abandon_append(&mut self, index: usize, output: &mut impl Output) {
         let Some(append) = self.channels.get_mut(index).and_then(|channel| channel.append.as_mut()) else { return };
         if !append.in_flight && !append.outcome_unknown {
             return self.cancel_append(index);
         }
         for DecidedMessage { incoming, .. } in &mut append.entries {
-            respond_with_code(incoming, Reason::SYSTEM_ERROR, Code::UnknownOutcome, (incoming.message_id, 0), output);
-            incoming.responded = true;
+            if incoming.wants_ack() {
+                incoming.release(output);
+            } else {
+                respond_with_code(
+                    incoming,
+                    Reason::SYSTEM_ERROR,
+                    Code::UnknownOutcome,
+                    (incoming.message_id, 0),
+                    output,
+                );
+                incoming.responded = true;
+            }
         }
     }
 

@@ -110,7 +110,7 @@ impl Backlog {
     /// True when no more items fit. Then all clients wait for the slowest gateway, until it has capacity or its node is
     /// given up.
     pub fn is_full(&self) -> bool {
-        self.bytes >= BACKLOG_BYTES_MAX
+        self.bytes >= BACKLOG_BYTES_MAX.get()
     }
 
     /// Number of waiting items.

@@ -61,7 +61,7 @@ impl MissedMessages {
 
     /// Takes the users who have been offline for long enough. Above [`MISSED_BYTES_MAX`], takes all.
     pub fn take_due(&mut self, now_ms: u64) -> Vec<(Arc<str>, Vec<MissedMessage>)> {
-        let full = self.bytes > MISSED_BYTES_MAX;
+        let full = self.bytes > MISSED_BYTES_MAX.get();
         for user in self.users.values_mut().filter(|user| user.due_ms == 0) {
             user.due_ms = now_ms.saturating_add(RECONNECT_GRACE_MS);
         }
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn all_are_reported_at_once_over_byte_limit() {
         let mut missed = MissedMessages::default();
-        let half = Bytes::from(vec![0; MISSED_BYTES_MAX / 2 + 1]);
+        let half = Bytes::from(vec![0; MISSED_BYTES_MAX.get() / 2 + 1]);
         missed.add(&Arc::from("ann"), [(1, half.clone())].into_iter());
         assert!(missed.take_due(1).is_empty());
         missed.add(&Arc::from("ben"), [(1, half)].into_iter());

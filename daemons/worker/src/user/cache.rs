@@ -243,9 +243,9 @@ pub struct RowCache {
 impl Default for RowCache {
     fn default() -> Self {
         Self {
-            restrictions: TwoGenCache::new(USER_ROWS_MAX),
-            devices: TwoGenCache::new(USER_ROWS_MAX),
-            visitors: TwoGenCache::new(USER_ROWS_MAX),
+            restrictions: TwoGenCache::new(USER_ROWS_MAX.get()),
+            devices: TwoGenCache::new(USER_ROWS_MAX.get()),
+            visitors: TwoGenCache::new(USER_ROWS_MAX.get()),
             versions: RowVersions::default(),
         }
     }

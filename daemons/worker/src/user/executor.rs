@@ -118,7 +118,7 @@ impl PoolHandler for UserPool {
         if item.kind == Kind::Online {
             return self.links.on_settled(&[item.token]);
         }
-        self.worker.refuse_poisoned(&item.body, SettleToken::from_raw(item.token), &mut self.links);
+        self.worker.refuse_forwarded(&item.body, SettleToken::from_raw(item.token), &mut self.links);
     }
 
     /// Ignores callers that have given up.
@@ -167,6 +167,9 @@ impl PoolHandler for UserPool {
 
     fn on_tick(&mut self, now: Now) {
         self.worker.tick(now, &mut self.links);
+        for (body, token) in self.links.channel_workers.take_expired_sends(now.mono_ms) {
+            self.worker.refuse_forwarded(&body, SettleToken::from_raw(token), &mut self.links);
+        }
         if let Some(reporter) = &mut self.links.reporter {
             reporter.tick(now);
         }

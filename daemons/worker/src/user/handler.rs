@@ -19,7 +19,7 @@ use wk_types::visitors::can_write;
 use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, Incarnation, MessageId, MessageSeq, Reason};
 use wk_wire::Flags;
 
-use super::cache::{Presence, RowCache, RowKind, Session, parse_session};
+use super::cache::{Presence, Restrictions, RowCache, RowKind, Session, parse_session};
 use super::login::Rules;
 use super::logouts::LogoutLog;
 use super::lookup::QueryContext;
@@ -28,6 +28,7 @@ use super::recovery::Recovery;
 use super::refused_logins::RefusedLogins;
 use super::send;
 use crate::gateways::{GatewayTracker, SessionFilter};
+use crate::limits::EXPIRED_SEND_MARGIN_MS;
 use crate::lookups::{DedupState, Lookups};
 use crate::types::{Now, SenderInfo, SettleToken};
 
@@ -57,6 +58,7 @@ pub trait Output {
         send: &item::ChannelSend<'_>,
         device: Option<item::Device<'_>>,
         settle_token: SettleToken,
+        is_replay: bool,
     );
     /// Sends queries to the cluster in one request. The responses come back with `request_id`.
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
@@ -353,9 +355,8 @@ impl UserWorker {
         }
         // Query once: an item that was parked has its response already.
         if let DecodedItem::Send(send) = &decoded_item
-            && work_item.replay
+            && may_be_stored(&work_item, send)
             && work_item.dedup == DedupState::NotNeeded
-            && !Flags::from_byte(send.flags).no_persist()
         {
             work_item.dedup = DedupState::Pending;
             self.query_duplicate(send, work_item.settle_token);
@@ -444,13 +445,14 @@ impl UserWorker {
         now: Now,
         output: &mut impl Output,
     ) -> HandleOutcome {
+        let is_expired = now.mono_ms >= send.accepted_ms.saturating_add(millis(SEND_DEADLINE));
         match work_item.dedup {
-            DedupState::Pending => return HandleOutcome::Wait,
+            DedupState::Pending if !is_expired => return HandleOutcome::Wait,
             DedupState::Stored(id, seq) => {
                 respond_sendack(send, Reason::SUCCESS, (id, seq), work_item.settle_token, output);
                 return HandleOutcome::Done;
             }
-            DedupState::NotNeeded | DedupState::NotStored => {}
+            DedupState::Pending | DedupState::NotNeeded | DedupState::NotStored => {}
         }
         let Some(session) = self.presence.get(send.conn) else {
             if self.gateways.has_snapshot(work_item.sender.addr) {
@@ -459,11 +461,14 @@ impl UserWorker {
             self.park(work_item, output);
             return HandleOutcome::Done;
         };
-        let deadline_ms = send.accepted_ms.saturating_add(millis(SEND_DEADLINE));
-        if now.mono_ms >= deadline_ms {
+        // The previous user worker may have passed this SEND on, so only the channel worker knows its outcome. That
+        // worker stores no expired message, so the restrictions of the user are not needed for one.
+        let may_be_stored = may_be_stored(work_item, send);
+        if is_expired && !may_be_stored {
             return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
         }
-        let Some(restrictions) = self.row_cache.restrictions(send.uid, now.unix_ms) else {
+        let restrictions = self.row_cache.restrictions(send.uid, now.unix_ms);
+        let Some(restrictions) = restrictions.or(is_expired.then(Restrictions::default)) else {
             return HandleOutcome::NeedsRow(RowKind::Restrictions);
         };
         // Replayed messages were counted when they first came.
@@ -503,7 +508,7 @@ impl UserWorker {
         };
         let forward = item::ChannelSend {
             conn: send.conn,
-            accepted_ms: send.accepted_ms,
+            accepted_ms: send.accepted_ms.saturating_sub(if is_expired { EXPIRED_SEND_MARGIN_MS } else { 0 }),
             system_device: false,
             channel_type: send.channel_type,
             channel_id: &channel_id,
@@ -512,7 +517,8 @@ impl UserWorker {
             message,
         };
         let device = || item::Device { flag: session.device_flag, level: session.device_level, id: &session.device_id };
-        output.forward_to_channel(bucket, &forward, self.send_hook_host.is_some().then(device), work_item.settle_token);
+        let device = self.send_hook_host.is_some().then(device);
+        output.forward_to_channel(bucket, &forward, device, work_item.settle_token, may_be_stored);
         HandleOutcome::Done
     }
 
@@ -524,18 +530,27 @@ impl UserWorker {
         output: &mut impl Output,
     ) -> HandleOutcome {
         self.counts.refused_sends += 1;
-        respond_sendack(send, reason, (send.message_id, 0), work_item.settle_token, output);
+        if reason == Reason::SYSTEM_ERROR && may_be_stored(work_item, send) {
+            // Reason 15 would tell the client that the message is not stored.
+            output.settle(work_item.settle_token);
+        } else {
+            respond_sendack(send, reason, (send.message_id, 0), work_item.settle_token, output);
+        }
         HandleOutcome::Done
     }
 
-    /// Refuses a SEND that crashed two channel workers.
-    pub fn refuse_poisoned(&mut self, body: &[u8], settle_token: Option<SettleToken>, output: &mut impl Output) {
+    /// Refuses a SEND that was taken back from the link: it has crashed two channel workers, or reached none in time.
+    pub fn refuse_forwarded(&mut self, body: &[u8], settle_token: Option<SettleToken>, output: &mut impl Output) {
         let (Ok(send), Some(settle_token)) = (item::ChannelSend::decode(body), settle_token) else { return };
         self.counts.refused_sends += 1;
         let message_id = send.message.message_id;
         let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SYSTEM_ERROR };
         output.send_sendack(send.conn, &ack, settle_token);
     }
+}
+
+fn may_be_stored(work_item: &WorkItem, send: &item::Send<'_>) -> bool {
+    work_item.replay && !Flags::from_byte(send.flags).no_persist()
 }
 
 fn respond_sendack(

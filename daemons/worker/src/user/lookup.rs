@@ -158,7 +158,7 @@ impl UserWorker {
         }
     }
 
-    /// Runs with each tick: retries failed lookups, and refuses SENDs whose deadline has passed while they waited for
+    /// Runs with each tick: retries failed lookups, and handles SENDs whose deadline has passed while they waited for
     /// rows.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
         self.rate_limiter.remove_idle(now.mono_ms);
@@ -166,14 +166,9 @@ impl UserWorker {
         let expired: Vec<Box<str>> =
             self.queues.iter().filter(|(_, queue)| has_expired_send(queue, now)).map(|(uid, _)| uid.clone()).collect();
         for uid in expired {
-            let Some(mut queue) = self.queues.remove(&*uid) else { continue };
-            while has_expired_send(&queue, now) {
-                let Some(work) = queue.items.pop_front() else { break };
-                if let Ok(send) = item::Send::decode(&work.body) {
-                    self.refuse_send(&work, &send, Reason::SYSTEM_ERROR, output);
-                }
+            if let Some(queue) = self.queues.remove(&*uid) {
+                self.run_queue(&uid, queue, now, output);
             }
-            self.run_queue(&uid, queue, now, output);
         }
     }
 }

@@ -140,6 +140,7 @@ impl Output for Links {
         send: &item::ChannelSend<'_>,
         device: Option<item::Device<'_>>,
         settle_token: SettleToken,
+        is_replay: bool,
     ) {
         trace::record_response(Step::Checked, send.message.message_id, Reason::SUCCESS);
         self.peers.resume_item(settle_token);
@@ -148,7 +149,11 @@ impl Output for Links {
             Some(device) => self.encoder.encode(&item::ChannelSendWithDevice { send: *send, device }),
             None => self.encoder.encode(send),
         };
-        self.channel_workers.push(bucket, Kind::ChannelSend, body, RetainUntil::Settled, settle_token.to_raw());
+        if is_replay {
+            self.channel_workers.push_replay(bucket, Kind::ChannelSend, body, settle_token.to_raw());
+        } else {
+            self.channel_workers.push(bucket, Kind::ChannelSend, body, RetainUntil::Settled, settle_token.to_raw());
+        }
         self.peers.end_item();
     }
 

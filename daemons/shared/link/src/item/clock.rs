@@ -13,6 +13,12 @@ const fn time_offset(kind: Kind) -> Option<usize> {
     }
 }
 
+/// Returns the time at which a message was accepted. `None`: the item is no [`Kind::Send`] or [`Kind::ChannelSend`].
+pub fn send_accepted_ms(kind: Kind, body: &[u8]) -> Option<u64> {
+    let offset = time_offset(kind).filter(|_| matches!(kind, Kind::Send | Kind::ChannelSend))?;
+    body.get(offset..)?.first_chunk().map(|field| u64::from_le_bytes(*field))
+}
+
 /// Converts the time in a body to the clock of this node. `clock_offset_ms` is the clock of the other node minus that
 /// of this node.
 pub fn to_local_clock(kind: Kind, body: Bytes, clock_offset_ms: i64) -> Bytes {

@@ -17,7 +17,7 @@ pub struct Send<'a> {
     pub conn: ConnId,
     /// Message id assigned by the gateway.
     pub message_id: MessageId,
-    /// Time of acceptance, in monotonic ms of the node. The response must be sent within `SEND_DEADLINE` after it.
+    /// Time of acceptance, in monotonic ms of the node. `SEND_DEADLINE` counts from it.
     pub accepted_ms: u64,
     /// Header flags.
     pub flags: u8,

@@ -102,6 +102,21 @@ fn new_receiver_gets_unsettled_items_in_order() {
 }
 
 #[test]
+fn only_old_messages_that_no_receiver_has_seen_are_taken_back() {
+    let push_send = |outbox: &mut Outbox, n: u8, accepted_ms: u64| {
+        push_body(outbox, &[&[n; 16][..], &accepted_ms.to_le_bytes()].concat(), RetainUntil::Settled)
+    };
+    let mut outbox = Outbox::default();
+    push_send(&mut outbox, 0, 10);
+    pump(&mut outbox, &mut Inbox::default());
+    push_send(&mut outbox, 1, 20);
+    push_send(&mut outbox, 2, 30);
+    outbox.on_stream_open(0, Restart::AfterCrash(None));
+    assert_eq!(outbox.take_unsent_messages(29).iter().map(|(item, _)| item.body[0]).collect::<Vec<_>>(), [1]);
+    assert_eq!(pump(&mut outbox, &mut Inbox::default()), [0, 2]);
+}
+
+#[test]
 fn body_that_ends_like_a_gap_is_not_modified() {
     let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
     let like_a_gap = [0, 0, 0, 0, 0, 0, 0, 0, 5, 0];

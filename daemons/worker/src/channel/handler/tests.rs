@@ -17,6 +17,7 @@ mod append;
 mod conversation_setup;
 mod crashes;
 mod datasource;
+mod deadlines;
 mod hooks;
 mod invariants;
 mod message_flow;

@@ -272,7 +272,7 @@ impl Streams {
         let is_unused = |stream: &ActiveStream, ttl| now.mono_ms >= stream.last_used_ms.saturating_add(millis(ttl));
         self.evict(|stream| is_unused(stream, if stream.has_ended() { STREAM_ENDED_TTL } else { STREAM_IDLE_TTL }));
         let bytes: usize = self.active_streams.iter().map(|(_, stream)| stream.size_bytes()).sum();
-        if bytes > STREAM_TEXTS_BYTES_MAX {
+        if bytes > STREAM_TEXTS_BYTES_MAX.get() {
             self.evict_oldest(self.active_streams.len() / 2);
         }
     }

@@ -30,6 +30,8 @@ struct FakeOutput {
     devices: Vec<String>,
     /// `client_seq` of each message to a channel worker.
     client_seqs: Vec<u32>,
+    /// Times of acceptance of the SENDs that were forwarded as replays.
+    replays: Vec<u64>,
 }
 
 impl Output for FakeOutput {
@@ -63,7 +65,9 @@ impl Output for FakeOutput {
         send: &ChannelSend<'_>,
         device: Option<item::Device<'_>>,
         settle_token: SettleToken,
+        is_replay: bool,
     ) {
+        self.replays.extend(is_replay.then_some(send.accepted_ms));
         self.devices.extend(device.map(|device| device.id.to_owned()));
         self.client_seqs.push(send.message.client_seq);
         assert_eq!(bucket, Bucket::for_key(wk_types::channel::strip_cmd_suffix(send.channel_id)));
@@ -381,6 +385,22 @@ fn replayed_send_is_checked_for_duplicate() {
     fixture.deliver(Kind::Send, send_body(conn_id(1), 4, b"four"), true);
     fixture.out.respond(&mut fixture.worker, |_| None, (1, 5));
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"four".to_vec(), 5)]);
+}
+
+#[test]
+fn expired_replay_is_left_to_the_channel_worker_and_a_new_send_is_refused() {
+    let mut fixture = Fixture::new(Rules::default()).with_snapshot();
+    fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
+    fixture.respond_not_found();
+    fixture.out.take_actions();
+    fixture.deliver(Kind::Send, send_body(conn_id(1), 1, b"one"), true);
+    fixture.deliver(Kind::Send, send_body(conn_id(1), 2, b"two"), false);
+    fixture.worker.tick(Now { mono_ms: 6_000, ..NOW }, &mut fixture.out);
+    assert_eq!(
+        fixture.out.take_actions(),
+        [Action::Forward("u2@u1".into(), b"one".to_vec(), 2), Action::Sendack(conn_id(1), Reason::SYSTEM_ERROR, 2, 0)]
+    );
+    assert_eq!(fixture.out.replays.len(), 1);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Appends: batches, retries, and messages that are abandoned.
 
+use wk_base::clock::millis;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
 use super::*;
@@ -92,26 +93,6 @@ fn unknown_outcome_is_retried_unchanged_and_distributed_once() {
     assert!(!cursor_moved(&mut fixture));
     fixture.settle_delivers();
     assert!(cursor_moved(&mut fixture));
-}
-
-#[test]
-fn expired_send_gets_system_error_and_order_is_kept() {
-    let mut fixture = Fixture::new(Rules::default());
-    fixture.send(1, "u2@u1", ChannelType::PERSON, "u1").flush().respond_lookups();
-    let (request_id, ..) = fixture.out.appends.remove(0);
-    fixture.worker.on_append_reply(request_id, Err(Code::UnknownOutcome), fixture.now, &mut fixture.out);
-    fixture.send(2, "u2@u1", ChannelType::PERSON, "u1").flush();
-    fixture.now.mono_ms += 6_000;
-    fixture.worker.tick(fixture.now, &mut fixture.out);
-    fixture.flush();
-    assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR)]);
-    fixture.respond_appends();
-    // The first message was stored after all: it is distributed, but not answered again. The second message was
-    // accepted before its deadline passed.
-    assert_eq!(fixture.out.acks.len(), 1);
-    assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [1]);
-    fixture.respond_appends();
-    assert_eq!(fixture.cluster.messages.iter().map(|entry| entry.1).collect::<Vec<_>>(), [1, 2]);
 }
 
 #[test]

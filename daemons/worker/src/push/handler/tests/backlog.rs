@@ -93,7 +93,7 @@ fn worker_with_full_backlog(remote: ProcessAddr, out: &mut FakeOutput) -> (PushW
     let mut large = wk_link::item::Deliver::decode(&body).expect("a message");
     large.message.payload = &text;
     let large = Encoder::default().encode(&large);
-    for _ in 0..BACKLOG_BYTES_MAX >> 20 {
+    for _ in 0..BACKLOG_BYTES_MAX.get() >> 20 {
         push_worker.on_item(channel_worker(), item(Kind::Deliver, 1, large.clone()), out);
     }
     push_worker.on_item(channel_worker(), item(Kind::Deliver, 2, message(2, 0, ConnId::NONE, &["near"])), out);
@@ -125,5 +125,5 @@ fn backlog_drains_when_node_is_removed() {
     push.process_queue(at(0), &mut out);
     assert_eq!(out.sent.iter().map(|sent| sent.0).collect::<Vec<_>>(), [local_conn]);
     push.on_settled(&[out.sent[0].2], &mut out);
-    assert_eq!((out.settled.len(), push.is_idle()), ((BACKLOG_BYTES_MAX >> 20) + 1, true));
+    assert_eq!((out.settled.len(), push.is_idle()), ((BACKLOG_BYTES_MAX.get() >> 20) + 1, true));
 }

@@ -66,16 +66,10 @@ impl ControlState {
     /// Asks the daemons for the state of their components. With `deep`, also adds the components to `instances`.
     /// Returns whether a component of a ready daemon does not work.
     async fn check_components(&self, instances: &mut [pb::InstanceStatus], deep: bool) -> bool {
-        // Only ask ready daemons that may have something to report. The cluster reports a full disk, the api reports
-        // closed channels, and daemons with TLS report problems with their certificate.
-        let addresses = self.snapshot.borrow().node_status.addresses.clone();
-        let has_listener =
-            |labels: &[&str]| addresses.iter().any(|a| labels.iter().any(|l| a.split(' ').next() == Some(l)));
-        let reporters =
-            [(Daemon::Cluster, true), (Daemon::Gateway, has_listener(&["wss", "tls"])), (Daemon::Api, true)];
+        // Only ask ready daemons that may have something to report, such as a full disk, closed channels or overload.
         let should_query = |i: &pb::InstanceStatus| {
-            i.state() == node::State::Ready
-                && reporters.iter().any(|(daemon, can_report)| *can_report && i.name.starts_with(daemon.name()))
+            let reporters = [Daemon::Cluster, Daemon::Gateway, Daemon::Api];
+            i.state() == node::State::Ready && reporters.iter().any(|daemon| i.name.starts_with(daemon.name()))
         };
         // Ask all daemons in parallel, so that several that do not answer cost only one timeout.
         let queries = instances.iter_mut().filter(|i| i.pid != 0 && (deep || should_query(i))).map(|instance| async {

@@ -104,6 +104,8 @@ pub enum ProcessEvent {
     StoppedBySignal,
     /// Response to `Activate`, which describes how the daemon works.
     Activated(ActivateReply),
+    /// A reexec has begun. With many clients, the process may not answer for the time `pause`.
+    ReexecStarted { pause: Duration },
     /// Result of [`Action::Reexec`].
     ReexecFinished(ReexecOutcome),
     /// Sampled activity of the process.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use wk_base::clock::millis;
-use wk_config::{Network, ParseNetworkError, Reactor};
+use wk_config::{Network, OnSendTimeout, ParseNetworkError, Reactor};
 use wk_types::visitors::Visitors;
 use wk_types::{Incarnation, NodeId};
 use wk_wire::detect::ProxyMode;
@@ -60,6 +60,11 @@ pub struct Settings {
     /// Maximum size of the SENDs that are held back for one connection. At this size the connection is no longer read.
     /// Unit: bytes.
     pub parked_bytes_max: usize,
+    /// Maximum buffered input of all connections together. Unit: bytes.
+    pub input_total_bytes_max: u64,
+    /// SENDs are refused during overload.
+    pub sheds_load: bool,
+    pub on_send_timeout: OnSendTimeout,
     /// Maximum unsent output of one connection. Unit: bytes.
     pub output_bytes_max: usize,
     /// Maximum unsent output of all connections together. Unit: bytes.
@@ -104,7 +109,9 @@ impl Settings {
             pending_send_bytes_max: u32::try_from(limits.bytes_unsettled.0).unwrap_or(u32::MAX),
             parked_bytes_max: limits.parse_ahead_bytes.as_usize(),
             output_bytes_max: limits.outbound_bytes.as_usize(),
-            output_total_bytes_max: limits.outbound_total_bytes.0,
+            output_total_bytes_max: config.outbound_total_bytes() as u64,
+            sheds_load: limits.shed_load,
+            on_send_timeout: config.gateway.on_send_timeout,
             conns_per_address_max: limits.connections_per_address,
             ..Self::default()
         })
@@ -141,7 +148,10 @@ impl Default for Settings {
             pending_send_bytes_max: limits::PENDING_SEND_BYTES_MAX,
             parked_bytes_max: limits::PARKED_BYTES_MAX,
             output_bytes_max: limits::OUTPUT_BYTES_MAX,
-            output_total_bytes_max: limits::OUTPUT_TOTAL_BYTES_MAX,
+            output_total_bytes_max: limits::OUTPUT_TOTAL_BYTES_MAX.get() as u64,
+            input_total_bytes_max: limits::INPUT_TOTAL_BYTES_MAX.get() as u64,
+            sheds_load: true,
+            on_send_timeout: OnSendTimeout::Wait,
             conns_per_address_max: 0,
             io_uring_retry_timeout_ms: 0,
         }

@@ -6,11 +6,14 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use wk_base::clock::millis;
+use wk_config::OnSendTimeout;
 use wk_link::item::{self, Body, Encoder, Receipt};
 use wk_link::sender::{PoisonedItem, Ticket};
 use wk_link::{Kind, RetainUntil};
 use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
+use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
 use wk_types::{Bucket, ConnId, Pool, ProcessAddr, Reason};
 
 use crate::config::Settings;
@@ -207,18 +210,31 @@ impl Hub {
         lists
     }
 
-    /// Responds to SENDs whose deadline has passed.
+    /// Gives up SENDs that no worker has answered in time. Reason 15 means that a message is not stored. So if it may
+    /// be stored, the connection is closed instead, and the client repeats the SEND with the same `client_msg_no`.
     pub fn expire(&mut self, now_ms: u64) {
-        while let Some((id, overdue)) = self.in_flight.expire(now_ms) {
+        while let Some((id, overdue)) = self.in_flight.expire(now_ms.saturating_sub(self.outcome_wait_ms())) {
             self.metrics.sends_expired.inc();
-            trace::record_response(Step::Responded, id, Reason::SYSTEM_ERROR);
-            self.write_sendack(overdue, id, 0, Reason::SYSTEM_ERROR);
+            if self.settings.on_send_timeout == OnSendTimeout::Refuse || overdue.flags.no_persist() {
+                trace::record_response(Step::Responded, id, Reason::SYSTEM_ERROR);
+                self.write_sendack(overdue, id, 0, Reason::SYSTEM_ERROR);
+            } else {
+                self.close(overdue.location.conn, CloseReason::SendTimeout);
+            }
         }
     }
 
     /// Next time when [`Hub::expire`] has something to do. Unit: monotonic ms.
     pub fn next_due_ms(&self) -> Option<u64> {
-        self.in_flight.next_due_ms()
+        Some(self.in_flight.next_due_ms()? + self.outcome_wait_ms())
+    }
+
+    /// Time for which a SEND may stay unanswered after its deadline.
+    fn outcome_wait_ms(&self) -> u64 {
+        match self.settings.on_send_timeout {
+            OnSendTimeout::Wait => millis(SEND_OUTCOME_DEADLINE.saturating_sub(SEND_DEADLINE)),
+            OnSendTimeout::Refuse => 0,
+        }
     }
 
     /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true

@@ -18,7 +18,7 @@ use wk_link::Kind;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::PoisonedItem;
 use wk_telemetry::Damaged;
-use wk_types::{Bucket, ConnId, Pool, ProcessAddr};
+use wk_types::{Bucket, ConnId, MessageId, Pool, ProcessAddr};
 
 use crate::hub::{Hub, HubDeps, SessionItem};
 use crate::limits::MAILBOX_BYTES_MAX;
@@ -166,6 +166,12 @@ impl Hubs {
     pub fn on_poison(&self, item: &PoisonedItem) {
         self.metrics.poisoned.inc();
         self.for_each_hub(|hub| hub.on_poison(item));
+    }
+
+    /// Refuses SENDs that were taken back from their links, because no worker has received them in time.
+    pub fn refuse_unsent(&self, ids: &[MessageId]) {
+        self.metrics.sends_expired.inc_by(ids.len() as u64);
+        self.for_each_hub(|hub| ids.iter().for_each(|id| hub.refuse_unsent(*id)));
     }
 
     /// Posts each message to its reactor, or to all reactors.

@@ -142,8 +142,7 @@ impl InFlightSends {
     pub fn mark_settled(&mut self, id: MessageId) {
         match self.entries.get_mut(&id) {
             Some(entry) if entry.responded => drop(self.entries.remove(&id)),
-            // The SENDACK comes over another link and may arrive later. If it never arrives, the gateway answers at the
-            // deadline.
+            // The SENDACK comes over another link and may arrive later. If it never arrives, the SEND expires.
             Some(entry) => entry.ticket = None,
             None => {}
         }

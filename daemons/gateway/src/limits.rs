@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
 use wk_types::limits::{FRAME_BODY_BYTES_MAX, IO_URING_LOCKED_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 
@@ -20,6 +21,12 @@ pub const SUBSCRIPTIONS_MAX: usize = 1024;
 /// Maximum size of the frames that are held back because of [`PENDING_SENDS_MAX`] or [`PENDING_SEND_BYTES_MAX`]. At
 /// this size the connection is no longer read. Unit: bytes.
 pub const PARKED_BYTES_MAX: usize = 1 << 20;
+/// On a loaded node, SENDs that have been parked for this time are refused. They are checked in groups, so one may wait
+/// for twice as long. Unit: ms.
+pub const PARKED_WAIT_MS_MAX: u64 = 1_500;
+/// Parked SENDs are refused only if all connections together buffer this many times as much input as their own. A
+/// backlog on a few connections is a burst, and delays nobody else.
+pub const BACKLOGGED_CONNS_MIN: u64 = 8;
 /// Maximum size of the frames that are held back between CONNECT and CONNACK. At this size the connection is no longer
 /// read. Unit: bytes. Source: client.md §8.2.
 pub const PARKED_BEFORE_LOGIN_BYTES_MAX: usize = 64 << 10;
@@ -30,9 +37,10 @@ pub const JSON_INPUT_BYTES_MAX: usize = JSON_BYTES_MAX + (4 << 10);
 /// Maximum unparsed input before the CONNECT is complete. It is small, because a CONNECT has only ids, a key and a
 /// token. Above it, the connection is closed. Unit: bytes.
 pub const CONNECT_BYTES_MAX: usize = 16 << 10;
-/// Maximum buffered input of all connections together. Above it, connections that buffer more than
-/// [`INPUT_EVICT_THRESHOLD_BYTES`] are closed, starting with the one that has been idle for longest. Unit: bytes.
-pub const INPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
+/// Maximum buffered input of all connections together. Above half of it, connections with parked SENDs are not read.
+/// Above all of it, connections with more than [`INPUT_EVICT_THRESHOLD_BYTES`] of an incomplete frame are closed,
+/// starting with the one that has been idle for longest. Unit: bytes.
+pub const INPUT_TOTAL_BYTES_MAX: ScaledLimit = ScaledLimit::new(256 << 20);
 /// When [`INPUT_TOTAL_BYTES_MAX`] is exceeded, connections that buffer at most this much input stay open. Most messages
 /// are smaller. Unit: bytes.
 pub const INPUT_EVICT_THRESHOLD_BYTES: usize = 4 << 10;
@@ -52,7 +60,7 @@ pub const OUTPUT_BYTES_MAX: usize = 8 << 20;
 /// Maximum unsent output of all connections together. Above it, connections with more than
 /// [`OUTPUT_EVICT_THRESHOLD_BYTES`] are closed, starting with the one whose client has not read for longest. Unit:
 /// bytes.
-pub const OUTPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
+pub const OUTPUT_TOTAL_BYTES_MAX: ScaledLimit = ScaledLimit::new(256 << 20);
 /// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, connections with at most this much unsent output stay open. Unit:
 /// bytes.
 pub const OUTPUT_EVICT_THRESHOLD_BYTES: usize = 64 << 10;
@@ -115,6 +123,9 @@ pub const WS_PING_AFTER: Duration = Duration::from_secs(30);
 pub const TIMER_TICK: Duration = Duration::from_millis(64);
 /// A reactor that wakes up later than planned by more than this was paused. Unit: ms.
 pub const PROCESS_PAUSE_MS_MIN: u64 = 1_000;
+/// Interval at which the gateway looks for SENDs that no worker has taken, and updates its status. It equals the tick
+/// of the links, so that it causes no additional wake-up.
+pub const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the gateway checks whether a full link has capacity again.
 pub const CONGESTION_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the
@@ -130,7 +141,7 @@ pub const QUIET_PERIOD_BEFORE_CLOSE: Duration = Duration::from_millis(100);
 pub const DRAIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for the reactors to stop in a *reexec*, in which a new gateway program replaces this one in the same
-/// process. No client is served during this time.
+/// process. No client is served during this time. [`wk_types::limits::reexec_extra_time`] is added.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that TLS handshakes in progress get to finish before a reexec. Clients that need longer must reconnect. New
 /// handshakes are delayed during this time, so it must be shorter than [`FIRST_BYTES_TIMEOUT`].
@@ -141,18 +152,12 @@ pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a reexec.
 pub const REEXEC_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of the buffered and in-flight data in a handover. For a moment this data is in memory twice: the
-/// original and the serialized copy. Unit: bytes.
+/// original and the serialized copy. Sessions do not count, because waiting would not reduce them. Unit: bytes.
 pub const HANDOVER_BYTES_MAX: usize = 64 << 20;
-/// Estimated size of a serialized session, for the check of [`HANDOVER_BYTES_MAX`]. Few sessions are larger. Unit:
-/// bytes.
-pub const HANDOVER_SESSION_BYTES: usize = 512;
+/// Number of sockets whose requests are cancelled together before a reexec.
+pub const CANCEL_BATCH_SLOTS: usize = 256;
 /// After a reexec, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
 pub const IO_URING_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// Maximum number of unacknowledged items on the link to one worker. Above it, the gateway holds SENDs back.
-pub const LINK_OUTBOX_ITEMS_MAX: usize = 65_536;
-/// Maximum size of the unacknowledged items on the link to one worker. Unit: bytes.
-pub const LINK_OUTBOX_BYTES_MAX: usize = 64 << 20;
 
 /// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay
 /// clients.

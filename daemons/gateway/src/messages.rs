@@ -109,7 +109,7 @@ pub struct PendingSend {
     /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until [`Command::Sendack`].
     /// Unit: bytes.
     pub size_bytes: u32,
-    /// Time when the gateway accepted the SEND, for the latency metric. Unit: monotonic µs.
+    /// Time when the gateway accepted the SEND, for the latency. Unit: monotonic µs.
     pub accepted_us: u64,
     /// Encoded `wk_link::item::Send`, which has the `client_msg_no`.
     pub body: Bytes,
@@ -161,11 +161,13 @@ pub enum CloseReason {
     FdLimit,
     /// All connections together buffer too much unprocessed input, and this one buffers a large amount.
     InputBudget,
+    /// The outcome of a SEND stayed unknown. The client has to repeat it.
+    SendTimeout,
 }
 
 impl CloseReason {
     /// Label values, in the order of the enum's numbers.
-    pub const NAMES: [&'static str; 16] = [
+    pub const NAMES: [&'static str; 17] = [
         "peer",
         "farewell",
         "malformed",
@@ -182,10 +184,11 @@ impl CloseReason {
         "tls",
         "full",
         "input_budget",
+        "send_timeout",
     ];
 
     /// All reasons, in the order of their numbers.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::PeerClosed,
         Self::ClientClosed,
         Self::Malformed,
@@ -202,6 +205,7 @@ impl CloseReason {
         Self::TlsError,
         Self::FdLimit,
         Self::InputBudget,
+        Self::SendTimeout,
     ];
 
     /// True when the gateway sends a WebSocket CLOSE or a TLS `close_notify` before it closes the socket. False if the
@@ -379,6 +383,8 @@ pub struct SharedState {
     unavailable_buckets: AtomicBucketSet,
     /// Last time when a bucket had no available worker. Unit: monotonic ms.
     last_unavailable_ms: AtomicU64,
+    /// Last time when the node table changed. Unit: monotonic ms.
+    pub table_changed_ms: AtomicU64,
 }
 
 impl SharedState {

@@ -96,7 +96,8 @@ metrics! {
             "RECVACKs of connections without an unacknowledged RECV: dropped.";
         ws_pings = "wk_gateway_ws_pings_total", "PINGs sent on silent WebSockets.";
         sends_expired = "wk_gateway_sends_late_total",
-            "SENDs answered with reason 15 by the gateway because their deadline passed.";
+            "SENDs that no worker answered in time: refused by the gateway, or their connection was closed.";
+        sends_shed = "wk_gateway_sends_shed_total", "SENDs refused because the node was overloaded.";
         late_sendacks = "wk_gateway_answers_late_total",
             "SENDACKs that came after the gateway had answered, or twice: dropped.";
         output_orphans = "wk_gateway_output_orphans_total",

@@ -65,15 +65,22 @@ pub fn encode_login_refusal(
 }
 
 /// Appends the response to a SEND. Appends nothing if the SEND was a JSON-RPC notification.
-pub fn append_sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &Sendack<'_>) {
-    match (session.json, id) {
-        (true, Some(id)) => results::send(out, id, sendack, session.dialect),
+pub fn append_sendack(
+    out: &mut Vec<u8>,
+    json: bool,
+    version: Version,
+    dialect: Dialect,
+    id: Option<&Id>,
+    sendack: &Sendack<'_>,
+) {
+    match (json, id) {
+        (true, Some(id)) => results::send(out, id, sendack, dialect),
         (true, None) => {}
-        (false, _) if encode::sendack(out, sendack, session.version).is_err() => {
+        (false, _) if encode::sendack(out, sendack, version).is_err() => {
             // Encoding fails if the echoed `client_msg_no` is too long (only version 6 echoes it). Omit it: clients can
             // also identify the SEND by `client_seq`.
             let without_msg_no = Sendack { client_msg_no: "", ..*sendack };
-            if let Err(err) = encode::sendack(out, &without_msg_no, session.version) {
+            if let Err(err) = encode::sendack(out, &without_msg_no, version) {
                 tracing::error!(%err, "sendack was not encoded");
             }
         }

@@ -39,27 +39,36 @@ use wk_types::{Daemon, Pool};
 
 use crate::config::Settings;
 use crate::connections::ConnectionsService;
-use crate::downlink::{Downlink, SessionSnapshot, can_serve_logins};
+use crate::downlink::{Downlink, SessionSnapshot};
 use crate::hub::HubDeps;
 use crate::hubs::Hubs;
 use crate::limits::{
     CONGESTION_CHECK_INTERVAL, DRAIN_SETTLE_TIMEOUT, HANDSHAKE_TIMEOUT, IO_URING_RETRY_TIMEOUT, LINGER_TIMEOUT,
-    LINK_OUTBOX_BYTES_MAX, LINK_OUTBOX_ITEMS_MAX, QUIESCE_CONNECT_TIMEOUT, QUIET_PERIOD_BEFORE_CLOSE,
+    QUIESCE_CONNECT_TIMEOUT, QUIET_PERIOD_BEFORE_CLOSE,
 };
 use crate::messages::{Command, SharedState, Transport};
 use crate::metrics::Metrics;
 use crate::reactor::{DriverSelection, ReactorDeps, Reactors, TlsConfigs};
 use crate::uplink::{Links, Uplink};
 
+mod monitor;
 mod reexec;
 
+use monitor::LOAD_COMPONENT;
 pub use reexec::respond_to_trial;
 use reexec::{LinksHandover, ParsedHandover, RestoredClients};
 
 /// Kind of daemon, and its health components.
 pub const SPEC: DaemonSpec = DaemonSpec {
     daemon: Daemon::Gateway,
-    components: &["wk.gateway.reactor", "wk.gateway.links", "wk.gateway.ids", "wk.gateway.accept", TLS_COMPONENT],
+    components: &[
+        "wk.gateway.reactor",
+        "wk.gateway.links",
+        "wk.gateway.ids",
+        "wk.gateway.accept",
+        LOAD_COMPONENT,
+        TLS_COMPONENT,
+    ],
 };
 
 /// Health component of the listeners with TLS.
@@ -220,13 +229,14 @@ impl Gateway {
             move || count_in_flight(&hubs, &context, u64::try_from(metrics.conns.get()).unwrap_or(0));
         self.context.set_in_flight_source(in_flight_source);
         let lease_task = self.spawn_id_lease_renewal(cluster);
-        let availability_task =
-            self.context.tasks().spawn(track_unavailable_buckets(self.node_table.clone(), Arc::clone(&self.shared)));
         activate.done();
         self.context.set_ready();
-        let outcome = self.serve().await;
+        // Cancel-safe: the monitor keeps no state that is needed afterwards.
+        let outcome = tokio::select! {
+            outcome = self.serve() => outcome,
+            never = self.monitor() => match never {},
+        };
         lease_task.abort();
-        availability_task.abort();
         match outcome {
             Ok(()) => self.shut_down(link_server_task),
             Err(failure) => {
@@ -292,8 +302,6 @@ impl Gateway {
         let pool = if target == USER_WORKER { Pool::User } else { Pool::Push };
         let links = &self.context.config().links;
         let config = LinkSetConfig {
-            outbox_items_max: LINK_OUTBOX_ITEMS_MAX,
-            outbox_bytes_max: LINK_OUTBOX_BYTES_MAX,
             window: Window::new(links.batches, links.batch_items),
             ..LinkSetConfig::new(target, self.context.instance(), self.context.incarnation())
         };
@@ -515,13 +523,4 @@ fn count_in_flight(hubs: &Hubs, context: &Context, open_sockets: u64) -> InFligh
 
 fn any_alive(table: &Table, daemon: Daemon) -> bool {
     table.rows_on_all_nodes(daemon).any(|(_, row)| row.is_dialable())
-}
-
-/// Updates the set of buckets without an available worker whenever the node table changes.
-async fn track_unavailable_buckets(mut table: NodeTableWatch, shared: Arc<SharedState>) {
-    loop {
-        let current = table.get();
-        shared.set_unavailable_buckets(monotonic_ms(), |bucket| !can_serve_logins(&current, bucket));
-        table.changed().await;
-    }
 }

@@ -147,7 +147,7 @@ impl Children {
         config_fingerprint: u64,
     ) {
         self.spawn_call(name, generation, |child, event_tx| {
-            daemon_calls::reexec(child.channel.clone(), request, config_fingerprint, event_tx)
+            daemon_calls::reexec(child.channel.clone(), child.process.pid(), request, config_fingerprint, event_tx)
         });
     }
 

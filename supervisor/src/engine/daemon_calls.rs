@@ -13,8 +13,10 @@ use wk_proto::lifecycle::v1::{
 };
 
 use crate::engine::ProcessEventSender;
-use crate::limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_TIMEOUT};
+use crate::engine::proc;
+use crate::limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_SLOW_STEPS, REEXEC_TIMEOUT};
 use crate::process_table::{ProcessEvent, ReexecOutcome};
+use wk_types::limits::reexec_extra_time;
 
 /// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its
 /// start waits for outside this machine. The owner drops this task when the process ends.
@@ -43,12 +45,17 @@ pub(crate) async fn activate(channel: Channel, event_tx: ProcessEventSender) {
 /// task when the process ends.
 pub(crate) async fn reexec(
     channel: Channel,
+    pid: u32,
     request: ReexecRequest,
     config_fingerprint: u64,
     event_tx: ProcessEventSender,
 ) {
+    // The size of the descriptor table is an upper bound for the number of sockets, and needs no counting.
+    let sockets = proc::process(pid).and_then(|process| process.status().ok()).map_or(0, |status| status.fdsize);
+    let pause = reexec_extra_time(sockets.into()) * REEXEC_SLOW_STEPS;
+    event_tx.send(ProcessEvent::ReexecStarted { pause }).await;
     let (reexec_id, mut client) = (request.number, LifecycleClient::new(channel.clone()));
-    let outcome = match timeout(REEXEC_TIMEOUT, client.reexec(request)).await {
+    let outcome = match timeout(REEXEC_TIMEOUT + pause, client.reexec(request)).await {
         Ok(Ok(reply)) => match reply.into_inner() {
             ReexecReply { why: reason, restart: true } => ReexecOutcome::NeedsRestart(reason),
             ReexecReply { why: reason, restart: false } => ReexecOutcome::Failed(reason),
@@ -57,7 +64,7 @@ pub(crate) async fn reexec(
             ReexecOutcome::NeedsRestart("it does not support reexec".into())
         }
         // The connection ends when the program is replaced, so the result comes with the next activation.
-        Ok(Err(_)) => match timeout(REEXEC_TIMEOUT, activate_with_retry(channel)).await {
+        Ok(Err(_)) => match timeout(REEXEC_TIMEOUT + pause, activate_with_retry(channel)).await {
             Ok(reply) => {
                 let (completed_id, text) = (reply.reexec_number, reply.reexec_result.clone());
                 event_tx.send(ProcessEvent::Activated(reply)).await;

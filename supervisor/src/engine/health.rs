@@ -55,7 +55,7 @@ pub(crate) async fn watch_readiness(
             Some(_) if is_stopped_by_debugger(pid) => lost_since = None,
             Some(since) if since.elapsed() >= HEALTH_GRACE => {
                 event_tx.send(ProcessEvent::HealthLost).await;
-                return std::future::pending().await;
+                lost_since = None;
             }
             _ => {}
         }

@@ -91,6 +91,9 @@ pub struct LiveProcess {
     pub missed_checks: u8,
     /// Whether a probe is under way.
     pub probing: bool,
+    /// Until this time, silence is no sign of a hang, because the process hands over its clients.
+    #[serde(skip)]
+    pub paused_until: Option<Time>,
     /// Whether it was stopped from outside (SIGSTOP) when it did not answer.
     #[serde(default)]
     #[serde(rename = "stopped")]

@@ -45,7 +45,14 @@ impl ProcessTable {
     fn handle_running_event(&mut self, now: Time, name: InstanceName, event: ProcessEvent) {
         let misses_max = self.spec.policy(name.daemon).liveness.failures.0;
         let Some(process) = self.instances.get_mut(&name).and_then(|i| i.process.as_mut()) else { return };
+        let is_paused = process.paused_until.is_some_and(|until| now < until);
         match event {
+            ProcessEvent::LivenessChecked(ProbeResult::NoResponse) if is_paused => {}
+            ProcessEvent::Probed(ProbeResult::NoResponse) if is_paused => process.probing = false,
+            // The event is repeated while the connection stays lost.
+            ProcessEvent::HealthLost
+                if is_paused || process.termination.as_ref().is_some_and(|t| t.cause.is_some()) => {}
+            ProcessEvent::ReexecStarted { pause } => process.paused_until = Some(now + pause),
             ProcessEvent::HealthUp => {
                 process.unconfirmed_since = None;
                 process.times.first_response.get_or_insert(now);
@@ -92,7 +99,10 @@ impl ProcessTable {
             }
             ProcessEvent::StoppedBySignal => self.probe(name),
             ProcessEvent::Activated(capabilities) => process.capabilities = capabilities,
-            ProcessEvent::ReexecFinished(outcome) => self.on_reexec_finished(now, name, outcome),
+            ProcessEvent::ReexecFinished(outcome) => {
+                process.paused_until = None;
+                self.on_reexec_finished(now, name, outcome);
+            }
             ProcessEvent::ActivitySampled(sample) => process.progress.record(now, sample),
             ProcessEvent::WaitReason(reason) => self.on_wait_reason(now, name, reason),
             ProcessEvent::LeftoversKilled => process.had_leftovers = true,

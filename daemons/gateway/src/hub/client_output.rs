@@ -188,6 +188,12 @@ impl Hub {
         }
     }
 
+    /// Refuses a SEND that was taken back from its link. Does nothing if it belongs to another hub.
+    pub fn refuse_unsent(&mut self, id: MessageId) {
+        self.in_flight.mark_settled(id);
+        self.fail_send(id);
+    }
+
     /// Writes the response to a SEND.
     pub(super) fn write_sendack(
         &mut self,
@@ -202,7 +208,14 @@ impl Hub {
         let client_msg_no = if session.version.has_wide_seq() { decode_msg_no() } else { "" };
         let sendack = Sendack { flags, message_id, client_seq, message_seq, reason, client_msg_no };
         self.scratch.clear();
-        responses::append_sendack(&mut self.scratch, session, id.as_deref(), &sendack);
+        responses::append_sendack(
+            &mut self.scratch,
+            session.json,
+            session.version,
+            session.dialect,
+            id.as_deref(),
+            &sendack,
+        );
         self.metrics.sendack.add(self.scratch.len());
         let frame = self.frame_encoder.copy(&self.scratch);
         self.commands.push(Command::Sendack(location, frame, size_bytes, accepted_us));

@@ -347,7 +347,7 @@ fn recvacks_are_batched_and_sent_before_session_down() {
 fn recv_is_written_even_over_the_output_budget() {
     let mut fixture = Fixture::new();
     fixture.open_session(5, false);
-    fixture.hub.shared.output_budget.add(2 * usize::try_from(crate::limits::OUTPUT_TOTAL_BYTES_MAX).unwrap());
+    fixture.hub.shared.output_budget.add(2 * crate::limits::OUTPUT_TOTAL_BYTES_MAX.full());
     let body = Encoder::default().encode(&item::RecvOut { conn: LOCATION.conn, frame: b"\x50frame" });
     fixture.hub.on_item(ProcessAddr::local(0), Kind::RecvOut, &body);
     assert!(matches!(&fixture.take_commands()[0], Command::WriteRecv(LOCATION, frame) if &frame[..] == b"\x50frame"));
@@ -376,8 +376,24 @@ fn duplicate_sendack_is_written_and_settled_once() {
 }
 
 #[test]
-fn expired_send_gets_reason_15_and_late_sendack_settles() {
+fn send_with_unknown_outcome_waits_for_its_response_and_then_closes_the_connection() {
     let mut fixture = Fixture::new();
+    fixture.open_session(5, false);
+    fixture.send(1, None);
+    fixture.send(2, None);
+    fixture.hub.expire(30_999);
+    assert!(fixture.take_commands().is_empty());
+    fixture.sendack(1);
+    assert!(matches!(fixture.take_commands().make_contiguous(), [Command::Sendack(LOCATION, ..)]));
+    assert_eq!(fixture.hub.next_due_ms(), Some(31_000));
+    fixture.hub.expire(31_000);
+    assert!(matches!(fixture.take_commands().make_contiguous(), [Command::Close(LOCATION, CloseReason::SendTimeout)]));
+}
+
+#[test]
+fn expired_send_gets_reason_15_if_configured_and_late_sendack_settles() {
+    let mut fixture =
+        Fixture::with_settings(Settings { on_send_timeout: OnSendTimeout::Refuse, ..Settings::default() });
     fixture.open_session(5, true);
     fixture.send(1, Some("q"));
     fixture.hub.expire(5_999);

@@ -65,15 +65,23 @@ impl Conn {
         Ok(())
     }
 
-    /// Passes the first held-back SEND in `rest` to the hub. Returns its length, or 0 if it still has to wait.
-    pub(super) fn unpark_frame(&mut self, rest: &[u8], cx: &mut ConnContext<'_>) -> Result<usize, CloseRequest> {
+    /// Passes the first held-back SEND in `rest` to the hub, or refuses it if it `is_overdue`. Returns its length, or 0
+    /// if it still has to wait.
+    pub(super) fn unpark_frame(
+        &mut self,
+        rest: &[u8],
+        is_overdue: bool,
+        cx: &mut ConnContext<'_>,
+    ) -> Result<usize, CloseRequest> {
         let split = frame::split(rest, cx.settings.frame_bytes_max).map_err(|_| CloseRequest::MALFORMED)?;
-        let Some((head, total)) = split.filter(|(_, total)| self.can_send(*total, cx)) else { return Ok(0) };
+        let Some((head, total)) = split.filter(|(_, total)| is_overdue || self.can_send(*total, cx)) else {
+            return Ok(0);
+        };
         let body = head.body(rest).unwrap_or_default();
-        if let ClientFrame::Send(send) =
-            decode_client(&head, body, self.version).map_err(|_| CloseRequest::MALFORMED)?
-        {
-            self.forward_send(&send, None, total, cx);
+        match decode_client(&head, body, self.version).map_err(|_| CloseRequest::MALFORMED)? {
+            ClientFrame::Send(send) if is_overdue => self.shed_send(&send, None, total, cx),
+            ClientFrame::Send(send) => self.forward_send(&send, None, total, cx),
+            _ => {}
         }
         Ok(total)
     }

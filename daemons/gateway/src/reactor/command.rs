@@ -31,6 +31,7 @@ impl Reactor {
             }
             Command::Sendack(location, frame, size_bytes, accepted_us) => {
                 self.sendack_latency.observe(self.state.now_us.saturating_sub(accepted_us) as f64 / 1e6);
+                self.state.admission.on_response(accepted_us / 1000, self.state.now_ms);
                 self.with_conn(location, |conn, cx| {
                     conn.write_frame(&frame, cx);
                     conn.complete_send(size_bytes, cx)

@@ -3,33 +3,30 @@
 //!
 //! The protocol layers have their own modules: [`super::transport_layers`] (PROXY header, TLS, HTTP upgrade,
 //! WebSocket), [`super::binary_frames`] (binary protocol) and [`super::json_rpc`] (JSON-RPC). This module has what they
-//! share: the stage, the limits and the responses.
-//!
-//! A frame that cannot be processed yet is *parked*: it is buffered as it was received.
-//!
-//! INVARIANT: while a SEND is parked, every later SEND of the connection is parked behind it. Other frames may overtake
-//! parked SENDs.
+//! share: the stage, the limits and the responses. Its module `sends` passes SENDs on, parks them, or refuses them.
 
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-use wk_link::item::{self, Encoder, Receipt};
+use wk_admission::{Admission, SenderRate};
+use wk_link::item::{Encoder, Receipt};
 use wk_types::{Bucket, Reason};
 use wk_wire::jsonrpc::{Dialect, Id, Splitter};
-use wk_wire::{Connect, Recvack, SendRef, Version, ids};
+use wk_wire::{Connect, Recvack, Version, ids};
 
 use super::message_ids::MessageIds;
 use super::tls::{Tls, TlsConfigs};
 use super::ws::{self, Opcode};
 use crate::config::Settings;
 use crate::limits::{PARKED_BEFORE_LOGIN_BYTES_MAX, UNACKED_RECVS_MAX};
-use crate::messages::{CloseReason, ConnLocation, Event, Login, PendingSend, SendEvent, SharedState, Transport};
+use crate::messages::{CloseReason, ConnLocation, Event, Login, SharedState, Transport};
 use crate::metrics::Metrics;
 use crate::responses::encode_login_refusal;
 use crate::traffic::Traffic;
 
 mod handover;
+mod sends;
+
+use sends::ParkedFrames;
 
 /// Stage of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +90,7 @@ pub(super) struct ConnContext<'a> {
     pub(super) events: &'a mut Vec<Event>,
     pub(super) encoder: &'a mut Encoder,
     pub(super) message_ids: &'a mut MessageIds,
+    pub(super) admission: &'a mut Admission,
     pub(super) settings: &'a Settings,
     pub(super) shared: &'a SharedState,
     pub(super) metrics: &'a Metrics,
@@ -109,14 +107,6 @@ pub(super) struct ConnContext<'a> {
     pub(super) now_us: u64,
     /// The gateway is stopping: no more SENDs are passed to workers.
     pub(super) quiesced: bool,
-}
-
-/// SENDs that are held back, as they were received.
-#[derive(Debug, Default)]
-pub(super) struct ParkedFrames {
-    pub(super) bytes: Vec<u8>,
-    /// Offset in `bytes` of the first SEND that is still held back.
-    pub(super) offset: usize,
 }
 
 /// State machine of a connection.
@@ -152,6 +142,7 @@ pub(super) struct Conn {
     pub(super) parked: Option<Box<ParkedFrames>>,
     pending_sends: u32,
     pending_send_bytes: u32,
+    send_rate: SenderRate,
     /// Number of RECVs that are written and not acknowledged, capped at [`UNACKED_RECVS_MAX`]. A RECVACK is passed to
     /// the push worker only if this is above 0.
     unacked_recvs: u16,
@@ -208,6 +199,7 @@ impl Conn {
             parked: None,
             pending_sends: 0,
             pending_send_bytes: 0,
+            send_rate: SenderRate::default(),
             unacked_recvs: 0,
             pending_subs: 0,
             traffic: Traffic::default(),
@@ -229,10 +221,12 @@ impl Conn {
     }
 
     /// False while the connection has too much unprocessed input. The reactor then stops reading from it.
-    pub(super) fn wants_read(&self, settings: &Settings) -> bool {
+    /// `input_total_bytes` is the buffered input of all connections.
+    pub(super) fn wants_read(&self, settings: &Settings, input_total_bytes: u64) -> bool {
         match self.stage {
             Stage::AwaitingConnack => self.parked_bytes() + self.input.len() < PARKED_BEFORE_LOGIN_BYTES_MAX,
             Stage::Ended => true,
+            _ if input_total_bytes > settings.input_total_bytes_max / 2 => self.parked.is_none(),
             _ => self.parked_bytes() < settings.parked_bytes_max,
         }
     }
@@ -311,102 +305,6 @@ impl Conn {
         }
     }
 
-    /// Removes an answered SEND from the counts of unanswered SENDs, then passes on parked SENDs.
-    pub(super) fn complete_send(&mut self, size_bytes: u32, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
-        debug_assert!(self.pending_sends > 0, "an answer belongs to an open send");
-        self.pending_sends = self.pending_sends.saturating_sub(1);
-        self.pending_send_bytes = self.pending_send_bytes.saturating_sub(size_bytes);
-        self.unpark(cx)
-    }
-
-    /// Passes on parked SENDs, as far as the limits allow.
-    pub(super) fn unpark(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
-        self.awaits_resume = false;
-        let Some(mut parked) = self.parked.take_if(|_| matches!(self.stage, Stage::Open | Stage::Ended)) else {
-            return Ok(());
-        };
-        while let Some(rest) = parked.bytes.get(parked.offset..).filter(|rest| !rest.is_empty()) {
-            let consumed = if self.json { self.unpark_json(rest, cx)? } else { self.unpark_frame(rest, cx)? };
-            if consumed == 0 {
-                break;
-            }
-            parked.offset += consumed;
-        }
-        if parked.offset < parked.bytes.len() {
-            if parked.offset > parked.bytes.len() / 2 {
-                parked.bytes.drain(..parked.offset);
-                parked.offset = 0;
-            }
-            self.parked = Some(parked);
-        }
-        Ok(())
-    }
-
-    /// Parks a binary frame or a JSON text.
-    pub(super) fn park(&mut self, raw: &[u8]) {
-        self.parked.get_or_insert_default().bytes.extend_from_slice(raw);
-    }
-
-    /// True when a SEND of `size_bytes` bytes may be passed to a worker now. The limits for unanswered SENDs do not
-    /// apply to an ended connection: it gets no more responses, so its counts would never decrease.
-    pub(super) fn can_send(&mut self, size_bytes: usize, cx: &ConnContext<'_>) -> bool {
-        let count_fits = self.pending_sends < cx.settings.pending_sends_max;
-        let bytes_fit =
-            size_bytes.saturating_add(self.pending_send_bytes as usize) <= cx.settings.pending_send_bytes_max as usize;
-        if self.stage != Stage::Ended && !(count_fits && (bytes_fit || self.pending_sends == 0)) {
-            return false;
-        }
-        let is_blocked = cx.quiesced || cx.shared.hold_sends.load(Ordering::Relaxed) || cx.message_ids.is_exhausted();
-        if is_blocked && !self.awaits_resume {
-            self.awaits_resume = true;
-            cx.metrics.sends_blocked.inc();
-        }
-        !is_blocked
-    }
-
-    /// Passes on a SEND. The caller has checked [`Conn::can_send`].
-    pub(super) fn forward_send(
-        &mut self,
-        send: &SendRef<'_>,
-        id: Option<Id>,
-        size_bytes: usize,
-        cx: &mut ConnContext<'_>,
-    ) {
-        let Some(message_id) = cx.message_ids.take() else { return };
-        let body: Bytes = cx.encoder.encode(&item::Send {
-            conn: self.location.conn,
-            message_id,
-            accepted_ms: cx.now_ms,
-            flags: send.flags.get(),
-            setting: send.setting.get(),
-            client_seq: send.client_seq,
-            expire: send.expire,
-            channel_type: send.channel_type,
-            uid: &self.uid,
-            channel_id: send.channel_id,
-            client_msg_no: send.client_msg_no,
-            stream_no: send.stream_no,
-            topic: send.topic,
-            msg_key: send.msg_key,
-            payload: send.payload,
-        });
-        cx.metrics.send.add(size_bytes);
-        self.traffic.received.record_message(size_bytes);
-        let size_bytes = u32::try_from(size_bytes).unwrap_or(u32::MAX);
-        self.pending_sends += 1;
-        self.pending_send_bytes = self.pending_send_bytes.saturating_add(size_bytes);
-        let pending = PendingSend {
-            location: self.location,
-            client_seq: send.client_seq,
-            flags: send.flags,
-            id: id.map(Box::new),
-            size_bytes,
-            accepted_us: cx.now_us,
-            body,
-        };
-        cx.events.push(Event::Send(SendEvent { bucket: self.bucket, message_id, accepted_ms: cx.now_ms, pending }));
-    }
-
     /// Writes a RECV, and allows one more RECVACK.
     pub(super) fn write_recv(&mut self, frame: &[u8], cx: &mut ConnContext<'_>) {
         self.unacked_recvs = (self.unacked_recvs + 1).min(UNACKED_RECVS_MAX);
@@ -436,7 +334,9 @@ impl Conn {
     pub(super) fn write_frame_with(&mut self, cx: &mut ConnContext<'_>, write: impl FnOnce(&mut Vec<u8>)) {
         cx.scratch.clear();
         write(cx.scratch);
-        self.traffic.sent.record_packet(cx.scratch.len());
+        if !cx.scratch.is_empty() {
+            self.traffic.sent.record_packet(cx.scratch.len());
+        }
         append_frame(cx.out, self.is_ws, self.json, cx.scratch);
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use nix::sys::eventfd::EventFd;
 use slab::Slab;
+use wk_admission::Admission;
 use wk_link::item::Encoder;
 
 use super::accept::{AddressLimiter, Listener};
@@ -89,6 +90,7 @@ pub(super) struct LoopState {
     pub(super) events: Vec<Event>,
     pub(super) encoder: Encoder,
     pub(super) message_ids: MessageIds,
+    pub(super) admission: Admission,
     pub(super) buffer_pool: BufferPool,
     pub(super) scratch: Vec<u8>,
     pub(super) ws_payload_buf: Vec<u8>,
@@ -121,6 +123,7 @@ impl Reactor {
             events: Vec::new(),
             encoder: Encoder::default(),
             message_ids: MessageIds::new(deps.id_allocator.clone()),
+            admission: Admission::new(deps.settings.pending_sends_max),
             buffer_pool: BufferPool::default(),
             scratch: Vec::new(),
             ws_payload_buf: Vec::new(),
@@ -182,6 +185,7 @@ impl Reactor {
             self.params.mailbox.mark_awake();
             self.begin_round(timeout);
             self.state.message_ids.begin_round();
+            self.state.admission.set_disrupted_at(self.deps.shared.table_changed_ms.load(Ordering::Relaxed));
             self.deps.metrics.rounds.inc();
             self.run_deferred_handshakes();
             for completion in completions.drain(..) {
@@ -431,6 +435,7 @@ pub(super) fn run_catching_panics(
         events: &mut state.events,
         encoder: &mut state.encoder,
         message_ids: &mut state.message_ids,
+        admission: &mut state.admission,
         settings: &deps.settings,
         shared: &deps.shared,
         metrics: &deps.metrics,

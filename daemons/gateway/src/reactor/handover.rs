@@ -19,7 +19,7 @@ use super::conn::{CloseRequest, Conn, HubRegistration, Stage};
 use super::event_loop::Reactor;
 use super::slot::{CloseState, GENERATION_MASK, IoOp, ReceiveState, Slot, SlotKey};
 use super::{Reactors, peer_addr};
-use crate::limits::HANDOVER_BYTES_MAX;
+use crate::limits::{CANCEL_BATCH_SLOTS, HANDOVER_BYTES_MAX};
 use crate::messages::{CloseReason, Command, ConnLocation};
 use crate::session::ConnLocations;
 
@@ -241,7 +241,8 @@ impl Slot {
         };
         let close = closing.or(tls.as_ref().map(|_| stopping)).map(
             |CloseState { request: CloseRequest { reason, flush }, half_closed, cancelled: _ }| pb::EndState {
-                reason: u32::try_from(reason.index()).unwrap_or(0),
+                // UNTIL 0.6: a program of 0.4 does not know `SendTimeout`.
+                reason: u32::try_from(reason.index()).ok().filter(|_| reason != CloseReason::SendTimeout).unwrap_or(0),
                 flush,
                 half_closed,
             },
@@ -305,28 +306,20 @@ impl Reactor {
     /// Cancels all receives and sends, and waits for their completions. Bytes that arrive before then are handled as
     /// usual, including the hub's commands for them.
     fn cancel_all_io(&mut self) -> io::Result<()> {
-        for (_, slot) in &mut self.slots {
-            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-            if slot.receive_state == ReceiveState::Armed {
-                slot.receive_state = ReceiveState::Cancelled;
-                self.driver.cancel(slot.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
-            }
-            if slot.sending.is_some() {
-                self.driver.cancel(slot.socket.as_fd(), IoOp::Send(key).token(), IoOp::Cancel.token())?;
-            }
-        }
+        // The kernel keeps the requests of a ring in at most 256 lists, newest first, and searches one for each
+        // cancellation. In any other order, the time would grow with the square of the number of connections.
+        let age = |slot: &Slot| self.last_generation.wrapping_sub(slot.generation) & GENERATION_MASK;
+        let mut newest_first: Vec<(u32, usize)> = self.slots.iter().map(|(index, slot)| (age(slot), index)).collect();
+        newest_first.sort_unstable();
         let mut completions = Vec::new();
-        // Keep a list of the slots to wait for, instead of scanning all slots after each wait: the kernel may complete
-        // only 20 requests at a time. A slot that has stopped starts no new requests, so it can leave the list.
-        let mut busy_slots: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
-        while let Some(index) = busy_slots.last() {
-            if self.is_slot_stopped(*index) {
-                busy_slots.pop();
-                continue;
-            }
-            self.poll(Some(CANCEL_POLL_TIMEOUT), &mut completions)?;
-            for completion in completions.drain(..) {
-                self.on_completion(completion)?;
+        for batch in newest_first.chunks(CANCEL_BATCH_SLOTS) {
+            batch.iter().try_for_each(|(_, index)| self.cancel_slot_io(*index))?;
+            // A slot that has stopped starts no new requests.
+            for (_, index) in batch {
+                while !self.is_slot_stopped(*index) {
+                    self.poll(Some(CANCEL_POLL_TIMEOUT), &mut completions)?;
+                    completions.drain(..).try_for_each(|completion| self.on_completion(completion))?;
+                }
             }
         }
         let mut commands = Vec::new();
@@ -335,6 +328,19 @@ impl Reactor {
             for command in commands.drain(..) {
                 self.on_command(command)?;
             }
+        }
+        Ok(())
+    }
+
+    fn cancel_slot_io(&mut self, index: usize) -> io::Result<()> {
+        let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
+        let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+        if slot.receive_state == ReceiveState::Armed {
+            slot.receive_state = ReceiveState::Cancelled;
+            self.driver.cancel(slot.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
+        }
+        if slot.sending.is_some() {
+            self.driver.cancel(slot.socket.as_fd(), IoOp::Send(key).token(), IoOp::Cancel.token())?;
         }
         Ok(())
     }
@@ -396,3 +402,6 @@ impl Reactor {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -139,15 +139,25 @@ impl Conn {
         }
     }
 
-    /// Passes the first held-back `send` in `rest` to the hub. Returns its length, or 0 if it still has to wait.
-    pub(super) fn unpark_json(&mut self, rest: &[u8], cx: &mut ConnContext<'_>) -> Result<usize, CloseRequest> {
+    /// Passes the first held-back `send` in `rest` to the hub, or refuses it if it `is_overdue`. Returns its length, or
+    /// 0 if it still has to wait.
+    pub(super) fn unpark_json(
+        &mut self,
+        rest: &[u8],
+        is_overdue: bool,
+        cx: &mut ConnContext<'_>,
+    ) -> Result<usize, CloseRequest> {
         let Ok(Some(text)) = jsonrpc::split(rest, JSON_BYTES_MAX) else { return Err(CloseRequest::MALFORMED) };
         let bytes = rest.get(text.start..text.end).unwrap_or_default();
-        if !self.can_send(bytes.len(), cx) {
+        if !is_overdue && !self.can_send(bytes.len(), cx) {
             return Ok(0);
         }
         if let Ok(Request { id, method: Method::Send(send), .. }) = jsonrpc::parse(bytes) {
-            self.forward_json_send(send, id, bytes.len(), cx);
+            if is_overdue {
+                self.shed_send(&send.view(), id.as_ref(), bytes.len(), cx);
+            } else {
+                self.forward_json_send(send, id, bytes.len(), cx);
+            }
         }
         Ok(text.end)
     }

@@ -6,13 +6,13 @@ use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use super::conn::CloseRequest;
+use super::conn::{CloseRequest, Conn};
 use super::event_loop::{Reactor, request_close, run_catching_panics};
 use super::slot::{CloseState, IoOp, ReceiveState, SendOutcome, SendProgress, Slot, SlotKey};
 use super::uring::Completion;
 use crate::limits::{
-    INPUT_EVICT_THRESHOLD_BYTES, INPUT_TOTAL_BYTES_MAX, OUTPUT_EVICT_GRACE_MS, OUTPUT_EVICT_RETRY_MS,
-    OUTPUT_EVICT_THRESHOLD_BYTES, TLS_HANDSHAKES_PER_ROUND,
+    INPUT_EVICT_THRESHOLD_BYTES, OUTPUT_EVICT_GRACE_MS, OUTPUT_EVICT_RETRY_MS, OUTPUT_EVICT_THRESHOLD_BYTES,
+    TLS_HANDSHAKES_PER_ROUND,
 };
 use crate::messages::CloseReason;
 
@@ -204,8 +204,9 @@ impl Reactor {
         }
     }
 
-    /// Updates the count of buffered input in the process. If it exceeds the limit, closes connections with much
-    /// buffered input, starting with the one that has been idle for longest.
+    /// Updates the count of buffered input in the process. If it exceeds the limit, closes connections with a large
+    /// incomplete frame, starting with the one that has been idle for longest. Connections with parked SENDs stay open:
+    /// they are not read at this point, and closing them would not free their SENDs.
     fn enforce_input_limit(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         let (buffered, budget) = (slot.conn.buffered_input_bytes(), &self.deps.shared.input_budget);
@@ -218,17 +219,14 @@ impl Reactor {
             return budget.sub(accounted - buffered);
         }
         budget.add(buffered - accounted);
-        if slot.closing.is_some()
-            || buffered <= INPUT_EVICT_THRESHOLD_BYTES
-            || budget.used_bytes() <= INPUT_TOTAL_BYTES_MAX
-        {
+        let is_evictable =
+            |conn: &Conn| conn.parked.is_none() && conn.buffered_input_bytes() > INPUT_EVICT_THRESHOLD_BYTES;
+        let max = self.deps.settings.input_total_bytes_max;
+        if slot.closing.is_some() || !is_evictable(&slot.conn) || budget.used_bytes() <= max {
             return;
         }
-        let candidates = self.slots_by_idle_time(|slot| {
-            (slot.conn.buffered_input_bytes() > INPUT_EVICT_THRESHOLD_BYTES).then_some(slot.conn.last_active_ms)
-        });
-        for candidate in candidates {
-            if self.deps.shared.input_budget.used_bytes() <= INPUT_TOTAL_BYTES_MAX {
+        for candidate in self.slots_by_idle_time(|slot| is_evictable(&slot.conn).then_some(slot.conn.last_active_ms)) {
+            if self.deps.shared.input_budget.used_bytes() <= max {
                 return;
             }
             self.evict(candidate, CloseReason::InputBudget);
@@ -296,7 +294,8 @@ impl Reactor {
     fn adjust_receive(&mut self, index: usize, key: SlotKey) -> io::Result<()> {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| !slot.eof) else { return Ok(()) };
         let token = IoOp::Receive(key).token();
-        match (slot.receive_state, slot.conn.wants_read(&self.deps.settings)) {
+        let wants_read = slot.conn.wants_read(&self.deps.settings, self.deps.shared.input_budget.used_bytes());
+        match (slot.receive_state, wants_read) {
             (ReceiveState::Idle, true) => {
                 self.driver.receive(slot.socket.as_fd(), token)?;
                 slot.receive_state = ReceiveState::Armed;

@@ -16,13 +16,13 @@ use wk_lifecycle::{Context, Exit, Failure, OrExit, ReexecCommand, ReexecStep};
 use wk_link::outbox::Window;
 use wk_link::{Peer, sender};
 use wk_proto::gateway::v1 as pb;
+use wk_types::limits::reexec_extra_time;
 
 use super::{Gateway, ServeState};
 use crate::config::Settings;
 use crate::hubs;
 use crate::limits::{
-    FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, HANDOVER_SESSION_BYTES, REEXEC_RETRY_DELAY, REEXEC_TIMEOUT,
-    REEXEC_TLS_HANDSHAKE_TIMEOUT,
+    FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, REEXEC_RETRY_DELAY, REEXEC_TIMEOUT, REEXEC_TLS_HANDSHAKE_TIMEOUT,
 };
 use crate::messages::Command;
 use crate::metrics::{Metrics, REEXEC_STEPS};
@@ -234,17 +234,17 @@ impl Gateway {
         }
         let estimated_bytes = {
             let (user, push) = pack_links()?;
-            // Estimate the size of the hubs' state from the items for user workers and the number of sessions.
-            // Serializing the hubs to measure it would delay clients.
-            2 * user.encoded_len() + push.encoded_len() + self.hubs.session_count() * HANDOVER_SESSION_BYTES
+            // The hubs have a second copy of each SEND. Serializing them to measure it would delay clients.
+            2 * user.encoded_len() + push.encoded_len()
         };
         if self.shared.output_budget.used_bytes() + estimated_bytes as u64 > HANDOVER_BYTES_MAX as u64 {
             return Err("too much data is in flight".to_owned());
         }
         let began_us = monotonic_us();
         self.context.fail_point(ReexecStep::Pause).map_err(|failure| failure.error_chain())?;
+        let freeze_timeout = FREEZE_TIMEOUT + reexec_extra_time(self.hubs.session_count() as u64);
         let mut frozen =
-            self.reactors.freeze(FREEZE_TIMEOUT).ok_or("its reactors were busy, or buffered too much data")?;
+            self.reactors.freeze(freeze_timeout).ok_or("its reactors were busy, or buffered too much data")?;
         let frozen_us = monotonic_us();
         let (user, push) = pack_links()?;
         let handover = pb::Handover {

@@ -98,7 +98,7 @@ fn input_limit_evicts_idle_client_not_active_sender(driver: Reactor) {
     harness.wait_until(|| harness.shared.input_budget.used_bytes() >= half as u64);
     // Fill the input budget until only 2 KiB are left.
     let used_bytes = harness.shared.input_budget.used_bytes() + (2 << 10);
-    harness.shared.input_budget.add(usize::try_from(INPUT_TOTAL_BYTES_MAX - used_bytes).unwrap());
+    harness.shared.input_budget.add(INPUT_TOTAL_BYTES_MAX.get() - usize::try_from(used_bytes).unwrap());
     let message = send_frame(1, &[b'y'; 8 << 10]);
     sender.send(&message[..6 << 10]);
     assert_eq!(harness.next_close_reason(), CloseReason::InputBudget);

@@ -44,6 +44,21 @@ fn gateway_rolls_by_reexec_without_new_process() {
 }
 
 #[test]
+fn silence_is_no_hang_while_many_clients_are_handed_over() {
+    let (mut sim, gateway) = (ready_node(None), slot0(Daemon::Gateway));
+    sim.send_event(gateway, ProcessEvent::ReexecStarted { pause: std::time::Duration::from_secs(20) });
+    sim.advance_ms(19_000);
+    for _ in 0..10 {
+        sim.send_event(gateway, ProcessEvent::LivenessChecked(ProbeResult::NoResponse));
+        sim.send_event(gateway, ProcessEvent::HealthLost);
+    }
+    assert_eq!(sim.signals.len(), 0);
+    sim.advance_ms(1_000);
+    sim.send_event(gateway, ProcessEvent::HealthLost);
+    assert_ne!(sim.signals.len(), 0);
+}
+
+#[test]
 fn falls_back_to_restart_if_reexec_is_impossible() {
     let mut sim = ready_node(Some(ReexecOutcome::NeedsRestart("too old".into())));
     sim.begin(OpKind::Roll, &["gateway"], Flags::default()).unwrap();

@@ -1,6 +1,7 @@
 //! Serializes a connection for a reexec, in which a new gateway program replaces this one in the same process. The code
 //! destructures each struct, so a new field causes a compile error until it is serialized or explicitly ignored.
 
+use wk_admission::SenderRate;
 use wk_proto::gateway::v1 as pb;
 use wk_types::Bucket;
 use wk_wire::Version;
@@ -61,6 +62,7 @@ impl Conn {
             parked,
             pending_sends,
             pending_send_bytes,
+            send_rate: _,
             unacked_recvs,
             pending_subs,
             traffic,
@@ -170,9 +172,10 @@ impl Conn {
             // The new splitter examines the input from the start again.
             json_splitter: has_splitter.then(|| Box::new(Splitter::new(JSON_BYTES_MAX))),
             input: input.into(),
-            parked: (!parked.is_empty()).then(|| Box::new(ParkedFrames { bytes: parked.into(), offset: 0 })),
+            parked: (!parked.is_empty()).then(|| Box::new(ParkedFrames::new(parked.into()))),
             pending_sends,
             pending_send_bytes,
+            send_rate: SenderRate::default(),
             unacked_recvs: u16::try_from(unacked_recvs).ok()?,
             pending_subs: u16::try_from(pending_subs).ok()?,
             traffic: Traffic { received: unpack_flow(received), sent: unpack_flow(sent) },

@@ -1,13 +1,16 @@
 use proptest::prelude::*;
 use wk_base::clock::unix_ms;
-use wk_link::item::Body;
+use wk_link::item::{self, Body};
 use wk_rpc::{IdAllocator, IdSource};
 use wk_types::message_ids::first_id;
 use wk_types::{ChannelType, ConnId, DeviceFlag, IdLease, NodeId};
 use wk_wire::limits::JSON_BYTES_MAX;
-use wk_wire::{Setting, Sub, SubAction, encode};
+use wk_wire::{SendRef, Setting, Sub, SubAction, encode};
 
 use super::*;
+use crate::messages::SendEvent;
+
+mod overload;
 
 /// A connection under test, with its context.
 struct Fixture {
@@ -16,6 +19,7 @@ struct Fixture {
     shared: SharedState,
     metrics: Metrics,
     ids: MessageIds,
+    admission: Admission,
     events: Vec<Event>,
     out: Vec<u8>,
     close_request: Option<CloseRequest>,
@@ -31,6 +35,7 @@ impl Fixture {
         let metrics = Metrics::new(&wk_telemetry::Metrics::new());
         Self {
             conn,
+            admission: Admission::new(settings.pending_sends_max),
             settings,
             shared: SharedState::default(),
             metrics,
@@ -51,6 +56,7 @@ impl Fixture {
             events: &mut self.events,
             encoder: &mut Encoder::default(),
             message_ids: &mut self.ids,
+            admission: &mut self.admission,
             settings: &self.settings,
             shared: &self.shared,
             metrics: &self.metrics,
@@ -406,12 +412,12 @@ fn reading_pauses_at_parked_limit_and_resumes_after_sendack() {
     fixture.feed(&connect());
     fixture.complete_login();
     fixture.feed(&send(0, 400));
-    assert!(fixture.conn.wants_read(&fixture.settings));
+    assert!(fixture.conn.wants_read(&fixture.settings, 0));
     fixture.feed(&[send(1, 600), send(2, 600)].concat());
-    assert!(!fixture.conn.wants_read(&fixture.settings));
+    assert!(!fixture.conn.wants_read(&fixture.settings, 0));
     let size_bytes = fixture.sends()[0].1;
     fixture.with_conn(|conn, cx| conn.complete_send(size_bytes, cx));
-    assert!(fixture.conn.wants_read(&fixture.settings));
+    assert!(fixture.conn.wants_read(&fixture.settings, 0));
     assert_eq!(fixture.sends().len(), 2);
 }
 
@@ -644,9 +650,9 @@ fn parked_limit_is_lower_before_connack() {
     let mut fixture = Fixture::new(Transport::Tcp, Settings::default());
     fixture.feed(&connect());
     fixture.feed(&send(0, PARKED_BEFORE_LOGIN_BYTES_MAX));
-    assert!(!fixture.conn.wants_read(&fixture.settings));
+    assert!(!fixture.conn.wants_read(&fixture.settings, 0));
     fixture.complete_login();
-    assert!(fixture.conn.wants_read(&fixture.settings));
+    assert!(fixture.conn.wants_read(&fixture.settings, 0));
     assert_eq!(fixture.sends().len(), 1);
 }
 
@@ -706,9 +712,9 @@ fn input_buffer_is_small_before_login_and_grows_after() {
     fixture.feed(&connect());
     fixture.feed(half);
     assert!(
-        fixture.close_request.is_none() && !fixture.conn.wants_read(&fixture.settings),
+        fixture.close_request.is_none() && !fixture.conn.wants_read(&fixture.settings, 0),
         "no more is taken before the answer to CONNECT"
     );
     fixture.complete_login();
-    assert!(fixture.conn.wants_read(&fixture.settings) && fixture.conn.buffered_input_bytes() >= half.len());
+    assert!(fixture.conn.wants_read(&fixture.settings, 0) && fixture.conn.buffered_input_bytes() >= half.len());
 }

@@ -12,14 +12,17 @@ use std::time::Duration;
 use nix::sys::signal::SigSet;
 use parking_lot::Mutex;
 use rustix::process::set_parent_process_death_signal;
+use wk_types::limits::reexec_extra_time;
 
 use super::{HANDOVER_VAR, Handover, ROLLBACK_REASON_VAR};
 use crate::fd::NamedFds;
 use crate::panic;
 
-/// The new program must serve within this time. Otherwise the previous one is executed again. The supervisor waits for
-/// 5 s.
+/// The new program must serve within this time, plus [`reexec_extra_time`]. Otherwise the previous one is executed
+/// again. The supervisor waits longer.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Typical size of the state of one socket, to estimate their number. Unit: bytes.
+const STATE_BYTES_PER_SOCKET: u64 = 200;
 /// Maximum wait for a lock during a rollback. A thread that holds it for longer probably hangs.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -38,14 +41,16 @@ impl ReexecState {
     /// serve in time.
     pub(crate) fn with_rollback(named_fds: Option<NamedFds>, mut handover: Option<Handover>) -> Arc<Self> {
         let timeout_rx = handover.as_mut().and_then(|handover| handover.rollback.as_mut()?.timeout_rx.take());
+        let state_bytes = handover.as_ref().and_then(|handover| handover.state.metadata().ok()).map_or(0, |m| m.len());
+        let timeout = SERVE_TIMEOUT + reexec_extra_time(state_bytes / STATE_BYTES_PER_SOCKET);
         let state = Arc::new(Self { named_fds: Mutex::new(named_fds), handover: Mutex::new(handover) });
         let Some(timeout_rx) = timeout_rx else { return state };
         let shared = Arc::clone(&state);
         panic::set_fatal_hook(move |reason| shared.roll_back(reason));
         let shared = Arc::clone(&state);
         let watchdog = move || {
-            if timeout_rx.recv_timeout(SERVE_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-                shared.roll_back(&format!("it did not serve within {} s", SERVE_TIMEOUT.as_secs()));
+            if timeout_rx.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
+                shared.roll_back(&format!("it did not serve within {} s", timeout.as_secs()));
             }
         };
         if let Err(err) = std::thread::Builder::new().name("takeover".into()).spawn(watchdog) {

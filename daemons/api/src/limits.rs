@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
+
 /// Bodies up to this announced size do not count towards `BODY_BUDGET_BYTES`. Only `REQUESTS_MAX` limits them. Unit:
 /// bytes.
 pub const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
@@ -65,10 +67,11 @@ pub const OFFLOADED_PARSES_MAX: usize = 2;
 /// If a body is too large, up to this much of it is read and discarded, because some clients read the answer only after
 /// they have sent everything. Unit: bytes.
 pub const BODY_DRAIN_BYTES_MAX: usize = 64 << 20;
+/// Interval at which overload is reported in the status. It equals the tick of the links, so that it causes no
+/// additional wake-up.
+pub const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of unacknowledged items that the api keeps for one channel worker.
 pub const LINK_OUTBOX_ITEMS_MAX: usize = 16 << 10;
-/// Bytes of these items, see [`LINK_OUTBOX_ITEMS_MAX`]. Unit: bytes.
-pub const LINK_OUTBOX_BYTES_MAX: usize = 64 << 20;
 /// Time for workers to read the results of their last items before the links close.
 pub const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -91,7 +94,7 @@ pub const PROXY_RETRIES_MAX: u32 = 2;
 /// Largest body that is buffered for a retry. A request with a larger body is sent once. Unit: bytes.
 pub const REPLAY_BODY_BYTES_MAX: usize = 1 << 20;
 /// Memory of all bodies that are buffered for a retry. Requests whose bodies do not fit are sent once. Unit: KiB.
-pub const REPLAY_BUDGET_KIB: usize = 64 << 10;
+pub const REPLAY_BUDGET_KIB: ScaledLimit = ScaledLimit::new(64 << 10).at_least(16 << 10);
 /// Part of a client's body that is read in advance without counting towards [`REPLAY_BUDGET_KIB`], so that large bodies
 /// cannot lock out small ones. Unit: bytes.
 pub const READ_AHEAD_EXEMPT_BYTES: usize = 4 << 10;

@@ -23,6 +23,7 @@ use crate::follower::Follower;
 mod components;
 mod early_probes;
 mod link_socket;
+mod load;
 mod port;
 mod running;
 mod serving;
@@ -37,6 +38,8 @@ use serving::{serve, start};
 const HTTP_COMPONENT: &str = "wk.api.http";
 /// Health name of imports from another server.
 const IMPORT_COMPONENT: &str = "wk.api.import";
+/// Health name that fails while messages are refused because of overload.
+const LOAD_COMPONENT: &str = "wk.api.load";
 /// Health name of the manager port.
 const MANAGER_COMPONENT: &str = "wk.api.manager";
 /// Health name of the business port with TLS.
@@ -47,7 +50,14 @@ const WEBHOOK_COMPONENT: &str = "wk.api.webhook";
 /// Name and health components of this program.
 pub const SPEC: DaemonSpec = DaemonSpec {
     daemon: Daemon::Api,
-    components: &[HTTP_COMPONENT, IMPORT_COMPONENT, MANAGER_COMPONENT, TLS_COMPONENT, WEBHOOK_COMPONENT],
+    components: &[
+        HTTP_COMPONENT,
+        IMPORT_COMPONENT,
+        LOAD_COMPONENT,
+        MANAGER_COMPONENT,
+        TLS_COMPONENT,
+        WEBHOOK_COMPONENT,
+    ],
 };
 
 /// Runs the daemon until it has drained.

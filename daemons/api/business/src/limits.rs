@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use wk_base::memory::ScaledLimit;
+
 /// Largest request body. Unit: bytes. Large enough for 100,000 members of 64 bytes, or a payload of the largest size in
 /// base64.
 pub const BODY_BYTES_MAX: usize = 8 << 20;
 /// Total memory for large request bodies and for bodies without a `Content-Length`. Above this limit, requests get
 /// a 503. Unit: bytes.
-pub const BODY_BUDGET_BYTES: usize = 256 << 20;
+pub const BODY_BUDGET_BYTES: ScaledLimit = ScaledLimit::new(256 << 20);
 /// Requests in flight. Further ones get a 503. A `/message/send` may take up to [`SEND_DEADLINE`].
 pub const REQUESTS_MAX: usize = 4096;
 /// Maximum number of threads for slow requests, even if the machine has more processors.
@@ -15,7 +17,7 @@ pub const REQUEST_THREADS_MAX: usize = 16;
 /// Like [`SYNC_BYTES_MAX`], on the port for clients. Unit: bytes.
 pub const CLIENT_SYNC_BYTES_MAX: usize = 4 << 20;
 /// Like [`RESPONSE_BUDGET_KIB`], for all responses on the port for clients. Unit: KiB.
-pub const CLIENT_RESPONSE_BUDGET_KIB: u32 = 128 << 10;
+pub const CLIENT_RESPONSE_BUDGET_KIB: ScaledLimit = ScaledLimit::new(128 << 10).at_least(16 << 10);
 /// Maximum number of responses of one user that count towards [`CLIENT_RESPONSE_BUDGET_KIB`], from their first read
 /// until they are sent. Further ones wait.
 pub const USER_LARGE_RESPONSES_MAX: usize = 2;
@@ -110,10 +112,10 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 pub const READ_PAGE_MESSAGES: u32 = 500;
 /// Maximum size of the messages in one response. When it is reached, a page of `/channel/messagesync` ends and sets
 /// `more`, further conversations get one message each, and further commands wait for the next request. Unit: bytes.
-pub const SYNC_BYTES_MAX: usize = 64 << 20;
+pub const SYNC_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20).at_least(16 << 20);
 /// Memory budget for all responses that are being built or sent. When it is used up, only one response at a time
 /// continues, and the others wait. Unit: KiB.
-pub const RESPONSE_BUDGET_KIB: u32 = 256 << 10;
+pub const RESPONSE_BUDGET_KIB: ScaledLimit = ScaledLimit::new(256 << 10);
 /// Memory of each response that does not count towards [`RESPONSE_BUDGET_KIB`]. Most responses are smaller. Unit: KiB.
 pub const UNBUDGETED_RESPONSE_KIB: u32 = 192;
 /// Memory that a response needs while it is built, as a multiple of the size of its stored messages. The messages exist

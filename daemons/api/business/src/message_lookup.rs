@@ -135,7 +135,7 @@ async fn find(node: &dyn Node, channel: &ChannelKey, keys: &[LookupKey]) -> Resu
     let mut rest = keys;
     let mut found = Vec::new();
     let mut bytes = 0;
-    while !rest.is_empty() && bytes < SYNC_BYTES_MAX {
+    while !rest.is_empty() && bytes < SYNC_BYTES_MAX.get() {
         let reply = memory_budget::read(
             || node.find_messages(find_request(channel, rest)),
             |reply: &pb::FindReply| reply.records.len(),

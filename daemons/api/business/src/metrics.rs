@@ -132,6 +132,8 @@ pub struct ApiMetrics {
     pub requests_in_flight: IntGauge,
     /// Open connections on all ports.
     pub connections: IntGauge,
+    /// Messages that were refused because of overload.
+    pub sends_shed: IntCounter,
     /// Retried calls to owners.
     pub owner_retries: IntCounter,
     /// Requests that were forwarded again, because the serving node failed while it handled them.
@@ -222,6 +224,7 @@ impl ApiMetrics {
             ),
             requests_in_flight: metrics.gauge("wk_api_requests_in_flight", "Requests in flight."),
             connections: metrics.gauge("wk_api_connections", "Open HTTP connections."),
+            sends_shed: metrics.counter("wk_api_sends_shed_total", "Messages refused because the node was overloaded."),
             owner_retries: metrics.counter(
                 "wk_api_owner_retries_total",
                 "Retried calls to workers that were unavailable or were moving users or channels.",

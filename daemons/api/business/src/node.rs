@@ -9,10 +9,11 @@ pub mod owners;
 pub mod pending_events;
 pub mod pending_sends;
 pub mod queries;
+pub mod send_admission;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
-use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, MessagesDeleted, Sendack};
+use wk_link::item::{ApiSendack, Body as _, ChannelSend, EditNotice, Encoder, Event, MessagesDeleted, Sendack};
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as worker;
@@ -26,6 +27,7 @@ use live_stream_state::fetch_live_stream_state;
 use owners::{OwnerError, Owners};
 use pending_events::{EventOutcome, PendingEvents};
 use pending_sends::PendingSends;
+use send_admission::SendAdmission;
 
 /// Failed call to the rest of the node.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +54,9 @@ pub enum NodeError {
     /// Too many messages wait for their channel workers.
     #[error("too many messages under way")]
     Congested,
+    /// Admission control has refused the message. Nothing was stored.
+    #[error("the node is overloaded")]
+    Overloaded,
     /// No message id was available in time.
     #[error("no message id")]
     NoMessageId,
@@ -181,6 +186,8 @@ pub struct LiveNode {
     pub pending_sends: PendingSends,
     /// Responses of channel workers to events.
     pub pending_events: PendingEvents,
+    /// Refuses messages during overload.
+    pub admission: SendAdmission,
 }
 
 impl std::fmt::Debug for LiveNode {
@@ -344,6 +351,10 @@ impl Node for LiveNode {
         if self.links.is_congested() {
             return Err(NodeError::Congested);
         }
+        let admitted_ms = wk_base::clock::monotonic_ms();
+        if !self.admission.admit(ChannelSend::decode(&body).map_or("", |send| send.message.from_uid), admitted_ms) {
+            return Err(NodeError::Overloaded);
+        }
         trace::record(Step::Accepted, message_id);
         let waiter = self.pending_sends.register(message_id);
         let settled = self.links.push_to_owner_acked(Outgoing {
@@ -352,7 +363,8 @@ impl Node for LiveNode {
             body,
             retain_until: RetainUntil::Settled,
         });
-        match timeout_at(self.owners.deadline(SEND_DEADLINE), waiter.wait(settled)).await {
+        let response = timeout_at(self.owners.deadline(SEND_DEADLINE), waiter.wait(settled)).await;
+        match response.inspect(|_| self.admission.on_response(admitted_ms)) {
             Ok(Some(ApiSendack { ack, .. })) if ack.reason != Reason::SYSTEM_ERROR => {
                 trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)

@@ -412,6 +412,8 @@ fn encode(outgoing: &OutgoingMessage, message_id: MessageId, receivers: &[String
 
 fn send_error(err: &NodeError) -> ApiError {
     let text = match err {
+        // This is counted and not logged, because it happens thousands of times a second.
+        NodeError::Overloaded => return ApiError::Unavailable(BUSY),
         NodeError::Congested => BUSY,
         NodeError::SendFailed => SEND_FAILED,
         NodeError::Importing => IMPORTING,

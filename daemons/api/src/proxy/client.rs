@@ -101,7 +101,8 @@ impl Proxy {
             .pool_idle_timeout(PROXY_IDLE_TIMEOUT)
             .pool_max_idle_per_host(PROXY_IDLE_CONNS_MAX)
             .build(Connector(upstream.subscribe()));
-        let (request_permits, replay_budget_kib) = (new_semaphore(REQUESTS_MAX), new_semaphore(REPLAY_BUDGET_KIB));
+        let (request_permits, replay_budget_kib) =
+            (new_semaphore(REQUESTS_MAX), new_semaphore(REPLAY_BUDGET_KIB.get()));
         Self {
             upstream,
             client,
@@ -119,7 +120,12 @@ impl Proxy {
     pub fn for_clients(&self) -> Self {
         let (request_permits, upload_permits) =
             (new_semaphore(PROXY_CLIENT_REQUESTS_MAX), Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX)));
-        Self { request_permits, upload_permits, replay_budget_kib: new_semaphore(REPLAY_BUDGET_KIB), ..self.clone() }
+        Self {
+            request_permits,
+            upload_permits,
+            replay_budget_kib: new_semaphore(REPLAY_BUDGET_KIB.get()),
+            ..self.clone()
+        }
     }
 
     /// Tracks which node is the serving node. Never returns.

@@ -20,6 +20,7 @@ use wk_business::node::monitor::LiveMonitor;
 use wk_business::node::owners::Owners;
 use wk_business::node::pending_events::PendingEvents;
 use wk_business::node::pending_sends::PendingSends;
+use wk_business::node::send_admission::SendAdmission;
 use wk_business::node::{LiveNode, Node};
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
@@ -42,7 +43,7 @@ use crate::http::readiness::RequestGate;
 use crate::http::routes::layers::RequestLimits;
 use crate::http::routes::{self, Api, ApiState};
 use crate::item_dispatcher::ItemDispatcher;
-use crate::limits::{LINK_OUTBOX_BYTES_MAX, LINK_OUTBOX_ITEMS_MAX};
+use crate::limits::LINK_OUTBOX_ITEMS_MAX;
 use crate::proxy::ProxyServer;
 
 /// Components that live as long as the process. Creating them opens none of the replicated files.
@@ -129,6 +130,7 @@ impl Components {
             gather_failures,
         });
         let node: Arc<dyn Node> = Arc::new(LiveNode {
+            admission: start_admission(context, &metrics, &tasks, &background_stop),
             cluster_client: cluster.clone(),
             owners,
             id_allocator,
@@ -226,6 +228,18 @@ fn start_id_allocator(
     ids
 }
 
+fn start_admission(
+    context: &Context,
+    metrics: &ApiMetrics,
+    tasks: &TaskTracker,
+    background_stop: &CancellationToken,
+) -> SendAdmission {
+    let admission = SendAdmission::new(context.config().limits.shed_load, metrics.sends_shed.clone());
+    let monitor = super::load::monitor(context.clone(), admission.clone(), metrics.sends_shed.clone());
+    tasks.spawn(background_stop.clone().run_until_cancelled_owned(monitor));
+    admission
+}
+
 /// Creates the parts for imports from another server.
 fn open_imports(context: &Context, api: &Api, cluster: &ClusterDataClient) -> ImportService {
     let conversation_reader = ConversationReader {
@@ -262,7 +276,7 @@ fn open_links(
     background_stop: &CancellationToken,
 ) -> LinkSet {
     let mut config = LinkSetConfig::new(Daemon::Worker(Pool::Channel), context.instance(), context.incarnation());
-    (config.outbox_items_max, config.outbox_bytes_max) = (LINK_OUTBOX_ITEMS_MAX, LINK_OUTBOX_BYTES_MAX);
+    config.outbox_items_max = LINK_OUTBOX_ITEMS_MAX;
     config.window = Window::new(context.config().links.batches, context.config().links.batch_items);
     let (done_responder, poison_responder) = (hook_responder.clone(), hook_responder.clone());
     let handle_poison = move |item: wk_link::sender::PoisonedItem| {

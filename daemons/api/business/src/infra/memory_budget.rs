@@ -10,7 +10,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
 use axum::body::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -30,9 +30,11 @@ struct Budget {
     read_permits: Semaphore,
 }
 
-static BACKEND_BUDGET: Budget = Budget::new(RESPONSE_BUDGET_KIB, CONCURRENT_READS_MAX);
+static BACKEND_BUDGET: LazyLock<Budget> =
+    LazyLock::new(|| Budget::new(RESPONSE_BUDGET_KIB.get(), CONCURRENT_READS_MAX));
 /// Budget of the port for clients. Clients that fetch their responses slowly delay only other clients.
-static CLIENT_BUDGET: Budget = Budget::new(CLIENT_RESPONSE_BUDGET_KIB, CLIENT_READS_MAX);
+static CLIENT_BUDGET: LazyLock<Budget> =
+    LazyLock::new(|| Budget::new(CLIENT_RESPONSE_BUDGET_KIB.get(), CLIENT_READS_MAX));
 
 /// Permits of the users who have responses in the budget of clients, or wait for it.
 static USER_PERMITS: parking_lot::Mutex<BTreeMap<Box<str>, Weak<Semaphore>>> = parking_lot::Mutex::new(BTreeMap::new());
@@ -85,10 +87,10 @@ impl YieldablePermit {
 }
 
 impl Budget {
-    const fn new(kib_max: u32, reads_max: usize) -> Self {
+    fn new(kib_max: usize, reads_max: usize) -> Self {
         Self {
-            kib_permits: Semaphore::const_new(kib_max as usize),
-            kib_max,
+            kib_permits: Semaphore::const_new(kib_max),
+            kib_max: u32::try_from(kib_max).unwrap_or(u32::MAX),
             overdraft: Semaphore::const_new(1),
             read_permits: Semaphore::const_new(reads_max),
         }
@@ -102,7 +104,7 @@ impl Budget {
             overdraft: None,
             wait_lock: None,
             yieldable_permit: Weak::new(),
-            response_bytes_max: SYNC_BYTES_MAX,
+            response_bytes_max: SYNC_BYTES_MAX.get(),
             user: None,
             user_permit: None,
         };
@@ -180,7 +182,7 @@ pub async fn scope<F: Future>(work: F) -> F::Output {
 /// Maximum size of the messages in the response that this task builds: [`SYNC_BYTES_MAX`], or less [for a
 /// client](use_client_budget).
 pub fn response_bytes_max() -> usize {
-    RESERVATION.try_with(|reservation| reservation.borrow().response_bytes_max).unwrap_or(SYNC_BYTES_MAX)
+    RESERVATION.try_with(|reservation| reservation.borrow().response_bytes_max).unwrap_or(SYNC_BYTES_MAX.get())
 }
 
 /// Marks this task's request as one of `uid` on the port for clients. Call it before the first read. The response then
@@ -191,14 +193,14 @@ pub fn use_client_budget(uid: &str) {
         .try_with(|reservation| {
             let mut reservation = reservation.borrow_mut();
             (reservation.budget, reservation.response_bytes_max, reservation.user) =
-                (&CLIENT_BUDGET, CLIENT_SYNC_BYTES_MAX, Some(uid.into()));
+                (&*CLIENT_BUDGET, CLIENT_SYNC_BYTES_MAX, Some(uid.into()));
         })
         .ok();
 }
 
 /// Whether this task handles a request on the port for clients.
 pub fn is_client_request() -> bool {
-    RESERVATION.try_with(|reservation| std::ptr::eq(reservation.borrow().budget, &CLIENT_BUDGET)).unwrap_or(false)
+    RESERVATION.try_with(|reservation| std::ptr::eq(reservation.borrow().budget, &*CLIENT_BUDGET)).unwrap_or(false)
 }
 
 /// Reads a part of a response, and counts its `size` in the budget. If the budget is used up, waits for memory and

@@ -69,6 +69,10 @@ const PHRASES: &[(&str, &str)] = &[
     ("pages may kill only workers", "页面只能终止 worker 进程"),
     ("too many commands are waiting", "等待中的命令过多"),
     ("the supervisor is ending", "supervisor 正在退出"),
+    (
+        "overloaded: {} messages were refused; reduce the load, or add processors",
+        "过载：已拒绝 {} 条消息；请降低负载或增加处理器",
+    ),
     // Nodes of a cluster.
     ("node {}, which serves, says: {}", "服务节点 {} 报告：{}"),
     ("node {}, which has shards, says: {}", "负责分片的节点 {} 报告：{}"),

@@ -95,7 +95,7 @@ impl BodyReservation {
     fn reserve(&self, bytes: usize) -> io::Result<()> {
         let bytes = bytes.min(BODY_BYTES_MAX.saturating_sub(self.reserved_bytes.load(Ordering::Relaxed)));
         self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODY_BUDGET_BYTES {
+        if self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODY_BUDGET_BYTES.get() {
             return Ok(());
         }
         self.is_refused.store(true, Ordering::Relaxed);

@@ -358,7 +358,7 @@ async fn body_memory_is_reserved_as_bytes_arrive() {
     start_stalled(200, &Bytes::from_static(b"{"));
     assert_eq!(status_and_body(post(small()).await).await, (200, "[]".to_owned()));
     let largest = Bytes::from(vec![b' '; limits::BODY_BYTES_MAX]);
-    start_stalled(limits::BODY_BUDGET_BYTES / limits::BODY_BYTES_MAX - 1, &largest);
+    start_stalled(limits::BODY_BUDGET_BYTES.get() / limits::BODY_BYTES_MAX - 1, &largest);
     assert_eq!(post(small()).await.status(), StatusCode::OK);
     assert_eq!(post(stalled_body(&largest)).await.status(), StatusCode::SERVICE_UNAVAILABLE);
     drop(pending);

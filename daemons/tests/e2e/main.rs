@@ -30,6 +30,7 @@ mod locks;
 mod message_ids;
 mod mobile_sync;
 mod openapi;
+mod overload;
 mod pipeline_settings;
 mod plugins;
 mod prometheus;

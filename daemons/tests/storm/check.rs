@@ -31,6 +31,8 @@ pub(crate) enum Violation {
     DuplicateResponse { source: usize, count: u64 },
     /// A refusal that no fault explains.
     Refused { key: MessageKey, reason: u8 },
+    /// Refused with reason 15, but in the history.
+    RefusedButStored(MessageKey),
     /// Acknowledged, but not in the history.
     Lost { key: MessageKey, channel: usize, id: i64, seq: u64 },
     /// Acknowledged with another id or sequence than the history has.
@@ -78,6 +80,7 @@ impl Violation {
             Self::NoResponse(_) => "unanswered",
             Self::DuplicateResponse { .. } => "answered twice",
             Self::Refused { .. } => "refused",
+            Self::RefusedButStored(_) => "refused but stored",
             Self::Lost { .. } => "acknowledged but lost",
             Self::AckMismatch { .. } => "acknowledgement differs from the log",
             Self::SequenceBreak { .. } => "gap or duplicate in sequence",
@@ -140,8 +143,7 @@ impl CheckFindings {
     }
 }
 
-/// Reason with which a channel worker answers if it does not know the outcome (timeout, storage). The history shows
-/// whether the message was stored.
+/// Reason for a message that was not stored because of a fault or of overload.
 const SYSTEM_ERROR: u8 = 15;
 
 /// Checks all guarantees.
@@ -213,6 +215,10 @@ fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mu
             };
             if response.reason == SYSTEM_ERROR {
                 findings.counts.refused += 1;
+                // After a reconnect, the refusal covers only the repeated SEND, and not the first one.
+                if stored.contains_key(&key) && !source.has_reconnected_since(sent) {
+                    findings.violations.push(Violation::RefusedButStored(key));
+                }
                 continue;
             }
             if !response.is_success() {

@@ -24,7 +24,7 @@ use crate::records::{HistoryEntry, MessageKey, WebhookRecord};
 
 /// Sender of the messages that show whether a shard works. They are not recorded.
 pub(crate) const PROBE_UID: &str = "probe";
-/// Time to wait for the answers to outstanding sends. A SEND is always answered within 5 s.
+/// Time to wait for the answers to outstanding sends. Without a fault, a SEND is answered within 5 s.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Groups that are created in parallel.
 const GROUP_CONCURRENCY: usize = 40;

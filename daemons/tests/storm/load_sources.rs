@@ -1,4 +1,4 @@
-//! Sources of the load: connections of all kinds and backends, each with one or two messages in flight.
+//! Sources of the load: connections of all kinds and backends.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +17,6 @@ use crate::plan::{LoadPlan, Protocol, Rng};
 use crate::recorder::{Phase, Recorder};
 use crate::records::{Delivery, MessageKey};
 
-/// Largest number of unanswered messages on one connection.
-const IN_FLIGHT_MAX: usize = 2;
 /// Mean time between two messages of a backend.
 const BACKEND_SEND_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which an idle connection checks the phase.
@@ -31,7 +29,7 @@ const PAYLOAD_BYTES_STUCK: usize = 8 * 1024;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Pause between two attempts to reconnect if a node is asked for the address first.
 const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(150);
-/// After this time without an answer, the server counts as gone. A SEND is always answered within 5 s.
+/// After this time without an answer, the server counts as gone. The client then repeats its SENDs.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// When a connection is lost, messages that were sent up to this long before its last event may not have reached it.
 /// Unit: µs.
@@ -218,7 +216,9 @@ impl LoadClient {
         loop {
             self.check_liveness().await?;
             let phase = self.recorder.phase();
-            let may_send = phase == Phase::Send && self.in_flight.len() < IN_FLIGHT_MAX && !self.channels.is_empty();
+            let may_send = phase == Phase::Send
+                && self.in_flight.len() < self.recorder.plan.in_flight_max
+                && !self.channels.is_empty();
             if phase == Phase::Stop {
                 return Ok(());
             }

@@ -88,6 +88,7 @@ scenario!(churn, 6);
 scenario!(poison, 1);
 scenario!(slow_receiver, 6);
 scenario!(slow_writes, 4);
+scenario!(overload, 3);
 scenario!(bugs, 1);
 scenario!(hanging_sink, 4);
 scenario!(streams, 5);

@@ -97,6 +97,8 @@ pub(crate) struct LoadPlan {
     pub model_workload_count: usize,
     /// Mean time between two sends of one connection.
     pub send_interval: Duration,
+    /// Largest number of unanswered messages on one connection.
+    pub in_flight_max: usize,
     /// Time for which a backend repeats a request without an answer.
     pub retry_timeout: Duration,
 }
@@ -124,6 +126,12 @@ impl LoadPlan {
     pub(crate) fn small(seed: u64) -> Self {
         let size = PlanSize { users: 15, conns: 20, person_channels: 24, groups: 12, backends: 1, model_workloads: 1 };
         Self { allows_reconnect: true, fetches_missed: true, ..Self::with_size(seed, &size, Duration::from_millis(60)) }
+    }
+
+    /// 32 connections that send about 1,000 messages per second to 36 channels, without waiting for responses.
+    pub(crate) fn open_loop(seed: u64) -> Self {
+        let size = PlanSize { users: 24, conns: 32, person_channels: 24, groups: 12, backends: 1, model_workloads: 0 };
+        Self { in_flight_max: usize::MAX, ..Self::with_size(seed, &size, Duration::from_millis(30)) }
     }
 
     fn with_size(seed: u64, size: &PlanSize, send_interval: Duration) -> Self {
@@ -166,6 +174,7 @@ impl LoadPlan {
             fetches_missed: false,
             model_workload_count: size.model_workloads,
             send_interval,
+            in_flight_max: 2,
             retry_timeout: TEST_TIMEOUT,
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use wk_config::Env;
+use wk_proto::supervisor::v1::Snapshot;
 use wk_testkit::node::Node;
 
 use crate::faults::{ACK_TIMEOUT, Fault, RecoveryTimes, inject_fault};
@@ -236,6 +237,30 @@ impl ScenarioRun {
         let env = [("WK_FAULT_WRITE_DELAY_MS", "500")];
         let storm = Storm::start_with_env(LoadPlan::new(self.seed), self.seed, "mode: test", &env).await?;
         self.run_without_faults(storm, "nobody (slow writes)", ACK_TIMEOUT).await
+    }
+
+    /// Offers three times as many messages as the node can store, and kills a worker in each round. The node refuses
+    /// the excess, says so, and keeps its guarantees for the rest.
+    pub(crate) async fn overload(&self) -> anyhow::Result<()> {
+        // Each channel stores at most ten messages a second, on any machine.
+        let (yaml, env) = (
+            "mode: test\nchannelRuntime: {batchMessages: 1}\ngateway: {subReactors: 1}",
+            [("WK_FAULT_WRITE_DELAY_MS", "100")],
+        );
+        let storm = Storm::start_with_env(LoadPlan::open_loop(self.seed), self.seed, yaml, &env).await?;
+        let is_shown = |status: &Snapshot| status.instances.iter().any(|instance| instance.why.contains("overloaded"));
+        storm.node.wait_status("overloaded", is_shown).await?;
+        let workers = ["worker.channel@0", "worker.user@0", "worker.push@0"];
+        for worker in workers.into_iter().cycle().take(self.rounds) {
+            storm.node.kill_and_wait_ready(worker).await?;
+            let acks = storm.recorder.wait_acks_since(storm.recorder.now_us(), ACK_TIMEOUT).await;
+            acks.map_err(|sources| anyhow::anyhow!("sources {sources:?} get no acknowledgement"))?;
+        }
+        let node = self.finish_and_check(storm, &[], None).await?;
+        let metrics = node.wkctl_ok(&["metrics"]).await?;
+        let shed = metrics.lines().find(|line| line.starts_with("wk_gateway_sends_shed_total"));
+        anyhow::ensure!(shed.is_some_and(|line| !line.ends_with(" 0")), "no SEND was shed: {shed:?}");
+        node.wait_state("ready").await.map(drop)
     }
 
     /// Runs the load without injecting faults. A round is one second. Every source must get an acknowledgement within

@@ -118,6 +118,13 @@ fn detects_echo_to_sender() {
 }
 
 #[test]
+fn detects_stored_message_that_was_refused() {
+    let mut run = FakeRun::clean();
+    run.sources[0].sent[0].responses[0].reason = 15;
+    assert_eq!(run.violation_kinds(), ["refused but stored"]);
+}
+
+#[test]
 fn detects_lost_acked_message() {
     let mut run = FakeRun::clean();
     run.histories[1].pop();

@@ -1,0 +1,164 @@
+//! A node that cannot keep up: its responses are true, and its memory stays within its limit. The storm `overload`
+//! tests the admission control of the gateway.
+
+use std::time::Duration;
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use wk_testkit::TEST_TIMEOUT;
+use wk_testkit::client::{Client, Event, Login};
+use wk_testkit::node::{Node, NodeOptions};
+use wk_types::Reason;
+
+/// Starts a node, and freezes its cluster daemon with an append of the returned client in flight.
+async fn freeze_append(extra_yaml: &str) -> anyhow::Result<(Node, Client, u32)> {
+    let node = Node::start(&NodeOptions { extra_yaml: extra_yaml.into() }).await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+    // The first message fills the caches, so that the second needs no lookup.
+    let first = ann.send("ben", 1, "first", b"1").await?;
+    assert!(ann.wait_ack(first).await?.reason.is_success());
+    // The supervisor would replace a daemon that does not respond.
+    for pid in [node.status().await?.supervisor_pid, node.instance("cluster@0").await?.pid] {
+        kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGSTOP)?;
+    }
+    let second = ann.send("ben", 1, "second", b"2").await?;
+    Ok((node, ann, second))
+}
+
+#[tokio::test]
+async fn send_with_unknown_outcome_gets_its_real_response_and_a_refused_one_is_not_stored() -> anyhow::Result<()> {
+    let (node, mut ann, in_flight) = freeze_append("").await?;
+    // The first append must be on its way, or both messages would share it.
+    assert!(ann.next_event_within(Duration::from_secs(2)).await?.is_none());
+    let queued = ann.send("ben", 1, "third", b"3").await?;
+    let event = ann.next_event().await?;
+    assert!(
+        matches!(&event, Event::Ack(ack) if ack.client_seq == queued && ack.reason == Reason::SYSTEM_ERROR),
+        "{event:?}"
+    );
+    node.signal_all(Signal::SIGCONT)?;
+    let ack = ann.wait_ack(in_flight).await?;
+    assert_eq!((ack.reason, ack.message_seq), (Reason::SUCCESS, 2));
+    let last = ann.send("ben", 1, "fourth", b"4").await?;
+    assert_eq!(ann.wait_ack(last).await?.message_seq, 3);
+    Ok(())
+}
+
+#[tokio::test]
+async fn connection_is_closed_without_a_frame_if_the_outcome_stays_unknown() -> anyhow::Result<()> {
+    let (node, mut ann, _) = freeze_append("").await?;
+    assert!(ann.next_event_within(Duration::from_secs(25)).await?.is_none());
+    let event = ann.next_event().await?;
+    assert!(matches!(event, Event::Closed), "{event:?}");
+    node.signal_all(Signal::SIGCONT)?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+    let repeated = ann.send("ben", 1, "second", b"2").await?;
+    let ack = ann.wait_ack(repeated).await?;
+    assert_eq!((ack.reason, ack.message_seq), (Reason::SUCCESS, 2));
+    assert_eq!(node.api().await?.history("ann", "ben", 1).await?.len(), 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn key_restores_reason_15_for_an_unknown_outcome() -> anyhow::Result<()> {
+    let (node, mut ann, in_flight) = freeze_append("gateway: {onSendTimeout: refuse}").await?;
+    assert_eq!(ann.wait_ack(in_flight).await?.reason, Reason::SYSTEM_ERROR);
+    node.signal_all(Signal::SIGCONT)
+}
+
+#[tokio::test]
+async fn overloaded_api_refuses_with_retry_after_and_stores_nothing() -> anyhow::Result<()> {
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
+    // The channel stores at most 50 messages a second.
+    let options = NodeOptions { extra_yaml: "mode: test\nchannelRuntime: {batchMessages: 1}".into() };
+    let node = Node::start_with_env(&options, &[("WK_FAULT_WRITE_DELAY_MS", "20")]).await?;
+    let (api, addr) = (node.api().await?, node.listener_addr("api").await?);
+    let (mut requests, mut ticker) = (JoinSet::new(), tokio::time::interval(Duration::from_millis(4)));
+    let overload = async {
+        for number in 0_u32.. {
+            ticker.tick().await;
+            requests.spawn(post_message(addr.clone(), number));
+            while let Some(result) = requests.try_join_next() {
+                let (number, response) = result??;
+                if response.starts_with("HTTP/1.1 503") {
+                    return Ok((number, response));
+                }
+            }
+        }
+        anyhow::bail!("no refusal")
+    };
+    let (refused, response) = tokio::time::timeout(TEST_TIMEOUT, overload).await??;
+    assert!(response.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{response}");
+    node.wait_status("overloaded", |status| status.instances.iter().any(|i| i.why.contains("overloaded"))).await?;
+    requests.join_all().await;
+    // Messages are stored in order, so an accepted one would be in front of this one.
+    let store_last = async || Ok((api.post("/message/send", &message(u32::MAX)).await?.0 == 200).then_some(()));
+    wk_testkit::wait_until("the end of the overload", store_last).await?;
+    let history = api.history("ann", "ben", 1).await?;
+    assert!(history.len() > 1 && history.iter().all(|stored| stored["client_msg_no"] != refused.to_string()));
+    Ok(())
+}
+
+fn message(number: u32) -> Value {
+    json!({
+        "from_uid": "ann", "channel_id": "ben", "channel_type": 1, "payload": "aGk=", "client_msg_no": number.to_string(),
+    })
+}
+
+/// Sends a message on a new connection. Returns its number and the whole response.
+async fn post_message(addr: String, number: u32) -> anyhow::Result<(u32, String)> {
+    let (mut stream, body, mut response) =
+        (TcpStream::connect(addr).await?, message(number).to_string(), String::new());
+    let head = format!("POST /message/send HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}", body.len());
+    stream.write_all(format!("{head}\r\nContent-Type: application/json\r\n\r\n{body}").as_bytes()).await?;
+    stream.read_to_string(&mut response).await?;
+    Ok((number, response))
+}
+
+/// Memory of all processes of a node that the kernel cannot reclaim. Unit: MiB.
+fn anonymous_mib(pids: &[u32]) -> anyhow::Result<u64> {
+    let kib = |pid: &u32| -> anyhow::Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap_or_default();
+        Ok(value.trim_end_matches("kB").trim().parse()?)
+    };
+    Ok(pids.iter().map(kib).sum::<anyhow::Result<u64>>()? / 1024)
+}
+
+#[tokio::test]
+async fn slow_clients_leave_half_of_a_small_memory_limit_to_the_database() -> anyhow::Result<()> {
+    if !nix::unistd::geteuid().is_root() {
+        wk_testkit::skip("a mount namespace needs root");
+        return Ok(());
+    }
+    let options = NodeOptions { extra_yaml: "disableEncryption: true".into() };
+    let node = Node::spawn_in(Node::create_dir_with_memory_limit(512 << 20)?, None, &options, &[])?;
+    node.wait_state("ready").await?;
+    let (tcp, pids, payload) = (node.tcp_addr().await?, node.running_pids()?, vec![b'x'; 1_000_000]);
+    let uids: Vec<String> = (0..340).map(|n| format!("u{n}")).collect();
+    let (mut clients, mut peak_mib) = (Vec::new(), 0);
+    for uid in &uids {
+        clients.push(Client::connect(tcp, &Login::new(uid)).await?);
+    }
+    // 300 clients stop in the middle of a large message. The write fails if the gateway has closed the connection.
+    for client in &mut clients[40..] {
+        let frame = client.encode_next_send("nobody", 1, "large", &payload)?;
+        client.write_raw(&frame[..frame.len() - 1]).await.ok();
+        peak_mib = peak_mib.max(anonymous_mib(&pids)?);
+    }
+    // The others do not read their messages.
+    node.api().await?.create_group("g", &uids[..40].iter().map(String::as_str).collect::<Vec<_>>()).await?;
+    for n in 0..16 {
+        let client_seq = clients[0].send("g", 2, &format!("n{n}"), &payload[..500_000]).await?;
+        assert!(clients[0].wait_ack(client_seq).await?.reason.is_success(), "{}", node.log_tail());
+        peak_mib = peak_mib.max(anonymous_mib(&pids)?);
+    }
+    assert!(peak_mib < 256, "{peak_mib} MiB");
+    Ok(())
+}

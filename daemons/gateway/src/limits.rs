@@ -24,6 +24,9 @@ pub const PARKED_BYTES_MAX: usize = 1 << 20;
 /// On a loaded node, SENDs that have been parked for this time are refused. They are checked in groups, so one may wait
 /// for twice as long. Unit: ms.
 pub const PARKED_WAIT_MS_MAX: u64 = 1_500;
+/// The refusal of a SEND waits up to this time for other output of its connection, because a write to a socket is most
+/// of its cost. This also slows down clients that retry at once. Unit: ms.
+pub const REFUSAL_DELAY_MS_MAX: u64 = 250;
 /// Parked SENDs are refused only if all connections together buffer this many times as much input as their own. A
 /// backlog on a few connections is a burst, and delays nobody else.
 pub const BACKLOGGED_CONNS_MIN: u64 = 8;

@@ -5,6 +5,7 @@
 //! WebSocket), [`super::binary_frames`] (binary protocol) and [`super::json_rpc`] (JSON-RPC). This module has what they
 //! share: the stage, the limits and the responses. Its module `sends` passes SENDs on, parks them, or refuses them.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use wk_admission::{Admission, SenderRate};
@@ -91,6 +92,7 @@ pub(super) struct ConnContext<'a> {
     pub(super) encoder: &'a mut Encoder,
     pub(super) message_ids: &'a mut MessageIds,
     pub(super) admission: &'a mut Admission,
+    pub(super) deferred_writes: &'a mut VecDeque<(u64, u32)>,
     pub(super) settings: &'a Settings,
     pub(super) shared: &'a SharedState,
     pub(super) metrics: &'a Metrics,
@@ -143,6 +145,8 @@ pub(super) struct Conn {
     pending_sends: u32,
     pending_send_bytes: u32,
     send_rate: SenderRate,
+    /// Size of the refusals at the start of the output. If there is no other output, they are not sent yet.
+    pub(super) refusal_bytes: u16,
     /// Number of RECVs that are written and not acknowledged, capped at [`UNACKED_RECVS_MAX`]. A RECVACK is passed to
     /// the push worker only if this is above 0.
     unacked_recvs: u16,
@@ -200,6 +204,7 @@ impl Conn {
             pending_sends: 0,
             pending_send_bytes: 0,
             send_rate: SenderRate::default(),
+            refusal_bytes: 0,
             unacked_recvs: 0,
             pending_subs: 0,
             traffic: Traffic::default(),

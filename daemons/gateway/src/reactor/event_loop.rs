@@ -91,6 +91,8 @@ pub(super) struct LoopState {
     pub(super) encoder: Encoder,
     pub(super) message_ids: MessageIds,
     pub(super) admission: Admission,
+    /// Slots whose output consists of refusals, with the time when it must be sent. Earliest first.
+    pub(super) deferred_writes: VecDeque<(u64, u32)>,
     pub(super) buffer_pool: BufferPool,
     pub(super) scratch: Vec<u8>,
     pub(super) ws_payload_buf: Vec<u8>,
@@ -124,6 +126,7 @@ impl Reactor {
             encoder: Encoder::default(),
             message_ids: MessageIds::new(deps.id_allocator.clone()),
             admission: Admission::new(deps.settings.pending_sends_max),
+            deferred_writes: VecDeque::new(),
             buffer_pool: BufferPool::default(),
             scratch: Vec::new(),
             ws_payload_buf: Vec::new(),
@@ -186,6 +189,9 @@ impl Reactor {
             self.begin_round(timeout);
             self.state.message_ids.begin_round();
             self.state.admission.set_disrupted_at(self.deps.shared.table_changed_ms.load(Ordering::Relaxed));
+            if self.deps.shared.hold_sends.load(Ordering::Relaxed) {
+                self.state.admission.on_back_pressure();
+            }
             self.deps.metrics.rounds.inc();
             self.run_deferred_handshakes();
             for completion in completions.drain(..) {
@@ -203,6 +209,7 @@ impl Reactor {
             for key in expired.drain(..) {
                 self.on_timer(key)?;
             }
+            self.release_deferred_writes();
             self.update_dirty_slots()?;
             self.flush_events();
             self.sendack_latency.flush();
@@ -260,6 +267,7 @@ impl Reactor {
             .next_due_ms()
             .into_iter()
             .chain(self.hub_due_ms)
+            .chain(self.state.deferred_writes.front().map(|(due_ms, _)| *due_ms))
             .min()
             .map(|due_ms| Duration::from_millis(due_ms.saturating_sub(monotonic_ms())))
     }
@@ -436,6 +444,7 @@ pub(super) fn run_catching_panics(
         encoder: &mut state.encoder,
         message_ids: &mut state.message_ids,
         admission: &mut state.admission,
+        deferred_writes: &mut state.deferred_writes,
         settings: &deps.settings,
         shared: &deps.shared,
         metrics: &deps.metrics,

@@ -235,6 +235,6 @@ mod tests {
 
     #[test]
     fn slot_size_stays_small() {
-        assert!(size_of::<Slot>() <= 344, "{} bytes", size_of::<Slot>());
+        assert!(size_of::<Slot>() <= 352, "{} bytes", size_of::<Slot>());
     }
 }

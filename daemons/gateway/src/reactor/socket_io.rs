@@ -101,6 +101,19 @@ impl Reactor {
         Ok(())
     }
 
+    /// Lets the refusals be sent that have waited long enough for other output.
+    pub(super) fn release_deferred_writes(&mut self) {
+        while let Some(&(due_ms, index)) = self.state.deferred_writes.front()
+            && due_ms <= self.state.now_ms
+        {
+            self.state.deferred_writes.pop_front();
+            if let Some(slot) = self.slots.get_mut(index as usize).filter(|slot| slot.conn.refusal_bytes > 0) {
+                slot.conn.refusal_bytes = 0;
+                self.mark_dirty(index as usize);
+            }
+        }
+    }
+
     /// Starts or cancels the sends and receives of a slot, as its connection needs. Removes the slot when the
     /// connection has ended.
     fn update_slot_io(&mut self, index: usize) -> io::Result<()> {
@@ -109,7 +122,10 @@ impl Reactor {
         let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
         let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
         let Some(mut closing) = slot.closing else {
-            self.start_send(index)?;
+            if slot.out.is_empty() || slot.out.len() != usize::from(slot.conn.refusal_bytes) {
+                slot.conn.refusal_bytes = 0;
+                self.start_send(index)?;
+            }
             return self.adjust_receive(index, key);
         };
         if closing.request.flush && !closing.half_closed {

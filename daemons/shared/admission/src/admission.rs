@@ -5,7 +5,7 @@ use crate::detector::{Detector, Sample, to_f64};
 use crate::in_flight::InFlight;
 use crate::limits::{
     ADJUST_INTERVAL_MS, BASE_DELAY_MAX_MS, DISRUPTION_GRACE_MS, LIGHT_SCORE_MAX, LIGHT_SHARE, OVERLOAD_IN_FLIGHT_MIN,
-    SAMPLE_MS, TARGET_DELAY_MS, UNLOADED_IN_FLIGHT_MAX, WINDOW_IDLE_MS, WINDOW_MIN,
+    SAMPLE_MS, TARGET_DELAY_MS_MAX, TARGET_DELAY_MS_MIN, UNLOADED_IN_FLIGHT_MAX, WINDOW_IDLE_MS, WINDOW_MIN,
 };
 
 /// Admission control of one entry point. Several of them need no coordination, because they all see the same delay.
@@ -52,6 +52,11 @@ impl Admission {
         self.grace_until_ms = time_ms + DISRUPTION_GRACE_MS;
     }
 
+    /// Records that messages are held back before their admission, because the queue behind it is full.
+    pub fn on_back_pressure(&mut self) {
+        self.sample.has_back_pressure = true;
+    }
+
     /// Returns whether a message of this sender is admitted. If so, call [`Admission::on_response`] for it.
     pub fn admit(&mut self, sender: &mut SenderRate, now_ms: u64) -> bool {
         let (score, in_flight) = (sender.record(now_ms), self.in_flight.count(now_ms));
@@ -60,9 +65,10 @@ impl Admission {
             self.end_sample(now_ms);
         }
         let is_admitted = self.window.as_mut().is_none_or(|window| window.admit(in_flight, score, now_ms));
+        self.sample.offered = self.sample.offered.saturating_add(1);
         if is_admitted {
             self.in_flight.add();
-            self.sample.admitted = self.sample.admitted.saturating_add(1);
+            self.sample.peak_in_flight = self.sample.peak_in_flight.max(in_flight + 1);
         }
         is_admitted
     }
@@ -82,15 +88,23 @@ impl Admission {
         self.in_flight.count(now_ms) >= self.overload_in_flight_min && now_ms >= self.grace_until_ms
     }
 
+    /// True when messages are being refused.
+    pub fn is_shedding(&self, now_ms: u64) -> bool {
+        self.window.as_ref().is_some_and(|window| now_ms < window.last_full_ms + ADJUST_INTERVAL_MS)
+    }
+
     fn end_sample(&mut self, now_ms: u64) {
-        let sample = std::mem::replace(&mut self.sample, Sample { start_ms: now_ms, ..Sample::default() });
-        let (delay_ms, in_flight) = (sample.mean_delay_ms(), self.in_flight.count(now_ms));
-        if in_flight <= UNLOADED_IN_FLIGHT_MAX {
+        let next = Sample { start_ms: now_ms, peak_in_flight: self.in_flight.count(now_ms), ..Sample::default() };
+        let sample = std::mem::replace(&mut self.sample, next);
+        let delay_ms = sample.mean_delay_ms();
+        if sample.peak_in_flight <= UNLOADED_IN_FLIGHT_MAX {
             self.base_delay_ms = self.base_delay_ms.midpoint(delay_ms.min(BASE_DELAY_MAX_MS));
         }
         self.base_delay_ms = self.base_delay_ms.min(delay_ms);
         // Little's law. A window that only covered the base delay could never grow, so that delay counts twice.
-        let target_delay_ms = TARGET_DELAY_MS + 2.0 * self.base_delay_ms;
+        let served_share = (f64::from(sample.responses) / f64::from(sample.offered.max(1))).min(1.0);
+        let target_delay_ms =
+            TARGET_DELAY_MS_MIN.max(TARGET_DELAY_MS_MAX * served_share.powi(2)) + 2.0 * self.base_delay_ms;
         let size_for = |throughput: f64| (throughput * target_delay_ms).max(WINDOW_MIN);
         self.window.take_if(|window| now_ms >= window.last_full_ms + WINDOW_IDLE_MS);
         if let Some(window) = &mut self.window {
@@ -100,9 +114,7 @@ impl Admission {
             }
         } else if !self.is_loaded(now_ms) {
             self.detector = Detector::default();
-        } else if let Some(throughput) =
-            self.detector.on_sample(sample, delay_ms - self.base_delay_ms, in_flight, now_ms)
-        {
+        } else if let Some(throughput) = self.detector.on_sample(sample, delay_ms - self.base_delay_ms, now_ms) {
             let size = size_for(throughput);
             self.window = Some(Window { size, light_reserve: size * LIGHT_SHARE, last_full_ms: now_ms });
             self.detector = Detector::default();

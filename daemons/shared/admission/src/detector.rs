@@ -7,18 +7,23 @@
 //! | a process or node fails | none, or timely ones from the other nodes | grows |
 //! | it is back, or a burst has ended | late | shrinks |
 //! | a disk is slow, or clients wait for their responses | late | stays |
+//!
+//! Responses come in batches, so the backlog rises and falls even at a steady load. Only its peaks are compared.
 
 use crate::limits::{
-    FAST_GROWTH_RATIO, FAST_GROWTH_SAMPLES, QUEUE_DELAY_MS, STANDING_DELAY_MS, STANDING_PERIOD_MS, TARGET_DELAY_MS,
+    BACKLOG_DELAY_MIN_MS, GROWTH_RATIO, OBSERVATION_MS_MIN, PERIOD_MS, QUEUE_DELAY_MS, STANDING_DELAY_MS,
 };
 
-/// Arrivals and responses of a period.
+/// Arrivals, responses and backlog of a short time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
     pub(crate) start_ms: u64,
-    pub(crate) admitted: u32,
+    pub(crate) offered: u32,
     pub(crate) responses: u32,
     pub(crate) delay_sum_ms: f64,
+    pub(crate) peak_in_flight: u32,
+    /// Messages were held back before admission, so the backlog is larger than the messages in flight.
+    pub(crate) has_back_pressure: bool,
 }
 
 impl Sample {
@@ -31,40 +36,47 @@ impl Sample {
     }
 }
 
-/// Signs of overload in the last samples.
+/// Follows the backlog while responses are late.
 #[derive(Debug, Default)]
-pub(crate) struct Detector {
-    /// Number of samples in a row with late responses and fast growth, and their sum.
-    growing: Option<(u32, Sample)>,
-    /// Sum of the samples since responses have become very late, and their delay at that time.
-    standing: Option<(f64, Sample)>,
+pub(crate) struct Detector(Option<Period>);
+
+/// Samples in a row with late responses.
+#[derive(Debug)]
+struct Period {
+    /// Peak of the backlog, and the delay in queues, before this period.
+    previous_peak: u32,
+    previous_delay_ms: f64,
+    sum: Sample,
 }
 
 impl Detector {
     /// Handles a sample that has just ended. `queue_delay_ms` is the part of its delay that was spent in queues. If the
     /// node is overloaded, returns its throughput. Unit: responses per ms.
-    pub(crate) fn on_sample(
-        &mut self,
-        sample: Sample,
-        queue_delay_ms: f64,
-        in_flight: u32,
-        now_ms: u64,
-    ) -> Option<f64> {
-        let add = |sum: Sample| Sample { responses: sum.responses.saturating_add(sample.responses), ..sum };
-        let is_growing = queue_delay_ms > QUEUE_DELAY_MS
-            && f64::from(sample.admitted) > f64::from(sample.responses) * FAST_GROWTH_RATIO;
-        self.growing = is_growing.then(|| self.growing.map_or((1, sample), |(count, sum)| (count + 1, add(sum))));
-        self.standing = match self.standing {
-            _ if queue_delay_ms < STANDING_DELAY_MS => None,
-            // Allow for some noise.
-            Some((first_delay_ms, sum)) if queue_delay_ms > first_delay_ms * 0.8 => Some((first_delay_ms, add(sum))),
-            // This sample does not count, because it may have lasted for a whole stall.
-            _ => Some((queue_delay_ms, Sample { start_ms: now_ms, ..Sample::default() })),
+    pub(crate) fn on_sample(&mut self, sample: Sample, queue_delay_ms: f64, now_ms: u64) -> Option<f64> {
+        let begin_period = |previous_peak| Period {
+            previous_peak,
+            previous_delay_ms: queue_delay_ms,
+            sum: Sample { start_ms: now_ms, ..Sample::default() },
         };
-        let growing = self.growing.filter(|(count, _)| *count >= FAST_GROWTH_SAMPLES).map(|(_, sum)| sum);
-        let standing = self.standing.map(|(_, sum)| sum).filter(|sum| now_ms >= sum.start_ms + STANDING_PERIOD_MS);
-        let throughput = growing.or(standing)?.responses_per_ms(now_ms);
-        (f64::from(in_flight) > throughput * TARGET_DELAY_MS).then_some(throughput)
+        let is_late = queue_delay_ms > QUEUE_DELAY_MS;
+        let Some(period) = self.0.as_mut().filter(|_| is_late) else {
+            // The first late sample is only the baseline, because it may have lasted for a whole stall.
+            self.0 = is_late.then(|| begin_period(sample.peak_in_flight));
+            return None;
+        };
+        period.sum.responses = period.sum.responses.saturating_add(sample.responses);
+        period.sum.peak_in_flight = period.sum.peak_in_flight.max(sample.peak_in_flight);
+        let (backlog, throughput) = (f64::from(sample.peak_in_flight), period.sum.responses_per_ms(now_ms));
+        let is_growing = now_ms >= period.sum.start_ms + OBSERVATION_MS_MIN
+            && (sample.has_back_pressure || backlog > f64::from(period.previous_peak) * GROWTH_RATIO);
+        let is_over = now_ms >= period.sum.start_ms + PERIOD_MS;
+        // The factor allows for noise.
+        let is_standing =
+            is_over && period.previous_delay_ms > STANDING_DELAY_MS && queue_delay_ms > period.previous_delay_ms * 0.8;
+        if is_over {
+            *period = begin_period(period.sum.peak_in_flight);
+        }
+        ((is_growing || is_standing) && backlog > throughput * BACKLOG_DELAY_MIN_MS).then_some(throughput)
     }
 }
 

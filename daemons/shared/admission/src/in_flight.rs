@@ -1,8 +1,8 @@
 //! Counts the messages in flight.
 
 /// Length of one period. Unit: ms.
-const PERIOD_MS: u64 = 250;
-/// Messages are counted for this many periods, which is 4 s.
+const PERIOD_MS: u64 = 500;
+/// Messages are counted for this many periods, which is 8 s.
 const PERIODS: u64 = 16;
 
 /// Number of recently admitted messages without a response. Older ones are left out: they wait for a fault to end, not
@@ -49,16 +49,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forgets_messages_after_four_seconds() {
+    fn forgets_messages_after_eight_seconds() {
         let mut in_flight = InFlight::default();
         for now_ms in [10_000, 10_000, 12_000] {
             in_flight.count(now_ms);
             in_flight.add();
         }
         in_flight.remove(10_000);
-        assert_eq!([13_999, 14_000].map(|now_ms| in_flight.count(now_ms)), [2, 1]);
+        assert_eq!([17_999, 18_000].map(|now_ms| in_flight.count(now_ms)), [2, 1]);
         in_flight.add();
         in_flight.remove(10_000);
-        assert_eq!([14_000, 99_000].map(|now_ms| in_flight.count(now_ms)), [2, 0]);
+        assert_eq!([18_000, 99_000].map(|now_ms| in_flight.count(now_ms)), [2, 0]);
     }
 }

@@ -2,24 +2,30 @@
 
 /// Fewer messages in flight are never overload. It is eight times what one connection may have by default.
 pub(crate) const OVERLOAD_IN_FLIGHT_MIN: u32 = 512;
-/// Shortest period over which arrivals and responses are counted while no load is shed.
+/// Shortest period over which responses are counted while no load is shed.
 pub(crate) const SAMPLE_MS: u64 = 100;
 /// No overload is detected for this time after a process or node has changed its state. The backlog of a failover or a
 /// roll drains by itself.
 pub(crate) const DISRUPTION_GRACE_MS: u64 = 3_000;
 /// Responses that wait longer than this in queues are late.
 pub(crate) const QUEUE_DELAY_MS: f64 = 50.0;
-/// The backlog grows fast if there are this many arrivals for each response.
-pub(crate) const FAST_GROWTH_RATIO: f64 = 1.25;
-/// Number of samples in a row with late responses and fast growth that show overload.
-pub(crate) const FAST_GROWTH_SAMPLES: u32 = 3;
-/// A backlog that grows slowly, or that has reached another limit, is overload if responses wait this long in queues …
+/// While responses are late, the backlog is compared with its peak in the previous period of this length.
+pub(crate) const PERIOD_MS: u64 = 3_000;
+/// The throughput is measured for at least this time before it decides about overload.
+pub(crate) const OBSERVATION_MS_MIN: u64 = 300;
+/// A backlog that has grown by this factor is overload.
+pub(crate) const GROWTH_RATIO: f64 = 1.5;
+/// A backlog that grows slowly, or that has reached another limit, is overload if responses wait this long in queues
+/// for a whole period, without getting faster.
 pub(crate) const STANDING_DELAY_MS: f64 = 1_500.0;
-/// … for this time, without getting faster.
-pub(crate) const STANDING_PERIOD_MS: u64 = 3_000;
+/// A backlog that the node can answer in less than this time is never overload.
+pub(crate) const BACKLOG_DELAY_MIN_MS: f64 = 1_000.0;
 
-/// Delay in queues at which the window aims. A shorter one would make batches smaller, and so reduce the throughput.
-pub(crate) const TARGET_DELAY_MS: f64 = 300.0;
+/// Delay in queues at which the window aims while at least half of the messages are refused.
+pub(crate) const TARGET_DELAY_MS_MIN: f64 = 200.0;
+/// The fewer messages are refused, the closer the target gets to this delay. Longer queues make larger batches, with
+/// which the node may be able to store all messages again.
+pub(crate) const TARGET_DELAY_MS_MAX: f64 = 800.0;
 /// Shortest period between two adjustments of the window.
 pub(crate) const ADJUST_INTERVAL_MS: u64 = 500;
 /// Smallest window. Unit: messages.
@@ -33,8 +39,9 @@ pub(crate) const BASE_DELAY_MAX_MS: f64 = 1_000.0;
 
 /// Time constant with which the messages of a sender are forgotten.
 pub(crate) const RATE_DECAY_MS: f32 = 2_000.0;
-/// A sender with at most this score is a light sender. One message a second gives 2.5.
-pub(crate) const LIGHT_SCORE_MAX: f64 = 3.0;
+/// A sender with at most this score is a light sender. One message a second gives 2.5, or more if its arrivals are
+/// uneven.
+pub(crate) const LIGHT_SCORE_MAX: f64 = 3.5;
 /// Share of the throughput that light senders get even when the window is full.
 pub(crate) const LIGHT_SHARE: f64 = 0.5;
 

@@ -15,7 +15,7 @@ use wk_wire::jsonrpc::Id;
 use wk_wire::{SendRef, Sendack};
 
 use super::{CloseRequest, Conn, ConnContext, Stage};
-use crate::limits::{BACKLOGGED_CONNS_MIN, PARKED_WAIT_MS_MAX};
+use crate::limits::{BACKLOGGED_CONNS_MIN, PARKED_WAIT_MS_MAX, REFUSAL_DELAY_MS_MAX};
 use crate::messages::{Event, PendingSend, SendEvent};
 use crate::responses::append_sendack;
 
@@ -71,10 +71,12 @@ impl Conn {
         let is_backlog_shared =
             cx.shared.input_budget.used_bytes() >= parked.bytes.capacity() as u64 * BACKLOGGED_CONNS_MIN;
         // An ended connection could not be told of a refusal.
-        let may_refuse = self.stage == Stage::Open && cx.settings.sheds_load && is_backlog_shared;
+        let may_refuse = self.stage == Stage::Open && cx.settings.sheds_load;
         while parked.offset < parked.bytes.len() {
-            let is_overdue =
-                parked.wait_ms(cx.now_ms) >= PARKED_WAIT_MS_MAX && may_refuse && cx.admission.is_loaded(cx.now_ms);
+            let has_waited = parked.wait_ms(cx.now_ms) >= PARKED_WAIT_MS_MAX && is_backlog_shared;
+            let is_overdue = may_refuse
+                && (has_waited && cx.admission.is_loaded(cx.now_ms)
+                    || self.pending_sends > 0 && cx.admission.is_shedding(cx.now_ms));
             let rest = parked.bytes.get(parked.offset..).unwrap_or_default();
             let consumed = if self.json {
                 self.unpark_json(rest, is_overdue, cx)?
@@ -182,7 +184,14 @@ impl Conn {
             client_msg_no: send.client_msg_no,
         };
         let (json, version, dialect) = (self.json, self.version, self.dialect);
+        let waiting_bytes = cx.out.len();
         self.write_frame_with(cx, |out| append_sendack(out, json, version, dialect, id, &sendack));
+        if waiting_bytes == 0 {
+            cx.deferred_writes.push_back((cx.now_ms + REFUSAL_DELAY_MS_MAX, self.location.slot));
+        }
+        if waiting_bytes == usize::from(self.refusal_bytes) {
+            self.refusal_bytes = u16::try_from(cx.out.len()).unwrap_or(0);
+        }
         cx.metrics.sendack.add(cx.scratch.len());
         cx.metrics.sends_shed.inc();
     }

@@ -57,6 +57,7 @@ impl Fixture {
             encoder: &mut Encoder::default(),
             message_ids: &mut self.ids,
             admission: &mut self.admission,
+            deferred_writes: &mut VecDeque::new(),
             settings: &self.settings,
             shared: &self.shared,
             metrics: &self.metrics,

@@ -31,6 +31,7 @@ struct Node {
     writing: VecDeque<(u64, (u64, bool))>,
     capacity: u64,
     base_delay_ms: u64,
+    batch_interval_ms: u64,
 }
 
 impl Node {
@@ -46,6 +47,7 @@ impl Node {
             writing: VecDeque::new(),
             capacity: CAPACITY,
             base_delay_ms: 1,
+            batch_interval_ms: 20,
         };
         node.run(2_000, |_| 1);
         node
@@ -71,10 +73,11 @@ impl Node {
                     self.light.refused += 1;
                 }
             }
-            let due_ms = (self.now_ms + self.base_delay_ms).next_multiple_of(20);
+            let due_ms = (self.now_ms + self.base_delay_ms).next_multiple_of(self.batch_interval_ms);
             let count = self.queue.len().min(usize::try_from(self.capacity).unwrap());
             self.writing.extend(self.queue.drain(..count).map(|message| (due_ms, message)));
-            while let Some((_, (admitted_ms, is_light))) = self.writing.pop_front_if(|(due, _)| *due <= self.now_ms) {
+            let due_count = self.writing.partition_point(|(due_ms, _)| *due_ms <= self.now_ms);
+            for (_, (admitted_ms, is_light)) in self.writing.drain(..due_count) {
                 self.admission.on_response(admitted_ms, self.now_ms);
                 let outcome = if is_light { &mut self.light } else { &mut outcome };
                 outcome.stored += 1;
@@ -150,6 +153,30 @@ fn bursts_and_clients_that_wait_for_responses_are_no_overload() {
     assert_eq!(node.run(5_000, |_| CAPACITY / 10).refused, 0);
     let closed_loop = node.run(20_000, |node| (1_000 * CAPACITY).saturating_sub(node.in_flight()));
     assert!(closed_loop.refused == 0 && closed_loop.delay_max_ms >= 1_000, "{closed_loop:?}");
+}
+
+#[test]
+fn large_batches_of_responses_neither_hide_overload_nor_look_like_it() {
+    let run = |offered: fn(&Node) -> u64| {
+        let mut node = Node::new();
+        node.batch_interval_ms = 700;
+        node.run(20_000, offered)
+    };
+    let overload = run(|_| 3 * CAPACITY);
+    assert!(overload.refused > 0 && overload.delay_max_ms < 5_000, "{overload:?}");
+    assert_eq!(run(|node| (1_000 * CAPACITY).saturating_sub(node.in_flight())).refused, 0);
+}
+
+#[test]
+fn back_pressure_shows_the_growth_that_a_full_queue_hides() {
+    let mut node = Node::new();
+    let mut refused = 0;
+    for _ in 0..10 {
+        node.admission.on_back_pressure();
+        refused +=
+            node.run(100, |node| (1_300 * CAPACITY).saturating_sub(node.in_flight()).min(500 * CAPACITY)).refused;
+    }
+    assert!(refused > 0);
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn sends_that_were_parked_for_long_are_refused_when_many_connections_have_a_back
     let mut fixture = Fixture::with_parked_sends(Settings::default());
     fixture.shared.input_budget.add(1 << 20);
     assert_eq!(fixture.answer_late(), (vec![1, 2, 5], vec![3, 4]));
-    assert_eq!(fixture.metrics.sends_shed.get(), 2);
+    assert_eq!((fixture.metrics.sends_shed.get(), usize::from(fixture.conn.refusal_bytes)), (2, fixture.out.len()));
 }
 
 #[test]

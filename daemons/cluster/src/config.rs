@@ -92,9 +92,9 @@ impl Config {
             threads: file.raft_group_threads(std::thread::available_parallelism().map_or(1, usize::from)),
             ..RaftOptions::default()
         };
-        let memory_quarter = memory::usable_bytes().map(|bytes| bytes / 4);
+        let memory_share = memory::usable_bytes().map(database_share);
         let cache_bytes = file.storage.cache.map_or_else(
-            || memory_quarter.map_or(CACHE_BYTES_FALLBACK, |bytes| bytes.min(CACHE_BYTES_MAX)),
+            || memory_share.map_or(CACHE_BYTES_FALLBACK, |bytes| bytes.min(CACHE_BYTES_MAX)),
             |size| size.0,
         );
         Self {
@@ -108,7 +108,7 @@ impl Config {
             scrub: ScrubSettings { interval: file.storage.scrub_every.0, bytes_per_s: file.storage.scrub_rate.0 },
             accepted_loss: file.storage.accept_log_loss.trim().to_owned(),
             cache_bytes: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
-            write_buffer_bytes: usize::try_from(memory_quarter.unwrap_or(u64::MAX))
+            write_buffer_bytes: usize::try_from(memory_share.unwrap_or(u64::MAX))
                 .unwrap_or(usize::MAX)
                 .min(WRITE_BUFFERS_BYTES),
             channel_cache_rows: file.cached_channels_max(),
@@ -149,6 +149,12 @@ impl Config {
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
     }
+}
+
+/// Returns the memory for the block cache, and also that for the write buffers: a quarter each. A small node gives them
+/// less, because the fixed needs of its processes take more than the other half.
+fn database_share(usable_bytes: u64) -> u64 {
+    usable_bytes / if usable_bytes < 2 * memory::NODE_BYTES_MIN { 8 } else { 4 }
 }
 
 #[cfg(test)]

@@ -174,7 +174,7 @@ raft:
 storage:
   # raftDir: /fast/disk/raft
   # acceptLogLoss: ""             # for one start, when a damaged raft log cannot be restored: the value that the error names
-  # cache: 512MB                  # not set: a quarter of the memory that the daemon may use (machine, control groups), at most 4GB
+  # cache: 512MB                  # not set: a quarter of the memory of the machine or control group (an eighth below 1GB), at most 4GB
   flushEvery: 30s
   diskReserve: 1GB                # with less free space for dataDir or raftDir, messages are refused; reads continue
   scrubEvery: 7d                  # all stored data are read in the background, to find damaged files; 0: never

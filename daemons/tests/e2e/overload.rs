@@ -132,7 +132,7 @@ fn anonymous_mib(pids: &[u32]) -> anyhow::Result<u64> {
 }
 
 #[tokio::test]
-async fn slow_clients_leave_half_of_a_small_memory_limit_to_the_database() -> anyhow::Result<()> {
+async fn slow_clients_take_less_than_half_of_a_small_memory_limit() -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         wk_testkit::skip("a mount namespace needs root");
         return Ok(());

@@ -36,7 +36,7 @@ async fn send_loop(mut client: Client, options: Options, counter: SharedCounter)
     let payload = vec![b'x'; options.payload];
     let (mut in_flight, mut sent) = (0_usize, 0_u64);
     while !counter.is_stopped() {
-        while in_flight < options.in_flight {
+        while in_flight < options.in_flight && (options.messages == 0 || sent < options.messages) {
             sent += 1;
             client.queue_send(&options.group, ChannelType::GROUP, &format!("{}-{sent}", options.prefix), &payload)?;
             in_flight += 1;

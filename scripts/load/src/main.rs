@@ -11,6 +11,7 @@ mod echo;
 mod fanout;
 mod idle;
 mod pauses;
+mod rate;
 mod reexec;
 mod report;
 mod runner;
@@ -39,6 +40,8 @@ struct Cli {
 enum Command {
     /// Pairs of users: SEND, SENDACK, RECV, RECVACK.
     Send(Options),
+    /// Like `send`, but the users send at random times and at a fixed total rate, without waiting for responses.
+    Rate(Options),
     /// PING and PONG only.
     Echo(Options),
     /// One group; one member sends, all others receive.
@@ -82,6 +85,15 @@ struct Options {
     /// Messages in flight per sending connection.
     #[arg(long, default_value_t = 1)]
     in_flight: usize,
+    /// For `rate`: messages a second of all users together.
+    #[arg(long, default_value_t = 0)]
+    rate: u32,
+    /// For `rate`: the rate before and after the measured time. The report then has the time of the recovery.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    normal_rate: Option<u32>,
+    /// For `rate`: number of users who send one message a second instead. The report has their share of successes.
+    #[arg(long, default_value_t = 0)]
+    light_users: usize,
     /// For `fanout`: a message is in flight until the members have received it, and not only until its SENDACK.
     #[arg(long)]
     until_delivered: bool,
@@ -91,7 +103,7 @@ struct Options {
     /// Size of the payload before encryption. Unit: bytes.
     #[arg(long, default_value_t = 128)]
     payload: usize,
-    /// End after this many messages; 0: end after `--seconds`.
+    /// End after this many messages; 0: end after `--seconds`. `fanout` only stops sending.
     #[arg(long, default_value_t = 0)]
     messages: u64,
     /// For `idle`: connect with WebSocket. `--addr` must be the WebSocket listener.
@@ -161,6 +173,7 @@ fn main() -> anyhow::Result<()> {
     let report = runtime.block_on(async {
         match &cli.command {
             Command::Send(options) => send::run(options).await.map(Some),
+            Command::Rate(options) => rate::run(options).await.map(Some),
             Command::Echo(options) => echo::run(options).await.map(Some),
             Command::Fanout(options) => fanout::run(options).await.map(Some),
             Command::Idle(options) => idle::run(options).await.map(|()| None),

@@ -32,6 +32,9 @@ pub(crate) struct Report {
     /// Writes of the server's processes per message. Each one wakes another thread or process, or goes to a file.
     pub(crate) writes: f64,
     pub(crate) cpu_share: f64,
+    /// Figures that only this kind of run has.
+    #[serde(flatten)]
+    pub(crate) details: BTreeMap<&'static str, f64>,
 }
 
 /// Numbers that a run has counted.
@@ -102,6 +105,7 @@ impl Report {
             switches,
             writes,
             cpu_share: measurement.cpu_share,
+            details: BTreeMap::new(),
         }
     }
 }

@@ -15,6 +15,7 @@ mod manager_pages;
 mod messages;
 mod node;
 mod nodes;
+mod overload;
 mod plugins;
 mod procfs;
 mod reexec;
@@ -69,6 +70,23 @@ enum Benchmark {
     /// Costs on a quiet node: a single message, one message a second, idle time, a page of history
     #[command(name = "lone")]
     LowLoad {
+        /// Folder with the programs of another build, to be measured alternately with this build
+        #[arg(long = "against", value_name = "DIR")]
+        baseline: Option<PathBuf>,
+    },
+    /// CPU time and latency at a fixed rate, with senders that do not wait for responses
+    Rate {
+        /// Messages a second
+        #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..))]
+        rate: u32,
+        /// Folder with the programs of another build, to be measured alternately with this build
+        #[arg(long = "against", value_name = "DIR")]
+        baseline: Option<PathBuf>,
+    },
+    /// Goodput, latency and recovery when clients offer more than the nodes can store. Needs root
+    Overload(overload::OverloadOptions),
+    /// Latency of personal messages beside a burst in a group of 100,000
+    Burst {
         /// Folder with the programs of another build, to be measured alternately with this build
         #[arg(long = "against", value_name = "DIR")]
         baseline: Option<PathBuf>,
@@ -135,8 +153,10 @@ struct Bench {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    if let Benchmark::Nodes(nodes_options) = &options.benchmark {
-        nodes_options.check()?;
+    match &options.benchmark {
+        Benchmark::Nodes(nodes_options) => nodes_options.check()?,
+        Benchmark::Overload(overload_options) => overload_options.check()?,
+        _ => {}
     }
     let root = root();
     let bin_dir = match &options.benchmark {
@@ -156,6 +176,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         }
         Benchmark::Latency => bench.latency(),
         Benchmark::LowLoad { baseline } => bench.low_load(baseline.as_deref()),
+        Benchmark::Rate { rate, baseline } => bench.fixed_rate(*rate, baseline.as_deref()),
+        Benchmark::Overload(overload_options) => bench.overload(overload_options),
+        Benchmark::Burst { baseline } => bench.burst(baseline.as_deref()),
         Benchmark::Fanout => bench.run_workload("fanout", &messages::Workload::FANOUT),
         Benchmark::Echo => bench.run_workload("echo", &messages::Workload::ECHO),
         Benchmark::Idle => bench.idle(),
@@ -203,5 +226,21 @@ impl Bench {
             series.add(run(run_index)?)?;
         }
         series.finish().map(drop)
+    }
+
+    /// Like [`Self::run_series`], alternately with the programs of this build and those in `baseline`. Returns the
+    /// medians of each.
+    fn run_in_turns(
+        &self,
+        name: &str,
+        baseline: Option<&Path>,
+        run: impl Fn(&Path) -> anyhow::Result<Value>,
+    ) -> anyhow::Result<Vec<Value>> {
+        let mut builds = vec![(self.bin_dir.as_path(), Series::new(name))];
+        builds.extend(baseline.map(|bin_dir| (bin_dir, Series::new(&format!("{name}-against")))));
+        for _ in 0..self.runs {
+            builds.iter_mut().try_for_each(|(bin_dir, series)| series.add(run(bin_dir)?))?;
+        }
+        builds.into_iter().map(|(_, series)| series.finish()).collect()
     }
 }

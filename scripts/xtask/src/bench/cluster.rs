@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tempfile::TempDir;
 
 use super::Bench;
@@ -33,7 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A running cluster. A drop kills its nodes, and removes their data, namespaces and control groups.
 #[derive(Debug)]
 pub(super) struct BenchCluster<'a> {
-    bench: &'a Bench,
+    /// Folder of the nodes' programs.
+    bin_dir: &'a Path,
     /// Set by a signal that asks this program to end.
     interrupted: &'a AtomicBool,
     pub(super) nodes: Vec<ClusterNode>,
@@ -82,16 +84,17 @@ impl<'a> BenchCluster<'a> {
     /// Starts the nodes. Returns when all are in sync and have their share of the shards. `copies`: at most
     /// `node_count`.
     pub(super) fn start(
-        bench: &'a Bench,
+        bench: &Bench,
+        bin_dir: &'a Path,
         node_count: u8,
         copies: u8,
         interrupted: &'a AtomicBool,
     ) -> anyhow::Result<Self> {
-        let mut cluster = Self { bench, interrupted, nodes: Vec::new(), copies };
+        let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), copies };
         cluster.check_interrupt()?;
         let bridge = Bridge::new()?;
         for number in 1..=node_count {
-            cluster.nodes.push(ClusterNode::spawn(bench, &bridge, number, node_count)?);
+            cluster.nodes.push(ClusterNode::spawn(bench, bin_dir, &bridge, number, node_count)?);
             // The first node creates the cluster. The others join it together.
             if number == 1 {
                 cluster.wait_ready()?;
@@ -162,7 +165,7 @@ impl<'a> BenchCluster<'a> {
     }
 
     fn wkctl_on(&self, node: &ClusterNode, args: &[&str]) -> anyhow::Result<String> {
-        let mut command = Command::new(self.bench.bin_dir.join("wkctl"));
+        let mut command = Command::new(self.bin_dir.join("wkctl"));
         command.arg("--runtime").arg(node.runtime_base.path().join(node.id.to_string())).args(args);
         let output = command.stdin(Stdio::null()).output().context("run wkctl")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -191,7 +194,7 @@ impl<'a> BenchCluster<'a> {
 }
 
 impl ClusterNode {
-    fn spawn(bench: &Bench, bridge: &Arc<Bridge>, number: u8, node_count: u8) -> anyhow::Result<Self> {
+    fn spawn(bench: &Bench, bin_dir: &Path, bridge: &Arc<Bridge>, number: u8, node_count: u8) -> anyhow::Result<Self> {
         let id = node_id(number);
         let dir = tempfile::Builder::new().prefix("bench-nodes-").tempdir_in(&bench.bin_dir)?;
         // Socket paths must be short, so the runtime folder is not below the target folder.
@@ -203,9 +206,9 @@ impl ClusterNode {
         fs::write(&file, render_config(dir.path(), number, network.address, seed_ip) + &bench.config)?;
         let log = File::create(dir.path().join("supervisor.out"))?;
         let mut command = cgroup.command("nsenter");
-        command.arg(format!("--net={}", network.path())).arg(bench.bin_dir.join("wksupervisor"));
+        command.arg(format!("--net={}", network.path())).arg(bin_dir.join("wksupervisor"));
         command.args(["run", "--config"]).arg(&file).arg("--runtime").arg(runtime_base.path());
-        command.env("WK_BIN_DIR", &bench.bin_dir).env("WK_FAULT_STABLE_AFTER_MS", "1000");
+        command.env("WK_BIN_DIR", bin_dir).env("WK_FAULT_STABLE_AFTER_MS", "1000");
         // In its own process group, the supervisor does not get the Ctrl-C of the terminal.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let supervisor = command.spawn().context("start wksupervisor")?;
@@ -243,6 +246,25 @@ impl Drop for ClusterNode {
         self.supervisor.kill().ok();
         self.supervisor.wait().ok();
     }
+}
+
+/// Fails if clusters of these sizes cannot be started.
+pub(super) fn check_sizes(node_counts: &[u8]) -> anyhow::Result<()> {
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "this benchmark needs root, because it creates a network namespace and a control group for each node"
+    );
+    ensure!(!node_counts.contains(&2), "the second of two nodes gets no shards: choose 1, or 3 to 9 nodes");
+    Ok(())
+}
+
+/// Returns a flag that is set by the signals that ask this program to end.
+pub(super) fn interrupt_flag() -> anyhow::Result<Arc<AtomicBool>> {
+    let interrupted = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM, SIGHUP] {
+        signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
+    }
+    Ok(interrupted)
 }
 
 fn node_id(number: u8) -> u32 {

@@ -37,6 +37,8 @@ pub(super) struct Workload {
     pub(super) pause_ms: u64,
     /// Number of messages after which the run ends. 0: it ends after a time.
     pub(super) messages: u64,
+    /// For the subcommand `rate`. Unit: messages a second.
+    pub(super) rate: u32,
 }
 
 impl Workload {
@@ -50,6 +52,7 @@ impl Workload {
         payload_bytes: 128,
         pause_ms: 0,
         messages: 0,
+        rate: 0,
     };
     /// One pair of users with one message in flight.
     pub(super) const SINGLE: Self = Self { connections: 2, senders: 1, ..Self::SEND };
@@ -154,6 +157,8 @@ impl Bench {
             &workload.pause_ms.to_string(),
             "--messages",
             &workload.messages.to_string(),
+            "--rate",
+            &workload.rate.to_string(),
             "--seconds",
             &self.seconds.to_string(),
         ]);

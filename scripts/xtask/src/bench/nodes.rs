@@ -1,37 +1,35 @@
-//! Benchmark of clusters of different sizes on one machine. Every node gets the same CPU quota, so that the rates show
-//! what more machines would add.
+//! Benchmark of clusters of different sizes on one machine. Every node gets the same CPU quota and the same load, so
+//! that the rates show what more machines would add.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Map, Value, json};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::Bench;
 use super::cgroup::PERIOD_US;
-use super::cluster::{API_PORT, BenchCluster, ClusterNode, Member, TCP_PORT};
+use super::cluster::{API_PORT, BenchCluster, ClusterNode, Member, TCP_PORT, check_sizes, interrupt_flag};
 use super::http::HttpClient;
 use super::procfs::total_cpu_ns;
 use super::report::{Series, as_f64, round};
 use super::startup::sleep;
 use crate::steps::{Steps, print_status};
 
-/// Users of the loads `messages` and `deliveries`.
+/// Users of the loads `messages` and `deliveries`, for each node.
 const CONNECTIONS: usize = 1000;
-/// Prefix of the uids of the load `messages`. With it, each shard gets 27 to 35 of the 500 channels. CRC32 is linear,
+/// Prefix of the uids of the load `messages`. With it, each shard gets 27 to 35 of 500 channels. CRC32 is linear,
 /// so these nearly equal ids are skewed for some lengths: a prefix of six letters gives 11 to 51.
 const SENDER_PREFIX: &str = "partner";
-/// Messages in flight on all connections together.
-const MESSAGES_IN_FLIGHT: usize = 4000;
+/// Messages in flight on each connection.
+const MESSAGES_IN_FLIGHT: usize = 4;
 /// Messages to the group that are not yet delivered.
 const GROUP_MESSAGES_IN_FLIGHT: usize = 16;
-/// Users who open their apps at the same time.
+/// Users who open their apps at the same time, for each node.
 const READERS: usize = 200;
 /// Prefix of the uids of these users.
 const READER_PREFIX: &str = "reader";
@@ -77,7 +75,7 @@ enum Load {
     Idle,
     /// Openings of the app: login, 200 conversations, commands, three histories
     Openings,
-    /// Deliveries to a group of 1,000
+    /// Deliveries to a group with 1,000 members on each node
     Deliveries,
     /// Stored messages between pairs of users
     Messages,
@@ -88,12 +86,7 @@ enum Load {
 impl NodesOptions {
     /// Fails if the benchmark cannot run.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        ensure!(
-            nix::unistd::geteuid().is_root(),
-            "this benchmark needs root, because it creates a network namespace and a control group for each node"
-        );
-        ensure!(!self.nodes.contains(&2), "the second of two nodes gets no shards: choose 1, or 3 to 9 nodes");
-        Ok(())
+        check_sizes(&self.nodes)
     }
 
     /// Number of nodes and of copies of each cluster to measure.
@@ -114,10 +107,7 @@ impl NodesOptions {
 impl Bench {
     /// Measures each load on each size of cluster. A failed measurement does not stop the others.
     pub(super) fn nodes(&self, options: &NodesOptions) -> anyhow::Result<()> {
-        let interrupted = Arc::new(AtomicBool::new(false));
-        for signal in [SIGINT, SIGTERM, SIGHUP] {
-            signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
-        }
+        let interrupted = interrupt_flag()?;
         let mut steps = Steps::default();
         let mut single_node_rates: BTreeMap<Load, f64> = BTreeMap::new();
         let mut summary = Vec::new();
@@ -125,7 +115,7 @@ impl Bench {
             let suffix = if copies < node_count { format!("-copies-{copies}") } else { String::new() };
             let mut started = None;
             steps.run(&format!("start a cluster of {node_count}{suffix}"), || {
-                started = Some(BenchCluster::start(self, node_count, copies, &interrupted)?);
+                started = Some(BenchCluster::start(self, &self.bin_dir, node_count, copies, &interrupted)?);
                 Ok(())
             });
             let Some(cluster) = started else { continue };
@@ -201,13 +191,14 @@ impl Bench {
     fn prepare_load(&self, cluster: &BenchCluster<'_>, load: Load, run_index: u32) -> anyhow::Result<Option<Command>> {
         let nodes: Vec<&ClusterNode> = cluster.nodes.iter().collect();
         let mut api = HttpClient::connect(&nodes.first().context("no node")?.address(API_PORT))?;
+        let connections = CONNECTIONS * nodes.len();
         let mut command = match load {
             Load::Idle | Load::Pauses => return Ok(None),
             Load::Openings => {
                 if run_index == 0 {
                     create_reader_groups(cluster, &mut api)?;
                 }
-                let mut command = self.load_command("opening", &nodes, READER_PREFIX, READERS);
+                let mut command = self.load_command("opening", &nodes, READER_PREFIX, READERS * nodes.len());
                 command.args(["--api", &join_addresses(&nodes, API_PORT)]);
                 for (path, body) in opening_requests() {
                     command.args(["--request", &format!("{path}={body}")]);
@@ -216,16 +207,16 @@ impl Bench {
             }
             Load::Deliveries => {
                 let group = format!("member{run_index}x");
-                create_group(&mut api, &group, &uids(&group, CONNECTIONS))?;
-                let mut command = self.load_command("fanout", &nodes, &group, CONNECTIONS);
+                create_group(&mut api, &group, &uids(&group, connections))?;
+                let mut command = self.load_command("fanout", &nodes, &group, connections);
                 command.args(["--group", &group, "--until-delivered"]);
                 command.args(["--in-flight", &GROUP_MESSAGES_IN_FLIGHT.to_string()]);
                 command
             }
             Load::Messages => {
                 let mut command =
-                    self.load_command("send", &nodes, &format!("{SENDER_PREFIX}{run_index}x"), CONNECTIONS);
-                command.args(["--in-flight", &(MESSAGES_IN_FLIGHT / CONNECTIONS).to_string()]);
+                    self.load_command("send", &nodes, &format!("{SENDER_PREFIX}{run_index}x"), connections);
+                command.args(["--in-flight", &MESSAGES_IN_FLIGHT.to_string()]);
                 command
             }
         };
@@ -233,7 +224,13 @@ impl Bench {
         Ok(Some(command))
     }
 
-    fn load_command(&self, subcommand: &str, nodes: &[&ClusterNode], prefix: &str, connections: usize) -> Command {
+    pub(super) fn load_command(
+        &self,
+        subcommand: &str,
+        nodes: &[&ClusterNode],
+        prefix: &str,
+        connections: usize,
+    ) -> Command {
         let mut command = Command::new(self.bin_dir.join("wk-load"));
         command.args([subcommand, "--addr", &join_addresses(nodes, TCP_PORT), "--prefix", prefix]);
         command.args(["--connections", &connections.to_string()]).stderr(Stdio::inherit());
@@ -299,7 +296,7 @@ impl Fault {
 }
 
 /// Runs wk-load, and returns its rate with the CPU time of each node.
-fn measure_load(cluster: &BenchCluster<'_>, mut command: Command) -> anyhow::Result<Value> {
+pub(super) fn measure_load(cluster: &BenchCluster<'_>, mut command: Command) -> anyhow::Result<Value> {
     for (name, pid) in cluster.nodes.iter().flat_map(ClusterNode::pids) {
         command.args(["--pid", &format!("{name}={pid}")]);
     }
@@ -310,7 +307,9 @@ fn measure_load(cluster: &BenchCluster<'_>, mut command: Command) -> anyhow::Res
 
 /// Sums the CPU times in a report of wk-load by node and by program.
 fn condense_report(report: &Value) -> anyhow::Result<Value> {
-    let rate = report["rate_per_s"].as_f64().filter(|rate| *rate > 0.0).context("nothing was completed")?;
+    // In an open loop, no goodput is a result too.
+    let is_valid = |rate: &f64| *rate > 0.0 || report.get("offered_per_s").is_some();
+    let rate = report["rate_per_s"].as_f64().filter(is_valid).context("nothing was completed")?;
     let (mut by_node, mut by_program) = (BTreeMap::<&str, f64>::new(), BTreeMap::<&str, f64>::new());
     for (name, us) in report["cpu_us_per_msg"].as_object().into_iter().flatten() {
         let (program, _pid) = name.rsplit_once('/').context("a process without a pid")?;
@@ -327,7 +326,9 @@ fn condense_report(report: &Value) -> anyhow::Result<Value> {
         "program_cpu_us": scale(&by_program, 1.0),
         "client_cores": round(report["client_cpu_us"].as_f64().unwrap_or(0.0) * rate / 1e6),
     });
-    for key in ["rate_per_s", "refused", "p50_ms", "p99_ms", "server_cpu_us", "cpu_share"] {
+    let common_keys = ["rate_per_s", "refused", "p50_ms", "p99_ms", "server_cpu_us", "cpu_share"];
+    let open_loop_keys = ["offered_per_s", "unanswered", "closed", "light_share", "recovery_s", "delivery_p99_ms"];
+    for key in common_keys.into_iter().chain(open_loop_keys).filter(|key| report.get(key).is_some()) {
         line[key] = report[key].clone();
     }
     Ok(line)
@@ -372,7 +373,7 @@ fn message_count(group: usize) -> usize {
 
 /// Creates the groups of the users who open their apps, and waits until these users have all their conversations.
 fn create_reader_groups(cluster: &BenchCluster<'_>, api: &mut HttpClient) -> anyhow::Result<()> {
-    let readers = uids(READER_PREFIX, READERS);
+    let readers = uids(READER_PREFIX, READERS * cluster.nodes.len());
     let mut members = readers.clone();
     members.push("speaker".to_owned());
     for group in 0..READER_GROUPS {

@@ -11,7 +11,7 @@ use super::Bench;
 use super::messages::{STARTUP_MESSAGES, Workload};
 use super::node::BenchNode;
 use super::procfs::{memory_bytes, total_cpu_ns};
-use super::report::{Series, as_f64, round};
+use super::report::{as_f64, round};
 use crate::steps::spinner;
 
 /// Slot groups of the benchmark `groups`.
@@ -68,22 +68,7 @@ impl Bench {
             })
         });
         remove_dir(&dir)?;
-        outcome
-    }
-
-    /// Like [`Self::run_series`], alternately with the programs of this build and those in `baseline`.
-    fn run_in_turns(
-        &self,
-        name: &str,
-        baseline: Option<&Path>,
-        run: impl Fn(&Path) -> anyhow::Result<Value>,
-    ) -> anyhow::Result<()> {
-        let mut builds = vec![(self.bin_dir.as_path(), Series::new(name))];
-        builds.extend(baseline.map(|bin_dir| (bin_dir, Series::new(&format!("{name}-against")))));
-        for _ in 0..self.runs {
-            builds.iter_mut().try_for_each(|(bin_dir, series)| series.add(run(bin_dir)?))?;
-        }
-        builds.into_iter().try_for_each(|(_, series)| series.finish().map(drop))
+        outcome.map(drop)
     }
 
     /// Starts a new node, and stores [`STARTUP_MESSAGES`] in it.

@@ -1,0 +1,139 @@
+//! Open-loop load: pairs of users send at random times, at a given total rate, whether the server responds or not.
+//!
+//! Latency counts from the time when a message was due, so it includes the time for which the server made the sender
+//! wait. A run has three phases: warm-up, the measured time, and recovery. Only the second has `--rate`.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{Instant, sleep_until};
+use wk_types::ChannelType;
+use wk_wire::{Recvack, ServerFrame, encode};
+
+use crate::Options;
+use crate::client::{Client, VERSION};
+use crate::cpu::{as_f64, available_cpu_share};
+use crate::idle::connect_all;
+use crate::report::{Measurement, Report};
+use outcomes::{Outcomes, RESPONSE_DEADLINE};
+
+mod outcomes;
+
+const WARM_UP: Duration = Duration::from_secs(2);
+/// Length of the last phase, if `--normal-rate` is given.
+const RECOVERY: Duration = Duration::from_secs(6);
+const LIGHT_USER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Times of the phases, since the start of the run.
+#[derive(Debug, Clone)]
+struct Phases {
+    measured: std::ops::Range<Duration>,
+    end: Duration,
+}
+
+/// What the users of a run share.
+struct Run {
+    options: Options,
+    start: Instant,
+    phases: Phases,
+    outcomes: RefCell<Outcomes>,
+}
+
+pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
+    ensure!(options.rate > 0, "--rate is missing");
+    ensure!(options.light_users < options.connections, "--light-users must be less than --connections");
+    let cpu_share = available_cpu_share();
+    let clients = connect_all(options).await?;
+    let measured = WARM_UP..WARM_UP + options.duration();
+    let end = measured.end + options.normal_rate.map_or(Duration::ZERO, |_| RECOVERY);
+    let phases = Phases { measured, end };
+    let outcomes = RefCell::new(Outcomes::new(phases.measured.clone()));
+    let run = Rc::new(Run { options: options.clone(), start: Instant::now(), phases, outcomes });
+    let local = LocalSet::new();
+    let run_clients = local.run_until(async {
+        let mut tasks = JoinSet::new();
+        for (index, client) in clients.into_iter().enumerate() {
+            tasks.spawn_local(run_user(client, index, Rc::clone(&run)));
+        }
+        sleep_until(run.start + run.phases.measured.start).await;
+        let (measurement, ()) =
+            Measurement::run(options, cpu_share, sleep_until(run.start + run.phases.measured.end)).await;
+        sleep_until(run.start + end).await;
+        while run.outcomes.borrow().unanswered() > 0 && run.start.elapsed() < end + RESPONSE_DEADLINE {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        // A user ends only if its connection fails.
+        (measurement, std::iter::from_fn(|| tasks.try_join_next()).count())
+    });
+    let (measurement, closed) = run_clients.await;
+    let (counts, mut details) = run.outcomes.take().summarize(options.normal_rate.is_some());
+    details.insert("closed", as_f64(closed as u64));
+    Ok(Report { details, ..Report::new("rate", options.connections, 0, counts, &measurement) })
+}
+
+impl Run {
+    /// Returns the time of a user's next message.
+    fn next_due(&self, previous: Duration, is_light: bool) -> Duration {
+        if is_light {
+            return previous + LIGHT_USER_INTERVAL;
+        }
+        let Options { rate, normal_rate, connections, light_users, .. } = self.options;
+        let measured = &self.phases.measured;
+        let rate = if measured.contains(&previous) { rate } else { normal_rate.unwrap_or(rate) };
+        let mean_s = as_f64((connections - light_users) as u64) / f64::from(rate);
+        let due = previous + Duration::from_secs_f64(-(1.0 - fastrand::f64()).ln() * mean_s);
+        // The intervals have no memory, so a new one can begin where the rate changes.
+        let rate_change = [measured.start, measured.end].into_iter().find(|time| previous < *time && *time <= due);
+        rate_change.map_or(due, |time| self.next_due(time, false))
+    }
+}
+
+/// Returns the time when a received message was due. Its `client_msg_no` begins with it.
+fn parse_due(client_msg_no: &str) -> anyhow::Result<Duration> {
+    let micros = client_msg_no.split('-').next().and_then(|digits| digits.parse().ok());
+    micros.map(Duration::from_micros).context("a message of another program")
+}
+
+async fn run_user(mut client: Client, index: usize, run: Rc<Run>) -> anyhow::Result<()> {
+    let is_light = index < run.options.light_users;
+    let (payload, peer_uid) = (vec![b'x'; run.options.payload], format!("{}{}", run.options.prefix, index ^ 1));
+    let pid = std::process::id();
+    let mut due =
+        if is_light { LIGHT_USER_INTERVAL.mul_f64(fastrand::f64()) } else { run.next_due(Duration::ZERO, false) };
+    // Time when each message was due, by its sequence. The first sequence is 1.
+    let mut due_times = vec![Duration::ZERO];
+    loop {
+        while due <= run.start.elapsed() && due < run.phases.end {
+            let client_msg_no = format!("{}-{pid:x}-{}", due.as_micros(), due_times.len());
+            due_times.push(due);
+            client.queue_send(&peer_uid, ChannelType::PERSON, &client_msg_no, &payload)?;
+            run.outcomes.borrow_mut().on_send(due, is_light);
+            due = run.next_due(due, is_light);
+        }
+        client.flush().await?;
+        let read = client.read_frames(|frame, out| {
+            let mut outcomes = run.outcomes.borrow_mut();
+            match frame {
+                ServerFrame::Sendack(ack) => {
+                    let due = *due_times.get(ack.client_seq as usize).context("a SENDACK without a SEND")?;
+                    outcomes.on_sendack(due, run.start.elapsed(), ack.reason.is_success(), is_light);
+                }
+                ServerFrame::Recv(recv) => {
+                    outcomes.on_recv(parse_due(recv.client_msg_no)?, run.start.elapsed());
+                    let receipt =
+                        Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
+                    encode::recvack(out, &receipt, VERSION);
+                }
+                _ => {}
+            }
+            Ok(())
+        });
+        tokio::select! {
+            result = read => result?,
+            () = sleep_until(run.start + due), if due < run.phases.end => {}
+        }
+    }
+}

@@ -86,7 +86,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not store messages in time"
-          description: "After 5 s, senders were asked to retry."
+          description: "SENDs had no response after 5 s. They were refused, or their connections were closed after 30 s."
+
+      - alert: WuKongIMOverloaded
+        expr: sum by (job, instance, id) (rate(wk_gateway_sends_shed_total{job="wukongim"}[2m]) or rate(wk_api_sends_shed_total{job="wukongim"}[2m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded, and refuses {{ $value | humanize }} messages a second"
+          description: "The heaviest senders are refused first. Reduce the load, or add processors."
 
       - alert: WuKongIMMessagesWait
         expr: histogram_quantile(0.99, sum by (job, instance, id, le) (rate(wk_gateway_sendack_seconds_bucket{job="wukongim"}[5m]))) > 1

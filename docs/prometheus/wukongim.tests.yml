@@ -80,7 +80,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001", daemon: gateway, slot: "0"}
             exp_annotations:
               summary: im:5300 does not store messages in time
-              description: After 5 s, senders were asked to retry.
+              description: SENDs had no response after 5 s. They were refused, or their connections were closed after 30 s.
       - {eval_time: 10m, alertname: WuKongIMMessagesLate}
       - {eval_time: 5m, alertname: WuKongIMMessagesWait}
       - eval_time: 8m
@@ -91,6 +91,22 @@ tests:
               summary: Messages wait for 2.485s on im:5300
               description: One in a hundred takes this long until it is stored. Slow disks and missing processor time are the usual causes.
       - {eval_time: 20m, alertname: WuKongIMMessagesWait}
+
+  - name: the gateway and the api shed load for three minutes
+    interval: 1m
+    input_series:
+      - {series: 'wk_gateway_sends_shed_total{job="wukongim", instance="im:5300", id="1001", daemon="gateway", slot="0"}', values: "0 0 600 1200 1800x8"}
+      - {series: 'wk_api_sends_shed_total{job="wukongim", instance="im:5300", id="1001", daemon="api", slot="0"}', values: "0 0 120 240 360x8"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: WuKongIMOverloaded}
+      - eval_time: 4m
+        alertname: WuKongIMOverloaded
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001"}
+            exp_annotations:
+              summary: im:5300 is overloaded, and refuses 12 messages a second
+              description: The heaviest senders are refused first. Reduce the load, or add processors.
+      - {eval_time: 8m, alertname: WuKongIMOverloaded}
 
   - name: a disk is nearly full until room is made
     interval: 1m

@@ -3,6 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
+use wk_base::clock::micros;
+use wk_types::limits::SEND_DEADLINE;
+
 use crate::plan::LoadPlan;
 use crate::records::{HistoryEntry, MessageKey, SentMessage, SourceRecord, WebhookRecord};
 
@@ -163,7 +166,7 @@ fn check_histories(records: &RunRecords<'_>, findings: &mut CheckFindings) -> St
     let mut stored = StoredIndex::new();
     let mut ids = HashSet::new();
     for (channel, history) in records.histories.iter().enumerate() {
-        let mut last_by_source: HashMap<u16, MessageKey> = HashMap::new();
+        let mut last_by_source: HashMap<u16, (MessageKey, i64)> = HashMap::new();
         for (index, entry) in history.iter().enumerate() {
             findings.counts.stored += 1;
             let expected = index as u64 + 1;
@@ -179,13 +182,26 @@ fn check_histories(records: &RunRecords<'_>, findings: &mut CheckFindings) -> St
             };
             if stored.insert(key, (channel, entry.id, entry.seq)).is_some() {
                 findings.violations.push(Violation::StoredTwice { key, channel });
-            } else if let Some(&previous) = last_by_source.get(&key.source).filter(|l| l.index > key.index) {
-                findings.violations.push(Violation::SenderOrder { channel, earlier: key, later: previous });
+            } else if let Some(&(later, later_id)) = last_by_source.get(&key.source).filter(|l| l.0.index > key.index) {
+                // Ids grow with time, so a larger one shows that the repetition was stored, and not the first SEND.
+                if entry.id > later_id && was_repeated_after_deadline(records, key) {
+                    continue;
+                }
+                findings.violations.push(Violation::SenderOrder { channel, earlier: key, later });
             }
-            last_by_source.insert(key.source, key);
+            last_by_source.insert(key.source, (key, entry.id));
         }
     }
     stored
+}
+
+/// A SEND whose outcome stays unknown beyond its deadline may be given up without a response, so later ones can be
+/// stored before its client repeats it.
+fn was_repeated_after_deadline(records: &RunRecords<'_>, key: MessageKey) -> bool {
+    records.sources.get(usize::from(key.source)).zip(find_sent(records, key)).is_some_and(|(source, sent)| {
+        let deadline_us = sent.at_us + micros(SEND_DEADLINE);
+        source.was_disconnected(sent) && sent.responses.first().is_none_or(|response| response.at_us > deadline_us)
+    })
 }
 
 fn was_sent(records: &RunRecords<'_>, key: MessageKey, channel: usize, from: &str) -> bool {

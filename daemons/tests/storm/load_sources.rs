@@ -29,7 +29,8 @@ const PAYLOAD_BYTES_STUCK: usize = 8 * 1024;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Pause between two attempts to reconnect if a node is asked for the address first.
 const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(150);
-/// After this time without an answer, the server counts as gone. The client then repeats its SENDs.
+/// After this time without an answer, a client connects again and repeats its SENDs. The server waits longer for an
+/// unknown outcome.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// When a connection is lost, messages that were sent up to this long before its last event may not have reached it.
 /// Unit: µs.
@@ -198,7 +199,10 @@ impl LoadClient {
         {
             return Ok(());
         }
-        anyhow::ensure!(silence < RESPONSE_TIMEOUT, "no answer for {silence:?}");
+        if silence >= RESPONSE_TIMEOUT {
+            self.recorder.record_timeout(self.source);
+            anyhow::bail!("no answer for {silence:?}");
+        }
         self.failed_probes = if self.resolver.is_reachable(&self.endpoint).await { 0 } else { self.failed_probes + 1 };
         self.last_probe_at = Instant::now();
         anyhow::ensure!(self.failed_probes < PROBE_FAILURES_MAX, "no answer for {silence:?}, and its node is gone");

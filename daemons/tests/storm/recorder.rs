@@ -153,14 +153,19 @@ impl Recorder {
         self.sources[source].lock().outages.push((from_us, self.now_us()));
     }
 
+    pub(crate) fn record_timeout(&self, source: usize) {
+        self.sources[source].lock().timeouts += 1;
+    }
+
     /// Records the node to which a source is connected.
     pub(crate) fn record_node(&self, source: usize, node: usize) {
         self.sources[source].lock().node = node;
     }
 
-    /// Returns the node of each source, and its number of reconnects.
+    /// Returns the node of each source, and the number of its connections that the server or the network has ended.
     pub(crate) fn nodes_and_reconnects(&self) -> Vec<(usize, usize)> {
-        self.sources.iter().map(|source| source.lock()).map(|source| (source.node, source.outages.len())).collect()
+        let sources = self.sources.iter().map(|source| source.lock());
+        sources.map(|source| (source.node, source.outages.len().saturating_sub(source.timeouts))).collect()
     }
 
     /// Returns the number of sources with an acknowledgement for a message that they sent after `since_us`.

@@ -87,6 +87,8 @@ pub(crate) struct SourceRecord {
     pub deliveries: Vec<Delivery>,
     /// Answers that match no SEND of this source.
     pub unmatched_responses: u64,
+    /// Connections that the client itself has ended, because the outcome of its SENDs stayed unknown.
+    pub timeouts: usize,
     /// Reason why the source ended too early.
     pub end_reason: Option<String>,
     /// Periods without a connection. Each begins a little earlier, to cover messages that were in flight. Unit: µs of

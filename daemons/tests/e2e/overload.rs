@@ -100,8 +100,8 @@ async fn overloaded_api_refuses_with_retry_after_and_stores_nothing() -> anyhow:
     // Messages are stored in order, so an accepted one would be in front of this one.
     let store_last = async || Ok((api.post("/message/send", &message(u32::MAX)).await?.0 == 200).then_some(()));
     wk_testkit::wait_until("the end of the overload", store_last).await?;
-    let history = api.history("ann", "ben", 1).await?;
-    assert!(history.len() > 1 && history.iter().all(|stored| stored["client_msg_no"] != refused.to_string()));
+    let (history, refused) = (api.history("ann", "ben", 1).await?, json!(refused.to_string()));
+    assert!(history.len() > 1 && history.iter().all(|stored| stored["client_msg_no"] != refused));
     Ok(())
 }
 

@@ -16,6 +16,9 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use crate::{RecvRef, SendRef};
 use wk_types::Reason;
 
+pub(crate) mod batch;
+mod md5_lanes;
+
 /// Base64 with the standard alphabet and padding. Unused trailing bits are ignored, as in the original server.
 pub(crate) const B64: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
@@ -388,13 +391,7 @@ impl Cipher {
     /// Computes the message key of a RECV with the payload `wire`.
     pub(crate) fn sign_recv(&self, x: &RecvRef<'_>, wire: &[u8]) -> MsgKey {
         self.sign(|put| {
-            signed_decimal(x.message_id, put);
-            decimal(x.message_seq, put);
-            put(x.client_msg_no.as_bytes());
-            signed_decimal(x.timestamp.into(), put);
-            put(x.from_uid.as_bytes());
-            put(x.channel_id.as_bytes());
-            decimal(x.channel_type.0.into(), put);
+            put_signed_fields(x, put);
             put(wire);
         })
     }
@@ -409,6 +406,17 @@ impl Cipher {
         stream.finish(&mut take);
         MsgKey(hex(&md5.finalize().into()))
     }
+}
+
+/// Supplies the text that precedes the payload when a RECV is signed.
+fn put_signed_fields(x: &RecvRef<'_>, put: &mut dyn FnMut(&[u8])) {
+    signed_decimal(x.message_id, put);
+    decimal(x.message_seq, put);
+    put(x.client_msg_no.as_bytes());
+    signed_decimal(x.timestamp.into(), put);
+    put(x.from_uid.as_bytes());
+    put(x.channel_id.as_bytes());
+    decimal(x.channel_type.0.into(), put);
 }
 
 /// Streaming CBC encryptor. It buffers one chunk, and passes the ciphertext to a callback as base64 text.

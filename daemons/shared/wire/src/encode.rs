@@ -11,6 +11,10 @@ use crate::{
     Connack, Connect, Disconnect, Event, Flags, FrameType, RecvRef, Recvack, SendRef, Sendack, Sub, Suback, Version,
 };
 
+mod recv_sealer;
+
+pub use recv_sealer::RecvSealer;
+
 /// The frame cannot be encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {

@@ -479,9 +479,9 @@ fn slots(config: &wk_config::Config) -> BTreeMap<Daemon, u16> {
     let workers = &config.workers;
     let mut slots: BTreeMap<Daemon, u16> = Daemon::ALL.into_iter().map(|d| (d, 1)).collect();
     slots.extend([
-        (Daemon::Worker(Pool::User), workers.user),
-        (Daemon::Worker(Pool::Channel), workers.channel),
-        (Daemon::Worker(Pool::Push), workers.push),
+        (Daemon::Worker(Pool::User), workers.user.0),
+        (Daemon::Worker(Pool::Channel), workers.channel.0),
+        (Daemon::Worker(Pool::Push), workers.push.0),
     ]);
     slots
 }

@@ -44,6 +44,7 @@ connIdleTime: 3m                  # a connection without data for this long is c
 #   tlsAddr: ""                   # the same for tlsAddr: im.example.com:5110
 #   apiUrl: ""
 #   managerAddr: ""               # shown by /varz
+#   routeByUid: false             # true: in a cluster, /route?uid= and /route/batch name the node that handles the user
 # intranet:
 #   tcpAddr: ""                   # returned by /route?intranet=1
 
@@ -215,7 +216,7 @@ limits:
   shedLoad: true                  # an overloaded node refuses the messages that it cannot store in time, of the heaviest senders first
   connectionsPerAddress: 0        # 0: no limit
   messagesPerSecond: 0            # for all connections of a user together; 0: no limit. Above it a SENDACK has reason 22; bursts of 5s are allowed
-workers:                          # processes of each pool, 1 to 64
+workers:                          # processes of each pool, 1 to 64. auto: an eighth of the cores, between 1 and 4
   user: 1
   channel: 1
   push: 1
@@ -223,6 +224,7 @@ workers:                          # processes of each pool, 1 to 64
 links:
   batches: 2                      # batches in flight to a daemon
   batchItems: 1024
+  sendInterval: 4ms               # a busy gateway collects SENDs for this time, which saves CPU; 0: lowest latency
 
 supervisor:
   # runtimeDir: /run/wukongim

@@ -258,7 +258,7 @@ fn configured_slots() -> Vec<(Pool, u16)> {
     let workers = installation::load_config().map(|config| config.workers);
     workers.map_or_else(
         |_| Vec::new(),
-        |workers| vec![(Pool::User, workers.user), (Pool::Channel, workers.channel), (Pool::Push, workers.push)],
+        |workers| vec![(Pool::User, workers.user.0), (Pool::Channel, workers.channel.0), (Pool::Push, workers.push.0)],
     )
 }
 

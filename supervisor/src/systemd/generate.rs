@@ -36,8 +36,11 @@ pub fn version_drop_in(version: u32) -> Option<DropIn> {
 /// configured addresses, and the stores wait until their disks are mounted.
 #[must_use]
 pub fn drop_ins(config: &Config) -> Vec<DropIn> {
-    let pools =
-        [(Pool::User, config.workers.user), (Pool::Channel, config.workers.channel), (Pool::Push, config.workers.push)];
+    let pools = [
+        (Pool::User, config.workers.user.0),
+        (Pool::Channel, config.workers.channel.0),
+        (Pool::Push, config.workers.push.0),
+    ];
     // The target itself already names the first slot of each pool.
     let extra_slots = pools
         .into_iter()

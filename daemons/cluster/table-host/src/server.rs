@@ -111,9 +111,9 @@ impl TableServer {
 fn configured_slots(config: &wk_config::Config) -> Vec<(Daemon, u16)> {
     let workers = &config.workers;
     let slot_count = |daemon| match daemon {
-        Daemon::Worker(Pool::User) => workers.user,
-        Daemon::Worker(Pool::Channel) => workers.channel,
-        Daemon::Worker(Pool::Push) => workers.push,
+        Daemon::Worker(Pool::User) => workers.user.0,
+        Daemon::Worker(Pool::Channel) => workers.channel.0,
+        Daemon::Worker(Pool::Push) => workers.push.0,
         _ => 1,
     };
     Daemon::ALL.into_iter().map(|daemon| (daemon, slot_count(daemon))).collect()

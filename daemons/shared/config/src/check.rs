@@ -268,7 +268,8 @@ fn unknown_resources(user: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Largest `cluster.slotGroupCount` for several nodes. Each shard has two raft groups, which exchange heartbeats.
+/// Largest `cluster.slotGroupCount` for several nodes without a warning. Each shard has two raft groups, which
+/// exchange heartbeats.
 const CLUSTER_SHARDS_MAX: u32 = 128;
 
 /// Warns about cluster settings of the original that have no effect here. Files of the original often contain the
@@ -296,8 +297,8 @@ fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
     }
     if cluster.is_multi_node() && cluster.slot_group_count > CLUSTER_SHARDS_MAX {
         warnings.push(format!(
-            "cluster.slotGroupCount is {}: a cluster works with up to {CLUSTER_SHARDS_MAX}. With more, nodes need \
-             minutes to join and gigabytes of memory. For a new cluster, set 16, or 48 for more than nine nodes",
+            "cluster.slotGroupCount is {}: with more than {CLUSTER_SHARDS_MAX} shards, a cluster needs much more CPU \
+             and memory, and failovers take longer. For a new cluster, set 16, or 48 for more than nine nodes",
             cluster.slot_group_count
         ));
     }

@@ -53,5 +53,5 @@ pub use schema::*;
 pub use shared_settings::differing_settings;
 pub use value::{
     ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, Network, NodeIdSetting, Orphans, ParseNetworkError,
-    PeerNode, Restart, Role, Secret,
+    PeerNode, PoolSize, Restart, Role, Secret,
 };

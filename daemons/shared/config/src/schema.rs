@@ -204,6 +204,9 @@ section! {
         manager_addr: String = String::new(), "managerAddr" => restart(API);
         /// `http://...`
         api_url: String = String::new(), "apiUrl" => restart(API);
+        /// True: `/route?uid=` and `/route/batch` return the addresses of the node that handles the user, which saves
+        /// traffic between the nodes. Default false: those of the node that is asked.
+        route_by_uid: bool = false, "routeByUid" => restart(API);
     }
 }
 

@@ -9,12 +9,14 @@ mod cluster_tokens;
 mod keep_zero;
 mod network;
 mod node_id;
+mod pool_size;
 mod secret;
 
 pub use cluster_tokens::ClusterTokens;
 pub use keep_zero::KeepZero;
 pub use network::{Network, ParseNetworkError};
 pub use node_id::NodeIdSetting;
+pub use pool_size::PoolSize;
 pub use secret::Secret;
 
 /// Text of a key: one scalar or a list.

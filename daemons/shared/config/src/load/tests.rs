@@ -63,7 +63,7 @@ fn flag_beats_environment_beats_file() {
     let config = load(&inputs).unwrap().config;
     assert_eq!(config.cluster.node_id.id, 8);
     assert_eq!(config.addr, ListenAddr::any(1));
-    assert_eq!(config.workers.channel, 3);
+    assert_eq!(config.workers.channel.0, 3);
     assert!(!config.manager.on);
     assert_eq!(config.data_path(), std::path::Path::new("/flag"));
     assert_eq!(config.external.tcp_addr, "1.2.3.4:5");
@@ -590,7 +590,7 @@ fn original_cluster_settings_apply_or_warn() {
 fn warns_about_too_many_shards_only_in_a_cluster() {
     let is_warned = |keys: &str| {
         let warnings = load_yaml(&format!("cluster: {{{keys}}}")).unwrap().warnings;
-        warnings.iter().any(|warning| warning.contains("a cluster works with up to 128"))
+        warnings.iter().any(|warning| warning.contains("with more than 128 shards"))
     };
     assert!(is_warned("slotGroupCount: 129, token: sixteen letters."));
     assert!(!is_warned("slotGroupCount: 128, token: sixteen letters.") && !is_warned("slotGroupCount: 1024"));

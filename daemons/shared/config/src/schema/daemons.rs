@@ -9,8 +9,8 @@ use crate::reload::{
     ALL, API, CLUSTER, GATEWAY, LIVE, NO_DAEMON, PLUGIN_HOST, THIS_DAEMON, USER, WORKERS, pinned, restart,
 };
 use crate::value::{
-    ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, Restart, Role, Secret,
-    named_enum,
+    ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, PoolSize, Restart, Role,
+    Secret, named_enum,
 };
 
 section! {
@@ -228,14 +228,14 @@ section! {
 }
 
 section! {
-    /// Sizes of the worker pools.
+    /// Sizes of the worker pools: 1 to 64, or `auto`, which is an eighth of the cores, between 1 and 4.
     Workers {
         /// Default 1.
-        user: u16 = 1, "user", 1..=64 => LIVE;
+        user: PoolSize = PoolSize(1), "user" => LIVE;
         /// Default 1.
-        channel: u16 = 1, "channel", 1..=64 => LIVE;
+        channel: PoolSize = PoolSize(1), "channel" => LIVE;
         /// Default 1.
-        push: u16 = 1, "push", 1..=64 => LIVE;
+        push: PoolSize = PoolSize(1), "push" => LIVE;
         /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a
         /// crash affects all three. Default false; read at the start of the supervisor.
         one_process: bool = false, "oneProcess" => pinned(WORKERS);
@@ -249,6 +249,9 @@ section! {
         batches: u16 = 2, "batches", 1..=64 => restart(GATEWAY | API | WORKERS | PLUGIN_HOST);
         /// Maximum number of items in a batch.
         batch_items: u16 = 1024, "batchItems", 1..=1024 => restart(GATEWAY | API | WORKERS | PLUGIN_HOST);
+        /// A busy gateway collects SENDs for this time, which saves CPU. 0: it passes each on at once. Default 4ms.
+        send_interval: KeepZero<Duration> = KeepZero(millis(4)), "sendInterval",
+            KeepZero(Duration::ZERO)..=KeepZero(millis(50)) => restart(GATEWAY);
     }
 }
 

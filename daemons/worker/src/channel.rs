@@ -21,6 +21,7 @@ pub mod buckets;
 pub mod calls;
 pub mod conversation_setup;
 pub mod cursor;
+mod cursor_schedule;
 pub mod datasource;
 mod deadlines;
 mod delivery_window;

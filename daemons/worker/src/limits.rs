@@ -137,9 +137,15 @@ pub const UNDISTRIBUTED_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);
 pub const JOURNAL_PAGE_ENTRIES: u32 = 256;
 /// Journals read at the same time while buckets are opened.
 pub const JOURNAL_READS_IN_FLIGHT: usize = 16;
-/// Interval at which cursors are saved. After a crash, everything that was delivered since the last save is delivered
-/// again. With an interval of one second, these duplicates kept clients busy for longer than the outage lasted.
-pub const CURSOR_SAVE_INTERVAL: Duration = Duration::from_millis(250);
+/// Longest interval at which cursors are saved.
+pub const CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest interval at which cursors are saved. Under load, the duplicates of a whole second would keep clients busy
+/// for longer than the outage after a crash.
+pub const BUSY_CURSOR_SAVE_INTERVAL: Duration = Duration::from_millis(250);
+/// The shortest interval applies once a crash would repeat this many deliveries.
+pub const BUSY_RECEIVERS_MIN: u64 = 5_000;
+/// Interval at which the cursors of idle buckets are advanced too.
+pub const IDLE_CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Journal entries by which the cursor of an idle bucket may lag behind its group. Beyond this, the cursor is advanced,
 /// so that the journal can be trimmed.
 pub const CURSOR_LAG_MAX: u64 = 1000;

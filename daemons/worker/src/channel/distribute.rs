@@ -15,6 +15,7 @@ use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{Recipients, recipients, strip_cmd_suffix};
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, Pool, ProcessAddr, Reason};
 
+use super::cursor_schedule::CursorSchedule;
 use super::handler::{ChannelWorker, Counts, Output, Sizes};
 use super::receiver_tag::{PushOwners, ReceiverTag};
 use super::state::{Channel, DeferredAck, IncomingMessage, MemberDelta, OutgoingMessage, ReceiverTagState};
@@ -53,6 +54,7 @@ const DELIVER_TOKEN_BIT: u64 = 1 << 63;
 #[derive(Debug, Default)]
 pub struct Distribution {
     owners: PushOwners,
+    pub(super) cursor_schedule: CursorSchedule,
     /// Receivers are moving between push workers, so distribution is paused.
     receivers_moving: bool,
     /// The move takes receivers from push workers that are still running, so it has to wait for their Delivers.
@@ -288,6 +290,7 @@ impl ChannelWorker {
         let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.audience.sender_conn()));
         let receivers = tag.uid_count as u64;
         channel.delivery_window.add(receivers, now.mono_ms);
+        self.distribution.cursor_schedule.on_distributed(receivers);
         let slot = self.distribution.in_flight.insert(InFlightMessage {
             channel_index,
             receivers,

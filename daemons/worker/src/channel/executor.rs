@@ -20,7 +20,7 @@ use super::output::Links;
 use super::stream::handler::Streams;
 use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::fault::FaultInjector;
-use crate::limits::{CURSOR_SAVE_INTERVAL, SYSTEM_UIDS_TTL};
+use crate::limits::SYSTEM_UIDS_TTL;
 use crate::metrics::ChannelMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
@@ -52,9 +52,6 @@ pub enum Control {
     ListTags(TagsRequest, oneshot::Sender<TagsReply>),
 }
 
-/// Once in this many saves, the cursors of idle buckets are advanced too.
-const SAVES_PER_FULL_SAVE: u64 = 120;
-
 /// Channel pool.
 #[derive(Debug)]
 pub struct ChannelPool {
@@ -83,8 +80,6 @@ pub struct ChannelPool {
 #[derive(Debug, Default)]
 pub struct BackgroundState {
     is_saving: bool,
-    save_count: u64,
-    last_save: Option<Instant>,
     last_system_uids_load: Option<Instant>,
     /// The system accounts are being read. There is one read at a time, so that an older list never replaces a newer
     /// one.
@@ -250,17 +245,12 @@ impl PoolHandler for ChannelPool {
         self.worker.tick(now, &mut self.links);
         self.streams.tick(now);
         let instant = Instant::now();
-        let is_due =
-            |last: Option<Instant>, period| last.is_none_or(|last_run| instant.duration_since(last_run) >= period);
-        if !self.background.is_loading_system_uids && is_due(self.background.last_system_uids_load, SYSTEM_UIDS_TTL) {
+        let is_due = self.background.last_system_uids_load.is_none_or(|last| instant - last >= SYSTEM_UIDS_TTL);
+        if is_due && !self.background.is_loading_system_uids {
             self.background.last_system_uids_load = Some(instant);
             self.background.is_loading_system_uids = true;
             self.background.system_uids_waiters.append(&mut self.background.next_system_uids_waiters);
             self.links.calls.push(Call::LoadSystemUids);
-        }
-        if is_due(self.background.last_save, CURSOR_SAVE_INTERVAL) {
-            self.background.save_count += 1;
-            self.save_cursors(self.background.save_count.is_multiple_of(SAVES_PER_FULL_SAVE));
         }
         let unsettled = self.links.peers.unsettled();
         self.state.unsettled.store(u64::try_from(self.worker.in_flight()).unwrap_or(0), Ordering::Relaxed);
@@ -289,6 +279,7 @@ impl PoolHandler for ChannelPool {
         self.worker.flush(now, &mut self.links);
         self.resume_journal_readers();
         self.flush_cursors();
+        self.save_due_cursors(now);
         if self.background.is_releasing_buckets {
             self.save_cursors(false);
         }
@@ -369,11 +360,19 @@ impl ChannelPool {
         if self.background.is_saving {
             return;
         }
-        self.background.last_save = Some(Instant::now());
         let cursors = self.worker.buckets.unsaved_cursors(include_idle);
         if !cursors.is_empty() {
             self.background.is_saving = true;
             self.links.calls.push(Call::SaveCursors(cursors));
+        }
+    }
+
+    fn save_due_cursors(&mut self, now: Now) {
+        let is_appending = self.links.calls.iter().any(|call| matches!(call, Call::Append(..)));
+        if !self.background.is_saving
+            && let Some(include_idle) = self.worker.distribution.cursor_schedule.take_due(now.mono_ms, is_appending)
+        {
+            self.save_cursors(include_idle);
         }
     }
 

@@ -15,9 +15,12 @@ use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
 use wk_types::{Bucket, ConnId, Pool, ProcessAddr, Reason};
+use wk_wire::crypto::SessionKeys;
+use wk_wire::encode::RecvSealer;
 
 use crate::config::Settings;
 use crate::inflight::{InFlightEntry, InFlightSends};
+use crate::limits::CLOSED_LOOP_GAP_MS_MAX;
 use crate::messages::{
     CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage,
 };
@@ -58,6 +61,9 @@ pub struct Hub {
     /// kept until workers acknowledge them.
     frame_encoder: Encoder,
     scratch: Vec<u8>,
+    sealer: RecvSealer,
+    /// Receivers of the current frame that have keys.
+    sealed_receivers: Vec<(ConnLocation, SessionKeys)>,
     /// RECVACKs collected since the last [`Hub::finish_round`], each with the push worker to send it to and the bucket
     /// of the uid.
     pending_recvacks: Vec<(Option<ProcessAddr>, Bucket, Receipt)>,
@@ -65,6 +71,10 @@ pub struct Hub {
     pending_subacks: HashMap<u64, (ConnLocation, Bytes)>,
     /// Items were given to the links, so the links must be flushed.
     needs_flush: bool,
+    /// A SEND of this round must not wait for a batch, see [`CLOSED_LOOP_GAP_MS_MAX`].
+    has_urgent_send: bool,
+    /// Start of this round. Unit: monotonic ms.
+    now_ms: u64,
     /// Number of SENDs in flight that this hub has currently added to the gauge, which all hubs share.
     reported_in_flight: i64,
 }
@@ -93,9 +103,13 @@ impl Hub {
             encoder: Encoder::default(),
             frame_encoder: Encoder::default(),
             scratch: Vec::new(),
+            sealer: RecvSealer::default(),
+            sealed_receivers: Vec::new(),
             pending_recvacks: Vec::new(),
             pending_subacks: HashMap::new(),
             needs_flush: false,
+            has_urgent_send: false,
+            now_ms: 0,
             reported_in_flight: 0,
         }
     }
@@ -103,6 +117,10 @@ impl Hub {
     /// Attaches the links to the workers.
     pub fn attach_uplink(&mut self, uplink: Arc<dyn Uplink>) {
         self.uplink = Some(uplink);
+    }
+
+    pub fn begin_round(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
     }
 
     /// Handles an event of the reactor.
@@ -241,6 +259,11 @@ impl Hub {
     /// if the links must be flushed.
     pub fn finish_round(&mut self, commands: &mut Vec<Command>) -> bool {
         debug_assert!(commands.is_empty(), "what came before has been taken");
+        if std::mem::take(&mut self.has_urgent_send)
+            && let Some(uplink) = &self.uplink
+        {
+            uplink.expedite_sends();
+        }
         self.flush_recvacks();
         if !self.commands.is_empty() {
             std::mem::swap(commands, &mut self.commands);
@@ -302,6 +325,9 @@ impl Hub {
 
     fn on_send(&mut self, send: SendEvent) {
         trace::record(Step::Accepted, send.message_id);
+        let follows_sendack = |session: &Session| send.accepted_ms <= session.last_sendack_ms + CLOSED_LOOP_GAP_MS_MAX;
+        self.has_urgent_send =
+            self.has_urgent_send || self.sessions.get(&send.pending.location.conn).is_some_and(follows_sendack);
         let token = send.message_id.cast_unsigned();
         let ticket = self.send_to_user_worker(send.bucket, Kind::Send, send.pending.body.clone(), token);
         self.in_flight.insert(

@@ -331,6 +331,7 @@ impl EventHandler for Hubs {
         };
         self.metrics.event_batch_len.set(i64::try_from(events.len()).unwrap_or(i64::MAX));
         let (mut hub, mut bytes) = (hub.lock(), 0);
+        hub.begin_round(now_ms);
         for event in events.drain(..) {
             match event {
                 Event::AcceptStopped(_) | Event::Drained(_) | Event::Failed(..) => self.report(event),

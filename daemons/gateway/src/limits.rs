@@ -131,6 +131,11 @@ pub const PROCESS_PAUSE_MS_MIN: u64 = 1_000;
 pub const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the gateway checks whether a full link has capacity again.
 pub const CONGESTION_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Interval of the batches of RECVACKs. It is far shorter than the time after which a RECV is sent again.
+pub const RECVACK_INTERVAL: Duration = Duration::from_millis(50);
+/// A client that sends this soon after a SENDACK probably waits for each one. Its SEND does not wait for a batch,
+/// because that would limit its throughput. Unit: ms.
+pub const CLOSED_LOOP_GAP_MS_MAX: u64 = 3;
 /// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the
 /// response to it.
 pub const QUIESCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -44,7 +44,7 @@ use crate::hub::HubDeps;
 use crate::hubs::Hubs;
 use crate::limits::{
     CONGESTION_CHECK_INTERVAL, DRAIN_SETTLE_TIMEOUT, HANDSHAKE_TIMEOUT, IO_URING_RETRY_TIMEOUT, LINGER_TIMEOUT,
-    QUIESCE_CONNECT_TIMEOUT, QUIET_PERIOD_BEFORE_CLOSE,
+    QUIESCE_CONNECT_TIMEOUT, QUIET_PERIOD_BEFORE_CLOSE, RECVACK_INTERVAL,
 };
 use crate::messages::{Command, SharedState, Transport};
 use crate::metrics::Metrics;
@@ -303,6 +303,7 @@ impl Gateway {
         let links = &self.context.config().links;
         let config = LinkSetConfig {
             window: Window::new(links.batches, links.batch_items),
+            batch_interval: if pool == Pool::User { links.send_interval.0 } else { RECVACK_INTERVAL },
             ..LinkSetConfig::new(target, self.context.instance(), self.context.incarnation())
         };
         let session_snapshot = SessionSnapshot { hubs: Arc::clone(&self.hubs), pool, table: self.node_table.clone() };

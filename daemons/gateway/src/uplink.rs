@@ -22,6 +22,8 @@ pub trait Uplink: Send + Sync {
     /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the
     /// bucket is moving. UNTIL 0.5: it is also `None` if a push worker does not support [`Kind::Receipts`].
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr>;
+    /// Lets the next flush send the queued SENDs without waiting for a larger batch.
+    fn expedite_sends(&self);
     /// Lets the links send the queued items.
     fn flush(&self);
     /// Marks an item for a user worker as done (settled), so that the link does not send it again. Used when its
@@ -61,6 +63,10 @@ impl Uplink for Links {
 
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
         self.push.owner(bucket).filter(|_| self.push.supports(Kind::Receipts))
+    }
+
+    fn expedite_sends(&self) {
+        self.user.expedite();
     }
 
     fn flush(&self) {

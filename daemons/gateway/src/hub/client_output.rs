@@ -5,7 +5,7 @@ use wk_link::item::{self, Body as _};
 use wk_link::{Kind, ResponseValidity};
 use wk_telemetry::trace::{self, RefusedMessage, Step};
 use wk_types::{ConnId, MessageId, MessageSeq, ProcessAddr, Reason};
-use wk_wire::{Sendack, decode_recv, encode};
+use wk_wire::{Sendack, decode_recv};
 
 use super::Hub;
 use crate::inflight::AckOutcome;
@@ -155,22 +155,22 @@ impl Hub {
                 self.metrics.output_orphans.inc();
                 continue;
             };
-            let location = session.location;
-            let version = session.version;
-            let keys = session.keys();
-            let recv = keys.as_ref().and_then(|_| *parsed.get_or_insert_with(|| decode_recv(frame, version)));
-            let (Some(keys), Some(recv)) = (keys, recv) else {
-                self.write_recv(location, frame.clone());
-                continue;
-            };
-            self.scratch.clear();
-            if let Err(err) = encode::recv_sealed(&mut self.scratch, &recv, version, &keys) {
-                self.metrics.item_errors.inc();
-                tracing::error!(%err, "recv was not encoded");
-                continue;
+            let (location, version) = (session.location, session.version);
+            let parse = || Some((decode_recv(frame, version)?, version));
+            match session.keys().filter(|_| parsed.get_or_insert_with(parse).is_some()) {
+                Some(keys) => self.sealed_receivers.push((location, keys)),
+                None => self.write_recv(location, frame.clone()),
             }
-            let encrypted = self.frame_encoder.copy(&self.scratch);
-            self.write_recv(location, encrypted);
+        }
+        let Some((recv, version)) = parsed.flatten() else { return };
+        let sealed = self.sealer.seal(&recv, version, &self.sealed_receivers, |location, frame| {
+            self.metrics.recv.add(frame.len());
+            self.commands.push(Command::WriteRecv(*location, self.frame_encoder.copy(frame)));
+        });
+        self.sealed_receivers.clear();
+        if let Err(err) = sealed {
+            self.metrics.item_errors.inc();
+            tracing::error!(%err, "recv was not encoded");
         }
     }
 
@@ -203,7 +203,8 @@ impl Hub {
         reason: Reason,
     ) {
         let PendingSend { location, client_seq, flags, id, size_bytes, accepted_us, body } = pending;
-        let Some(session) = self.sessions.get(&location.conn) else { return };
+        let Some(session) = self.sessions.get_mut(&location.conn) else { return };
+        session.last_sendack_ms = self.now_ms;
         let decode_msg_no = || item::Send::decode(&body).map_or("", |send| send.client_msg_no);
         let client_msg_no = if session.version.has_wide_seq() { decode_msg_no() } else { "" };
         let sendack = Sendack { flags, message_id, client_seq, message_seq, reason, client_msg_no };

@@ -78,9 +78,13 @@ impl Hub {
             encoder: _,
             frame_encoder: _,
             scratch: _,
+            sealer: _,
+            sealed_receivers: _,
             pending_recvacks,
             pending_subacks,
             needs_flush: _,
+            has_urgent_send: _,
+            now_ms: _,
             reported_in_flight: _,
         } = self;
         debug_assert!(

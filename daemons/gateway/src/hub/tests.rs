@@ -9,6 +9,8 @@ use wk_wire::{Connect, ServerFrame, Version, decode_server, frame};
 
 use super::*;
 
+mod pacing;
+
 /// Items that were handed to the workers.
 #[derive(Debug, Clone, Default)]
 struct FakeUplink(Arc<Mutex<UplinkState>>);
@@ -18,6 +20,7 @@ struct UplinkState {
     user_items: Vec<(Kind, Bytes, u64)>,
     push_items: Vec<(Kind, Bytes, u64)>,
     settled: Vec<u64>,
+    is_expedited: bool,
     /// Validity of the responses of user workers; `None`: they are valid.
     validity: Option<ResponseValidity>,
     /// Push worker of all users. `None` simulates push workers of an earlier release.
@@ -45,6 +48,10 @@ impl Uplink for FakeUplink {
 
     fn response_validity(&self, _: ProcessAddr, _: Bucket) -> ResponseValidity {
         self.0.lock().validity.unwrap_or(ResponseValidity::Valid)
+    }
+
+    fn expedite_sends(&self) {
+        self.0.lock().is_expedited = true;
     }
 
     fn flush(&self) {}

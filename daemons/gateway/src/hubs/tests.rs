@@ -41,6 +41,8 @@ impl Uplink for FakeUplink {
         ResponseValidity::Valid
     }
 
+    fn expedite_sends(&self) {}
+
     fn flush(&self) {}
 
     fn is_congested(&self) -> bool {

@@ -201,6 +201,8 @@ impl Uplink for FakeWorkers {
         ResponseValidity::Valid
     }
 
+    fn expedite_sends(&self) {}
+
     fn flush(&self) {
         self.1.unpark();
     }

@@ -11,15 +11,15 @@
 //! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without
 //!   copying.
 //! - [`outbox`], [`inbox`]: the two ends as state machines, without sockets and clocks.
-//! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with the [`framing`] of this crate.
+//! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with [`wk_rpc::framing`].
 //! - [`crash_record`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a
 //!   receiver twice.
 //!
 //! Invariants
 //! - A receiver confirms an item without waiting for another link, so processes cannot deadlock
 //!   (`docs/links-and-moves.md` §6).
-//! - No timer delays a batch: waiting items are sent as soon as fewer than two batches are in flight. Only a few
-//!   RECVACKs may wait for more.
+//! - Waiting items are sent as soon as fewer than two batches are in flight. Only the SENDs and RECVACKs of a gateway
+//!   may wait for a timer ([`LinkSetConfig::batch_interval`]).
 //! - One run of a sender never uses a position twice.
 //! - A receiver gets only the kinds of items that it has announced. So an earlier release never gets an item that it
 //!   cannot read.
@@ -33,7 +33,6 @@
 
 pub mod codec;
 pub mod crash_record;
-pub mod framing;
 pub mod gateways;
 pub mod hook_responses;
 pub mod inbox;
@@ -54,3 +53,6 @@ pub use quarantine::Quarantine;
 pub use receiver::{Delivery, Handler, LinkServer, Peer, PeerEvent};
 pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};
+
+/// First bytes of both ends of a link.
+pub const PREFACE: wk_rpc::framing::Preface = *b"wk-link1";

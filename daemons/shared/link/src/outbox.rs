@@ -19,12 +19,14 @@ use crate::item_header::{FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, FLAG_REPLAY, p
 use crate::routes::BucketSet;
 
 mod handover;
+mod pacing;
 mod poison;
 mod window;
 
 pub use poison::{CRASHES_MAX, PoisonedEntry};
 pub use window::Window;
 
+use pacing::Pacing;
 use poison::SUSPECT_GROUP_SIZE;
 
 /// Position of an item on a link, from 1. One run of a sender never uses a position twice. 0: an item outside the
@@ -74,9 +76,6 @@ const ACK_THRESHOLD_ITEMS: usize = 8;
 /// Size of the items that can be in flight before a batch asks for an ack, see [`ACK_THRESHOLD_ITEMS`]. Unit:
 /// bytes.
 const ACK_THRESHOLD_BYTES: usize = 16 << 10;
-
-/// RECVACK items wait briefly for further items, unless this many of them are waiting.
-const RECVACK_BATCH_ITEMS: usize = 16;
 
 /// Notification for the owner when an entry is done.
 #[derive(Debug)]
@@ -169,6 +168,7 @@ pub struct Outbox {
     bytes: usize,
     unsettled_count: u64,
     window: Window,
+    pacing: Pacing,
 }
 
 impl Default for Outbox {
@@ -193,6 +193,7 @@ impl Outbox {
             bytes: 0,
             unsettled_count: 0,
             window,
+            pacing: Pacing::default(),
         }
     }
 
@@ -209,6 +210,7 @@ impl Outbox {
     fn append(&mut self, entry: Entry) -> Position {
         self.bytes += entry.body.len();
         self.unsettled_count += u64::from(entry.retain_until == RetainUntil::Settled);
+        self.pacing.on_push(self.end_position(), &entry);
         self.entries.push_back(entry);
         self.end_position() - 1
     }
@@ -327,18 +329,9 @@ impl Outbox {
         self.entries.get_mut(index)
     }
 
-    /// True when only a few items wait and none is urgent, so that more items can join them.
-    #[must_use]
-    pub fn can_delay(&self) -> bool {
-        let sent_count = usize::try_from(self.next - self.base).unwrap_or(usize::MAX);
-        let waiting = self.entries.len().saturating_sub(sent_count);
-        (1..RECVACK_BATCH_ITEMS).contains(&waiting)
-            && self.entries.iter().rev().take(waiting).all(|entry| matches!(entry.kind, Kind::Recvack | Kind::Receipts))
-    }
-
-    /// True when an item waits and there is credit for it.
+    /// True when an item waits that is not held, and there is credit for it.
     pub fn can_send(&self) -> bool {
-        self.in_flight_batches.len() < self.window.batches && self.next < self.end_position()
+        self.in_flight_batches.len() < self.window.batches && self.next < self.end_position() && !self.is_held()
     }
 
     /// Returns the next batch, if an item waits and there is credit.
@@ -385,6 +378,7 @@ impl Outbox {
         }
         let last = position - 1;
         self.next = position;
+        self.pacing.on_batch();
         self.highest_sent = self.highest_sent.max(last);
         let wants_ack = self.should_request_ack(last, items.len());
         self.check_invariants();

@@ -3,31 +3,30 @@
 use std::collections::HashMap;
 use std::io;
 use std::mem::take;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_base::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
-use wk_rpc::{NodeTableWatch, RawHandler, Socket, Table};
+use wk_rpc::{NodeTableWatch, RawHandler, Socket, Table, framing};
 use wk_types::{Incarnation, InstanceName, NodeId, ProcessAddr};
 
+use crate::PREFACE;
 use crate::crash_record::PreviousExit;
-use crate::framing::{self, PREFACE};
 use crate::inbox::{AckUrgency, Acks, Inbox};
 use crate::item::{Kinds, to_local_clock};
 use crate::outbox::Position;
 
+mod ack_timer;
 mod handover;
 mod remote_senders;
 
+use ack_timer::{AckTimer, LastTableChange};
 pub use remote_senders::is_current_sender;
 
 /// An item for the process. Position 0: it belongs to a preamble, and must not be settled.
@@ -37,13 +36,8 @@ pub use crate::inbox::Delivery;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of acks that wait for the socket. Each contains the current state, so a few are enough.
 const ACK_QUEUE_LEN: usize = 2;
-/// Maximum delay of an ack about settled items, if the sender is not waiting for it. The delay lets one ack cover
-/// several items. It must be short, because a drain and a move of buckets wait for the last acks.
-const SETTLED_ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 /// Delay before [`Handler::has_capacity`] is called again.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum delay of an ack about received items. Their outcomes follow soon.
-const RECEIVED_ACK_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Handles the items of a process. The methods run on the thread of the runtime and must not block.
 pub trait Handler: Send + Sync + 'static {
@@ -193,6 +187,7 @@ struct ServerInner {
     peers: Mutex<HashMap<PeerKey, Peer>>,
     /// Node table. It decides which senders on other nodes may connect.
     table: std::sync::OnceLock<NodeTableWatch>,
+    last_table_change: LastTableChange,
     /// Cancelled when no more items are accepted.
     closing: CancellationToken,
     streams: TaskTracker,
@@ -228,6 +223,7 @@ impl LinkServer {
             previous_exit,
             peers,
             table: std::sync::OnceLock::new(),
+            last_table_change: LastTableChange::default(),
             closing,
             streams,
         };
@@ -269,18 +265,23 @@ impl LinkServer {
 
     /// Serves one connection until this side ends. A refused connection ends without a preface.
     async fn serve(&self, stream: UnixStream) -> io::Result<()> {
-        let (mut read, write) = Socket::new(stream)?.into_split();
-        read.read_exact(&mut [0; PREFACE.len()]).await?;
-        let mut reader = framing::MessageReader::new(read);
+        let (read, write) = Socket::new(stream)?.into_split();
+        let mut reader = framing::MessageReader::open(read, PREFACE).await?;
         let first_message = tokio::time::timeout(HELLO_TIMEOUT, reader.message()).await??;
         let outgoing = self.start_stream(first_message, reader)?;
-        framing::write_messages(outgoing, write, PREFACE.as_slice().into()).await
+        framing::write_messages(outgoing, write, PREFACE).await
     }
 
     /// Number of items of all senders that are received and not settled.
     #[must_use]
     pub fn unsettled_count(&self) -> u64 {
         self.inner.peers.lock().values().map(Peer::unsettled_count).sum()
+    }
+
+    /// Sends the delayed acks, and delays no further ones for a while.
+    fn expedite_acks(&self) {
+        self.inner.last_table_change.record();
+        self.inner.peers.lock().values().for_each(|peer| peer.inner.wake.notify_one());
     }
 
     /// Removes senders of other nodes that are no longer in the table.
@@ -375,8 +376,8 @@ impl LinkServer {
             .try_send(pb::Down { message: Some(welcome) })
             .map_err(|_| io::Error::other("a new queue is full"))?;
         let closing = self.inner.closing.clone();
+        let mut timer = AckTimer::new(self.inner.last_table_change.clone());
         self.inner.streams.spawn(async move {
-            let mut timer = AckTimer::new();
             let result = serve_stream(
                 &peer,
                 handler.as_ref(),
@@ -395,41 +396,6 @@ impl LinkServer {
     }
 }
 
-/// Decides when the next ack of a stream is sent.
-struct AckTimer {
-    /// Time at which the next ack must be sent.
-    sleep: Pin<Box<Sleep>>,
-    /// Urgency for which `sleep` was set.
-    urgency: AckUrgency,
-}
-
-impl AckTimer {
-    fn new() -> Self {
-        Self { sleep: Box::pin(tokio::time::sleep(Duration::ZERO)), urgency: AckUrgency::Idle }
-    }
-
-    /// Checks the urgency of the next ack. True: send it now. Otherwise `sleep` wakes the task if there is
-    /// something to acknowledge.
-    fn is_due(&mut self, peer: &Peer, closing: bool) -> bool {
-        let urgency = peer.inner.inbox.lock().ack_urgency();
-        let old_urgency = std::mem::replace(&mut self.urgency, urgency);
-        let delay = match urgency {
-            AckUrgency::Idle => return false,
-            AckUrgency::Immediate => return true,
-            _ if closing => return true,
-            AckUrgency::Received => RECEIVED_ACK_DELAY_MAX,
-            AckUrgency::Settled => SETTLED_ACK_DELAY_MAX,
-        };
-        if urgency > old_urgency {
-            let deadline = Instant::now() + delay;
-            if old_urgency == AckUrgency::Idle || deadline < self.sleep.deadline() {
-                self.sleep.as_mut().reset(deadline);
-            }
-        }
-        self.sleep.is_elapsed()
-    }
-}
-
 /// Serves one stream until it ends or the server closes. Receiving items never waits for acks to be sent.
 async fn serve_stream(
     peer: &Peer,
@@ -440,7 +406,8 @@ async fn serve_stream(
     [stop, closing]: [&CancellationToken; 2],
 ) -> io::Result<()> {
     loop {
-        let (ack_now, has_capacity) = (timer.is_due(peer, closing.is_cancelled()), handler.has_capacity(peer));
+        let urgency = peer.inner.inbox.lock().ack_urgency();
+        let (ack_now, has_capacity) = (timer.is_due(urgency, closing.is_cancelled()), handler.has_capacity(peer));
         tokio::select! {
             // Check the end first, so that acks for a newer stream are not sent here.
             biased;
@@ -449,7 +416,7 @@ async fn serve_stream(
             permit = outgoing.reserve(), if ack_now => {
                 let permit = permit.map_err(|_| io::Error::other("the sender disconnected"))?;
                 let acks = peer.inner.inbox.lock().take_acks();
-                timer.urgency = AckUrgency::Idle;
+                timer.on_ack_sent();
                 if let Some(Acks { received, settled, failed }) = acks {
                     let settled = settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
                     let acks = pb::Report { received, settled, failed };
@@ -483,7 +450,7 @@ async fn serve_stream(
             },
             () = tokio::time::sleep(CAPACITY_POLL_INTERVAL), if !has_capacity => {}
             () = peer.inner.wake.notified() => {}
-            () = timer.sleep.as_mut(), if timer.urgency != AckUrgency::Idle && !ack_now => {}
+            () = timer.elapsed(), if urgency != AckUrgency::Idle && !ack_now => {}
         }
     }
     drop(outgoing);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -129,6 +130,9 @@ pub struct LinkSetConfig {
     pub outbox_bytes_max: usize,
     /// Credit of each link.
     pub window: Window,
+    /// After a batch, SENDs and RECVACKs wait for the next multiple of this interval, so that the batches of all links
+    /// leave together. Zero: they do not wait.
+    pub batch_interval: Duration,
 }
 
 impl LinkSetConfig {
@@ -141,6 +145,7 @@ impl LinkSetConfig {
             outbox_items_max: 65_536,
             outbox_bytes_max: OUTBOX_BYTES_DEFAULT.get(),
             window: Window::default(),
+            batch_interval: Duration::ZERO,
         }
     }
 
@@ -284,6 +289,11 @@ impl LinkSet {
     pub fn flush(&self) {
         let routing = self.shared.routing.read();
         routing.links.values().filter(|link| link.outbox.lock().can_send()).for_each(|link| link.wake.notify_one());
+    }
+
+    /// Exempts the waiting items from [`LinkSetConfig::batch_interval`]. Call [`LinkSet::flush`] afterwards.
+    pub fn expedite(&self) {
+        self.shared.routing.read().links.values().for_each(|link| link.outbox.lock().expedite());
     }
 
     /// Like [`LinkSet::push`], but returns a oneshot channel. It completes when the item is done, and fails when the

@@ -1,4 +1,5 @@
-//! Client of the cluster daemon's message path: `wk.cluster.v1.Data/Open`.
+//! Client of the cluster daemon's message path: the requests and replies of `wk.cluster.v1.Data`, in
+//! [`crate::framing`].
 //!
 //! Each client has one long-lived stream. Requests have ids and are answered in any order.
 //! A call spawns no task: it only needs an entry in a table and a oneshot channel.
@@ -37,7 +38,10 @@ use pending::PendingCalls;
 pub use wk_proto::cluster::v1::reply::Result as ReplyResult;
 pub use wk_proto::cluster::v1::request::Op;
 
-/// Header of the stream with the feature level of the cluster, so that it is known before the first reply.
+/// First bytes of both ends of the stream. The first reply answers no request, and only has the feature level.
+pub const DATA_PREFACE: crate::framing::Preface = *b"wk-data1";
+
+/// UNTIL 0.6: header of the gRPC stream with the feature level of the cluster.
 pub const FEATURES_HEADER: &str = "wk-features";
 
 /// Instance that serves the data stream.

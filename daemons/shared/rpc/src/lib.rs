@@ -1,4 +1,4 @@
-//! gRPC over Unix sockets: dialling, serving, peer checks, the node table.
+//! gRPC and plain frames over Unix sockets: dialling, serving, peer checks, the node table.
 //!
 //! All processes of a node use this crate to talk to each other, so that window sizes, frame sizes and peer checks are
 //! the same everywhere.
@@ -11,6 +11,7 @@
 pub mod client;
 pub mod dial;
 mod epochs;
+pub mod framing;
 pub mod http;
 pub mod limits;
 pub mod local_daemon;

@@ -9,7 +9,7 @@ use wk_base::backoff::Backoff;
 pub const HTTP2_WINDOW_BYTES: u32 = 8 << 20;
 /// Largest HTTP/2 frame. Unit: bytes.
 pub const HTTP2_FRAME_BYTES_MAX: u32 = 256 << 10;
-/// Maximum size of a gRPC message. It is larger than a batch with a single message of the largest size. Unit: bytes.
+/// Maximum size of a message. It is larger than a batch with a single message of the largest size. Unit: bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Timeout of a connection attempt. A Unix socket accepts at once or not at all.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -84,12 +84,10 @@ impl Output for Links {
 
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
         trace::record_response(Step::Decided, ack.message_id, ack.reason);
-        let outgoing = |body| Outgoing {
-            bucket: Bucket::default(),
-            kind: Kind::Sendack,
-            body,
-            retain_until: RetainUntil::Received,
-        };
+        let is_refused = ack.reason != Reason::SUCCESS;
+        // The item of an api can be replayed until it has confirmed the response, so it confirms a refusal at once.
+        let retain_until = if is_refused && conn.is_none() { RetainUntil::Confirmed } else { RetainUntil::Received };
+        let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until };
         if conn.is_none() {
             if let Some(api) = self.peers.sender_addr(settle_token) {
                 let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code: Some(code) });
@@ -100,7 +98,6 @@ impl Output for Links {
         // A refused message must not be replayed: after a restart, this worker could store it, although the client was
         // told that it was refused. So send the response first, and then settle the item in a way that rules out a
         // replay.
-        let is_refused = ack.reason != Reason::SUCCESS;
         let token = if is_refused { 0 } else { settle_token.to_raw() };
         self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), token);
         if is_refused {

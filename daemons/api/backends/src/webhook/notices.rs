@@ -87,7 +87,8 @@ impl NoticeRouter {
             let remaining = remaining.clone();
             let settle = Box::new(move || {
                 if remaining.is_none_or(|counter| counter.fetch_sub(1, Ordering::AcqRel) == 1) {
-                    worker.settle(position);
+                    // The worker repeats the notice if its ack is late.
+                    worker.settle_urgently(position);
                 }
             });
             let unsettled = UnsettledNotice {

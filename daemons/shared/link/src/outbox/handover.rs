@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use wk_proto::link::v1 as pb;
 use wk_types::Bucket;
 
-use super::{Completion, Entry, Outbox, RetainUntil, Window};
+use super::{Completion, Entry, Outbox, Pacing, RetainUntil, Window};
 use crate::item::{Encoder, Kind, Receipt, Recvack};
 
 impl Outbox {
@@ -26,6 +26,7 @@ impl Outbox {
             bytes: _,
             unsettled_count: _,
             window: _,
+            pacing: _,
         } = self;
         pb::RingState {
             first: *base,
@@ -69,6 +70,7 @@ impl Outbox {
                 .map(|entry| u64::from(!entry.done && entry.retain_until == RetainUntil::Settled))
                 .sum(),
             window,
+            pacing: Pacing::default(),
             entries,
         })
     }

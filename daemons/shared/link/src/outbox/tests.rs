@@ -53,33 +53,6 @@ fn only_settled_retention_outlasts_a_received_ack() {
 }
 
 #[test]
-fn only_a_few_recvacks_can_be_delayed() {
-    let mut outbox = Outbox::default();
-    let can_delay_after_recvacks = |outbox: &mut Outbox, count: usize| {
-        for _ in 0..count {
-            let item = Outgoing {
-                bucket: bucket(),
-                kind: Kind::Recvack,
-                body: Bytes::from_static(b"a"),
-                retain_until: RetainUntil::Received,
-            };
-            outbox.push(item, Completion::Ignore);
-        }
-        outbox.can_delay()
-    };
-    assert!(!outbox.can_delay(), "there is nothing");
-    assert!(
-        can_delay_after_recvacks(&mut outbox, 1)
-            && can_delay_after_recvacks(&mut outbox, RECVACK_BATCH_ITEMS - 2)
-            && !can_delay_after_recvacks(&mut outbox, 1)
-    );
-    outbox.next_batch().expect("all of them");
-    assert!(!outbox.can_delay() && can_delay_after_recvacks(&mut outbox, 1));
-    push(&mut outbox, 0, RetainUntil::Received);
-    assert!(!can_delay_after_recvacks(&mut outbox, 1), "something else takes them along");
-}
-
-#[test]
 fn new_receiver_gets_unsettled_items_in_order() {
     let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
     for n in 0..4 {

@@ -23,6 +23,7 @@ impl LinkServer {
         tokio::spawn(async move {
             while let Some(table) = server.inner.closing.run_until_cancelled(table.changed()).await {
                 server.remove_unlisted_peers(&table);
+                server.expedite_acks();
             }
         });
     }

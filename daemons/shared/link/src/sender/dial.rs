@@ -4,12 +4,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 use wk_proto::link::v1 as pb;
-use wk_rpc::Socket;
+use wk_rpc::{Socket, framing};
 
-use crate::framing::{self, PREFACE};
+use crate::PREFACE;
 
 /// Maximum number of messages that wait for the socket. The window of the outbox limits their items.
 const STREAM_QUEUE_LEN: usize = 4;
@@ -31,17 +30,12 @@ pub(super) async fn open(socket: &Path, hello: pb::Hello) -> io::Result<OpenStre
 }
 
 async fn handshake(socket: &Path, hello: pb::Hello) -> io::Result<OpenStream> {
-    let (mut read, write) = Socket::connect(socket).await?.into_split();
+    let (read, write) = Socket::connect(socket).await?.into_split();
     let (tx, outgoing) = mpsc::channel(STREAM_QUEUE_LEN);
     tx.try_send(pb::Up { message: Some(pb::up::Message::Hello(hello)) }).map_err(io::Error::other)?;
     // The task ends with `tx`, or when the receiver disconnects.
-    tokio::spawn(framing::write_messages(outgoing, write, PREFACE.as_slice().into()));
-    let mut preface = [0; PREFACE.len()];
-    read.read_exact(&mut preface).await?;
-    if preface != PREFACE {
-        return Err(io::Error::other("the receiver is not a link server"));
-    }
-    let mut reader = framing::MessageReader::new(read);
+    tokio::spawn(framing::write_messages(outgoing, write, PREFACE));
+    let mut reader = framing::MessageReader::open(read, PREFACE).await?;
     match reader.message().await?.and_then(|m: pb::Down| m.message) {
         Some(pb::down::Message::Welcome(welcome)) => Ok(OpenStream { tx, reader, welcome }),
         _ => Err(io::Error::other("no welcome")),

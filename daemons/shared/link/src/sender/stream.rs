@@ -28,10 +28,6 @@ const REDIAL_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of items in one batch of a preamble.
 const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
-/// Minimum interval between a batch and the next one that has only RECVACKs, so that the receiver does not wake up for
-/// each. It is far shorter than the time after which a message without a RECVACK is sent again.
-const RECVACK_DELAY: Duration = Duration::from_millis(50);
-
 /// Keeps the connection to one receiver while the set of links exists.
 pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let (mut table, target) = (shared.table.clone(), shared.config.target);
@@ -128,11 +124,11 @@ async fn run_stream(
         if !supported.contains_all(Kinds::SUPPORTED) {
             drop_unsupported(shared, link, supported);
         }
-        let is_delayed = link.outbox.lock().can_delay() && tokio::time::Instant::now() < delay_until;
+        let is_delayed = link.outbox.lock().hold(tokio::time::Instant::now() < delay_until);
         let next_batch = || if is_delayed { None } else { link.outbox.lock().next_batch() };
         while let Some(batch) = next_batch() {
             send(&tx, pb::up::Message::Batch(to_proto(batch, link))).await?;
-            delay_until = tokio::time::Instant::now() + RECVACK_DELAY;
+            delay_until = tokio::time::Instant::now() + until_next_tick(shared.config.batch_interval);
         }
         tokio::select! {
             // Cancel safe: all futures keep their state elsewhere.

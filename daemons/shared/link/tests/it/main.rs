@@ -3,6 +3,7 @@
 
 mod nodes;
 mod old_release;
+mod pacing;
 mod raw_link;
 
 use std::path::Path;
@@ -170,11 +171,15 @@ impl TestSender {
     }
 
     fn connect_to(target: Daemon, handover: SenderHandover, window: Window) -> Self {
+        Self::with_batch_interval(target, handover, window, Duration::ZERO)
+    }
+
+    fn with_batch_interval(target: Daemon, handover: SenderHandover, window: Window, batch_interval: Duration) -> Self {
         let (table, rx) = watch::channel(Arc::new(Table::default()));
         let (done, poisoned) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
         let (changed, stop) = (Arc::new(Notify::new()), CancellationToken::new());
         let instance = InstanceName { daemon: Daemon::Gateway, slot: 0 };
-        let config = LinkSetConfig { window, ..LinkSetConfig::new(target, instance, 99) };
+        let config = LinkSetConfig { window, batch_interval, ..LinkSetConfig::new(target, instance, 99) };
         let dir = tempfile::tempdir().expect("temporary folder");
         let file = dir.path().join(format!("quarantine/{instance}.jsonl"));
         let done_tokens = Arc::clone(&done);

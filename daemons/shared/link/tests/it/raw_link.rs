@@ -3,7 +3,7 @@
 use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
-use wk_link::framing::PREFACE;
+use wk_link::PREFACE;
 
 pub(super) struct RawLink(pub(super) UnixStream);
 

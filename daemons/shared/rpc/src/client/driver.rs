@@ -1,32 +1,46 @@
 //! Driver of the client: keeps the stream to the current cluster process and passes responses to the callers.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::stream::{BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tokio_util::task::AbortOnDropHandle;
 use wk_base::backoff::Backoff;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::data_client::DataClient;
 use wk_types::Incarnation;
 use wk_types::features::from_wire_level;
 
-use super::{CLUSTER_INSTANCE, FEATURES_HEADER, Shared};
+use super::{CLUSTER_INSTANCE, DATA_PREFACE, FEATURES_HEADER, Shared};
 use crate::dial::dial;
+use crate::framing::{MessageReader, write_messages};
 use crate::limits::{CALLS_IN_FLIGHT_MAX, MESSAGE_BYTES_MAX, RECONNECT_BACKOFF};
+use crate::socket::Socket;
 use crate::table::NodeTableWatch;
+
+type Replies = BoxStream<'static, io::Result<pb::Reply>>;
+
+struct OpenStream {
+    requests: mpsc::Sender<pb::Request>,
+    replies: Replies,
+    /// Feature level of the cluster, as it is encoded in replies.
+    features: u32,
+}
 
 /// Runs until its task is aborted.
 pub(super) async fn run(mut table: NodeTableWatch, shared: Arc<Shared>) {
     let mut backoff = RECONNECT_BACKOFF;
     loop {
         let row = table.wait_for(|t| t.instance(CLUSTER_INSTANCE).filter(|r| r.is_dialable()).cloned()).await;
-        let result = run_stream(&mut table, row.incarnation, row.link_socket, &shared, &mut backoff).await;
+        let result = run_stream(&mut table, row.incarnation, &row.link_socket, &shared, &mut backoff).await;
         shared.on_stream_closed();
         match result {
             Ok(()) => tracing::info!("cluster stream ended"),
-            Err(err) => tracing::debug!(err, "cluster stream"),
+            Err(err) => tracing::debug!(%err, "cluster stream"),
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }
@@ -36,27 +50,21 @@ pub(super) async fn run(mut table: NodeTableWatch, shared: Arc<Shared>) {
 async fn run_stream(
     table: &mut NodeTableWatch,
     incarnation: Incarnation,
-    socket: std::path::PathBuf,
+    socket: &Path,
     shared: &Shared,
     backoff: &mut Backoff,
-) -> Result<(), String> {
-    let channel = dial(socket).await.map_err(|e| e.to_string())?;
-    let (sender, requests) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
-    let mut client = DataClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let response = client.open(ReceiverStream::new(requests)).await.map_err(|e| e.to_string())?;
-    // A cluster of the first release does not send the header. Overwrite the known level, because a new cluster process
-    // may be a downgrade.
-    let feature_level =
-        response.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
-    shared.feature_level.store(from_wire_level(feature_level), Ordering::Relaxed);
+) -> io::Result<()> {
+    let OpenStream { requests, replies, features } = match open(socket).await {
+        Ok(stream) => stream,
+        Err(_) => open_grpc(socket).await?,
+    };
+    // Overwrite the known level, because a new cluster process may be a downgrade.
+    shared.feature_level.store(from_wire_level(features), Ordering::Relaxed);
     // The clock of a new cluster process may be behind that of the old one.
     shared.last_change_ms.store(0, Ordering::Relaxed);
-    let replies = response.into_inner();
     backoff.reset();
     tracing::info!(incarnation, "cluster stream open");
-    shared.on_stream_open(sender);
+    shared.on_stream_open(requests);
     // Cancel-safe: the branches only lose state that the end of the session discards anyway.
     tokio::select! {
         result = receive(replies, shared) => result,
@@ -64,8 +72,35 @@ async fn run_stream(
     }
 }
 
-async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(), String> {
-    while let Some(reply) = replies.message().await.map_err(|e| e.to_string())? {
+async fn open(socket: &Path) -> io::Result<OpenStream> {
+    let (read, write) = Socket::connect(socket).await?.into_split();
+    let (requests, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
+    let writer = AbortOnDropHandle::new(tokio::spawn(write_messages(outgoing, write, DATA_PREFACE)));
+    let mut reader = MessageReader::<pb::Reply>::open(read, DATA_PREFACE).await?;
+    let features = reader.message().await?.ok_or(io::ErrorKind::UnexpectedEof)?.features;
+    // The replies own the writing task, so that no request is sent after the stream was given up.
+    let replies = try_unfold((reader, writer), |(mut reader, writer)| async move {
+        Ok(reader.message().await?.map(|reply| (reply, (reader, writer))))
+    });
+    Ok(OpenStream { requests, replies: replies.boxed(), features })
+}
+
+/// UNTIL 0.6: a cluster daemon of 0.4 serves only gRPC.
+async fn open_grpc(socket: &Path) -> io::Result<OpenStream> {
+    let channel = dial(socket).await.map_err(io::Error::other)?;
+    let (requests, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
+    let mut client = DataClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let response = client.open(ReceiverStream::new(outgoing)).await.map_err(io::Error::other)?;
+    // A cluster of the first release does not send the header.
+    let features =
+        response.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
+    Ok(OpenStream { requests, replies: response.into_inner().map_err(io::Error::other).boxed(), features })
+}
+
+async fn receive(mut replies: Replies, shared: &Shared) -> io::Result<()> {
+    while let Some(reply) = replies.try_next().await? {
         // Replies can overtake each other, but the feature level never decreases.
         shared.feature_level.fetch_max(from_wire_level(reply.features), Ordering::Relaxed);
         shared.disk_low.store(reply.disk_low, Ordering::Relaxed);

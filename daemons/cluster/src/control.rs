@@ -8,6 +8,7 @@ mod admission;
 pub mod catch_up;
 mod client_admission;
 pub mod failover;
+mod group_sampler;
 pub mod local_node;
 pub mod lock_expiry;
 mod lost_entries;
@@ -16,7 +17,10 @@ pub mod placement;
 pub mod reconciler;
 mod recovery;
 pub(crate) mod repair_permission;
+mod replica_sample;
 mod replicas;
 
 pub use failover::Failover;
+pub use group_sampler::GroupSampler;
 pub use reconciler::Reconciler;
+pub use replica_sample::ReplicaSample;

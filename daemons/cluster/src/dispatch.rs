@@ -8,7 +8,9 @@ mod outdated;
 mod propose;
 mod reads;
 mod routed;
+mod stream;
 mod text_search;
 
-pub use data::{DataService, Dispatcher};
+pub use data::Dispatcher;
+pub use stream::DataService;
 pub use text_search::TextSearchPool;

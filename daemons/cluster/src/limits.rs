@@ -81,6 +81,10 @@ pub const STATS_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a node discards data that the other nodes have lost. The delay lets it find further groups with such
 /// data. Afterwards it copies these groups from the other nodes.
 pub const DIVERGENCE_RESET_DELAY: Duration = Duration::from_secs(2);
+/// Time for which a data stream that is no longer read still sends replies. The client repeats what stays unanswered.
+pub const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a node with very many groups reuses a sample of their states. It covers two control rounds.
+pub const GROUP_SAMPLE_TTL: Duration = Duration::from_millis(400);
 /// Groups that are changed in parallel.
 pub const MEMBER_CHANGE_CONCURRENCY: usize = 16;
 /// Longest time that a stopping cluster daemon waits until the other nodes know whether to fail over.

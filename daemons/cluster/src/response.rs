@@ -2,7 +2,6 @@
 
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use tonic::Status;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::messages::changes::LastChangeTime;
 use wk_proto::cluster::v1 as pb;
@@ -10,15 +9,12 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_telemetry::IntGauge;
 use wk_types::features::to_wire_level;
 
-/// Item in a stream of responses.
-pub type StreamItem = Result<pb::Reply, Status>;
-
 /// Pending response to a request. Until it is sent, the request counts as in flight. If this value is dropped, the
 /// caller gets "unknown outcome".
 #[derive(Debug)]
 pub struct PendingResponse {
     id: u64,
-    permit: Option<mpsc::OwnedPermit<StreamItem>>,
+    permit: Option<mpsc::OwnedPermit<pb::Reply>>,
     in_flight: IntGauge,
     node_status: NodeStatus,
     /// Keeps the replicas that the request reads.
@@ -41,7 +37,7 @@ pub struct NodeStatus {
 impl PendingResponse {
     /// Creates the response to request `id`. It is sent through `permit`. `in_flight` counts the responses that were
     /// not sent yet.
-    pub fn new(id: u64, permit: mpsc::OwnedPermit<StreamItem>, in_flight: IntGauge, node_status: NodeStatus) -> Self {
+    pub fn new(id: u64, permit: mpsc::OwnedPermit<pb::Reply>, in_flight: IntGauge, node_status: NodeStatus) -> Self {
         in_flight.inc();
         Self { id, permit: Some(permit), in_flight, node_status, pin: None }
     }
@@ -89,7 +85,7 @@ impl PendingResponse {
         let reply = self.build_reply(error, result);
         if let Some(permit) = self.permit.take() {
             // The error is ignored: the stream may have ended, and its reader with it.
-            drop(permit.send(Ok(reply)));
+            drop(permit.send(reply));
         }
     }
 }
@@ -99,7 +95,7 @@ impl Drop for PendingResponse {
         self.in_flight.dec();
         if let Some(permit) = self.permit.take() {
             let error = Some(Refusal::unknown_outcome("request was dropped").to_proto());
-            drop(permit.send(Ok(self.build_reply(error, None))));
+            drop(permit.send(self.build_reply(error, None)));
         }
     }
 }

@@ -165,7 +165,7 @@ async fn serve(
             .tasks()
             .spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(node_table.clone(), failover)));
     }
-    let routes = engine.routes();
+    let (routes, data_handler) = (engine.routes(), engine.data_service().into_raw_handler());
     let on_shutdown = {
         let engine = Arc::clone(&engine);
         let shutdown = shutdown.clone();
@@ -197,7 +197,7 @@ async fn serve(
         Arc::clone(&engine.dispatcher().damage),
         metrics.clone(),
     ));
-    let serve_link = async { context.serve_link(routes, on_shutdown).await.or_exit(Exit::Failed) };
+    let serve_link = async { context.serve_link_with(routes, [data_handler], on_shutdown).await.or_exit(Exit::Failed) };
     tokio::try_join!(serve_link, serve_table)?;
     tracing::info!("the local daemons have disconnected, closing the node");
     // The final flush of acknowledged data is not subject to the drain timeout, because the disk may be slow.

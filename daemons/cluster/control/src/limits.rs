@@ -5,6 +5,10 @@ use std::time::Duration;
 /// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
 /// confirm a message.
 pub const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// A node with more groups than those of 128 shards checks them less often.
+pub const MANY_GROUPS: usize = 257;
+/// Interval at which such a node asks all its followers whether they hear from their leaders.
+pub const MANY_GROUPS_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// Time limit of one membership change of a group. After it, the group is checked again.
 pub const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the groups are checked while a node is silent or leaders change. Elections take only a few ms.

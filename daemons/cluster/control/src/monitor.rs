@@ -49,6 +49,7 @@ pub struct HealthMonitor {
 struct Round<'a> {
     seen: &'a Observation,
     voters: BTreeMap<GroupId, Vec<NodeId>>,
+    nodes_with_workers: Vec<NodeId>,
     /// Groups that do not commit, each with the node that should lead it.
     stopped_groups: BTreeMap<GroupId, NodeId>,
 }
@@ -62,7 +63,9 @@ impl HealthMonitor {
         let voters = seen.group_voters();
         let preferred_leaders = voters.keys().filter_map(|id| Some((*id, seen.members.preferred_leader(*id)?)));
         let stopped_groups = preferred_leaders.filter(|(id, leader)| !self.commits(seen, *id, *leader)).collect();
-        let round = Round { seen, voters, stopped_groups };
+        let has_workers = |id: &NodeId| seen.state(*id).is_some_and(|state| has_working_workers(state));
+        let nodes_with_workers = seen.peers.keys().copied().chain([seen.local_id]).filter(has_workers).collect();
+        let round = Round { seen, voters, nodes_with_workers, stopped_groups };
 
         let blamed = round.blamed_leaders();
         let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, |id| blamed.contains(&id));
@@ -145,7 +148,7 @@ impl Round<'_> {
             homes.iter().find(|(home, _)| has_fault(*home)).map(|(home, _)| Outage::at(cause, *home))
         };
         let stopped_group = groups.into_iter().find(|group| self.stopped_groups.contains_key(group));
-        let lacks_workers = |id| !seen.state(id).is_some_and(|state| has_working_workers(state));
+        let lacks_workers = |id| !self.nodes_with_workers.contains(&id);
         let moving = homes.iter().find(|(_, is_moving)| *is_moving);
         stopped_group
             .and_then(|_| groups.into_iter().find_map(|group| self.missing_quorum(group)))

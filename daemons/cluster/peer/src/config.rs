@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use wk_config::{ClusterTokens, Config as ConfigFile, HostPort, ListenAddr, PeerNode};
-use wk_proto::peer::v1::Addresses;
+use wk_proto::node::v1::Addresses;
 use wk_types::NodeId;
 
 /// Addresses of other nodes, and the settings with which this node connects to them.

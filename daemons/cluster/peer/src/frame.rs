@@ -10,7 +10,7 @@ use wk_raft::GroupId;
 
 /// Frame of an append stream. An empty body ends the stream. Kinds 1 to 4 are defined by [`wk_raft::RpcKind`].
 pub(crate) const KIND_APPEND: u8 = 5;
-/// Request for a read barrier, without a body. The answer is a `wk.peer.v1.BarrierReply`.
+/// Request for a read barrier, with the ids of the groups as `u32`. The answer is a `wk.peer.v1.BarrierReply`.
 pub(crate) const KIND_BARRIER: u8 = 7;
 /// `wk.peer.v1.State`, which has no answer.
 pub(crate) const KIND_STATE: u8 = 8;

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use wk_lifecycle::NodeLease;
 use wk_proto::cluster::v1::AppliedTablesRequest;
-use wk_proto::node::v1::{Instance, Table};
+use wk_proto::node::v1::{Addresses, Instance, Table};
 use wk_proto::peer::v1::State;
 use wk_types::features::LEVEL_DISTRIBUTED;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId};
@@ -36,6 +36,8 @@ struct LocalProcesses {
     /// State that was last written to the lease file. `None`: none
     /// yet.
     lease_info: Option<LeaseInfo>,
+    /// `None`: the lease allows no clients.
+    client_addrs: Option<Addresses>,
     /// Gateways on other nodes to which this node delivers.
     remote_gateways: HashMap<u32, Incarnation>,
     /// Last report of each process, by incarnation. It may arrive after the process has ended.
@@ -75,6 +77,7 @@ impl LocalProcesses {
     /// Describes the processes of a distributed cluster, in which all of them work for the other nodes too.
     fn describe_distributed(&mut self, mut table: Table, session_losses: u64, state: State) -> State {
         self.update_has_all_reports();
+        table.client_addrs.clone_from(&self.client_addrs);
         let is_working = |report: &AppliedTablesRequest| {
             report.session_losses == Some(session_losses) && report.features >= LEVEL_DISTRIBUTED
         };
@@ -147,6 +150,7 @@ impl ProcessDirectory {
 
     /// Records the state that was just written to the file for the other local daemons. `local_id`: this node.
     pub fn record_lease(&self, lease: &NodeLease, local_id: NodeId) {
+        self.local.lock().client_addrs = lease.accepts_clients().then(|| lease.client_addrs.clone());
         let lease_info = Some(LeaseInfo {
             is_serving: lease.serving_node == local_id.0,
             is_distributed: lease.is_distributed,

@@ -19,6 +19,7 @@ use wk_store::{Damage, GroupId, GroupRows, StagedSnapshot};
 use wk_types::NodeId;
 
 use crate::codec;
+use crate::commit_notice::UrgentIndex;
 use crate::limits::{APPLY_BYTES_MAX, APPLY_ENTRIES_MAX};
 use crate::log_store::GroupLog;
 use crate::state_machine::{ApplyContext, Entry, MachineError, StateMachine};
@@ -68,6 +69,7 @@ pub(crate) struct Progress {
     /// Whether this node has applied entries that the leader does not have.
     pub(crate) diverged: AtomicBool,
     pub(crate) stall: OnceLock<Stall>,
+    pub(crate) urgent_index: UrgentIndex,
     /// Closed when the adapter is dropped. After that, no more entries of this group are applied.
     pub(crate) adapter_dropped: Semaphore,
 }
@@ -82,6 +84,7 @@ impl Default for Progress {
             verified_term: AtomicU64::new(0),
             diverged: AtomicBool::new(false),
             stall: OnceLock::new(),
+            urgent_index: UrgentIndex::default(),
             adapter_dropped: Semaphore::new(0),
         }
     }

@@ -335,6 +335,16 @@ impl Group {
         (has_lease && applied.leader_id.term == metrics.current_term).then_some(applied.index)
     }
 
+    /// Like [`Group::lease_read_index`], for a read on a follower. The followers are told of that commit at once.
+    pub fn follower_read_index(&self) -> Option<u64> {
+        self.lease_read_index().inspect(|index| self.inner.progress.urgent_index.raise(*index))
+    }
+
+    /// Lets followers learn of commits a little later, which saves messages in a busy group.
+    pub fn delay_commit_notices(&self) {
+        self.inner.progress.urgent_index.clear();
+    }
+
     /// Index of the last applied entry. 0: there is none.
     pub fn applied_index(&self) -> u64 {
         self.inner.progress.applied.lock().log_id.map_or(0, |id| id.index)

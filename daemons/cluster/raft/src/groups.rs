@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -58,6 +58,8 @@ struct Shared {
     on_fatal: FatalHook,
     threads: GroupThreads,
     states: Mutex<BTreeMap<GroupId, GroupState>>,
+    /// Size of `states` when a group was last opened.
+    group_count: Arc<AtomicUsize>,
 }
 
 /// All open groups of this node. Clones share them, and may be used on any thread.
@@ -111,6 +113,7 @@ impl Groups {
             on_fatal,
             threads: GroupThreads::start(options.threads).map_err(OpenError::SpawnThreads)?,
             states: Mutex::new(BTreeMap::new()),
+            group_count: Arc::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -158,6 +161,7 @@ impl Groups {
             Some(GroupState::Opening | GroupState::Open(_)) => return Err(OpenError::AlreadyOpen(id)),
         };
         states.insert(id, GroupState::Opening);
+        self.shared.group_count.store(states.len(), Ordering::Relaxed);
         Ok(prior_flushed)
     }
 
@@ -274,7 +278,7 @@ impl Groups {
             restarted_at,
         };
         let group = Group { inner: Arc::new(inner) };
-        group.spawn_heartbeats();
+        group.spawn_heartbeats(Arc::clone(&shared.group_count));
         // While a node fetches its log again, the log may end at a time when this node was alone.
         if sole_member.map_err(|error| state_error(&error))? && !group.inner.log.has_lost_entries() {
             group.lead_as_sole_member().await.map_err(|error| state_error(&error))?;

@@ -31,6 +31,7 @@
 mod adapter;
 mod append;
 mod codec;
+mod commit_notice;
 mod error;
 mod group;
 mod groups;

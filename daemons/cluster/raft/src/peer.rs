@@ -24,8 +24,8 @@ use crate::codec::{self, Reader};
 use crate::group::Group;
 use crate::log_store::GroupLog;
 use crate::network::{Network, NetworkError, RpcKind};
-use crate::snapshot;
 use crate::types::{TypeConfig, Vote, from_raw_node_id};
+use crate::{commit_notice, snapshot};
 
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
@@ -124,7 +124,8 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     {
         Box::pin(async move {
             let target = self.target.ok_or(NetworkError::Unreachable).map_err(rpc_error)?;
-            let PeerFactory { group, network, .. } = self.factory.clone();
+            let (group, network) = (self.factory.group, &self.factory.network);
+            let input = commit_notice::coalesce(input, &self.factory.progress.urgent_index);
             let mut frames = Box::pin(input.map(|request| append_request_encode(&request)).peekable());
             let replies = once(async move {
                 // Wait for the first frame before connecting. openraft implements its backoff by delaying this frame.

@@ -5,10 +5,9 @@ use std::time::Duration;
 use wk_cluster_control::clocks::ClockOffsets;
 use wk_cluster_control::lease::reaches_majority;
 use wk_cluster_control::node_report::is_lagging;
-use wk_raft::Group;
 
-use super::local_node::indexes_by_group;
 use super::reconciler::Reconciler;
+use super::replica_sample::indexes_by_group;
 
 impl Reconciler {
     /// Whether a majority of the voters has sent a message within `timeout`. A node that has never sent one counts as
@@ -33,11 +32,12 @@ impl Reconciler {
     pub fn can_answer_requests(&self) -> bool {
         let (local, members) = (self.local(), self.local().cluster_state.members());
         let Some(serving_node) = members.serving_node() else { return true };
-        let (groups, serving_state) = (local.shards.groups().list(), self.links().peer_status(serving_node).last_state);
+        let (replicas, serving_state) = (local.replicas(), self.links().peer_status(serving_node).last_state);
         members.get(local.node).is_some_and(|member| member.is_synced)
-            && groups.iter().all(Group::is_replica_intact)
-            && serving_state
-                .is_none_or(|state| !is_lagging(&indexes_by_group(&groups, Group::applied_index), &state.applied))
+            && replicas.iter().all(|replica| replica.is_intact)
+            && serving_state.is_none_or(|state| {
+                !is_lagging(&indexes_by_group(&replicas, |replica| replica.applied), &state.applied)
+            })
             && local.write_gate.outage_reason().is_none()
             && !local.damage.has_damage()
             && self.links().differing_settings(local.node, serving_node).is_empty()

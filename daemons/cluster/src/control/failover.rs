@@ -104,20 +104,20 @@ impl Failover {
     /// Returns the delay until the next round.
     async fn run_round(&self, monitor: &mut HealthMonitor, controller: &mut FailoverController) -> Duration {
         let shards = &self.local().shards;
-        let groups = shards.groups().list();
-        let mut seen = self.reconciler.observe(&groups);
+        let mut seen = self.reconciler.observe();
         seen.health = monitor.step(&seen).into();
         self.reconciler.set_health(Arc::clone(&seen.health));
         shards.conditions().update(&seen);
         if seen.members.serving_node().is_some() {
             // Disable elections by raft timers, because several candidates would split the votes.
-            groups.iter().for_each(|group| group.set_auto_election(false));
+            shards.groups().list().iter().for_each(|group| group.set_auto_election(false));
         }
         let probed = controller.groups_to_probe(&seen);
         // A group that waits for a disk does not respond. All share one deadline, so that the observation stays recent.
-        let probes = groups.iter().zip(&mut seen.groups).filter(|(group, _)| probed.binary_search(&group.id()).is_ok());
+        let probes = seen.groups.iter_mut().filter(|state| probed.binary_search(&state.id()).is_ok());
+        let probes = probes.filter_map(|state| Some((shards.groups().get(state.id())?, state)));
         let probes =
-            probes.map(|(group, state)| async { state.leader_silence = group.since_leader_contact().await.ok() });
+            probes.map(|(group, state)| async move { state.leader_silence = group.since_leader_contact().await.ok() });
         drop(timeout(PEER_STATE_INTERVAL, join_all(probes)).await);
         let decision = controller.step(&seen);
         execute(shards.groups(), decision.actions, self.raft_lease).await;

@@ -11,7 +11,9 @@ use wk_proto::peer::v1 as pb;
 use wk_raft::Group;
 use wk_types::{NodeId, features};
 
+use super::group_sampler::GroupSampler;
 use super::lost_entries;
+use super::replica_sample::{ReplicaSample, indexes_by_group};
 use crate::groups::append::WriteGate;
 use crate::groups::shards::Shards;
 use crate::integrity::DamageRecord;
@@ -27,24 +29,28 @@ pub struct LocalNode {
     /// Whether this node can write to its disk.
     pub write_gate: Arc<WriteGate>,
     pub damage: Arc<DamageRecord>,
+    pub replica_sampler: Arc<GroupSampler<ReplicaSample>>,
 }
 
 impl LocalNode {
+    pub(super) fn replicas(&self) -> Vec<ReplicaSample> {
+        self.replica_sampler.sample(self.shards.groups())
+    }
+
     /// State of this node, as the others receive it.
     #[must_use]
     pub fn local_state(&self) -> pb::State {
-        let groups = self.shards.groups().list();
-        let applied = indexes_by_group(&groups, Group::applied_index);
-        let leader_index = |group: &Group| group.lease_read_index().map_or(0, |_| group.last_index());
+        let replicas = self.replicas();
+        let applied = indexes_by_group(&replicas, |replica| replica.applied);
         let version = env!("CARGO_PKG_VERSION").into();
         let state_bytes = self.shards.db().stored_and_staged_bytes();
         let snapshot_refusal = self.shards.db().snapshot_refusal().unwrap_or_default();
         let storage_problem = self.write_gate.outage_reason().unwrap_or_default();
         let unix_ms = unix_ms();
-        let (incomplete_groups, loss_text) = lost_entries::report(&groups, unix_ms);
+        let (incomplete_groups, loss_text) = lost_entries::report(&replicas, unix_ms);
         let damaged = self.damage.describe().unwrap_or_default();
         // Any group may have rows in a damaged file.
-        let incomplete_groups = if damaged.is_empty() { incomplete_groups } else { len_u32(groups.len()) };
+        let incomplete_groups = if damaged.is_empty() { incomplete_groups } else { len_u32(replicas.len()) };
         let mut state = pb::State {
             damaged,
             features: features::LEVEL_NEWEST,
@@ -56,9 +62,9 @@ impl LocalNode {
             cannot_store: storage_problem,
             incomplete_groups,
             lost_entries: loss_text,
-            lost_ms: groups.iter().filter_map(Group::diverged_at_ms).max().unwrap_or(0),
+            lost_ms: replicas.iter().filter_map(|replica| replica.diverged_at_ms).max().unwrap_or(0),
             progress: Some(pb::Progress {
-                leader_indexes: indexes_by_group(&groups, leader_index),
+                leader_indexes: indexes_by_group(&replicas, |replica| replica.leader_index),
                 refuses_writes: self.write_gate.check().is_err(),
                 sync_ms: millis(self.write_gate.sync_time()),
             }),
@@ -75,14 +81,4 @@ impl LocalNode {
         }
         state
     }
-}
-
-/// An index of each group, by group number. It is 0 for missing groups. `groups` must be sorted.
-pub(super) fn indexes_by_group(groups: &[Group], index_of: impl Fn(&Group) -> u64) -> Vec<u64> {
-    let mut indexes = Vec::with_capacity(groups.len());
-    for group in groups {
-        indexes.resize(group.id().0 as usize, 0);
-        indexes.push(index_of(group));
-    }
-    indexes
 }

@@ -1,18 +1,17 @@
 //! Reports to operators that replicas on this node have lost entries (`docs/cluster-internals.md` §13).
 
-use wk_raft::Group;
-
+use super::replica_sample::ReplicaSample;
 use crate::time_format::format_time;
 
 /// How long a loss of messages is shown to operators. Unit: ms.
 const LOSS_REPORT_PERIOD_MS: i64 = 7 * 24 * 3_600_000;
 
 /// Number of groups that lack entries, and a text for the operator. The text is empty if nothing is missing.
-pub(super) fn report(groups: &[Group], now_ms: i64) -> (u32, String) {
-    let incomplete_groups = groups.iter().filter(|group| !group.is_replica_intact() && group.stall().is_none()).count();
+pub(super) fn report(replicas: &[ReplicaSample], now_ms: i64) -> (u32, String) {
+    let incomplete_groups = replicas.iter().filter(|replica| !replica.is_intact && !replica.is_stalled).count();
     (
         u32::try_from(incomplete_groups).unwrap_or(u32::MAX),
-        describe(incomplete_groups, groups.iter().filter_map(Group::diverged_at_ms).max(), now_ms),
+        describe(incomplete_groups, replicas.iter().filter_map(|replica| replica.diverged_at_ms).max(), now_ms),
     )
 }
 

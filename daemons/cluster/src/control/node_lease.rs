@@ -119,7 +119,7 @@ impl LeaseWriter {
         let reconciler = self.failover.reconciler().clone();
         let local_id = reconciler.links().node();
         let confirmed_term = self.failover.confirm_serving().await;
-        let seen = reconciler.observe(&[]);
+        let seen = reconciler.observe_nodes();
         let lease = NodeLease {
             can_deliver: self.is_gateway_served(&seen) && !reconciler.is_raft_log_slow(),
             can_answer: reconciler.can_answer_requests(),

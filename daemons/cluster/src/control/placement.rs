@@ -16,7 +16,7 @@ pub async fn run(reconciler: Reconciler, stable_after: Duration) {
     let mut controller = PlacementController::new(Instant::now(), stable_after);
     loop {
         members_rx.mark_unchanged();
-        let decision = controller.step(&reconciler.observe(&groups.list()));
+        let decision = controller.step(&reconciler.observe());
         execute(groups, decision.actions, reconciler.links().raft_lease()).await;
         // Errors are impossible: the senders live as long as the reconciler.
         tokio::select! {

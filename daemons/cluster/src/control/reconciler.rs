@@ -19,11 +19,11 @@ use wk_cluster_state::messages::command::encode_record_loss;
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
 use wk_lifecycle::NodeLease;
 use wk_proto::peer::v1 as pb;
-use wk_raft::Group;
 use wk_types::{NodeId, features};
 
 use super::actions;
 use super::admission::Admission;
+use super::group_sampler::GroupSampler;
 use super::local_node::LocalNode;
 use super::repair_permission::RepairPermissions;
 use crate::limits::{FORCED_RECONNECT_COOLDOWN, SLOW_LINK_REPORT_TTL};
@@ -41,6 +41,7 @@ struct Inner {
     first_seen: Mutex<HashMap<NodeId, Instant>>,
     leaving_since: OnceLock<Instant>,
     health: Mutex<Arc<Health>>,
+    group_sampler: GroupSampler<GroupState>,
 }
 
 /// Clones share their state.
@@ -86,6 +87,11 @@ impl Reconciler {
             first_seen: Mutex::default(),
             leaving_since: OnceLock::new(),
             health: Mutex::default(),
+            group_sampler: GroupSampler::new(|group| GroupState {
+                status: group.status(),
+                is_transferring: group.is_transferring(),
+                leader_silence: None,
+            }),
         };
         let reconciler = Self { inner: Arc::new(inner) };
         // The reference is weak, because the reconciler owns the links. A strong reference would create a cycle.
@@ -116,8 +122,18 @@ impl Reconciler {
         *self.inner.health.lock() = health;
     }
 
-    /// Collects the input of the controllers. `groups` must be sorted.
-    pub(super) fn observe(&self, groups: &[Group]) -> Observation {
+    /// Collects the input of the controllers.
+    pub(super) fn observe(&self) -> Observation {
+        let seen = self.observe_nodes();
+        Observation {
+            groups: self.inner.group_sampler.sample(self.local().shards.groups()),
+            now: Instant::now(),
+            ..seen
+        }
+    }
+
+    /// Like [`Reconciler::observe`], without [`Observation::groups`].
+    pub(super) fn observe_nodes(&self) -> Observation {
         let Inner { local, links, first_seen, leaving_since, .. } = &*self.inner;
         // The members are read after the state, so that they include all entries that it reports as applied.
         let local_state = links.local_state().into();
@@ -127,11 +143,6 @@ impl Reconciler {
         let peer = |id: NodeId| {
             let known_for = first_seen.lock().entry(id).or_insert_with(Instant::now).elapsed();
             (id, Peer { status: links.peer_status(id), known_for })
-        };
-        let group_state = |group: &Group| GroupState {
-            status: group.status(),
-            is_transferring: group.is_transferring(),
-            leader_silence: None,
         };
         Observation {
             local_id: local.node,
@@ -143,7 +154,7 @@ impl Reconciler {
             is_leaving: leaving_since.get().is_some(),
             has_storage_outage: local.write_gate.should_fail_over(),
             peers: others.into_iter().map(peer).collect(),
-            groups: groups.iter().map(group_state).collect(),
+            groups: Vec::new(),
             round_trip: links.calls().longest_round_trip(),
             health: self.health(),
             // The time is read last, so that the controllers notice a stall that has made the peers seem silent.
@@ -277,7 +288,7 @@ impl Reconciler {
         }
         // Open all channel groups now. A group opened by its first message would store this message on one disk only.
         shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
-        let actions = controller.step(&self.observe(&shards.groups().list()));
+        let actions = controller.step(&self.observe());
         actions::execute(shards.groups(), actions, self.links().raft_lease()).await;
         if shards.feature_level() >= features::LEVEL_EDITS {
             self.record_message_loss(members).await;
@@ -290,8 +301,10 @@ impl Reconciler {
         let Inner { local: LocalNode { shards, .. }, links, .. } = &*self.inner;
         let loss_times =
             members.list().iter().filter_map(|member| Some(links.peer_status(member.id).last_state?.lost_ms));
-        let at_ms =
-            loss_times.chain(shards.groups().list().iter().filter_map(Group::diverged_at_ms)).max().unwrap_or(0);
+        let at_ms = loss_times
+            .chain(self.local().replicas().iter().filter_map(|replica| replica.diverged_at_ms))
+            .max()
+            .unwrap_or(0);
         if at_ms == 0 {
             return;
         }

@@ -1,21 +1,11 @@
-//! `wk.cluster.v1.Data/Open`: batched requests, answered in any order.
-//!
-//! Each stream has one task. From the moment a request is read, it holds a permit for the response queue of the stream.
-//! So if a client does not read its responses, no further requests are read. Appends, proposals and reads answer from
-//! callbacks. Only long polls and calls to several groups are futures, and these run in the task of the stream.
+//! Starts the requests of the other daemons, each on the thread or in the queue that suits it.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tonic::{Request, Response, Status, Streaming};
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::limits::CONSUMER_NAME_BYTES_MAX;
@@ -27,25 +17,21 @@ use wk_cluster_state::metadata::read_receipts::ReadPositionCache;
 use wk_cluster_state::metadata::{read as shard_read, stream_events};
 use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::data_server::Data;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-use wk_rpc::client::FEATURES_HEADER;
 use wk_store::DataDb;
 use wk_types::Bucket;
-use wk_types::features::{LEVEL_RETENTION, to_wire_level};
+use wk_types::features::LEVEL_RETENTION;
 
 use super::{TextSearchPool, reads};
 use crate::groups::Shards;
 use crate::groups::append::Appender;
 use crate::groups::ids::IdService;
 use crate::integrity::DamageRecord;
-use crate::limits::{
-    CURSORS_PER_SAVE_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX, REQUESTS_IN_FLIGHT_MAX,
-};
+use crate::limits::{CURSORS_PER_SAVE_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX};
 use crate::metrics::{Metrics, RefusalReason};
 use crate::read_pool::ReadPool;
-use crate::response::{NodeStatus, PendingResponse, StreamItem};
+use crate::response::{NodeStatus, PendingResponse};
 use crate::retention::{Remover, channel_usage};
 use crate::routing::{Barrier, Forwarder};
 
@@ -81,74 +67,12 @@ pub struct Dispatcher {
 /// Work that continues after the request was read.
 pub(super) type PendingWork = BoxFuture<'static, ()>;
 
-#[derive(Debug, Clone)]
-pub struct DataService {
-    dispatcher: Arc<Dispatcher>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
-}
-
-impl DataService {
-    /// Creates the service. Its streams run in `tasks` and end with `stop`.
-    pub fn new(dispatcher: Arc<Dispatcher>, tasks: TaskTracker, stop: CancellationToken) -> Self {
-        Self { dispatcher, tasks, stop }
-    }
-}
-
-#[tonic::async_trait]
-impl Data for DataService {
-    type OpenStream = ReceiverStream<StreamItem>;
-
-    async fn open(&self, request: Request<Streaming<pb::Request>>) -> Result<Response<Self::OpenStream>, Status> {
-        let (response_tx, response_rx) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
-        let task = serve_stream(Arc::clone(&self.dispatcher), request.into_inner(), response_tx, self.stop.clone());
-        self.tasks.spawn(task);
-        let mut response = Response::new(ReceiverStream::new(response_rx));
-        response.metadata_mut().insert(FEATURES_HEADER, to_wire_level(self.dispatcher.shards.feature_level()).into());
-        Ok(response)
-    }
-}
-
-/// Reads one stream to its end.
-async fn serve_stream(
-    dispatcher: Arc<Dispatcher>,
-    mut requests: Streaming<pb::Request>,
-    response_tx: mpsc::Sender<StreamItem>,
-    stop: CancellationToken,
-) {
-    let mut pending: FuturesUnordered<PendingWork> = FuturesUnordered::new();
-    loop {
-        // Cancel-safe: a dropped reservation frees its permit, and a message is received as a whole or not at all.
-        let next = async {
-            let permit = response_tx.clone().reserve_owned().await.ok()?;
-            // A broken stream is handled like a closed one: the client repeats its requests on the next stream.
-            let request = requests.message().await.ok().flatten()?;
-            Some((permit, request))
-        };
-        // A request that is there without waiting has queued up behind others.
-        let (mut next, mut is_backlogged) = (pin!(next), true);
-        let next = poll_fn(|context| {
-            let polled = next.as_mut().poll(context);
-            is_backlogged &= polled.is_ready();
-            polled
-        });
-        tokio::select! {
-            next = next => match next {
-                Some((permit, request)) => pending.extend(dispatcher.dispatch(request, permit, is_backlogged)),
-                None => break,
-            },
-            Some(()) = pending.next(), if !pending.is_empty() => {}
-            () = stop.cancelled() => break,
-        }
-    }
-}
-
 impl Dispatcher {
     /// Starts a request. Returns the future that finishes it, if there is one.
-    fn dispatch(
+    pub(super) fn dispatch(
         self: &Arc<Self>,
         request: pb::Request,
-        permit: mpsc::OwnedPermit<StreamItem>,
+        permit: mpsc::OwnedPermit<pb::Reply>,
         is_backlogged: bool,
     ) -> Option<PendingWork> {
         let responder = self.new_responder(request.id, request.op.as_ref(), permit);
@@ -173,7 +97,7 @@ impl Dispatcher {
         &self,
         id: u64,
         op: Option<&Op>,
-        permit: mpsc::OwnedPermit<StreamItem>,
+        permit: mpsc::OwnedPermit<pb::Reply>,
     ) -> PendingResponse {
         let in_flight = match op {
             Some(Op::Append(_) | Op::Propose(_) | Op::Clear(_) | Op::Delete(_) | Op::Import(_) | Op::Edit(_)) => {

@@ -127,7 +127,7 @@ impl Dispatcher {
                 _ => responder.refuse(&Refusal::no_leader()),
             }
         }
-        reply_rx.recv().await.and_then(Result::ok).unwrap_or_default()
+        reply_rx.recv().await.unwrap_or_default()
     }
 
     async fn read_after_barrier(self: &Arc<Self>, barrier: &Barrier, read: LocalRead, responder: PendingResponse) {
@@ -257,7 +257,7 @@ impl Dispatcher {
                 responder.refuse(&Refusal::no_leader());
             }
         }
-        reply_rx.recv().await.and_then(Result::ok).unwrap_or_default()
+        reply_rx.recv().await.unwrap_or_default()
     }
 }
 

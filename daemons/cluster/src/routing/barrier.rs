@@ -5,7 +5,7 @@
 //! all reads that arrive meanwhile share the next one.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -102,8 +102,8 @@ impl Barrier {
         let mut catching_up = HashMap::new();
         loop {
             let (leaders, has_waiters) = self.release(&catching_up);
-            for node in leaders.into_iter().filter(|node| asked.insert(*node)) {
-                requests.push(self.ask(node, next_request_at.get(&node).copied()));
+            for (node, group) in leaders.into_iter().filter(|(node, _)| asked.insert(*node)) {
+                requests.push(self.ask(node, group, next_request_at.get(&node).copied()));
             }
             // Cancel-safe: the futures stay in their sets, and a notification is kept.
             tokio::select! {
@@ -125,33 +125,42 @@ impl Barrier {
         }
     }
 
-    /// Releases the reads that can run. Returns the leaders that have to be asked, and whether any reads still wait.
-    fn release(&self, catching_up: &HashMap<GroupId, Instant>) -> (BTreeSet<NodeId>, bool) {
+    /// Releases the reads that can run. Returns the leaders that have to be asked, each with one of its groups, and
+    /// whether any reads still wait.
+    fn release(&self, catching_up: &HashMap<GroupId, Instant>) -> (BTreeMap<NodeId, GroupId>, bool) {
         let (members, local_id) = (self.shards.cluster_state().members(), self.shards.groups().node());
         let mut waiters = self.waiters.lock();
         let (awaited, now) = (waiters.release(), Instant::now());
-        let (mut leaders, mut has_new_lease) = (BTreeSet::new(), false);
+        let (mut leaders, mut has_new_lease) = (BTreeMap::new(), false);
         for (id, newest_arrival) in &awaited {
             let Some(group) = self.shards.shard_group(*id) else { continue };
             if group.lease_read_index().is_some() {
                 waiters.confirm(*id, now);
                 has_new_lease = true;
             } else if catching_up.get(id).is_none_or(|asked_at| asked_at <= newest_arrival) {
-                leaders.extend(usable_leader(&group, &members).filter(|leader| *leader != local_id));
+                leaders.extend(usable_leader(&group, &members).filter(|leader| *leader != local_id).zip(Some(*id)));
             }
         }
         let awaited = if has_new_lease { waiters.release() } else { awaited };
         (leaders, !awaited.is_empty())
     }
 
-    /// Sends one request, and returns the time at which it was sent. After an error the reply is empty.
-    async fn ask(&self, node: NodeId, not_before: Option<Instant>) -> (NodeId, Instant, BarrierReply) {
+    /// Sends one request for the awaited groups, and returns the time at which it was sent. It also names `led_group`,
+    /// so that the reply is empty only after an error or a change of the leader.
+    async fn ask(
+        &self,
+        node: NodeId,
+        led_group: GroupId,
+        not_before: Option<Instant>,
+    ) -> (NodeId, Instant, BarrierReply) {
         if let Some(not_before) = not_before.filter(|not_before| *not_before > Instant::now()) {
             sleep_until(not_before.into()).await;
         }
         self.metrics.barrier_requests.inc();
         let sent_at = Instant::now();
-        let reply = timeout(BARRIER_STEP_TIMEOUT, self.peers.read_barrier(node)).await;
+        let awaited = self.waiters.lock().release().into_keys().filter(|id| *id != led_group);
+        let groups: Vec<GroupId> = awaited.chain([led_group]).collect();
+        let reply = timeout(BARRIER_STEP_TIMEOUT, self.peers.read_barrier(node, &groups)).await;
         (node, sent_at, reply.ok().and_then(Result::ok).unwrap_or_default())
     }
 

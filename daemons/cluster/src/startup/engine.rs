@@ -26,7 +26,7 @@ use super::repair;
 use crate::backup::Backups;
 use crate::config::Config;
 use crate::control::local_node::LocalNode;
-use crate::control::{Failover, Reconciler, placement};
+use crate::control::{Failover, GroupSampler, Reconciler, ReplicaSample, placement};
 use crate::dispatch::{DataService, Dispatcher, TextSearchPool};
 use crate::groups::Shards;
 use crate::groups::append::{Appender, WriteGate};
@@ -210,6 +210,7 @@ impl Engine {
             cluster_state: cluster_state.clone(),
             write_gate,
             damage: Arc::clone(&storage.damage),
+            replica_sampler: GroupSampler::new(ReplicaSample::read).into(),
         };
         let nodes = NodesService::start(local_node.clone(), links, &config.peers, &tasks, &stop);
         let locks = LocksService::start(local_node, nodes.reconciler().cloned(), &tasks, &stop);
@@ -286,10 +287,14 @@ impl Engine {
         &self.db
     }
 
+    /// Service for the requests of the message path.
+    pub fn data_service(&self) -> DataService {
+        DataService::new(Arc::clone(&self.dispatcher), self.stream_tasks.clone(), self.streams_stop.clone())
+    }
+
     /// gRPC services for the other daemons of this node.
     pub fn routes(&self) -> Routes {
-        let data = DataService::new(Arc::clone(&self.dispatcher), self.stream_tasks.clone(), self.streams_stop.clone());
-        let data = DataServer::new(data)
+        let data = DataServer::new(self.data_service())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (tasks, stop) = (self.stream_tasks.clone(), self.streams_stop.clone());

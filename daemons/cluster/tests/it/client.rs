@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 use wk_base::clock::unix_ms;
 use wk_link::record::{ChannelBatch, Message, encode_message};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::data_client::DataClient;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_rpc::client::DATA_PREFACE;
+use wk_rpc::framing::{MessageReader, write_messages};
 use wk_types::{ChannelType, IdGenerator, IdLease};
 
 /// Timeout for any step, long enough for a very busy machine.
@@ -25,7 +24,7 @@ static NEXT_CLIENT_ID: AtomicU64 = AtomicU64::new(1000);
 
 pub(crate) struct Client {
     requests: mpsc::Sender<pb::Request>,
-    replies: Streaming<pb::Reply>,
+    replies: MessageReader<pb::Reply>,
     last_request_id: u64,
     buffered_replies: HashMap<u64, pb::Reply>,
     client_id: u64,
@@ -35,11 +34,11 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) async fn connect(socket: &Path) -> Self {
         let open = async {
-            let channel = wk_rpc::dial(socket).await.expect("the socket is there");
+            let (read, write) = wk_rpc::Socket::connect(socket).await.expect("the socket is there").into_split();
             let (requests, requests_rx) = mpsc::channel(4096);
-            let mut client =
-                DataClient::new(channel).max_decoding_message_size(16 << 20).max_encoding_message_size(16 << 20);
-            let replies = client.open(ReceiverStream::new(requests_rx)).await.expect("a stream").into_inner();
+            tokio::spawn(write_messages(requests_rx, write, DATA_PREFACE));
+            let mut replies = MessageReader::open(read, DATA_PREFACE).await.expect("a stream");
+            replies.message().await.expect("the feature level");
             let client_id = NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed);
             Self {
                 requests,

@@ -18,6 +18,7 @@ mod disk_rollback;
 mod edits;
 mod import;
 mod log_loss;
+mod many_groups;
 mod model_based;
 mod node;
 mod node_replacement;

@@ -69,8 +69,9 @@ impl Node {
         let _removed = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).expect("a socket");
         let stop = CancellationToken::new();
-        let serving =
-            wk_rpc::serve(listener, engine.routes(), wk_rpc::ServeOptions::default(), stop.clone().cancelled_owned());
+        let raw_handlers = vec![engine.data_service().into_raw_handler()];
+        let options = wk_rpc::ServeOptions { raw_handlers, ..wk_rpc::ServeOptions::default() };
+        let serving = wk_rpc::serve(listener, engine.routes(), options, stop.clone().cancelled_owned());
         let server = tokio::spawn(async move { serving.await.expect("served") });
         let (reconciler, stopped) = (engine.reconciler().cloned(), stop.clone());
         let lease_reporter = tokio::spawn(async move {

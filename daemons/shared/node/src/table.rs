@@ -61,6 +61,7 @@ pub fn build(
         quiescing: header.quiescing,
         instances,
         pools: pools.collect(),
+        client_addrs: None,
         settings: Vec::new(),
     }
 }

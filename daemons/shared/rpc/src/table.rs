@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use wk_proto::cluster::v1::ClusterTable;
 use wk_proto::node::v1 as pb;
-use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
+use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, Pool, ProcessAddr};
 
 mod nodes;
 mod watch;
@@ -176,6 +176,17 @@ impl Table {
         let (home, next_home) = self.home(daemon, bucket)?;
         let pool = self.pool_slots(next_home, daemon)?;
         if home == next_home { pool.next_owner(bucket) } else { pool.owner(bucket) }.map(addr_on(next_home))
+    }
+
+    /// Returns the addresses for clients of the node whose workers handle the users of `bucket`. `None`: it is this
+    /// node, or it is not known to accept logins.
+    pub fn home_client_addrs(&self, bucket: Bucket) -> Option<&pb::Addresses> {
+        let user_worker = Daemon::Worker(Pool::User);
+        let owner = self.next_owner(user_worker, bucket)?;
+        let home = self.node(owner.node())?;
+        let is_ready = |row: &InstanceRow| row.state == RowState::Ready;
+        let has_gateway = home.instances.values().any(|row| row.name.daemon == Daemon::Gateway && is_ready(row));
+        home.client_addrs.as_ref().filter(|_| has_gateway && self.row(user_worker, owner).is_some_and(is_ready))
     }
 
     /// True while the shard of a bucket has no quorum. Nothing should wait for it.

@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use wk_proto::cluster::v1::{Reply, Request};
 use wk_proto::peer::v1::{BarrierReply, Purpose, RemoteRead};
-use wk_raft::{Groups, NetworkError};
+use wk_raft::{GroupId, Groups, NetworkError};
 use wk_types::NodeId;
 
 use super::{SharedLinkState, client};
@@ -73,9 +73,12 @@ pub(super) async fn serve_read(shared: &SharedLinkState, body: Bytes) -> Result<
     Ok(handler.serve_read(read.request.unwrap_or_default(), shards).await.encode_to_vec().into())
 }
 
-/// Answers a read barrier with the groups that this node leads.
-pub(super) fn serve_barrier(groups: &Groups) -> Bytes {
-    let led_groups = groups.list().into_iter().filter_map(|group| Some((group.id().0, group.lease_read_index()?)));
+/// Answers a read barrier for the requested groups that this node leads.
+pub(super) fn serve_barrier(groups: &Groups, request: &[u8]) -> Bytes {
+    let ids = request.as_chunks().0.iter().map(|id| GroupId(u32::from_be_bytes(*id)));
+    // UNTIL 0.6: a node of 0.4 names no groups, and needs all.
+    let requested = if request.is_empty() { groups.list() } else { ids.filter_map(|id| groups.get(id)).collect() };
+    let led_groups = requested.into_iter().filter_map(|group| Some((group.id().0, group.follower_read_index()?)));
     let (groups, applied) = led_groups.unzip();
     BarrierReply { groups, applied }.encode_to_vec().into()
 }
@@ -100,9 +103,10 @@ impl PeerCalls {
         self.0.tracker.lock().longest_round_trip(Instant::now())
     }
 
-    /// Asks a node how far it has applied the groups that it leads.
-    pub async fn read_barrier(&self, node: NodeId) -> Result<BarrierReply, NetworkError> {
-        let response = client::call(&self.0, node, KIND_BARRIER, Bytes::new()).await?;
+    /// Asks a node how far it has applied those of `groups` that it leads.
+    pub async fn read_barrier(&self, node: NodeId, groups: &[GroupId]) -> Result<BarrierReply, NetworkError> {
+        let request = groups.iter().flat_map(|id| id.0.to_be_bytes()).collect();
+        let response = client::call(&self.0, node, KIND_BARRIER, request).await?;
         BarrierReply::decode(response).map_err(|_| NetworkError::Lost)
     }
 

@@ -175,8 +175,11 @@ impl ServerConn<'_> {
     }
 
     async fn on_barrier(&self, frame: &Frame) {
-        let response =
-            self.shared.groups().map(|groups| forwarding::serve_barrier(&groups)).ok_or(NetworkError::Refused);
+        let response = self
+            .shared
+            .groups()
+            .map(|groups| forwarding::serve_barrier(&groups, &frame.body))
+            .ok_or(NetworkError::Refused);
         // The error is ignored: it means that the connection has ended.
         drop(self.frame_tx.send(response_frame(frame, response)).await);
     }

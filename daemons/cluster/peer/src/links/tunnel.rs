@@ -22,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use wk_proto::peer::v1::Purpose;
+use wk_rpc::Socket;
 use wk_types::{InstanceName, NodeId};
 
 use super::SharedLinkState;
@@ -143,13 +144,13 @@ async fn accept_loop(
 async fn forward_outbound(
     shared: &SharedLinkState,
     (node, process): RemoteProcessId,
-    mut local_conn: UnixStream,
+    local_conn: UnixStream,
     handshake_permit: OwnedSemaphorePermit,
 ) -> io::Result<(u64, u64)> {
     let address = shared.address_of(node).ok_or(io::ErrorKind::HostUnreachable)?;
     let conn = shared.connect_to_process(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
     drop(handshake_permit);
-    let mut conn = conn.map_err(io::Error::other)?;
+    let (mut local_conn, mut conn) = (Socket::new(local_conn)?, conn.map_err(io::Error::other)?);
     copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
 }
 
@@ -171,7 +172,7 @@ pub(super) fn forward_inbound(shared: &Arc<SharedLinkState>, process: &str, mut 
     shared.tunnels.runtime.spawn(async move {
         let forwarding = async {
             move_to_current_runtime(conn.socket())?;
-            let mut local_conn = UnixStream::connect(socket).await?;
+            let mut local_conn = Socket::connect(&socket).await?;
             copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
         };
         let result = forwarding.await;

@@ -90,6 +90,7 @@ impl ChannelGroup {
     #[must_use]
     pub fn attach(&self, raft_group: Group) -> bool {
         self.set_in_sync(false);
+        raft_group.delay_commit_notices();
         *self.raft_group.write() = Some(raft_group);
         self.metrics.open_channel_groups.inc();
         self.opened.notify_waiters();

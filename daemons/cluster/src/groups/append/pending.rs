@@ -88,7 +88,7 @@ mod tests {
         });
         assert!(replies.try_recv().is_err() && gauge.get() == 1, "one channel is missing");
         drop(pending);
-        let Ok(Ok(pb::Reply { id: 7, result: Some(ReplyResult::Append(reply)), .. })) = replies.try_recv() else {
+        let Ok(pb::Reply { id: 7, result: Some(ReplyResult::Append(reply)), .. }) = replies.try_recv() else {
             unreachable!("the request is answered")
         };
         assert_eq!(reply.channels.iter().map(|channel| channel.index).collect::<Vec<_>>(), [0, 1, 2, 0]);

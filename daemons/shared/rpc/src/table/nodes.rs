@@ -14,6 +14,8 @@ pub(super) struct Node {
     pub(super) epoch: u64,
     pub(super) instances: BTreeMap<InstanceName, InstanceRow>,
     pools: BTreeMap<Daemon, PoolSlots>,
+    /// Set for another node that accepts clients.
+    pub(super) client_addrs: Option<pb::Addresses>,
 }
 
 /// Slots of a pool, now and after a move.
@@ -62,6 +64,7 @@ impl From<pb::Table> for Node {
             epoch: table.epoch,
             instances: table.instances.into_iter().filter_map(parse_row).map(|row| (row.name, row)).collect(),
             pools: table.pools.into_iter().filter_map(pool).collect(),
+            client_addrs: table.client_addrs.filter(|_| table.admitted && !table.quiescing),
         }
     }
 }

@@ -148,3 +148,21 @@ fn worker_without_shards_is_active_only_while_it_runs() {
     assert!(table.is_active_on(Daemon::Api, NodeId(2)));
     assert_eq!(table.serving_addr(), ProcessAddr::new(NodeId(3), 0));
 }
+
+#[test]
+fn home_is_named_only_while_it_accepts_logins() {
+    let is_named = |change: fn(&mut pb::Table)| {
+        let mut cluster = cluster(3, 2, &[2]);
+        let home = &mut cluster.nodes[0];
+        (home.admitted, home.client_addrs) = (true, Some(pb::Addresses::default()));
+        home.instances.push(pb::Instance { name: "gateway@0".into(), ..pb::Instance::default() });
+        home.instances.iter_mut().for_each(|row| row.set_state(RowState::Ready));
+        change(home);
+        Table::merged(node(1, 4, [1, 0]), cluster, &Table::default()).home_client_addrs(Bucket::default()).is_some()
+    };
+    assert!(is_named(|_| {}));
+    assert!(!is_named(|home| home.client_addrs = None), "an older release, or no lease");
+    assert!(!is_named(|home| home.quiescing = true));
+    assert!(!is_named(|home| home.instances[0].set_state(RowState::Suspect)), "the node is silent");
+    assert!(!is_named(|home| home.instances[1].set_state(RowState::Backoff)), "its gateway has crashed");
+}

@@ -1,0 +1,117 @@
+//! Streams on which the other daemons send requests. They are answered in any order.
+//!
+//! Each stream has one task. From the moment a request is read, it holds a permit for the response queue of the stream.
+//! So if a client does not read its responses, no further requests are read. Appends, proposals and reads answer from
+//! callbacks. Only long polls and calls to several groups are futures, and these run in the task of the stream.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::stream::{BoxStream, FuturesUnordered, Stream, StreamExt, try_unfold};
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tonic::{Request, Response, Status, Streaming};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::data_server::Data;
+use wk_rpc::client::{DATA_PREFACE, FEATURES_HEADER};
+use wk_rpc::framing::{MessageReader, write_messages};
+use wk_rpc::{RawHandler, Socket};
+use wk_types::features::to_wire_level;
+
+use super::data::{Dispatcher, PendingWork};
+use crate::limits::{LAST_REPLIES_TIMEOUT, REQUESTS_IN_FLIGHT_MAX};
+
+#[derive(Debug, Clone)]
+pub struct DataService {
+    dispatcher: Arc<Dispatcher>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl DataService {
+    /// Creates the service. Its streams run in `tasks` and end with `stop`.
+    pub fn new(dispatcher: Arc<Dispatcher>, tasks: TaskTracker, stop: CancellationToken) -> Self {
+        Self { dispatcher, tasks, stop }
+    }
+
+    /// Returns the handler of the connections, for the socket on which this process also serves gRPC.
+    pub fn into_raw_handler(self) -> RawHandler {
+        let on_conn = move |conn| {
+            let service = self.clone();
+            self.tasks.spawn(async move {
+                if let Err(err) = service.serve_conn(conn).await {
+                    tracing::debug!(%err, "data stream ended");
+                }
+            });
+        };
+        RawHandler { preface: &DATA_PREFACE, on_conn: Arc::new(on_conn) }
+    }
+
+    async fn serve_conn(self, conn: UnixStream) -> io::Result<()> {
+        let (read, write) = Socket::new(conn)?.into_split();
+        let requests = try_unfold(MessageReader::open(read, DATA_PREFACE).await?, |mut reader| async move {
+            io::Result::Ok(reader.message().await?.map(|request| (request, reader)))
+        });
+        let (response_tx, response_rx) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
+        let features = to_wire_level(self.dispatcher.shards.feature_level());
+        response_tx.try_send(pb::Reply { features, ..pb::Reply::default() }).map_err(io::Error::other)?;
+        let writer = AbortOnDropHandle::new(tokio::spawn(write_messages(response_rx, write, DATA_PREFACE)));
+        serve_stream(self.dispatcher, requests, response_tx, self.stop).await;
+        tokio::time::timeout(LAST_REPLIES_TIMEOUT, writer).await??
+    }
+}
+
+/// UNTIL 0.6: daemons of 0.4 use gRPC.
+#[tonic::async_trait]
+impl Data for DataService {
+    type OpenStream = BoxStream<'static, Result<pb::Reply, Status>>;
+
+    async fn open(&self, request: Request<Streaming<pb::Request>>) -> Result<Response<Self::OpenStream>, Status> {
+        let (response_tx, response_rx) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
+        let task = serve_stream(Arc::clone(&self.dispatcher), request.into_inner(), response_tx, self.stop.clone());
+        self.tasks.spawn(task);
+        let mut response = Response::new(ReceiverStream::new(response_rx).map(Ok).boxed());
+        response.metadata_mut().insert(FEATURES_HEADER, to_wire_level(self.dispatcher.shards.feature_level()).into());
+        Ok(response)
+    }
+}
+
+/// Reads one stream to its end.
+async fn serve_stream<E>(
+    dispatcher: Arc<Dispatcher>,
+    requests: impl Stream<Item = Result<pb::Request, E>>,
+    response_tx: mpsc::Sender<pb::Reply>,
+    stop: CancellationToken,
+) {
+    let mut requests = pin!(requests);
+    let mut pending: FuturesUnordered<PendingWork> = FuturesUnordered::new();
+    loop {
+        // Cancel-safe: a dropped reservation frees its permit, and a message is received as a whole or not at all.
+        let next = async {
+            let permit = response_tx.clone().reserve_owned().await.ok()?;
+            // A broken stream is handled like a closed one: the client repeats its requests on the next stream.
+            let request = requests.next().await?.ok()?;
+            Some((permit, request))
+        };
+        // A request that is there without waiting has queued up behind others.
+        let (mut next, mut is_backlogged) = (pin!(next), true);
+        let next = poll_fn(|context| {
+            let polled = next.as_mut().poll(context);
+            is_backlogged &= polled.is_ready();
+            polled
+        });
+        tokio::select! {
+            next = next => match next {
+                Some((permit, request)) => pending.extend(dispatcher.dispatch(request, permit, is_backlogged)),
+                None => break,
+            },
+            Some(()) = pending.next(), if !pending.is_empty() => {}
+            () = stop.cancelled() => break,
+        }
+    }
+}

@@ -38,6 +38,8 @@ pub struct Config {
     pub dynamic_addr_config: Option<Arc<wk_config::Config>>,
     /// `intranet.tcpAddr`.
     pub intranet_tcp_addr: String,
+    /// `external.routeByUid`.
+    pub route_by_uid: bool,
     /// Webhooks, which send events to backends.
     pub webhook: WebhookConfig,
     /// `datasource.addr`: the backend that lists the system accounts.
@@ -159,6 +161,7 @@ impl Config {
             tls_addr,
             dynamic_addr_config: uses_machine_ip.then(|| Arc::new(config.clone())),
             intranet_tcp_addr: config.intranet.tcp_addr.clone(),
+            route_by_uid: config.external.route_by_uid,
             webhook: WebhookConfig::new(config)?,
             datasource: Some(&config.datasource.addr)
                 .filter(|addr| !addr.is_empty())

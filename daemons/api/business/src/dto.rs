@@ -89,7 +89,7 @@ pub struct BatchAddresses {
     /// `host:port` for TCP with TLS. Missing when it is off. The original server does not have this field.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub tls_addr: String,
-    /// All users of the request.
+    /// The users of the request who should connect to these addresses.
     pub uids: Vec<String>,
 }
 

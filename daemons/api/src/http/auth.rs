@@ -49,23 +49,41 @@ pub(crate) fn has_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
     !token.is_empty() && constant_time_eq(token.expose().as_bytes(), presented)
 }
 
-/// Answers 401 unless the header `token` is the configured token. Requests with [`InternalRequest`] pass. Without a
-/// configured token all requests pass, except for those from web pages of other machines.
+/// Middleware for [`token_refusal`].
 pub async fn require_token(State(auth): State<AuthConfig>, request: Request, next: Next) -> Response {
-    let token = &auth.token;
+    match token_refusal(&request, &auth.token, &auth.allowed_origins) {
+        Some(refusal) => refusal,
+        None => next.run(request).await,
+    }
+}
+
+/// Checks the token and the rights of a request on the business port, and adds the caller to it. `None`: it passes.
+pub(crate) fn authorize_backend(api: &Api, request: &mut Request) -> Option<Response> {
+    token_refusal(request, &api.config.manager_token, &api.config.allowed_origins).or_else(|| {
+        let rights = identify_caller(api, request);
+        let is_forbidden = written_resource(request.method(), request.uri().path())
+            .is_some_and(|resource| !rights.can_write(resource));
+        request.extensions_mut().insert(rights);
+        is_forbidden.then(|| ApiError::Forbidden.into_response())
+    })
+}
+
+/// Returns 401 unless the header `token` is the configured token. Requests with [`InternalRequest`] pass. Without a
+/// configured token all requests pass, except for those from web pages of other machines.
+fn token_refusal(request: &Request, token: &Secret, allowed_origins: &[String]) -> Option<Response> {
     let is_internal = request.extensions().get::<InternalRequest>().is_some();
     if token.is_empty()
         && !is_internal
         && !is_probe(request.uri().path())
-        && is_forbidden_origin(&request, &auth.allowed_origins)
+        && is_forbidden_origin(request, allowed_origins)
     {
         let msg = "a web page of another machine may not call this API without a token: set managerToken and let a \
             backend call it, or list the origin of the page in allowedOrigins";
-        return json_response(StatusCode::FORBIDDEN, &Problem::new(msg, 403));
+        return Some(json_response(StatusCode::FORBIDDEN, &Problem::new(msg, 403)));
     }
     if token.is_empty() || is_internal || is_probe(request.uri().path()) || has_manager_token(request.headers(), token)
     {
-        return next.run(request).await;
+        return None;
     }
     let mut response = json_response(
         StatusCode::UNAUTHORIZED,
@@ -73,13 +91,13 @@ pub async fn require_token(State(auth): State<AuthConfig>, request: Request, nex
     );
     if is_docs(request.uri().path()) {
         if has_basic_auth_token(request.headers(), token) {
-            return next.run(request).await;
+            return None;
         }
         response
             .headers_mut()
             .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password: managerToken\""));
     }
-    response
+    Some(response)
 }
 
 /// Whether this is a page of the documentation. Browsers cannot send the header `token`, but they can ask for a
@@ -96,19 +114,17 @@ fn has_basic_auth_token(headers: &HeaderMap, token: &Secret) -> bool {
     password.is_some_and(|password| constant_time_eq(token.expose().as_bytes(), password))
 }
 
-/// Sets the rights of a request on the business port: a session token gives the rights of its owner, the manager token
-/// those of a backend.
-pub async fn identify_caller(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let rights = match api.authenticator.verify_token(&session_token(&request)) {
+/// Returns the rights of a request on the business port: a session token gives the rights of its owner, the manager
+/// token those of a backend.
+fn identify_caller(api: &Api, request: &mut Request) -> Rights {
+    match api.authenticator.verify_token(&session_token(request)) {
         Ok(operator) => {
             request.extensions_mut().insert(OperatorName(operator.name));
             operator.rights
         }
         Err(_) if api.config.manager_token.is_empty() => Rights::default(),
         Err(_) => Rights::for_backend(),
-    };
-    request.extensions_mut().insert(rights);
-    next.run(request).await
+    }
 }
 
 /// Refuses requests to the manager port without the manager token or the session token of an operator.
@@ -140,14 +156,6 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
     }
     request.extensions_mut().insert(rights);
     next.run(request).await
-}
-
-/// Refuses changes on the business port for which the caller has no right.
-pub async fn require_write_right(request: Request, next: Next) -> Response {
-    let rights = request.extensions().get::<Rights>();
-    let is_forbidden = written_resource(request.method(), request.uri().path())
-        .is_some_and(|resource| !rights.is_some_and(|rights| rights.can_write(resource)));
-    if is_forbidden { ApiError::Forbidden.into_response() } else { next.run(request).await }
 }
 
 /// Returns the session token. COMPAT: it is in the header `Authorization`, or else in the query.

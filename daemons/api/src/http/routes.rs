@@ -2,6 +2,7 @@
 //! [`table`] lists them, and their middleware is in [`layers`].
 
 mod access;
+mod addresses;
 mod audit;
 mod body;
 mod channel;
@@ -45,7 +46,6 @@ use wk_business::conversations::ReadPermits;
 use wk_business::erasures::{ErasureServices, Erasures};
 use wk_business::error::{ApiError, json_response};
 use wk_business::infra::thread_pool::ThreadPool;
-use wk_business::limits;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
@@ -205,7 +205,7 @@ pub fn business_router(api: Api) -> Router {
     let router = router.with_state(api.clone()).merge(docs::router(document, api.config.is_release_mode));
     let unmatched = move |method: Method, uri: Uri| std::future::ready(route_table.redirect_or_404(&method, &uri));
     let router = router.fallback(unmatched).method_not_allowed_fallback(not_found);
-    with_middleware(router.layer(middleware::from_fn_with_state(api.clone(), layers::offload_to_pool)), &api)
+    router.layer(middleware::from_fn_with_state(api, layers::serve_backend))
 }
 
 /// The probes of the manager port, before this process can answer anything else.
@@ -237,9 +237,7 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
         .route("/metrics/system", axum::routing::get(manager::system_chart))
         .fallback(not_found)
         .method_not_allowed_fallback(not_found)
-        .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(api.clone(), layers::enforce_limits_after_auth))
-        .layer(middleware::from_fn_with_state(api.clone(), audit::record_change))
+        .layer(middleware::from_fn_with_state(api.clone(), layers::serve_operator))
         .layer(middleware::from_fn_with_state(api.clone(), auth::require_operator))
         .layer(middleware::from_fn(layers::cors));
     let metrics = Arc::new(api.metrics.clone());
@@ -250,26 +248,6 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
         .layer(middleware::from_fn_with_state(api.clone(), audit::commit_changes))
         .layer(middleware::from_fn_with_state(api, layers::offload_to_pool))
         .layer(middleware::from_fn_with_state(metrics, layers::record_metrics))
-}
-
-/// Adds the middleware of `docs/protocol/http.md` §2.4 to the routes. The first layer is the innermost.
-///
-/// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → audit log → admission and
-/// limits → deadline → route.
-fn with_middleware(router: Router, api: &Api) -> Router {
-    let auth_config = auth::AuthConfig {
-        token: api.config.manager_token.clone(),
-        allowed_origins: api.config.allowed_origins.clone().into(),
-    };
-    router
-        .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
-        .layer(middleware::from_fn_with_state(api.clone(), layers::enforce_limits_after_auth))
-        .layer(middleware::from_fn_with_state(api.clone(), audit::record_change))
-        .layer(middleware::from_fn(auth::require_write_right))
-        .layer(middleware::from_fn_with_state(api.clone(), auth::identify_caller))
-        .layer(middleware::from_fn_with_state(auth_config, auth::require_token))
-        .layer(middleware::from_fn(layers::cors))
-        .layer(middleware::from_fn_with_state(Arc::new(api.metrics.clone()), layers::record_metrics))
 }
 
 async fn not_found() -> Response {

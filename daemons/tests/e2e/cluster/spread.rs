@@ -3,6 +3,7 @@
 
 mod copies;
 mod lost_quorum;
+mod route;
 mod zones;
 
 use wk_testkit::shards::wait_home_counts;
@@ -24,10 +25,11 @@ async fn all_nodes_work_and_shards_move_unnoticed() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     let extra_yaml =
         format!("webhook: {{httpAddr: '{}', focusEvents: [msg.offline, user.onlinestatus]}}\n", sink.url());
-    let mut nodes = start_three_nodes_with(&extra_yaml).await?;
+    let mut nodes = start_three_nodes_with_env(&extra_yaml, route::ENV).await?;
     let run = async {
         check_follower_reads_itself(&nodes[0], &nodes[1]).await.context("reads")?;
         check_rebuild_covers_all_groups(&nodes[2]).await.context("rebuild")?;
+        route::check_users_are_routed_home(&nodes).await.context("routes")?;
         check_notices_of_all_nodes(&nodes, &sink).await.context("notices")?;
         check_planned_moves(&mut nodes, &extra_yaml).await.context("moves")
     };

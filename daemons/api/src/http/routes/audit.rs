@@ -63,9 +63,13 @@ impl Drop for PendingEntry {
 }
 
 /// Writes the changes of a request to the audit log before the caller gets the answer.
-pub(super) async fn record_change(State(api): State<Api>, mut request: Request, next: Next) -> Response {
+pub(super) async fn record_change<F: Future<Output = Response>>(
+    api: &Api,
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     if policy_for(&request).audit == Audit::No {
-        return next.run(request).await;
+        return next(request).await;
     }
     let is_internal = request.extensions().get::<InternalRequest>().is_some();
     let caller = request.extensions().get::<OperatorName>().map_or(BACKEND_AUTHOR, |caller| &*caller.0);
@@ -78,7 +82,7 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
         result: RESULT_DISCONNECTED.to_owned(),
     };
     request.extensions_mut().insert(entry.body.clone());
-    let mut response = next.run(request).await;
+    let mut response = next(request).await;
     entry.action = response.extensions_mut().remove();
     entry.result = match response.status() {
         StatusCode::SERVICE_UNAVAILABLE => String::new(),
@@ -87,7 +91,7 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
     // On another thread, so that a busy disk delays only this answer.
     let is_erasure = entry.path == "/user/erase";
     drop(spawn_blocking(move || drop(entry)).await);
-    commit_files(&api, is_erasure, response).await
+    commit_files(api, is_erasure, response).await
 }
 
 /// Stores what a request to the manager's port has changed in the files, before the caller gets the answer.

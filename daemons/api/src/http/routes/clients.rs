@@ -36,12 +36,12 @@ use wk_token::UserTokenKeys;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::access::{authorize_channel_read, read_history};
+use super::addresses::RouteQuery;
 use super::body::StrictJson;
 use super::policy::Callers;
 use super::query::Query;
 use super::registry::{ENDPOINTS, Endpoint, policy_for};
-use super::system::{self, RouteQuery};
-use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body, search};
+use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body, search, system};
 use crate::http::readiness::readiness;
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
@@ -94,7 +94,7 @@ pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
     let protected = user_routes(&api.config.clients)
         .layer(DefaultBodyLimit::max(CLIENT_BODY_BYTES_MAX))
         // This limit applies only to authenticated users, so that others cannot use it up.
-        .layer(from_fn_with_state(api.clone(), layers::enforce_limits))
+        .layer(from_fn_with_state(api.clone(), layers::limit_client))
         .layer(from_fn_with_state((api.clone(), auth), authenticate));
     let public =
         Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz)).route("/route", get(route));
@@ -185,8 +185,8 @@ fn basic_auth_credentials(headers: &HeaderMap) -> Option<(String, String)> {
 }
 
 /// Returns only the public addresses. Those of the internal network are for backends.
-async fn route(State(api): State<Api>) -> HandlerResult {
-    ok(&api.addresses(&RouteQuery::default()))
+async fn route(State(api): State<Api>, uri: axum::http::Uri) -> HandlerResult {
+    ok(&api.addresses(RouteQuery::public(&uri)).for_query())
 }
 
 async fn readyz(State(api): State<Api>, query: system::ReadyQuery) -> Response {

@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use axum::body::HttpBody as _;
 use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{RequestExt as _, Router, middleware};
 use tokio::time::timeout;
-use wk_business::dto::{Addresses, BatchAddresses};
 use wk_business::error::ApiError;
 use wk_business::limits::BODY_BYTES_MAX;
 use wk_business::metrics::ApiMetrics;
@@ -21,8 +20,9 @@ use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
+use super::addresses::{AddressSelector, RouteQuery};
 use super::registry::policy_for;
-use super::system::{self, ReadyQuery, RouteQuery};
+use super::system::{self, ReadyQuery};
 use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
 use crate::http::auth::{AuthConfig, require_token};
 use crate::http::readiness::{Readiness, follower_readiness};
@@ -150,28 +150,25 @@ fn node_lease(runtime_dir: &Path) -> Result<NodeLease, ApiError> {
     lease.ok_or(ApiError::Unavailable("this node takes no clients now: ask another one"))
 }
 
-/// Returns the addresses for clients of this node, while it accepts any.
-fn addresses(state: &FollowerState, query: &RouteQuery) -> Result<Addresses, ApiError> {
+/// Fails while this node accepts no clients.
+fn addresses(state: &FollowerState, query: RouteQuery) -> Result<AddressSelector, ApiError> {
     node_lease(&state.runtime_dir)?;
-    if query.wants_intranet() {
-        return Ok(Addresses { tcp_addr: state.config.intranet.tcp_addr.clone(), ..Addresses::default() });
-    }
-    let [tcp_addr, ws_addr, wss_addr, tls_addr] = state.config.advertised_addrs(wk_config::machine_ip());
-    Ok(Addresses { tcp_addr, ws_addr, wss_addr, tls_addr })
+    let config = &state.config;
+    let table = config.external.route_by_uid.then(|| state.table.get());
+    Ok(AddressSelector::new(config.advertised_addrs(wk_config::machine_ip()), &config.intranet.tcp_addr, table, query))
 }
 
 async fn route(State(state): State<FollowerState>, query: RouteQuery) -> HandlerResult {
-    ok(&addresses(&state, &query)?)
+    ok(&addresses(&state, query)?.for_query())
 }
 
-async fn public_route(State(state): State<FollowerState>) -> HandlerResult {
-    ok(&addresses(&state, &RouteQuery::default())?)
+async fn public_route(State(state): State<FollowerState>, uri: Uri) -> HandlerResult {
+    ok(&addresses(&state, RouteQuery::public(&uri))?.for_query())
 }
 
 async fn route_batch(State(state): State<FollowerState>, query: RouteQuery, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let uids: Vec<String> = parse_or_malformed(&body).await?;
-    let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = addresses(&state, &query)?;
-    ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])
+    let uids = parse_or_malformed(&body).await?;
+    ok(&addresses(&state, query)?.for_users(uids))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{Request, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -21,8 +21,8 @@ use wk_business::metrics::{ApiMetrics, ResponseClass, UnavailableReason};
 
 use super::policy::Thread;
 use super::registry::policy_for;
-use super::{Api, DEADLINE_EXCEEDED};
-use crate::http::auth::is_probe;
+use super::{Api, DEADLINE_EXCEEDED, audit};
+use crate::http::auth::{authorize_backend, is_probe};
 use crate::http::readiness::Phase;
 use crate::limits::{CLIENT_PERMIT_TIMEOUT, REQUEST_DEADLINE_PER_MIB, SMALL_BODY_BYTES_MAX};
 
@@ -120,10 +120,40 @@ impl Drop for BodyReservation {
     }
 }
 
+/// The whole middleware of the business port. It is one layer, because axum clones all inner layers for each layer
+/// that a request passes.
+///
+/// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → audit log → admission and
+/// limits → deadline → thread → route.
+pub(super) async fn serve_backend(State(api): State<Api>, mut request: Request, next: Next) -> Response {
+    let started = Instant::now();
+    let response = match preflight_response(&request).or_else(|| authorize_backend(&api, &mut request)) {
+        Some(response) => response,
+        None => run_authorized(&api, request, |request| offload_to_pool(State(api.clone()), request, next)).await,
+    };
+    count_response(&api.metrics, started, &response);
+    with_cors_headers(response)
+}
+
+/// Middleware for the requests of an authorized operator.
+pub(super) async fn serve_operator(State(api): State<Api>, request: Request, next: Next) -> Response {
+    run_authorized(&api, request, |request| next.run(request)).await
+}
+
+/// Middleware for the requests of an authenticated user.
+pub(super) async fn limit_client(State(api): State<Api>, request: Request, next: Next) -> Response {
+    enforce_limits(&api, request, |request| next.run(request)).await
+}
+
 /// Counts every answer and measures its time.
 pub(super) async fn record_metrics(State(metrics): State<Arc<ApiMetrics>>, request: Request, next: Next) -> Response {
     let started = Instant::now();
     let response = next.run(request).await;
+    count_response(&metrics, started, &response);
+    response
+}
+
+fn count_response(metrics: &ApiMetrics, started: Instant, response: &Response) {
     metrics.request_seconds.observe(started.elapsed().as_secs_f64());
     metrics.count_response(match response.status() {
         StatusCode::UNAUTHORIZED => ResponseClass::Unauthorized,
@@ -132,16 +162,21 @@ pub(super) async fn record_metrics(State(metrics): State<Arc<ApiMetrics>>, reque
         status if status.is_server_error() => ResponseClass::Failed,
         _ => ResponseClass::Ok,
     });
-    response
 }
 
 /// Answers `OPTIONS` before the token is checked, and adds the CORS headers to every answer.
 pub(super) async fn cors(request: Request, next: Next) -> Response {
-    let mut response = if request.method() == Method::OPTIONS {
-        StatusCode::NO_CONTENT.into_response()
-    } else {
-        next.run(request).await
-    };
+    with_cors_headers(match preflight_response(&request) {
+        Some(response) => response,
+        None => next.run(request).await,
+    })
+}
+
+fn preflight_response(request: &Request) -> Option<Response> {
+    (request.method() == Method::OPTIONS).then(|| StatusCode::NO_CONTENT.into_response())
+}
+
+fn with_cors_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     // Keep the headers that a plugin has set.
     for (name, value) in [
@@ -155,17 +190,26 @@ pub(super) async fn cors(request: Request, next: Next) -> Response {
     response
 }
 
-/// Like [`enforce_limits`], for a caller who is already authenticated. Probes always pass.
-pub(super) async fn enforce_limits_after_auth(api: State<Api>, request: Request, next: Next) -> Response {
+/// Applies the audit log and the limits to the request of an authorized caller. Probes always pass.
+async fn run_authorized<F: Future<Output = Response>>(
+    api: &Api,
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     if is_probe(request.uri().path()) {
-        return next.run(request).await;
+        return next(request).await;
     }
     mark_authenticated(request.extensions());
-    enforce_limits(api, request, next).await
+    DefaultBodyLimit::max(BODY_BYTES_MAX).apply(&mut request);
+    audit::record_change(api, request, |request| enforce_limits(api, request, next)).await
 }
 
 /// Accepts a request while the node accepts clients and the limits allow it, and ends it at its deadline.
-pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) -> Response {
+async fn enforce_limits<F: Future<Output = Response>>(
+    api: &Api,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let refuse = |reason, text| {
         api.metrics.count_unavailable(reason);
         ApiError::Unavailable(text).into_response()
@@ -186,7 +230,7 @@ pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, nex
         None => request,
     };
     api.metrics.requests_in_flight.inc();
-    let result = timeout(request_timeout(body_bytes), next.run(request)).await;
+    let result = timeout(request_timeout(body_bytes), next(request)).await;
     api.metrics.requests_in_flight.dec();
     if reservation.is_some_and(|reservation| reservation.is_refused.load(Ordering::Relaxed)) {
         return refuse(UnavailableReason::BodyBudget, "too many large requests");

@@ -1,4 +1,4 @@
-//! Routes for probes and for the addresses of the node.
+//! Routes for probes.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use serde::Serialize;
 use tokio::time::timeout;
-use wk_business::dto::{Addresses, BatchAddresses, MigrationState};
+use wk_business::dto::MigrationState;
 use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::node::{NodeError, diagnostics};
 use wk_lifecycle::NodeLease;
@@ -17,7 +17,7 @@ use wk_rpc::Table;
 use wk_types::Daemon;
 
 use super::query::Query;
-use super::{Api, HandlerResult, Utf8Body, ok, parse_or_malformed};
+use super::{Api, HandlerResult, ok};
 use crate::http::readiness::{Readiness, readiness};
 use crate::limits::{HEALTH_DEADLINE, READY_DEADLINE};
 
@@ -137,56 +137,4 @@ pub(super) async fn migrate_result() -> HandlerResult {
 pub(super) fn brief_readiness_response(readiness: &Readiness) -> Response {
     let code = if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json_response(code, &Readiness { status: readiness.status, blocking: Vec::new() })
-}
-
-/// Query of `/route` and `/route/batch`.
-#[derive(Debug, Default, utoipa::IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(super) struct RouteQuery {
-    /// 1: addresses in the internal network.
-    #[param(example = 0)]
-    intranet: i64,
-}
-
-impl<S: Sync> FromRequestParts<S> for RouteQuery {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let query = Query::from_request_parts(parts, state).await?;
-        Ok(Self { intranet: query.first("intranet").parse().unwrap_or(0) })
-    }
-}
-
-impl RouteQuery {
-    /// Whether addresses for the internal network are requested.
-    pub(super) fn wants_intranet(&self) -> bool {
-        self.intranet == 1
-    }
-}
-
-impl Api {
-    pub(super) fn addresses(&self, query: &RouteQuery) -> Addresses {
-        let config = &self.config;
-        if query.wants_intranet() {
-            return Addresses { tcp_addr: config.intranet_tcp_addr.clone(), ..Addresses::default() };
-        }
-        let [tcp_addr, ws_addr, wss_addr, tls_addr] = config.client_addrs();
-        Addresses { tcp_addr, ws_addr, wss_addr, tls_addr }
-    }
-}
-
-/// Addresses of this node for clients.
-#[utoipa::path(get, path = "/route", tag = "system", params(RouteQuery), responses((status = 200, body = Addresses)))]
-pub(super) async fn route(State(api): State<Api>, query: RouteQuery) -> HandlerResult {
-    ok(&api.addresses(&query))
-}
-
-/// Addresses for a list of users. The answer has a single element, which lists all the users.
-#[utoipa::path(post, path = "/route/batch", tag = "system", params(RouteQuery),
-    request_body(content = Vec<String>, example = json!(["u1", "u2"])),
-    responses((status = 200, body = Vec<BatchAddresses>), (status = 400, body = Problem)))]
-pub(super) async fn route_batch(State(api): State<Api>, query: RouteQuery, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let uids: Vec<String> = parse_or_malformed(&body).await?;
-    let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = api.addresses(&query);
-    ok(&[BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }])
 }

@@ -5,8 +5,8 @@ use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::policy::{Audit, Callers, Node, RoutePolicy, Thread};
 use super::{
-    Api, access, channel, clients, cluster, connections, conversation, edits, locks, manager, message, nodes, plugins,
-    retention, search, system, tags, user,
+    Api, access, addresses, channel, clients, cluster, connections, conversation, edits, locks, manager, message,
+    nodes, plugins, retention, search, system, tags, user,
 };
 use crate::proxy::Retry;
 
@@ -47,8 +47,8 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     system::health                     => Serving, Pool,        Idempotent, No,  Backends;
     system::healthz                    => Own,     Inline,      Idempotent, No,  Backends;
     system::readyz                     => Own,     Inline,      Idempotent, No,  Backends;
-    system::route                      => Own,     Inline,      Idempotent, No,  WebPages;
-    system::route_batch                => Own,     Pool,        Never,      No,  WebPages;
+    addresses::route                      => Own,     Inline,      Idempotent, No,  WebPages;
+    addresses::route_batch                => Own,     Pool,        Never,      No,  WebPages;
     user::token                        => Any,     Inline,      Idempotent, No,  Backends;
     user::device_quit                  => Serving, Pool,        Idempotent, Yes, Backends;
     user::onlinestatus                 => Any,     Pool,        Idempotent, No,  Backends;

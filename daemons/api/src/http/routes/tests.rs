@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tower::ServiceExt as _;
 use wk_business::config::MonitoringSettings;
 use wk_business::error::Problem;
+use wk_business::limits;
 use wk_business::node::NodeError;
 use wk_business::node::pending_events::EventOutcome;
 use wk_link::item::{Body as _, ChannelSend, EditNotice, Event, EventRefusal, Sendack};

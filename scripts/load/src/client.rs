@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::{Options, TlsClient, pick_addr, ws};
+use crate::{Options, TlsClient, route, ws};
 use anyhow::{Context, bail};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -46,8 +46,8 @@ pub(crate) const VERSION: Version = Version::V5;
 impl Client {
     /// Connects as user `index`. The index also selects the gateway, and the source address 127.0.0.x.
     pub(crate) async fn connect(options: &Options, index: usize, web_socket: bool) -> anyhow::Result<Self> {
-        let addr = pick_addr(&options.addrs, index).context("--addr is missing")?;
         let uid = format!("{}{index}", options.prefix);
+        let addr = route::gateway_addr(options, index, &uid).await?;
         let socket = TcpSocket::new_v4()?;
         if addr.ip().is_loopback() {
             // Ports of earlier runs are still in TIME_WAIT. So each process uses other source addresses, and ports may

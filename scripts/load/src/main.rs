@@ -14,6 +14,7 @@ mod pauses;
 mod rate;
 mod reexec;
 mod report;
+mod route;
 mod runner;
 mod send;
 mod ws;
@@ -64,9 +65,12 @@ struct Options {
     /// TCP addresses of the gateways, separated by commas. The users are spread evenly over them.
     #[arg(long = "addr", value_name = "ADDR", required = true, value_delimiter = ',')]
     addrs: Vec<SocketAddr>,
-    /// For `opening`: addresses of the HTTP APIs, in the order of `--addr`.
+    /// For `opening` and `--routed`: addresses of the HTTP APIs, in the order of `--addr`.
     #[arg(long = "api", value_name = "ADDR", value_delimiter = ',')]
     api_addrs: Vec<SocketAddr>,
+    /// Each user connects to the node that `/route` names.
+    #[arg(long, requires = "api_addrs")]
+    routed: bool,
     /// For `opening`: a POST request as `path=body`. `{uid}` in the body stands for the user. May be repeated.
     #[arg(long = "request", value_name = "REQUEST", value_parser = parse_request)]
     requests: Vec<(String, String)>,

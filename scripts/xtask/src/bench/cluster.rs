@@ -31,6 +31,17 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const MESSAGE_BYTES_METRIC: &str = "wk_cluster_channel_apply_bytes_total";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Default of `cluster.slotGroupCount`.
+pub(super) const DEFAULT_SHARDS: u16 = 16;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClusterSize {
+    pub(super) nodes: u8,
+    /// Number of nodes that keep the messages of each shard, at most `nodes`.
+    pub(super) copies: u8,
+    pub(super) shards: u16,
+}
+
 /// A running cluster. A drop kills its nodes, and removes their data, namespaces and control groups.
 #[derive(Debug)]
 pub(super) struct BenchCluster<'a> {
@@ -41,6 +52,8 @@ pub(super) struct BenchCluster<'a> {
     pub(super) nodes: Vec<ClusterNode>,
     /// Number of nodes that keep the messages of each shard.
     copies: u8,
+    /// Time from the start of the first node until the shards were spread.
+    pub(super) start_time: Duration,
 }
 
 /// A node of the cluster. The fields are dropped in their order, so the processes end before the rest is removed.
@@ -81,20 +94,19 @@ impl Member {
 }
 
 impl<'a> BenchCluster<'a> {
-    /// Starts the nodes. Returns when all are in sync and have their share of the shards. `copies`: at most
-    /// `node_count`.
+    /// Starts the nodes. Returns when all are in sync and have their share of the shards.
     pub(super) fn start(
         bench: &Bench,
         bin_dir: &'a Path,
-        node_count: u8,
-        copies: u8,
+        size: ClusterSize,
         interrupted: &'a AtomicBool,
     ) -> anyhow::Result<Self> {
-        let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), copies };
+        let (ClusterSize { nodes: node_count, copies, .. }, started) = (size, Instant::now());
+        let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), copies, start_time: Duration::ZERO };
         cluster.check_interrupt()?;
         let bridge = Bridge::new()?;
         for number in 1..=node_count {
-            cluster.nodes.push(ClusterNode::spawn(bench, bin_dir, &bridge, number, node_count)?);
+            cluster.nodes.push(ClusterNode::spawn(bench, bin_dir, &bridge, number, size)?);
             // The first node creates the cluster. The others join it together.
             if number == 1 {
                 cluster.wait_ready()?;
@@ -102,6 +114,7 @@ impl<'a> BenchCluster<'a> {
         }
         cluster.wait_ready()?;
         cluster.wait_balanced()?;
+        cluster.start_time = started.elapsed();
         if copies < node_count {
             cluster.wkctl(&["nodes", "copies", &copies.to_string(), "--yes"])?;
             cluster.wait_balanced()?;
@@ -194,7 +207,13 @@ impl<'a> BenchCluster<'a> {
 }
 
 impl ClusterNode {
-    fn spawn(bench: &Bench, bin_dir: &Path, bridge: &Arc<Bridge>, number: u8, node_count: u8) -> anyhow::Result<Self> {
+    fn spawn(
+        bench: &Bench,
+        bin_dir: &Path,
+        bridge: &Arc<Bridge>,
+        number: u8,
+        size: ClusterSize,
+    ) -> anyhow::Result<Self> {
         let id = node_id(number);
         let dir = tempfile::Builder::new().prefix("bench-nodes-").tempdir_in(&bench.bin_dir)?;
         // Socket paths must be short, so the runtime folder is not below the target folder.
@@ -202,13 +221,14 @@ impl ClusterNode {
         let network = Network::join(bridge, number)?;
         let cgroup = Cgroup::create(&format!("wk-bench-{}-{id}", std::process::id()))?;
         let file = dir.path().join("wukongim.yaml");
-        let seed_ip = (node_count > 1).then(|| bridge.address(1));
-        fs::write(&file, render_config(dir.path(), number, network.address, seed_ip) + &bench.config)?;
+        let seed_ip = (size.nodes > 1).then(|| bridge.address(1));
+        fs::write(&file, render_config(dir.path(), number, network.address, seed_ip, size.shards) + &bench.config)?;
         let log = File::create(dir.path().join("supervisor.out"))?;
         let mut command = cgroup.command("nsenter");
         command.arg(format!("--net={}", network.path())).arg(bin_dir.join("wksupervisor"));
         command.args(["run", "--config"]).arg(&file).arg("--runtime").arg(runtime_base.path());
         command.env("WK_BIN_DIR", bin_dir).env("WK_FAULT_STABLE_AFTER_MS", "1000");
+        command.env("WK_EXTERNAL_ROUTEBYUID", "true");
         // In its own process group, the supervisor does not get the Ctrl-C of the terminal.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let supervisor = command.spawn().context("start wksupervisor")?;
@@ -272,13 +292,14 @@ fn node_id(number: u8) -> u32 {
 }
 
 /// `seed_ip`: address of the first node of the cluster. `None`: the node is alone.
-fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>) -> String {
+fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>, shards: u16) -> String {
     let (dir, id) = (dir.display(), node_id(number));
     // Only the mode `test` lets new nodes get shards early. Level 2 is the log level of the mode `release`.
     let mut config = format!(
         "mode: test\nlogger: {{level: 2}}\ndemo: {{on: false}}\nrootDir: {dir}\ndataDir: {dir}/data\n\
          addr: tcp://{ip}:{TCP_PORT}\nwsAddr: ws://{ip}:5200\nhttpAddr: {ip}:{API_PORT}\n\
-         cluster:\n  nodeId: {id}\n  addr: tcp://{ip}:{PEER_PORT}\n"
+         external: {{ip: {ip}}}\n\
+         cluster:\n  nodeId: {id}\n  slotGroupCount: {shards}\n  addr: tcp://{ip}:{PEER_PORT}\n"
     );
     if let Some(seed_ip) = seed_ip {
         config.push_str("  token: benchmark-in-a-private-network-0\n");
@@ -354,7 +375,7 @@ mod tests {
     #[test]
     fn only_joining_nodes_have_a_seed() {
         let ip = Ipv4Addr::LOCALHOST;
-        let config = |number, seed_ip| render_config(Path::new("/d"), number, ip, seed_ip);
+        let config = |number, seed_ip| render_config(Path::new("/d"), number, ip, seed_ip, DEFAULT_SHARDS);
         assert!(!config(1, None).contains("token:") && !config(1, Some(ip)).contains("seed:"));
         assert!(config(2, Some(ip)).ends_with("  seed: 1001@127.0.0.1:11110\n"));
     }

@@ -13,9 +13,11 @@ use serde_json::{Map, Value, json};
 
 use super::Bench;
 use super::cgroup::PERIOD_US;
-use super::cluster::{API_PORT, BenchCluster, ClusterNode, Member, TCP_PORT, check_sizes, interrupt_flag};
+use super::cluster::{
+    API_PORT, BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, Member, TCP_PORT, check_sizes, interrupt_flag,
+};
 use super::http::HttpClient;
-use super::procfs::total_cpu_ns;
+use super::procfs::{total_cpu_ns, user_memory};
 use super::report::{Series, as_f64, round};
 use super::startup::sleep;
 use crate::steps::{Steps, print_status};
@@ -55,8 +57,17 @@ pub(super) struct NodesOptions {
     /// CPU quota of each node. Unit: percent of a core
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(5..=10_000))]
     cpu_percent: u32,
+    /// Number of shards (`cluster.slotGroupCount`)
+    #[arg(long, default_value_t = DEFAULT_SHARDS, value_parser = clap::value_parser!(u16).range(9..=1024))]
+    shards: u16,
+    /// Messages a second for each node in the load `rate`
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
+    /// Users connect to the node that `/route` names for them, instead of any node
+    #[arg(long)]
+    routed: bool,
     /// What to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "idle,openings,deliveries,messages,pauses")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "idle,openings,deliveries,rate,messages,pauses")]
     loads: Vec<Load>,
 }
 
@@ -71,12 +82,14 @@ enum Copies {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Load {
-    /// No clients
+    /// No clients, without the quota
     Idle,
     /// Openings of the app: login, 200 conversations, commands, three histories
     Openings,
     /// Deliveries to a group with 1,000 members on each node
     Deliveries,
+    /// Stored messages at a fixed rate, without the quota
+    Rate,
     /// Stored messages between pairs of users
     Messages,
     /// Waits for a SENDACK without a fault, during a drain, and after a kill. Runs last, once, and without the quota
@@ -115,7 +128,8 @@ impl Bench {
             let suffix = if copies < node_count { format!("-copies-{copies}") } else { String::new() };
             let mut started = None;
             steps.run(&format!("start a cluster of {node_count}{suffix}"), || {
-                started = Some(BenchCluster::start(self, &self.bin_dir, node_count, copies, &interrupted)?);
+                let size = ClusterSize { nodes: node_count, copies, shards: options.shards };
+                started = Some(BenchCluster::start(self, &self.bin_dir, size, &interrupted)?);
                 Ok(())
             });
             let Some(cluster) = started else { continue };
@@ -159,10 +173,11 @@ impl Bench {
         for run_index in 0..self.runs {
             cluster.set_quota(None)?;
             cluster.wait_balanced()?;
-            let command = self.prepare_load(cluster, load, run_index)?;
+            let command = self.prepare_load(cluster, load, options, run_index)?;
             sleep(SETTLE_TIME);
             cluster.check_interrupt()?;
-            cluster.set_quota(Some(PERIOD_US / 100 * options.cpu_percent))?;
+            let cpu_percent = Some(options.cpu_percent).filter(|_| !matches!(load, Load::Idle | Load::Rate));
+            cluster.set_quota(cpu_percent.map(|percent| PERIOD_US / 100 * percent))?;
             let mut line = match command {
                 Some(command) => measure_load(cluster, command)?,
                 None => measure_idle(cluster, Duration::from_secs(self.seconds)),
@@ -181,14 +196,20 @@ impl Bench {
                 cluster.members()?.iter().map(|member| (member.id.to_string(), member.homes())).collect();
             line["homes"] = json!(homes);
             line["disk_bytes"] = json!(cluster.disk_bytes());
-            line["cpu_percent"] = json!(options.cpu_percent);
+            line["cpu_percent"] = json!(cpu_percent);
             series.add(line)?;
         }
         series.finish()
     }
 
     /// Creates the data that a load needs, and returns its wk-load command. `None`: there is no load to generate.
-    fn prepare_load(&self, cluster: &BenchCluster<'_>, load: Load, run_index: u32) -> anyhow::Result<Option<Command>> {
+    fn prepare_load(
+        &self,
+        cluster: &BenchCluster<'_>,
+        load: Load,
+        options: &NodesOptions,
+        run_index: u32,
+    ) -> anyhow::Result<Option<Command>> {
         let nodes: Vec<&ClusterNode> = cluster.nodes.iter().collect();
         let mut api = HttpClient::connect(&nodes.first().context("no node")?.address(API_PORT))?;
         let connections = CONNECTIONS * nodes.len();
@@ -199,7 +220,6 @@ impl Bench {
                     create_reader_groups(cluster, &mut api)?;
                 }
                 let mut command = self.load_command("opening", &nodes, READER_PREFIX, READERS * nodes.len());
-                command.args(["--api", &join_addresses(&nodes, API_PORT)]);
                 for (path, body) in opening_requests() {
                     command.args(["--request", &format!("{path}={body}")]);
                 }
@@ -213,6 +233,11 @@ impl Bench {
                 command.args(["--in-flight", &GROUP_MESSAGES_IN_FLIGHT.to_string()]);
                 command
             }
+            Load::Rate => {
+                let mut command = self.load_command("rate", &nodes, &format!("{SENDER_PREFIX}0x"), connections);
+                command.args(["--rate", &(options.rate as usize * nodes.len()).to_string()]);
+                command
+            }
             Load::Messages => {
                 let mut command =
                     self.load_command("send", &nodes, &format!("{SENDER_PREFIX}{run_index}x"), connections);
@@ -220,7 +245,8 @@ impl Bench {
                 command
             }
         };
-        command.args(["--seconds", &self.seconds.to_string()]);
+        command.args(["--seconds", &self.seconds.to_string(), "--api", &join_addresses(&nodes, API_PORT)]);
+        command.args(options.routed.then_some("--routed"));
         Ok(Some(command))
     }
 
@@ -334,7 +360,7 @@ fn condense_report(report: &Value) -> anyhow::Result<Value> {
     Ok(line)
 }
 
-/// Share of a core that each node uses without clients.
+/// Share of a core that each node uses without clients, and the memory of the largest node.
 fn measure_idle(cluster: &BenchCluster<'_>, duration: Duration) -> Value {
     let start = Instant::now();
     let before: Vec<u64> = cluster.nodes.iter().map(|node| total_cpu_ns(&node.pids())).collect();
@@ -344,7 +370,8 @@ fn measure_idle(cluster: &BenchCluster<'_>, duration: Duration) -> Value {
         (node.id.to_string(), (spent_ms / start.elapsed().as_secs_f64()).round() / 1e3)
     };
     let cores: BTreeMap<String, f64> = cluster.nodes.iter().zip(before).map(cores).collect();
-    json!({"cores": cores})
+    let memory_bytes = cluster.nodes.iter().map(|node| user_memory(&node.pids()).values().sum::<u64>()).max();
+    json!({"cores": cores, "memory_mb": memory_bytes.unwrap_or(0) / 1_000_000, "start_s": cluster.start_time.as_secs()})
 }
 
 /// One line with the main figures of a measurement.
@@ -417,7 +444,15 @@ mod tests {
     #[test]
     fn copies_are_limited_only_in_larger_clusters() {
         let copies = vec![Copies::All, Copies::Three];
-        let options = NodesOptions { nodes: vec![1, 3, 5], copies, cpu_percent: 30, loads: Vec::new() };
+        let options = NodesOptions {
+            nodes: vec![1, 3, 5],
+            copies,
+            cpu_percent: 30,
+            shards: DEFAULT_SHARDS,
+            rate: 1,
+            routed: false,
+            loads: Vec::new(),
+        };
         assert_eq!(options.clusters(), [(1, 1), (3, 3), (5, 5), (5, 3)]);
     }
 

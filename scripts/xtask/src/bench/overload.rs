@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::Bench;
 use super::cgroup::PERIOD_US;
-use super::cluster::{BenchCluster, ClusterNode, check_sizes, interrupt_flag};
+use super::cluster::{BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, check_sizes, interrupt_flag};
 use super::messages::Workload;
 use super::node::BenchNode;
 use super::nodes::measure_load;
@@ -92,9 +92,10 @@ impl Bench {
     /// Measures the capacity of this build with a closed loop, and then offers multiples of it to new clusters.
     pub(super) fn overload(&self, options: &OverloadOptions) -> anyhow::Result<()> {
         let interrupted = interrupt_flag()?;
+        let size = ClusterSize { nodes: options.nodes, copies: options.nodes, shards: DEFAULT_SHARDS };
         let measure = |bin_dir: &Path, subcommand: &str, args: &[&str]| {
             let progress = spinner(&format!("wk-load {subcommand} {}", args.join(" ")));
-            let cluster = BenchCluster::start(self, bin_dir, options.nodes, options.nodes, &interrupted)?;
+            let cluster = BenchCluster::start(self, bin_dir, size, &interrupted)?;
             let nodes: Vec<&ClusterNode> = cluster.nodes.iter().collect();
             let mut command = self.load_command(subcommand, &nodes, "partner0x", CONNECTIONS);
             command.args(args);

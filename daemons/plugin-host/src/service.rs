@@ -273,7 +273,13 @@ mod tests {
     #[test]
     fn reload_reaches_every_key_that_is_read() {
         assert_readers_declared(Daemon::PluginHost, |file| {
-            (programs_config(file), records_dir(file), file.plugin.clone(), file.webhook.replay_for, file.links.clone())
+            (
+                programs_config(file),
+                records_dir(file),
+                file.plugin.clone(),
+                file.webhook.replay_for,
+                (file.links.batches, file.links.batch_items),
+            )
         });
     }
 }

@@ -89,11 +89,13 @@ mod tests {
 
     #[test]
     fn reload_reaches_every_key_that_is_read() {
-        let sections = |file: &Config| (file.webhook.clone(), file.links.clone());
+        let sections = |file: &Config| (file.webhook.clone(), (file.links.batches, file.links.batch_items));
         assert_readers_declared(Daemon::Worker(Pool::User), |file| {
             (user_rules(file), file.conversation.on, sections(file))
         });
-        assert_readers_declared(Daemon::Worker(Pool::Channel), |file| (channel_rules(file), file.links.clone()));
+        assert_readers_declared(Daemon::Worker(Pool::Channel), |file| {
+            (channel_rules(file), (file.links.batches, file.links.batch_items))
+        });
         assert_readers_declared(Daemon::Worker(Pool::Push), |file| (retry_policy(file), sections(file)));
     }
 }

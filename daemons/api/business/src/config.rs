@@ -292,8 +292,8 @@ mod tests {
         assert_readers_declared(Daemon::Api, |file| {
             // This copy of the file serves only for the addresses, which are compared too.
             let config = Config { dynamic_addr_config: None, ..Config::new(file).unwrap() };
-            let sections =
-                (&file.auth, &file.jwt, &file.manager, &file.hooks, &file.channel, &file.retention, &file.links);
+            let links = (file.links.batches, file.links.batch_items);
+            let sections = (&file.auth, &file.jwt, &file.manager, &file.hooks, &file.channel, &file.retention, links);
             format!("{config:?} {sections:?} {:?}", (file.clients_addr(), file.https_addr, file.tls_files()))
         });
     }

@@ -272,7 +272,7 @@ async fn release_0_4_member_keeps_its_cluster() {
     assert!(members.is_removed(wk_types::NodeId(252)));
 }
 
-/// UNTIL 0.6.
+/// UNTIL 0.6: delete this test with the gRPC service.
 #[tokio::test]
 async fn daemons_of_the_previous_release_are_served_over_grpc() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -21,6 +21,7 @@ pub(super) struct RouteQuery {
     #[param(example = 0)]
     intranet: i64,
     /// User who will connect. Only `/route` uses it, and only with `external.routeByUid`.
+    #[param(example = "u1")]
     uid: Option<String>,
 }
 

@@ -327,7 +327,8 @@ async fn window_of_one_preserves_order_without_loss() {
 #[tokio::test]
 async fn recvacks_are_batched() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let sender = TestSender::start(Window::default());
+    let interval = Duration::from_millis(50);
+    let sender = TestSender::with_batch_interval(RECEIVER, SenderHandover::default(), Window::default(), interval);
     let receiver = FakeReceiver::start(dir.path(), 1);
     sender.publish(&receiver.row);
     receiver.handler.wait_for_items(2).await;
@@ -342,8 +343,8 @@ async fn recvacks_are_batched() {
     receiver.handler.wait_for_items(52).await;
     let (batch_count, elapsed_ms) =
         (receiver.handler.batch_count.load(Ordering::Relaxed) - before, started.elapsed().as_millis());
-    // A batch is sent at least every 16 items, and otherwise every 50 ms.
-    assert!(u128::from(batch_count) <= 2 + 50 / 16 + elapsed_ms / 50, "{batch_count} in {elapsed_ms} ms");
+    // The first item leaves at once, and the others on the ticks.
+    assert!(u128::from(batch_count) <= 3 + elapsed_ms / 50, "{batch_count} in {elapsed_ms} ms");
     assert!(receiver.handler.bodies().into_iter().skip(2).eq(0..50));
 }
 

@@ -62,3 +62,53 @@ impl std::fmt::Debug for RecvSealer {
         f.debug_struct("RecvSealer").finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use wk_types::ChannelType;
+
+    use super::*;
+    use crate::{Flags, Setting, StreamRef};
+
+    proptest! {
+        #[test]
+        fn frames_equal_those_of_recv_sealed(
+            texts in vec("\\PC{0,40}", 4),
+            (setting, message_id, message_seq, timestamp) in any::<(u8, i64, u64, i32)>(),
+            payloads in vec(vec(any::<u8>(), 0..600), 2),
+            keys in vec(any::<[u8; 32]>(), 0..40),
+            version in (0_u8..=8).prop_map(Version::negotiate),
+        ) {
+            let keys = keys.iter().map(|keys| SessionKeys::from_bytes(keys).unwrap());
+            let (receivers, mut sealer): (Vec<_>, _) = (keys.enumerate().collect(), RecvSealer::default());
+            for payload in &payloads {
+                let recv = RecvRef {
+                    flags: Flags::from_byte(0),
+                    setting: Setting::from_byte(setting),
+                    msg_key: "",
+                    from_uid: &texts[0],
+                    channel_id: &texts[1],
+                    channel_type: ChannelType(2),
+                    expire: 7,
+                    client_msg_no: &texts[2],
+                    stream: StreamRef::default(),
+                    message_id,
+                    message_seq,
+                    timestamp,
+                    topic: &texts[3],
+                    payload,
+                };
+                let mut frames = Vec::new();
+                sealer.seal(&recv, version, &receivers, |index, frame| frames.push((*index, frame.to_vec()))).unwrap();
+                let expected = receivers.iter().map(|(index, keys)| {
+                    let mut frame = Vec::new();
+                    recv_sealed(&mut frame, &recv, version, keys).unwrap();
+                    (*index, frame)
+                });
+                prop_assert_eq!(frames, expected.collect::<Vec<_>>());
+            }
+        }
+    }
+}

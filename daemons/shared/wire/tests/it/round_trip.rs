@@ -86,28 +86,6 @@ fn recv<'a>((a, b, c, d, e, f): &'a Texts, n: Numbers, payload: &'a [u8], versio
 
 proptest! {
     #[test]
-    fn sealer_gives_the_frames_of_recv_sealed(
-        t in texts(),
-        n in any::<Numbers>(),
-        payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..600), 2),
-        keys in prop::collection::vec(any::<[u8; 32]>(), 0..40),
-        version in version(),
-    ) {
-        let receivers: Vec<_> = keys.iter().map(|keys| SessionKeys::from_bytes(keys).unwrap()).enumerate().collect();
-        let mut sealer = encode::RecvSealer::default();
-        for payload in &payloads {
-            let (x, mut frames) = (recv(&t, n, payload, version), Vec::new());
-            sealer.seal(&x, version, &receivers, |index, frame| frames.push((*index, frame.to_vec()))).unwrap();
-            let expected = receivers.iter().map(|(index, keys)| {
-                let mut frame = Vec::new();
-                encode::recv_sealed(&mut frame, &x, version, keys).unwrap();
-                (*index, frame)
-            });
-            prop_assert_eq!(frames, expected.collect::<Vec<_>>());
-        }
-    }
-
-    #[test]
     fn client_frames_round_trip(t in texts(), n in any::<Numbers>(), payload in any::<Vec<u8>>(), version in version()) {
         check_client(&ClientFrame::Send(send(&t, n, &payload, version)), version)?;
         let owned = send(&t, n, &payload, version).to_owned();

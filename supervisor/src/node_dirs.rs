@@ -129,12 +129,12 @@ impl NodeDirs {
         self.locks.each_ref().map(AsFd::as_fd)
     }
 
-    /// Removes the sockets of earlier processes, except those in `keep`. These processes must have ended.
-    pub fn remove_stale_sockets(&self, keep: &[PathBuf]) -> Result<(), NodeDirsError> {
+    /// Removes the sockets of earlier processes, except those that are in use.
+    pub fn remove_stale_sockets(&self, is_in_use: impl Fn(&Path) -> bool) -> Result<(), NodeDirsError> {
         for folder in ["h", "s"] {
             let path = self.runtime_dir.join(folder);
             for entry in fs::read_dir(&path).map_err(io_error("read", &path))?.flatten() {
-                if !keep.contains(&entry.path()) {
+                if !is_in_use(&entry.path()) {
                     fs::remove_file(entry.path()).map_err(io_error("remove", &entry.path()))?;
                 }
             }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use wk_base::clock::monotonic_us;
-use wk_types::InstanceName;
+use wk_node::tunnel_socket;
+use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
 use crate::engine::listeners::Listeners;
@@ -95,7 +96,11 @@ pub fn recover_state(
             .chain([config.socket_paths(name, generation).0, config.log_socket_path(name, generation)])
             .collect::<Vec<_>>()
     };
-    node_dirs.remove_stale_sockets(&scan.alive.iter().flat_map(sockets).collect::<Vec<_>>())?;
+    let adopted_sockets: Vec<_> = scan.alive.iter().flat_map(sockets).collect();
+    let has_cluster_daemon = scan.alive.iter().any(|process| process.marker.name.daemon == Daemon::Cluster);
+    node_dirs.remove_stale_sockets(|path| {
+        adopted_sockets.iter().any(|socket| socket == path) || has_cluster_daemon && tunnel_socket::matches(path)
+    })?;
     match saved {
         Some(saved) => resume(config, node_dirs, passed_fds, saved, scan, is_reexec),
         None => start_fresh(config, node_dirs, scan),

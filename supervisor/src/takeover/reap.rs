@@ -87,7 +87,7 @@ fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, 
             terminated.push(format!("the control group of {name}"));
         }
     }
-    node_dirs.remove_stale_sockets(&[])?;
+    node_dirs.remove_stale_sockets(|_| false)?;
     last_config::remove(node_dirs.runtime_dir())
         .map_err(|source| ServiceError::Io { context: "remove the kept configuration".into(), source })?;
     Ok(terminated)

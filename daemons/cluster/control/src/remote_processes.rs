@@ -9,6 +9,7 @@ use wk_cluster_peer::limits::SUSPECT_AFTER;
 use wk_cluster_peer::processes::is_gateway;
 use wk_cluster_peer::{PeerStatus, RemoteProcessId};
 use wk_cluster_state::cluster::members::{Member, Members};
+use wk_node::tunnel_socket;
 use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1::{Instance, State as InstanceState, Table};
 use wk_proto::peer::v1::State;
@@ -118,7 +119,7 @@ impl RemoteProcesses {
             instance.health_socket.clear();
             instance.pid = 0;
             if let Some(name) = connectable_name(instance) {
-                let socket = socket_dir.join(format!("{node}.{name}.sock"));
+                let socket = socket_dir.join(tunnel_socket::file_name(node, name));
                 instance.link_socket = socket.display().to_string();
                 self.sockets.insert((node, name), socket);
             }

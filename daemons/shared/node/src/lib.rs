@@ -8,6 +8,7 @@
 //! - how shards move between the nodes of a cluster ([`shard_map`], [`planner`]);
 //! - the node table ([`table`]), and its epoch, which never decreases ([`epoch`]);
 //! - when a daemon counts as hung ([`probe`]);
+//! - the names of the sockets that lead to other nodes ([`tunnel_socket`]);
 //! - the password of the operator ([`password`]).
 //!
 //! Not included: processes, sockets, restarts. The hosts manage them.
@@ -23,6 +24,7 @@ pub mod planner;
 pub mod probe;
 pub mod shard_map;
 pub mod table;
+pub mod tunnel_socket;
 pub mod zones;
 
 pub use epoch::EpochFile;

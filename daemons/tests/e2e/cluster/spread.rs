@@ -4,6 +4,7 @@
 mod copies;
 mod lost_quorum;
 mod route;
+mod tunnels;
 mod zones;
 
 use wk_testkit::shards::wait_home_counts;
@@ -31,6 +32,7 @@ async fn all_nodes_work_and_shards_move_unnoticed() -> anyhow::Result<()> {
         check_rebuild_covers_all_groups(&nodes[2]).await.context("rebuild")?;
         route::check_users_are_routed_home(&nodes).await.context("routes")?;
         check_notices_of_all_nodes(&nodes, &sink).await.context("notices")?;
+        tunnels::check_new_worker_reaches_other_nodes(&nodes).await.context("tunnels")?;
         check_planned_moves(&mut nodes, &extra_yaml).await.context("moves")
     };
     let result = Box::pin(run).await;

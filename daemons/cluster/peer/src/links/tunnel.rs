@@ -90,7 +90,8 @@ pub(super) fn sync_sockets(
 ) -> io::Result<()> {
     let tunnels = &shared.tunnels;
     let mut sockets = tunnels.sockets.lock();
-    sockets.retain(|target, socket| desired.get(target) == Some(&socket.path));
+    // A listener whose file was deleted gets no more connections, so it is replaced. Its open tunnels are not affected.
+    sockets.retain(|target, socket| desired.get(target) == Some(&socket.path) && socket.path.exists());
     let mut node_tokens = tunnels.node_tokens.lock();
     for (_, token) in node_tokens.extract_if(|node, _| !desired.keys().any(|(target_node, _)| target_node == node)) {
         token.cancel();

@@ -5,7 +5,7 @@ use crate::detector::{Detector, Sample, to_f64};
 use crate::in_flight::InFlight;
 use crate::limits::{
     ADJUST_INTERVAL_MS, BASE_DELAY_MAX_MS, DISRUPTION_GRACE_MS, LIGHT_SCORE_MAX, LIGHT_SHARE, OVERLOAD_IN_FLIGHT_MIN,
-    SAMPLE_MS, TARGET_DELAY_MS_MAX, TARGET_DELAY_MS_MIN, UNLOADED_IN_FLIGHT_MAX, WINDOW_IDLE_MS, WINDOW_MIN,
+    SAMPLE_MS, TARGET_DELAY_MS, UNLOADED_IN_FLIGHT_MAX, WINDOW_IDLE_MS, WINDOW_MIN,
 };
 
 /// Admission control of one entry point. Several of them need no coordination, because they all see the same delay.
@@ -65,7 +65,6 @@ impl Admission {
             self.end_sample(now_ms);
         }
         let is_admitted = self.window.as_mut().is_none_or(|window| window.admit(in_flight, score, now_ms));
-        self.sample.offered = self.sample.offered.saturating_add(1);
         if is_admitted {
             self.in_flight.add();
             self.sample.peak_in_flight = self.sample.peak_in_flight.max(in_flight + 1);
@@ -101,10 +100,9 @@ impl Admission {
             self.base_delay_ms = self.base_delay_ms.midpoint(delay_ms.min(BASE_DELAY_MAX_MS));
         }
         self.base_delay_ms = self.base_delay_ms.min(delay_ms);
-        // Little's law. A window that only covered the base delay could never grow, so that delay counts twice.
-        let served_share = (f64::from(sample.responses) / f64::from(sample.offered.max(1))).min(1.0);
-        let target_delay_ms =
-            TARGET_DELAY_MS_MIN.max(TARGET_DELAY_MS_MAX * served_share.powi(2)) + 2.0 * self.base_delay_ms;
+        // A window that only covered the base delay could never grow, so that delay counts twice.
+        let target_delay_ms = TARGET_DELAY_MS + 2.0 * self.base_delay_ms;
+        // Little's law.
         let size_for = |throughput: f64| (throughput * target_delay_ms).max(WINDOW_MIN);
         self.window.take_if(|window| now_ms >= window.last_full_ms + WINDOW_IDLE_MS);
         if let Some(window) = &mut self.window {

@@ -14,11 +14,10 @@ use crate::limits::{
     BACKLOG_DELAY_MIN_MS, GROWTH_RATIO, OBSERVATION_MS_MIN, PERIOD_MS, QUEUE_DELAY_MS, STANDING_DELAY_MS,
 };
 
-/// Arrivals, responses and backlog of a short time.
+/// Responses and backlog of a short time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
     pub(crate) start_ms: u64,
-    pub(crate) offered: u32,
     pub(crate) responses: u32,
     pub(crate) delay_sum_ms: f64,
     pub(crate) peak_in_flight: u32,

@@ -19,13 +19,11 @@ pub(crate) const GROWTH_RATIO: f64 = 1.5;
 /// for a whole period, without getting faster.
 pub(crate) const STANDING_DELAY_MS: f64 = 1_500.0;
 /// A backlog that the node can answer in less than this time is never overload.
-pub(crate) const BACKLOG_DELAY_MIN_MS: f64 = 1_000.0;
+pub(crate) const BACKLOG_DELAY_MIN_MS: f64 = 700.0;
 
-/// Delay in queues at which the window aims while at least half of the messages are refused.
-pub(crate) const TARGET_DELAY_MS_MIN: f64 = 200.0;
-/// The fewer messages are refused, the closer the target gets to this delay. Longer queues make larger batches, with
-/// which the node may be able to store all messages again.
-pub(crate) const TARGET_DELAY_MS_MAX: f64 = 800.0;
+/// Delay in queues at which the window aims. Light senders wait in the same queues, and also in their sockets, so
+/// with twice this delay some wait for more than a second. A shorter one makes smaller batches, and costs throughput.
+pub(crate) const TARGET_DELAY_MS: f64 = 250.0;
 /// Shortest period between two adjustments of the window.
 pub(crate) const ADJUST_INTERVAL_MS: u64 = 500;
 /// Smallest window. Unit: messages.

@@ -1,7 +1,6 @@
 //! Several whole nodes, set up as in `docs/cluster.md`. Each is the home of some shards, and keeps replicas of all. One
 //! of them is the serving node.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,6 +10,7 @@ use tokio::sync::Mutex;
 use wk_lifecycle::NodeLease;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::shards::wait_spread;
 
 mod acknowledged_files;
@@ -31,10 +31,9 @@ const SLOW_RAFT_CONFIG: &str = "raft:\n  heartbeat: 500ms\n  electionMin: 2s\n  
 /// Few groups, because the programs of the development profile need much time for each.
 const SHARD_COUNT: u64 = 4;
 
-/// Returns ports for other nodes. The kernel does not use this range for outgoing connections.
+/// Returns ports for other nodes. They stay reserved while their node is stopped.
 fn free_ports() -> impl Iterator<Item = u16> {
-    let first = 10_200 + u16::try_from(std::process::id() % 900).unwrap_or(0) * 10;
-    (first..).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok())
+    std::iter::from_fn(|| ReservedPort::new().ok()).map(ReservedPort::leak)
 }
 
 fn node_options(id: u16, port: u16, extra_yaml: &str) -> NodeOptions {

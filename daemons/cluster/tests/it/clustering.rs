@@ -1,10 +1,8 @@
 //! Tests clusters of several nodes, while they join, fail and leave.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -25,6 +23,7 @@ use wk_proto::peer::v1::JoinRequest;
 use wk_raft::RaftOptions;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_store::{Cf, DataDb, Direction, Options};
+use wk_testkit::reserved_port::ReservedPort;
 use wk_types::message_ids::first_id;
 use wk_types::{NodeId, features};
 
@@ -38,13 +37,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 pub(crate) const SLOT_GROUPS: u16 = 2;
 const TOKEN: &str = "sixteen letters.";
 
-/// Returns a free port that a node can also use after a restart. It is below the ephemeral range, so no outgoing
-/// connection takes it.
+/// Returns a free port that a node can also use after a restart.
 pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = 20_000 + u16::try_from(std::process::id() % 100).unwrap() * 100;
-    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    std::iter::repeat_with(|| first + NEXT.fetch_add(1, Ordering::Relaxed)).find(is_free).unwrap()
+    ReservedPort::new().unwrap().leak()
 }
 
 fn peer_node(id: u16, port: u16) -> PeerNode {
@@ -265,9 +260,10 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let died_at = Instant::now();
     while list_nodes(&second).await.serving_node == 1001 {
         assert!(died_at.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
-        let (process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
+        let (mut process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
         wait_until("a message from the restarted node", async || {
+            process.assert_running();
             silence().is_some_and(|silence| silence < started.elapsed())
         })
         .await;

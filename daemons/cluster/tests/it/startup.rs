@@ -57,6 +57,12 @@ impl Daemon {
         self.child.id()
     }
 
+    /// Fails with the log of the daemon if it has exited.
+    pub(crate) fn assert_running(&mut self) {
+        let log = || fs::read_to_string(self.runtime_dir.path().join("log")).expect("text");
+        assert_eq!(self.child.try_wait().expect("our child"), None, "{}", log());
+    }
+
     /// SIGKILL.
     pub(crate) fn kill(mut self) {
         self.child.kill().expect("our child");

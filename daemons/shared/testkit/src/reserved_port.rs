@@ -38,6 +38,11 @@ impl ReservedPort {
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
+
+    /// Keeps the port reserved until this process ends, and returns it.
+    pub fn leak(self) -> u16 {
+        Box::leak(Box::new(self)).addr.port()
+    }
 }
 
 impl fmt::Display for ReservedPort {

@@ -5,9 +5,8 @@ use std::time::Duration;
 /// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
 /// confirm a message.
 pub const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// A node with more groups than those of 128 shards checks them less often.
-pub const MANY_GROUPS: usize = 257;
-/// Interval at which such a node asks all its followers whether they hear from their leaders.
+/// Interval at which a node with more than [`wk_raft::MANY_GROUPS`] groups asks all its followers whether they hear
+/// from their leaders.
 pub const MANY_GROUPS_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// Time limit of one membership change of a group. After it, the group is checked again.
 pub const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -52,6 +52,7 @@ pub use codec::RestoredGroup;
 pub use error::{GroupError, OpenError, ProposeError, ReadError, ReplicaError};
 pub use group::{CommittedMembers, Follower, Group, LogEntryInfo, Role, Status};
 pub use groups::{Groups, ThreadProbe};
+pub use limits::MANY_GROUPS;
 pub use log_store::defects::needs_reset;
 pub use network::{Frames, Network, NetworkError, NoNetwork, Replies, RpcKind};
 pub use offline::{check_replica, record_log_loss, record_state_loss, replay_salvaged};

@@ -34,9 +34,9 @@ pub(crate) const SNAPSHOT_FRAMES_BUFFERED: usize = 4;
 pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest delay of an append that only tells a follower of a commit.
 pub(crate) const COMMIT_NOTICE_INTERVAL: Duration = Duration::from_millis(25);
-/// With more groups than this, each further multiple of it adds `raft.heartbeat` to the interval of their heartbeats.
-/// These are the groups of 128 shards.
-pub(crate) const HEARTBEAT_GROUPS_MAX: usize = 257;
+/// Number of groups of 128 shards. A node with more groups does their periodic work less often. For example, each
+/// further multiple of this number adds `raft.heartbeat` to the interval of their heartbeats.
+pub const MANY_GROUPS: usize = 257;
 /// Limit of that interval. Leadership is not transferred to a follower that has been silent for a second.
 pub(crate) const LONG_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(750);
 /// Maximum number of heartbeats in a row that replication replaces. Only a heartbeat tells a follower that has lost its

@@ -6,9 +6,8 @@
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use wk_cluster_control::limits::MANY_GROUPS;
 use wk_cluster_state::group::NODE_GROUP;
-use wk_raft::{Group, Groups};
+use wk_raft::{Group, Groups, MANY_GROUPS};
 
 use crate::limits::GROUP_SAMPLE_TTL;
 

@@ -2,8 +2,7 @@
 
 use tempfile::TempDir;
 use wk_cluster::config::Config;
-use wk_cluster_control::limits::MANY_GROUPS;
-use wk_raft::Group;
+use wk_raft::{Group, MANY_GROUPS};
 
 use crate::clustering::{
     first_node_config, free_port, joining_config, wait_for_equal_replicas, wait_until, write_messages_to,

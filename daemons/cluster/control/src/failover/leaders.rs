@@ -14,7 +14,7 @@ use wk_types::NodeId;
 use super::Round;
 use crate::action::{Action, Decision};
 use crate::candidates::campaign_delay;
-use crate::limits::{CAMPAIGN_RETRY_DELAY, CAMPAIGN_RETRY_STAGGER, MANY_GROUPS, MANY_GROUPS_PROBE_INTERVAL};
+use crate::limits::{CAMPAIGN_RETRY_DELAY, CAMPAIGN_RETRY_STAGGER, MANY_GROUPS_PROBE_INTERVAL};
 use crate::liveness::leader_timeout;
 use crate::membership::{can_lead_now, is_caught_up};
 use crate::observation::{GroupState, Observation};
@@ -119,7 +119,8 @@ impl Round<'_> {
 impl Leaders {
     /// Groups that may have lost contact with a leader whose node is alive.
     pub(super) fn groups_to_probe(&mut self, seen: &Observation) -> Vec<GroupId> {
-        let interval = if seen.groups.len() > MANY_GROUPS { MANY_GROUPS_PROBE_INTERVAL } else { RECONCILE_INTERVAL };
+        let interval =
+            if seen.groups.len() > wk_raft::MANY_GROUPS { MANY_GROUPS_PROBE_INTERVAL } else { RECONCILE_INTERVAL };
         let checks_all = self.contact_checked_at.is_none_or(|checked_at| seen.now - checked_at >= interval);
         if checks_all {
             self.contact_checked_at = Some(seen.now);

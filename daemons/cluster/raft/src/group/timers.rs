@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use wk_base::clock::until_next_tick;
 
 use super::{Group, Inner};
-use crate::limits::{HEARTBEAT_GROUPS_MAX, LONG_HEARTBEAT_INTERVAL_MAX, SKIPPED_HEARTBEATS_MAX};
+use crate::limits::{LONG_HEARTBEAT_INTERVAL_MAX, MANY_GROUPS, SKIPPED_HEARTBEATS_MAX};
 use crate::options::RaftOptions;
 use crate::types::to_raw_node_id;
 
@@ -75,7 +75,7 @@ impl Group {
 fn ticks_per_heartbeat(group_count: usize, options: &RaftOptions) -> u32 {
     let longest = (options.election_timeout_max * 3 / 5).min(LONG_HEARTBEAT_INTERVAL_MAX);
     let ticks_max = longest.as_millis() / options.heartbeat_interval.as_millis().max(1);
-    u32::try_from(ticks_max.min(group_count.div_ceil(HEARTBEAT_GROUPS_MAX) as u128)).unwrap_or(1).max(1)
+    u32::try_from(ticks_max.min(group_count.div_ceil(MANY_GROUPS) as u128)).unwrap_or(1).max(1)
 }
 
 async fn send_heartbeats(group: Weak<Inner>, mut timers_rx: watch::Receiver<Timers>, group_count: Arc<AtomicUsize>) {

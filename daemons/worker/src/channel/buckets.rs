@@ -6,6 +6,7 @@ use wk_types::{BUCKETS, Bucket};
 
 use super::activation::CURSOR_CONSUMER;
 use super::cursor::CursorTracker;
+use super::cursor_schedule::CursorScope;
 use crate::limits::CURSOR_LAG_MAX;
 
 #[derive(Debug, Default)]
@@ -162,8 +163,8 @@ impl Buckets {
 
     /// Returns cursors to save now. Call [`Buckets::mark_cursors_saved`] when they are stored. The cursor of an idle
     /// bucket is advanced to the latest index of its group if it lags by more than [`CURSOR_LAG_MAX`], or if
-    /// `include_idle` is true.
-    pub fn unsaved_cursors(&mut self, include_idle: bool) -> Vec<pb::Cursor> {
+    /// `scope` is [`CursorScope::All`].
+    pub fn unsaved_cursors(&mut self, scope: CursorScope) -> Vec<pb::Cursor> {
         if self.group_count == 0 {
             return Vec::new();
         }
@@ -181,7 +182,7 @@ impl Buckets {
                 .and_then(|group_index| group_max_index.get(group_index))
                 .copied()
                 .unwrap_or(0);
-            if include_idle || max_index > state.tracker.cursor().saturating_add(CURSOR_LAG_MAX) {
+            if scope == CursorScope::All || max_index > state.tracker.cursor().saturating_add(CURSOR_LAG_MAX) {
                 state.tracker.catch_up(max_index);
             }
             if let Some(index) = state.tracker.unsaved_cursor() {

@@ -8,6 +8,14 @@ use wk_base::clock::millis;
 
 use crate::limits::{BUSY_CURSOR_SAVE_INTERVAL, BUSY_RECEIVERS_MIN, CURSOR_SAVE_INTERVAL, IDLE_CURSOR_SAVE_INTERVAL};
 
+/// Buckets whose cursors a save covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CursorScope {
+    /// Buckets that have distributed messages, and idle ones that lag far behind their group.
+    Active,
+    All,
+}
+
 /// Times are monotonic ms.
 #[derive(Debug, Default)]
 pub(super) struct CursorSchedule {
@@ -22,8 +30,8 @@ impl CursorSchedule {
         self.receivers += receivers;
     }
 
-    /// Returns `Some` if a save must begin now, with true if it includes the cursors of idle buckets.
-    pub(super) fn take_due(&mut self, now_ms: u64, is_appending: bool) -> Option<bool> {
+    /// Returns the scope of the save that must begin now, if any.
+    pub(super) fn take_due(&mut self, now_ms: u64, is_appending: bool) -> Option<CursorScope> {
         let interval = match (self.receivers >= BUSY_RECEIVERS_MIN, is_appending) {
             (true, true) => BUSY_CURSOR_SAVE_INTERVAL,
             (true, false) => 2 * BUSY_CURSOR_SAVE_INTERVAL,
@@ -36,7 +44,7 @@ impl CursorSchedule {
         let includes_idle = now_ms >= idle_saved_ms + millis(IDLE_CURSOR_SAVE_INTERVAL);
         let idle_saved_ms = Some(if includes_idle { now_ms } else { idle_saved_ms });
         *self = Self { saved_ms: now_ms, idle_saved_ms, receivers: 0 };
-        Some(includes_idle)
+        Some(if includes_idle { CursorScope::All } else { CursorScope::Active })
     }
 }
 
@@ -51,8 +59,8 @@ mod tests {
             schedule.on_distributed(receivers_per_ms);
             schedule.take_due(now_ms, is_appending)
         };
-        let saves: Vec<bool> = (1..=40_000).filter_map(step).collect();
-        (saves.len(), saves.iter().filter(|includes_idle| **includes_idle).count())
+        let saves: Vec<CursorScope> = (1..=40_000).filter_map(step).collect();
+        (saves.len(), saves.iter().filter(|scope| **scope == CursorScope::All).count())
     }
 
     #[test]

@@ -14,6 +14,7 @@ use wk_rpc::Table;
 use wk_types::{ChannelType, Daemon, Incarnation, Pool, features};
 
 use super::calls::{Call, ClusterCaller, Reply};
+use super::cursor_schedule::CursorScope;
 use super::handler::ChannelWorker;
 use super::member_change::MemberChange;
 use super::output::Links;
@@ -281,7 +282,7 @@ impl PoolHandler for ChannelPool {
         self.flush_cursors();
         self.save_due_cursors(now);
         if self.background.is_releasing_buckets {
-            self.save_cursors(false);
+            self.save_cursors(CursorScope::Active);
         }
         let owner = self.owner();
         for call in self.links.calls.drain(..) {
@@ -310,7 +311,7 @@ impl PoolHandler for ChannelPool {
 
     /// Saves the cursors of all settled messages.
     async fn finish(&mut self) {
-        let cursors = self.worker.buckets.unsaved_cursors(true);
+        let cursors = self.worker.buckets.unsaved_cursors(CursorScope::All);
         let in_flight = self.worker.in_flight();
         if !cursors.is_empty()
             && let Err(err) = self.caller.cluster.save_cursors(cursors).await
@@ -356,11 +357,11 @@ impl ChannelPool {
     }
 
     /// Saves cursors that have moved, unless a save is in progress.
-    fn save_cursors(&mut self, include_idle: bool) {
+    fn save_cursors(&mut self, scope: CursorScope) {
         if self.background.is_saving {
             return;
         }
-        let cursors = self.worker.buckets.unsaved_cursors(include_idle);
+        let cursors = self.worker.buckets.unsaved_cursors(scope);
         if !cursors.is_empty() {
             self.background.is_saving = true;
             self.links.calls.push(Call::SaveCursors(cursors));
@@ -370,9 +371,9 @@ impl ChannelPool {
     fn save_due_cursors(&mut self, now: Now) {
         let is_appending = self.links.calls.iter().any(|call| matches!(call, Call::Append(..)));
         if !self.background.is_saving
-            && let Some(include_idle) = self.worker.distribution.cursor_schedule.take_due(now.mono_ms, is_appending)
+            && let Some(scope) = self.worker.distribution.cursor_schedule.take_due(now.mono_ms, is_appending)
         {
-            self.save_cursors(include_idle);
+            self.save_cursors(scope);
         }
     }
 
@@ -382,7 +383,7 @@ impl ChannelPool {
             return;
         }
         self.background.save_waiters.append(&mut self.background.next_save_waiters);
-        self.save_cursors(true);
+        self.save_cursors(CursorScope::All);
         if !self.background.is_saving {
             notify_all(&mut self.background.save_waiters);
         }

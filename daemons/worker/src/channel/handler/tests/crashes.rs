@@ -98,7 +98,7 @@ impl Simulation {
                 }
             }
             Event::SaveCursors => {
-                let cursors = self.fixture.worker.buckets.unsaved_cursors(false);
+                let cursors = self.fixture.worker.buckets.unsaved_cursors(CursorScope::Active);
                 for cursor in &cursors {
                     self.cursors[usize::try_from(cursor.bucket).expect("a bucket")] = cursor.index;
                 }

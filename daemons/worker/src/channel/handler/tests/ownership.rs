@@ -58,7 +58,7 @@ impl Fixture {
     }
 
     fn save_cursors(&mut self) {
-        let cursors = self.worker.buckets.unsaved_cursors(false);
+        let cursors = self.worker.buckets.unsaved_cursors(CursorScope::Active);
         self.worker.buckets.mark_cursors_saved(&cursors);
     }
 }

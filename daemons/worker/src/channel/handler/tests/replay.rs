@@ -68,7 +68,7 @@ impl Fixture {
 
     /// Indexes of cursors that a save would store now.
     fn unsaved_cursors(&mut self) -> Vec<u64> {
-        self.worker.buckets.unsaved_cursors(false).iter().map(|cursor| cursor.index).collect()
+        self.worker.buckets.unsaved_cursors(CursorScope::Active).iter().map(|cursor| cursor.index).collect()
     }
 
     /// The push workers settle one Deliver.

@@ -1,0 +1,61 @@
+//! Responses to SENDs that come twice, late or never.
+
+use super::*;
+
+#[test]
+fn duplicate_sendack_is_written_and_settled_once() {
+    let mut fixture = Fixture::new();
+    fixture.open_session(6, false);
+    fixture.send(1, None);
+    // A worker of an earlier release sends a `LongSendack`, which has the same effect as a `Sendack`.
+    let long_sendack = item::LongSendack { conn: LOCATION.conn, ack: ack(1), client_msg_no: "no-1" };
+    fixture.hub.on_item(ProcessAddr::local(0), Kind::LongSendack, &Encoder::default().encode(&long_sendack));
+    fixture.sendack(1);
+    let mut commands = fixture.take_commands();
+    let Some(Command::Sendack(LOCATION, frame, 40, 7)) = commands.pop_front() else { panic!("no sendack") };
+    assert!(commands.is_empty());
+    check_frame(&frame, Version::V6, |frame| {
+        let ServerFrame::Sendack(ack) = frame else { panic!("not a sendack") };
+        assert_eq!(
+            (ack.message_id, ack.message_seq, ack.client_seq, ack.client_msg_no, ack.flags.get()),
+            (101, 6, 11, "no-1", 2)
+        );
+    });
+    assert_eq!(fixture.uplink.0.lock().settled, [2]);
+}
+
+#[test]
+fn send_with_unknown_outcome_waits_for_its_response_and_then_closes_the_connection() {
+    let mut fixture = Fixture::new();
+    fixture.open_session(5, false);
+    fixture.send(1, None);
+    fixture.send(2, None);
+    fixture.hub.expire(30_999);
+    assert!(fixture.take_commands().is_empty());
+    fixture.sendack(1);
+    assert!(matches!(fixture.take_commands().make_contiguous(), [Command::Sendack(LOCATION, ..)]));
+    assert_eq!(fixture.hub.next_due_ms(), Some(31_000));
+    fixture.hub.expire(31_000);
+    assert!(matches!(fixture.take_commands().make_contiguous(), [Command::Close(LOCATION, CloseReason::SendTimeout)]));
+}
+
+#[test]
+fn expired_send_gets_reason_15_if_configured_and_late_sendack_settles() {
+    let mut fixture =
+        Fixture::with_settings(Settings { on_send_timeout: OnSendTimeout::Refuse, ..Settings::default() });
+    fixture.open_session(5, true);
+    fixture.send(1, Some("q"));
+    fixture.hub.expire(5_999);
+    assert!(fixture.take_commands().is_empty());
+    fixture.hub.expire(6_000);
+    let Some(Command::Sendack(LOCATION, frame, 40, 7)) = fixture.take_commands().pop_front() else {
+        panic!("no answer")
+    };
+    assert_eq!(
+        &frame[..],
+        br#"{"jsonrpc":"2.0","id":"q","result":{"header":{"redDot":true},"messageId":"1","messageSeq":0,"reasonCode":15}}"#
+    );
+    fixture.sendack(1);
+    assert!(fixture.take_commands().is_empty());
+    assert_eq!(fixture.uplink.0.lock().settled, [2]);
+}

@@ -2,13 +2,15 @@
 //!
 //! Latency counts from the time when a message was due, so it includes the time for which the server made the sender
 //! wait. A run has three phases: warm-up, the measured time, and recovery. Only the second has `--rate`.
+//!
+//! Light users have their own thread. The others can saturate theirs, and its delays must not count as the server's.
 
-use std::cell::RefCell;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use tokio::task::{JoinSet, LocalSet};
+use parking_lot::Mutex;
+use tokio::task::{JoinSet, LocalSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};
@@ -23,8 +25,9 @@ use outcomes::{Outcomes, RESPONSE_DEADLINE};
 mod outcomes;
 
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Length of the last phase, if `--normal-rate` is given.
-const RECOVERY: Duration = Duration::from_secs(6);
+/// Length of the first and the last phase, if `--normal-rate` is given. At that rate, it takes longer until all
+/// channels exist.
+const NORMAL_PHASE: Duration = Duration::from_secs(6);
 const LIGHT_USER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Times of the phases, since the start of the run.
@@ -39,39 +42,55 @@ struct Run {
     options: Options,
     start: Instant,
     phases: Phases,
-    outcomes: RefCell<Outcomes>,
+    outcomes: Mutex<Outcomes>,
 }
 
 pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     ensure!(options.rate > 0, "--rate is missing");
     ensure!(options.light_users < options.connections, "--light-users must be less than --connections");
     let cpu_share = available_cpu_share();
-    let clients = connect_all(options).await?;
-    let measured = WARM_UP..WARM_UP + options.duration();
-    let end = measured.end + options.normal_rate.map_or(Duration::ZERO, |_| RECOVERY);
+    let Options { first, connections, light_users, .. } = *options;
+    let light_options = Options { connections: light_users, ..options.clone() };
+    let heavy_options =
+        Options { first: first + light_users, connections: connections - light_users, ..options.clone() };
+    let clients = connect_all(&heavy_options).await?;
+    let (warm_up, recovery) = options.normal_rate.map_or((WARM_UP, Duration::ZERO), |_| (NORMAL_PHASE, NORMAL_PHASE));
+    let measured = warm_up..warm_up + options.duration();
+    let end = measured.end + recovery;
     let phases = Phases { measured, end };
-    let outcomes = RefCell::new(Outcomes::new(phases.measured.clone()));
-    let run = Rc::new(Run { options: options.clone(), start: Instant::now(), phases, outcomes });
-    let local = LocalSet::new();
-    let run_clients = local.run_until(async {
-        let mut tasks = JoinSet::new();
-        for (index, client) in clients.into_iter().enumerate() {
-            tasks.spawn_local(run_user(client, index, Rc::clone(&run)));
-        }
-        sleep_until(run.start + run.phases.measured.start).await;
-        let (measurement, ()) =
-            Measurement::run(options, cpu_share, sleep_until(run.start + run.phases.measured.end)).await;
-        sleep_until(run.start + end).await;
-        while run.outcomes.borrow().unanswered() > 0 && run.start.elapsed() < end + RESPONSE_DEADLINE {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        // A user ends only if its connection fails.
-        (measurement, std::iter::from_fn(|| tasks.try_join_next()).count())
+    let outcomes = Mutex::new(Outcomes::new(phases.measured.clone()));
+    let run = Arc::new(Run { options: options.clone(), start: Instant::now(), phases, outcomes });
+    let light_run = Arc::clone(&run);
+    let light_thread = spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async { anyhow::Ok(run_users(connect_all(&light_options).await?, 0, &light_run).await) })
     });
-    let (measurement, closed) = run_clients.await;
-    let (counts, mut details) = run.outcomes.take().summarize(options.normal_rate.is_some());
+    let measure = async {
+        sleep_until(run.start + run.phases.measured.start).await;
+        Measurement::run(options, cpu_share, sleep_until(run.start + run.phases.measured.end)).await
+    };
+    let ((measurement, ()), heavy_closed) = tokio::join!(measure, run_users(clients, light_users, &run));
+    let closed = heavy_closed + light_thread.await??;
+    let (counts, mut details) = std::mem::take(&mut *run.outcomes.lock()).summarize(options.normal_rate.is_some());
     details.insert("closed", as_f64(closed as u64));
     Ok(Report { details, ..Report::new("rate", options.connections, 0, counts, &measurement) })
+}
+
+/// Runs users on this thread until the run ends. Returns the number of connections that have failed.
+async fn run_users(clients: Vec<Client>, first_index: usize, run: &Arc<Run>) -> usize {
+    let (local, mut tasks) = (LocalSet::new(), JoinSet::new());
+    for (index, client) in (first_index..).zip(clients) {
+        tasks.spawn_local_on(run_user(client, index, Arc::clone(run)), &local);
+    }
+    let wait_for_responses = async {
+        sleep_until(run.start + run.phases.end).await;
+        while run.outcomes.lock().unanswered() > 0 && run.start.elapsed() < run.phases.end + RESPONSE_DEADLINE {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    local.run_until(wait_for_responses).await;
+    // A user ends only if its connection fails.
+    std::iter::from_fn(|| tasks.try_join_next()).count()
 }
 
 impl Run {
@@ -97,7 +116,7 @@ fn parse_due(client_msg_no: &str) -> anyhow::Result<Duration> {
     micros.map(Duration::from_micros).context("a message of another program")
 }
 
-async fn run_user(mut client: Client, index: usize, run: Rc<Run>) -> anyhow::Result<()> {
+async fn run_user(mut client: Client, index: usize, run: Arc<Run>) -> anyhow::Result<()> {
     let is_light = index < run.options.light_users;
     let (payload, peer_uid) = (vec![b'x'; run.options.payload], format!("{}{}", run.options.prefix, index ^ 1));
     let pid = std::process::id();
@@ -110,12 +129,12 @@ async fn run_user(mut client: Client, index: usize, run: Rc<Run>) -> anyhow::Res
             let client_msg_no = format!("{}-{pid:x}-{}", due.as_micros(), due_times.len());
             due_times.push(due);
             client.queue_send(&peer_uid, ChannelType::PERSON, &client_msg_no, &payload)?;
-            run.outcomes.borrow_mut().on_send(due, is_light);
+            run.outcomes.lock().on_send(due, is_light);
             due = run.next_due(due, is_light);
         }
         client.flush().await?;
         let read = client.read_frames(|frame, out| {
-            let mut outcomes = run.outcomes.borrow_mut();
+            let mut outcomes = run.outcomes.lock();
             match frame {
                 ServerFrame::Sendack(ack) => {
                     let due = *due_times.get(ack.client_seq as usize).context("a SENDACK without a SEND")?;

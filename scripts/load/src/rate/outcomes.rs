@@ -21,6 +21,7 @@ pub(super) struct Outcomes {
     delivery_latencies_us: Vec<u32>,
     light_offered: u64,
     light_prompt: u64,
+    light_refused: u64,
     /// Of all phases.
     unanswered: u64,
     /// Time when the last message was due that did not succeed promptly.
@@ -52,6 +53,7 @@ impl Outcomes {
         }
         if self.measured.contains(&due) {
             self.light_prompt += u64::from(is_light && is_prompt);
+            self.light_refused += u64::from(is_light && !is_success);
             self.counts.messages += u64::from(is_success && now <= due + RESPONSE_DEADLINE);
             self.counts.refused += u64::from(!is_success);
             self.counts.latencies_us.extend(is_success.then(|| latency_us(due, now)));
@@ -77,6 +79,7 @@ impl Outcomes {
         ]);
         if self.light_offered > 0 {
             details.insert("light_share", round_to_3_decimals(as_f64(self.light_prompt) / as_f64(self.light_offered)));
+            details.insert("light_refused", as_f64(self.light_refused));
         }
         if has_recovery && self.unanswered == 0 {
             let recovery = self.last_failure.saturating_sub(self.measured.end);

@@ -353,7 +353,8 @@ fn condense_report(report: &Value) -> anyhow::Result<Value> {
         "client_cores": round(report["client_cpu_us"].as_f64().unwrap_or(0.0) * rate / 1e6),
     });
     let common_keys = ["rate_per_s", "refused", "p50_ms", "p99_ms", "server_cpu_us", "cpu_share"];
-    let open_loop_keys = ["offered_per_s", "unanswered", "closed", "light_share", "recovery_s", "delivery_p99_ms"];
+    let open_loop_keys =
+        ["offered_per_s", "unanswered", "closed", "light_share", "light_refused", "recovery_s", "delivery_p99_ms"];
     for key in common_keys.into_iter().chain(open_loop_keys).filter(|key| report.get(key).is_some()) {
         line[key] = report[key].clone();
     }

@@ -6,6 +6,7 @@ mod endpoint;
 mod failures;
 mod fixture;
 mod limits;
+mod measure;
 mod member;
 mod settings;
 

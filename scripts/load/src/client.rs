@@ -38,6 +38,7 @@ pub(crate) struct Client {
     pub(crate) write_buf: Vec<u8>,
     keys: Option<SessionKeys>,
     client_seq: u32,
+    send_flags: Flags,
 }
 
 /// Protocol version of the clients, the same as in current SDKs.
@@ -106,7 +107,8 @@ impl Client {
             read_more(&mut *stream, &mut read_buf, &uid).await?;
         };
         read_buf.shrink_to_fit();
-        Ok(Self { stream, read_buf, write_buf: Vec::new(), keys, client_seq: 0 })
+        let send_flags = Flags::RED_DOT.with_if(Flags::NO_PERSIST, options.no_persist);
+        Ok(Self { stream, read_buf, write_buf: Vec::new(), keys, client_seq: 0, send_flags })
     }
 
     /// Puts a SEND into the write buffer and returns its sequence.
@@ -119,7 +121,7 @@ impl Client {
     ) -> anyhow::Result<u32> {
         self.client_seq += 1;
         let send = SendRef {
-            flags: Flags::RED_DOT,
+            flags: self.send_flags,
             setting: Setting::default(),
             client_seq: self.client_seq,
             client_msg_no,

@@ -1,7 +1,7 @@
 //! Benchmark of one group. The first member sends, with a few messages in flight. All others receive and acknowledge
 //! them. The result counts deliveries.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use wk_types::ChannelType;
@@ -56,9 +56,10 @@ async fn send_loop(mut client: Client, options: Options, counter: SharedCounter)
 async fn paced_send_loop(mut client: Client, options: Options, counter: SharedCounter) -> anyhow::Result<()> {
     let payload = vec![b'x'; options.payload];
     let receivers = options.connections.saturating_sub(1).max(1) as u64;
-    let mut sent = 0_u64;
+    let (start, mut sent) = (Instant::now(), 0_u64);
+    let is_due = |sent| options.rate == 0 || Duration::from_secs(sent) / options.rate <= start.elapsed();
     while !counter.is_stopped() {
-        while sent < counter.total() / receivers + options.in_flight as u64 {
+        while sent < counter.total() / receivers + options.in_flight as u64 && is_due(sent) {
             sent += 1;
             client.queue_send(&options.group, ChannelType::GROUP, &format!("{}-{sent}", options.prefix), &payload)?;
         }
@@ -82,7 +83,9 @@ async fn receive_loop(mut client: Client, counter: SharedCounter) -> anyhow::Res
                     counter.increment();
                     let receipt =
                         Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
-                    encode::recvack(out, &receipt, VERSION);
+                    if !recv.flags.no_persist() {
+                        encode::recvack(out, &receipt, VERSION);
+                    }
                 }
                 Ok(())
             })

@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -59,6 +59,16 @@ enum Command {
     Pauses(Options),
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Destination {
+    /// Other users of the run.
+    Online,
+    /// Users who never log in.
+    Offline,
+    /// Each user writes to the group `<uid>-group`, which must exist.
+    Group,
+}
+
 /// Options of a run.
 #[derive(Debug, Clone, Args)]
 struct Options {
@@ -86,10 +96,16 @@ struct Options {
     /// Each sender writes in turn to this many users before it and after it; 0: only to its partner.
     #[arg(long, default_value_t = 0)]
     peers: usize,
+    /// For `send`: who gets the messages.
+    #[arg(long, value_enum, default_value_t = Destination::Online)]
+    to: Destination,
+    /// Send messages that the server does not store. In `fanout`, their receivers do not acknowledge them.
+    #[arg(long)]
+    no_persist: bool,
     /// Messages in flight per sending connection.
     #[arg(long, default_value_t = 1)]
     in_flight: usize,
-    /// For `rate`: messages a second of all users together.
+    /// For `rate`: messages a second of all users together. For `fanout --until-delivered`: their limit; 0: none.
     #[arg(long, default_value_t = 0)]
     rate: u32,
     /// For `rate`: the rate before and after the measured time. The report then has the time of the recovery.

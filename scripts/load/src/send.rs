@@ -12,11 +12,11 @@ use tokio::task::LocalSet;
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};
 
-use crate::Options;
 use crate::client::{Client, VERSION};
 use crate::cpu::available_cpu_share;
 use crate::idle::connect_all;
 use crate::report::{Measurement, Report, RunCounts};
+use crate::{Destination, Options};
 
 /// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the
 /// measurement.
@@ -64,10 +64,20 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let counts = state.counts.take();
     // A result is only valid if the messages were also received and acknowledged by their receivers. The last few may
     // still be in flight.
-    if (counts.received + options.connections as u64) * 10 < counts.messages * 9 {
+    if options.to == Destination::Online && (counts.received + options.connections as u64) * 10 < counts.messages * 9 {
         bail!("{} messages were acknowledged, but only {} received", counts.messages, counts.received);
     }
     Ok(Report::new("send", options.connections, options.in_flight, counts, &measurement))
+}
+
+/// Channel of message `n` of user `index`.
+fn pick_channel(options: &Options, index: usize, n: u64) -> (String, ChannelType) {
+    let prefix = &options.prefix;
+    match options.to {
+        Destination::Online => (format!("{prefix}{}", pick_peer(options, index, n)), ChannelType::PERSON),
+        Destination::Offline => (format!("{prefix}{index}-offline"), ChannelType::PERSON),
+        Destination::Group => (format!("{prefix}{index}-group"), ChannelType::GROUP),
+    }
 }
 
 /// Receiver of message `n` of user `index`: its partner, or in turn one of `peers` neighbours on each side. So two
@@ -99,8 +109,8 @@ async fn run_user(mut client: Client, index: usize, options: Options, state: Rc<
                 tokio::time::sleep(Duration::from_millis(options.pause)).await;
             }
             n += 1;
-            let peer_uid = format!("{}{}", options.prefix, pick_peer(&options, index, n));
-            let seq = client.queue_send(&peer_uid, ChannelType::PERSON, &format!("{pid:x}-{index}-{n}"), &payload)?;
+            let (channel_id, channel_type) = pick_channel(&options, index, n);
+            let seq = client.queue_send(&channel_id, channel_type, &format!("{pid:x}-{index}-{n}"), &payload)?;
             pending.push_back((seq, Instant::now()));
         }
         client.flush().await?;

@@ -15,6 +15,7 @@ mod manager_pages;
 mod messages;
 mod node;
 mod nodes;
+mod original;
 mod overload;
 mod plugins;
 mod procfs;
@@ -23,6 +24,7 @@ mod report;
 mod scrub;
 mod search;
 mod startup;
+mod throughput;
 
 use std::path::{Path, PathBuf};
 
@@ -54,17 +56,7 @@ pub(crate) struct Options {
 #[derive(Debug, Clone, Subcommand)]
 enum Benchmark {
     /// Durable SEND, SENDACK, RECV, RECVACK between pairs
-    Send {
-        /// Number of connections
-        #[arg(long, default_value_t = 1000)]
-        connections: usize,
-        /// Messages in flight per connection
-        #[arg(long, default_value_t = 1)]
-        in_flight: usize,
-        /// Size of the payload before encryption. Unit: bytes
-        #[arg(long, default_value_t = 128)]
-        payload: usize,
-    },
+    Send(throughput::SendOptions),
     /// Latency of a single message, and of 64 messages in flight on 64 connections
     Latency,
     /// Costs on a quiet node: a single message, one message a second, idle time, a page of history
@@ -92,7 +84,7 @@ enum Benchmark {
         baseline: Option<PathBuf>,
     },
     /// One group of 1,000 online members
-    Fanout,
+    Fanout(throughput::FanoutOptions),
     /// PING and PONG in the gateway
     Echo,
     /// User memory of an idle connection, binary TCP and WebSocket
@@ -165,21 +157,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     };
     let bench = Bench { bin_dir, runs: options.runs, seconds: options.seconds, config: options.config.clone() };
     match &options.benchmark {
-        Benchmark::Send { connections, in_flight, payload } => {
-            let workload = messages::Workload {
-                connections: *connections,
-                in_flight: *in_flight,
-                payload_bytes: *payload,
-                ..messages::Workload::SEND
-            };
-            bench.run_workload("send", &workload)
-        }
+        Benchmark::Send(send_options) => bench.send(send_options),
         Benchmark::Latency => bench.latency(),
         Benchmark::LowLoad { baseline } => bench.low_load(baseline.as_deref()),
         Benchmark::Rate { rate, baseline } => bench.fixed_rate(*rate, baseline.as_deref()),
         Benchmark::Overload(overload_options) => bench.overload(overload_options),
         Benchmark::Burst { baseline } => bench.burst(baseline.as_deref()),
-        Benchmark::Fanout => bench.run_workload("fanout", &messages::Workload::FANOUT),
+        Benchmark::Fanout(fanout_options) => bench.fanout(fanout_options),
         Benchmark::Echo => bench.run_workload("echo", &messages::Workload::ECHO),
         Benchmark::Idle => bench.idle(),
         Benchmark::Reexec => bench.reexec(),

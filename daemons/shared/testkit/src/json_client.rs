@@ -116,6 +116,20 @@ impl JsonClient {
         }
     }
 
+    /// Skips all frames up to the first that contains `text`.
+    ///
+    /// # Errors
+    /// The connection ended, or there was no such frame within [`TEST_TIMEOUT`].
+    pub async fn skip_to_text(&mut self, text: &str) -> anyhow::Result<()> {
+        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+        while let Some(Some(frame)) = self.read_json(deadline).await? {
+            if frame.to_string().contains(text) {
+                return Ok(());
+            }
+        }
+        bail!("no frame has {text:?}")
+    }
+
     async fn handle_frame(&mut self, value: &Value) -> anyhow::Result<Event> {
         let params = &value["params"];
         match value["method"].as_str() {

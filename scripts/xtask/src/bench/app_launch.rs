@@ -3,18 +3,16 @@
 //! in turns.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::{Map, Value, json};
 
 use super::Bench;
-use super::http::HttpClient;
+use super::http::{HttpClient, READY_TIMEOUT};
 use super::idle::IdleClients;
+use super::original::OriginalServer;
 use super::procfs::{Pids, total_cpu_ns};
 use super::report::{Series, as_f64, round};
 use super::startup::sleep;
@@ -28,8 +26,6 @@ const HISTORY_MESSAGES: usize = 15;
 const REQUESTS: u64 = 200;
 /// Groups whose history is read when an app is opened.
 const HISTORY_REQUESTS: f64 = 3.0;
-/// Longest wait for a request to succeed, and for conversations to appear.
-const READY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Duration of the measurement of an idle server.
 const IDLE_TIME: Duration = Duration::from_secs(3);
 
@@ -134,24 +130,13 @@ impl BenchTarget {
         Ok(as_f64(total_cpu_ns(&self.pids).saturating_sub(before)) - self.idle_ns_per_s * start.elapsed().as_secs_f64())
     }
 
-    /// Repeats a request until it succeeds: just after its start, the original has no leader for some groups.
-    fn post_with_retry(&mut self, path: &str, body: &Value) -> anyhow::Result<()> {
-        let start = Instant::now();
-        while let Err(err) = self.http.post(path, body) {
-            ensure!(start.elapsed() < READY_TIMEOUT, "{}: {err:#}", self.name);
-            sleep(Duration::from_millis(100));
-            self.http = HttpClient::connect(&self.api)?;
-        }
-        Ok(())
-    }
-
     /// Creates the groups and their messages. Returns the requests to measure, which are those of apps that are already
     /// up to date.
     fn populate(&mut self) -> anyhow::Result<Requests> {
         for group in 0..GROUP_COUNTS[2] {
             let readers = GROUP_COUNTS.iter().filter(|size| group < **size).map(|size| format!("reader{size}"));
             let members: Vec<String> = readers.chain(["speaker".to_owned()]).collect();
-            self.post_with_retry(
+            self.http.post_with_retry(
                 "/channel",
                 &json!({"channel_id": format!("g{group}"), "channel_type": 2, "subscribers": members}),
             )?;
@@ -160,7 +145,7 @@ impl BenchTarget {
                     "payload": "eHh4".repeat(36),
             });
             let messages = if group == 0 { HISTORY_MESSAGES } else { 1 };
-            (0..messages).try_for_each(|_| self.post_with_retry("/message/send", &message))?;
+            (0..messages).try_for_each(|_| self.http.post_with_retry("/message/send", &message))?;
         }
         let mut requests = Requests::new();
         for size in GROUP_COUNTS {
@@ -204,59 +189,6 @@ fn ratios(ours: &Value, theirs: &Value) -> Value {
         Some((kind.trim_end_matches("_us").to_owned(), round(us.as_f64()? / theirs.get(kind)?.as_f64()?)))
     };
     json!(kinds.filter_map(ratio).collect::<BTreeMap<_, _>>())
-}
-
-/// A running original server. A drop ends it and removes its data.
-struct OriginalServer {
-    process: Child,
-    dir: PathBuf,
-    api: String,
-    tcp: String,
-}
-
-impl OriginalServer {
-    fn start(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
-        fs::create_dir_all(&dir)?;
-        // The listeners are closed at the end of this line, so the ports are free again.
-        let ports = [(); 5]
-            .map(|()| TcpListener::bind("127.0.0.1:0"))
-            .into_iter()
-            .map(|port| anyhow::Ok(port?.local_addr()?.to_string()));
-        let ports: Vec<String> = ports.collect::<anyhow::Result<_>>()?;
-        let [tcp, ws, api, manager, cluster] = &ports[..] else { unreachable!("five ports") };
-        let (file, data) = (dir.join("wk.yaml"), dir.display());
-        let config = format!(
-            "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\n\
-             httpAddr: {api}\ntokenAuthOn: false\n\
-             manager: {{on: true, addr: \"{manager}\"}}\ndemo: {{on: false}}\n\
-             cluster: {{nodeId: 1, addr: \"tcp://{cluster}\", serverAddr: \"{cluster}\"}}\n"
-        );
-        fs::write(&file, config)?;
-        let log = File::create(dir.join("output.log"))?;
-        let mut command = Command::new(program);
-        command.arg("--config").arg(&file).arg("--noStdout").current_dir(&dir).env("HOME", &dir);
-        let process =
-            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
-        let this = Self { process, dir, api: api.clone(), tcp: tcp.clone() };
-        let start = Instant::now();
-        while let Err(err) = HttpClient::connect(&this.api) {
-            ensure!(start.elapsed() < READY_TIMEOUT, "the original does not listen: {err:#}");
-            sleep(Duration::from_millis(100));
-        }
-        Ok(this)
-    }
-
-    fn pids(&self) -> Pids {
-        Pids::from([("original".to_owned(), self.process.id().into())])
-    }
-}
-
-impl Drop for OriginalServer {
-    fn drop(&mut self) {
-        self.process.kill().ok();
-        self.process.wait().ok();
-        fs::remove_dir_all(&self.dir).ok();
-    }
 }
 
 #[cfg(test)]

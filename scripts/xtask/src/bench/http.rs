@@ -2,11 +2,15 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
+use super::startup::sleep;
+
+/// Longest wait until a new server accepts requests, and shows their effects.
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A connection to a server.
@@ -22,6 +26,17 @@ impl HttpClient {
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Self { address: address.to_owned(), stream: BufReader::new(stream) })
+    }
+
+    /// Repeats a request until it succeeds: just after its start, the original has no leader for some groups.
+    pub(super) fn post_with_retry(&mut self, path: &str, body: &Value) -> anyhow::Result<()> {
+        let start = Instant::now();
+        while let Err(err) = self.post(path, body) {
+            ensure!(start.elapsed() < READY_TIMEOUT, "{}: {err:#}", self.address);
+            sleep(Duration::from_millis(100));
+            *self = Self::connect(&self.address)?;
+        }
+        Ok(())
     }
 
     /// Sends a request that must be answered with 200. Returns the response body.

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::Bench;
 use super::node::BenchNode;
+use super::procfs::Pids;
 use crate::steps::spinner;
 
 /// Messages of the benchmark `start`, in [`STARTUP_CHANNELS`] channels.
@@ -37,8 +38,9 @@ pub(super) struct Workload {
     pub(super) pause_ms: u64,
     /// Number of messages after which the run ends. 0: it ends after a time.
     pub(super) messages: u64,
-    /// For the subcommand `rate`. Unit: messages a second.
+    /// Unit: messages a second.
     pub(super) rate: u32,
+    pub(super) extra_args: &'static [&'static str],
 }
 
 impl Workload {
@@ -53,6 +55,7 @@ impl Workload {
         pause_ms: 0,
         messages: 0,
         rate: 0,
+        extra_args: &[],
     };
     /// One pair of users with one message in flight.
     pub(super) const SINGLE: Self = Self { connections: 2, senders: 1, ..Self::SEND };
@@ -140,8 +143,20 @@ impl Bench {
 
     /// Runs wk-load once and returns its report.
     pub(super) fn run_load(&self, node: &BenchNode, workload: &Workload, prefix: &str) -> anyhow::Result<Value> {
+        self.run_load_at(&node.address("tcp")?, &node.pids(), workload, prefix)
+    }
+
+    /// Like [`Self::run_load`], for any server. `pids`: its processes.
+    pub(super) fn run_load_at(
+        &self,
+        addr: &str,
+        pids: &Pids,
+        workload: &Workload,
+        prefix: &str,
+    ) -> anyhow::Result<Value> {
         let mut command = Command::new(self.bin_dir.join("wk-load"));
-        command.arg(workload.subcommand).args(["--addr", &node.address("tcp")?, "--prefix", prefix, "--group", prefix]);
+        command.arg(workload.subcommand).args(["--addr", addr, "--prefix", prefix, "--group", prefix]);
+        command.args(workload.extra_args);
         let numbers = [
             ("--connections", workload.connections),
             ("--senders", workload.senders),
@@ -162,7 +177,7 @@ impl Bench {
             "--seconds",
             &self.seconds.to_string(),
         ]);
-        for (name, pid) in node.pids() {
+        for (name, pid) in pids {
             command.args(["--pid", &format!("{name}={pid}")]);
         }
         let output = command.stderr(Stdio::inherit()).output().context("run wk-load")?;

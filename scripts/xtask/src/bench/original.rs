@@ -1,0 +1,66 @@
+//! Runs the original server, for comparisons.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+
+use super::http::{HttpClient, READY_TIMEOUT};
+use super::procfs::Pids;
+use super::startup::sleep;
+
+/// A running original server. A drop ends it and removes its data.
+pub(super) struct OriginalServer {
+    process: Child,
+    dir: PathBuf,
+    pub(super) api: String,
+    pub(super) tcp: String,
+}
+
+impl OriginalServer {
+    pub(super) fn start(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
+        fs::create_dir_all(&dir)?;
+        // The listeners are closed at the end of this line, so the ports are free again.
+        let ports = [(); 5]
+            .map(|()| TcpListener::bind("127.0.0.1:0"))
+            .into_iter()
+            .map(|port| anyhow::Ok(port?.local_addr()?.to_string()));
+        let ports: Vec<String> = ports.collect::<anyhow::Result<_>>()?;
+        let [tcp, ws, api, manager, cluster] = &ports[..] else { unreachable!("five ports") };
+        let (file, data) = (dir.join("wk.yaml"), dir.display());
+        let config = format!(
+            "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\n\
+             httpAddr: {api}\ntokenAuthOn: false\n\
+             manager: {{on: true, addr: \"{manager}\"}}\ndemo: {{on: false}}\n\
+             cluster: {{nodeId: 1, addr: \"tcp://{cluster}\", serverAddr: \"{cluster}\"}}\n"
+        );
+        fs::write(&file, config)?;
+        let log = File::create(dir.join("output.log"))?;
+        let mut command = Command::new(program);
+        command.arg("--config").arg(&file).arg("--noStdout").current_dir(&dir).env("HOME", &dir);
+        let process =
+            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
+        let this = Self { process, dir, api: api.clone(), tcp: tcp.clone() };
+        let start = Instant::now();
+        while let Err(err) = HttpClient::connect(&this.api) {
+            ensure!(start.elapsed() < READY_TIMEOUT, "the original does not listen: {err:#}");
+            sleep(Duration::from_millis(100));
+        }
+        Ok(this)
+    }
+
+    pub(super) fn pids(&self) -> Pids {
+        Pids::from([("original".to_owned(), self.process.id().into())])
+    }
+}
+
+impl Drop for OriginalServer {
+    fn drop(&mut self) {
+        self.process.kill().ok();
+        self.process.wait().ok();
+        fs::remove_dir_all(&self.dir).ok();
+    }
+}

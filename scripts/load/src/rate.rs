@@ -3,7 +3,7 @@
 //! Latency counts from the time when a message was due, so it includes the time for which the server made the sender
 //! wait. A run has three phases: warm-up, the measured time, and recovery. Only the second has `--rate`.
 //!
-//! Light users have their own thread. The others can saturate theirs, and its delays must not count as the server's.
+//! Light users have their own thread. On the saturated main thread, they would measure the delays of this program.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -108,7 +108,9 @@ impl Admission {
         if let Some(window) = &mut self.window {
             // If the window was not full, the responses show the load and not the capacity.
             if window.last_full_ms >= sample.start_ms {
-                window.size = window.size.midpoint(size_for(sample.responses_per_ms(now_ms)));
+                // Bursts fill the window, but leave the node idle in between. Then only the delay shows the capacity.
+                let burst_throughput = window.size / delay_ms.max(target_delay_ms / 2.0);
+                window.size = window.size.midpoint(size_for(sample.responses_per_ms(now_ms).max(burst_throughput)));
             }
         } else if !self.is_loaded(now_ms) {
             self.detector = Detector::default();

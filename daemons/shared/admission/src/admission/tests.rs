@@ -120,6 +120,14 @@ fn overload_by_light_senders_alone_is_limited_too() {
 }
 
 #[test]
+fn window_does_not_collapse_when_refused_clients_retry_together() {
+    let mut node = Node::new();
+    node.run(3_000, |_| 3 * CAPACITY);
+    let outcome = node.run(30_000, |node| if node.now_ms % 400 == 0 { 3 * 400 * CAPACITY } else { 0 });
+    assert!(outcome.stored > 29_000 * CAPACITY && outcome.delay_max_ms < 1_000, "{outcome:?}");
+}
+
+#[test]
 fn stall_and_its_backlog_are_no_overload() {
     let mut node = Node::new();
     node.run(1_000, |_| CAPACITY / 2);

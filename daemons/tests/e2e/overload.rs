@@ -131,6 +131,18 @@ fn anonymous_mib(pids: &[u32]) -> anyhow::Result<u64> {
     Ok(pids.iter().map(kib).sum::<anyhow::Result<u64>>()? / 1024)
 }
 
+/// True when the kernel still holds bytes that clients have written to this port.
+fn has_unread_input(port: u16) -> anyhow::Result<bool> {
+    const ESTABLISHED: &str = "01";
+    let port = format!(":{port:04X}");
+    Ok(std::fs::read_to_string("/proc/net/tcp")?.lines().any(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local, remote, ESTABLISHED, send_and_receive_queue, ..] = fields[..] else { return false };
+        remote.ends_with(&port) && !send_and_receive_queue.starts_with("00000000")
+            || local.ends_with(&port) && !send_and_receive_queue.ends_with("00000000")
+    }))
+}
+
 #[tokio::test]
 async fn slow_clients_take_less_than_half_of_a_small_memory_limit() -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
@@ -152,6 +164,12 @@ async fn slow_clients_take_less_than_half_of_a_small_memory_limit() -> anyhow::R
         client.write_raw(&frame[..frame.len() - 1]).await.ok();
         peak_mib = peak_mib.max(anonymous_mib(&pids)?);
     }
+    // Until the gateway has read their bytes, it cannot tell these clients from the one that sends next.
+    wk_testkit::wait_until("the gateway has read all input", async || {
+        peak_mib = peak_mib.max(anonymous_mib(&pids)?);
+        Ok((!has_unread_input(tcp.port())?).then_some(()))
+    })
+    .await?;
     // The others do not read their messages.
     node.api().await?.create_group("g", &uids[..40].iter().map(String::as_str).collect::<Vec<_>>()).await?;
     for n in 0..16 {

@@ -14,7 +14,10 @@ struct Machines {
 
 impl Machines {
     fn new() -> Self {
-        Self { ports: free_ports().take(5).collect(), sent: 0 }
+        let mut ports: Vec<u16> = free_ports().take(5).collect();
+        // The node whose address sorts first creates the cluster.
+        ports.sort_by_key(u16::to_string);
+        Self { ports, sent: 0 }
     }
 
     fn address(&self, index: usize) -> String {

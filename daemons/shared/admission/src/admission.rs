@@ -108,8 +108,9 @@ impl Admission {
         if let Some(window) = &mut self.window {
             // If the window was not full, the responses show the load and not the capacity.
             if window.last_full_ms >= sample.start_ms {
-                // Bursts fill the window, but leave the node idle in between. Then only the delay shows the capacity.
-                let burst_throughput = window.size / delay_ms.max(target_delay_ms / 2.0);
+                // Bursts fill the window, but leave the node idle in between. Then only the delay shows the capacity:
+                // a burst is answered within twice its mean delay. The lower bound limits the growth in one step.
+                let burst_throughput = window.size / (2.0 * delay_ms).max(target_delay_ms / 2.0);
                 window.size = window.size.midpoint(size_for(sample.responses_per_ms(now_ms).max(burst_throughput)));
             }
         } else if !self.is_loaded(now_ms) {

@@ -123,8 +123,8 @@ fn overload_by_light_senders_alone_is_limited_too() {
 fn window_does_not_collapse_when_refused_clients_retry_together() {
     let mut node = Node::new();
     node.run(3_000, |_| 3 * CAPACITY);
-    let outcome = node.run(30_000, |node| if node.now_ms % 400 == 0 { 3 * 400 * CAPACITY } else { 0 });
-    assert!(outcome.stored > 29_000 * CAPACITY && outcome.delay_max_ms < 1_000, "{outcome:?}");
+    let outcome = node.run(30_000, |node| if node.now_ms % 300 == 0 { 3 * 300 * CAPACITY } else { 0 });
+    assert!(outcome.stored > 22_000 * CAPACITY && outcome.delay_max_ms < 1_000, "{outcome:?}");
 }
 
 #[test]

@@ -363,8 +363,8 @@ impl Node for LiveNode {
             body,
             retain_until: RetainUntil::Settled,
         });
-        let response = timeout_at(self.owners.deadline(SEND_DEADLINE), waiter.wait(settled)).await;
-        match response.inspect(|_| self.admission.on_response(admitted_ms)) {
+        let response = timeout_at(self.owners.deadline(SEND_DEADLINE), waiter.wait(settled));
+        match self.admission.wait_for_response(admitted_ms, response).await {
             Ok(Some(ApiSendack { ack, .. })) if ack.reason != Reason::SYSTEM_ERROR => {
                 trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)

@@ -203,7 +203,10 @@ impl Hub {
         reason: Reason,
     ) {
         let PendingSend { location, client_seq, flags, id, size_bytes, accepted_us, body } = pending;
-        let Some(session) = self.sessions.get_mut(&location.conn) else { return };
+        let Some(session) = self.sessions.get_mut(&location.conn) else {
+            // Admission control counts the SEND as in flight until this command.
+            return self.commands.push(Command::Sendack(location, Bytes::new(), size_bytes, accepted_us));
+        };
         session.last_sendack_ms = self.now_ms;
         let decode_msg_no = || item::Send::decode(&body).map_or("", |send| send.client_msg_no);
         let client_msg_no = if session.version.has_wide_seq() { decode_msg_no() } else { "" };

@@ -6,7 +6,7 @@ const PERIOD_MS: u64 = 500;
 const PERIODS: u64 = 16;
 
 /// Number of recently admitted messages without a response. Older ones are left out: they wait for a fault to end, not
-/// in a queue, and must not block the window. For the same reason a response that never comes does no harm.
+/// in a queue, and must not block the window. That also limits the effect of a response that never comes.
 #[derive(Debug, Default)]
 pub(crate) struct InFlight {
     /// Ring of counts, by the period in which the messages were admitted.

@@ -1,5 +1,6 @@
 //! Admission control for the messages of backends.
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -49,8 +50,55 @@ impl SendAdmission {
         is_admitted
     }
 
-    /// Records the response to an admitted message.
-    pub(super) fn on_response(&self, admitted_ms: u64) {
-        self.state.iter().for_each(|state| state.lock().admission.on_response(admitted_ms, monotonic_ms()));
+    /// Waits for the response to an admitted message, and records it. An error means that none came in time.
+    ///
+    /// # Cancel safety
+    /// The wait continues in a task. A message loads the node until its response, also if its backend has disconnected.
+    pub(super) async fn wait_for_response<T: Send + 'static, E: Send + 'static>(
+        &self,
+        admitted_ms: u64,
+        response: impl Future<Output = Result<T, E>> + Send + 'static,
+    ) -> Result<T, E> {
+        let Some(state) = self.state.clone() else { return response.await };
+        let record = move |_: &T| state.lock().admission.on_response(admitted_ms, monotonic_ms());
+        let mut unfinished = SpawnOnDrop(None);
+        let result = unfinished.0.insert(Box::pin(async { response.await.inspect(record) })).await;
+        unfinished.0 = None;
+        result
+    }
+}
+
+struct SpawnOnDrop<T: Send + 'static>(Option<Pin<Box<dyn Future<Output = T> + Send>>>);
+
+impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
+    fn drop(&mut self) {
+        if let (Some(future), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(future);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_requests_count_until_their_responses() {
+        let admission = SendAdmission::new(true, IntCounter::new("shed", "shed").unwrap());
+        let now_ms = monotonic_ms();
+        let is_loaded = || admission.state.as_ref().unwrap().lock().admission.is_loaded(now_ms);
+        for _ in 0..2_000 {
+            assert!(admission.admit("ann", now_ms));
+            let response = sleep(Duration::from_secs(1)).map(Ok::<(), ()>);
+            assert_eq!(admission.wait_for_response(now_ms, response).now_or_never(), None);
+        }
+        assert!(is_loaded());
+        sleep(Duration::from_secs(2)).await;
+        assert!(!is_loaded());
     }
 }

@@ -25,6 +25,17 @@ fn duplicate_sendack_is_written_and_settled_once() {
 }
 
 #[test]
+fn reactor_learns_of_the_response_to_a_client_that_has_disconnected() {
+    let mut fixture = Fixture::new();
+    fixture.open_session(5, false);
+    fixture.send(1, None);
+    fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::PeerClosed));
+    fixture.sendack(1);
+    let mut commands = fixture.take_commands();
+    assert!(matches!(commands.make_contiguous(), [Command::Sendack(LOCATION, frame, 40, 7)] if frame.is_empty()));
+}
+
+#[test]
 fn send_with_unknown_outcome_waits_for_its_response_and_then_closes_the_connection() {
     let mut fixture = Fixture::new();
     fixture.open_session(5, false);

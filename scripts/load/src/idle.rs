@@ -37,8 +37,7 @@ async fn connect_until_refused(options: &Options) -> anyhow::Result<(Vec<Client>
     let mut clients = Vec::with_capacity(options.connections);
     let mut logins = futures_util::stream::iter(options.first..options.first + options.connections)
         .map(|index| async move {
-            let login = Client::connect(options, index, options.web_socket);
-            tokio::time::timeout(LOGIN_TIMEOUT, login)
+            tokio::time::timeout(LOGIN_TIMEOUT, connect_with_retries(options, index))
                 .await
                 .unwrap_or_else(|_| Err(anyhow::anyhow!("no CONNACK in time")))
         })
@@ -51,4 +50,13 @@ async fn connect_until_refused(options: &Options) -> anyhow::Result<(Vec<Client>
         }
     }
     Ok((clients, None))
+}
+
+async fn connect_with_retries(options: &Options, index: usize) -> anyhow::Result<Client> {
+    for _ in 0..options.login_retries {
+        if let Ok(client) = Client::connect(options, index, options.web_socket).await {
+            return Ok(client);
+        }
+    }
+    Client::connect(options, index, options.web_socket).await
 }

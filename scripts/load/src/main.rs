@@ -126,6 +126,9 @@ struct Options {
     /// End after this many messages; 0: end after `--seconds`. `fanout` only stops sending.
     #[arg(long, default_value_t = 0)]
     messages: u64,
+    /// Repeat a failed login this many times.
+    #[arg(long, default_value_t = 0)]
+    login_retries: u32,
     /// For `idle`: connect with WebSocket. `--addr` must be the WebSocket listener.
     #[arg(long)]
     web_socket: bool,

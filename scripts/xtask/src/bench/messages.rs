@@ -40,6 +40,7 @@ pub(super) struct Workload {
     pub(super) messages: u64,
     /// Unit: messages a second.
     pub(super) rate: u32,
+    pub(super) login_retries: usize,
     pub(super) extra_args: &'static [&'static str],
 }
 
@@ -55,6 +56,7 @@ impl Workload {
         pause_ms: 0,
         messages: 0,
         rate: 0,
+        login_retries: 0,
         extra_args: &[],
     };
     /// One pair of users with one message in flight.
@@ -159,6 +161,7 @@ impl Bench {
         command.args(workload.extra_args);
         let numbers = [
             ("--connections", workload.connections),
+            ("--login-retries", workload.login_retries),
             ("--senders", workload.senders),
             ("--in-flight", workload.in_flight),
             ("--peers", workload.peers),

@@ -82,12 +82,12 @@ impl Bench {
             Destination::Group => &["--to", "group"],
         };
         let workload = options.size.apply(Workload { extra_args, ..Workload::SEND });
-        let measure = |api: &str, tcp: &str, pids: &Pids| {
+        let measure = |api: &str, tcp: &str, pids: &Pids, login_retries| {
             if options.to == Destination::Group {
                 create_groups(api, PREFIX, workload.connections)?;
             }
             let progress = spinner("send messages");
-            let report = self.run_load_at(tcp, pids, &workload, PREFIX);
+            let report = self.run_load_at(tcp, pids, &Workload { login_retries, ..workload }, PREFIX);
             progress.finish_and_clear();
             report
         };
@@ -95,11 +95,12 @@ impl Bench {
         let mut original = options.original.as_ref().map(|program| (program, Series::new("send-original")));
         for _ in 0..self.runs {
             ours.add(self.with_node("send", &self.config, |node| {
-                measure(&node.address("api")?, &node.address("tcp")?, &node.pids())
+                measure(&node.address("api")?, &node.address("tcp")?, &node.pids(), 0)
             })?)?;
             if let Some((program, series)) = &mut original {
                 let server = OriginalServer::start(program, self.data_dir("original"))?;
-                series.add(measure(&server.api, &server.tcp, &server.pids())?)?;
+                // The original sometimes closes a connection during its login.
+                series.add(measure(&server.api, &server.tcp, &server.pids(), 3)?)?;
             }
         }
         ours.finish()?;

@@ -35,7 +35,7 @@ pub(crate) enum Violation {
     /// A refusal that no fault explains.
     Refused { key: MessageKey, reason: u8 },
     /// Refused with reason 15, but in the history.
-    RefusedButStored(MessageKey),
+    RefusedButStored { key: MessageKey, id: i64, sent_us: u64, refused_us: u64 },
     /// Acknowledged, but not in the history.
     Lost { key: MessageKey, channel: usize, id: i64, seq: u64 },
     /// Acknowledged with another id or sequence than the history has.
@@ -83,7 +83,7 @@ impl Violation {
             Self::NoResponse(_) => "unanswered",
             Self::DuplicateResponse { .. } => "answered twice",
             Self::Refused { .. } => "refused",
-            Self::RefusedButStored(_) => "refused but stored",
+            Self::RefusedButStored { .. } => "refused but stored",
             Self::Lost { .. } => "acknowledged but lost",
             Self::AckMismatch { .. } => "acknowledgement differs from the log",
             Self::SequenceBreak { .. } => "gap or duplicate in sequence",
@@ -233,7 +233,8 @@ fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mu
                 findings.counts.refused += 1;
                 // After a reconnect, the refusal covers only the repeated SEND, and not the first one.
                 if stored.contains_key(&key) && !source.has_reconnected_since(sent) {
-                    findings.violations.push(Violation::RefusedButStored(key));
+                    let (id, sent_us, refused_us) = (response.id, sent.at_us, response.at_us);
+                    findings.violations.push(Violation::RefusedButStored { key, id, sent_us, refused_us });
                 }
                 continue;
             }

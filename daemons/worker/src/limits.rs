@@ -17,6 +17,9 @@ pub const ONLINE_FILE_STALE_MAX: usize = 4_096;
 /// A replayed SEND that is passed on without checks is made older by this time, so that it has expired by the clock of
 /// every node. Unit: ms.
 pub const EXPIRED_SEND_MARGIN_MS: u64 = 1_000;
+/// A replayed SEND expires this much earlier than its original. Time in transit between nodes does not count towards
+/// its age, so it could otherwise be stored after the original was refused. Unit: ms.
+pub const REPLAY_MARGIN_MS: u64 = 500;
 /// Refused logins that a user worker remembers.
 pub const REFUSED_LOGINS_MAX: usize = 1024;
 /// Sessions ended by the server that a user worker remembers. The crash of a gateway ends thousands at once.

@@ -264,7 +264,7 @@ impl ChannelWorker {
             self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms), channel_index));
             return;
         }
-        let Some(append) = channel.append.take() else { return };
+        let Some(append) = channel.give_up_append() else { return };
         self.release_cursor_floor(channel_index, append.cursor_floor);
         for mut decided in append.entries {
             if decided.verdict == Verdict::Store {

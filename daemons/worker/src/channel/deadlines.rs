@@ -4,11 +4,12 @@
 //! that was refused as too late stays refused after a crash.
 
 use wk_base::clock::millis;
-use wk_types::Reason;
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
+use wk_types::{MessageId, Reason};
 
 use super::handler::{ChannelWorker, Output};
-use super::state::{Channel, DecidedMessage, IncomingMessage, Verdict};
+use super::state::{Channel, DecidedMessage, IncomingMessage, PendingAppend, Verdict};
+use crate::limits::REPLAY_MARGIN_MS;
 use crate::types::Now;
 
 const TOO_LATE: Verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
@@ -34,7 +35,33 @@ impl IncomingMessage {
     }
 
     fn is_old(&self, now: Now) -> bool {
-        now.mono_ms >= self.accepted_ms.saturating_add(millis(SEND_DEADLINE))
+        let margin_ms = if self.replay { REPLAY_MARGIN_MS } else { 0 };
+        now.mono_ms >= self.accepted_ms.saturating_add(millis(SEND_DEADLINE) - margin_ms)
+    }
+}
+
+impl Channel {
+    /// Returns whether a message has to be treated as a replay. A replay comes from another user worker than its
+    /// original, so it can arrive first.
+    pub(super) fn record_arrival(&mut self, id: MessageId, is_replay: bool) -> bool {
+        if is_replay {
+            self.last_replayed_id = self.last_replayed_id.max(id);
+        }
+        id <= self.last_replayed_id
+    }
+
+    /// Removes an append that is not retried. If its outcome is unknown, so is that of the replays of its messages.
+    pub(super) fn give_up_append(&mut self) -> Option<PendingAppend> {
+        let mut append = self.append.take()?;
+        if append.outcome_unknown {
+            let uncertain = append.entries.iter().filter(|entry| entry.verdict == Verdict::Store);
+            let uncertain_ids: Vec<MessageId> = uncertain.map(|entry| entry.incoming.message_id).collect();
+            let decided = append.entries.iter_mut().chain(&mut self.append_queue).map(|entry| &mut entry.incoming);
+            for replay in decided.chain(&mut self.incoming).filter(|message| message.replay) {
+                replay.may_be_stored |= uncertain_ids.contains(&replay.message_id);
+            }
+        }
+        Some(append)
     }
 }
 

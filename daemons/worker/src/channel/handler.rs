@@ -232,12 +232,17 @@ impl ChannelWorker {
             Kind::ChannelSend => match item::ChannelSend::decode_with_message(&delivery.body) {
                 Ok((item, message, device)) => {
                     output.trace_received(item.message.message_id);
+                    let index = self.channels.get_or_insert(item.channel_id, item.channel_type, now.mono_ms);
+                    let is_replay = self
+                        .channels
+                        .get_mut(index)
+                        .is_some_and(|channel| channel.record_arrival(item.message.message_id, delivery.replay));
                     let mut incoming =
-                        IncomingMessage::new(settle_token, &item, delivery.body.slice_ref(message), delivery.replay);
+                        IncomingMessage::new(settle_token, &item, delivery.body.slice_ref(message), is_replay);
                     if self.hooks.is_enabled() {
                         self.init_hook_state(&mut incoming, &item, device);
                     }
-                    self.accept_message(incoming, &item, now);
+                    self.accept_message(index, incoming, &item);
                 }
                 Err(err) => {
                     Damaged::LinkItem.report("message to store", err);
@@ -300,9 +305,8 @@ impl ChannelWorker {
         output.fail(settle_token);
     }
 
-    fn accept_message(&mut self, incoming: IncomingMessage, send: &item::ChannelSend<'_>, now: Now) {
+    fn accept_message(&mut self, index: usize, incoming: IncomingMessage, send: &item::ChannelSend<'_>) {
         self.counts.received += 1;
-        let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
         // Until the bucket is open, an append of its previous owner may still be on its way.
         let can_query = |bucket| self.buckets.is_open(bucket) && !self.buckets.is_stopped(bucket);
         if incoming.dedup == DedupState::Pending

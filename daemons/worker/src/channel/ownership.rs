@@ -97,7 +97,7 @@ impl ChannelWorker {
             return;
         }
         // Refuse the waiting messages: no other worker will respond to them.
-        let append = channel.append.take();
+        let append = channel.give_up_append();
         let cursor_floor = append.as_ref().map(|append| append.cursor_floor);
         let queued: Vec<_> = append
             .into_iter()

@@ -304,6 +304,8 @@ pub struct Channel {
     pub in_busy_list: bool,
     /// The channel is in the queue for appends.
     pub in_append_queue: bool,
+    /// Highest id of a replayed message; 0: none.
+    pub last_replayed_id: MessageId,
     /// Distribution of this channel is paused.
     pub blocked: bool,
 }
@@ -334,6 +336,7 @@ impl Channel {
             dirty: false,
             in_busy_list: false,
             in_append_queue: false,
+            last_replayed_id: 0,
             blocked: false,
         }
     }

@@ -49,6 +49,39 @@ fn expired_replay_is_refused_only_after_a_lookup_in_an_open_bucket() {
 }
 
 #[test]
+fn original_that_arrives_after_its_replay_is_not_refused_during_the_append() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.send_with(1, PAIR, "u1", 0, true).flush().respond_lookups();
+    fixture.flush().respond_lookups();
+    assert_eq!(fixture.out.appends.len(), 1);
+    fixture.send_with(1, PAIR, "u1", 0, false).flush().respond_lookups();
+    assert_eq!(fixture.advance_ms(6_000).out.acks, []);
+    assert_eq!(fixture.run_until_idle().out.acks[0], success_ack(1, 1));
+}
+
+#[test]
+fn replay_is_not_refused_when_the_outcome_of_its_original_stays_unknown() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.send_with(1, PAIR, "u1", 0, false).flush().respond_lookups();
+    fixture.send_with(1, PAIR, "u1", 0, true).flush().respond_lookups();
+    let (request_id, ..) = fixture.out.appends.remove(0);
+    fixture.worker.on_append_reply(request_id, Err(Code::UnknownOutcome), fixture.now, &mut fixture.out);
+    let (request_id, ..) = fixture.advance_ms(1_000).out.appends.remove(0);
+    fixture.worker.set_owned(|_| false, &mut fixture.out);
+    fixture.worker.on_append_reply(request_id, Err(Code::Fenced), fixture.now, &mut fixture.out);
+    assert_eq!(fixture.advance_ms(6_000).out.acks, []);
+}
+
+#[test]
+fn replay_of_a_refused_send_is_not_stored_although_its_transit_made_it_look_younger() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.send_with(1, PAIR, "u1", 0, false).flush().advance_ms(300);
+    fixture.send_with(1, PAIR, "u1", 0, true).flush().advance_ms(4_700);
+    assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR)]);
+    assert_eq!(fixture.run_until_idle().cluster.messages.len(), 0);
+}
+
+#[test]
 fn replay_whose_lookup_never_ends_gets_no_response() {
     let mut fixture = Fixture::new(Rules::default());
     fixture.send_with(1, PAIR, "u1", 0, true).flush().advance_ms(29_000);

@@ -35,7 +35,7 @@ pub struct IncomingMessage {
     pub accepted_ms: u64,
     /// Sent through the HTTP API, so no client waits for a SENDACK.
     pub from_api: bool,
-    /// The item was sent before and is replayed.
+    /// Another copy of the message may exist: the item is a replay, or its replay may have overtaken it.
     pub replay: bool,
     /// Whether the message is already stored. Only queried for replays, and for messages that hooks see.
     pub dedup: DedupState,

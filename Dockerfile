@@ -1,4 +1,4 @@
-# `docker compose up` builds and runs it; docs/install.md says more.
+# `docker compose up` builds and runs it; docs/start/install.md says more.
 
 # Manifests, and empty programs in the place of ours: all that the dependencies need, so that their layer lasts until one of them changes.
 # The histogram is itself one of openraft's dependencies.

@@ -1,5 +1,5 @@
 # Three nodes on this machine, to try a failover: `docker compose --file compose.cluster.yaml up`.
-# For separate machines, see docs/cluster.md.
+# For separate machines, see docs/operate/cluster.md.
 x-node: &node
   image: wukongim-rust
   restart: unless-stopped

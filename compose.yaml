@@ -1,4 +1,4 @@
-# One node: `docker compose up`. The first time it builds the image. docs/install.md says more.
+# One node: `docker compose up`. The first time it builds the image. docs/start/install.md says more.
 services:
   wukongim:
     build: .

@@ -1,4 +1,4 @@
-# Alerts of Prometheus about WuKongIM. How to use them: docs/operate.md, "Alerts".
+# Alerts of Prometheus about WuKongIM. How to use them: docs/operate/tasks.md, "Alerts".
 # They expect the job `wukongim`, which collects /metrics of the manager port of each node.
 # The labels `namespace` and `service`, which the Prometheus Operator sets, tell several clusters in this job apart.
 groups:
@@ -120,7 +120,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on {{ $labels.instance }}"
-          description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/retention.md."
+          description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/operate/retention.md."
 
       - alert: WuKongIMDiskFullSoon
         expr: predict_linear(wk_cluster_disk_free_bytes{job="wukongim"}[6h], 3 * 86400) < 0

@@ -120,7 +120,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: 3GiB are free on im:5300
-              description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/retention.md."
+              description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/operate/retention.md."
       - {eval_time: 4m, alertname: WuKongIMDiskNearlyFull}
 
   - name: a disk shrinks by 3 GB an hour until room is made

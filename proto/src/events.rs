@@ -1,4 +1,4 @@
-//! Helpers for the stored events of stream messages (`docs/protocol/semantics.md` §13).
+//! Helpers for the stored events of stream messages (`docs/reference/semantics.md` §12).
 
 use prost::Message as _;
 

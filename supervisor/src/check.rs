@@ -89,7 +89,7 @@ fn check_graph(config: &Config) -> Finding {
     }
 }
 
-/// Checks that a daemon's program exists and can run (row 7 of `docs/faults.md`).
+/// Checks that a daemon's program exists and can run (row 7 of `supervisor/tests/faults.md`).
 fn check_binary(run_as: &RunAs, daemon: Daemon, path: &Path) -> Finding {
     let display_path = path.display();
     let reinstall = "install the daemons beside wksupervisor, or set WK_BIN_DIR";

@@ -133,7 +133,7 @@ pub const REEXEC_TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Steps of a reexec that take longer with more sockets: freeze, save, load, and load again after a rollback.
 pub const REEXEC_SLOW_STEPS: u32 = 4;
-/// Descriptors kept in reserve for the moment when no others are free. Source: `docs/faults.md`, row 29.
+/// Descriptors kept in reserve for the moment when no others are free. Source: `supervisor/tests/faults.md`, row 29.
 pub const SPARE_FDS: usize = 16;
 /// Descriptors that the supervisor needs for each instance: pidfd, two connections and their halves, and those of its
 /// spawn.

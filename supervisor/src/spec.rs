@@ -40,7 +40,7 @@ pub struct DaemonSpec {
     /// Restart delays, liveness checks and limits from the configuration.
     pub policy: DaemonPolicy,
     /// `oom_score_adj`: the process with the highest value is killed first when the machine has no memory left. Why:
-    /// `docs/supervisor.md` §6.
+    /// `docs/internals/supervisor.md` §6.
     pub oom_score: i16,
 }
 
@@ -98,7 +98,7 @@ impl NodeSpec {
         self.daemons.iter().map(|(daemon, spec)| (*daemon, spec.policy.liveness.clone())).collect()
     }
 
-    /// Standard daemons and requirements, see `docs/supervisor.md` §2.
+    /// Standard daemons and requirements, see `docs/internals/supervisor.md` §2.
     pub fn standard(start_timeout: Duration) -> Self {
         use Daemon::{Api, Cluster, Gateway, PluginHost, Worker};
         let default_spec = |binary, daemon| DaemonSpec {

@@ -1,4 +1,4 @@
-//! Chat demo (`docs/demo.md`): a page with two users, who are ordinary clients, and a few routes that do the work of an
+//! Chat demo (`demo.md`): a page with two users, who are ordinary clients, and a few routes that do the work of an
 //! application's backend.
 //!
 //! Each visitor gets a session: two users, a group, and a key that authorizes requests for this session only. Requests

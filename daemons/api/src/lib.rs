@@ -21,7 +21,7 @@
 //!
 //! Invariants
 //! - Rows are written through the worker that owns their key. Only an import bypasses this worker
-//!   (`docs/links-and-moves.md` §7). Reads go directly to the cluster. Read positions in conversations are also written
+//!   (`delivery.md` §7). Reads go directly to the cluster. Read positions in conversations are also written
 //!   directly, because the larger position always wins.
 //! - The business API takes requests only while the node accepts clients and is not quiescing. Otherwise it
 //!   answers 503. The pages for operators are available earlier.

@@ -1,4 +1,4 @@
-//! Forwards requests from a follower to the serving node (`docs/cluster-internals.md` §16).
+//! Forwards requests from a follower to the serving node (`docs/internals/replication.md` §16).
 //!
 //! [`Proxy`] sends the requests. [`ProxyServer`] receives them on the serving node, through the socket that its api has
 //! for other nodes. A connection begins with [`PREFACE`] and the number of a [`Port`]. The serving node answers with

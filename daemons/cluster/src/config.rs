@@ -18,7 +18,7 @@ mod retention;
 pub use extra_files::ExtraFiles;
 pub use retention::{RetentionLimits, RetentionSettings};
 
-/// Largest automatic size of the block cache. Unit: bytes. Source: `docs/storage.md` §4.
+/// Largest automatic size of the block cache. Unit: bytes. Source: `docs/internals/storage.md` §4.
 const CACHE_BYTES_MAX: u64 = 4 << 30;
 /// Size of the block cache when the size of the memory is unknown. Unit: bytes.
 const CACHE_BYTES_FALLBACK: u64 = 256 << 20;

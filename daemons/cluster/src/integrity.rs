@@ -1,4 +1,4 @@
-//! Damaged files: finding and reporting them (`docs/storage.md` §7).
+//! Damaged files: finding and reporting them (`docs/internals/storage.md` §7).
 //!
 //! Reads, compactions and the [`Scrubber`] find damage, and the [`DamageRecord`] keeps it across restarts. The node
 //! goes on without compacting these files. A member of a cluster asks the leader for permission, and then repairs

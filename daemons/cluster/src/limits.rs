@@ -12,19 +12,19 @@ pub const SHARDS_MAX: u16 = BUCKETS;
 
 /// Maximum size of one raft entry of a channel group. One channel's batch is never split. Unit: bytes.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// Size at which an entry is closed although more messages wait. Unit: bytes. Source: `docs/cluster-internals.md` §3.
+/// Size at which an entry is closed although more messages wait. Unit: bytes. Source: `replication.md` §3.
 pub const ENTRY_BYTES_TARGET: usize = 512 << 10;
 /// Number of messages at which an entry is closed although more wait. It bounds the time of one apply. Source:
-/// `docs/cluster-internals.md` §3.
+/// `docs/internals/replication.md` §3.
 pub const ENTRY_MESSAGES_TARGET: usize = 256;
 /// Maximum number of entries in flight for one channel group. While the first is synced, the next one collects
 /// messages.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum number of messages that wait for one channel group. Further ones are refused with OVERLOADED. Source:
-/// `docs/cluster-internals.md` §3.
+/// `docs/internals/replication.md` §3.
 pub const QUEUE_MESSAGES_MAX: usize = 4_096;
 /// Maximum size of the messages that wait for one channel group. Further ones are refused with OVERLOADED. Unit: bytes.
-/// Source: `docs/cluster-internals.md` §3.
+/// Source: `docs/internals/replication.md` §3.
 pub const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of unanswered requests of one stream. At this number no further requests are read from the stream.
@@ -69,7 +69,7 @@ pub const SEARCH_THREADS: usize = 1;
 pub const PROCESSORS_PER_TEXT_SEARCH_THREAD: usize = 4;
 /// Maximum number of reads that wait for a reader thread. Further ones are refused with OVERLOADED.
 pub const READER_QUEUE_MAX: usize = 4_096;
-/// Groups that are opened in parallel at start. Source: `docs/cluster-internals.md` §4.
+/// Groups that are opened in parallel at start. Source: `docs/internals/replication.md` §4.
 pub const OPEN_CONCURRENCY: usize = 64;
 /// Time that a group may take to elect its leader at start.
 pub const STARTUP_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);

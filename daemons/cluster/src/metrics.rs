@@ -1,4 +1,4 @@
-//! All metrics of the cluster daemon. Metrics that existing dashboards use: `docs/protocol/metrics.md` §3.
+//! All metrics of the cluster daemon. Metrics that existing dashboards use: `docs/reference/original-metrics.md` §3.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const LATENCY_BUCKETS_MS: &[f64] =
 const BARRIER_BUCKETS_S: &[f64] = &[0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0];
 /// Upper bounds of batch sizes.
 const SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
-/// Latency that separates the counters of slow and fast proposals. Source: `docs/protocol/metrics.md` §3.
+/// Latency that separates the counters of slow and fast proposals. Source: `docs/reference/original-metrics.md` §3.
 const SLOW_PROPOSAL: Duration = Duration::from_millis(500);
 
 /// Reasons of refused work, in the order of [`RefusalReason`].

@@ -4,7 +4,7 @@
 //! limit. [`Remover`] removes these messages, and messages that a backend asks to delete. It uses the raft log, so that
 //! every replica of a channel loses the same messages. [`wk_cluster_state::messages::reclaim::Reclaimer`] rewrites
 //! files with many removed messages. [`safeguards`] protects messages that no limit may remove. Description for
-//! operators: `docs/retention.md`.
+//! operators: `docs/operate/retention.md`.
 
 pub mod plan;
 mod removal;

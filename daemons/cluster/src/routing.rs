@@ -1,4 +1,4 @@
-//! Lets any node of a cluster answer any request (`docs/cluster-internals.md` §14): reads wait for a [`Barrier`], and
+//! Lets any node of a cluster answer any request (`replication.md` §14): reads wait for a [`Barrier`], and
 //! the [`Forwarder`] takes writes to the leaders of their groups. [`Route`] says what a request needs, and
 //! [`split`] divides a read among several nodes.
 

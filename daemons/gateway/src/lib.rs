@@ -15,7 +15,7 @@
 //! - CONNACK is written only after the push worker has received the session.
 //! - Connection ids are not reused after a restart of the gateway, or after a reexec.
 //!
-//! The client protocol is `docs/protocol/client.md`, cited in this crate as client.md.
+//! The client protocol is `docs/reference/client.md`, cited in this crate as client.md.
 //!
 //! In a *reexec*, a new gateway program replaces this one in the same process, and the clients stay connected.
 //! [`service`] controls the reexec. The state that the new program gets is the *handover*. Each part of it is

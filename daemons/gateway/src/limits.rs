@@ -6,7 +6,7 @@ use wk_base::memory::ScaledLimit;
 use wk_types::limits::{FRAME_BODY_BYTES_MAX, IO_URING_LOCKED_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 
-/// Maximum number of unanswered SENDs of one connection. Why: `docs/links-and-moves.md` §6.
+/// Maximum number of unanswered SENDs of one connection. Why: `docs/internals/delivery.md` §6.
 pub const PENDING_SENDS_MAX: u32 = 64;
 /// Maximum total size of the unanswered SENDs of one connection. A single SEND may be larger: it waits until all
 /// earlier ones are answered. Unit: bytes.
@@ -111,10 +111,10 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Total timeout from accept to CONNACK. Received bytes do not extend it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While no worker is available for the user, the two timeouts above are extended, up to this time after accept. Why:
-/// `docs/links-and-moves.md` §6.
+/// `docs/internals/delivery.md` §6.
 pub const NO_WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why:
-/// `docs/supervisor.md` §5.
+/// `docs/internals/supervisor.md` §5.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff before accepting again after an error that is likely to repeat (EMFILE, ENFILE, ENOMEM).
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);

@@ -1,5 +1,5 @@
 //! Serves one connection: reads the frames of the plugin, answers its heartbeats, and detects when it hangs
-//! (`docs/protocol/plugins.md` §4.2).
+//! (`docs/reference/plugin-protocol.md` §3.2).
 
 use std::io;
 use std::sync::Arc;

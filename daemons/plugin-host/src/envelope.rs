@@ -1,4 +1,4 @@
-//! Content of the frames between host and plugins, and its encoding (`docs/protocol/plugins.md` §2.3).
+//! Content of the frames between host and plugins, and its encoding (`docs/reference/plugin-protocol.md` §2.3).
 //!
 //! The frame length is big endian, everything inside is little endian. Bytes after the last field are ignored.
 

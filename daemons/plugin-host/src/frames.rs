@@ -1,4 +1,4 @@
-//! Splits the bytes from a plugin into frames. No I/O (`docs/protocol/plugins.md` §2.2).
+//! Splits the bytes from a plugin into frames. No I/O (`docs/reference/plugin-protocol.md` §2.2).
 
 use bytes::{Buf as _, Bytes, BytesMut};
 

@@ -1,5 +1,5 @@
 //! `PersistAfter`: sends every stored message to the plugins that ask for it, at least once, even after crashes
-//! (`docs/protocol/plugins.md` §7.4).
+//! (`docs/reference/plugin-protocol.md` §6.4).
 //!
 //! Each of these plugins has its own cursor in the *journal*, the cluster's log of stored messages. A *feed* is a task
 //! that reads the journal and delivers the batches. The cursor advances when the plugin answers. So batches are always

@@ -1,5 +1,5 @@
 //! `Receive` hook: if a user is bound to a plugin and is offline, the plugin answers that user's messages
-//! (`docs/protocol/plugins.md` §7.3).
+//! (`docs/reference/plugin-protocol.md` §6.3).
 //!
 //! Push workers report which receivers of a message were offline. The host passes the message to the plugin, and
 //! normally does not wait for a response. The plugin sends its answer as a new message.

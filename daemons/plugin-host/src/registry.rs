@@ -6,7 +6,7 @@
 //! connection ends, the newest parked one becomes active.
 //!
 //! Parked connections must not be closed. Their process would reconnect at once and become the active one. Then two
-//! processes would replace each other forever (`docs/protocol/plugins.md` §4.4).
+//! processes would replace each other forever (`docs/reference/plugin-protocol.md` §3.3).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

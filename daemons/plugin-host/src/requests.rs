@@ -1,4 +1,4 @@
-//! Requests of plugins to the node (`docs/protocol/plugins.md` §8).
+//! Requests of plugins to the node (`docs/reference/plugin-protocol.md` §7).
 
 mod api;
 mod cluster;

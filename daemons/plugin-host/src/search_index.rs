@@ -1,5 +1,5 @@
 //! Tracks whether the index of the original's search plugin has all messages. If it does not, the node answers the
-//! plugin's route itself (`docs/protocol/http.md` §7).
+//! plugin's route itself (`docs/reference/http.md` §7).
 //!
 //! The plugin's position in the journal is replicated, but its index is local. So an index is complete only if it began
 //! before the first message, and no other index has consumed the journal since. [`Row::IndexOwner`] names that index.

@@ -1,5 +1,5 @@
 //! `Send` hook: plugins see each message before it is stored, one plugin after another. They can change or refuse it
-//! (`docs/protocol/plugins.md` §7.2). A channel worker sends a request for each message, and waits for the response.
+//! (`plugin-protocol.md` §6.2). A channel worker sends a request for each message, and waits for the response.
 
 use std::sync::Arc;
 use std::time::Duration;

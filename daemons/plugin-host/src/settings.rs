@@ -1,5 +1,5 @@
 //! Configuration of plugins: how it is stored, shown to operators, and sent to plugins
-//! (`docs/protocol/plugins.md` §10).
+//! (`docs/reference/plugin-protocol.md` §8).
 //!
 //! The Go kit builds a new, empty configuration from each update. If one value has the wrong type, it ignores the whole
 //! update, and a null crashes the plugin. So each value is converted to the type of its field, and nulls are never

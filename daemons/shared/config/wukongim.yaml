@@ -119,7 +119,7 @@ hooks:
     timeout: 1s                   # at most 3s
     onTimeout: allow              # if the backend does not answer: send the message (allow), or tell the sender to retry (refuse)
     # secret: ""                  # signs the requests
-alerts:                           # a message when a problem begins, and one when it ends, see docs/operate.md
+alerts:                           # a message when a problem begins, and one when it ends, see docs/operate/tasks.md
   after: 1m                       # shorter problems are not reported; one is solved when it was gone for three times as long
   language: en                    # en, zh
   # receivers:                    # default: none
@@ -180,7 +180,7 @@ storage:
   diskReserve: 1GB                # with less free space for dataDir or raftDir, messages are refused; reads continue
   scrubEvery: 7d                  # all stored data are read in the background, to find damaged files; 0: never
   scrubRate: 8MB                  # size that the scrub reads each second
-retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/retention.md
+retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/operate/retention.md
   # maxAge: 90d                   # older messages are deleted; m means minutes, so six months are 180d
   # maxCount: 10000               # number of messages that each channel keeps
   # maxBytes: 100MB               # disk space for the messages of each channel

@@ -1,4 +1,4 @@
-//! Several whole nodes, set up as in `docs/cluster.md`. Each is the home of some shards, and keeps replicas of all. One
+//! Several whole nodes, set up as in `cluster.md`. Each is the home of some shards, and keeps replicas of all. One
 //! of them is the serving node.
 
 use std::path::Path;
@@ -260,7 +260,7 @@ async fn wait_message(client: &mut Client, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Uses only the commands in `docs/cluster.md`.
+/// Uses only the commands in `docs/operate/cluster.md`.
 #[tokio::test]
 async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;

@@ -76,7 +76,7 @@ async fn start_backend(script: &str, documented_port: &str) -> anyhow::Result<(R
 
 #[tokio::test]
 async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
-    let (port, _backend) = start_backend(&code_block("docs/hooks.md", "python", "spam")?, "8090").await?;
+    let (port, _backend) = start_backend(&code_block("docs/build/hooks.md", "python", "spam")?, "8090").await?;
     // With `refuse`, a message cannot pass because of a timeout.
     let extra_yaml =
         format!("hooks:\n  beforeSend:\n    url: http://{port}/\n    timeout: 3s\n    onTimeout: refuse\n");
@@ -114,7 +114,7 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
 async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
-    let page = "docs/edits.md";
+    let page = "docs/build/messages.md";
     let documented_addr = "http://127.0.0.1:5001";
     let example = |language: &str, needle: &str| {
         code_block(page, language, needle).map(|text| text.replace(documented_addr, api.base_url()))
@@ -164,7 +164,7 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The monthly restore test (`docs/backup.md` §5).
+/// The monthly restore test (`docs/operate/backup.md` §5).
 #[tokio::test]
 async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -206,8 +206,8 @@ fn plugin_examples_match_tested_plugins() -> anyhow::Result<()> {
     for name in ["filter", "bot"] {
         let program = read_repo_file(&format!("daemons/shared/testkit/plugins/{name}/main.go"))?;
         ensure!(
-            code_block("docs/plugins.md", "go", &format!("wk.plugin.{name}"))? == program,
-            "docs/plugins.md prints another {name}/main.go"
+            code_block("docs/build/plugins.md", "go", &format!("wk.plugin.{name}"))? == program,
+            "docs/build/plugins.md prints another {name}/main.go"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Named locks (`docs/locks.md`), on one node and on three.
+//! Named locks (`docs/build/locks.md`), on one node and on three.
 
 mod contention;
 mod limit;
@@ -161,7 +161,7 @@ async fn plugin_shares_locks_with_backends() -> anyhow::Result<()> {
     }
 }
 
-/// The example of `docs/locks.md`. Returns whether this process runs the job.
+/// The example of `docs/build/locks.md`. Returns whether this process runs the job.
 async fn runs_daily_job(node: &Node, name: &str, holder: &str) -> anyhow::Result<bool> {
     let api = node.api().await?;
     Ok(retry(async || try_acquire(&api, name, holder, DAY).await).await?.is_some())

@@ -88,7 +88,7 @@ pub const ONLINE_RETRY_DELAY_MS: u64 = 500;
 /// A message from a backend may overtake messages that wait for a hook, if it is among this many messages at the front
 /// of the channel's queue.
 pub const OVERTAKE_DEPTH_MAX: usize = 1_024;
-/// Time after which stored rows of the backend are requested again. Source: `docs/protocol/webhooks.md` §6. Unit: ms.
+/// Time after which stored rows of the backend are requested again. Source: `webhook-protocol.md` §6. Unit: ms.
 pub const DATASOURCE_REFRESH_MS: u64 = 600_000;
 /// Time until the next request if the backend does not know the channel. It may be about to create the channel. Unit:
 /// ms.

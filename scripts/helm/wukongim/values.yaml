@@ -31,13 +31,13 @@ envFrom: []
 
 # Secret with the keys clusterToken, managerToken and managerPassword. Not set: the chart generates one.
 # Set it if manifests are rendered without access to the cluster, as by Argo CD or `helm template --no-hooks`.
-# docs/kubernetes.md says how to scale down without hooks.
+# docs/operate/kubernetes.md says how to scale down without hooks.
 existingSecret: ""
 tls:
   secretName: ""                  # of type kubernetes.io/tls; opens 5110 (TCP), 5210 (WebSocket) and 5443 (API)
 
 persistence:
-  size: 20Gi                      # well above storage.diskReserve, which is 1 GB. To grow it: docs/kubernetes.md
+  size: 20Gi                      # well above storage.diskReserve, which is 1 GB. To grow it: docs/operate/kubernetes.md
   storageClass: ""                # not set: the default class
 resources:
   requests: {cpu: 100m, memory: 256Mi}

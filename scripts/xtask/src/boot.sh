@@ -144,7 +144,7 @@ lowers_priorities() {
   eval "$1" >/dev/null || fail "$1"
 }
 # restores UNIT: checks that a restore is refused while the node runs under this set, and then restores as
-# docs/backup.md says.
+# docs/operate/backup.md says.
 restores() {
   local data=/var/lib/wukongim/data backup=/tmp/node.tar
   wkctl backup $backup || fail "no backup"

@@ -150,7 +150,7 @@ fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Res
     Ok(())
 }
 
-/// Switches the assistant on as `docs/plugins.md` says. For an `https` address it reports a problem if the image has no
+/// Switches the assistant on as `plugins.md` says. For an `https` address it reports a problem if the image has no
 /// CA certificates. It sends no request without a question.
 fn test_assistant(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     let mut node = ContainerNode::start(image, run_options)?;

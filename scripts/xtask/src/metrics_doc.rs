@@ -1,4 +1,4 @@
-//! Tables of all metrics in `docs/metrics.md`, generated from the registrations in the code. `fix` writes them, and
+//! Tables of all metrics in `metrics.md`, generated from the registrations in the code. `fix` writes them, and
 //! `check` compares them.
 
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 
 use crate::workspace::SourceFile;
 
-const DOC_PATH: &str = "docs/metrics.md";
+const DOC_PATH: &str = "docs/reference/metrics.md";
 /// Last line of the part that is written by hand.
 const GENERATED_MARKER: &str = "<!-- Written by `cargo xtask fix`: change the registrations in the code instead. -->\n";
 /// Headings, and the files with their metrics.

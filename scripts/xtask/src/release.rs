@@ -62,7 +62,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     for name in artifact_names().iter().map(String::as_str).chain([CHECKSUM_FILE]) {
         print_status(&format!("  {:6.1} MB  {name}", fs::metadata(out_dir.join(name))?.len() as f64 / 1e6));
     }
-    print_status("Publish them together. docs/install.md explains how users verify and install them.");
+    print_status("Publish them together. docs/start/install.md explains how users verify and install them.");
     Ok(())
 }
 

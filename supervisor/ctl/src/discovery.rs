@@ -1,4 +1,4 @@
-//! Finds the node that a command is for, and connects to its supervisor (`docs/protocol/configuration.md` §5).
+//! Finds the node that a command is for, and connects to its supervisor (`docs/reference/configuration.md` §3).
 
 use std::fs;
 use std::io;

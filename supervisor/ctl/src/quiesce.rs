@@ -21,7 +21,7 @@ pub struct InFlightCounts {
     pub connections: u64,
 }
 
-/// Runs the first phase of a stop (`docs/supervisor.md` §5): the gateway and the api accept nothing new, accepted work
+/// Runs the first phase of a stop (`supervisor.md` §5): the gateway and the api accept nothing new, accepted work
 /// is finished, cursors are written to disk, and connections close.
 ///
 /// Sends each changed count to `on_counts`. The last call passes `true`: nothing is left to wait for. The caller

@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn each_command_is_supported_or_documented_as_unsupported() {
-        let page = include_str!("../../../docs/systemd.md");
+        let page = include_str!("../../../docs/internals/systemd.md");
         let unsupported_paragraph = page
             .split("\n\n")
             .find(|paragraph| paragraph.starts_with("**Commands that need the supervisor**"))

@@ -48,7 +48,7 @@ fn check_readable(file: &Path, run_as: &RunAs) -> Option<Finding> {
         ));
     }
     let is_unreadable = file.exists() && !run_as.account.can_access(file, Permission::Read);
-    let advice = "copy it for that user after each renewal (docs/tls.md)";
+    let advice = "copy it for that user after each renewal (docs/operate/tls.md)";
     is_unreadable.then(|| error(SUBJECT, format!("{display_path} cannot be read by {name}"), advice))
 }
 

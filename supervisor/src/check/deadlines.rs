@@ -7,7 +7,7 @@ use super::stop_timeout;
 use crate::config::Config;
 use crate::limits::{CLOSE_DEADLINE, FAST_STOP_DEADLINE, QUIESCE_DEADLINE};
 
-/// Compares the longest stop with the stop timeout of the systemd unit (row 73 of `docs/faults.md`). A killed process
+/// Compares the longest stop with the stop timeout of the systemd unit (row 73 of `faults.md`). A killed process
 /// counts as gone, because the supervisor waits only briefly for one that survives SIGKILL.
 pub(super) fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
     let (daemons_total, stop_path) = config.spec.longest_stop();

@@ -164,7 +164,7 @@ mod tests {
         }
     }
 
-    /// Row 79 of `docs/faults.md` on a large machine: rings are available, but not enough memory can be locked.
+    /// Row 79 of `faults.md` on a large machine: rings are available, but not enough memory can be locked.
     #[test]
     fn memlock_limit_is_checked_against_ring_count() {
         let memlock_finding = |reactor, rings, kernel, unit: &str| {

@@ -26,7 +26,7 @@ pub(super) fn check_open_files(run_as: &RunAs) -> Finding {
     )
 }
 
-/// Checks optional kernel features, and says what each missing one means (row 79 of `docs/faults.md`).
+/// Checks optional kernel features, and says what each missing one means (row 79 of `supervisor/tests/faults.md`).
 pub(super) fn check_kernel() -> Vec<Finding> {
     let upgrade = "run Linux 5.10 or newer";
     let require = |ok: bool, label: &str, if_missing: Finding| if ok { passed("kernel", label) } else { if_missing };

@@ -29,7 +29,7 @@ struct PortHolder {
     is_own: bool,
 }
 
-/// Checks all ports (row 16 of `docs/faults.md`). Ports that this node holds under its supervisor are fine.
+/// Checks all ports (row 16 of `supervisor/tests/faults.md`). Ports that this node holds under its supervisor are fine.
 pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let supervisor_pid = lock_holder_pid(&config.runtime_dir);
     let is_own = |process: &Process| supervisor_pid.is_some() && has_node_lock_open(process, &config.runtime_dir);

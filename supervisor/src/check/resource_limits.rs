@@ -14,7 +14,7 @@ use crate::engine::cgroup::{CgroupMode, Cgroups, read_words};
 /// hierarchy.
 const CGROUP2_MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// Memory of the raft groups of one shard. Source: `docs/performance.md`, "Many shards". Unit: bytes.
+/// Memory of the raft groups of one shard. Source: `docs/reference/performance.md`, "Many shards". Unit: bytes.
 const SHARD_BYTES: u64 = 2560 << 10;
 
 /// Reports a configured limit of open files that exceeds the hard limit of the node's user. The daemon would not start.
@@ -43,7 +43,7 @@ pub(super) fn check_memory(usable_bytes: u64, shards: u32) -> Finding {
     }
 }
 
-/// Reports how processes are grouped, and each limit that cannot be enforced (row 79 of `docs/faults.md`).
+/// Reports how processes are grouped, and each limit that cannot be enforced (row 79 of `supervisor/tests/faults.md`).
 pub(super) fn check_cgroups(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let probe_result = match &run_as.unit {
         Some(_) if config.cgroup == CgroupMode::Auto => unit_controllers(run_as),

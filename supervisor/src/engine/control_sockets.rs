@@ -1,5 +1,5 @@
 //! The supervisor's own two sockets. They are created at the start, and again if the runtime folder was cleaned
-//! (`docs/faults.md`, row 50).
+//! (`supervisor/tests/faults.md`, row 50).
 //!
 //! Open connections survive the loss of the path. The sockets of running daemons are only created again when these
 //! daemons restart.

@@ -28,7 +28,7 @@ use crate::process_table::{ProbeResult, ProcessEvent};
 const READY_SERVICE: &str = "wk.ready";
 /// Health service for liveness. The daemon's main executor answers it, so a blocked executor is noticed.
 const LIVE_SERVICE: &str = "wk.live";
-/// Options of the only connection to a daemon: HTTP/2 pings, also while idle. Why: `docs/supervisor.md` §4.
+/// Options of the only connection to a daemon: HTTP/2 pings, also while idle. Why: `docs/internals/supervisor.md` §4.
 pub(crate) const DIAL_OPTIONS: DialOptions =
     DialOptions { keep_alive: Some((Duration::from_secs(5), Duration::from_secs(5))), response_timeout: None };
 

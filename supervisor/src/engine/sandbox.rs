@@ -2,7 +2,7 @@
 //! starts, in addition to the rights of its user. Reading and executing are not limited. So no daemon can change the
 //! configuration or a program, and only the cluster daemon can change the files of the databases. Sockets are not
 //! limited: an attacker in the gateway can still ask the api or the cluster daemon to change messages. Why:
-//! `docs/supervisor.md` §6.
+//! `docs/internals/supervisor.md` §6.
 
 use std::fs;
 use std::io;

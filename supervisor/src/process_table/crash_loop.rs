@@ -1,5 +1,5 @@
 //! Ends crash loops. A loop is over when the instance has been Ready for long enough. If a loop lasts too long, the
-//! policy of the daemon can stop the whole node (`docs/supervisor.md` §3). This is off by default.
+//! policy of the daemon can stop the whole node (`docs/internals/supervisor.md` §3). This is off by default.
 
 use super::{Action, Instance, ProcessTable};
 use crate::process_table::backoff::Time;

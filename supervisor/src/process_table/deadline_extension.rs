@@ -1,4 +1,4 @@
-//! Extends deadlines of daemons that make progress: a start that replays a log, a store that flushes (`docs/faults.md`,
+//! Extends deadlines of daemons that make progress: a start that replays a log, a store that flushes (`faults.md`,
 //! rows 10 and 23).
 //!
 //! The kernel measures progress: CPU time, bytes read and written, threads that wait for a disk. So a daemon need not

@@ -1,5 +1,5 @@
 //! Ends a failed start: collects the failures, stops what it started, and keeps what was running before
-//! (`docs/supervisor.md` §2).
+//! (`docs/internals/supervisor.md` §2).
 
 use std::collections::BTreeSet;
 

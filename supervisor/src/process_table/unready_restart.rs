@@ -1,4 +1,4 @@
-//! Restarts a daemon that is alive but has reported for too long that it cannot take work (`docs/faults.md`, row 11).
+//! Restarts a daemon that is alive but has reported for too long that it cannot take work (`faults.md`, row 11).
 //! This only happens if its policy sets `unreadyRestart`.
 
 use wk_types::InstanceName;

@@ -243,7 +243,7 @@ impl ProcessTable {
         }
     }
 
-    /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`docs/faults.md`, rows
+    /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`faults.md`, rows
     /// 75 and 76).
     fn lacks_requirement(&self, name: InstanceName, process: &LiveProcess) -> bool {
         if !self.is_wanted(name) {

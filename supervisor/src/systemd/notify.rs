@@ -1,4 +1,4 @@
-//! Notifications to systemd (`docs/systemd.md` §1), and descriptors that systemd keeps for the supervisor.
+//! Notifications to systemd (`docs/internals/systemd.md` §1), and descriptors that systemd keeps for the supervisor.
 //!
 //! Only the engine sends notifications, so a watchdog ping proves that the engine is running. The control thread
 //! requests these pings ([`run_watchdog_pings`]). Without `NOTIFY_SOCKET`, nothing is sent.

@@ -1,5 +1,5 @@
 //! Re-executes the supervisor inside this process: the pid and the children stay, and no client is refused
-//! (`docs/faults.md`, row 52).
+//! (`supervisor/tests/faults.md`, row 52).
 //!
 //! The new binary takes over the node as after a crash ([`super::predecessor`]), and keeps locks, sockets and listeners
 //! open. Their descriptor numbers are passed in a memfd. Before that, a trial run of the new binary reads the same

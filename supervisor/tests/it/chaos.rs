@@ -1,5 +1,5 @@
 //! Kills processes, sends commands and re-executes the supervisor at random. Then checks the rules of
-//! `docs/supervisor.md` §1.
+//! `docs/internals/supervisor.md` §1.
 //!
 //! Each daemon locks a file of its instance while it lives. It records an event if another process already has the
 //! lock.

@@ -1,4 +1,4 @@
-//! Tests of commands, signals and configuration: those of rows 54 to 80 of the fault catalogue (`docs/faults.md`) that
+//! Tests of commands, signals and configuration: those of rows 54 to 80 of the fault catalogue (`faults.md`) that
 //! need real processes.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]

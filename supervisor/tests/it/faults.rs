@@ -1,4 +1,4 @@
-//! Tests rows of the fault catalogue (`docs/faults.md`) with real processes: slow starts, hangs, logs and the runtime
+//! Tests rows of the fault catalogue (`faults.md`) with real processes: slow starts, hangs, logs and the runtime
 //! folder.
 
 use std::io::Write;

@@ -159,7 +159,7 @@ async fn liveness_rtt_and_misses_are_exported() {
     tokio::time::timeout(std::time::Duration::from_secs(60), checked).await.expect("a liveness check within a minute");
 }
 
-/// `docs/supervisor.md` §3: a crash loop causes an event, increases a metric, and is marked in the status.
+/// `docs/internals/supervisor.md` §3: a crash loop causes an event, increases a metric, and is marked in the status.
 #[tokio::test]
 async fn crash_loop_is_counted_and_logged() {
     let node = TestNode::start().await;

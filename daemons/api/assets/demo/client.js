@@ -1,4 +1,4 @@
-// A client of the server: JSON-RPC over one WebSocket (docs/protocol/client.md, section 14). It keeps itself connected
+// A client of the server: JSON-RPC over one WebSocket (docs/reference/client.md, section 14). It keeps itself connected
 // and knows nothing of chats.
 
 /** Delays before successive attempts to connect. */

@@ -1,4 +1,4 @@
-//! Reads data that the business backend owns (`docs/protocol/webhooks.md` §6): the system accounts, and the settings
+//! Reads data that the business backend owns (`webhook-protocol.md` §6): the system accounts, and the settings
 //! and members of channels ([`pull`]).
 
 mod channel_flags;

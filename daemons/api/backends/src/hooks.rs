@@ -1,4 +1,4 @@
-//! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`docs/protocol/webhooks.md` §7).
+//! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`webhook-protocol.md` §7).
 //!
 //! Channel workers send a check for each message. [`HookDispatcher`] batches the checks into requests. [`codec`]
 //! encodes the requests and reads the responses. [`breaker`] is a circuit breaker, so that a backend that is down does

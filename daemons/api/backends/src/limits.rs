@@ -9,7 +9,7 @@ use wk_base::memory::ScaledLimit;
 /// until it is alone.
 pub const WEBHOOK_410_THRESHOLD: usize = 20;
 
-/// Interval at which the list of system accounts is read from the datasource. Source: `docs/protocol/webhooks.md` §6.
+/// Interval at which the list of system accounts is read from the datasource. Source: `webhook-protocol.md` §6.
 pub const DATASOURCE_SYNC_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before a retry after a failure of the datasource.
 pub const DATASOURCE_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -28,9 +28,9 @@ pub const PULL_QUEUE_CAPACITY: usize = 65_536;
 /// them.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Dial timeout of a webhook. Source: `docs/protocol/webhooks.md` §1.
+/// Dial timeout of a webhook. Source: `docs/reference/webhook-protocol.md` §1.
 pub const WEBHOOK_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a call to a backend over gRPC. Source: `docs/protocol/webhooks.md` §1.
+/// Timeout of a call to a backend over gRPC. Source: `docs/reference/webhook-protocol.md` §1.
 pub const WEBHOOK_GRPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a webhook request, including its upload and the work of the backend.
 pub const WEBHOOK_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,19 +38,19 @@ pub const WEBHOOK_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const WEBHOOK_BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Redirects that one request follows.
 pub const WEBHOOK_REDIRECTS_MAX: usize = 10;
-/// Idle connections kept per backend. Source: `docs/protocol/webhooks.md` §1.
+/// Idle connections kept per backend. Source: `docs/reference/webhook-protocol.md` §1.
 pub const WEBHOOK_IDLE_PER_HOST: usize = 100;
-/// Idle timeout of connections to backends. Source: `docs/protocol/webhooks.md` §1.
+/// Idle timeout of connections to backends. Source: `docs/reference/webhook-protocol.md` §1.
 pub const WEBHOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Parallel webhook requests of all groups together. Source: `docs/protocol/webhooks.md` §1 (connections per host).
+/// Parallel webhook requests of all groups together. Source: `webhook-protocol.md` §1 (connections per host).
 pub const WEBHOOK_CONCURRENCY: usize = 100;
 /// Maximum number of notices (`msg.offline` or `user.onlinestatus` events) in one queue that are being retried after
 /// they failed in a request of their own. At this limit, all other notices of the queue wait.
 pub const WEBHOOK_ISOLATED_NOTICES_MAX: usize = 1_000;
-/// Notices are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §4.
+/// Notices are kept this long for a backend that does not accept them. Source: `docs/reference/webhook-protocol.md` §4.
 pub const SPOOL_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum bytes of stored notices for one endpoint and event type. Above this limit the oldest are dropped. Source:
-/// `docs/protocol/webhooks.md` §4.
+/// `docs/reference/webhook-protocol.md` §4.
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// Notices in the queue between the links and the webhook tasks.
 pub const NOTICE_QUEUE_CAPACITY: usize = 65_536;
@@ -63,7 +63,7 @@ pub const SPOOL_PAGE_ROWS: u32 = 16;
 pub const SPOOL_READ_AHEAD_MAX: usize = 10_000;
 /// Number of recent requests to each webhook endpoint that are kept for operators.
 pub const DELIVERY_HISTORY_MAX: usize = 50;
-/// Maximum number of messages in one request to the `beforeSend` hook. Source: `docs/protocol/webhooks.md` §7.
+/// Maximum number of messages in one request to the `beforeSend` hook. Source: `docs/reference/webhook-protocol.md` §7.
 pub const HOOK_BATCH_MESSAGES_MAX: usize = 64;
 /// Requests to the hook in flight. At this limit, further messages are batched for the next requests.
 pub const HOOK_CONCURRENCY: usize = 16;

@@ -1,4 +1,4 @@
-//! Sends events to backends (`docs/protocol/webhooks.md`).
+//! Sends events to backends (`docs/reference/webhook-protocol.md`).
 //!
 //! Parts
 //! - An [`endpoint`] is a backend with its client ([`sender`], [`grpc`]), whose requests are signed ([`signature`]).

@@ -1,4 +1,4 @@
-//! Decides what a user may read and write (`docs/protocol/http.md` §14): on the port for clients, in a search, and for
+//! Decides what a user may read and write (`docs/reference/http.md` §14): on the port for clients, in a search, and for
 //! the assistant. Each request reads the rows again, so a new token, a ban or a change of members applies at once.
 
 use prost::Message as _;
@@ -171,7 +171,7 @@ pub(crate) async fn is_receiver_of(
     Ok(results)
 }
 
-/// Checks that the user may write to a channel now, by the rules for a SEND (`docs/protocol/semantics.md` §4). Edits
+/// Checks that the user may write to a channel now, by the rules for a SEND (`docs/reference/semantics.md` §4). Edits
 /// need this check too, because other users see the new text. `person_allowlist_enabled`: see
 /// [`crate::config::Config`].
 ///

@@ -1,4 +1,4 @@
-//! Responses of the `/cluster` routes, for management tools (`docs/protocol/http.md` §11). They show the serving node
+//! Responses of the `/cluster` routes, for management tools (`docs/reference/http.md` §11). They show the serving node
 //! as the leader and only replica of every slot. Only [`nodes`] lists the other members.
 //!
 //! A *slot* of the original server is called a *bucket* here: one hash partition of all keys. Many buckets share one

@@ -1,4 +1,4 @@
-//! Lists and closes single client connections (`docs/protocol/http.md` §9).
+//! Lists and closes single client connections (`docs/reference/http.md` §9).
 
 use wk_base::clock::unix_ms;
 use wk_proto::gateway::v1 as pb;

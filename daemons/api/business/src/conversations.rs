@@ -1,4 +1,4 @@
-//! Conversations of a user: the list, unread messages, and changes by the user (`docs/protocol/http.md` §8).
+//! Conversations of a user: the list, unread messages, and changes by the user (`docs/reference/http.md` §8).
 //!
 //! Only positions are stored. Unread messages are counted for each request. Positions only grow, and the larger one
 //! wins. Changes are therefore idempotent and may arrive in any order, so they go to the cluster directly.

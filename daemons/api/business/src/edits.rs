@@ -1,4 +1,4 @@
-//! Replaces the payload of stored messages, and lists the edited messages (`docs/protocol/http.md` §7).
+//! Replaces the payload of stored messages, and lists the edited messages (`docs/reference/http.md` §7).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -80,7 +80,7 @@ impl Author<'_> {
     }
 }
 
-/// Payload of a recalled message (`docs/edits.md`).
+/// Payload of a recalled message (`docs/build/messages.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recall {
     /// Who has recalled the message, as the payload says. May be empty.

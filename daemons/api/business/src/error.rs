@@ -1,4 +1,4 @@
-//! The error type of all HTTP responses (`docs/protocol/http.md` §2.1).
+//! The error type of all HTTP responses (`docs/reference/http.md` §2.1).
 
 mod hint;
 

@@ -1,4 +1,4 @@
-//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`stream_state`] reads the
+//! Events of stream messages (`docs/reference/semantics.md` §12). [`append`] accepts them, [`stream_state`] reads the
 //! resulting state. [`crate::node`] sends events to the owner of their channel, and reads the state of live streams
 //! from it.
 

@@ -1,4 +1,4 @@
-//! Reads the messages of a channel (`docs/protocol/semantics.md` §8).
+//! Reads the messages of a channel (`docs/reference/semantics.md` §8).
 
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;

@@ -72,7 +72,7 @@ const _: () = assert!(
         && SENDBATCH_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(),
     "the last messages are settled in time"
 );
-/// Largest `limit` of `/channel/messagesync`. Source: `docs/protocol/semantics.md` §8.
+/// Largest `limit` of `/channel/messagesync`. Source: `docs/reference/semantics.md` §8.
 pub const SYNC_LIMIT_MAX: u64 = 10_000;
 /// Edited messages in a response of `/channel/messageupdates`: default and maximum. The SDK for browsers refuses more.
 pub const UPDATES_LIMIT_DEFAULT: u32 = 100;
@@ -164,7 +164,7 @@ pub const IDLE_STREAMS_PAGE_SIZE: u32 = 256;
 pub const IDLE_STREAMS_CONCURRENCY: usize = 32;
 /// Bytes of stream texts in one response. Later messages come without their texts. Unit: bytes.
 pub const EVENTS_BYTES_MAX: usize = 64 << 20;
-/// Default number of events in one response of `/message/eventsync`. Source: `docs/protocol/http.md` §7.
+/// Default number of events in one response of `/message/eventsync`. Source: `docs/reference/http.md` §7.
 pub const EVENTS_LIMIT_DEFAULT: usize = 200;
 /// Largest number of events, see [`EVENTS_LIMIT_DEFAULT`].
 pub const EVENTS_LIMIT_MAX: usize = 2000;
@@ -176,16 +176,16 @@ pub const PLUGIN_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a call to the plugin host. It may have to download a program, or to wait until a plugin ends.
 pub const PLUGIN_CALL_DEADLINE: Duration = Duration::from_secs(25);
 
-/// Connections in a response of `/connz` when no number is asked for. Source: `docs/protocol/http.md` §9.
+/// Connections in a response of `/connz` when no number is asked for. Source: `docs/reference/http.md` §9.
 pub const CONNECTIONS_PAGE_SIZE: u32 = 20;
 /// Largest number of connections that a request may ask for.
 pub const CONNECTIONS_PAGE_SIZE_MAX: u32 = 1_000;
 /// Largest offset of a page of connections. Each gateway is asked for all connections up to the end of the page.
 pub const CONNECTIONS_OFFSET_MAX: u32 = 10_000;
 
-/// Tags in one response. Source: `docs/protocol/http.md` §9.
+/// Tags in one response. Source: `docs/reference/http.md` §9.
 pub const TAGS_MAX: u32 = 1_000;
-/// Entries of one page of a list under `/cluster`. Source: `docs/protocol/http.md` §11.
+/// Entries of one page of a list under `/cluster`. Source: `docs/reference/http.md` §11.
 pub const LIST_PAGE_SIZE_MAX: usize = 1_000;
 /// Maximum number of entries that are scanned for one page. If more are needed, the request fails.
 pub const LIST_SCANNED_ROWS_MAX: usize = 5_000_000;
@@ -217,9 +217,9 @@ pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// `Retry-After` of a 503. Unit: s.
 pub const RETRY_AFTER_S: u64 = 1;
 
-/// Messages are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §8.
+/// Messages are kept this long for a backend that does not accept them. Source: `webhook-protocol.md` §8.
 pub const WEBHOOK_RETENTION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// Age of the oldest messages that can be sent again when an endpoint is added. Source: `docs/protocol/webhooks.md` §9.
+/// Age of the oldest messages that can be sent again when an endpoint is added. Source: `webhook-protocol.md` §9.
 pub const WEBHOOK_REPLAY_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// Attempts to sign in within [`SIGN_INS_WINDOW`] from one address, or from one customer's IPv6 network. A success
 /// resets the count.

@@ -1,4 +1,4 @@
-//! Named locks for backends and plugins (`docs/locks.md`). The cluster daemon keeps them.
+//! Named locks for backends and plugins (`docs/build/locks.md`). The cluster daemon keeps them.
 
 use tonic::{Code, Status};
 use wk_proto::cluster::v1 as pb;

@@ -1,4 +1,4 @@
-//! Finds the stored message for an id that a program may have rounded (`docs/protocol/http.md` §2.5).
+//! Finds the stored message for an id that a program may have rounded (`docs/reference/http.md` §2.5).
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Reads single messages that a backend names (`docs/protocol/http.md` §7).
+//! Reads single messages that a backend names (`docs/reference/http.md` §7).
 
 use std::collections::HashSet;
 

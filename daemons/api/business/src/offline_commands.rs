@@ -1,4 +1,4 @@
-//! Offline commands: command messages that are kept until their user fetches them (`docs/protocol/semantics.md` §9).
+//! Offline commands: command messages that are kept until their user fetches them (`docs/reference/semantics.md` §9).
 //!
 //! There is no queue. The waiting commands are those above the user's position in the command logs of the user's
 //! channels. Each response is stored as a *sync record*. An acknowledgement moves the user's positions to those of one

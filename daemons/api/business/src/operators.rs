@@ -1,4 +1,4 @@
-//! Operators of this node: names, passwords, rights and sessions (`docs/protocol/http.md` §10).
+//! Operators of this node: names, passwords, rights and sessions (`docs/reference/http.md` §10).
 //!
 //! Operators come from `auth.users`, or were created in the manager's pages ([`stored_operators`]). There is also
 //! [`ADMIN`], whose password is `manager.password`, or is generated at the first start. [`manage`] changes operators.

@@ -1,4 +1,4 @@
-//! Plugins for backends and operators (`docs/protocol/http.md` §13). The plugin host manages the plugins. The cluster
+//! Plugins for backends and operators (`docs/reference/http.md` §13). The plugin host manages the plugins. The cluster
 //! stores which users are bound to them.
 
 pub mod bindings;

@@ -1,4 +1,4 @@
-//! Deletes messages, and sets limits for their age, number and size (`docs/protocol/http.md` §7, `docs/retention.md`).
+//! Deletes messages, and sets limits for their age, number and size (`http.md` §7, `retention.md`).
 
 use prost::Message as _;
 use wk_base::clock::unix_ms;
@@ -33,7 +33,7 @@ fn resolve_channel(
     let channel = resolve_channel_strict(login_uid, channel_id, channel_type)?;
     if node.feature_level() < LEVEL_RETENTION {
         return Err(ApiError::bad_request(
-            "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md",
+            "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/internals/storage.md",
         ));
     }
     Ok(channel)

@@ -1,4 +1,4 @@
-//! Search in a user's chats (`docs/protocol/semantics.md` §15). The cluster daemon reads and compares the messages.
+//! Search in a user's chats (`docs/reference/semantics.md` §14). The cluster daemon reads and compares the messages.
 //! This module validates the request, selects the chats that the user may read, and builds the page.
 
 mod budget;

@@ -319,7 +319,7 @@ fn resolve_channel(
     from_uid: &str,
     sync_once: bool,
 ) -> Result<(ChannelKey, String), ApiError> {
-    // An agent answers with the internal id of the channel, which contains an `@` (`docs/protocol/semantics.md` §1).
+    // An agent answers with the internal id of the channel, which contains an `@` (`docs/reference/semantics.md` §1).
     let is_internal_agent_id =
         kind == ChannelType::AGENT && split_person_id(external_id).is_some_and(|(a, b)| a == from_uid || b == from_uid);
     if has_special_chars(external_id) && !is_internal_agent_id {

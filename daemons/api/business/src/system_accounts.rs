@@ -1,4 +1,4 @@
-//! System accounts: users who may write to every channel (`docs/protocol/semantics.md` §14).
+//! System accounts: users who may write to every channel (`docs/reference/semantics.md` §13).
 
 use wk_proto::cluster::v1::List;
 

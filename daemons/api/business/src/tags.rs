@@ -1,4 +1,4 @@
-//! A *tag* is the list of a channel's receivers, as a channel worker caches it (`docs/protocol/http.md` §9).
+//! A *tag* is the list of a channel's receivers, as a channel worker caches it (`docs/reference/http.md` §9).
 
 use std::cmp::Reverse;
 

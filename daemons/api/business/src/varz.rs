@@ -1,4 +1,4 @@
-//! Builds the response of `/varz`: sums of the metrics of all processes (`docs/protocol/http.md` §9).
+//! Builds the response of `/varz`: sums of the metrics of all processes (`docs/reference/http.md` §9).
 
 use wk_proto::api::v1::{NodeReport, ReportRequest};
 

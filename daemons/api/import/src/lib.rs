@@ -1,4 +1,4 @@
-//! Imports the data of an original WuKongIM v2 (`docs/moving-in.md`). The import reads the HTTP routes of the old
+//! Imports the data of an original WuKongIM v2 (`migration.md`). The import reads the HTTP routes of the old
 //! server, which stays in service.
 //!
 //! | Part | Purpose |

@@ -14,7 +14,7 @@ pub const IMPORT_PAGE_SIZE: usize = 1_000;
 pub const IMPORT_RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Largest response with messages. After a larger one, the import asks for fewer messages. Unit: bytes.
 pub const IMPORT_MESSAGES_BYTES_MAX: usize = 16 << 20;
-/// Messages in the first request for a channel. Source: `docs/protocol/http.md` §7.
+/// Messages in the first request for a channel. Source: `docs/reference/http.md` §7.
 pub const IMPORT_MESSAGES_INITIAL: usize = 500;
 /// Largest number of messages in one request. The number starts at [`IMPORT_MESSAGES_INITIAL`] and doubles with each
 /// request.

@@ -1,4 +1,4 @@
-//! History of the node for the pages (`docs/storage.md` §6): about 30 series, read every 10 s and kept for a week.
+//! History of the node for the pages (`storage.md` §6): about 30 series, read every 10 s and kept for a week.
 //!
 //! The series that the charts show cover all nodes (`SeriesValues::add_node`). The others belong to this node.
 //! Deliberately absent: labels and queries. Prometheus has both, and collects the same metrics.

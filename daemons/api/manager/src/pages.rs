@@ -1,4 +1,4 @@
-//! Pages for operators, below `/web` of the manager port (`docs/manager.md`). All files are embedded in the program;
+//! Pages for operators, below `/web` of the manager port (`manager.md`). All files are embedded in the program;
 //! nothing is loaded from other hosts.
 //!
 //! A page is a template in `templates/` and a file here that fills it. Parts that change carry `data-live`, and

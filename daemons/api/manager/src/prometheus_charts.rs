@@ -1,4 +1,4 @@
-//! Charts of the manager (`docs/protocol/metrics.md` §6), made from this server's own metrics, which Prometheus has
+//! Charts of the manager (`original-metrics.md` §6), made from this server's own metrics, which Prometheus has
 //! collected.
 
 use std::collections::BTreeMap;

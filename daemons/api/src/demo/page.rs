@@ -62,8 +62,8 @@ texts! {
     app_hint = "This is Ann, with her address and token: run it with Node.js 22 or in the console of a browser, and \
         Ben hears from her.",
         "这就是 Ann，地址和令牌已填好：在 Node.js 22 或浏览器控制台中运行，Ben 就会收到消息。";
-    app_guide = "The guide docs/app.md builds a chat app in twelve steps, with an SDK:",
-        "指南 docs/app.md 用十二步和一个 SDK 搭建聊天应用：";
+    app_guide = "The guide docs/start/app.md builds a chat app in twelve steps, with an SDK:",
+        "指南 docs/start/app.md 用十二步和一个 SDK 搭建聊天应用：";
     app_docs = "HTTP API", "HTTP API 文档";
     close = "Close", "关闭";
     copy = "Copy", "复制";

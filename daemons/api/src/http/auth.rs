@@ -1,5 +1,5 @@
 //! Authentication and rights of callers: the manager token, sessions of operators and their rights
-//! (`docs/protocol/http.md` §2.4, §10).
+//! (`docs/reference/http.md` §2.4, §10).
 
 use std::sync::Arc;
 

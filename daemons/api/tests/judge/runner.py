@@ -148,7 +148,7 @@ class Runner:
         return {"hooks": [{**hook, "entry": self.labels.clean(hook["entry"])} for hook in found]}
 
     def new_hooks(self) -> list[dict[str, Any]]:
-        """What was not heard before: an event may be told twice (protocol/webhooks.md §3, §5)."""
+        """What was not heard before: an event may be told twice (webhook-protocol.md §3, §5)."""
         new = []
         for hook in self.sink.take(self.prefix):
             text = json.dumps(hook)

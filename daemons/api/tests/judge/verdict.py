@@ -158,7 +158,7 @@ def comparable(result: Result) -> Result:
 
 
 def without_order(hook: dict[str, Any]) -> dict[str, Any]:
-    """The users of an event are a set (protocol/webhooks.md §4)."""
+    """The users of an event are a set (webhook-protocol.md §4)."""
     entry = hook["entry"]
     if not isinstance(entry, dict) or "to_uids" not in entry:
         return hook
@@ -166,7 +166,7 @@ def without_order(hook: dict[str, Any]) -> dict[str, Any]:
 
 
 def without_additions(frame: dict[str, Any]) -> dict[str, Any]:
-    """An event names its message by a text too (semantics.md §13.5)."""
+    """An event names its message by a text too (semantics.md §12.5)."""
     data = frame.get("data")
     if not isinstance(data, dict) or not isinstance(data.get("json text"), dict):
         return frame

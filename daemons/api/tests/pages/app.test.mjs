@@ -1,4 +1,4 @@
-// The guide `docs/app.md` as its readers follow it: its files as printed, its commands as printed, two people in two
+// The guide `app.md` as its readers follow it: its files as printed, its commands as printed, two people in two
 // browsers.
 import assert from 'node:assert/strict';
 import { spawn, execFileSync } from 'node:child_process';
@@ -9,7 +9,7 @@ import { join } from 'node:path';
 import { after, before, test } from 'node:test';
 import { Node, closeBrowser, waitForCount, freePorts, openPage, until } from './browser.mjs';
 
-const guide = readFileSync(new URL('../../../../docs/app.md', import.meta.url), 'utf8');
+const guide = readFileSync(new URL('../../../../docs/start/app.md', import.meta.url), 'utf8');
 
 /** All samples of the guide in this language. */
 const samples = (language) => [...guide.matchAll(new RegExp(`^\`\`\`${language}\n(.*?)^\`\`\`$`, 'gms'))].map(([, text]) => text);

@@ -1,4 +1,4 @@
-//! Controllers of a cluster with several nodes (`docs/cluster-internals.md` §13, §15).
+//! Controllers of a cluster with several nodes (`docs/internals/replication.md` §13, §15).
 //!
 //! A controller takes an [`Observation`], which includes the time, and returns [`Action`]s. The cluster daemon and the
 //! simulator both call them in rounds:

@@ -1,4 +1,4 @@
-//! Which nodes have which channel groups, when the number of copies is limited (`docs/cluster-internals.md` §17). A
+//! Which nodes have which channel groups, when the number of copies is limited (`docs/internals/replication.md` §17). A
 //! node learns about the groups that it lacks from the states of the other nodes.
 
 use std::sync::Arc;

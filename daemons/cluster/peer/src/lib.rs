@@ -1,4 +1,4 @@
-//! Connections to other nodes of the cluster, and the traffic on them (`docs/cluster-internals.md` §13).
+//! Connections to other nodes of the cluster, and the traffic on them (`docs/internals/replication.md` §13).
 //!
 //! Each line uses only the lines below it:
 //! - [`join`]: joining a cluster;

@@ -1,6 +1,6 @@
 //! Runs raft groups. This is the only crate that uses openraft.
 //!
-//! Each group has one openraft instance (`docs/cluster-internals.md` §1, `docs/storage.md` §2, §3). No openraft type is
+//! Each group has one openraft instance (`replication.md` §1, `storage.md` §2, §3). No openraft type is
 //! visible outside of this crate: commands and responses are bytes, and members are node ids. All groups of a node
 //! share one log database and one writer thread. Each group has a [`StateMachine`], whose rows are in the data
 //! database.

@@ -19,7 +19,7 @@ pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
 /// Extra capacity of openraft's message channel, for votes, appends and management calls. It is added to the capacity
 /// for proposals.
 pub(crate) const API_CHANNEL_HEADROOM: usize = 4096;
-/// Number of groups that are opened in parallel at the start. Source: `docs/cluster-internals.md` §4.
+/// Number of groups that are opened in parallel at the start. Source: `docs/internals/replication.md` §4.
 pub(crate) const OPEN_CONCURRENCY: usize = 64;
 /// Minimum number of entries to purge when the process stops. Replaying fewer entries costs less than writing a range
 /// tombstone at each stop.

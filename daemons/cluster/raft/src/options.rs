@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Timers and limits, equal for all groups of a node. Defaults: `docs/cluster-internals.md` §5.
+/// Timers and limits, equal for all groups of a node. Defaults: `docs/internals/replication.md` §5.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftOptions {
     /// Interval of the heartbeats that a leader sends to its followers.

@@ -1,4 +1,4 @@
-//! Reports to operators that replicas on this node have lost entries (`docs/cluster-internals.md` §13).
+//! Reports to operators that replicas on this node have lost entries (`docs/internals/replication.md` §13).
 
 use wk_proto::{Reason, reasons};
 

@@ -1,5 +1,5 @@
 //! The part of a forced removal that each remaining member carries out: it reports its replicas, and restarts groups
-//! from them (`docs/cluster-internals.md` §18).
+//! from them (`docs/internals/replication.md` §18).
 
 use tokio::task::spawn_blocking;
 use wk_base::clock::unix_ms;

@@ -1,5 +1,5 @@
 //! Follows the channel groups that this node lacks, and deletes a replica when both the shard map and the group itself
-//! leave it out (`docs/cluster-internals.md` §17).
+//! leave it out (`docs/internals/replication.md` §17).
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

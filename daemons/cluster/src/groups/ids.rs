@@ -1,4 +1,4 @@
-//! Leases for message ids: they decide which process may create which ids (`docs/cluster-internals.md` §6).
+//! Leases for message ids: they decide which process may create which ids (`docs/internals/replication.md` §6).
 //!
 //! [`LaneTable`] assigns the leases and does no I/O. [`IdService`] stores each lease on disk before a process gets it.
 

@@ -162,7 +162,7 @@ async fn open_groups(
 }
 
 impl Engine {
-    /// Opens a node (`docs/cluster-internals.md` §4) and calls `on_stage` at each [`StartupStage`].
+    /// Opens a node (`docs/internals/replication.md` §4) and calls `on_stage` at each [`StartupStage`].
     ///
     /// # Errors
     /// [`OpenError`]. No part of the node keeps running then.

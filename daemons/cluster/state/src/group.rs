@@ -22,12 +22,12 @@ impl GroupPlacement {
 /// Raft group that agrees on layout and members of the cluster.
 pub const NODE_GROUP: GroupId = GroupId(0);
 
-/// Slot group of a shard. Source: `docs/cluster-internals.md` §2.
+/// Slot group of a shard. Source: `docs/internals/replication.md` §2.
 pub fn slot_group_id(shard: u16) -> GroupId {
     GroupId(1 + 2 * u32::from(shard))
 }
 
-/// Channel group of a shard. Source: `docs/cluster-internals.md` §2.
+/// Channel group of a shard. Source: `docs/internals/replication.md` §2.
 pub fn channel_group_id(shard: u16) -> GroupId {
     GroupId(2 + 2 * u32::from(shard))
 }

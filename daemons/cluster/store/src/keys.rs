@@ -1,4 +1,4 @@
-//! Formats of all keys in both databases (`docs/storage.md` §1).
+//! Formats of all keys in both databases (`docs/internals/storage.md` §1).
 //!
 //! All integers are big endian and of fixed width, and come first, so that keys are sorted by their fields. Each data
 //! key begins with the bucket. So the data of a shard are a few contiguous ranges, which snapshots, moves and backups

@@ -1,6 +1,6 @@
 //! Storage: the only user of RocksDB.
 //!
-//! Each node has two databases (`docs/storage.md`). [`RaftDb`] has the raft logs of all groups. One [`LogWriter`]
+//! Each node has two databases (`storage.md`). [`RaftDb`] has the raft logs of all groups. One [`LogWriter`]
 //! thread makes all writes to it, and combines the queued ones into a single synced batch. [`DataDb`] has the state
 //! machines. It needs no write-ahead log, because the raft log serves that purpose: after a crash the state is that of
 //! the last flush, and consensus replays the rest.

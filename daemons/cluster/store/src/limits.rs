@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use wk_base::memory::ScaledLimit;
 
-/// Maximum size of the values in one synced log batch. Unit: bytes. Source: `docs/storage.md` §2.
+/// Maximum size of the values in one synced log batch. Unit: bytes. Source: `docs/internals/storage.md` §2.
 pub const WRITER_BATCH_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of items in one synced log batch. Source: `docs/storage.md` §2.
+/// Maximum number of items in one synced log batch. Source: `docs/internals/storage.md` §2.
 pub const WRITER_BATCH_ITEMS_MAX: usize = 8_192;
 /// Maximum number of items that wait for the log writer. Beyond it `try_submit` refuses, and `submit` waits.
 pub const WRITER_QUEUE_ITEMS_MAX: usize = 65_536;
@@ -17,14 +17,14 @@ pub const WRITER_QUEUE_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20).at_le
 /// sync.
 pub const WRITER_LAZY_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// Minimum number of entries in one purge step: each step writes a range tombstone. Source: `docs/storage.md` §3.
+/// Minimum number of entries in one purge step: each step writes a range tombstone. Source: `storage.md` §3.
 pub const PURGE_STEP_ENTRIES_MIN: u64 = 4_096;
 /// A log is also purged in smaller steps when it exceeds its share of this size. All groups have equal shares. Unit:
 /// bytes.
 pub const UNPURGED_LOG_BYTES_MAX: u64 = 128 << 20;
 
 /// Size of a write buffer of `raftdb`. Purged entries are dropped there, before they reach a file. Unit: bytes. Source:
-/// `docs/storage.md` §4.
+/// `docs/internals/storage.md` §4.
 pub const RAFT_WRITE_BUFFER_BYTES: usize = 128 << 20;
 /// Number of write buffers of `raftdb` at which writes stall.
 pub const RAFT_WRITE_BUFFERS: i32 = 3;

@@ -1,4 +1,4 @@
-//! RocksDB options of both databases. Numbers: [`crate::limits`]; reasons: `docs/storage.md` §4.
+//! RocksDB options of both databases. Numbers: [`crate::limits`]; reasons: `docs/internals/storage.md` §4.
 
 use std::fs::DirEntry;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Group-commit thread of the log database (`docs/storage.md` §2).
+//! Group-commit thread of the log database (`docs/internals/storage.md` §2).
 //!
 //! The thread takes all queued items, up to the limits of a batch, writes and syncs them together, and then runs the
 //! callbacks. Synced items do not wait for a timer: new items accumulate while the current batch is synced. Lazy items

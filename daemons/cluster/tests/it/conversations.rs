@@ -1,4 +1,4 @@
-//! Tests conversations, pending updates and recorded syncs (`docs/cluster-internals.md` §7), with a node in this
+//! Tests conversations, pending updates and recorded syncs (`docs/internals/replication.md` §7), with a node in this
 //! process and a real socket.
 
 use wk_link::record::StoredMessage;

@@ -1,5 +1,5 @@
 //! Reexec: a new gateway program replaces this one in the same process. Clients stay connected, and only notice a pause
-//! (`docs/architecture.md` §5).
+//! (`docs/internals/architecture.md` §5).
 //!
 //! From the moment the reactors stop until the new program is executed, nothing else runs on this thread. So the state
 //! of hubs and links cannot change. If a temporary problem prevents the reexec, the reactors resume, and the reexec is

@@ -1,4 +1,4 @@
-//! The request `/api`, with which a plugin calls the HTTP API as a backend does (`docs/protocol/plugins.md` §8.9).
+//! The request `/api`, with which a plugin calls the HTTP API as a backend does (`plugin-protocol.md` §7.2).
 
 use reqwest::Url;
 use serde::Deserialize;

@@ -1,4 +1,4 @@
-//! Requests for named locks (`docs/locks.md`).
+//! Requests for named locks (`docs/build/locks.md`).
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;

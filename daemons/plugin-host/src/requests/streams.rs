@@ -1,4 +1,4 @@
-//! Streams: texts that plugins send in pieces (`docs/protocol/plugins.md` §8.8).
+//! Streams: texts that plugins send in pieces (`docs/reference/plugin-protocol.md` §7.1).
 //!
 //! A stream is a stored message whose text is added later by events, like the streams of backends. Its id is the client
 //! message number, so a plugin can continue the stream after a restart of the host.

@@ -29,7 +29,7 @@ pub struct Manifest {
     pub cluster: String,
     /// Node that created the backup.
     pub node: u16,
-    /// Feature level of the node's data (`docs/storage.md` §6).
+    /// Feature level of the node's data (`docs/internals/storage.md` §6).
     pub features: u32,
     /// The backup contains everything that was acknowledged before this time. Unit: ms since 1970.
     #[serde(rename = "moment_ms")]

@@ -1,4 +1,4 @@
-//! Events for backends (`docs/protocol/webhooks.md` §2).
+//! Events for backends (`docs/reference/webhook-protocol.md` §2).
 
 use crate::{Endpoint, Webhook};
 

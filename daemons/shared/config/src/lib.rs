@@ -1,7 +1,7 @@
 //! The whole configuration file: schema, defaults, environment, validation.
 //!
 //! The keys and the `WK_` environment names are those of the original's `wukongim.yaml`
-//! (`docs/protocol/configuration.md`), with additional sections. The supervisor loads the configuration once and passes
+//! (`configuration.md`), with additional sections. The supervisor loads the configuration once and passes
 //! the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in the same way.
 //!
 //! Only these functions do I/O: [`Env::from_process`], [`load_file`], [`load()`] for secrets in files, and those that

@@ -31,7 +31,7 @@ pub(crate) fn resolve(
     if let Some(logs) = absolute_path(&config.logger.dir, home, None) {
         config.logger.dir = logs;
     }
-    // Without a token the API listens only on loopback (docs/protocol/configuration.md §5).
+    // Without a token the API listens only on loopback (docs/reference/configuration.md §3).
     // In a container nothing outside could reach it then, so it listens on all addresses, and the published ports
     // control access.
     let in_container = env.get("WK_CONTAINER").is_some_and(|v| !v.is_empty());

@@ -12,7 +12,7 @@ use crate::value::{ListenAddr, Secret, format_human};
 
 mod placeholder;
 
-/// Retention limits never delete messages that are younger than this. Source: `docs/retention.md` §2.
+/// Retention limits never delete messages that are younger than this. Source: `docs/operate/retention.md` §2.
 const RETENTION_MIN: Duration = Duration::from_secs(3600);
 
 /// A setting that is unsafe in production. It never contains the value of a secret.

@@ -1,4 +1,4 @@
-//! Folder for the sockets of a node (`docs/protocol/configuration.md` §5).
+//! Folder for the sockets of a node (`docs/reference/configuration.md` §3).
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -85,7 +85,7 @@ impl Config {
     }
 
     /// Takes over the assigned id, if there is one. A process that starts together with the cluster daemon finds it in
-    /// the identity file (`docs/storage.md`).
+    /// the identity file (`docs/internals/storage.md`).
     pub fn resolve_node_id(&mut self, runtime_dir: &Path) {
         let stored_id = || {
             let identity = fs::read_to_string(self.data_path().join("cluster/identity")).ok()?;

@@ -1,4 +1,4 @@
-//! Keys of the original that are accepted but have no effect (`docs/protocol/configuration.md` §2).
+//! Keys of the original that are accepted but have no effect (`docs/reference/configuration.md` §2).
 
 /// Keys in lower case. A trailing `.` accepts the whole section.
 const UNUSED_KEYS: &[&str] = &[

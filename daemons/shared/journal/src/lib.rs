@@ -1,6 +1,6 @@
 //! Sends the messages of the journal to consumers in commit order, with durable cursors.
 //!
-//! The journal has a row for each log entry that stores or changes messages (`docs/links-and-moves.md` §3). A
+//! The journal has a row for each log entry that stores or changes messages (`docs/internals/delivery.md` §3). A
 //! [`Consumer`] takes them in batches. Each consumer has a name, and a cursor of its own in each group of channels, so
 //! consumers do not wait for each other.
 //!

@@ -1,7 +1,7 @@
 //! Tracks which gateways are running, and whether all of their sessions are known to this process.
 //!
 //! Used by the user and the push pool. A worker answers "unknown" until it has a complete snapshot from **every**
-//! running gateway (`docs/links-and-moves.md` §5).
+//! running gateway (`docs/internals/delivery.md` §5).
 
 use std::collections::BTreeMap;
 

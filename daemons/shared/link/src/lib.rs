@@ -17,7 +17,7 @@
 //!
 //! Invariants
 //! - A receiver confirms an item without waiting for another link, so processes cannot deadlock
-//!   (`docs/links-and-moves.md` §6).
+//!   (`docs/internals/delivery.md` §6).
 //! - Waiting items are sent as soon as fewer than two batches are in flight. Only the SENDs and RECVACKs of a gateway
 //!   may wait for a timer ([`LinkSetConfig::batch_interval`]).
 //! - One run of a sender never uses a position twice.

@@ -44,7 +44,7 @@ pub trait Handler: Send + Sync + 'static {
     /// Handles the new items of one batch, in order.
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>);
     /// Backpressure: while this returns false, the stream of this sender is not read.
-    /// The result must not depend on the progress of another link (`docs/links-and-moves.md` §6).
+    /// The result must not depend on the progress of another link (`docs/internals/delivery.md` §6).
     fn has_capacity(&self, peer: &Peer) -> bool {
         let _ = peer;
         true

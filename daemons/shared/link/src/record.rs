@@ -243,7 +243,7 @@ impl<'a> StoredMessage<'a> {
 
 /// Encodes a message whose payload a hook has changed. `original_hash` is the [`hash_payload`] of the original payload,
 /// which is needed to recognise a duplicate. The hash is appended to the message, and requires feature level 3
-/// (`docs/storage.md` §6).
+/// (`docs/internals/storage.md` §6).
 ///
 /// [`hash_payload`]: wk_types::hash::hash_payload
 pub fn encode_with_original_hash(message: &Message<'_>, original_hash: Option<u64>) -> Bytes {
@@ -263,7 +263,7 @@ pub fn original_payload_hash(message: &Message<'_>, encoded: &[u8]) -> Option<u6
 }
 
 /// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this
-/// struct ([`EDIT_INFO_BYTES_MAX`]). Requires feature level 6 (`docs/storage.md` §6).
+/// struct ([`EDIT_INFO_BYTES_MAX`]). Requires feature level 6 (`docs/internals/storage.md` §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EditInfo {
     /// Number of edits, at least 1.

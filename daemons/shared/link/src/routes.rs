@@ -1,6 +1,6 @@
 //! Routes of a pool: the owner of each bucket, and the items that wait while buckets move. A state machine without I/O.
 //!
-//! States of a bucket during a move (`docs/links-and-moves.md` §8):
+//! States of a bucket during a move (`docs/internals/delivery.md` §8):
 //! 1. *open*: items go to the old owner.
 //! 2. *migrating*: new items wait here while the old owner settles the earlier ones. Before the first table every
 //!    bucket is migrating.

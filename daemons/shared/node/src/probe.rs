@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Timeout of one check.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of unanswered checks that prove a hang. One response proves that the daemon lives. Why:
-/// `docs/supervisor.md` §4.
+/// `docs/internals/supervisor.md` §4.
 pub const MISSES_TO_HANG: u8 = 2;
 /// A check that exceeds its timeout by more than this does not count, because the host itself was late.
 pub const HOST_LAG_MAX: Duration = Duration::from_millis(250);
@@ -15,7 +15,7 @@ pub const HOST_LAG_MAX: Duration = Duration::from_millis(250);
 pub const CHECKS_MAX: u8 = 8;
 /// Time between SIGABRT and SIGKILL after a probe, in which the daemon can write a core file.
 /// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why:
-/// `docs/supervisor.md` §4.
+/// `docs/internals/supervisor.md` §4.
 pub const ABORT_GRACE: Duration = Duration::from_secs(1);
 const _: () = assert!(CHECKS_MAX > MISSES_TO_HANG);
 
@@ -52,7 +52,7 @@ impl MissCounter {
 }
 
 /// True when a debugger has stopped the process. Then a missing response does not prove a hang. Source:
-/// `docs/faults.md`, row 20.
+/// `supervisor/tests/faults.md`, row 20.
 pub fn is_stopped_by_debugger(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // Search from the end, because the command name before the state may contain any character.

@@ -24,7 +24,7 @@ use tower::util::MapResponseLayer;
 use crate::limits::{HTTP2_FRAME_BYTES_MAX, HTTP2_WINDOW_BYTES};
 use crate::socket::Socket;
 
-/// Response header that carries the identity of the serving process (`docs/supervisor.md` §4):
+/// Response header that carries the identity of the serving process (`docs/internals/supervisor.md` §4):
 /// `<instance>/<generation>/<nonce>`.
 pub const INSTANCE_HEADER: &str = "wk-instance";
 

@@ -1,5 +1,5 @@
 //! Reference model of conversations and commands, with which every answer of the server has to agree
-//! (`docs/protocol/semantics.md` §7, §9).
+//! (`docs/reference/semantics.md` §7, §9).
 //!
 //! The model has no storage, no processes and no counters: it finds unread messages with a loop over all messages.
 

@@ -1,5 +1,5 @@
 //! Tokens with which users log in. A backend signs them with `clients.secret`, so the node does not have to store them
-//! (`docs/protocol/client.md` §8.3).
+//! (`docs/reference/client.md` §8.3).
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 //! bucket is found by rendezvous hashing over the slots of the pool. So when a worker is added, buckets move only to
 //! the new worker.
 
-/// Number of buckets, fixed for the life of a cluster (`docs/links-and-moves.md` §7).
+/// Number of buckets, fixed for the life of a cluster (`docs/internals/delivery.md` §7).
 pub const BUCKETS: u16 = 1024;
 
 /// One of the [`BUCKETS`] partitions of the key space.

@@ -1,5 +1,5 @@
 //! Channel types, reserved names and the internal ids of person, agent and command channels
-//! (`docs/protocol/semantics.md` §1).
+//! (`docs/reference/semantics.md` §1).
 
 use std::borrow::Cow;
 use std::fmt;
@@ -123,7 +123,7 @@ pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
 }
 
 /// Converts the channel id that a sender gave (`external_id`) to the internal id. For person and agent channels, the
-/// internal id has both uids. Other ids are unchanged (`docs/protocol/client.md` §9.2, §9.3).
+/// internal id has both uids. Other ids are unchanged (`docs/reference/client.md` §9.2, §9.3).
 pub fn internal_id<'a>(kind: ChannelType, external_id: &'a str, sender: &str) -> Cow<'a, str> {
     match kind {
         ChannelType::PERSON => Cow::Owned(person_channel_id(external_id, sender)),
@@ -176,7 +176,7 @@ pub fn addressee<'a>(kind: ChannelType, channel_id: &'a str, sender: &str) -> Op
     }
 }
 
-/// Returns who receives the messages of a channel (`docs/protocol/semantics.md` §10).
+/// Returns who receives the messages of a channel (`docs/reference/semantics.md` §10).
 pub fn recipients(kind: ChannelType, channel_id: &str) -> Recipients<'_> {
     let base = strip_cmd_suffix(channel_id);
     match kind {

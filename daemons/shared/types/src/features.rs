@@ -1,4 +1,4 @@
-//! Feature levels of a cluster's data (`docs/storage.md` §6). Each level includes all lower levels.
+//! Feature levels of a cluster's data (`docs/internals/storage.md` §6). Each level includes all lower levels.
 
 /// Features of the first release.
 pub const LEVEL_INITIAL: u32 = 1;

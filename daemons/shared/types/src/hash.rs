@@ -27,7 +27,7 @@ pub fn mix(mut hash: u64) -> u64 {
 }
 
 /// 64-bit FNV-1a hash. Used for the ids of temporary command channels, and of entries in lists
-/// (`docs/protocol/http.md` §5, §6, §11).
+/// (`docs/reference/http.md` §5, §6, §11).
 pub fn fnv1a64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &b| (hash ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3))
 }

@@ -91,7 +91,7 @@ impl fmt::Display for ProcessAddr {
 }
 
 /// Id of a client connection. From the highest bit down: node (10 bits), gateway slot (6 bits), counter (48 bits)
-/// (`docs/links-and-moves.md` §1). 0 means no connection, as for a message from the HTTP API.
+/// (`docs/internals/delivery.md` §1). 0 means no connection, as for a message from the HTTP API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ConnId(pub u64);
 

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 /// Maximum size of the body of a client frame, which the protocol calls its remaining length. Unit: bytes. Source:
-/// `docs/protocol/client.md` §3.3.
+/// `docs/reference/client.md` §3.3.
 pub const FRAME_BODY_BYTES_MAX: usize = 1 << 20;
 /// Maximum payload of one message on the links and in the log. It equals the maximum frame body, so that no accepted
 /// frame is refused later. Unit: bytes.
 pub const PAYLOAD_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX;
 /// Longest uid, device id, channel id, client message number or topic. Unit: bytes. Source:
-/// `docs/protocol/client.md` §9.1.
+/// `docs/reference/client.md` §9.1.
 pub const ID_BYTES_MAX: usize = 512;
 /// Maximum number of items in one batch of a link.
 pub const BATCH_ITEMS_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! Creation of message ids: each process creates its own ids when messages arrive (`docs/cluster-internals.md` §6).
+//! Creation of message ids: each process creates its own ids when messages arrive (`docs/internals/replication.md` §6).
 //!
 //! | Bits | 41 | 10 | 3 | 1 | 3 | 5 |
 //! |---|---|---|---|---|---|---|

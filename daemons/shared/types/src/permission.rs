@@ -1,4 +1,4 @@
-//! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). The order of the rules must not
+//! Checks whether a sender may write to a channel (`docs/reference/semantics.md` §4). The order of the rules must not
 //! change, because it decides which reason code a client gets.
 
 use crate::channel::{addressee, person_peer, split_person_id, strip_cmd_suffix};
@@ -122,7 +122,7 @@ impl Evaluation {
 /// once and call again.
 pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reason, MissingData> {
     let mut eval = Evaluation { missing: MissingData::NONE };
-    // State of the channel (`docs/protocol/semantics.md` §4.1).
+    // State of the channel (`docs/reference/semantics.md` §4.1).
     if !matches!(
         query.kind,
         ChannelType::INFO | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS | ChannelType::AGENT
@@ -143,7 +143,7 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
     {
         return eval.finish(Reason::IN_BLACKLIST);
     }
-    // Senders that may always write (`docs/protocol/semantics.md` §4.2, rows 1 to 5).
+    // Senders that may always write (`docs/reference/semantics.md` §4.2, rows 1 to 5).
     let base = strip_cmd_suffix(query.channel_id);
     let is_participant = || split_person_id(base).is_some_and(|(a, b)| a == query.from_uid || b == query.from_uid);
     if matches!(query.kind, ChannelType::INFO | ChannelType::CUSTOMER_SERVICE)
@@ -161,7 +161,7 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
     }
 }
 
-/// Person channels (`docs/protocol/semantics.md` §4.2, rows 6 to 9).
+/// Person channels (`docs/reference/semantics.md` §4.2, rows 6 to 9).
 fn check_person(
     query: &PermissionQuery<'_>,
     data: &PermissionData,
@@ -186,7 +186,7 @@ fn check_person(
     eval.finish(Reason::SUCCESS)
 }
 
-/// All other channels (`docs/protocol/semantics.md` §4.2, rows 10 to 13).
+/// All other channels (`docs/reference/semantics.md` §4.2, rows 10 to 13).
 fn check_member(kind: ChannelType, data: &PermissionData, mut eval: Evaluation) -> Result<Reason, MissingData> {
     if eval.require(data.on_denylist, MissingData::ON_DENYLIST) {
         return eval.finish(Reason::IN_BLACKLIST);

@@ -1,4 +1,4 @@
-//! Reason codes of CONNACK, SENDACK, DISCONNECT and SUBACK (`docs/protocol/client.md` §7).
+//! Reason codes of CONNACK, SENDACK, DISCONNECT and SUBACK (`docs/reference/client.md` §7).
 
 /// A reason code, as a number on the wire. It is not an enum, because plugins may return any value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -43,7 +43,7 @@ reasons! {
     NOT_IN_WHITELIST = 13, "ReasonNotInWhitelist";
     /// Storage or lookup failure, or a deadline that passed.
     SYSTEM_ERROR = 15, "ReasonSystemError";
-    /// The channel id is invalid (`docs/protocol/client.md` §9).
+    /// The channel id is invalid (`docs/reference/client.md` §9).
     CHANNEL_ID_ERROR = 16, "ReasonChannelIDError";
     /// The channel is banned. In a CONNACK: the user is banned.
     BAN = 19, "ReasonBan";

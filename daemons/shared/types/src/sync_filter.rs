@@ -1,4 +1,4 @@
-//! Filters of a request that syncs a user's conversations (`docs/protocol/semantics.md` §7.2).
+//! Filters of a request that syncs a user's conversations (`docs/reference/semantics.md` §7.2).
 
 use std::collections::HashMap;
 

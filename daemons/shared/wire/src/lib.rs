@@ -22,7 +22,7 @@
 //! Sockets, WebSocket framing, clocks, and every decision about what to answer. The only outside resource is the
 //! system's random number generator, used by [`crypto`] for keys and salts.
 //!
-//! Source of all numbers and layouts: `docs/protocol/client.md`, cited in this crate as client.md.
+//! Source of all numbers and layouts: `docs/reference/client.md`, cited in this crate as client.md.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

@@ -147,7 +147,7 @@ impl Send {
     }
 }
 
-/// SENDACK (client.md §6.3, §17.1).
+/// SENDACK (client.md §6.3, §16.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sendack<'a> {
     /// Flags of the SEND.

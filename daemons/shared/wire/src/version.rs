@@ -1,4 +1,4 @@
-//! Protocol versions and the layout rules that depend on them (client.md §5, §17.1).
+//! Protocol versions and the layout rules that depend on them (client.md §5, §16.1).
 
 /// Latest protocol version that this server supports.
 pub const VERSION_MAX: u8 = 6;
@@ -62,7 +62,7 @@ impl Version {
     }
 
     /// True when sequence numbers have 8 bytes, and SENDACK has the client message number: from version 6
-    /// (client.md §17.1).
+    /// (client.md §16.1).
     #[must_use]
     pub const fn has_wide_seq(self) -> bool {
         self.0 >= 6

@@ -1,4 +1,4 @@
-//! Rules for folding a single character (`docs/protocol/semantics.md` §15.1).
+//! Rules for folding a single character (`docs/reference/semantics.md` §14.1).
 
 use icu_normalizer::DecomposingNormalizerBorrowed;
 use icu_properties::props::{

@@ -1,4 +1,4 @@
-//! Text matching for the search in messages (`docs/protocol/semantics.md` §15): the texts of a [`Payload`],
+//! Text matching for the search in messages (`docs/reference/semantics.md` §14): the texts of a [`Payload`],
 //! [`fold`]ing, and the [`Words`] of a query with the positions of their matches.
 //!
 //! There is no I/O, no tokenizer and no dictionary. A word matches at any position, so scripts without spaces work like

@@ -15,7 +15,7 @@ const WORDS: usize = 250;
 const WORD_INTERVAL: Duration = Duration::from_millis(20);
 
 #[tokio::test]
-#[ignore = "measures; docs/performance.md names the command"]
+#[ignore = "measures; docs/reference/performance.md names the command"]
 async fn measure_assistant() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
     let (addr, ws_url) = (fixture.node.tcp_addr().await?, fixture.node.ws_url().await?);

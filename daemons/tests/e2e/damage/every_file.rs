@@ -78,7 +78,7 @@ async fn create_originals() -> anyhow::Result<[Original; 2]> {
 
 impl Trial<'_> {
     /// Whether the node may lack its newest changes, because a power failure leaves the same files. See
-    /// `docs/storage.md` §7.
+    /// `docs/internals/storage.md` §7.
     fn looks_like_power_failure(&self) -> anyhow::Result<bool> {
         // The largest record of this test is smaller.
         const LAST_RECORD_BYTES_MAX: u64 = 2_000;

@@ -1,4 +1,4 @@
-//! Three or more nodes, each on its own simulated machine, set up as in `docs/cluster.md`.
+//! Three or more nodes, each on its own simulated machine, set up as in `docs/operate/cluster.md`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -77,15 +77,15 @@ pub(super) struct TestCluster {
 /// Source of the cluster settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConfigStyle {
-    /// Settings of `docs/cluster.md`.
+    /// Settings of `docs/operate/cluster.md`.
     Documented,
-    /// Settings of `docs/cluster.md`, with a flush and a scrub every few seconds.
+    /// Settings of `docs/operate/cluster.md`, with a flush and a scrub every few seconds.
     FrequentScrub,
     /// Settings of the original's compose file.
     OriginalCompose,
-    /// Settings of `docs/cluster.md`, for a cluster that grows to nine nodes.
+    /// Settings of `docs/operate/cluster.md`, for a cluster that grows to nine nodes.
     NineNodes,
-    /// Settings of `docs/cluster.md`, for five nodes with `wkctl nodes copies 3`.
+    /// Settings of `docs/operate/cluster.md`, for five nodes with `wkctl nodes copies 3`.
     ThreeCopies,
 }
 

@@ -1,4 +1,4 @@
-//! Deadline for hooks and backends while buckets move (`docs/links-and-moves.md` §8).
+//! Deadline for hooks and backends while buckets move (`docs/internals/delivery.md` §8).
 //!
 //! All messages of a bucket must be settled before the bucket gets another owner. A message that waits for a hook or
 //! for rows of the backend is not settled. So during a move, a backend has less time to respond than usual. After that

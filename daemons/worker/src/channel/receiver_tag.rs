@@ -1,5 +1,5 @@
 //! Receiver tags: the receivers of a channel's messages, grouped by push worker and encoded once
-//! (`docs/protocol/semantics.md` §10).
+//! (`docs/reference/semantics.md` §10).
 
 use std::collections::BTreeSet;
 

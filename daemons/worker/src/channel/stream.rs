@@ -1,4 +1,4 @@
-//! Streams: messages whose text arrives piece by piece in events (`docs/protocol/semantics.md` §13).
+//! Streams: messages whose text arrives piece by piece in events (`docs/reference/semantics.md` §12).
 //!
 //! [`state`] applies events, [`payload`] parses their JSON, [`event_data`] encodes them for clients. [`active_stream`]
 //! is one stream in memory, [`handler`] holds all of them. [`save_queue`] decides when they are saved, [`store`] reads

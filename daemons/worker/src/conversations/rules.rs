@@ -1,5 +1,5 @@
 //! Rules for conversations: which ones follow from a change of lists, and which ones the first message of a channel
-//! creates (`docs/protocol/semantics.md` §7.1).
+//! creates (`docs/reference/semantics.md` §7.1).
 
 use smallvec::SmallVec;
 use wk_proto::cluster::v1 as pb;

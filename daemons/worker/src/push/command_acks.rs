@@ -1,5 +1,5 @@
 //! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation advances the
-//! user's cursor in the command channel (`docs/protocol/semantics.md` §9).
+//! user's cursor in the command channel (`docs/reference/semantics.md` §9).
 //!
 //! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched and
 //! written once for each user and channel. If a crash loses them, the user gets these commands again, with the same

@@ -1,4 +1,4 @@
-//! EVENTs about edited messages, for connections that have asked for them (`docs/protocol/client.md` §6.9).
+//! EVENTs about edited messages, for connections that have asked for them (`docs/reference/client.md` §6.9).
 
 use wk_link::item::{Body as _, EditNotice};
 use wk_types::ChannelType;

@@ -1,4 +1,4 @@
-//! EVENT frames (`docs/protocol/client.md` §6.9).
+//! EVENT frames (`docs/reference/client.md` §6.9).
 
 use wk_link::item::{Body as _, EventOut};
 use wk_wire::jsonrpc::{self, Dialect};

@@ -1,5 +1,5 @@
 //! Keeps the messages that a user has missed. These are the messages that had no RECVACK when the user's last
-//! connection of level master ended, or when its app was suspended (`docs/protocol/webhooks.md` §4).
+//! connection of level master ended, or when its app was suspended (`docs/reference/webhook-protocol.md` §4).
 //!
 //! They are reported to the backend if the user does not come back soon. A client that comes back reads them itself. If
 //! this process crashes, they are not reported, but stay in the history.

@@ -1,4 +1,4 @@
-//! Encodes RECVs (`docs/protocol/client.md` §11.4).
+//! Encodes RECVs (`docs/reference/client.md` §11.4).
 
 use wk_link::item::{Audience, Deliver, OfflineNotice, Receivers};
 use wk_types::channel::{SYSTEM_UID, external_id};

@@ -1,4 +1,4 @@
-//! Frames of one connection that wait for their RECVACK (`docs/protocol/semantics.md` §11).
+//! Frames of one connection that wait for their RECVACK (`docs/reference/semantics.md` §11).
 
 use std::collections::VecDeque;
 

@@ -114,7 +114,7 @@ impl RecentIds {
     }
 }
 
-/// Presence of a receiver, as its connections show it (`docs/protocol/semantics.md` §6).
+/// Presence of a receiver, as its connections show it (`docs/reference/semantics.md` §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
     /// No connection.

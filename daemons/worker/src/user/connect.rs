@@ -1,4 +1,4 @@
-//! Logins: CONNECT to CONNACK, and kicks (`docs/protocol/semantics.md` §2).
+//! Logins: CONNECT to CONNACK, and kicks (`docs/reference/semantics.md` §2).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Kicks: which connections a login ends, and how (`docs/protocol/client.md` §8.4).
+//! Kicks: which connections a login ends, and how (`docs/reference/client.md` §8.4).
 
 use wk_proto::worker::v1::LogoutCause;
 use wk_types::{DeviceLevel, Reason};

@@ -1,4 +1,4 @@
-//! Checks whether a CONNECT is accepted, and with which level (`docs/protocol/client.md` §8.3).
+//! Checks whether a CONNECT is accepted, and with which level (`docs/reference/client.md` §8.3).
 
 use wk_link::item::Connect;
 use wk_proto::worker::v1::Cause;
@@ -53,7 +53,7 @@ pub fn required_credential(rules: &Rules, uid: &str) -> Credential {
     }
 }
 
-/// Checks uid, token and ban (checks 1 to 4 of `docs/protocol/client.md` §8.3). Returns the device level.
+/// Checks uid, token and ban (checks 1 to 4 of `docs/reference/client.md` §8.3). Returns the device level.
 /// `device` is the stored row of (uid, flag), for [`Credential::Token`].
 ///
 /// # Errors
@@ -132,7 +132,7 @@ pub struct KeyExchange {
     pub salt: String,
 }
 
-/// Negotiates the session keys (check 5 of `docs/protocol/client.md` §8.3).
+/// Negotiates the session keys (check 5 of `docs/reference/client.md` §8.3).
 ///
 /// # Errors
 /// Reason 21 for an empty key, 2 for an unusable one, 15 if there are no random numbers.

@@ -1,4 +1,4 @@
-//! Checks a SEND before it goes to its channel (`docs/protocol/semantics.md` §3, steps 2 to 4).
+//! Checks a SEND before it goes to its channel (`docs/reference/semantics.md` §3, steps 2 to 4).
 
 use wk_link::item;
 use wk_types::channel::internal_id;
@@ -32,7 +32,7 @@ pub fn check_and_decrypt(
     let send_ref = to_send_ref(send);
     wk_wire::ids::check_send(&send_ref)?;
     match keys {
-        // A client may send an unencrypted payload on purpose (`docs/protocol/client.md` §10.4).
+        // A client may send an unencrypted payload on purpose (`docs/reference/client.md` §10.4).
         Some(keys) if !send_ref.setting.no_encrypt() => {
             keys.open_send(&send_ref, plaintext).map_err(wk_wire::crypto::PayloadError::reason)
         }

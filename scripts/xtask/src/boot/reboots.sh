@@ -1,4 +1,4 @@
-# Part of boot.sh: enables each set of units as docs/install.md says, and checks what runs after a reboot. One function
+# Part of boot.sh: enables each set of units as install.md says, and checks what runs after a reboot. One function
 # for each boot.
 
 # reboot_into FUNCTION: ends this boot. The next one runs the function.

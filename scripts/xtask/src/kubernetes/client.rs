@@ -1,4 +1,4 @@
-//! A client that speaks JSON-RPC over TCP (docs/protocol/client.md §14).
+//! A client that speaks JSON-RPC over TCP (docs/reference/client.md §14).
 
 use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};

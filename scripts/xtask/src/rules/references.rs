@@ -1,4 +1,4 @@
-//! Checks that references in texts exist: a section of a page (`docs/protocol/client.md §8.3`), the target of a link, a
+//! Checks that references in texts exist: a section of a page (`docs/reference/client.md §8.3`), the target of a link, a
 //! path in backticks.
 //!
 //! A page is named by its path, or by the end of the path if it is unique. Several sections can follow one page. Inside

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 
 use crate::steps::{print_status, run_quiet};
 
-/// Highest exposure of a unit, times ten (`systemd-analyze security`). Source: `docs/systemd.md` §3.
+/// Highest exposure of a unit, times ten (`systemd-analyze security`). Source: `docs/internals/systemd.md` §3.
 const EXPOSURE_MAX: [(&str, u32); 10] = [
     ("wukongim.service", 17),
     ("wk-cluster.service", 14),

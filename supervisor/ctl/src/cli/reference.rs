@@ -1,4 +1,4 @@
-//! Generates `docs/wkctl.md` from the definitions of the command line, and tests that the page is current.
+//! Generates `docs/reference/wkctl.md` from the definitions of the command line, and tests that the page is current.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -68,10 +68,10 @@ fn argument_row(arg: &Arg) -> String {
 #[test]
 fn reference_page_matches_the_command_line() {
     let expected = render_page();
-    let committed = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/wkctl.md"));
+    let committed = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/wkctl.md"));
     if committed.ok().as_ref() != Some(&expected) {
         let (_, generated) = tempfile::NamedTempFile::new().unwrap().keep().unwrap();
         fs::write(&generated, expected).unwrap();
-        panic!("the reference is out of date; run: cp {} docs/wkctl.md", generated.display());
+        panic!("the reference is out of date; run: cp {} docs/reference/wkctl.md", generated.display());
     }
 }

@@ -173,7 +173,7 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
         ));
     }
     if reply.nodes.len() == 1 {
-        text.push_str("\n\nThis node is alone. How others join it: docs/cluster.md");
+        text.push_str("\n\nThis node is alone. How others join it: docs/operate/cluster.md");
         return text;
     }
     if reply.replication_factor > 0 || reply.shards_moving > 0 {

@@ -1,4 +1,4 @@
-//! Tests the rows of the fault catalogue (`docs/faults.md`) that need no real processes. Time is simulated.
+//! Tests the rows of the fault catalogue (`supervisor/tests/faults.md`) that need no real processes. Time is simulated.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Tests the rows of the fault catalogue (`docs/faults.md`) that need only the table's logic.
+//! Tests the rows of the fault catalogue (`supervisor/tests/faults.md`) that need only the table's logic.
 
 use super::*;
 
@@ -403,7 +403,7 @@ fn plans_list_steps_reasons_and_refusals() {
     assert_eq!((roll.steps.len(), roll.total_us), (3, Some(3 * 2_110_000)));
 }
 
-/// `docs/supervisor.md` §2: a rollback stops what the start has started, and keeps what ran before.
+/// `docs/internals/supervisor.md` §2: a rollback stops what the start has started, and keeps what ran before.
 #[test]
 fn rollback_on_running_node_stops_only_new_instances() {
     let mut sim = Simulation::new();

@@ -1,4 +1,4 @@
-//! Reads the flags of a channel from the backend's response (`docs/protocol/webhooks.md` §6). A response that is not
+//! Reads the flags of a channel from the backend's response (`webhook-protocol.md` §6). A response that is not
 //! understood counts as no answer. If it counted as "no flags", a banned channel would be open.
 
 use serde_json::{Map, Value};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// After this many failed requests in a row, the breaker opens: the hook counts as down. Source:
-/// `docs/protocol/webhooks.md` §7.
+/// `docs/reference/webhook-protocol.md` §7.
 const FAILURES_MAX: u32 = 20;
 /// While the hook counts as down, one message is sent to it at this interval, as a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -110,7 +110,7 @@ impl SenderError {
         matches!(self, Self::Client(_) | Self::Http(_) | Self::Timeout(_) | Self::Grpc { code: Code::Unavailable, .. })
     }
 
-    /// Returns what the error means for the messages (`docs/protocol/webhooks.md` §8).
+    /// Returns what the error means for the messages (`docs/reference/webhook-protocol.md` §8).
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::Client(_) | Self::Busy { status: 429, .. } | Self::Busy { retry_after: Some(_), .. } => {

@@ -1,4 +1,4 @@
-//! Signatures of requests, in the form of Standard Webhooks (`docs/protocol/webhooks.md` §9).
+//! Signatures of requests, in the form of Standard Webhooks (`docs/reference/webhook-protocol.md` §9).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,4 @@
-//! Read positions of the members of a channel (`docs/protocol/http.md` §5). The cost depends on the size of the page,
+//! Read positions of the members of a channel (`docs/reference/http.md` §5). The cost depends on the size of the page,
 //! not on the number of members.
 
 use std::collections::HashSet;

@@ -1,4 +1,4 @@
-//! Reads of conversations with their newest messages (`docs/protocol/semantics.md` §7.2).
+//! Reads of conversations with their newest messages (`docs/reference/semantics.md` §7.2).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

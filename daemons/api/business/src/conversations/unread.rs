@@ -1,4 +1,4 @@
-//! Counts the unread messages of a user (`docs/protocol/semantics.md` §7.2). It uses only sequences, never clocks.
+//! Counts the unread messages of a user (`docs/reference/semantics.md` §7.2). It uses only sequences, never clocks.
 
 use wk_proto::cluster::v1::Head;
 

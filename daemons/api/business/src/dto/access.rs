@@ -1,4 +1,4 @@
-//! Rights of a user in a channel (`docs/protocol/http.md` §7).
+//! Rights of a user in a channel (`docs/reference/http.md` §7).
 
 use serde::Serialize;
 

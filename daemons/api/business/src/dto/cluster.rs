@@ -1,4 +1,4 @@
-//! Responses about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns
+//! Responses about the cluster, for managers and tools (`docs/reference/http.md` §11). Times without a unit are ns
 //! since 1970. A field `x_format` is the field `x` as readable text, with times in UTC. Values that this server does
 //! not count are 0.
 

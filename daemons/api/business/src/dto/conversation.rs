@@ -1,4 +1,4 @@
-//! Conversations and offline commands (`docs/protocol/http.md` §7, §8).
+//! Conversations and offline commands (`docs/reference/http.md` §7, §8).
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! Converts JSON values to request structs, by the rules of the original server (`docs/protocol/http.md` §2.2): field
+//! Converts JSON values to request structs, by the rules of the original server (`docs/reference/http.md` §2.2): field
 //! names are case-insensitive, `null` leaves a value unchanged, the last duplicate wins, and a value of the wrong type
 //! gives an error with the original's text.
 

@@ -1,4 +1,4 @@
-//! Edits of messages (`docs/protocol/http.md` §7).
+//! Edits of messages (`docs/reference/http.md` §7).
 
 use serde::Serialize;
 

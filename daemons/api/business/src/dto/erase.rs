@@ -1,4 +1,4 @@
-//! Erasure of a user's data (`docs/protocol/http.md` §4).
+//! Erasure of a user's data (`docs/reference/http.md` §4).
 
 use serde::Serialize;
 

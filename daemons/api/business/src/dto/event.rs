@@ -1,4 +1,4 @@
-//! Events of stream messages (`docs/protocol/http.md` §7).
+//! Events of stream messages (`docs/reference/http.md` §7).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

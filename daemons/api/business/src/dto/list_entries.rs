@@ -1,4 +1,4 @@
-//! Entries of the lists under `/cluster` (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. Their
+//! Entries of the lists under `/cluster` (`docs/reference/http.md` §11). Times without a unit are ns since 1970. Their
 //! digits below a millisecond only distinguish entries. A field `x_format` is the field `x` as readable text, with
 //! times in UTC.
 

@@ -1,4 +1,4 @@
-//! Named locks (`docs/protocol/http.md` §15).
+//! Named locks (`docs/reference/http.md` §15).
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! A message as backends see it (`docs/protocol/http.md` §2.6).
+//! A message as backends see it (`docs/reference/http.md` §2.6).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,4 @@
-//! Responses for operators of a node (`docs/protocol/http.md` §9).
+//! Responses for operators of a node (`docs/reference/http.md` §9).
 
 use serde::Serialize;
 

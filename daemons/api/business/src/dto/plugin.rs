@@ -1,4 +1,4 @@
-//! Plugins (`docs/protocol/http.md` §13).
+//! Plugins (`docs/reference/http.md` §13).
 
 use serde::Serialize;
 

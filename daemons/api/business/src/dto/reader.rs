@@ -1,4 +1,4 @@
-//! Read positions of the members of a channel (`docs/protocol/http.md` §5).
+//! Read positions of the members of a channel (`docs/reference/http.md` §5).
 
 use serde::Serialize;
 

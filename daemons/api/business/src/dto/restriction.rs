@@ -1,4 +1,4 @@
-//! Bans and mutes of users (`docs/protocol/http.md` §4).
+//! Bans and mutes of users (`docs/reference/http.md` §4).
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! Deletion of messages, and how long messages are kept (`docs/protocol/http.md` §7).
+//! Deletion of messages, and how long messages are kept (`docs/reference/http.md` §7).
 
 use serde::Serialize;
 

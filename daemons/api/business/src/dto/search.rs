@@ -1,4 +1,4 @@
-//! Search in messages (`docs/protocol/http.md` §7).
+//! Search in messages (`docs/reference/http.md` §7).
 
 use serde::Serialize;
 use serde_json::value::RawValue;

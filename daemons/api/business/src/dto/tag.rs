@@ -1,4 +1,4 @@
-//! Requests and responses about tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
+//! Requests and responses about tags (`http.md` §9). A *tag* is the cached list of a channel's receivers.
 
 use serde::Serialize;
 

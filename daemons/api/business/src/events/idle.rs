@@ -1,4 +1,4 @@
-//! Ends streams whose backend has stopped writing, so that phones get their text (`docs/protocol/semantics.md` §13.7).
+//! Ends streams whose backend has stopped writing, so that phones get their text (`docs/reference/semantics.md` §12.6).
 //!
 //! The cluster keeps a list of the streams that may be open, so no crash loses one. The idle time is measured in
 //! memory, and starts again with this process.

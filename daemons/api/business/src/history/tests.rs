@@ -150,7 +150,7 @@ fn resolves_the_channel_of_a_query() {
     assert_eq!(id("", 2, "u1", false), Err(ApiError::bad_request("channel_id不能为空")));
 }
 
-/// Reference model of the rules in `docs/protocol/semantics.md` §8. The log is a plain list.
+/// Reference model of the rules in `docs/reference/semantics.md` §8. The log is a plain list.
 fn model(last: u64, start: u64, end: u64, limit: u64, ascending: bool) -> (Vec<u64>, u8) {
     let log: Vec<u64> = (1..=last).collect();
     let newest = |all: Vec<u64>| {

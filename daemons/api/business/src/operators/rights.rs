@@ -1,4 +1,4 @@
-//! Rights of operators (`docs/protocol/http.md` §10): actions on resources, as in `auth.users`.
+//! Rights of operators (`docs/reference/http.md` §10): actions on resources, as in `auth.users`.
 
 use axum::http::Method;
 

@@ -1,5 +1,5 @@
 //! `POST /plugins/wk.plugin.search/usersearch`: the route of the original's search plugin, which has page numbers
-//! instead of a cursor (`docs/protocol/http.md` §7).
+//! instead of a cursor (`docs/reference/http.md` §7).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Text and JSON of a message to a receiver (`docs/protocol/webhooks.md` §10). Does no I/O.
+//! Text and JSON of a message to a receiver (`docs/reference/webhook-protocol.md` §10). Does no I/O.
 
 use serde_json::{Value, json};
 use wk_business::config::Config;

@@ -17,7 +17,7 @@ use wk_journal::Failure;
 use super::message::AlertMessage;
 use crate::limits::ALERT_RESPONSE_BYTES_MAX;
 
-/// Event name of the webhook. Source: `docs/protocol/webhooks.md` §10.
+/// Event name of the webhook. Source: `docs/reference/webhook-protocol.md` §10.
 const EVENT: &str = "node.alert";
 /// Maximum length of a quoted answer. Unit: characters.
 const QUOTE_CHARS_MAX: usize = 200;

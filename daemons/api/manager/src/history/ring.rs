@@ -1,4 +1,4 @@
-//! Ring buffer for the node's history. Its bytes in memory are the same as in its file (`docs/storage.md` §6).
+//! Ring buffer for the node's history. Its bytes in memory are the same as in its file (`storage.md` §6).
 //!
 //! The time of a row determines its position, and the row contains this time. So no write position needs to be stored,
 //! old rows are recognized by their time, and a clock that jumps overwrites only a few rows. Does no I/O:

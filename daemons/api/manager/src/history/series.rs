@@ -5,7 +5,7 @@ use wk_types::{Daemon, Pool};
 /// Number of columns in a row of the ring. Some are free for new series.
 pub(crate) const COLUMNS: usize = 40;
 
-/// A series. Its number is its column, and must never get another meaning (`docs/storage.md` §6).
+/// A series. Its number is its column, and must never get another meaning (`docs/internals/storage.md` §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Series {

@@ -1,4 +1,4 @@
-//! Channels: the list, and for each channel its members and messages (`docs/manager.md`).
+//! Channels: the list, and for each channel its members and messages (`docs/operate/manager.md`).
 //!
 //! [`list`] searches channels, [`detail`] shows a channel, [`forms`] changes it. [`name`] and [`message_rows`] format
 //! names and messages, without I/O.

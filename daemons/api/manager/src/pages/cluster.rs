@@ -51,8 +51,8 @@ texts! {
     no_backup = "There is no backup yet", "尚无备份";
     last_backup_age(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
     cluster_add_nodes_help = "With two more nodes any one of the three may fail, and nothing is lost. How: \
-        docs/cluster.md, \"From one node to three\".",
-        "再增加两个节点后，三个节点中任何一个故障都不会丢失数据。方法见 docs/cluster.md。";
+        docs/operate/cluster.md, \"From one node to three\".",
+        "再增加两个节点后，三个节点中任何一个故障都不会丢失数据。方法见 docs/operate/cluster.md。";
     cluster_nodes = "Nodes", "节点";
     cluster_this_node = "you are here", "当前所在";
     cluster_node_behind(entries) = "{entries} entries behind", "落后 {entries} 条";

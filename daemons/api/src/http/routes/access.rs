@@ -1,4 +1,4 @@
-//! Routes with which backends and plugins apply the rights of a user (`docs/protocol/http.md` §7). The port for clients
+//! Routes with which backends and plugins apply the rights of a user (`http.md` §7). The port for clients
 //! and the search use the same functions.
 
 use axum::extract::State;

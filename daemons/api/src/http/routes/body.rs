@@ -1,4 +1,4 @@
-//! Reads the bodies of requests: JSON in UTF-8, with any content type (`docs/protocol/http.md` §2.2).
+//! Reads the bodies of requests: JSON in UTF-8, with any content type (`docs/reference/http.md` §2.2).
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request};

@@ -1,4 +1,4 @@
-//! Routes about channels and their lists (`docs/protocol/http.md` §5).
+//! Routes about channels and their lists (`docs/reference/http.md` §5).
 
 use axum::body::Bytes;
 use axum::extract::{FromRequestParts, Path, State};

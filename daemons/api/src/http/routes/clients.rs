@@ -1,4 +1,4 @@
-//! Port for clients (`docs/protocol/http.md` §14). Users authenticate with their login token. They can then use some
+//! Port for clients (`docs/reference/http.md` §14). Users authenticate with their login token. They can then use some
 //! routes of the business API, but only for data that they may see.
 //!
 //! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with

@@ -1,4 +1,4 @@
-//! State of the cluster for operators and tools (`docs/protocol/http.md` §11).
+//! State of the cluster for operators and tools (`docs/reference/http.md` §11).
 
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};

@@ -1,4 +1,4 @@
-//! Client connections and statistics of the cluster (`docs/protocol/http.md` §9).
+//! Client connections and statistics of the cluster (`docs/reference/http.md` §9).
 
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;

@@ -1,4 +1,4 @@
-//! Routes about conversations (`docs/protocol/http.md` §8).
+//! Routes about conversations (`docs/reference/http.md` §8).
 
 use axum::extract::State;
 use wk_business::conversations;

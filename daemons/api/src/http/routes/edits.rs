@@ -1,4 +1,4 @@
-//! Routes that edit messages (`docs/protocol/http.md` §7). Their errors have a `code`.
+//! Routes that edit messages (`docs/reference/http.md` §7). Their errors have a `code`.
 
 use axum::extract::State;
 

@@ -1,4 +1,4 @@
-//! Answers requests without a route (`docs/protocol/http.md` §2.1): `404 page not found`, or a redirect if only a
+//! Answers requests without a route (`docs/reference/http.md` §2.1): `404 page not found`, or a redirect if only a
 //! trailing slash is wrong.
 
 use std::sync::Arc;

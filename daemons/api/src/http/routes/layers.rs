@@ -1,4 +1,4 @@
-//! Middleware of all routes: metrics, CORS, admission, limits, deadline, thread (`docs/protocol/http.md` §2.4).
+//! Middleware of all routes: metrics, CORS, admission, limits, deadline, thread (`docs/reference/http.md` §2.4).
 
 use std::io;
 use std::sync::Arc;

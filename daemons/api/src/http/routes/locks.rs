@@ -1,4 +1,4 @@
-//! Routes for named locks (`docs/protocol/http.md` §15). The original has none of them, so requests are read strictly.
+//! Routes for named locks (`docs/reference/http.md` §15). The original has none of them, so requests are read strictly.
 //! They are not written to the audit log, because holders renew and poll too often.
 
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! Routes about messages (`docs/protocol/http.md` §6, §7).
+//! Routes about messages (`docs/reference/http.md` §6, §7).
 
 use axum::Extension;
 use axum::extract::{FromRequestParts, State};

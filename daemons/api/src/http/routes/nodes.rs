@@ -1,4 +1,4 @@
-//! Removal of a node by its address, for tools that cannot run `wkctl` on a node (`docs/protocol/http.md` §11).
+//! Removal of a node by its address, for tools that cannot run `wkctl` on a node (`docs/reference/http.md` §11).
 
 use axum::extract::{Extension, State};
 use axum::http::HeaderMap;

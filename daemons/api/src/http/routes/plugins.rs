@@ -1,4 +1,4 @@
-//! Routes for plugins (`docs/protocol/http.md` §13). Changes need an operator's right
+//! Routes for plugins (`docs/reference/http.md` §13). Changes need an operator's right
 //! ([`wk_business::operators::rights`]). COMPAT: on the business port the manager token does not give this right.
 
 use axum::Extension;

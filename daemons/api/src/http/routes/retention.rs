@@ -1,4 +1,4 @@
-//! Routes that delete messages (`docs/protocol/http.md` §7). The original has none of them, so all requests are read
+//! Routes that delete messages (`docs/reference/http.md` §7). The original has none of them, so all requests are read
 //! strictly.
 
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! Routes that search the texts of a user's chats (`docs/protocol/http.md` §7). Their errors have a `code`.
+//! Routes that search the texts of a user's chats (`docs/reference/http.md` §7). Their errors have a `code`.
 
 use axum::body::Bytes;
 use axum::extract::State;

@@ -1,4 +1,4 @@
-//! Routes for tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
+//! Routes for tags (`docs/reference/http.md` §9). A *tag* is the cached list of a channel's receivers.
 
 use axum::extract::State;
 use wk_business::dto::{Status, TagInfo, TagListEntry, TagRemove};

@@ -1,4 +1,4 @@
-//! Routes about users (`docs/protocol/http.md` §4).
+//! Routes about users (`docs/reference/http.md` §4).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-"""What operators and their tools ask for; the expectations come from the specification (`docs/protocol/http.md` §2.2, §9 to §11)."""
+"""What operators and their tools ask for; the expectations come from the specification (`docs/reference/http.md` §2.2, §9 to §11)."""
 
 from steps import Step, connect, expect, frames, get, message, post
 

@@ -1,4 +1,4 @@
-"""What no recorded answer covers: the expectations come from the specification (`docs/protocol/http.md`, `docs/protocol/semantics.md`)."""
+"""What no recorded answer covers: the expectations come from the specification (`docs/reference/http.md`, `docs/reference/semantics.md`)."""
 
 from urllib.parse import quote
 
@@ -81,7 +81,7 @@ SCENARIOS: dict[str, list[Step]] = {
         expect(frames("sdk"), {"frames.0.payload": "by the backend", "frames.1": None}),
         count("channel_id=yourself_u&channel_type=1&login_uid=yourself_u", 2),
     ],
-    # semantics.md §4.2, §14: rows 5, 6 and 10 to 13.
+    # semantics.md §4.2, §13: rows 5, 6 and 10 to 13.
     "robot": [
         group("robot_g", ["robot_u1"]),
         connect("robot", "robot_r"),

@@ -1,4 +1,4 @@
-//! Fencing: only the newest known owner of a bucket may append (`docs/links-and-moves.md` §7).
+//! Fencing: only the newest known owner of a bucket may append (`docs/internals/delivery.md` §7).
 //!
 //! A channel worker claims its buckets before it reads their journal. From then on, appends of older owners are refused
 //! here. Appends that were accepted earlier are ahead of the claim in the queue, so they are also ahead of it in the

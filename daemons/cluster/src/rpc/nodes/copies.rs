@@ -16,7 +16,7 @@ fn check_copies(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8,
     let copies = copies.ok_or_else(|| Status::invalid_argument("the number of copies must be 3, 5 or all"))?;
     if members.shard_map().is_none() {
         return Err(Status::failed_precondition(match members.list() {
-            [] => "this node is alone: let other nodes join first (docs/cluster.md)",
+            [] => "this node is alone: let other nodes join first (docs/operate/cluster.md)",
             _ => "the cluster does not use the newest features: run `wkctl nodes upgrade` first",
         }));
     }

@@ -1,5 +1,5 @@
 //! Removes nodes that are lost for good, and restarts the shards that have lost their quorum with them
-//! (`docs/cluster-internals.md` §18). No progress is stored: a repeated call continues where the last one has ended.
+//! (`replication.md` §18). No progress is stored: a repeated call continues where the last one has ended.
 
 use std::sync::Arc;
 use std::time::Duration;

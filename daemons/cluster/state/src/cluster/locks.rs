@@ -1,4 +1,4 @@
-//! Table of named locks in the node group (`docs/locks.md`).
+//! Table of named locks in the node group (`docs/build/locks.md`).
 //!
 //! The table reads no clock. A lock expires through a command, which the leader proposes.
 //!

@@ -26,7 +26,7 @@ const RAISE_FEATURES_VERSION: u8 = 2;
 const KIND_BOOTSTRAP: u8 = 1;
 const KIND_RAISE_FEATURES: u8 = 2;
 
-/// Newest features that this program knows (`docs/storage.md` §6). A cluster enables only features that all its nodes
+/// Newest features that this program knows (`storage.md` §6). A cluster enables only features that all its nodes
 /// know. Programs that do not know them refuse its data.
 pub const FEATURE_LEVEL_MAX: u32 = features::LEVEL_NEWEST;
 

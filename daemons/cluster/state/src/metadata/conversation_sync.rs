@@ -1,4 +1,4 @@
-//! Compares the conversations of a user with their channels (`docs/protocol/semantics.md` §7.2). If nothing has
+//! Compares the conversations of a user with their channels (`docs/reference/semantics.md` §7.2). If nothing has
 //! changed, the response is only a few bytes.
 
 mod remote;

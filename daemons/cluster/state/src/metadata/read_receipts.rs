@@ -1,4 +1,4 @@
-//! Counts who has read a message (`docs/protocol/semantics.md` §7.3).
+//! Counts who has read a message (`docs/reference/semantics.md` §7.3).
 //!
 //! No readers are stored for single messages: each member has one read position in the channel. The positions of all
 //! members are read together, and those of a large group are cached for some seconds. So many requests for the group

@@ -1,4 +1,4 @@
-//! Current state of message streams, built from their events (`docs/protocol/semantics.md` §13).
+//! Current state of message streams, built from their events (`docs/reference/semantics.md` §12).
 //!
 //! A stream has a head row (revision, last sequence number, last event from each api) and one row for each event key.
 //! While the text of an event key grows, each save adds a row with only the new piece. When the event key ends, the

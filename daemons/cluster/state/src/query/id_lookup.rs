@@ -3,7 +3,7 @@
 //! Only messages without a `client_msg_no` have an index row by id. The others are found by a binary search, because
 //! ids and sequence numbers both grow with time. Only messages that were in flight together may be out of order. Ids
 //! are compared only with other ids, because the clock may have been wrong when they were created
-//! (`docs/cluster-internals.md` §6).
+//! (`docs/internals/replication.md` §6).
 //!
 //! If the clocks of the nodes differed, the ids of a channel are not in order, but those of each node are. So a second
 //! search for the missing ids compares each of them only with ids of the same node.

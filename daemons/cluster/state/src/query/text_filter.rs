@@ -1,4 +1,4 @@
-//! Decides whether a message is a hit of a text search (`docs/protocol/semantics.md` §15).
+//! Decides whether a message is a hit of a text search (`docs/reference/semantics.md` §14).
 
 use std::ops::RangeInclusive;
 

@@ -1,4 +1,4 @@
-//! Searches the texts of messages by reading the logs backwards. There is no index (`docs/decisions.md`).
+//! Searches the texts of messages by reading the logs backwards. There is no index (`docs/internals/decisions.md`).
 //!
 //! The log with the newest unread message is read next, in batches of growing size, and only hits are kept. A hit is
 //! returned when no unread message can come before it. The order is that of [`SortKey`], except that a message never

@@ -1,4 +1,4 @@
-//! Sends all rows of a raft group to another node, where this snapshot replaces the old rows (`docs/storage.md` §3).
+//! Sends all rows of a raft group to another node, where this snapshot replaces the old rows (`storage.md` §3).
 //!
 //! A small snapshot stays in memory, and is installed as one batch. A larger one is written to table files in a folder
 //! of its own, and installed in steps: a marker records that the group is being replaced, the old rows are removed, and

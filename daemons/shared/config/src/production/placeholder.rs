@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn recognizes_the_secrets_of_the_guides() {
         let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs");
-        for page in ["app.md", "cluster.md", "tls.md", "webhooks.md"] {
+        for page in ["start/app.md", "operate/cluster.md", "operate/tls.md", "build/webhooks.md"] {
             let text = std::fs::read_to_string(docs.join(page)).unwrap();
             let settings = text.lines().filter_map(|line| line.split('#').next()?.trim().split_once(": "));
             let secrets: Vec<_> =

@@ -1,4 +1,4 @@
-//! Items with which a channel worker requests channel data from a backend (`docs/protocol/webhooks.md` §6).
+//! Items with which a channel worker requests channel data from a backend (`docs/reference/webhook-protocol.md` §6).
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, Incarnation};

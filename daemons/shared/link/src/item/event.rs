@@ -1,4 +1,4 @@
-//! Items about the events of stream messages (`docs/protocol/semantics.md` §13).
+//! Items about the events of stream messages (`docs/reference/semantics.md` §12).
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, Incarnation, MessageId, MessageSeq};

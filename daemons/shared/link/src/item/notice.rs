@@ -6,7 +6,7 @@ use super::Receivers;
 use crate::impl_body;
 use crate::record::Message;
 
-/// Receivers of a message who have no device that counts as online (`docs/protocol/webhooks.md` §4). Settled when the
+/// Receivers of a message who have no device that counts as online (`webhook-protocol.md` §4). Settled when the
 /// backend has taken the notice, or when it is stored for the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OfflineNotice<'a> {
@@ -38,7 +38,7 @@ pub struct UserBindings<'a> {
 
 impl_body!(UserBindings<'a>: reset, ..uids);
 
-/// A connection of a user was opened or closed (`docs/protocol/webhooks.md` §5). Settled like [`OfflineNotice`]. The
+/// A connection of a user was opened or closed (`webhook-protocol.md` §5). Settled like [`OfflineNotice`]. The
 /// items of a user keep their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OnlineNotice<'a> {

@@ -7,7 +7,7 @@ use wk_types::Bucket;
 use super::{Completion, Outbox, Position};
 use crate::item::Kind;
 
-/// Number of crashes with the same item in flight after which the item is examined (`docs/links-and-moves.md` §2).
+/// Number of crashes with the same item in flight after which the item is examined (`docs/internals/delivery.md` §2).
 /// If the receiver was handling this item at the last crash, the item is refused.
 ///
 /// If it is unknown which item was being handled, the suspects are sent in groups of [`SUSPECT_GROUP_SIZE`], and after

@@ -1,5 +1,5 @@
 //! Updates of the routes when the node table changes: new owners of buckets, and the steps of a move
-//! (`docs/links-and-moves.md` §8).
+//! (`docs/internals/delivery.md` §8).
 //!
 //! An owner that leaves the table will not return: its slot was removed, or its node is down. Its unfinished items go
 //! to the next owners, before newer ones.

@@ -1,5 +1,5 @@
 //! Writes the whole text of a stream into its message, so that phones, lists of conversations and searches have it
-//! (`docs/protocol/semantics.md` §13.7).
+//! (`docs/reference/semantics.md` §12.6).
 //!
 //! INVARIANT: the text is written before the end of the stream is stored. After a crash, the end is handled again,
 //! which also writes the text again. If somebody else has edited the message, that edit is not overwritten.

@@ -1,4 +1,4 @@
-//! Encodes the data that clients get in an EVENT (`docs/protocol/semantics.md` §13.5).
+//! Encodes the data that clients get in an EVENT (`docs/reference/semantics.md` §12.5).
 
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;

@@ -1,4 +1,4 @@
-//! State of one stream after its events: no I/O, no clocks (`docs/protocol/semantics.md` §13.3).
+//! State of one stream after its events: no I/O, no clocks (`docs/reference/semantics.md` §12.3).
 //!
 //! A stream has one or more parts, called *keys*. A delta (a piece of text) changes the state at once and is saved
 //! later. Any other event creates a [`KeyChange`], which becomes part of the state when it is saved.

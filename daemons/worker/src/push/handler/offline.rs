@@ -1,5 +1,5 @@
 //! Tells the backend which messages users have missed: their last connection of level master has ended, or its app was
-//! suspended (`docs/protocol/webhooks.md` §4).
+//! suspended (`docs/reference/webhook-protocol.md` §4).
 
 use wk_link::item::{self, Audience, Body as _};
 use wk_types::DeviceLevel;

@@ -42,7 +42,7 @@ impl ChannelName {
         self.kind == ChannelType::PERSON && self.user_pair().is_none()
     }
 
-    /// Returns whether a ban applies to this type (`docs/protocol/semantics.md` §4.1).
+    /// Returns whether a ban applies to this type (`docs/reference/semantics.md` §4.1).
     pub(super) fn supports_ban(&self) -> bool {
         ![1, 3, 6, 10, 11].contains(&self.kind.0)
     }

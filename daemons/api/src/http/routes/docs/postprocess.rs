@@ -79,7 +79,7 @@ fn add_common_responses(is_probe: bool, operation: &mut Value) {
     }
 }
 
-/// Whether a field is required. A missing field is 0 or empty (`docs/protocol/http.md` §2.2), so a field is required
+/// Whether a field is required. A missing field is 0 or empty (`docs/reference/http.md` §2.2), so a field is required
 /// only if such a value is refused.
 fn rejects_empty(schema: &Value) -> bool {
     ["minimum", "minLength", "minItems"].iter().any(|bound| schema[bound].as_f64().is_some_and(|bound| bound > 0.0))

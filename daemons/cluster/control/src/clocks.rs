@@ -1,4 +1,6 @@
 //! Compares the clocks of the nodes.
+//!
+//! A node whose clock is wrong stores sign-outs with the time of the others.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +18,7 @@ impl ClockOffsets {
     /// Collects the clocks of node `local_id` and of the `peers`. A node that has just failed still counts, because it
     /// may decide which of the two remaining clocks is wrong.
     pub fn new(local_id: NodeId, peers: impl Iterator<Item = (NodeId, PeerStatus)>) -> Self {
-        // UNTIL 0.5: a cluster daemon of 0.3 reports the time 0 while it starts.
-        let has_time = |peer: &PeerStatus| peer.last_state.as_ref().is_none_or(|state| state.unix_ms != 0);
-        let known =
-            peers.filter(|(_, peer)| has_time(peer) && peer.silence.unwrap_or(Duration::MAX) < CLOCK_SAMPLE_TTL);
+        let known = peers.filter(|(_, peer)| peer.silence.unwrap_or(Duration::MAX) < CLOCK_SAMPLE_TTL);
         Self(known.map(|(node, peer)| (node, peer.clock_offset_ms)).chain([(local_id, 0)]).collect())
     }
 

@@ -9,6 +9,10 @@
 //!
 //! Only the list of members is stored. Each node regularly compares it with the leaders of the groups, and makes the
 //! next step.
+//!
+//! Among candidates with equal defects, the one that reaches most nodes comes first. If a restarted serving node is
+//! ready before the failover, it waits until the other nodes have connected to it, so that their clients stay
+//! connected.
 
 mod leaders;
 

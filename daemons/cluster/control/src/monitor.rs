@@ -2,6 +2,8 @@
 //!
 //! A group *commits* while its leader has a valid lease, and applies entries if any are waiting. A shard works while
 //! both of its groups commit, its home leads the channel group, and the workers of its homes are ready.
+//!
+//! A single success does not reset the timers. A restart does not count as a stall.
 
 mod fault_time;
 

@@ -2,6 +2,9 @@
 //!
 //! Each of these nodes makes a checkpoint, and keeps it until its connection ends. The node that makes the backup pulls
 //! the files chunk by chunk, so its rate limit applies to them too.
+//!
+//! The order is fixed: the records of erasures, the checkpoints of the other nodes, and then that of this node. Each
+//! checkpoint follows a read barrier. So the metadata is never older than the messages.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

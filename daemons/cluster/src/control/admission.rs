@@ -1,4 +1,9 @@
 //! Answers nodes that ask to join the cluster, and assigns ids to those with `cluster.nodeId: auto`.
+//!
+//! An empty node identifies itself by a random number in its folder. With `auto` it first asks with the id 0, and the
+//! leader of the node group offers a free one. Its cluster daemon publishes the id in the runtime folder, and daemons
+//! that started with another id exit with 102. A node that replaces a member removes only one that it has never
+//! reached, and that no other node reaches.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;

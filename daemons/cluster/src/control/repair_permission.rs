@@ -1,5 +1,8 @@
 //! Decides, on the leader of the node group, whether a damaged node may discard its replicas. One node decides for all,
 //! so two nodes that are damaged at once do not rely on each other.
+//!
+//! Every group must have a quorum of other voters that are reachable, in sync and able to store. They must have
+//! reported that after the request.
 
 use std::collections::HashMap;
 use std::time::Instant;

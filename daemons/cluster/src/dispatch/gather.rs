@@ -1,4 +1,13 @@
 //! Reads that need messages of which this node has no replica. Each part goes to the home of its shards.
+//!
+//! | Request | How it is split |
+//! |---|---|
+//! | about one channel; the journal of one shard | not at all |
+//! | lookups, newest messages of many channels | by item; the responses are put back in order |
+//! | conversations | this node reads them, and the nodes with their channels say which have new messages |
+//! | lists of channels, searches | a page from each node; the merged page ends where the first incomplete one ends |
+//!
+//! While a home is not available, the read is repeated for 10 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

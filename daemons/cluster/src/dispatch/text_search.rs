@@ -1,5 +1,9 @@
 //! Runs text searches on their own low-priority threads, so that no other request waits for them.
 //! Searches take turns in short slices, so that a small one does not wait for the end of long ones.
+//!
+//! The api has checked the permissions, and names the channels. This is an operation of its own, because an older
+//! cluster daemon would ignore a new list of channels, and search those of everybody. A search does not fill the block
+//! cache, so the rows that sending needs stay there. When its caller disconnects, the api cancels it by its id.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,6 @@
 //! What a request needs before a node of a cluster can carry it out. Pure functions.
+//!
+//! A deletion waits on the leader for the barrier of all shards, because it also reads the state of streams.
 
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
 use wk_cluster_state::metadata::keys::bucket;

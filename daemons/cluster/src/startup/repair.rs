@@ -7,6 +7,9 @@
 //! 4. Delete the subfolder when all groups have caught up, or when the disk needs the space.
 //!
 //! Each step can be repeated, so the process may be killed at any time.
+//!
+//! After step 2 the node is treated like one with an outdated disk. Of a damaged log it keeps the readable votes, and
+//! it votes for nobody until a leader has reported what is committed.
 
 use std::fs;
 use std::io;

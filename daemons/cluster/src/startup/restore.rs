@@ -4,6 +4,11 @@
 //! identity, removes all other nodes from the database, and begins raft logs that continue where the database ends.
 //! Each step can be repeated, and the marker is removed last, so a start may be killed at any time. If the old node
 //! comes back, it does not belong to the new cluster.
+//!
+//! The start also copies the channel groups of other nodes' databases into the main one, and lets message ids begin
+//! above all that the backup knows. A journal reader or event queue that was less than a minute behind at the time of
+//! the backup skips its pending entries, because the old node has delivered them since. Channel workers read the
+//! journal after their cursors, but only to create conversations that may be missing.
 
 mod parts;
 

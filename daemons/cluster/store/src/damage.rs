@@ -2,6 +2,8 @@
 //!
 //! A compaction that meets a damaged block fails all later writes of the database. Without compactions the damage
 //! affects only the reads of that block.
+//!
+//! If a compaction is the first to find the damage, the process ends once. The compactions stay off after a restart.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,6 +1,10 @@
 //! Drops index rows of removed messages. Finding these rows during the removal would require reading each message, so a
 //! later compaction drops them instead. Readers always check the first sequence number of a channel before they use an
 //! index row, so leftover rows do no harm.
+//!
+//! A compaction drops only rows that were trimmed before the last flush, because after a crash the log is applied again
+//! from there. It drops no rows of newly removed messages while a snapshot is being sent, because compaction filters
+//! ignore the snapshots of RocksDB.
 
 use std::collections::HashMap;
 use std::ffi::CStr;

@@ -1,4 +1,8 @@
 //! RocksDB options of both databases. Numbers: [`crate::limits`]; reasons: `docs/internals/storage.md` §4.
+//!
+//! Filters and block cache speed up the two lookups for each message: whether it is known, and the last sequence number
+//! of its channel. Indexes and filters take about 5 bytes for each message. They are divided into small blocks in the
+//! block cache.
 
 use std::fs::DirEntry;
 use std::path::Path;

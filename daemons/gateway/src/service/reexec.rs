@@ -4,6 +4,9 @@
 //! From the moment the reactors stop until the new program is executed, nothing else runs on this thread. So the state
 //! of hubs and links cannot change. If a temporary problem prevents the reexec, the reactors resume, and the reexec is
 //! retried.
+//!
+//! The timeouts of the steps grow with the number of sessions, and the supervisor does not take the silence for a hang.
+//! Only buffered data is limited. The new program must serve within 3 s plus that extra time.
 
 use std::io;
 use std::ops::RangeInclusive;

@@ -1,4 +1,8 @@
 //! Decides whether a message is admitted.
+//!
+//! Idle time between bursts does not count towards the throughput, so clients that retry together do not shrink the
+//! window. A sender is a connection in the gateway, and a `from_uid` in the api. SENDs that the gateway holds back are
+//! refused without a wait while the window is full. Otherwise the burst of a single client only waits.
 
 use crate::SenderRate;
 use crate::detector::{Detector, Sample, to_f64};

@@ -13,6 +13,11 @@
 //!
 //! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later. A
 //! process that dies during a move restarts as the old owner, so items never bypass it. One pool moves at a time.
+//!
+//! If the supervisor dies during a move, the buckets stay on hold until the next one cancels the move and begins again.
+//! Requests that change rows of a moving key are answered with NotReady, and the api repeats them. If an old owner
+//! answers a login after the switch, the gateway accepts that, and sends the session to the new owner. It ignores
+//! refusals and kicks of an old owner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,6 +3,10 @@
 //! The fittest nodes get equal numbers of shards. Each step of a move begins when all nodes that are up have applied
 //! the previous one. If the number of copies is limited, the nodes also get equal numbers of replicas, and a home is
 //! always one of the nodes that have the data.
+//!
+//! Nodes that are [`Fitness::Unavailable`] or have [`Fitness::NoWorkers`] never get shards. While the node group
+//! commits nothing through no fault of the serving node, the timers that mark nodes as down do not run. A link is
+//! faulty if its nodes do not hear each other, or if its round trips or deliveries are too slow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -9,6 +9,9 @@
 //! - When a node is marked as *down*, its shards begin to move at once, in all pools. This cancels a planned move, and
 //!   has no timeout itself. It cannot skip the first step: a worker that has yet to apply the end of an earlier
 //!   move would then drop the sessions that the gateways have already sent to it.
+//!
+//! In a planned move the channel pool comes last. When a node is marked as down, a counter of that node is raised. Each
+//! process reports the counter with which it began to work, and other nodes see it only while that value is current.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,8 @@
 //! Distributes messages in order, with one queue per channel. A message is sent to the push workers in Deliver items,
 //! each with up to a thousand receivers.
+//!
+//! A channel may use only half of the space for undistributed messages that the other channels leave. So a busy channel
+//! cannot block them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Refuses the messages that need a shard without a quorum. If they waited, their senders could not remove later items
 //! from their outboxes either, and would soon stop sending to all shards.
+//!
+//! Workers and readers of the journal open shard by shard, and the planner does not move a stopped shard.
 
 use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1::Code;

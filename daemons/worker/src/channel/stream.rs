@@ -12,6 +12,9 @@
 //!   events in order.
 //! - Each save has the next revision of its stream, and the cluster refuses any other. So a late save of a former owner
 //!   overwrites nothing.
+//!
+//! If the api dies, the worker saves the text at once. If the worker dies, the links repeat the unsettled events to the
+//! next one, which completes the stored text and does not push these events again.
 
 mod active_stream;
 pub mod completion;

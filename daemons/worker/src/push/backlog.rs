@@ -2,6 +2,9 @@
 //!
 //! Each gateway has its own queue. While the queue is not empty, new items for this gateway go to its end. So a client
 //! gets everything in order, until its connection ends.
+//!
+//! Other clients have to wait only if the queues are full, or if a channel worker has sent 65,536 Delivers since the
+//! oldest one that is not settled. Usually the clients of the slow node are disconnected before that.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

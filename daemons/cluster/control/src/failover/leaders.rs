@@ -1,5 +1,9 @@
 //! Gives each raft group its preferred leader: campaigns in groups without a leader, and transfers groups that another
 //! node should lead.
+//!
+//! Candidates begin 250 ms or two round trips apart. A leader that reaches no majority, or not the home of its shard,
+//! transfers the group to a follower that does. If the target of a transfer is silent for a second, another voter gets
+//! the group. A restarted leader need not wait for votes, because its followers made their promise to this leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,12 @@
 //!
 //! The successor must be better by what both nodes report, so the role does not come back, and a fault that all nodes
 //! share moves nothing.
+//!
+//! The role goes to a voter that ranks at least as high, in these cases:
+//! - the planner would mark any other node in this state as down;
+//! - this node has had no api for some time, while the voter had one;
+//! - the voter has reached more nodes for some time. If it reaches two more, the role moves before any node is marked
+//!   as down.
 
 use std::time::{Duration, Instant};
 

@@ -3,6 +3,10 @@
 //! The list of members has the address that a node had when it joined. The node may have moved since, so all known
 //! addresses are tried. A wrong address does no harm, because the node that answers must send its id and prove that it
 //! knows the token.
+//!
+//! The candidates are the address that the node reports, the one from which it connects, the one with which it joined,
+//! those in the settings, and those at which other nodes reach it. The last one that worked is kept for the next start,
+//! because several nodes may move one after the other.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

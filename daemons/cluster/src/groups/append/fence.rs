@@ -7,6 +7,9 @@
 //! Owners are kept only in memory, so a restart of the cluster daemon forgets them. This is safe, because requests of
 //! dead owners were in the daemon's sockets and queues, and are lost too. Only living owners connect again, and a
 //! restarted worker claims its buckets before it reads.
+//!
+//! A worker that is refused as a former owner closes only that bucket. It claims the bucket again while the node table
+//! names it as the owner.
 
 use parking_lot::Mutex;
 use wk_proto::cluster::v1::Owner;

@@ -4,6 +4,8 @@
 //! A cursor prevents the removal of journal rows only while its bucket has newer rows. So a consumer need not move the
 //! cursors of quiet buckets. The first message of a bucket creates its dispatch cursor, so nothing is removed before
 //! the first dispatcher starts.
+//!
+//! From time to time a summary of the journal is stored, so that a start reads only the rows after it.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,8 @@
 //!
 //! Each response with commands is stored as a sync (`pb::RecordCommandSync`). An acknowledgement finds its sync by a
 //! sequence number. So only commands that a device has received can be acknowledged, and a restart loses no sync.
+//!
+//! A user has at most four syncs. Older ones are forgotten, and their commands are sent again.
 
 use prost::Message;
 use wk_proto::cluster::v1 as pb;

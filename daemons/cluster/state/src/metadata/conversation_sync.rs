@@ -1,5 +1,9 @@
 //! Compares the conversations of a user with their channels (`docs/reference/semantics.md` §7.2). If nothing has
 //! changed, the response is only a few bytes.
+//!
+//! If something has changed and the list has several pages, the response lists all conversations with the time of their
+//! newest message instead. The api sorts them, reads the messages of one page, and caches the order. The request for a
+//! later page names its channels.
 
 mod remote;
 

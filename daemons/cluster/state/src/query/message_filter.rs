@@ -2,6 +2,8 @@
 //!
 //! Results are sorted by time of storage, then by channel, then by sequence number. The messages of each channel are
 //! already in this order, so the logs are merged. Each log is read only as far as its messages are needed.
+//!
+//! One request reads 10,000 messages, and says where the next one continues.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

@@ -1,6 +1,9 @@
 //! Finds messages by `client_msg_no`. An index finds a message by its sender and `client_msg_no`. If the sender is
 //! unknown, each member of the channel is tried. Messages of other senders are found by reading the log, in one pass
 //! for all numbers.
+//!
+//! Up to 1,000 members are tried, and fewer if the request has many numbers. The pass reads the newest 100,000
+//! messages.
 
 use std::collections::{HashMap, HashSet};
 

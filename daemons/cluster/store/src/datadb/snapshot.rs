@@ -5,6 +5,10 @@
 //! the files are added. The last batch writes the applied record and removes the marker. If the process ends in
 //! between, [`GroupRows::resume_install`] finds the marker and repeats these steps. The files are kept until the marker
 //! is removed.
+//!
+//! The files are added a few at a time. RocksDB has to merge them, because their keys lie between those of other
+//! groups, and it would stop all writes if too many waited. A folder without a marker belongs to an incomplete
+//! snapshot, and the next start removes it.
 
 use std::fs;
 use std::io;

@@ -3,6 +3,9 @@
 //! The daemon reads and writes its files as on a single node, and calls [`FileLog::commit`] before it answers. A node
 //! that begins to serve first makes its files equal to the stored ones. The first commit at feature level 9 migrates
 //! the existing files, and stores [`COMPLETE_MARKER`] last.
+//!
+//! Without that marker the files count. They also count in the term that `.term` names, the last one in which this node
+//! served. For backups, the files are also copied to all nodes in the background.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};

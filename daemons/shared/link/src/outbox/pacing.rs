@@ -2,6 +2,9 @@
 //!
 //! Below saturation, most of the CPU time of a message is spent on waking threads. A batch wakes each thread on the
 //! message path once, so it is enough to form it at the gateway.
+//!
+//! SENDs leave every `links.sendInterval`, and RECVACKs every 50 ms. The first item after a pause does not wait, nor
+//! does a large batch. A SEND that comes within 3 ms of the previous SENDACK does not wait either.
 
 use super::{Entry, Outbox, Position};
 use crate::item::Kind;

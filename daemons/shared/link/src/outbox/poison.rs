@@ -1,5 +1,7 @@
 //! Finds the item that crashes a receiver. All items in flight at the crashes are *suspects*, which are narrowed down
 //! until one is left.
+//!
+//! If a receiver has drained, or was killed from outside, no item is suspected.
 
 use bytes::Bytes;
 use wk_types::Bucket;

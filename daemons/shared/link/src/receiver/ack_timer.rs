@@ -2,6 +2,11 @@
 //!
 //! Each ack wakes two processes. So acks that nobody awaits are delayed until a tick that all streams of the process
 //! share.
+//!
+//! An ack is sent at once if the sender's credit is nearly used up, if a request waits for the result of an item (a
+//! CONNACK, a `/message/send`), or if eight items are settled. So after a crash of the receiver, up to seven settled
+//! items are repeated. A gateway needs no ack for a SEND, because it sees the SENDACK. The timer runs only while an ack
+//! is due.
 
 use std::pin::Pin;
 use std::sync::Arc;

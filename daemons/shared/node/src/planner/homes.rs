@@ -1,4 +1,7 @@
 //! Spreads the homes of the shards evenly, among the nodes that have their data.
+//!
+//! If a node with too many shards has none whose data a node with too few keeps, a third node takes one, and passes one
+//! of its own on.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,8 @@
 //! Chooses the nodes that keep the messages of each shard, when the number of copies is limited.
+//!
+//! To even out the numbers, one replica of a shard moves at a time, never that of the home, and only while all nodes
+//! are up. If a node has no space for a new replica, another one keeps or gets it, and the full node is tried again
+//! after five minutes.
 
 use std::cmp::{Ordering, Reverse};
 

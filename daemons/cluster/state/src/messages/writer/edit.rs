@@ -1,4 +1,8 @@
 //! Replaces the payload of stored messages. Their sequence numbers, ids and times stay.
+//!
+//! The entry has the whole new row, and the version that the editor expects. The time of the newest edit is stored in
+//! the row of the channel. It cannot be taken from the index, because the nodes drop the index rows of trimmed messages
+//! at different times.
 
 use bytes::{Bytes, BytesMut};
 use wk_link::record::{EDIT_INFO_BYTES_MAX, EditInfo, Message, ROW_HEADER_BYTES, decode_row, original_payload_hash};

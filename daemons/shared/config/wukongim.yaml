@@ -1,4 +1,5 @@
-# WuKongIM, one file for all daemons. Every value below is the default; remove what you do not change.
+# WuKongIM, one file for all daemons. The keys that are set have their defaults; values in comments are mostly examples.
+# Remove what you do not change. docs/reference/configuration.md describes every key.
 # Environment: WK_<KEY>, dots become underscores: cluster.nodeId is WK_CLUSTER_NODEID. It overrides the file; flags override both.
 # A secret can be in a file of its own: WK_<KEY>_FILE, such as WK_MANAGERTOKEN_FILE=/run/secrets/token. Variables such as ${TOKEN} are not expanded here.
 # Relative folders start at the working directory, ~ is the home folder. The file is UTF-8 or UTF-16; any other encoding is named in its first line: # coding: gbk
@@ -12,12 +13,12 @@ addr: tcp://0.0.0.0:5100          # clients, TCP
 wsAddr: ws://0.0.0.0:5200         # clients, WebSocket
 # wssAddr: wss://0.0.0.0:5210     # clients, WebSocket with TLS; this and the next two need tls.certFile
 # tlsAddr: tcp://0.0.0.0:5110     # clients, TCP with TLS
-# httpsAddr: 0.0.0.0:5443         # business API with TLS, beside httpAddr
+# httpsAddr: 0.0.0.0:5443         # backend API with TLS, beside httpAddr
 httpsOnly: false                  # true: httpAddr, manager.addr and demo.addr answer this machine only, unless they are set
 # tls:                            # changed files are reloaded within 10s, without closing connections
 #   certFile: /path/fullchain.pem # certificate with its chain; wssConfig.certFile and .keyFile are older names
 #   keyFile: /path/privkey.pem    # not set: the key is in certFile
-# httpAddr: 0.0.0.0:5001          # business API; default: this machine only without managerToken; all addresses with it, and in a container
+# httpAddr: 0.0.0.0:5001          # backend API; default: this machine only without managerToken; all addresses with it, and in a container
 # managerToken: ""                # required header `token` of the API when set
 # allowedOrigins: [https://app.example.com]   # web pages that may call the API while there is no managerToken
 managerUID: ____manager
@@ -29,7 +30,7 @@ disableJSONRPC: false
 disableCMDMessageSync: false
 connIdleTime: 3m                  # a connection without data for this long is closed
 
-# clients:                        # a port on which users read their own lists and histories with the token of their login; needs tokenAuthOn
+# clients:                        # client HTTP API, on which users read their own lists and histories with the token of their login; needs tokenAuthOn
 #   addr: 0.0.0.0:5400            # not set: no such port
 #   tls: true                     # with the certificate of tls; not set: a proxy in front of the port handles TLS
 #   deny: [/channel/readers]      # paths that clients cannot use
@@ -119,7 +120,7 @@ hooks:
     timeout: 1s                   # at most 3s
     onTimeout: allow              # if the backend does not answer: send the message (allow), or tell the sender to retry (refuse)
     # secret: ""                  # signs the requests
-alerts:                           # a message when a problem begins, and one when it ends, see docs/operate/tasks.md
+alerts:                           # a message when a problem begins, and one when it ends, see docs/operate/monitoring.md
   after: 1m                       # shorter problems are not reported; one is solved when it was gone for three times as long
   language: en                    # en, zh
   # receivers:                    # default: none

@@ -29,6 +29,8 @@ mod paths;
 mod plausibility;
 mod problem;
 mod production;
+#[cfg(test)]
+mod reference;
 mod reload;
 mod relocate;
 mod runtime;

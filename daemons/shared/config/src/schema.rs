@@ -1,4 +1,6 @@
 //! Schema of the configuration, with one struct for each section. Each key names the daemons that read it.
+//!
+//! The comments of sections and keys are the text of `docs/reference/configuration.md`, which adds defaults and ranges.
 
 use std::time::Duration;
 
@@ -26,9 +28,14 @@ pub use webhook::*;
 impl Config {
     /// Returns all possible keys. Lists of sections have one item.
     pub(crate) fn all_keys() -> impl Iterator<Item = String> {
+        Self::with_one_item_per_list().entries().into_iter().map(|(key, _)| key)
+    }
+
+    /// Returns the defaults, with one item in each list of sections.
+    pub(crate) fn with_one_item_per_list() -> Self {
         let webhook = Webhook { endpoints: vec![Endpoint::default()], ..Webhook::default() };
         let alerts = Alerts { receivers: vec![AlertReceiver::default()], ..Alerts::default() };
-        Self { webhook, alerts, ..Self::default() }.entries().into_iter().map(|(key, _)| key)
+        Self { webhook, alerts, ..Self::default() }
     }
 }
 
@@ -63,53 +70,53 @@ named_enum! {
 }
 
 section! {
-    /// The whole file.
+    /// Keys outside the sections.
     Config {
-        /// Mode. Default debug.
+        /// `debug` and `test` log at debug level, `release` and `bench` at info level. `release` hides the API pages.
         mode: Mode = Mode::Debug, "mode" => restart(ALL);
-        /// Base folder. Default `~/wukongim` (resolved while loading).
+        /// Base folder for data, logs and generated secrets.
         root_dir: String = "~/wukongim".into(), "rootDir" => pinned(ALL);
-        /// Data folder; empty: `<rootDir>/data`. `--data DIR` overrides it. See [`Config::data_path`].
+        /// Data folder; not set: `<rootDir>/data`. `--data DIR` overrides it.
         data_dir: String = String::new(), "dataDir" => pinned(ALL);
-        /// Address of the business API. Default: port 5001, only on this machine while `managerToken` is empty, else on
-        /// all addresses.
+        /// Address of the backend API. Unless it is set, it listens on all addresses if there is a `managerToken`, and
+        /// in a container.
         http_addr: ListenAddr = ListenAddr::local(5001), "httpAddr" => restart(API);
-        /// TCP address for clients. Default `0.0.0.0:5100`.
+        /// TCP address for clients.
         addr: ListenAddr = ListenAddr::any(5100), "addr" => restart(CLUSTER | GATEWAY | API);
-        /// WebSocket address for clients. Default `0.0.0.0:5200`.
+        /// WebSocket address for clients.
         ws_addr: ListenAddr = ListenAddr::any(5200), "wsAddr" => restart(CLUSTER | GATEWAY | API);
-        /// WebSocket address with TLS for clients. Default: off.
+        /// WebSocket address with TLS for clients.
         wss_addr: Option<ListenAddr> = None, "wssAddr" => restart(CLUSTER | GATEWAY | API);
-        /// TCP address with TLS for clients. Default: off.
+        /// TCP address with TLS for clients.
         tls_addr: Option<ListenAddr> = None, "tlsAddr" => restart(CLUSTER | GATEWAY | API);
-        /// Address of the business API with TLS, in addition to `httpAddr`. Default: off.
+        /// Address of the backend API with TLS, in addition to `httpAddr`.
         https_addr: Option<ListenAddr> = None, "httpsAddr" => restart(API);
-        /// True: API, manager and demo listen only on loopback unless their address is set, so other machines must use
-        /// `httpsAddr`. Default false.
+        /// True: backend API, manager and demo listen only on loopback unless their address is set, so other machines
+        /// must use `httpsAddr`.
         https_only: bool = false, "httpsOnly" => restart(CLUSTER | API);
-        /// Verify CONNECT tokens. Default false.
+        /// True: a client needs a token to log in.
         token_auth_on: bool = false, "tokenAuthOn" => restart(CLUSTER | GATEWAY | API | USER);
-        /// If set, it is required as the header `token` on the API, for the manager login, and as CONNECT token of the
-        /// manager uid.
+        /// If set, it is required as the header `token` on the backend API, for the manager login, and as CONNECT token
+        /// of `managerUID`.
         manager_token: Secret = Secret::default(), "managerToken" => restart(CLUSTER | API | WORKERS);
-        /// Origins of web pages that may call the API while there is no `managerToken`, such as
-        /// `https://app.example.com`; `*`: all. Default: only pages of this machine.
+        /// Origins of web pages that may call the backend API while there is no `managerToken`, such as
+        /// `https://app.example.com`; `*`: all; not set: only pages of this machine.
         allowed_origins: Vec<String> = Vec::new(), "allowedOrigins" => restart(ALL);
         /// Uid of the manager account.
         manager_uid: String = "____manager".into(), "managerUID" => restart(API | WORKERS);
-        /// True: allow lists are not checked for person channels. Default true.
+        /// True: allow lists are not checked for person channels.
         whitelist_off_of_person: bool = true, "whitelistOffOfPerson" => restart(CLUSTER | API | WORKERS);
-        /// True: payloads are not encrypted. Default false.
+        /// True: payloads are not encrypted.
         disable_encryption: bool = false, "disableEncryption" => restart(CLUSTER | WORKERS);
-        /// True: JSON-RPC sessions are refused. Default false.
+        /// True: JSON-RPC sessions are refused.
         disable_json_rpc: bool = false, "disableJSONRPC" => restart(GATEWAY);
-        /// True: `/message/sync` returns nothing. Default false.
+        /// True: `/message/sync` returns nothing.
         disable_cmd_message_sync: bool = false, "disableCMDMessageSync" => restart(ALL);
-        /// A connection without data for this long is closed. Default 3m; 1s to 24h.
+        /// A connection without data for this long is closed.
         conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(24) => restart(GATEWAY);
-        /// True: tokens are not checked, even with `tokenAuthOn`. Default false.
+        /// True: tokens are not checked, even with `tokenAuthOn`.
         stress: bool = false, "stress" => restart(ALL);
-        /// No effect. In the original: profiling routes. Default false.
+        /// No effect. In the original: profiling routes.
         pprof_on: bool = false, "pprofOn" => restart(ALL);
     }
     sections {
@@ -187,25 +194,25 @@ section! {
 }
 
 section! {
-    /// Addresses advertised to clients. Empty ones are derived: see [`Config::external_tcp_addr`] and the other
-    /// `external_*` methods.
+    /// Addresses that `/route` returns to clients. Those that are not set are derived from `external.ip` and the
+    /// listeners.
     External {
-        /// Host of the derived addresses. Empty: the first address of this machine in its own network.
+        /// Host of the derived addresses; not set: the first address of this machine in its own network.
         ip: String = String::new(), "ip" => restart(CLUSTER | API);
-        /// Returned by `/route`.
+        /// TCP address, as `host:port`.
         tcp_addr: String = String::new(), "tcpAddr" => restart(CLUSTER | API);
-        /// `ws://...`
+        /// WebSocket address, as `ws://host:port`.
         ws_addr: String = String::new(), "wsAddr" => restart(CLUSTER | API);
-        /// `wss://...`
+        /// WebSocket address with TLS, as `wss://host:port`, with the name in the certificate.
         wss_addr: String = String::new(), "wssAddr" => restart(CLUSTER | API);
         /// Address of `tlsAddr`, or of a proxy in front of `addr` that handles TLS.
         tls_addr: String = String::new(), "tlsAddr" => restart(CLUSTER | API);
-        /// Shown by `/varz`.
+        /// Address of the manager that `/varz` shows.
         manager_addr: String = String::new(), "managerAddr" => restart(API);
-        /// `http://...`
+        /// URL of the backend API, as `http://host:port`.
         api_url: String = String::new(), "apiUrl" => restart(API);
         /// True: `/route?uid=` and `/route/batch` return the addresses of the node that handles the user, which saves
-        /// traffic between the nodes. Default false: those of the node that is asked.
+        /// traffic between the nodes. False: those of the node that is asked.
         route_by_uid: bool = false, "routeByUid" => restart(API);
     }
 }
@@ -213,19 +220,19 @@ section! {
 section! {
     /// Addresses for clients in the internal network.
     Intranet {
-        /// Returned by `/route?intranet=1`.
+        /// TCP address that `/route?intranet=1` returns.
         tcp_addr: String = String::new(), "tcpAddr" => restart(CLUSTER | API);
     }
 }
 
 section! {
-    /// Manager pages.
+    /// Web pages for operators.
     Manager {
-        /// Default true.
+        /// True: the node serves the manager.
         on: bool = true, "on" => restart(API);
-        /// Default: port 5300, only on this machine while `managerToken` is empty, else on all addresses.
+        /// Address of the manager. The default changes like that of `httpAddr`.
         addr: ListenAddr = ListenAddr::local(5300), "addr" => restart(API);
-        /// Password of the operator `admin`. Default: created at the first start and shown once.
+        /// Password of the operator `admin`; not set: created at the first start and shown once.
         password: Secret = Secret::default(), "password" => restart(API);
     }
 }
@@ -233,12 +240,12 @@ section! {
 section! {
     /// Demo page.
     Demo {
-        /// Default true; false with `mode: release` or `tokenAuthOn`, because anonymous visitors can create users in
-        /// the demo.
+        /// True: the node serves the demo. The default is false with `mode: release` or `tokenAuthOn`, because
+        /// anonymous visitors can create users in the demo.
         on: bool = true, "on" => restart(API);
-        /// Default: port 5172, only on this machine while `managerToken` is empty, else on all addresses.
+        /// Address of the demo. The default changes like that of `httpAddr`.
         addr: ListenAddr = ListenAddr::local(5172), "addr" => restart(API);
-        /// True: visitors can kill workers, to see that the chat continues. Default false.
+        /// True: visitors can kill workers, to see that the chat continues.
         kill: bool = false, "kill" => restart(API);
     }
 }
@@ -246,12 +253,11 @@ section! {
 section! {
     /// Manager logins.
     Auth {
-        /// No effect. Default true.
+        /// No effect.
         on: bool = true, "on" => restart(API);
-        /// Accepted, but not used. The original does not use it either.
+        /// No effect, as in the original.
         kind: String = String::new(), "kind" => restart(API);
-        /// `user:password:*` or `user:password:[resource:rw,...]`. Default: none (the original has a guest with a known
-        /// password).
+        /// Operators, each as `user:password:*` or `user:password:[resource:rw,...]`.
         users: Vec<Secret> = Vec::new(), "users" => restart(API);
     }
 }
@@ -259,11 +265,11 @@ section! {
 section! {
     /// Manager session tokens.
     Jwt {
-        /// Signing key; empty: generated into the data folder, `api/jwt.secret`.
+        /// Signing key; not set: generated into `api/jwt.secret` in the data folder.
         secret: Secret = Secret::default(), "secret" => restart(API);
-        /// Default 720h.
+        /// Lifetime of a session.
         expire: Duration = hours(720), "expire", secs(60)..=hours(24 * 3650) => restart(API);
-        /// Default wukongim.
+        /// Issuer that the tokens name.
         issuer: String = "wukongim".into(), "issuer" => restart(API);
     }
 }
@@ -271,13 +277,13 @@ section! {
 section! {
     /// Logs.
     Logger {
-        /// Default auto: it depends on the mode.
+        /// `auto` (by `mode`), `debug`, `info`, `warn`, `error`, or their numbers 0 to 4.
         level: LogLevel = LogLevel::Auto, "level" => restart(ALL);
-        /// Relative to `rootDir`. Default logs.
+        /// Log folder, relative to `rootDir`.
         dir: String = "logs".into(), "dir" => pinned(API);
-        /// No effect. In the original: source line in each log line. Default false.
+        /// No effect. In the original: source line in each log line.
         line_num: bool = false, "lineNum" => restart(ALL);
-        /// No effect yet; see `trace.messages`. Default false.
+        /// No effect yet; see `trace.messages`.
         trace_on: bool = false, "traceOn" => restart(ALL);
     }
 }
@@ -287,8 +293,7 @@ section! {
     Channel {
         /// Above this number of receivers, `to_uids` is compressed in webhooks; 0: never.
         subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount", 0..=u32::MAX => restart(ALL);
-        /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never. Default
-        /// 10m.
+        /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never.
         stream_timeout: Duration = secs(600), "streamTimeout", secs(0)..=hours(24) => restart(ALL);
         /// No effect. In the original: channel of commands for online users.
         online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId" => restart(ALL);
@@ -298,13 +303,13 @@ section! {
 section! {
     /// Recent conversations.
     Conversation {
-        /// Default true.
+        /// True: the node keeps a list of conversations for each user.
         on: bool = true, "on" => restart(ALL);
-        /// No effect yet. Interval at which conversations are saved. Default 1m.
+        /// No effect yet. Interval at which conversations are saved.
         sync_interval: Duration = secs(60), "syncInterval", millis(100)..=hours(24) => restart(ALL);
-        /// No effect yet. Maximum number of conversations in one save. Default 100.
+        /// No effect yet. Maximum number of conversations in one save.
         sync_once: u32 = 100, "syncOnce", 1..=100_000 => restart(ALL);
-        /// Maximum number of conversations considered for each user. Default 1000.
+        /// Maximum number of conversations considered for each user.
         user_max_count: u32 = 1000, "userMaxCount", 1..=100_000 => restart(ALL);
     }
 }
@@ -312,11 +317,11 @@ section! {
 section! {
     /// Repeated sending of messages to a connection that does not confirm them with RECVACK.
     MessageRetry {
-        /// Time before the first retry. Default 60s.
+        /// Time before the first retry.
         interval: Duration = secs(60), "interval", millis(100)..=hours(1) => restart(WORKERS);
-        /// Interval of the scan for messages to send again. Default 30s.
+        /// Interval of the scan for messages to send again.
         scan_interval: Duration = secs(30), "scanInterval", millis(100)..=hours(1) => restart(WORKERS);
-        /// Maximum number of attempts. Default 5.
+        /// Maximum number of attempts.
         max_count: u32 = 5, "maxCount", 1..=1000 => restart(WORKERS);
     }
 }
@@ -324,7 +329,7 @@ section! {
 section! {
     /// Receiver tags.
     Tag {
-        /// Unused tags expire after this time. Default 20m.
+        /// Unused tags expire after this time.
         expire: Duration = secs(1200), "expire", secs(1)..=hours(24) => restart(API | WORKERS);
     }
 }
@@ -341,12 +346,12 @@ section! {
 }
 
 section! {
-    /// Business backend as a source of channel data.
+    /// The backend as a source of channel data.
     Datasource {
-        /// URL; empty: none.
+        /// URL of the backend.
         addr: String = String::new(), "addr" => restart(API | CHANNEL);
-        /// Kinds of channel data that the node requests from the backend when it has none stored for the channel.
-        /// Default: none.
+        /// Data that the node requests from the backend when it has none stored for a channel: a list of `channelInfo`,
+        /// `subscribers`, `blacklist` and `whitelist`.
         pull: Vec<Pull> = Vec::new(), "pull" => restart(API | CHANNEL);
     }
 }
@@ -354,7 +359,7 @@ section! {
 section! {
     /// Agent channels.
     Agent {
-        /// Backend for the `msg.notify` events of agent channels.
+        /// URL that gets the `msg.notify` events of agent channels.
         webhook_http_addr: String = String::new(), "webhook.httpAddr" => restart(API);
     }
 }

@@ -4,19 +4,19 @@
 /// optionally a range, and after `=>` its readers and the effect of a reload ([`crate::reload`]).
 macro_rules! section {
     (
-        $(#[$meta:meta])*
+        $(#[doc = $doc:literal])*
         $name:ident {
             $(
-                $(#[$fmeta:meta])*
+                $(#[doc = $fdoc:literal])*
                 $field:ident : $ty:ty = $default:expr, $key:literal $(, $range:expr)? => $reload:expr;
             )*
         }
         $( sections { $( $(#[$smeta:meta])* $sub:ident : $subty:ty = $subkey:literal ; )* } )?
     ) => {
-        $(#[$meta])*
+        $(#[doc = $doc])*
         #[derive(Debug, Clone, PartialEq)]
         pub struct $name {
-            $( $(#[$fmeta])* pub $field: $ty, )*
+            $( $(#[doc = $fdoc])* pub $field: $ty, )*
             $( $( $(#[$smeta])* pub $sub: $subty, )* )?
         }
 
@@ -31,6 +31,8 @@ macro_rules! section {
 
         impl $crate::section::Section for $name {
             fn walk(&mut self, visitor: &mut dyn $crate::section::KeyVisitor) {
+                #[cfg(test)]
+                visitor.comments(concat!($($doc),*), &[$( concat!($($fdoc),*) ),*]);
                 $( section!(@field visitor, $key, $reload, &mut self.$field $(, $range)?); )*
                 $( $(
                     visitor.enter($subkey);
@@ -74,6 +76,9 @@ pub(crate) trait KeyVisitor {
     /// Returns the length to which the current list is resized before its items are visited. `len` is its present
     /// length.
     fn list_len(&mut self, len: usize) -> usize;
+    /// Gets the comments of the current section and of its keys, before the keys are visited.
+    #[cfg(test)]
+    fn comments(&mut self, _section: &'static str, _keys: &[&'static str]) {}
 }
 
 /// Maximum number of items in a list of sections. Keys of further items are unknown keys.
@@ -99,6 +104,8 @@ pub(crate) fn item_number(rest: &str, separator: char) -> Option<usize> {
 
 /// Condition for one value.
 pub(crate) trait Constraint {
+    /// Describes the allowed values.
+    fn allowed(&self) -> String;
     /// Returns the allowed values, if the present value is not allowed.
     fn violation(&self, target: &dyn Value) -> Option<String>;
     /// Sets the value to 0, if that is allowed. Returns whether it did.
@@ -115,16 +122,18 @@ impl<T> Bounds<T> {
 }
 
 impl<T: Value + PartialOrd + Default> Constraint for Bounds<T> {
+    fn allowed(&self) -> String {
+        let (start, end) = (format_human(self.0.start()), format_human(self.0.end()));
+        if end == u64::MAX.to_string() { format!("at least {start}") } else { format!("{start} to {end}") }
+    }
+
     fn violation(&self, target: &dyn Value) -> Option<String> {
         let target = target.as_any();
         let value = match target.downcast_ref::<Option<T>>() {
             Some(value) => value.as_ref().filter(|value| **value != T::default())?,
             None => target.downcast_ref::<T>()?,
         };
-        let (start, end) = (format_human(self.0.start()), format_human(self.0.end()));
-        (!self.0.contains(value)).then(|| {
-            if end == u64::MAX.to_string() { format!("at least {start}") } else { format!("{start} to {end}") }
-        })
+        (!self.0.contains(value)).then(|| self.allowed())
     }
 
     fn set_zero(&self, target: &mut dyn Value) -> bool {

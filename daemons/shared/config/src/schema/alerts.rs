@@ -50,32 +50,34 @@ const CHAT_HOSTS: [(&str, AlertKind); 5] = [
 section! {
     /// Alerts for operators.
     Alerts {
-        /// Minimum duration of a problem before an alert is sent. Default 1m.
+        /// Minimum duration of a problem before an alert is sent. It counts as solved when it has been gone for three
+        /// times as long.
         after: Duration = secs(60), "after", secs(1)..=hours(1) => restart(API);
-        /// Default en.
+        /// Language of the alerts: `en` or `zh`.
         language: Language = Language::English, "language" => restart(API);
     }
     sections {
-        /// Default: none.
+        /// Receivers of the alerts.
         receivers: Vec<AlertReceiver> = "receivers";
     }
 }
 
 section! {
-    /// A person, chat or program that gets alerts.
+    /// A list of the people, chats and programs that get alerts.
     AlertReceiver {
-        /// Letters from a to z, digits, `-` and `_`; at most 32.
+        /// Name of at most 32 letters from a to z, digits, `-` and `_`.
         name: String = String::new(), "name" => restart(API);
         /// URL of a chat or webhook; `smtps://user:password@host` for mail.
         url: Secret = Secret::default(), "url" => restart(API);
-        /// Format of the alerts. Default auto.
+        /// Format: `webhook`, `slack` (also for Mattermost), `feishu`, `dingtalk`, `wecom`, `mail`, or `auto`: derived
+        /// from `url`.
         kind: AlertKind = AlertKind::Auto, "kind" => restart(API);
         /// Secrets to sign each request. Webhooks are signed like requests to webhook endpoints.
         /// For Feishu and DingTalk, use the secret that the service issues.
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API);
         /// Mail addresses of the receivers.
         to: Vec<String> = Vec::new(), "to" => restart(API);
-        /// Mail address of the sender. Empty: the user in `url` if it is a mail address, else the first of `to`.
+        /// Mail address of the sender. Not set: the user in `url` if it is a mail address, else the first of `to`.
         from: String = String::new(), "from" => restart(API);
     }
 }

@@ -7,20 +7,19 @@ use crate::reload::{API, CLUSTER, USER, restart};
 use crate::value::{ListenAddr, Secret};
 
 section! {
-    /// Port on which users read their own conversation lists and message histories. They authenticate with their login
+    /// The client HTTP API, on which users read their own conversation lists and message histories with their login
     /// token.
     Clients {
-        /// Address. Default: there is no such port. Use [`Config::clients_addr`](super::Config::clients_addr).
+        /// Address of the client HTTP API; not set: it is off. It needs `tokenAuthOn`.
         addr: Option<ListenAddr> = None, "addr" => restart(API | USER);
-        /// True: the port uses TLS, with the certificate of the section `tls`. Default false: a proxy in front of the
-        /// port handles TLS.
+        /// True: the port uses TLS, with the certificate of the section `tls`. False: a proxy in front of the port
+        /// handles TLS.
         tls: bool = false, "tls" => restart(API | USER);
-        /// Paths of [`CLIENT_PATHS`] that clients cannot use. Default: none.
+        /// Paths that clients cannot use, such as `/channel/readers`.
         deny: Vec<String> = Vec::new(), "deny" => restart(CLUSTER | API | USER);
-        /// Time for which users can edit their own messages. Default: they cannot.
+        /// Time for which users can edit their own messages; not set: they cannot.
         edit_for: Option<Duration> = None, "editFor", secs(1)..=TIME_MAX => restart(API | USER);
         /// Time after which an idle connection is closed. Make it longer than that of a proxy which keeps connections.
-        /// Default 10s.
         idle_timeout: Duration = secs(10), "idleTimeout", secs(1)..=secs(3600) => restart(API | USER);
         /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while
         /// the secret is being changed.

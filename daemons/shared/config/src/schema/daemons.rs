@@ -14,44 +14,44 @@ use crate::value::{
 };
 
 section! {
-    /// Cluster.
+    /// Identity of this node, and its cluster.
     Cluster {
-        /// Id of this node, or `auto`: the cluster assigns it. Default 1001.
+        /// Id of this node, from 1 to 1023, or `auto`: the cluster assigns it.
         node_id: NodeIdSetting = NodeIdSetting::default(), "nodeId" => pinned(ALL);
-        /// Address for connections of other nodes. Default `0.0.0.0:11110`.
+        /// Address for connections of other nodes.
         addr: ListenAddr = ListenAddr::any(11110), "addr" => restart(ALL);
-        /// Address at which other nodes reach this one; empty: derived from `addr`.
+        /// Address at which other nodes reach this one; not set: derived from `addr`.
         server_addr: Option<HostPort> = None, "serverAddr" => restart(ALL);
         /// Failure domain of this node, such as an availability zone or a rack. Replicas and voters are spread over the
-        /// zones. Letter case does not count. Empty: the node shares a zone with no other one.
+        /// zones. Letter case does not count. Not set: the node shares a zone with no other one.
         zone: String = String::new(), "zone" => restart(ALL);
         /// No effect. In the original: base URL for HTTP requests that are forwarded between nodes.
         api_url: String = String::new(), "apiUrl" => restart(ALL);
-        /// Initial members; empty: a cluster of one node. Other nodes use them as seeds.
+        /// Initial members, each as `id@host:port` or `host:port`; not set: a cluster of one node. Other nodes use them
+        /// as seeds.
         init_nodes: Vec<PeerNode> = Vec::new(), "initNodes" => restart(ALL);
         /// Members of an existing cluster through which this node joins.
         seed: Vec<PeerNode> = Vec::new(), "seed" => restart(ALL);
         /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes.
-        /// Empty: only the nodes of `initNodes` can join. A list of two changes the token: the first is sent, and both
-        /// are accepted.
+        /// Not set: only the nodes of `initNodes` can join. A list of two changes the token: the first is sent, and
+        /// both are accepted.
         token: ClusterTokens = ClusterTokens::default(), "token" => restart(ALL);
-        /// No effect: every node has a replica of all data. Default replica.
+        /// No effect: every node keeps replicas. `replica` or `proxy`.
         role: Role = Role::Replica, "role" => restart(ALL);
-        /// Number of buckets, which is always 1024. COMPAT: files of the original have 64 or another number, which has
-        /// no effect.
+        /// No effect: there are always 1024 buckets.
         slot_count: u32 = 1024, "slotCount", 1..=65_536 => restart(ALL);
-        /// Number of raft groups for the buckets. Default 16; only read when the cluster is created.
+        /// Number of shards. It is only read when the cluster is created.
         slot_group_count: u32 = 16, "slotGroupCount", 1..=1024 => restart(ALL);
-        /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
+        /// No effect: every node has all users, channels and conversations. `/cluster/info` returns the value.
         slot_replica_count: u32 = 3, "slotReplicaCount", 1..=7 => restart(ALL);
-        /// No effect: every node has a replica of all data. `/cluster/info` returns the value. Default 3.
+        /// No effect: `wkctl nodes copies` sets how many nodes keep each message. `/cluster/info` returns the value.
         channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7 => restart(ALL);
-        /// No effect: requests between nodes have their own limits. Default 10s.
+        /// No effect: requests between nodes have their own limits.
         req_timeout: Duration = secs(10), "reqTimeout", millis(100)..=secs(60) => restart(ALL);
         /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without
-        /// a pong. Default 30.
+        /// a pong.
         pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000 => restart(ALL);
-        /// True: connections between nodes are not encrypted. Default false.
+        /// True: connections between nodes are not encrypted.
         insecure: bool = false, "insecure" => restart(ALL);
         /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter
         /// of the cores, but at least 2.
@@ -62,13 +62,14 @@ section! {
 section! {
     /// Consensus.
     Raft {
-        /// Default 250ms.
+        /// Interval of a leader's heartbeats, at most half of `electionMin`.
         heartbeat: Duration = millis(250), "heartbeat", millis(10)..=secs(10) => restart(CLUSTER);
-        /// Default 750ms.
+        /// Lower bound of the random election timeout, less than `electionMax`.
         election_min: Duration = millis(750), "electionMin", millis(20)..=secs(60) => restart(CLUSTER);
-        /// Default 1250ms.
+        /// Upper bound of the random election timeout.
         election_max: Duration = millis(1250), "electionMax", millis(30)..=secs(120) => restart(CLUSTER);
-        /// Size of the log that is kept for followers that are behind. Default 256MB.
+        /// Size of the log that is kept for followers that are behind. A follower that is further behind gets a
+        /// snapshot.
         log_budget: ByteSize = ByteSize::mib(256), "logBudget", ByteSize::mib(1)..=ByteSize::gib(1024)
             => restart(CLUSTER);
     }
@@ -77,22 +78,24 @@ section! {
 section! {
     /// Storage.
     Storage {
-        /// Folder of the raft log; empty: inside the data folder.
+        /// Folder of the raft log; not set: inside the data folder.
         raft_dir: String = String::new(), "raftDir" => restart(CLUSTER | API);
-        /// Confirms that a part of the raft log is lost. Set it to the text that the error message gives. Empty: no
-        /// loss is accepted.
+        /// Confirms, for one start, that a part of the raft log is lost. Set it to the text that the error message
+        /// gives.
         accept_log_loss: String = String::new(), "acceptLogLoss" => restart(CLUSTER);
-        /// Size of the block cache; not set: depends on the memory of the machine.
+        /// Size of the block cache; not set: a quarter of the memory of the machine or control group (an eighth below
+        /// 1GB), at most 4GB.
         cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX => restart(CLUSTER);
-        /// Default 30s.
+        /// Interval at which the state in memory is written to its files. After a crash, the rest is replayed from the
+        /// raft log.
         flush_every: Duration = secs(30), "flushEvery", secs(1)..=hours(1) => restart(CLUSTER);
-        /// Messages are refused when less disk space than this is free. Default 1GB.
+        /// Messages are refused when less disk space than this is free for the data or the raft log. Reads continue.
         disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024)
             => restart(CLUSTER);
-        /// Interval at which all stored data are read in the background, to find damage. 0: never. Default 7d.
+        /// Interval at which all stored data are read in the background, to find damage. 0: never.
         scrub_every: KeepZero<Duration> = KeepZero(hours(7 * 24)), "scrubEvery",
             KeepZero(Duration::ZERO)..=KeepZero(hours(365 * 24)) => restart(CLUSTER);
-        /// Size that this scrub reads each second. Default 8MB.
+        /// Size that the check of `scrubEvery` reads each second.
         scrub_rate: ByteSize = ByteSize::mib(8), "scrubRate", ByteSize::mib(1)..=ByteSize::gib(16) => restart(CLUSTER);
     }
 }
@@ -102,7 +105,7 @@ section! {
     Trace {
         /// URL of the Prometheus server for the manager's charts.
         prometheus_api_url: String = String::new(), "prometheusApiUrl" => restart(API);
-        /// True: the trace of each message through the node is recorded for the manager. Default false.
+        /// True: the trace of each message through the node is recorded for the manager.
         messages: bool = false, "messages" => restart(ALL);
     }
 }
@@ -110,16 +113,17 @@ section! {
 section! {
     /// Channel workers.
     ChannelRuntime {
-        /// Number of channels that are kept in memory. Default 100000, or fewer with little memory.
+        /// Number of channels that are kept in memory. It shrinks with less than 8GB of memory, unless it is set above
+        /// the default.
         cache: u32 = 100_000, "cache", 16..=100_000_000 => restart(CLUSTER | WORKERS);
-        /// A channel that is unused for this time is removed from memory. Default 10m.
+        /// A channel that is unused for this time is removed from memory.
         idle: Duration = secs(600), "idle", secs(1)..=hours(24) => restart(CLUSTER | WORKERS);
-        /// Maximum number of messages in one append. Default 256.
+        /// Maximum number of messages of a channel that are stored with one request.
         batch_messages: u32 = 256, "batchMessages", 1..=1024 => restart(CLUSTER | WORKERS);
-        /// Maximum size of one append. Default 512KB.
+        /// Maximum size of the messages of a channel that are stored with one request.
         batch_bytes: ByteSize = ByteSize::kib(512), "batchBytes", ByteSize::kib(1)..=ByteSize::mib(8)
             => restart(CLUSTER | WORKERS);
-        /// Maximum number of waiting messages for each channel. Default 4096.
+        /// Maximum number of waiting messages for each channel.
         queue_messages: u32 = 4096, "queueMessages", 1..=1_000_000 => restart(CLUSTER | WORKERS);
     }
 }
@@ -127,7 +131,7 @@ section! {
 section! {
     /// Membership.
     Membership {
-        /// No effect yet. True: a new node becomes a voter when it has caught up. Default true.
+        /// No effect yet. True: a new node becomes a voter when it has caught up.
         auto_join: bool = true, "autoJoin" => restart(CLUSTER);
     }
 }
@@ -135,14 +139,17 @@ section! {
 section! {
     /// Client connections.
     Gateway {
-        /// Number of sub reactors; 0 or not set: max(1, cores / 2).
+        /// Number of threads for client sockets; 0: half of the cores, at least 1.
         sub_reactors: u16 = 0, "subReactors", 0..=256 => restart(GATEWAY);
-        /// System interface for client sockets. Default auto.
+        /// System interface for client sockets: `io_uring`, `epoll`, or `auto`, which takes epoll where `io_uring` is
+        /// not available.
         reactor: Reactor = Reactor::Auto, "reactor" => restart(GATEWAY);
-        /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s.
-        /// Default 30s.
+        /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s. The
+        /// PONG does not reset `connIdleTime`.
         ping_after: Duration = secs(30), "pingAfter", secs(1)..=hours(24) => restart(GATEWAY);
-        /// Handling of a SEND whose outcome is still unknown after 5 s. Default wait.
+        /// Handling of a SEND whose outcome is unknown after 5 s. `wait`: the gateway waits, and closes the connection
+        /// after 30 s, so that the client repeats the SEND. `refuse`: it responds with reason 15, although the message
+        /// may still be stored.
         on_send_timeout: OnSendTimeout = OnSendTimeout::Wait, "onSendTimeout" => restart(GATEWAY);
     }
 }
@@ -187,10 +194,10 @@ named_enum! {
 section! {
     /// PROXY protocol on the client ports.
     ProxyProtocol {
-        /// Default auto.
+        /// `auto`: a header is accepted from trusted addresses, but not required. `required`: connections without one
+        /// are closed. `off`: none is expected.
         mode: ProxyMode = ProxyMode::Auto, "mode" => restart(GATEWAY | API);
-        /// Addresses or networks (CIDR) that may send the header, and `X-Forwarded-For`. Default: empty, which allows
-        /// all.
+        /// Addresses or networks (CIDR) that may send the header, and `X-Forwarded-For`; not set: all.
         trusted: Vec<String> = Vec::new(), "trusted" => restart(GATEWAY | API);
     }
 }
@@ -198,29 +205,29 @@ section! {
 section! {
     /// Limits of client connections.
     Limits {
-        /// Time between the accept and the CONNECT. Default 10s.
+        /// Maximum time from accepting a connection until its CONNECT.
         handshake_timeout: Duration = secs(10), "handshakeTimeout", millis(100)..=secs(120) => restart(GATEWAY);
-        /// Maximum size of a frame. Default 1MB.
+        /// Maximum size of a frame.
         frame_bytes: ByteSize = ByteSize::mib(1), "frameBytes", ByteSize::kib(1)..=ByteSize::mib(1) => restart(GATEWAY);
-        /// Maximum number of SENDs of a connection that wait for a response. Default 64.
+        /// Maximum number of SENDs of a connection that wait for their SENDACK. Further SENDs are held back.
         frames_unsettled: u32 = 64, "framesUnsettled", 1..=4096 => restart(GATEWAY);
-        /// Maximum size of these SENDs. Default 256KB.
+        /// Maximum total size of the SENDs of a connection that wait for their SENDACK.
         bytes_unsettled: ByteSize = ByteSize::kib(256), "bytesUnsettled", ByteSize::kib(1)..=ByteSize::mib(16)
             => restart(GATEWAY);
-        /// Maximum size of the frames that are parsed in advance while SENDs wait. Default 1MB.
+        /// Maximum size of the frames that are parsed in advance while SENDs are held back, at least `bytesUnsettled`.
         parse_ahead_bytes: ByteSize = ByteSize::mib(1), "parseAheadBytes", ByteSize::kib(1)..=ByteSize::mib(64)
             => restart(GATEWAY);
         /// Maximum size of the data that wait for the socket of a connection. Above it, the connection is closed.
-        /// Default 8MB.
         outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1)
             => restart(GATEWAY);
-        /// Maximum size of the waiting data of all connections of a gateway. Default 256MB, or less with little memory.
+        /// Maximum size of the waiting data of all connections of a gateway, at least `outboundBytes`. It shrinks with
+        /// less than 8GB of memory, unless it is set above the default.
         outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64)
             => restart(GATEWAY);
         /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
         /// A short burst of up to five times this number is allowed.
         messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000 => restart(API | USER);
-        /// True: an overloaded node refuses the messages that it cannot store in time. Default true.
+        /// True: an overloaded node refuses the messages that it cannot store in time.
         shed_load: bool = true, "shedLoad" => restart(GATEWAY | API);
         /// Maximum number of connections from one address; 0: no limit.
         connections_per_address: u32 = 0, "connectionsPerAddress", 0..=u32::MAX => restart(GATEWAY);
@@ -230,14 +237,14 @@ section! {
 section! {
     /// Sizes of the worker pools: 1 to 64, or `auto`, which is an eighth of the cores, between 1 and 4.
     Workers {
-        /// Default 1.
+        /// Number of user workers.
         user: PoolSize = PoolSize(1), "user" => LIVE;
-        /// Default 1.
+        /// Number of channel workers.
         channel: PoolSize = PoolSize(1), "channel" => LIVE;
-        /// Default 1.
+        /// Number of push workers.
         push: PoolSize = PoolSize(1), "push" => LIVE;
         /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a
-        /// crash affects all three. Default false; read at the start of the supervisor.
+        /// crash affects all three.
         one_process: bool = false, "oneProcess" => pinned(WORKERS);
     }
 }
@@ -249,7 +256,7 @@ section! {
         batches: u16 = 2, "batches", 1..=64 => restart(GATEWAY | API | WORKERS | PLUGIN_HOST);
         /// Maximum number of items in a batch.
         batch_items: u16 = 1024, "batchItems", 1..=1024 => restart(GATEWAY | API | WORKERS | PLUGIN_HOST);
-        /// A busy gateway collects SENDs for this time, which saves CPU. 0: it passes each on at once. Default 4ms.
+        /// A busy gateway collects SENDs for this time, which saves CPU. 0: it passes each on at once.
         send_interval: KeepZero<Duration> = KeepZero(millis(4)), "sendInterval",
             KeepZero(Duration::ZERO)..=KeepZero(millis(50)) => restart(GATEWAY);
     }
@@ -258,36 +265,34 @@ section! {
 section! {
     /// Supervisor.
     Supervisor {
-        /// Base of the runtime folder; empty: see [`crate::runtime_dir`].
+        /// Base of the runtime folder, at most 60 bytes; not set: `/run/wukongim` if that is writable.
         runtime_dir: String = String::new(), "runtimeDir" => pinned(NO_DAEMON);
-        /// Maximum time from the start of a daemon until it is ready. Default 60s.
+        /// Maximum time from the start of a daemon until it is ready.
         start_timeout: Duration = secs(60), "startTimeout", millis(100)..=hours(1) => LIVE;
         /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its
-        /// data keeps its own deadline. Default 75s.
+        /// data keeps its own deadline.
         stop_timeout: Duration = secs(75), "stopTimeout", millis(100)..=hours(1) => LIVE;
-        /// Number of retries after a failed start. Default 0.
+        /// Number of retries after a failed start.
         start_retries: u16 = 0, "startRetries", 0..=100 => pinned(NO_DAEMON);
         /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it
-        /// requires are ready. Default 0: all start at once.
+        /// requires are ready. 0: all start at once.
         start_parallelism: u16 = 0, "startParallelism", 0..=1000 => LIVE;
         /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the
-        /// control group tree. Default auto.
+        /// control group tree.
         cgroup: String = "auto".into(), "cgroup" => pinned(NO_DAEMON);
         /// Writes events to the systemd journal: `auto` (when systemd runs the supervisor), `off`, or the path of a
-        /// journal socket. Default auto.
+        /// journal socket.
         journal: String = "auto".into(), "journal" => pinned(NO_DAEMON);
         /// True: daemons can write only to the paths that they need, if the kernel supports Landlock. To write core
-        /// files into a folder, set it to false. Default true.
+        /// files into a folder, set it to false.
         sandbox: bool = true, "sandbox" => pinned(PLUGIN_HOST);
         /// Maximum size of the log of a daemon or of the supervisor. Above it, older lines are moved to `<name>.log.1`.
-        /// Default 64MB.
         log_bytes: ByteSize = ByteSize::mib(64), "logBytes", ByteSize::kib(64)..=ByteSize::gib(64) => pinned(NO_DAEMON);
         /// Group whose members have all permissions on the control socket, like root and the user of the supervisor.
-        /// Default: none.
         admin_group: String = String::new(), "adminGroup" => pinned(NO_DAEMON);
-        /// Group whose members may start, stop, restart, scale, roll, hold and reset. Default: none.
+        /// Group whose members may start, stop, restart, scale, roll, hold and reset.
         operator_group: String = String::new(), "operatorGroup" => pinned(NO_DAEMON);
-        /// Group whose members can only read. Default: none.
+        /// Group whose members can only read.
         viewer_group: String = String::new(), "viewerGroup" => pinned(NO_DAEMON);
     }
     sections {
@@ -318,9 +323,10 @@ section! {
 }
 
 section! {
-    /// Settings of one daemon. Values that are not set use the default of the supervisor.
+    /// Settings of one daemon: `cluster`, `gateway`, `api`, `worker.user`, `worker.channel`, `worker.push` or
+    /// `plugin-host`. The limits of a control group need cgroup v2 with delegated controllers.
     DaemonPolicy {
-        /// Default always.
+        /// When a daemon that has ended is started again: `always`, `on-failure` or `never`.
         restart: Restart = Restart::Always, "restart" => LIVE;
         /// Maximum time from the start until the daemon is ready; not set: `supervisor.startTimeout`.
         start_timeout: Option<Duration> = None, "startTimeout", millis(100)..=hours(24) => LIVE;
@@ -328,8 +334,7 @@ section! {
         stop_timeout: Option<Duration> = None, "stopTimeout", millis(100)..=hours(24) => restart(THIS_DAEMON);
         /// Extended start timeout for a daemon that still uses CPU or does I/O; not set: 10m.
         start_timeout_max: Option<Duration> = None, "startTimeoutMax", millis(100)..=TIME_MAX => LIVE;
-        /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default
-        /// false.
+        /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM.
         abort_on_timeout: bool = false, "abortOnTimeout" => LIVE;
         /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for
         /// cluster, none for others.
@@ -344,17 +349,19 @@ section! {
         /// begins with five crashes in a minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not
         /// set: restarts continue forever.
         escalate_after: Option<Duration> = None, "escalateAfter", millis(100)..=TIME_MAX => LIVE;
-        /// Handling of the daemon when the supervisor dies. Default adopt.
+        /// Handling of the daemon when the supervisor dies. `adopt`: it continues, and the next supervisor takes it
+        /// over. `kill`: it gets SIGTERM.
         orphans: Orphans = Orphans::Adopt, "orphans" => restart(THIS_DAEMON);
-        /// Memory limit of the daemon's control group; not set: none. Below the allowed range no daemon can start.
+        /// Memory limit of the daemon's control group.
+        // Below this range no daemon can start.
         memory_max: Option<ByteSize> = None, "memoryMax", ByteSize::mib(8)..=SIZE_MAX => restart(THIS_DAEMON);
-        /// Maximum number of processes and threads in the daemon's control group; not set: no limit. The kernel refuses
-        /// values above the allowed range.
+        /// Maximum number of processes and threads in the daemon's control group.
+        // The kernel refuses values above this range.
         pids_max: Option<u32> = None, "pidsMax", 8..=4_194_304 => restart(THIS_DAEMON);
         /// CPU weight of the daemon's control group; not set: 100.
         cpu_weight: Option<u16> = None, "cpuWeight", 1..=10_000 => restart(THIS_DAEMON);
-        /// Maximum number of open descriptors; not set: that of the supervisor. Below the allowed range a daemon cannot
-        /// work.
+        /// Maximum number of open descriptors; not set: that of the supervisor.
+        // Below this range a daemon cannot work.
         files_max: Option<u64> = None, "filesMax", 64..=u64::MAX => restart(THIS_DAEMON);
     }
     sections {
@@ -370,30 +377,30 @@ section! {
     /// further pause is `factor` times longer, up to `cap`. A changed setting applies from the next crash on. Only the
     /// supervisor uses these settings, not the native systemd units.
     BackoffPolicy {
-        /// First pause. Also used after a crash before the daemon was ready. Default 200ms.
+        /// First pause. Also used after a crash before the daemon was ready.
         base: KeepZero<Duration> = KeepZero(millis(200)), "base", KeepZero(millis(1))..=KeepZero(hours(1)) => LIVE;
-        /// Factor by which the pause grows. Default 2.
+        /// Factor by which the pause grows.
         factor: KeepZero<f64> = KeepZero(2.0), "factor", KeepZero(1.0)..=KeepZero(100.0) => LIVE;
-        /// Longest pause, at least `base`. Default 30s.
+        /// Longest pause, at least `base`.
         cap: KeepZero<Duration> = KeepZero(secs(30)), "cap", KeepZero(millis(1))..=KeepZero(hours(24)) => LIVE;
-        /// Maximum fraction by which a pause is randomly made longer or shorter. Default 0.2.
+        /// Maximum fraction by which a pause is randomly made longer or shorter.
         jitter: KeepZero<f64> = KeepZero(0.2), "jitter", KeepZero(0.0)..=KeepZero(1.0) => LIVE;
         /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that
-        /// is longer. Default 60s.
+        /// is longer.
         reset_after: KeepZero<Duration> = KeepZero(secs(60)), "resetAfter", KeepZero(secs(1))..=KeepZero(hours(24 * 7))
             => LIVE;
     }
 }
 
 section! {
-    /// Liveness checks of a daemon. A change applies at once. Daemons with the same period are checked together. A
-    /// different period causes additional wake-ups.
+    /// Liveness checks of a daemon. Daemons with the same period are checked together. A different period causes
+    /// additional wake-ups.
     LivenessPolicy {
-        /// Interval between two checks. Default 10s.
+        /// Interval between two checks.
         period: KeepZero<Duration> = KeepZero(secs(10)), "period", KeepZero(millis(100))..=KeepZero(hours(1)) => LIVE;
-        /// Timeout of one check, less than `period`. Default 2s.
+        /// Timeout of one check, less than `period`.
         timeout: KeepZero<Duration> = KeepZero(secs(2)), "timeout", KeepZero(millis(10))..=KeepZero(secs(600)) => LIVE;
-        /// Number of missed checks in a row after which the daemon counts as hung and is restarted. Default 3.
+        /// Number of missed checks in a row after which the daemon counts as hung and is restarted.
         failures: KeepZero<u16> = KeepZero(3), "failures", KeepZero(1)..=KeepZero(100) => LIVE;
     }
 }
@@ -401,7 +408,7 @@ section! {
 section! {
     /// API of the load generator.
     BenchApi {
-        /// No effect yet. Default false.
+        /// No effect yet.
         on: bool = false, "on" => restart(API);
         /// No effect. In the original: a required header.
         token: Secret = Secret::default(), "token" => restart(API);

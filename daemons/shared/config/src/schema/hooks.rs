@@ -61,16 +61,15 @@ section! {
 section! {
     /// Asks the backend before a message is stored.
     BeforeSend {
-        /// URL of the backend; empty: it is not asked.
+        /// URL of the backend; not set: it is not asked.
         url: String = String::new(), "url" => restart(CLUSTER | API | CHANNEL);
-        /// Channel types whose messages are sent to the backend. Default: all.
+        /// Channel types whose messages are sent to the backend; not set: all.
         channel_types: Vec<u8> = Vec::new(), "channelTypes" => restart(API | CHANNEL);
-        /// Timeout of the response. Default 1s.
+        /// Timeout of the response.
         timeout: Duration = secs(1), "timeout", millis(10)..=secs(3) => restart(API | CHANNEL);
-        /// Decides whether a message without a response is sent or refused. Default allow.
+        /// Handling of a message without a response. `allow`: it is sent. `refuse`: the sender is told to retry.
         on_timeout: OnTimeout = OnTimeout::Allow, "onTimeout" => restart(API | CHANNEL);
         /// Secrets to sign each request, as for webhook endpoints. Two are possible while the secret is being changed.
-        /// Default: none.
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | CHANNEL);
     }
 }

@@ -20,47 +20,45 @@ named_enum! {
 section! {
     /// Plugins.
     Plugin {
-        /// True: programs in the plugin folder are started. Default true.
+        /// True: programs in the plugin folder are started.
         enable: bool = true, "enable" => restart(CHANNEL | PLUGIN_HOST);
-        /// True: programs that are added, replaced or removed later are started, restarted or stopped. Default true.
+        /// True: programs that are added, replaced or removed later are started, restarted or stopped.
         hot_reload: bool = true, "hotReload" => restart(CHANNEL | PLUGIN_HOST);
-        /// Maximum time for a plugin to stop. Default 5s.
+        /// Maximum time for a plugin to stop.
         stop_timeout: Duration = secs(5), "stopTimeout", millis(100)..=secs(60) => restart(CHANNEL | PLUGIN_HOST);
-        /// Memory limit of each plugin. A plugin that exceeds it is restarted. Default 1GB.
+        /// Memory limit of each plugin. A plugin that exceeds it is restarted.
         memory: ByteSize = ByteSize::gib(1), "memory", ByteSize::mib(16)..=ByteSize::gib(1024)
             => restart(CHANNEL | PLUGIN_HOST);
-        /// Memory limits of single plugins, as `<number>=<size>`.
+        /// Memory limits of single plugins, each as `<id>=<size>`.
         memory_of: Vec<PluginMemoryLimit> = Vec::new(), "memoryOf" => restart(CHANNEL | PLUGIN_HOST);
         /// Environment variables for plugins, as `<name>=<value>`.
         env: Vec<EnvVar> = Vec::new(), "env" => restart(CHANNEL | PLUGIN_HOST);
-        /// Timeout for one plugin to check a message before it is sent. Default 1s.
+        /// Timeout for one plugin to check a message before it is sent.
         timeout: Duration = secs(1), "timeout", millis(10)..=secs(60) => restart(CHANNEL | PLUGIN_HOST);
-        /// Timeout for all plugins together to check a message before it is sent. Default 2s.
+        /// Timeout for all plugins together to check a message before it is sent.
         send_budget: Duration = secs(2), "sendBudget", millis(10)..=secs(4) => restart(CHANNEL | PLUGIN_HOST);
-        /// Order in which plugins are asked. Default desc.
+        /// Order in which plugins are asked. `desc`: the largest priority first. `legacy`: the smallest first.
         order: PluginOrder = PluginOrder::Desc, "order" => restart(CHANNEL | PLUGIN_HOST);
-        /// True: a message is sent even if a plugin fails to answer. False: it is refused with reason 15. Default
-        /// false.
+        /// True: a message is sent even if a plugin fails to answer. False: it is refused with reason 15.
         fail_open: bool = false, "failOpen" => restart(CHANNEL | PLUGIN_HOST);
-        /// Ids ("numbers") of required plugins. While one of them is unavailable, all messages are refused with
-        /// reason 15.
+        /// Ids of required plugins. While one of them is unavailable, all messages are refused with reason 15.
         required: Vec<String> = Vec::new(), "required" => restart(CHANNEL | PLUGIN_HOST);
         /// A bot is a user for whom a plugin answers. True: bots also answer other bots, so two of them may answer each
-        /// other forever. Default false.
+        /// other forever.
         bot_to_bot: bool = false, "botToBot" => restart(CHANNEL | PLUGIN_HOST);
-        /// Maximum time that a plugin needs to handle a message to one of its bots.
-        /// A plugin gets at most 1,800 messages within this time, and further ones wait. Default 10s.
+        /// Maximum time that a plugin needs to handle a message to one of its bots. A plugin gets at most 1,800
+        /// messages within this time, and further ones wait.
         receive_time: Duration = secs(10), "receiveTime", millis(1)..=secs(3600) => restart(CHANNEL | PLUGIN_HOST);
-        /// Maximum time for a new plugin process to warm up before it is called. Default 3s.
+        /// Maximum time for a new plugin process to warm up before it is called.
         warmup: Duration = secs(3), "warmup", millis(0)..=secs(600) => restart(CHANNEL | PLUGIN_HOST);
-        /// Maximum size of a frame to or from a plugin. Default 16MB.
+        /// Maximum size of a frame to or from a plugin.
         max_frame: ByteSize = ByteSize::mib(16), "maxFrame", ByteSize::mib(1)..=ByteSize::mib(24)
             => restart(CHANNEL | PLUGIN_HOST);
-        /// Folder with the programs of the plugins; empty: `<rootDir>/plugins`.
+        /// Folder with the programs of the plugins; not set: `<rootDir>/plugins`.
         dir: String = String::new(), "dir" => restart(CLUSTER | API | CHANNEL | PLUGIN_HOST);
-        /// Folder with a data folder for each plugin; empty: `<dir>/plugindata`.
+        /// Folder with a data folder for each plugin; not set: `<dir>/plugindata`.
         sandbox_dir: String = String::new(), "sandboxDir" => restart(CLUSTER | CHANNEL | PLUGIN_HOST);
-        /// Socket to which plugins connect; empty: inside the runtime folder.
+        /// Socket to which plugins connect; not set: inside the runtime folder.
         socket_path: String = String::new(), "socketPath" => restart(CHANNEL | PLUGIN_HOST);
         /// URLs of plugins that are installed at the start.
         install: Vec<String> = Vec::new(), "install" => restart(CHANNEL | PLUGIN_HOST);

@@ -59,14 +59,14 @@ section! {
 }
 
 section! {
-    /// Limits for the channels of one type; not set: the limits for all channels; 0: no limit.
+    /// Limits for the channels of one type, from 1 to 12; not set: the limits for all channels; 0: no limit.
     RetentionOfType {
-        /// See [`Retention::max_age`].
+        /// Overrides `retention.maxAge`.
         max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX)
             => restart(CLUSTER | API);
-        /// See [`Retention::max_count`].
+        /// Overrides `retention.maxCount`.
         max_count: Option<KeepZero<u64>> = None, "maxCount" => restart(CLUSTER | API);
-        /// See [`Retention::max_bytes`].
+        /// Overrides `retention.maxBytes`.
         max_bytes: Option<KeepZero<ByteSize>> = None, "maxBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX)
             => restart(CLUSTER | API);
     }

@@ -7,7 +7,7 @@ section! {
     Tls {
         /// File with the certificate and its chain, PEM.
         cert_file: String = String::new(), "certFile" => restart(GATEWAY | API);
-        /// File with the private key, PEM; empty: the key is in `certFile`.
+        /// File with the private key, PEM; not set: the key is in `certFile`.
         key_file: String = String::new(), "keyFile" => restart(GATEWAY | API);
     }
 }
@@ -15,9 +15,9 @@ section! {
 section! {
     /// The same certificate with the key names of the original.
     WssConfig {
-        /// See [`Tls::cert_file`].
+        /// Another name for `tls.certFile`.
         cert_file: String = String::new(), "certFile" => restart(GATEWAY | API);
-        /// See [`Tls::key_file`].
+        /// Another name for `tls.keyFile`.
         key_file: String = String::new(), "keyFile" => restart(GATEWAY | API);
     }
 }

@@ -7,23 +7,24 @@ use crate::reload::{API, PLUGIN_HOST, PUSH, USER, restart};
 use crate::value::{KeepZero, Secret};
 
 section! {
-    /// Business backends.
+    /// Backends that get events.
     Webhook {
-        /// URL of the endpoint `default`; empty: no endpoint over HTTP.
+        /// URL of the endpoint `default`; not set: no endpoint over HTTP.
         http_addr: String = String::new(), "httpAddr" => restart(API | USER | PUSH);
         /// Address of the endpoint `default` for gRPC. If set, it is used instead of `httpAddr`.
         grpc_addr: String = String::new(), "grpcAddr" => restart(API | USER | PUSH);
-        /// Default 500ms.
+        /// Maximum time for which messages are collected for one `msg.notify` request.
         msg_notify_event_push_interval: Duration = millis(500), "msgNotifyEventPushInterval", millis(1)..=hours(1)
             => restart(API | USER | PUSH);
-        /// Default 100.
+        /// Maximum number of messages in one `msg.notify` request.
         msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush", 1..=10_000
             => restart(API | USER | PUSH);
         /// An event becomes a dead letter after this many refusals, if the backend accepts other events in between; 0:
-        /// never. Default 5.
+        /// never.
         msg_notify_event_retry_max_count: KeepZero<u32> = KeepZero(5), "msgNotifyEventRetryMaxCount",
             KeepZero(0)..=KeepZero(1000) => restart(API | USER | PUSH);
-        /// Events for the endpoint `default`; empty: all.
+        /// Events for the endpoint `default`; not set: `msg.notify`, `msg.offline` and `user.onlinestatus`, but not
+        /// `msg.updated`.
         focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
         /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only
         /// when its connection has ended.
@@ -40,21 +41,21 @@ section! {
 }
 
 section! {
-    /// A further backend.
+    /// A list of further backends, each with its own queue.
     Endpoint {
-        /// Letters from a to z, digits, `-` and `_`; at most 32.
+        /// Name of at most 32 letters from a to z, digits, `-` and `_`.
         name: String = String::new(), "name" => restart(API | USER | PUSH);
         /// URL of the endpoint; `grpc://host:port` for gRPC.
         url: String = String::new(), "url" => restart(API | USER | PUSH);
-        /// Events for this endpoint; empty: all.
+        /// Events for this endpoint, with the same default as `webhook.focusEvents`.
         events: Vec<String> = Vec::new(), "events" => restart(API | USER | PUSH);
-        /// Channel types whose messages are sent to this endpoint; empty: all.
+        /// Channel types whose messages are sent to this endpoint; not set: all.
         channel_types: Vec<u8> = Vec::new(), "channelTypes" => restart(API | USER | PUSH);
         /// Secrets to sign each request. Two are possible while the secret is being changed.
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER | PUSH);
-        /// True: `msg.offline` is sent as an array. Default false.
+        /// True: `msg.offline` is sent as an array.
         batch: bool = false, "batch" => restart(API | USER | PUSH);
-        /// Time for which messages wait for this backend. Default 7d.
+        /// Time for which messages wait for this backend.
         keep_for: Duration = hours(168), "keepFor", secs(60)..=hours(168) => restart(API | USER | PUSH);
     }
 }

@@ -100,5 +100,8 @@ pub(crate) fn fix() -> anyhow::Result<()> {
         "--allow-staged",
     ]))?;
     run_verbose(cargo(&root)?.args(["fmt", "--all"]))?;
-    crate::metrics_doc::write(&root, &read_rust_sources(&root)?)
+    crate::metrics_doc::write(&root, &read_rust_sources(&root)?)?;
+    // Tests write the pages of the configuration and of the command lines, because they see the definitions.
+    let tests = ["test", "-p", "wk-config", "-p", "wk-supervisor", "--lib", "--bins", "reference_page"];
+    run_verbose(cargo(&root)?.args(tests).env("UPDATE_DOCS", "1"))
 }

@@ -44,7 +44,7 @@ enum Command {
     Check(check::Options),
     /// Checks all dependencies for known vulnerabilities
     Advisories(deny::AdvisoryOptions),
-    /// Formats, applies what clippy can fix, and writes the tables of metrics
+    /// Formats, applies what clippy can fix, and writes the generated reference pages
     Fix,
     /// Whole-system tests with the real binaries (development profile) and the published SDKs
     E2e(e2e::Options),

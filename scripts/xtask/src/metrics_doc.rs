@@ -10,6 +10,8 @@ use anyhow::{Context, ensure};
 use crate::workspace::SourceFile;
 
 const DOC_PATH: &str = "docs/reference/metrics.md";
+/// Page that says which metrics to watch. All that it names must exist.
+const GUIDE_PATH: &str = "docs/operate/monitoring.md";
 /// Last line of the part that is written by hand.
 const GENERATED_MARKER: &str = "<!-- Written by `cargo xtask fix`: change the registrations in the code instead. -->\n";
 /// Headings, and the files with their metrics.
@@ -17,7 +19,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Gateway", &["daemons/gateway/src/metrics.rs"]),
     ("Workers", &["daemons/worker/src/metrics.rs"]),
     ("Cluster", &["daemons/cluster/src/metrics.rs"]),
-    ("Api", &["daemons/api/business/src/metrics.rs"]),
+    ("API", &["daemons/api/business/src/metrics.rs"]),
     ("Plugin host", &["daemons/plugin-host/src/metrics.rs"]),
     ("Supervisor", &["supervisor/src/metrics.rs", "supervisor/src/control/metrics_page.rs"]),
     ("Every process", &["daemons/shared/telemetry/src/process.rs", "daemons/shared/telemetry/src/damaged.rs"]),
@@ -39,6 +41,13 @@ const REGISTRATION_KEYWORDS: &[(&str, &str, usize)] = &[
 ];
 /// Prefixes of metric names.
 const PREFIXES: &[&str] = &["wk_", "app_", "db_", "cluster_", "system_", "process_"];
+/// Units in the names of metrics, and at the end of their help texts.
+const UNITS: &[(&str, &str)] = &[
+    ("_seconds", " Unit: s."),
+    ("_milliseconds", " Unit: ms."),
+    ("_microseconds", " Unit: us."),
+    ("_bytes", " Unit: bytes."),
+];
 
 #[derive(Debug, PartialEq, Eq)]
 struct Metric<'a> {
@@ -47,6 +56,16 @@ struct Metric<'a> {
     kind: &'static str,
     labels: Vec<&'a str>,
     help: &'a str,
+}
+
+impl Metric<'_> {
+    /// Renders the row of the metric. It leaves out a unit that the name already has.
+    fn table_row(&self) -> String {
+        let labels = if self.labels.is_empty() { String::new() } else { format!("{{{}}}", self.labels.join(",")) };
+        let names = self.names.iter().map(|name| format!("`{name}{labels}`")).collect::<Vec<_>>().join(", ");
+        let help = UNITS.iter().filter(|(word, _)| names.contains(word)).find_map(|(_, s)| self.help.strip_suffix(s));
+        format!("| {names} | {} | {} |\n", self.kind, help.unwrap_or(self.help).replace('|', "\\|"))
+    }
 }
 
 /// Writes the tables.
@@ -70,7 +89,7 @@ fn actual_and_expected(root: &Path, sources: &[SourceFile]) -> anyhow::Result<(S
         .with_context(|| format!("{DOC_PATH} has lost the line {GENERATED_MARKER}"))?;
     let mut tables = String::new();
     for (heading, files) in SECTIONS {
-        write!(tables, "\n### {heading}\n\n| Name | Kind | Labels | Says |\n|---|---|---|---|\n")?;
+        write!(tables, "\n## {heading}\n\n| Metric | Type | Meaning |\n|---|---|---|\n")?;
         for path in *files {
             let source_file = sources
                 .iter()
@@ -80,16 +99,14 @@ fn actual_and_expected(root: &Path, sources: &[SourceFile]) -> anyhow::Result<(S
             let code = join_continued_lines(&source_file.text.replace("\\\"", "'"));
             let metrics = parse_metrics(&code);
             ensure!(!metrics.is_empty(), "no metric is found in {path}");
-            for Metric { names, kind, labels, help } in metrics {
-                let quoted =
-                    |items: Vec<&str>| items.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ");
-                writeln!(tables, "| {} | {kind} | {} | {help} |", quoted(names), quoted(labels))?;
-            }
+            tables.extend(metrics.iter().map(Metric::table_row));
         }
     }
-    let mentioned = handwritten.split('`').skip(1).step_by(2).filter(|text| text.starts_with("wk_"));
-    for name in mentioned.filter_map(|text| text.split('{').next()) {
-        ensure!(tables.contains(&format!("`{name}`")), "{DOC_PATH} names {name}, which no code registers");
+    let guide = fs::read_to_string(root.join(GUIDE_PATH)).with_context(|| format!("read {GUIDE_PATH}"))?;
+    let mentioned = guide.split('`').skip(1).step_by(2).filter(|text| text.starts_with("wk_"));
+    for name in mentioned.filter_map(|text| text.split(['{', ' ']).next()) {
+        let is_registered = ['`', '{'].iter().any(|end| tables.contains(&format!("`{name}{end}")));
+        ensure!(is_registered, "{GUIDE_PATH} names {name}, which no code registers");
     }
     let expected = format!("{handwritten}{GENERATED_MARKER}{tables}");
     Ok((actual, expected))
@@ -157,6 +174,13 @@ fn tokenize(line: &str) -> impl Iterator<Item = Token<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn row_has_the_labels_and_only_a_unit_that_the_name_lacks() {
+        let row = |name, labels| Metric { names: vec![name], kind: "gauge", labels, help: "A|B. Unit: s." }.table_row();
+        assert_eq!(row("wk_x_seconds", vec!["a", "b"]), "| `wk_x_seconds{a,b}` | gauge | A\\|B. |\n");
+        assert_eq!(row("wk_x", Vec::new()), "| `wk_x` | gauge | A\\|B. Unit: s. |\n");
+    }
 
     #[test]
     fn parses_all_registration_forms() {

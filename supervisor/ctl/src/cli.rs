@@ -4,8 +4,6 @@ mod backup;
 pub(crate) mod help;
 mod import;
 mod integrations;
-#[cfg(test)]
-mod reference;
 
 use std::path::PathBuf;
 use std::time::Duration;

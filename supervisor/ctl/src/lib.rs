@@ -59,6 +59,7 @@ mod verify;
 mod webhooks;
 mod why;
 
+pub use cli::help::COMMAND_GROUPS;
 pub use cli::{Cli, GraphFormat};
 pub use restore::awaits_first_start;
 pub use run::main;

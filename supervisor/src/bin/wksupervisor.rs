@@ -17,6 +17,11 @@ use wk_supervisor::takeover::reap::{self, ReapResult};
 use wk_supervisor::{check, early_stop};
 use wk_types::Exit;
 
+// Cargo would take a file beside this one for a program.
+#[cfg(test)]
+#[path = "wksupervisor/reference.rs"]
+mod reference;
+
 const EXIT_CODES: &str = "Exit codes:
   0    clean stop; check: no errors were found
   64   wrong command line

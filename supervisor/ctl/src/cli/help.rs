@@ -19,7 +19,7 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
   7  cancelled or superseded         78  configuration refused";
 
 /// All commands for people, by task.
-pub(super) const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
+pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Look at the node", &["status", "top", "why", "logs", "events", "metrics", "analyze", "graph"]),
     ("Start, stop and change it", &["start", "stop", "restart", "roll", "scale", "reload", "reexec", "op"]),
     ("Handle a faulty daemon", &["hold", "unhold", "reset", "signal"]),

@@ -4,13 +4,13 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::thread::available_parallelism;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, yield_now};
-use tokio_util::context::TokioContext;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::limits::REQUEST_THREADS_MAX;
@@ -56,6 +56,37 @@ impl Drop for PoolRuntime {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
+    }
+}
+
+/// Work that is polled and dropped in the context of the caller's runtime. Destructors of cancelled work may start
+/// tasks and timers too, and the runtime of the pool has no timers.
+struct InCallerRuntime<W> {
+    /// `None` only while it is dropped.
+    work: Option<Pin<Box<W>>>,
+    caller: Handle,
+}
+
+impl<W> InCallerRuntime<W> {
+    fn new(work: W) -> Self {
+        Self { work: Some(Box::pin(work)), caller: Handle::current() }
+    }
+}
+
+impl<W: Future> Future for InCallerRuntime<W> {
+    type Output = W::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<W::Output> {
+        let Self { work, caller } = self.get_mut();
+        let _context = caller.enter();
+        work.as_mut().map_or(Poll::Pending, |work| work.as_mut().poll(cx))
+    }
+}
+
+impl<W> Drop for InCallerRuntime<W> {
+    fn drop(&mut self) {
+        let _context = self.caller.enter();
+        self.work = None;
     }
 }
 
@@ -126,7 +157,7 @@ impl ThreadPool {
         W: Future<Output: Send + 'static> + Send + 'static,
     {
         match self.inner.as_ref().and_then(|inner| inner.runtime.as_ref()) {
-            Some(runtime) => AbortOnDropHandle::new(runtime.spawn(TokioContext::new(work, Handle::current()))).await,
+            Some(runtime) => AbortOnDropHandle::new(runtime.spawn(InCallerRuntime::new(work))).await,
             None => Ok(work.await),
         }
     }
@@ -225,5 +256,28 @@ mod tests {
         started_rx.await.unwrap();
         caller.abort();
         assert!(dropped_rx.await.is_err(), "what the work held is dropped");
+    }
+
+    #[tokio::test]
+    async fn cancelled_work_is_dropped_in_the_callers_runtime() {
+        struct SendRuntimeOnDrop(Option<oneshot::Sender<Handle>>);
+        impl Drop for SendRuntimeOnDrop {
+            fn drop(&mut self) {
+                self.0.take().unwrap().send(Handle::current()).unwrap();
+            }
+        }
+        let pool = ThreadPool::start(1).unwrap();
+        let (started_tx, started_rx) = oneshot::channel();
+        let (runtime_tx, runtime_rx) = oneshot::channel();
+        let work = async move {
+            let _guard = SendRuntimeOnDrop(Some(runtime_tx));
+            started_tx.send(()).unwrap();
+            std::future::pending::<()>().await;
+        };
+        let shared_pool = pool.clone();
+        let caller = tokio::spawn(async move { shared_pool.run(work).await });
+        started_rx.await.unwrap();
+        caller.abort();
+        assert_eq!(runtime_rx.await.unwrap().runtime_flavor(), Handle::current().runtime_flavor());
     }
 }

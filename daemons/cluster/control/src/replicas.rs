@@ -72,9 +72,28 @@ impl ReplicaView {
         let (all, actual) = (members.list(), self.members_of(group).unwrap_or_default());
         let planned: Vec<NodeId> = all.iter().map(|member| member.id).filter(|id| members.keeps(*id, group)).collect();
         let copies = if replication.copies == 0 { all.len() } else { all.len().min(replication.copies.into()) };
+        // If too few nodes stay, each of them keeps everything. Then the replicas of a retiring node cannot move.
+        let must_move = |id: &NodeId| replication.retiring.contains(id) && !replication.nodes.is_empty();
         planned.len() == copies
-            && planned.iter().all(|id| actual.contains(*id) && !replication.retiring.contains(id))
+            && planned.iter().all(|id| actual.contains(*id) && !must_move(id))
             && actual.voters == members.group_voters(group)
             && self.applied(group).all(|(node, index)| (index > 0) == planned.contains(&node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_cluster_state::cluster::members::MemberChange;
+    use wk_cluster_state::group::channel_group_id;
+
+    use super::*;
+
+    #[test]
+    fn retiring_one_of_three_nodes_with_three_copies_moves_nothing() {
+        let (mut members, group) = (Members::distributed_for_test(3, &[1]), channel_group_id(0));
+        assert!(members.apply(MemberChange::SetCopies(3)) && members.apply(MemberChange::Retire(NodeId(3))));
+        let report = GroupMembers { group: group.0, voters: vec![1, 2, 3], ..GroupMembers::default() };
+        let state = Arc::new(State { channel_groups: vec![report], applied: vec![1; 64], ..State::default() });
+        assert!(ReplicaView::new(&members, |_| Some((Arc::clone(&state), true))).is_settled(&members, group));
     }
 }

@@ -7,7 +7,7 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSyn
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, waitForCount, freePorts, openPage, until } from './browser.mjs';
+import { Node, closeBrowser, waitForCount, freePorts, openPage, saveScreenshot, until } from './browser.mjs';
 
 const guide = readFileSync(new URL('../../../../docs/start/app.md', import.meta.url), 'utf8');
 
@@ -150,6 +150,24 @@ test('two users chat, edit and recall with the published SDK and a login-only ba
   await ben.evaluate(() => globalThis.app.sdk.connect());
   await listItem(ben, 'messages', 'missed 104.').waitFor();
   assert.equal(await ben.locator('#messages li', { hasText: 'missed' }).count(), 105);
+});
+
+test('screenshot: a chat with an edit, a recall and read receipts', async (t) => {
+  await node.sendText('eve', 'mia', 1, 'See you on Friday');
+  await node.sendText('josé', 'mia', 1, 'Here are the slides');
+  const [mia, tom] = [await openApp(t, 'mia'), await openApp(t, 'tom')];
+  await startChat(mia, 'tom');
+  await write(mia, 'Lunch at 12:00?');
+  await openChat(tom, 'mia');
+  await waitForStatus(mia, 'Lunch', 'read by 1 of 1');
+  await editMessage(mia, 'Lunch', 'Lunch at 12:30?');
+  await write(tom, 'Wrong chat');
+  await waitForStatus(tom, 'Wrong chat', 'read by 1 of 1');
+  await listItem(tom, 'messages', 'Wrong chat').getByRole('button', { name: 'Recall' }).click();
+  await write(tom, 'Yes, I have booked a table');
+  for (const text of ['Lunch at 12:30?', 'tom recalled a message', 'booked a table']) await listItem(mia, 'messages', text).waitFor();
+  await listItem(mia, 'chats', 'josé: Here are the slides (1)').waitFor();
+  await saveScreenshot(mia, 'app', { width: 832, height: 400 });
 });
 
 test('a slow list of chats does not undo what another device has read', async (t) => {

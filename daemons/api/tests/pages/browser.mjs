@@ -273,6 +273,17 @@ export function reloadUntilVisible(page, locator) {
   }, String(locator));
 }
 
+/**
+ * Saves a picture of the page as `NAME.png` in the folder that `WK_SCREENSHOTS` names. Without the variable it does nothing.
+ * @param {string} name
+ * @param {{ width: number, height: number }} [size] of the window; without it, the picture shows the whole page
+ */
+export async function saveScreenshot(page, name, size) {
+  if (!process.env.WK_SCREENSHOTS) return;
+  if (size) await page.setViewportSize(size);
+  await page.screenshot({ path: join(process.env.WK_SCREENSHOTS, `${name}.png`), fullPage: !size, animations: 'disabled' });
+}
+
 /** Waits until there are so many. */
 export const waitForCount = (locator, count) => until(async () => await locator.count() === count, `${count} of ${locator}`);
 

@@ -6,7 +6,7 @@ import { execFileSync, spawn } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, waitForCount, openPage, checkKeyboardAccess, checkAccessibility, until, visit } from './browser.mjs';
+import { Node, closeBrowser, waitForCount, openPage, checkKeyboardAccess, checkAccessibility, saveScreenshot, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -351,6 +351,18 @@ test('a visitor kills a worker and sees its downtime', async (t) => {
   const [dead, written] = await Promise.all(['was dead for', 'written after'].map((step) => parseSeconds(page.locator('.story').getByText(step).locator('span'))));
   assert.ok(dead >= 1 && written < dead, `dead for ${dead} s, written after ${written} s`);
   assert.equal(await disconnectCount(page), '0');
+});
+
+test('screenshot: a chat continues after a worker was killed', async (t) => {
+  const page = await openDemo(t, { width: 1280 });
+  await page.getByRole('button', { name: 'Kill worker.channel' }).click();
+  await page.locator('.hops li', { hasText: 'worker.channel' }).getByText(/^back after/).waitFor();
+  await write(page, 'ann', 'A worker just died. Did you notice?');
+  await panel(page, 'ben').getByText('Did you notice?').waitFor();
+  await write(page, 'ben', 'Not at all.');
+  await panel(page, 'ben').locator('.say', { hasText: 'Not at all.' }).locator('.told:text-is("read")').waitFor();
+  assert.equal(await disconnectCount(page), '0');
+  await saveScreenshot(page, 'demo', { width: 1280, height: 800 });
 });
 
 test('the timeline shows the delays while a worker is kept down', async (t) => {

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { connect } from 'node:net';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, checkAccessibility, reloadUntilVisible, until, visit } from './browser.mjs';
+import { Node, closeBrowser, checkAccessibility, reloadUntilVisible, saveScreenshot, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -54,6 +54,19 @@ test('a chart shows the value under the pointer', async (t) => {
   }, 'the value');
   await page.mouse.move(2, 2);
   await tip.waitFor({ state: 'hidden' });
+});
+
+test('screenshot: the overview counts the clients, which a killed worker does not disconnect', async (t) => {
+  const clients = await Promise.all(Array.from({ length: 20 }, (_, n) => node.connectClient(`user${n}`)));
+  await node.sendText('user0', 'user1', 1, 'hello');
+  await node.wkctl('signal', 'worker.push', 'KILL');
+  const page = await visit(t, node, '/web/', { width: 1280 });
+  await page.getByText(/worker.push@0 was killed by signal 9 and was ready again/).first().waitFor();
+  await page.getByRole('heading', { name: 'All clients are served' }).waitFor();
+  await page.locator('.lane-names .figure').first().getByText('20', { exact: true }).waitFor();
+  await saveScreenshot(page, 'overview', { width: 1280, height: 720 });
+  assert.ok(clients.every((client) => client.open));
+  for (const client of clients) client.socket.destroy();
 });
 
 test('the heading names the impact and links to the cause', async (t) => {

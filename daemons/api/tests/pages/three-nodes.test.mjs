@@ -65,7 +65,7 @@ async function checkLayouts(t, state, paths) {
       for (const [name, path] of Object.entries(paths)) {
         await page.goto(`http://${nodes[1].manager}${path}`);
         const label = `${state}-${name}-${width}-${zh ? 'zh' : 'en'}`;
-        if (process.env.WK_SCREENSHOTS) await page.screenshot({ path: join(process.env.WK_SCREENSHOTS, `${label}.png`), fullPage: true });
+        await saveScreenshot(page, label);
         await checkAccessibility(page, label);
         const cutOff = await page.locator('.scroll:visible').evaluateAll((/** @type {Element[]} */ tables) => tables.filter((table) => table.scrollWidth > table.clientWidth).length);
         assert.equal(cutOff, 0, label);

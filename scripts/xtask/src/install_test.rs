@@ -1,6 +1,6 @@
 //! Tests all ways to install and start a node: from source on a bare machine, from the folder of `cargo install`, and
 //! from the files of a release (package, archive, container image). Each time, two users of the published JavaScript
-//! client chat with each other.
+//! client chat with each other. Except in the image, the requests of the README are run too.
 //!
 //! The programs are built only once, by `scripts/up` in the first test. The development profile is enough, because
 //! speed is not tested.
@@ -19,6 +19,7 @@ use crate::workspace::root;
 use crate::{deb, e2e, release};
 
 mod nspawn;
+mod readme_requests;
 
 use nspawn::{BindMount, NspawnContainer};
 
@@ -40,6 +41,10 @@ exec ./wukongim-*/usr/bin/wksupervisor run";
 const CARGO_INSTALL_SCRIPT: &str =
     "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
 PATH=/root/.cargo/bin:$PATH exec wksupervisor run";
+
+/// Files of a release that can be installed without a container engine, each with the script that starts its node.
+const RELEASE_SCRIPTS: [(&str, &str); 2] =
+    [("its package, without systemd", PACKAGE_SCRIPT), ("its archive", ARCHIVE_SCRIPT)];
 
 /// Longest time until clients are accepted: with a build before it, and without.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -83,15 +88,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     });
     let files = work_dir.path().join("release");
     steps.run("the files of a release", || release::create_artifacts(profile, &target, &files));
-    for (name, script) in [("its package, without systemd", PACKAGE_SCRIPT), ("its archive", ARCHIVE_SCRIPT)] {
-        steps.run(name, || {
-            chat_test.run_on(&NspawnContainer::start(
-                &rootfs,
-                &[BindMount::read_only("/in", files.clone())],
-                script,
-                START_TIMEOUT,
-            )?)
-        });
+    for (name, script) in RELEASE_SCRIPTS {
+        steps.run(name, || chat_test.run_on(&start_release(&rootfs, &files, script)?));
     }
     steps.run("its image, with Docker's restrictions", || {
         let [_, _, image, ..] = release::artifact_names();
@@ -103,6 +101,23 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         chat_test.run_against(&format!("ws://{}:5200", container_node.address())).with_context(|| container_node.log())
     });
     steps.finish()
+}
+
+/// Installs the package and the archive from the folder of a release, each on a bare Debian that does not see the
+/// checkout, and runs the requests of the README.
+pub(crate) fn check_release(files: &Path) -> anyhow::Result<()> {
+    let (files, rootfs) = (files.canonicalize()?, rootfs::ensure_rootfs(MINIMAL_ROOTFS)?);
+    let mut steps = Steps::default();
+    for (name, script) in RELEASE_SCRIPTS {
+        steps.run(&format!("the README's requests with {name}"), || {
+            readme_requests::run_on(&start_release(&rootfs, &files, script)?)
+        });
+    }
+    steps.finish()
+}
+
+fn start_release(rootfs: &Path, files: &Path, script: &str) -> anyhow::Result<NspawnContainer> {
+    NspawnContainer::start(rootfs, &[BindMount::read_only("/in", files.to_owned())], script, START_TIMEOUT)
 }
 
 /// Script that starts a node from source. Source and target folder have the same paths as outside, because build
@@ -145,7 +160,8 @@ impl ChatTest {
     }
 
     fn run_on(&self, container: &NspawnContainer) -> anyhow::Result<()> {
-        self.run_against(&format!("ws://{}", container.ws_addr())).with_context(|| container.log())
+        self.run_against(&format!("ws://{}", container.ws_addr())).with_context(|| container.log())?;
+        readme_requests::run_on(container)
     }
 
     fn run_against(&self, address: &str) -> anyhow::Result<()> {

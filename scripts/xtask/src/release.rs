@@ -1,5 +1,5 @@
 //! Creates the files of a release in one folder: Debian package, archive, container image, Helm chart, licences,
-//! checksums. `cargo xtask places` installs from them.
+//! checksums. Then it tries the package and the archive on a bare Debian.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::container::Image;
 use crate::pgo::PgoTools;
 use crate::steps::{print_status, run_quiet, spinner};
 use crate::workspace::root;
-use crate::{chart, deb, deny, third_party};
+use crate::{chart, deb, deny, install_test, third_party};
 
 /// Version of the release.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -23,7 +23,8 @@ const CHECKSUM_FILE: &str = "SHA256SUMS";
 /// End of the archive's file name.
 const ARCHIVE_SUFFIX: &str = ".tar.gz";
 /// Debian packages that are needed to build a release, in addition to Rust.
-const REQUIRED_PACKAGES: [&str; 6] = ["g++", "make", "libclang-dev", "dpkg-dev", "debootstrap", "buildah"];
+const REQUIRED_PACKAGES: [&str; 8] =
+    ["g++", "make", "libclang-dev", "dpkg-dev", "debootstrap", "buildah", "systemd-container", "curl"];
 /// Newest usable C library: Debian 12, which the image uses, has glibc 2.36. Programs that were linked with a newer one
 /// do not start there.
 const GLIBC_MINOR_MAX: u32 = 36;
@@ -58,6 +59,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     build(&root, profile, &[], pgo_env.as_slice())?;
     let out_dir = options.output.clone().unwrap_or_else(|| target.join(format!("wukongim-{VERSION}")));
     create_artifacts(profile, &target, &out_dir)?;
+    install_test::check_release(&out_dir)?;
     print_status(&format!("\nrelease {VERSION} is in {}:", out_dir.display()));
     for name in artifact_names().iter().map(String::as_str).chain([CHECKSUM_FILE]) {
         print_status(&format!("  {:6.1} MB  {name}", fs::metadata(out_dir.join(name))?.len() as f64 / 1e6));

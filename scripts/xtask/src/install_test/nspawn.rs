@@ -18,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// programs while the node is still being built.
 const PORTS: RangeInclusive<u16> = 20_000..=29_999;
 /// Variables with the node's addresses. Each gets a free port, because other nodes on this machine may use the default
-/// ones.
+/// ones. The first two are for WebSocket clients and for the backend API.
 const ADDRESS_VARS: [(&str, &str); 4] =
-    [("WK_WSADDR", "ws://"), ("WK_ADDR", "tcp://"), ("WK_HTTPADDR", ""), ("WK_MANAGER_ADDR", "")];
+    [("WK_WSADDR", "ws://"), ("WK_HTTPADDR", ""), ("WK_ADDR", "tcp://"), ("WK_MANAGER_ADDR", "")];
 
 /// A file or folder of this machine that is visible inside.
 #[derive(Debug)]
@@ -49,6 +49,7 @@ impl BindMount {
 pub(super) struct NspawnContainer {
     child: Child,
     ws_addr: SocketAddr,
+    api_addr: SocketAddr,
     log: tempfile::NamedTempFile,
 }
 
@@ -71,12 +72,13 @@ impl NspawnContainer {
             ])
             .arg(rootfs);
         command.arg(format!("--machine=wkplace{}", std::process::id())).args(binds.iter().map(BindMount::to_arg));
-        let mut ws_addr = None;
+        let mut addresses = Vec::new();
         for (name, scheme) in ADDRESS_VARS {
             let address = free_ports.next().context("no free port")?.local_addr()?;
             command.arg(format!("--setenv={name}={scheme}{address}"));
-            ws_addr.get_or_insert(address);
+            addresses.push(address);
         }
+        let [ws_addr, api_addr, ..] = addresses[..] else { bail!("no addresses") };
         command.arg("--setenv=HOME=/root");
         // The `cat` at the end keeps a detached node alive until this process ends, which closes the input.
         command.args(["/bin/bash", "-c", &format!("(set -e\n{script}\n) </dev/null && cat")]);
@@ -86,14 +88,14 @@ impl NspawnContainer {
             .stderr(log.reopen()?)
             .spawn()
             .context("run systemd-nspawn")?;
-        let mut container = Self { child, ws_addr: ws_addr.context("no address")?, log };
+        let mut container = Self { child, ws_addr, api_addr, log };
         container.wait_ready(timeout)?;
         Ok(container)
     }
 
     fn wait_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let start = Instant::now();
-        while TcpStream::connect(self.ws_addr).is_err() {
+        while [self.ws_addr, self.api_addr].iter().any(|address| TcpStream::connect(address).is_err()) {
             if let Some(status) = self.child.try_wait()? {
                 bail!("it ended with {status}\n{}", self.log());
             }
@@ -112,6 +114,11 @@ impl NspawnContainer {
     /// WebSocket address for clients.
     pub(super) fn ws_addr(&self) -> SocketAddr {
         self.ws_addr
+    }
+
+    /// Address of the backend API.
+    pub(super) fn api_addr(&self) -> SocketAddr {
+        self.api_addr
     }
 
     /// Output of the machine.

@@ -1,10 +1,13 @@
-//! Checks that references in texts exist: a section of a page (`docs/reference/client.md §8.3`), the target of a link, a
-//! path in backticks.
+//! Checks that references in texts exist: a section of a page (`docs/reference/client.md §8.3`), the target of a link,
+//! a path in backticks.
 //!
-//! A page is named by its path, or by the end of the path if it is unique. Several sections can follow one page. Inside
-//! a page, a section without a page belongs to this page. Sections of an RFC are not checked.
+//! A page is named by its path, or by the end of the path if it is unique. Several sections can follow one page.
+//! Sections of an RFC are not checked.
 //!
 //! A file in backticks can be named by the end of its path (`rules/references.rs`). A folder needs its whole path.
+//!
+//! Messages and templates name pages without backticks, so every path to a page of the manual is checked too. Pages
+//! must not use the section sign at all, because a reader cannot click on it. They link to the heading.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,7 +16,7 @@ use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
 
 /// Extensions of files that can refer to pages.
-pub(crate) const EXTENSIONS: &[&str] = &["rs", "md", "proto", "toml", "yaml", "sh", "py", "txt"];
+pub(crate) const EXTENSIONS: &[&str] = &["rs", "md", "proto", "toml", "yaml", "sh", "py", "txt", "html", "mjs"];
 /// Sign before the number of a section.
 const SECTION_SIGN: char = '§';
 /// Words that may separate two sections of the same page.
@@ -39,7 +42,7 @@ enum Document<'a> {
     Named(&'a str),
     Rfc,
     /// No page is named.
-    Current,
+    Unnamed,
 }
 
 /// Checks all references in the tree. `files` are those of [`EXTENSIONS`].
@@ -57,6 +60,8 @@ pub(crate) fn check(root: &Path, files: &[SourceFile]) -> anyhow::Result<()> {
                 .into_iter()
                 .filter_map(|(document, section)| section_problem(&file.path, document, section, &pages));
             problems.extend(bad_sections.map(|text| format!("{}:{}: {text}", file.path, line_no + 1)));
+            let missing_pages = manual_pages(line).filter(|page| !pages.contains_key(page));
+            problems.extend(missing_pages.map(|page| format!("{}:{}: there is no {page}", file.path, line_no + 1)));
             previous_line = line;
         }
         let missing_paths =
@@ -72,6 +77,7 @@ pub(crate) fn check(root: &Path, files: &[SourceFile]) -> anyhow::Result<()> {
             );
         }
     }
+    problems.dedup();
     ensure_no_problems(problems)
 }
 
@@ -116,7 +122,7 @@ fn section_refs<'a>(previous_line: &'a str, line: &'a str) -> Vec<(Document<'a>,
         if !section.is_empty() {
             let document = match (parse_document(before), found.last()) {
                 // In a list of sections, this one belongs to the same page as the previous one.
-                (Document::Current, Some((last_document, last_section)))
+                (Document::Unnamed, Some((last_document, last_section)))
                     if is_list(before.strip_prefix(last_section)) =>
                 {
                     *last_document
@@ -146,7 +152,7 @@ fn parse_document(before: &str) -> Document<'_> {
         Some(number) if number.parse::<u32>().is_ok() && words.next().is_some_and(|word| word.ends_with("RFC")) => {
             Document::Rfc
         }
-        _ => Document::Current,
+        _ => Document::Unnamed,
     }
 }
 
@@ -154,12 +160,10 @@ fn parse_document(before: &str) -> Document<'_> {
 fn section_problem(file: &str, document: Document<'_>, section: &str, pages: &Pages<'_>) -> Option<String> {
     let (name, page) = match document {
         Document::Rfc => return None,
-        Document::Current => match pages.get_key_value(file).filter(|(_, page)| !page.sections.is_empty()) {
-            Some(current) => current,
-            None => {
-                return Some(format!("chapter {section} of which page? Write docs/PAGE.md {SECTION_SIGN}{section}"));
-            }
-        },
+        _ if file.ends_with(".md") => return Some(format!("link to the heading of chapter {section} instead")),
+        Document::Unnamed => {
+            return Some(format!("chapter {section} of which page? Write PAGE.md {SECTION_SIGN}{section}"));
+        }
         Document::Named(name) => {
             let mut candidates = pages
                 .iter()
@@ -172,6 +176,13 @@ fn section_problem(file: &str, document: Document<'_>, section: &str, pages: &Pa
         }
     };
     (!page.sections.contains(section)).then(|| format!("{name} has no chapter {section}"))
+}
+
+/// Paths in a line that begin with the folder of the manual and name a page.
+fn manual_pages(line: &str) -> impl Iterator<Item = &str> {
+    let words = line.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '/' | '.' | '-' | '_'));
+    let paths = words.map(|word| word.trim_start_matches("../").trim_end_matches('.'));
+    paths.filter(|path| path.starts_with("docs/") && path.ends_with(".md"))
 }
 
 /// Paths in backticks. A text with placeholders or shell characters is not a path.
@@ -237,15 +248,12 @@ mod tests {
     }
 
     fn page() -> SourceFile {
-        file(
-            "docs/protocol/client.md",
-            "# Client\n## 3. Frame\n### 3.1 Types, all\n```\n## 4 no heading\n```\nSee $3.1.\n",
-        )
+        file("manual/client.md", "# Client\n## 3. Frame\n### 3.1 Types, all\n```\n## 4 no heading\n```\n")
     }
 
     #[test]
     fn valid_section_references_pass() {
-        let code = "// docs/protocol/client.md $3\n//! (`client.md` $3.1, $3), RFC 6455 $9.9\n\
+        let code = "// manual/client.md $3\n//! (`client.md` $3.1, $3), RFC 6455 $9.9\n\
             /// client.md $3 and $3.1, client.md\n/// $3.\nlet sign = '$';\n";
         assert_eq!(problems(&[page(), file("a/x.rs", code)]), [""; 0]);
     }
@@ -257,13 +265,27 @@ mod tests {
         assert_eq!(
             problems(&[page(), file("a/x.rs", code), readme("README.md"), readme("a/README.md")]),
             [
-                "a/x.rs:1: docs/protocol/client.md has no chapter 4".to_owned(),
-                "a/x.rs:2: chapter 3 of which page? Write docs/PAGE.md $3".replace('$', "§"),
+                "a/x.rs:1: manual/client.md has no chapter 4".to_owned(),
+                "a/x.rs:2: chapter 3 of which page? Write PAGE.md $3".replace('$', "§"),
                 "a/x.rs:3: there is no page other.md".to_owned(),
-                "a/x.rs:4: chapter 3 of which page? Write docs/PAGE.md $3".replace('$', "§"),
+                "a/x.rs:4: chapter 3 of which page? Write PAGE.md $3".replace('$', "§"),
                 "a/x.rs:5: several pages are called README.md".to_owned(),
             ]
         );
+    }
+
+    #[test]
+    fn pages_in_messages_must_exist() {
+        // The path is put together here. Otherwise this rule would report it.
+        let (path, missing) = (["docs", "a.md"].join("/"), ["docs", "b.md"].join("/"));
+        let code = file("x.html", &format!("See {path}.\n方法见 {missing}。"));
+        assert_eq!(problems(&[file(&path, ""), code]), [format!("x.html:2: there is no {missing}")]);
+    }
+
+    #[test]
+    fn pages_must_link_to_headings() {
+        let readme = file("README.md", "[client](manual/client.md) $3.1, RFC 6455 $9.9");
+        assert_eq!(problems(&[page(), readme]), ["README.md:1: link to the heading of chapter 3.1 instead"]);
     }
 
     #[test]
@@ -276,14 +298,14 @@ mod tests {
 
     #[test]
     fn links_must_resolve_to_files_and_headings() {
-        let text = "[a](docs/protocol/client.md) [b](docs/protocol/client.md#31-types-all) [c](https://x.y/z) \
-                    `[d](none)` [e](docs)\n\
-                    [f](docs/none.md)\n```\n[g](none)\n```\n[h](docs/protocol/client.md#none) [`i`](#none)\n";
+        let text = "[a](manual/client.md) [b](manual/client.md#31-types-all) [c](https://x.y/z) \
+                    `[d](none)` [e](manual)\n\
+                    [f](manual/none.md)\n```\n[g](none)\n```\n[h](manual/client.md#none) [`i`](#none)\n";
         assert_eq!(
             problems(&[page(), file("README.md", text)]),
             [
-                "README.md:2: the link docs/none.md leads nowhere",
-                "README.md:6: the link docs/protocol/client.md#none leads nowhere",
+                "README.md:2: the link manual/none.md leads nowhere",
+                "README.md:6: the link manual/client.md#none leads nowhere",
                 "README.md:6: the link #none leads nowhere",
             ]
         );

@@ -1,4 +1,4 @@
-# Alerts of Prometheus about WuKongIM. How to use them: docs/operate/tasks.md, "Alerts".
+# Alerts of Prometheus about WuKongIM. How to use them: docs/operate/monitoring.md, "Alerts".
 # They expect the job `wukongim`, which collects /metrics of the manager port of each node.
 # The labels `namespace` and `service`, which the Prometheus Operator sets, tell several clusters in this job apart.
 groups:

@@ -98,7 +98,7 @@ impl NodeSpec {
         self.daemons.iter().map(|(daemon, spec)| (*daemon, spec.policy.liveness.clone())).collect()
     }
 
-    /// Standard daemons and requirements, see `docs/internals/supervisor.md` §2.
+    /// Standard daemons and requirements, see `docs/internals/start-and-stop.md` §3.
     pub fn standard(start_timeout: Duration) -> Self {
         use Daemon::{Api, Cluster, Gateway, PluginHost, Worker};
         let default_spec = |binary, daemon| DaemonSpec {

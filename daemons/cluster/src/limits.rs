@@ -92,7 +92,7 @@ pub const ANNOUNCE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a backup waits until this node has everything that was acknowledged. The limit is needed because
 /// there may be no other node left to confirm this.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of nodes below feature level 8. UNTIL 0.5: remove it.
+/// Maximum number of nodes below feature level 8. COMPAT: for a cluster that never ran `wkctl nodes upgrade`.
 pub const UNDISTRIBUTED_NODES_MAX: usize = 5;
 /// Longest time for which a stopping node waits until its shards have moved.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -168,8 +168,7 @@ impl Hub {
             Kind::Connack => item::Connack::decode(body).map(|decoded| self.on_connack(from, &decoded)),
             Kind::Kick => item::Kick::decode(body).map(|decoded| self.on_kick(from, &decoded)),
             Kind::Sendack => item::Sendack::decode(body).map(|decoded| self.on_sendack(&decoded)),
-            Kind::LongSendack => item::LongSendack::decode(body).map(|decoded| self.on_sendack(&decoded.ack)),
-            // UNTIL 0.5: only push workers of an earlier release send this kind.
+            // UNTIL 0.6: a push worker of 0.4 sends this kind until a gateway has announced its kinds.
             Kind::RecvOut => item::RecvOut::decode(body).map(|decoded| self.on_recv_out(&decoded, body)),
             other => {
                 self.metrics.item_errors.inc();
@@ -356,36 +355,18 @@ impl Hub {
         self.send_to_user_worker(session.bucket, Kind::Closed, body, 0);
     }
 
-    /// Sends the collected RECVACKs, with one item for each push worker.
+    /// Sends the collected RECVACKs, with one item for each push worker. A bucket without a known owner gets an item
+    /// of its own, which waits in the link.
     fn flush_recvacks(&mut self) {
         let mut receipts = std::mem::take(&mut self.pending_recvacks);
-        receipts.sort_unstable_by_key(|(owner, ..)| *owner);
-        for group in receipts.chunk_by(|a, b| a.0 == b.0) {
-            match group {
-                [(Some(_), bucket, _), ..] => {
-                    self.scratch.clear();
-                    group
-                        .iter()
-                        .for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
-                    let body = self.encoder.copy(&self.scratch);
-                    self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
-                }
-                // UNTIL 0.5: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It
-                // also runs if the bucket has no push worker, but then no worker needs the RECVACKs.
-                _ => {
-                    for (_, bucket, Receipt { conn, message_id, message_seq }) in group {
-                        let ack = item::Recvack {
-                            conn: *conn,
-                            message_id: *message_id,
-                            message_seq: *message_seq,
-                            flags: 0,
-                            uid: "",
-                        };
-                        let body = self.encoder.encode(&ack);
-                        self.send_to_push_worker(*bucket, Kind::Recvack, body, 0);
-                    }
-                }
-            }
+        let destination = |(owner, bucket, _): &(Option<ProcessAddr>, Bucket, Receipt)| owner.ok_or(bucket.index());
+        receipts.sort_unstable_by_key(destination);
+        for group in receipts.chunk_by(|a, b| destination(a) == destination(b)) {
+            let Some((_, bucket, _)) = group.first() else { continue };
+            self.scratch.clear();
+            group.iter().for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
+            let body = self.encoder.copy(&self.scratch);
+            self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
         }
         receipts.clear();
         self.pending_recvacks = receipts;

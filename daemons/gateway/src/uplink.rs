@@ -20,7 +20,7 @@ pub trait Uplink: Send + Sync {
     /// Sends an item to the push worker that owns the bucket.
     fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, retain_until: RetainUntil, token: u64);
     /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the
-    /// bucket is moving. UNTIL 0.5: it is also `None` if a push worker does not support [`Kind::Receipts`].
+    /// bucket is moving.
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr>;
     /// Lets the next flush send the queued SENDs without waiting for a larger batch.
     fn expedite_sends(&self);
@@ -62,7 +62,7 @@ impl Uplink for Links {
     }
 
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
-        self.push.owner(bucket).filter(|_| self.push.supports(Kind::Receipts))
+        self.push.owner(bucket)
     }
 
     fn expedite_sends(&self) {

@@ -150,8 +150,8 @@ fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Res
     Ok(())
 }
 
-/// Switches the assistant on as `plugins.md` says. For an `https` address it reports a problem if the image has no
-/// CA certificates. It sends no request without a question.
+/// Switches the assistant on as `docs/build/assistant.md` says. For an `https` address it reports a problem if the
+/// image has no CA certificates. It sends no request without a question.
 fn test_assistant(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     let mut node = ContainerNode::start(image, run_options)?;
     for script in [

@@ -95,8 +95,7 @@ pub(crate) async fn run(mut client: Client, log_query: LogQuery, output: OutputF
         };
         let Some(line) = line else { return Ok(Exit::Success) };
         let header = headers.entry(line.instance.clone()).or_default().update(&line.text);
-        // UNTIL 0.5: the comparison of levels, which is for a supervisor of 0.3 that sends all levels.
-        if header.time < since_ms || header.level < level {
+        if header.time < since_ms {
             continue;
         }
         let value = || serde_json::json!({ "instance": line.instance, "text": line.text });

@@ -24,7 +24,7 @@ use crate::{
     nodes, ops, plugins, reexec, restore, status, supervisor_unit, systemd, verify, webhooks, why,
 };
 
-/// Runs one command. Returns an exit code of the table in `docs/operate/tasks.md`.
+/// Runs one command. Returns an exit code of the table in `docs/reference/wkctl.md`.
 pub fn main(env: &Env) -> u8 {
     let cli = help::parse(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
     let output = cli.output;

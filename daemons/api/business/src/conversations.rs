@@ -6,7 +6,6 @@
 mod permits;
 pub mod readers;
 mod sync;
-mod sync_fallback;
 mod unread;
 
 use wk_proto::cluster::v1 as pb;
@@ -134,13 +133,7 @@ pub(crate) async fn next_sync_batch(
     let reply_bytes = |reply: &pb::ConversationSyncReply| {
         reply.entries.iter().filter_map(|entry| entry.recent.as_ref()).map(|recent| recent.records.len()).sum()
     };
-    let reply = match memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await {
-        // UNTIL 0.5: delete this case. A cluster daemon of release 0.3 does not know the request.
-        Err(NodeError::Cluster(err)) if err.code() == pb::Code::Rejected => {
-            sync_fallback::emulate_sync(node, request).await?
-        }
-        reply => reply?,
-    };
+    let reply = memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await?;
     if reply.entries.len() > INLINE_CONVERSATIONS_MAX {
         move_to_pool().await;
     }

@@ -173,7 +173,7 @@ impl Erasures {
         }
         if node.feature_level() < LEVEL_RETENTION {
             return Err(ApiError::bad_request(
-                "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/internals/storage.md",
+                "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/operate/upgrade.md",
             ));
         }
         let erasures = self.clone();

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::node::pending_events::EventOutcome;
 use crate::node::queries::channel_ref;
@@ -49,8 +48,6 @@ pub struct FakeCluster {
     state: Mutex<State>,
     /// Number of channels, conversations or messages in one response. 0: all.
     page_size: usize,
-    /// The cluster daemon is of an earlier release, which rejects `ConversationSyncRequest`.
-    pub is_old_release: AtomicBool,
 }
 
 fn channel_key(channel: &ChannelKey) -> SortKey {
@@ -340,9 +337,6 @@ impl Node for FakeCluster {
         &self,
         request: pb::ConversationSyncRequest,
     ) -> Result<pb::ConversationSyncReply, NodeError> {
-        if self.is_old_release.load(Ordering::Relaxed) {
-            return Err(CallError::from(pb::Error { code: pb::Code::Rejected.into(), ..pb::Error::default() }).into());
-        }
         let state = self.state.lock();
         let after = request.after.clone().map(|after| ref_key(Some(after)));
         let mut keys: Vec<SortKey> = request.channels.iter().map(|channel| ref_key(Some(channel.clone()))).collect();

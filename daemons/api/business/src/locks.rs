@@ -55,8 +55,6 @@ pub async fn list(client: &dyn LockClient) -> Result<LockList, ApiError> {
 fn to_api_error(status: Status) -> ApiError {
     match status.code() {
         Code::InvalidArgument | Code::FailedPrecondition => ApiError::Refused(status.message().to_owned().into()),
-        // UNTIL 0.5: delete this arm. Only cluster daemons before 0.4 lack the service.
-        Code::Unimplemented => ApiError::bad_request("locks are not enabled yet: finish the upgrade of this node"),
         _ => {
             tracing::warn!(err = status.message(), "request failed");
             ApiError::Unavailable(UNAVAILABLE)

@@ -280,12 +280,9 @@ impl Node for LiveNode {
     }
 
     fn announce_deletion(&self, channel: &cluster::ChannelRef) {
-        // UNTIL 0.5: the check of the kind. An older channel worker does not know it.
-        if self.links.supports(Kind::MessagesDeleted) {
-            let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
-            let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
-            self.links.push(key.bucket(), Kind::MessagesDeleted, body, RetainUntil::Received, 0);
-        }
+        let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
+        let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
+        self.links.push(key.bucket(), Kind::MessagesDeleted, body, RetainUntil::Received, 0);
     }
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {
@@ -370,7 +367,7 @@ impl Node for LiveNode {
                 trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)
             }
-            Ok(response) => Err(match response.and_then(|response| response.code) {
+            Ok(response) => Err(match response.map(|response| response.code) {
                 Some(cluster::Code::DiskFull) => NodeError::DiskFull,
                 Some(cluster::Code::Importing) => NodeError::Importing,
                 Some(code @ cluster::Code::Damaged) => {

@@ -33,7 +33,7 @@ fn resolve_channel(
     let channel = resolve_channel_strict(login_uid, channel_id, channel_type)?;
     if node.feature_level() < LEVEL_RETENTION {
         return Err(ApiError::bad_request(
-            "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/internals/storage.md",
+            "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/operate/upgrade.md",
         ));
     }
     Ok(channel)

@@ -1,4 +1,4 @@
-//! Alerts for operators (`docs/operate/tasks.md`): one message when a problem begins, and one when it ends.
+//! Alerts for operators (`docs/operate/monitoring.md`): one message when a problem begins, and one when it ends.
 //!
 //! - [`mod@problems`] lists the current problems.
 //! - [`tracker`] records which receivers were notified of each problem.

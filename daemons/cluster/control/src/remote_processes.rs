@@ -61,7 +61,8 @@ impl RemoteProcesses {
             stopped_shards: Vec::new(),
         };
         let mut remote = Self { table, ..Self::default() };
-        // UNTIL 0.5: without a shard map, followers see only the serving node, and that sees only their gateways.
+        // COMPAT: a cluster that never ran `wkctl nodes upgrade` has no shard map. There, the other nodes see only the
+        // serving node, and that sees only their gateways.
         let is_visible = |id: NodeId| distributed || serving_node == local_id || serving_node == id;
         let others = members.list().iter().filter(|member| member.id != local_id && is_visible(member.id));
         for Member { id, session_losses, is_synced, .. } in others.filter(|member| !members.is_down(member.id)) {

@@ -1,6 +1,8 @@
 //! Declares the clients of a silent node lost, so that the cluster no longer waits for them. The node learns of it when
-//! it is back. UNTIL 0.5: remove this module, with `MemberChange::LoseSessions` as a proposal. With a shard map, such a
-//! node is marked as down.
+//! it is back.
+//!
+//! COMPAT: only a cluster that never ran `wkctl nodes upgrade` needs this, and old logs contain
+//! `MemberChange::LoseSessions`. With a shard map, such a node is marked as down.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

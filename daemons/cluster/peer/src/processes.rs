@@ -106,7 +106,7 @@ impl LocalProcesses {
     }
 
     /// Describes the processes while the serving node does all the work, so that only the gateway matters to it.
-    /// UNTIL 0.5: remove this function.
+    /// COMPAT: a cluster that never ran `wkctl nodes upgrade` stays in this mode.
     fn describe_undistributed(&mut self, mut table: Table, lease_info: LeaseInfo, state: State) -> State {
         let LeaseInfo { is_serving, session_losses, .. } = lease_info;
         self.update_has_all_reports();

@@ -219,8 +219,8 @@ impl NodesService {
         self.peer_status(node).silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
     }
 
-    /// Makes the clients of a node reconnect. Returns false if that was done recently. UNTIL 0.5: remove it. With a
-    /// shard map, the planner marks the slow node as down.
+    /// Makes the clients of a node reconnect. Returns false if that was done recently.
+    /// COMPAT: for a cluster that never ran `wkctl nodes upgrade`. With a shard map, the planner marks it as down.
     async fn drop_sessions_of_slow_node(&self, members: &Members, member: &Member) -> Result<bool, tonic::Status> {
         let since_last = self.last_slow_reconnect.lock().get(&member.id).map(Instant::elapsed);
         let change = slow_node_reconnect(members, self.local.node, member, &self.peer_status(member.id), since_last);

@@ -25,7 +25,7 @@ struct UplinkState {
     is_expedited: bool,
     /// Validity of the responses of user workers; `None`: they are valid.
     validity: Option<ResponseValidity>,
-    /// Push worker of all users. `None` simulates push workers of an earlier release.
+    /// Push worker of all users. `None`: the buckets are moving.
     push_owner: Option<ProcessAddr>,
 }
 
@@ -344,12 +344,25 @@ fn recvacks_are_batched_and_sent_before_session_down() {
         [Kind::Receipts, Kind::SessionDown, Kind::Receipts]
     );
     assert_eq!(item::Receipt::decode_all(&items[0].1).collect::<Vec<_>>(), [receipt(1), receipt(2)]);
-    let items = push_items(None);
-    assert_eq!(
-        items.iter().map(|item| item.0).collect::<Vec<_>>(),
-        [Kind::Recvack, Kind::Recvack, Kind::SessionDown, Kind::Recvack]
-    );
-    assert_eq!(item::Recvack::decode(&items[3].1).unwrap().message_id, 3);
+    assert_eq!(push_items(None), items);
+}
+
+#[test]
+fn recvacks_of_moving_buckets_are_not_mixed() {
+    let mut fixture = Fixture::new();
+    fixture.uplink.0.lock().push_owner = None;
+    for (uid, message_id) in [("ann", 1), ("ben", 2), ("ann", 3)] {
+        let receipt = item::Receipt { conn: LOCATION.conn, message_id, message_seq: 9 };
+        fixture.hub.on_event(Event::Recvack(Bucket::for_key(uid), receipt));
+    }
+    fixture.hub.finish_round(&mut Vec::new());
+    let items = std::mem::take(&mut fixture.uplink.0.lock().push_items);
+    let mut ids: Vec<Vec<_>> = items
+        .iter()
+        .map(|item| item::Receipt::decode_all(&item.1).map(|receipt| receipt.message_id).collect())
+        .collect();
+    ids.sort();
+    assert_eq!(ids, [vec![1, 3], vec![2]]);
 }
 
 #[test]

@@ -58,6 +58,10 @@ impl<'a> Attempt<'a> {
     }
 
     /// Prepares the next attempt after an error status, and returns the delay before it. `None`: there is none.
+    ///
+    /// A 400 that names `max_completion_tokens` switches to that field. An error about too many tokens halves them,
+    /// down to 1,000. Any other 400, 413 or 422 drops the older half of the texts, and the last attempt asks for 1,000
+    /// tokens. After 408, 429 or 5xx there is one more attempt, which waits for `Retry-After`, but at most 5 s.
     pub(crate) fn after_status(&mut self, status: u16, retry_after: Option<&str>, body: &str) -> Option<Duration> {
         let (is_invalid, has_spare_tokens) = (matches!(status, 400 | 413 | 422), self.tokens > ANSWER_TOKENS_MIN);
         match status {

@@ -1,4 +1,4 @@
-//! The assistant: a plugin that turns a language model into a contact (`docs/build/plugins.md`).
+//! The assistant: a plugin that turns a language model into a contact (`docs/build/assistant.md`).
 //!
 //! [`assistant`] admits a question ([`input`], [`slots`], [`counts`]), and [`scheduler`] starts its answer when the
 //! [`queue`] allows it. [`answer`] reads the chat ([`history`], [`memory`]), asks the model ([`endpoint`],

@@ -23,8 +23,8 @@ pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDe
 pub use frame::{FrameOut, Receipt};
 pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
 pub use message::{
-    ApiSendack, Audience, ChannelSend, ChannelSendWithDevice, Deliver, LongSendack, PersonRulesChanged, Receivers,
-    RecvOut, Recvack, Send, Sendack,
+    ApiSendack, Audience, ChannelSend, ChannelSendWithDevice, Deliver, PersonRulesChanged, Receivers, RecvOut, Recvack,
+    Send, Sendack,
 };
 pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
 
@@ -74,17 +74,15 @@ kinds! {
     Connack = 8,
     /// [`Kick`], user → gateway.
     Kick = 9,
-    /// UNTIL 0.5: [`LongSendack`], user and channel → gateway.
-    LongSendack = 10,
     /// [`ChannelSend`], user and api → channel.
     ChannelSend = 11,
     /// [`PersonRulesChanged`], user → channel.
     PersonRulesChanged = 12,
     /// [`Deliver`], channel → push.
     Deliver = 13,
-    /// UNTIL 0.5: [`RecvOut`], push → gateway.
+    /// UNTIL 0.6: [`RecvOut`], push → gateway.
     RecvOut = 14,
-    /// UNTIL 0.5: [`Recvack`], gateway → push.
+    /// UNTIL 0.6: [`Recvack`], gateway → push.
     Recvack = 15,
     /// [`OfflineNotice`], push → api.
     Offline = 16,

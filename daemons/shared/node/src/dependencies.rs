@@ -1,4 +1,4 @@
-//! Dependencies between the daemons (`docs/internals/supervisor.md` §2).
+//! Dependencies between the daemons (`docs/internals/start-and-stop.md` §3).
 
 use wk_types::{Daemon, Pool};
 

@@ -1,4 +1,4 @@
-//! Exit codes of every program of a node (`docs/operate/tasks.md`, exit codes).
+//! Exit codes of every program of a node (`docs/reference/wksupervisor.md`, exit codes).
 
 use std::process::ExitCode;
 

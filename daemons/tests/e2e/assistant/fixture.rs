@@ -1,4 +1,4 @@
-//! A node with the assistant, which is switched on as `docs/build/plugins.md` says.
+//! A node with the assistant, which is switched on as `docs/build/assistant.md` says.
 
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;

@@ -90,7 +90,7 @@ impl Output for Links {
         let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until };
         if conn.is_none() {
             if let Some(api) = self.peers.sender_addr(settle_token) {
-                let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code: Some(code) });
+                let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code });
                 self.apis.push_to(api, outgoing(body), settle_token.to_raw());
             }
             return;

@@ -6,17 +6,15 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep};
-use wk_link::item::{Body as _, FrameOut};
-use wk_link::sender::{LostItem, PoisonedItem};
-use wk_link::{Delivery, Kind};
+use wk_link::Delivery;
+use wk_link::sender::PoisonedItem;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{ClusterDataClient, InstanceRow, Table};
 use wk_types::features::LEVEL_CONVERSATIONS;
 use wk_types::{Bucket, Daemon, InstanceName};
 
 use super::command_acks::{self, CursorUpdates};
-use super::frames::FrameTarget;
-use super::handler::{Output as _, PushWorker};
+use super::handler::PushWorker;
 use super::output::Links;
 use super::retry::RetryPolicy;
 use crate::clock::now;
@@ -105,24 +103,6 @@ impl PoolHandler for PushPool {
 
     fn on_settled(&mut self, tokens: &[u64]) {
         self.worker.on_settled(tokens, &mut self.links);
-    }
-
-    /// UNTIL 0.5: remove this method. A gateway whose upgrade was rolled back does not support one frame for many
-    /// connections. So send the frame again, once for each connection.
-    fn on_lost(&mut self, lost_items: Vec<LostItem>) {
-        for LostItem { kind, body, token, .. } in lost_items {
-            let is_unsupported = kind == Kind::FrameOut && !self.links.gateways.supports(kind);
-            let frame_out = FrameOut::decode(&body).ok().filter(|_| is_unsupported);
-            let conns = frame_out
-                .iter()
-                .flat_map(|frame_out| frame_out.conns())
-                .filter_map(|conn| self.worker.sessions().get(conn));
-            let targets: Vec<FrameTarget> = conns.map(FrameTarget::new).collect();
-            match frame_out {
-                Some(frame_out) if !targets.is_empty() => self.links.send_frame(&targets, frame_out.frame, token),
-                _ => self.on_settled(&[token]),
-            }
-        }
     }
 
     fn on_poisoned(&mut self, item: &PoisonedItem) {

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use wk_link::item::Encoder;
 use wk_types::{ConnId, ProcessAddr};
-use wk_wire::crypto::SessionKeys;
 use wk_wire::{EncodeError, Version};
 
 use super::handler::Output;
@@ -37,15 +36,12 @@ pub struct FrameTarget {
     /// Index in [`FrameBatch::frames`].
     frame_index: usize,
     pub conn: ConnId,
-    /// UNTIL 0.5: only `output::encrypt_recv` needs `version` and `keys`.
-    pub version: Version,
-    pub keys: Option<SessionKeys>,
 }
 
 impl FrameTarget {
     #[must_use]
     pub fn new(conn: &Conn) -> Self {
-        Self { frame_index: 0, conn: conn.id, version: conn.version, keys: conn.keys.filter(|_| !conn.json) }
+        Self { frame_index: 0, conn: conn.id }
     }
 }
 
@@ -83,7 +79,7 @@ impl FrameBatch {
                 (self.frames.len() - 1, self.scratch.len())
             }
         };
-        self.targets.push(FrameTarget { frame_index, ..FrameTarget::new(conn) });
+        self.targets.push(FrameTarget { frame_index, conn: conn.id });
         Ok(frame_bytes)
     }
 

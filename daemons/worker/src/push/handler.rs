@@ -248,7 +248,7 @@ impl PushWorker {
             },
             Kind::Receipts => item::Receipt::decode_all(&delivery.body)
                 .for_each(|receipt| output.trace_received(self.handle_recvack(receipt))),
-            // UNTIL 0.5: a gateway of an earlier release sends it.
+            // UNTIL 0.6: a gateway of 0.4 sends it, and hands it over to its successor.
             Kind::Recvack => match item::Recvack::decode(&delivery.body) {
                 Ok(item::Recvack { conn, message_id, message_seq, .. }) => {
                     output.trace_received(self.handle_recvack(item::Receipt { conn, message_id, message_seq }));

@@ -1,13 +1,9 @@
 //! Carries out decisions of the push pool: frames to the gateways, settlements.
 
-use std::borrow::Cow;
-
-use bytes::Bytes;
-use wk_link::item::{Encoder, FrameOut, OfflineNotice, RecvOut};
+use wk_link::item::{Encoder, FrameOut, OfflineNotice};
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, MessageId, ProcessAddr};
-use wk_wire::{decode_recv, encode};
 
 use super::frames::FrameTarget;
 use super::handler::Output;
@@ -60,21 +56,13 @@ impl Output for Links {
     }
 
     fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64) {
-        let Some((last, others)) = targets.split_last() else { return };
-        // UNTIL 0.5: remove this branch. A gateway of an earlier release gets a frame for each connection, with an
-        // encrypted payload.
-        if !self.gateways.supports(Kind::FrameOut) {
-            // A gateway receives items in order, so only the last item needs the token.
-            for (target, token) in others.iter().map(|target| (target, 0)).chain([(last, token)]) {
-                let body = self.encoder.encode(&RecvOut { conn: target.conn, frame: &encrypt_recv(target, frame) });
-                self.gateways.push_to_conn(target.conn, outgoing(Kind::RecvOut, body), token);
-            }
-            return;
-        }
+        let Some(last) = targets.last() else { return };
         self.conns.clear();
         self.conns.extend(targets.iter().map(|target| target.conn.0.to_le_bytes()));
         let body = self.encoder.encode(&FrameOut { conns: &self.conns, frame });
-        self.gateways.push_to_conn(last.conn, outgoing(Kind::FrameOut, body), token);
+        let item =
+            Outgoing { bucket: Bucket::default(), kind: Kind::FrameOut, body, retain_until: RetainUntil::Received };
+        self.gateways.push_to_conn(last.conn, item, token);
     }
 
     fn wants_offline_notices(&self) -> bool {
@@ -100,44 +88,5 @@ impl Output for Links {
 
     fn full_gateways(&self) -> Vec<ProcessAddr> {
         self.gateways.congested_addrs()
-    }
-}
-
-fn outgoing(kind: Kind, body: Bytes) -> Outgoing {
-    Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Received }
-}
-
-/// UNTIL 0.5: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it
-/// themselves.
-fn encrypt_recv<'a>(target: &FrameTarget, frame: &'a [u8]) -> Cow<'a, [u8]> {
-    let mut encrypted = Vec::new();
-    let keys = target.keys.as_ref().zip(decode_recv(frame, target.version));
-    match keys.map(|(keys, recv)| encode::recv_sealed(&mut encrypted, &recv, target.version, keys)) {
-        Some(Ok(())) => encrypted.into(),
-        _ => frame.into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use wk_types::ChannelType;
-    use wk_wire::crypto::SessionKeys;
-
-    use super::super::recv::RecvTemplate;
-    use super::super::recv::tests::{conn, deliver};
-    use super::*;
-
-    #[test]
-    fn legacy_gateways_get_encrypted_payloads() {
-        let keys = SessionKeys::from_bytes(&[7; 32]).expect("32 bytes");
-        let deliver = deliver("g1", ChannelType::GROUP, "u1");
-        for version in [1, 2, 3, 4, 5, 6] {
-            let (template, conn) = (RecvTemplate::new(&deliver), conn(version, false, Some(keys)));
-            let (mut frame, mut plain) = (Vec::new(), Vec::new());
-            template.encode(template.view("u2"), &conn, &mut frame).expect("fits a frame");
-            let encrypted = encrypt_recv(&FrameTarget::new(&conn), &frame);
-            keys.open_recv(&decode_recv(&encrypted, conn.version).expect("a RECV"), &mut plain).expect("own keys");
-            assert_eq!(plain, b"hello");
-        }
     }
 }

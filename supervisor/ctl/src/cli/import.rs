@@ -2,7 +2,8 @@
 
 pub(super) const IMPORT_EXIT_CODES: &str = "The import continues if this command ends or the node restarts. Exit codes:
   0   all is imported, except what the output lists
-  5   unread messages differ, or local data conflicts
+  5   unread messages differ, local data conflicts, or the disk is full
+  7   stopped
   9   interrupted; the import continues
   64  the address is not the HTTP API of an original WuKongIM
   69  a server does not answer

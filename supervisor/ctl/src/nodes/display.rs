@@ -14,8 +14,6 @@ const IN_FLIGHT_ENTRIES_MAX: u64 = 100;
 
 /// Values for programs.
 pub(super) fn nodes_json(reply: &NodesReply) -> Value {
-    // UNTIL 0.5: `known`. A cluster daemon of 0.3 does not count shards.
-    let known = |count: u32| (reply.shards > 0).then_some(count);
     let node_json = |node: &NodeState| {
         json!({
             "id": node.id,
@@ -24,8 +22,8 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
             "state": state_label(node),
             "drained": node.drained,
             "serves": node.id == reply.serving_node,
-            "homes": known(node.home_shards),
-            "copies": known(node.replica_shards),
+            "homes": node.home_shards,
+            "copies": node.replica_shards,
             "down": node.down,
             "silent_ms": node.silent_ms,
             "clock_ms": node.clock_ms,
@@ -47,7 +45,7 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
         "node": reply.node,
         "features": reply.features,
         "features_known": reply.features_supported,
-        "shards": known(reply.shards),
+        "shards": reply.shards,
         "distributed": reply.distributed,
         "votes": reply.voters,
         "taken_out": reply.removed,
@@ -113,8 +111,6 @@ fn replica_status(node: &NodeState) -> String {
 }
 
 fn node_row(node: &NodeState, reply: &NodesReply) -> TableRow {
-    // UNTIL 0.5: the dash. A cluster daemon of 0.3 does not count shards.
-    let count = |count: u32| if reply.shards == 0 { "-".to_owned() } else { count.to_string() };
     let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     let state = match node.silent_ms.filter(|silent_ms| *silent_ms > UNREACHABLE_AFTER_MS) {
         Some(silent_ms) => format!("unreachable {}", format_duration(silent_ms)),
@@ -126,8 +122,8 @@ fn node_row(node: &NodeState, reply: &NodesReply) -> TableRow {
         ("ADDRESS", or_dash(&node.address)),
         ("STATE", state),
         ("ROLE", role_label(node, reply).to_owned()),
-        ("SHARDS", count(node.home_shards)),
-        ("REPLICAS", count(node.replica_shards)),
+        ("SHARDS", node.home_shards.to_string()),
+        ("REPLICAS", node.replica_shards.to_string()),
         ("SYNC", replica_status(node)),
         ("CLOCK", if node.clock_ms.abs() < 1_000 { "ok".to_owned() } else { format!("{:+} s", node.clock_ms / 1000) }),
         ("VERSION", or_dash(&node.version)),
@@ -185,7 +181,7 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
     if reply.zone_may_fail.is_some() {
         text.push_str(&format!("\n{}", reply.zone_summary));
     }
-    // UNTIL 0.5: this hint.
+    // COMPAT: a cluster of release 0.3 stays below this level until somebody runs the command.
     if reply.features < LEVEL_DISTRIBUTED {
         text.push_str(
             "\n\nThe serving node does all the work. When all nodes run release 0.4 or newer, `wkctl nodes upgrade` \

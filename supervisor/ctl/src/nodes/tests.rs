@@ -77,11 +77,10 @@ fn removal_waits_only_for_limited_copies_on_a_reachable_node() {
 }
 
 #[test]
-fn older_daemon_has_no_shard_counts() {
+fn cluster_without_a_shard_map_gets_the_upgrade_hint() {
     let reply = NodesReply { serving_node: 1, features: 7, nodes: vec![node(1), node(2)], ..NodesReply::default() };
     let text = render_table(&reply, None).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(text.contains("serving - - in sync") && text.contains("distributes the shards"), "{text}");
-    assert!(nodes_json(&reply)["nodes"][0]["homes"].is_null());
+    assert!(text.contains("distributes the shards"), "{text}");
 }
 
 #[test]

@@ -118,9 +118,7 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
                 String::new()
             };
             lines.push(format!("\n{name} accepts no events{error_suffix}"));
-            // UNTIL 0.5: the comparison of the text, which is for an api of 0.3 that does not set `gone`.
-            let hint =
-                if endpoint.gone || endpoint.error.contains(" 410") { "" } else { "; you need not do anything here" };
+            let hint = if endpoint.gone { "" } else { "; you need not do anything here" };
             lines.push(format!("  Messages wait{retention} and are sent in order when it is back{hint}."));
             lines.push(format!("  Is it back?                         wkctl webhook test {name}"));
             lines.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));

@@ -1,7 +1,5 @@
 //! Tests sequences of user actions on conversations. After each step, every response must match a reference model.
 
-use std::sync::atomic::Ordering;
-
 use proptest::prelude::*;
 use wk_testkit::model::{ConversationModel, ConversationView};
 
@@ -161,7 +159,6 @@ impl Harness {
 
     async fn acknowledge(&mut self, uid: &str, limit: usize) {
         let request = CommandSync { uid: uid.to_owned(), message_seq: 0, limit: i64::try_from(limit).unwrap() };
-        self.cluster.is_old_release.store(limit.is_multiple_of(2), Ordering::Relaxed);
         let commands = offline_commands::sync(&self.cluster, &self.permits, request).await.unwrap();
         let expected: Vec<u32> = self.model.sync_commands(uid, limit).into_iter().map(|(_, seq)| seq).collect();
         assert_eq!(
@@ -180,14 +177,7 @@ impl Harness {
     async fn check(&self, uid: &str) {
         let expected = self.model.conversations(uid);
         let all = ConversationSync { uid: uid.to_owned(), msg_count: 3, ..ConversationSync::default() };
-        let request_sync = async |request: ConversationSync| {
-            self.cluster.is_old_release.store(true, Ordering::Relaxed);
-            let via_fallback = sync(&self.cluster, &self.permits, 1000, request.clone()).await;
-            self.cluster.is_old_release.store(false, Ordering::Relaxed);
-            let via_fast_path = sync(&self.cluster, &self.permits, 1000, request).await;
-            assert_eq!(via_fast_path, via_fallback, "{uid}");
-            via_fast_path
-        };
+        let request_sync = async |request: ConversationSync| sync(&self.cluster, &self.permits, 1000, request).await;
         assert_matches_model(uid, &request_sync(all.clone()).await.unwrap(), &expected, |_, _| true);
         let mut paged = Vec::new();
         for page in 1.. {

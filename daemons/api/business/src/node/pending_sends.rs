@@ -75,7 +75,7 @@ mod tests {
         let three = pending.register(3);
         let ack_for = |message_id| {
             let ack = Sendack { message_id, stored_id: 7, message_seq: 3, reason: Reason::SUCCESS };
-            ApiSendack { ack, code: None }
+            ApiSendack { ack, code: wk_proto::cluster::v1::Code::Unspecified }
         };
         pending.complete(ack_for(1));
         pending.complete(ack_for(9));

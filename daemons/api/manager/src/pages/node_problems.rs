@@ -99,18 +99,13 @@ fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> No
         TroubleKind::NoClients => (ProblemKey::NoClients, t.node_refuses_clients(node), details),
         TroubleKind::Slow => (ProblemKey::NodeSlow, t.node_slow(node), details),
         TroubleKind::Process => {
-            // UNTIL 0.5: the first word of the text. A cluster daemon of 0.3 does not name the process separately.
-            let process = match report.process.as_str() {
-                "" => report.text.split(' ').next().unwrap_or_default(),
-                process => process,
-            };
-            let (key, title) = (ProblemKey::Process(process.to_owned()), t.node_problem(node, details));
+            let (key, title) = (ProblemKey::Process(report.process.clone()), t.node_problem(node, details));
             return NodeProblem {
                 node,
                 key,
                 is_urgent: true,
                 title,
-                text: t.run_wkctl_why(process, host_of(t, reply, node)),
+                text: t.run_wkctl_why(&report.process, host_of(t, reply, node)),
             };
         }
         TroubleKind::Waits | TroubleKind::Unspecified => (ProblemKey::NodeBlocked, t.node_blocked(node), details),
@@ -161,6 +156,7 @@ mod tests {
             node,
             kind: kind.into(),
             text: text.into(),
+            process: if kind == TroubleKind::Process { "gateway@0".into() } else { String::new() },
             ..pb::NodeProblem::default()
         };
         let reports = vec![

@@ -55,8 +55,7 @@ pub(crate) fn is_stopped(instance: &InstanceStatus) -> bool {
 
 /// Returns whether the process is degraded only because it has to work without another process.
 pub(crate) fn is_missing_dependency(instance: &InstanceStatus) -> bool {
-    // UNTIL 0.5: the comparison with the text of a supervisor of 0.3, which does not set the field.
-    instance.lacks_requirement.unwrap_or_else(|| instance.why.starts_with("what it needs "))
+    instance.lacks_requirement()
 }
 
 /// Returns whether the process crashes again and again. The flag of the supervisor stays set until a minute has passed
@@ -153,14 +152,6 @@ mod tests {
                 && is_failing(&looping(State::Starting, 22_000))
         );
         assert!(!is_failing(&looping(State::Ready, 22_000)));
-    }
-
-    #[test]
-    fn dependent_is_no_failure_with_an_older_supervisor() {
-        let degraded =
-            |why: &str| InstanceStatus { lacks_requirement: None, ..instance("api@0", State::Degraded, why) };
-        assert!(!is_failing(&degraded("what it needs is away: cluster@0 is down")));
-        assert!(is_failing(&degraded("the disk is full")));
     }
 
     #[test]

@@ -63,8 +63,6 @@ pub(super) async fn remove(
         Err(status) if status.code() == Code::InvalidArgument => {
             Err(ApiError::Refused(status.message().to_owned().into()))
         }
-        // UNTIL 0.5: a cluster daemon of 0.3 looks for the id 0.
-        Err(status) if status.code() == Code::NotFound => Err(ApiError::Unavailable("the node is being upgraded")),
         Err(status) => Err(ApiError::Coded(ErrorCode::Unavailable, status.message().to_owned().into())),
     }
 }

@@ -50,7 +50,8 @@ pub struct Members {
     /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes
     /// and entries the old one had confirmed.
     removed_ids: Vec<NodeId>,
-    /// `None`: the serving node is the home of all shards. UNTIL 0.5: that is only so below feature level 8.
+    /// `None`: the serving node is the home of all shards.
+    /// COMPAT: a cluster that never ran `wkctl nodes upgrade` stays so. A new cluster also begins without a map.
     shard_map: Option<ShardMap>,
     zones: Zones,
 }

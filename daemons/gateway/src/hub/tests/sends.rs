@@ -7,9 +7,7 @@ fn duplicate_sendack_is_written_and_settled_once() {
     let mut fixture = Fixture::new();
     fixture.open_session(6, false);
     fixture.send(1, None);
-    // A worker of an earlier release sends a `LongSendack`, which has the same effect as a `Sendack`.
-    let long_sendack = item::LongSendack { conn: LOCATION.conn, ack: ack(1), client_msg_no: "no-1" };
-    fixture.hub.on_item(ProcessAddr::local(0), Kind::LongSendack, &Encoder::default().encode(&long_sendack));
+    fixture.sendack(1);
     fixture.sendack(1);
     let mut commands = fixture.take_commands();
     let Some(Command::Sendack(LOCATION, frame, 40, 7)) = commands.pop_front() else { panic!("no sendack") };

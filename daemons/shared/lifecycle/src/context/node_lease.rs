@@ -40,14 +40,15 @@ pub struct NodeLease {
     /// End of the lease. Until then this node is guaranteed to be the serving node, or to be connected to it.
     /// The clock is [`monotonic_ms`], which all processes of a machine share.
     pub expires_at_ms: u64,
-    /// Addresses of this node for clients. UNTIL 0.5: only the api of 0.3 reads them, for `/route`.
+    /// Addresses of this node for clients.
     pub client_addrs: Addresses,
     /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
     pub session_losses: u32,
     /// True when the workers of all nodes deliver to the gateway of this node, and the local disk is fast enough, so
     /// that clients can use this node.
     pub can_deliver: bool,
-    /// True when the api and the workers work on every node. UNTIL 0.5: it is false only below feature level 8.
+    /// True when the api and the workers work on every node.
+    /// COMPAT: it stays false in a cluster that never ran `wkctl nodes upgrade`.
     pub is_distributed: bool,
     /// True when the api of this node may answer requests itself: its replicas are in sync, it can store, and it has
     /// the settings of the serving node.

@@ -52,8 +52,7 @@ pub struct Session<'a> {
     pub encrypted: bool,
     /// True for a JSON-RPC client that uses keys in `snake_case`.
     pub snake_case: bool,
-    /// True when the user logged in with a valid token. UNTIL 0.5: always false from a gateway that does not know this
-    /// field.
+    /// True when the user logged in with a valid token.
     pub has_valid_token: bool,
     /// Device class.
     pub device_flag: DeviceFlag,
@@ -169,8 +168,7 @@ pub struct Connack<'a> {
     pub server_key: &'a str,
     /// Salt of 16 characters, or empty.
     pub salt: &'a str,
-    /// True when the user logged in with a valid token. UNTIL 0.5: a worker of an earlier release omits this field,
-    /// which then reads as false.
+    /// True when the user logged in with a valid token.
     pub has_valid_token: bool,
 }
 
@@ -205,7 +203,7 @@ impl<'a> Body<'a> for Connack<'a> {
             aes_iv: r.array("aes_iv")?,
             server_key: r.text("server_key")?,
             salt: r.text("salt")?,
-            has_valid_token: !r.is_empty() && r.u8("proven")? != 0,
+            has_valid_token: r.u8("has_valid_token")? != 0,
         })
     }
 }

@@ -73,60 +73,19 @@ impl_body!(Sendack: message_id, stored_id, message_seq, reason);
 pub struct ApiSendack {
     /// The response.
     pub ack: Sendack,
-    /// Error of the cluster; `Unspecified`: there was none. UNTIL 0.5: `None` from a worker of an earlier release.
-    pub code: Option<Code>,
+    /// Error of the cluster; `Unspecified`: there was none.
+    pub code: Code,
 }
 
 impl<'a> Body<'a> for ApiSendack {
     fn encode(&self, out: &mut BytesMut) {
         self.ack.encode(out);
-        if let Some(code) = self.code {
-            out.put_u8(u8::try_from(i32::from(code)).unwrap_or(0));
-        }
+        out.put_u8(u8::try_from(i32::from(self.code)).unwrap_or(0));
     }
 
     fn read(r: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError> {
         let ack = Sendack::read(r, field)?;
-        let code = if r.is_empty() { None } else { Some(i32::from(r.u8("code")?)) };
-        Ok(Self { ack, code: code.map(|code| Code::try_from(code).unwrap_or_default()) })
-    }
-}
-
-/// Earlier form of [`Sendack`]. UNTIL 0.5: remove it with its kind.
-/// A worker of an earlier release sends it until all gateways have announced which kinds of items they support.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LongSendack<'a> {
-    /// Connection of the sender.
-    pub conn: ConnId,
-    /// The response.
-    pub ack: Sendack,
-    /// Message number of the SEND, for version 6.
-    pub client_msg_no: &'a str,
-}
-
-impl<'a> Body<'a> for LongSendack<'a> {
-    fn encode(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.conn.0);
-        out.put_i64_le(self.ack.message_id);
-        out.put_i64_le(self.ack.stored_id);
-        out.put_u64_le(self.ack.message_seq);
-        // The client's counter. No gateway reads it.
-        out.put_u32_le(0);
-        out.put_u8(self.ack.reason.0);
-        // Header flags. No gateway reads them.
-        out.put_u8(0);
-        put_text(out, self.client_msg_no);
-    }
-
-    fn read(r: &mut Reader<'a>, _field: &'static str) -> Result<Self, DecodeError> {
-        let conn = ConnId(r.u64("conn")?);
-        let message_id = r.i64("message_id")?;
-        let stored_id = r.i64("stored_id")?;
-        let message_seq = r.u64("message_seq")?;
-        r.u32("client_seq")?;
-        let ack = Sendack { message_id, stored_id, message_seq, reason: Reason(r.u8("reason")?) };
-        r.u8("flags")?;
-        Ok(Self { conn, ack, client_msg_no: r.text("client_msg_no")? })
+        Ok(Self { ack, code: Code::try_from(i32::from(r.u8("code")?)).unwrap_or_default() })
     }
 }
 
@@ -343,8 +302,9 @@ impl<'a> TailField<'a> for Receivers<'a> {
 impl_body!(Deliver<'a>: audience, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message,
     ..receivers);
 
-/// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.5: remove it with its kind. Push workers
-/// of an earlier release send it with an encrypted payload instead of a [`super::FrameOut`].
+/// Bytes for one connection: a whole binary frame, or one JSON text.
+/// UNTIL 0.6: remove it with its kind. A push worker of 0.4 sends it, with an encrypted payload, instead of a
+/// [`super::FrameOut`] until a gateway has announced its kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecvOut<'a> {
     /// Connection id.
@@ -355,7 +315,9 @@ pub struct RecvOut<'a> {
 
 impl_body!(RecvOut<'a>: conn, ..frame);
 
-/// RECVACK of a client. UNTIL 0.5: remove it with its kind. Earlier releases use it instead of [`super::Receipt`].
+/// RECVACK of a client.
+/// UNTIL 0.6: remove it with its kind. A gateway of 0.4 uses it instead of [`super::Receipt`] for a bucket without an
+/// owner, and in the state that it hands over at a reexec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recvack<'a> {
     /// Connection id.
@@ -380,7 +342,7 @@ mod tests {
     #[test]
     fn api_sendack_is_compatible_with_plain_sendack() {
         let ack = Sendack { message_id: 1, stored_id: 2, message_seq: 3, reason: Reason::SYSTEM_ERROR };
-        for code in [None, Some(Code::Unspecified), Some(Code::DiskFull)] {
+        for code in [Code::Unspecified, Code::DiskFull] {
             let bytes = Encoder::default().encode(&ApiSendack { ack, code });
             assert_eq!(ApiSendack::decode(&bytes), Ok(ApiSendack { ack, code }));
             assert_eq!(Sendack::decode(&bytes), Ok(ack));

@@ -7,7 +7,7 @@ use wk_proto::link::v1 as pb;
 use wk_types::Bucket;
 
 use super::{Completion, Entry, Outbox, Pacing, RetainUntil, Window};
-use crate::item::{Encoder, Kind, Receipt, Recvack};
+use crate::item::Kind;
 
 impl Outbox {
     /// Returns the state with all unfinished items. The state of the current stream and the waiting tasks are not
@@ -30,7 +30,7 @@ impl Outbox {
         } = self;
         pb::RingState {
             first: *base,
-            items: split_receipts(entries.iter().map(Entry::pack).collect()),
+            items: entries.iter().map(Entry::pack).collect(),
             next: *next,
             sent_ever: *highest_sent,
             received: *received,
@@ -74,23 +74,6 @@ impl Outbox {
             entries,
         })
     }
-}
-
-/// UNTIL 0.5: packs each RECVACK as an item of its own.
-/// After a downgrade, the next program does not know [`Kind::Receipts`], and would refuse the whole state.
-fn split_receipts(mut items: Vec<pb::ItemState>) -> Vec<pb::ItemState> {
-    let (mut encoder, mut extra_items) = (Encoder::default(), Vec::new());
-    for item in items.iter_mut().filter(|item| item.kind == u32::from(Kind::Receipts as u8)) {
-        let receipts = std::mem::take(&mut item.body);
-        let mut bodies = Receipt::decode_all(&receipts).map(|Receipt { conn, message_id, message_seq }| {
-            encoder.encode(&Recvack { conn, message_id, message_seq, flags: 0, uid: "" })
-        });
-        // The first RECVACK keeps the position of the item. The others are appended.
-        (item.kind, item.body) = (u32::from(Kind::Recvack as u8), bodies.next().unwrap_or_default());
-        extra_items.extend(bodies.map(|body| pb::ItemState { body, ..item.clone() }));
-    }
-    items.append(&mut extra_items);
-    items
 }
 
 impl Entry {

@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use tokio::sync::oneshot;
 use wk_proto::link::v1 as pb;
-use wk_types::ConnId;
 
 use super::*;
 use crate::inbox::{AckUrgency, Inbox};
-use crate::item::{Body as _, Receipt, Recvack};
 
 fn bucket() -> Bucket {
     Bucket::from_index(5).expect("in range")
@@ -351,24 +349,6 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), first in 0_u64..9) {
         drop(Inbox::default().on_batch(first, &Bytes::from(bytes), false));
     }
-}
-
-/// A downgrade must be possible while clients stay connected.
-#[test]
-fn handover_splits_receipts_into_recvacks() {
-    let mut outbox = Outbox::default();
-    let receipt = |conn| Receipt { conn: ConnId(conn), message_id: 7, message_seq: 8 };
-    let body = [receipt(1), receipt(2)].map(Receipt::to_bytes).concat().concat();
-    outbox.push(
-        Outgoing { bucket: bucket(), kind: Kind::Receipts, body: body.into(), retain_until: RetainUntil::Received },
-        Completion::Ignore,
-    );
-    push(&mut outbox, 3, RetainUntil::Settled);
-    let state = outbox.pack();
-    let recvacks = state.items.iter().filter(|item| item.kind == u32::from(Kind::Recvack as u8));
-    let conns: Vec<u64> = recvacks.map(|item| Recvack::decode(&item.body).expect("own bytes").conn.0).collect();
-    assert_eq!((state.items.len(), conns), (3, vec![1, 2]));
-    assert!(Outbox::unpack(state, Window::default()).is_some());
 }
 
 #[test]

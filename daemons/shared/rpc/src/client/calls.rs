@@ -454,14 +454,11 @@ impl ClusterDataClient {
             let request = pb::CurrentRequest { messages: rest.iter().take_while(fits).cloned().collect() };
             let requested = request.messages.len();
             let reply: Result<pb::CurrentReply, CallError> = call_with_retry!(self, Current(request), CONTROL_DEADLINE);
-            match reply {
-                Ok(reply) if (1..=requested).contains(&reply.messages.len()) => all.extend(reply.messages),
-                Ok(_) => return Err(CallError::Mismatch),
-                // UNTIL 0.5: remove this arm. An older cluster daemon does not know the request, so the copies are sent
-                // as they are.
-                Err(err) if err.code() == pb::Code::Rejected => all.resize(copies.len(), pb::CurrentMessage::default()),
-                Err(err) => return Err(err),
+            let messages = reply?.messages;
+            if !(1..=requested).contains(&messages.len()) {
+                return Err(CallError::Mismatch);
             }
+            all.extend(messages);
         }
         Ok(all)
     }

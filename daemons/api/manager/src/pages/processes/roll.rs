@@ -105,9 +105,7 @@ impl Roll {
 
     /// Creates the progress from the events of the operation.
     pub(super) fn new(op: &OpSummary, events: &[OpEvent], status: &Snapshot) -> Self {
-        // UNTIL 0.5: the comparison of the text, which is for a supervisor of 0.3 that does not set `verified`.
-        let verifies = |event: &OpEvent| event.verified.unwrap_or_else(|| event.text.starts_with("proved"));
-        let is_verified = |name: &str| events.iter().any(|event| event.instance == name && verifies(event));
+        let is_verified = |name: &str| events.iter().any(|event| event.instance == name && event.verified());
         let current =
             events.iter().rev().find(|event| !event.instance.is_empty()).map_or("", |event| event.instance.as_str());
         let is_running = op.state != "done";

@@ -50,10 +50,6 @@ texts! {
         "客户端使用了旧令牌或其他设备类型的令牌。请提供最新令牌，或用 POST /user/token 重新设置，device_flag 为 \
              {flag}。";
     login_fix_signed_token_because(cause) = "Cause: {cause}.", "原因：{cause}。";
-    login_fix_signed_token = "It has expired, was issued before the device was signed out, is for another user or type \
-        of device, or was signed with another secret than clients.secret. The app has to fetch a new one from your \
-        backend.", "令牌已过期、签发于设备登出之前、属于其他用户或设备类型，或签名密钥与 clients.secret 不同。\
-            客户端需要向您的后端获取新令牌。";
     login_fix_manager_token = "It must send the value of managerToken.", "须发送 managerToken 的值。";
     login_fix_bad_key = "The app is an unknown or outdated client: use a current SDK.",
         "不是已知客户端或版本过旧：请使用最新的 SDK。";
@@ -133,11 +129,9 @@ fn explain(t: Lang, refused: &RefusedLogin, device: &str) -> (String, String) {
         Cause::NoToken => (t.login_error_no_token().to_owned(), t.login_fix_no_token(device_flag)),
         Cause::TokenNotSet => (t.login_error_token_unset(device), t.login_fix_token_unset(device_flag)),
         Cause::WrongToken => (t.login_error_wrong_token().to_owned(), t.login_fix_wrong_token(device_flag)),
-        Cause::SignedToken if !refused.detail.is_empty() => {
+        Cause::SignedToken => {
             (t.login_error_signed_token().to_owned(), t.login_fix_signed_token_because(&refused.detail))
         }
-        // UNTIL 0.5: an older user worker does not name the cause.
-        Cause::SignedToken => plain(t.login_error_signed_token(), t.login_fix_signed_token()),
         Cause::ManagerToken => plain(t.login_error_manager_token(), t.login_fix_manager_token()),
         Cause::BadKey => plain(t.login_error_bad_key(), t.login_fix_bad_key()),
         Cause::Unspecified => match u8::try_from(refused.reason).map(Reason) {

@@ -88,7 +88,6 @@ impl IdAllocator {
                 side: shared.source as u32,
                 last: shared.generator.last(),
                 created_count: generated_count,
-                ..Default::default()
             };
             match cluster.alloc_ids(request).await {
                 Ok(reply) => {

@@ -167,7 +167,7 @@ test('screenshot: a chat with an edit, a recall and read receipts', async (t) =>
   await write(tom, 'Yes, I have booked a table');
   for (const text of ['Lunch at 12:30?', 'tom recalled a message', 'booked a table']) await listItem(mia, 'messages', text).waitFor();
   await listItem(mia, 'chats', 'josé: Here are the slides (1)').waitFor();
-  await saveScreenshot(mia, 'app', { width: 832, height: 400 });
+  await saveScreenshot(mia, 'app', { width: 832, height: 305 });
 });
 
 test('a slow list of chats does not undo what another device has read', async (t) => {

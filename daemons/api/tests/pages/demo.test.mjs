@@ -354,7 +354,9 @@ test('a visitor kills a worker and sees its downtime', async (t) => {
 });
 
 test('screenshot: a chat continues after a worker was killed', async (t) => {
-  const page = await openDemo(t, { width: 1280 });
+  const page = await openDemo(t), size = { width: 1280, height: 760 };
+  await page.setViewportSize(size);
+  await page.reload();
   await page.getByRole('button', { name: 'Kill worker.channel' }).click();
   await page.locator('.hops li', { hasText: 'worker.channel' }).getByText(/^back after/).waitFor();
   await write(page, 'ann', 'A worker just died. Did you notice?');
@@ -362,7 +364,7 @@ test('screenshot: a chat continues after a worker was killed', async (t) => {
   await write(page, 'ben', 'Not at all.');
   await panel(page, 'ben').locator('.say', { hasText: 'Not at all.' }).locator('.told:text-is("read")').waitFor();
   assert.equal(await disconnectCount(page), '0');
-  await saveScreenshot(page, 'demo', { width: 1280, height: 800 });
+  await saveScreenshot(page, 'demo', size);
 });
 
 test('the timeline shows the delays while a worker is kept down', async (t) => {

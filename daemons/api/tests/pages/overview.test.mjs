@@ -2,6 +2,7 @@
 import assert from 'node:assert/strict';
 import { connect } from 'node:net';
 import { after, before, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Node, closeBrowser, checkAccessibility, reloadUntilVisible, saveScreenshot, until, visit } from './browser.mjs';
 
 /** @type {Node} */
@@ -58,13 +59,20 @@ test('a chart shows the value under the pointer', async (t) => {
 
 test('screenshot: the overview counts the clients, which a killed worker does not disconnect', async (t) => {
   const clients = await Promise.all(Array.from({ length: 20 }, (_, n) => node.connectClient(`user${n}`)));
-  await node.sendText('user0', 'user1', 1, 'hello');
+  // For the picture, the messages fill the charts for a while.
+  const chat = async (seconds) => {
+    for (const end = Date.now() + seconds * 1000; process.env.WK_SCREENSHOTS && Date.now() < end; await sleep(100)) {
+      await node.sendText('user0', 'user1', 1, 'hello');
+    }
+  };
+  await chat(120);
   await node.wkctl('signal', 'worker.push', 'KILL');
+  await chat(40);
   const page = await visit(t, node, '/web/', { width: 1280 });
   await page.getByText(/worker.push@0 was killed by signal 9 and was ready again/).first().waitFor();
   await page.getByRole('heading', { name: 'All clients are served' }).waitFor();
   await page.locator('.lane-names .figure').first().getByText('20', { exact: true }).waitFor();
-  await saveScreenshot(page, 'overview', { width: 1280, height: 720 });
+  await saveScreenshot(page, 'overview', { width: 1280, height: 665 });
   assert.ok(clients.every((client) => client.open));
   for (const client of clients) client.socket.destroy();
 });

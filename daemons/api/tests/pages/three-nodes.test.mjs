@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, checkAccessibility, closeBrowser, reloadUntilVisible, until, visit, waitForCount } from './browser.mjs';
+import { Node, checkAccessibility, closeBrowser, reloadUntilVisible, until, visit, saveScreenshot, waitForCount } from './browser.mjs';
 
 /** @typedef {Awaited<ReturnType<Node['connectClient']>>} Client */
 /** @typedef {{ id: number, is_leader: number, online: number, slot_leader_count: number, cluster_addr: string, api_server_addr: string }} Member */

@@ -62,7 +62,8 @@ test('screenshot: the overview counts the clients, which a killed worker does no
   // For the picture, the messages fill the charts for a while.
   const chat = async (seconds) => {
     for (const end = Date.now() + seconds * 1000; process.env.WK_SCREENSHOTS && Date.now() < end; await sleep(100)) {
-      await node.sendText('user0', 'user1', 1, 'hello');
+      const params = { channelId: 'absent', channelType: 1, payload: { type: 1, content: 'hello' } };
+      clients[0].socket.write(JSON.stringify({ method: 'send', id: '2', params }));
     }
   };
   await chat(120);

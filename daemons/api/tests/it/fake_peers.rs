@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use wk_base::clock::unix_ms;
-use wk_link::item::{Body as _, ChannelSend, Encoder, Sendack};
+use wk_link::item::{ApiSendack, Body as _, ChannelSend, Encoder, Sendack};
 use wk_link::record::{StoredMessage, encode_message, encode_row};
 use wk_link::{
     Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, RetainUntil,
@@ -167,7 +167,7 @@ impl FakePeers {
         }
         let id = send.message.message_id;
         let ack = Sendack { message_id: id, stored_id: id, message_seq: 1, reason: Reason::SUCCESS };
-        let body = Encoder::default().encode(&ack);
+        let body = Encoder::default().encode(&ApiSendack { ack, code: cluster::Code::Unspecified });
         let outgoing =
             Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until: RetainUntil::Received };
         let links = self.state.api_links.lock().clone().expect("the links are open");

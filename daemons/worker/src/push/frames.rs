@@ -67,8 +67,7 @@ impl FrameBatch {
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
     ) -> Result<usize, EncodeError> {
         let Conn { version, json, snake_case, .. } = *conn;
-        let key =
-            FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.keys.is_some(), view };
+        let key = FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.encrypted, view };
         let existing = self.frames.iter().enumerate().find(|(_, (frame_key, _))| *frame_key == key);
         let (frame_index, frame_bytes) = match existing {
             Some((frame_index, (_, frame))) => (frame_index, frame.len()),

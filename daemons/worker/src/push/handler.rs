@@ -79,7 +79,7 @@ pub struct Counts {
     pub abandoned: u64,
     /// RECVs not sent because the connection has got the message before.
     pub duplicates: u64,
-    /// RECVs not sent because the session has no keys, or the message does not fit its version.
+    /// RECVs not sent because the message does not fit the protocol version of the connection.
     pub unsendable: u64,
     /// Receivers without a connection.
     pub offline: u64,

@@ -125,7 +125,7 @@ impl<'a> RecvTemplate<'a> {
         let message = &self.deliver.message;
         // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted,
         // so they need no flag.
-        let setting = Setting::for_recv(self.setting, conn.version, conn.json || conn.keys.is_some());
+        let setting = Setting::for_recv(self.setting, conn.version, conn.json || conn.encrypted);
         let stream = if setting.stream() {
             StreamRef {
                 no: message.stream_no,
@@ -166,7 +166,6 @@ pub(crate) mod tests {
     use wk_link::item::Receivers;
     use wk_link::record::Message;
     use wk_types::{ConnId, DeviceFlag, DeviceLevel};
-    use wk_wire::crypto::SessionKeys;
     use wk_wire::{Frame, Version, decode_server};
 
     pub(crate) fn deliver<'a>(channel_id: &'a str, kind: ChannelType, from_uid: &'a str) -> Deliver<'a> {
@@ -193,13 +192,13 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn conn(version: u8, json: bool, keys: Option<SessionKeys>) -> Conn {
+    pub(crate) fn conn(version: u8, json: bool, encrypted: bool) -> Conn {
         Conn::new(
             &wk_link::item::Session {
                 conn: ConnId(5),
                 version,
                 json,
-                encrypted: keys.is_some(),
+                encrypted,
                 snake_case: false,
                 has_valid_token: true,
                 device_flag: DeviceFlag(0),
@@ -227,7 +226,7 @@ pub(crate) mod tests {
     #[test]
     fn person_channel_id_is_the_peer_uid() {
         let deliver = deliver("u2@u1", ChannelType::PERSON, "u1");
-        let (template, plain_conn) = (RecvTemplate::new(&deliver), conn(5, false, None));
+        let (template, plain_conn) = (RecvTemplate::new(&deliver), conn(5, false, false));
         let to_peer = round_trip(&template, "u2", &plain_conn);
         assert_eq!((to_peer.channel_id.as_str(), to_peer.from_uid.as_str()), ("u1", "u1"));
         assert!(to_peer.flags.red_dot() && !to_peer.flags.dup());
@@ -240,18 +239,17 @@ pub(crate) mod tests {
     #[test]
     fn system_sender_and_command_suffix_are_hidden() {
         let item = deliver("u1@____system", ChannelType::PERSON, SYSTEM_UID);
-        let recv = round_trip(&RecvTemplate::new(&item), "u1", &conn(5, false, None));
+        let recv = round_trip(&RecvTemplate::new(&item), "u1", &conn(5, false, false));
         assert_eq!((recv.channel_id.as_str(), recv.from_uid.as_str()), ("", ""));
         let item = deliver("g1____cmd", ChannelType::GROUP, "u1");
-        assert_eq!(round_trip(&RecvTemplate::new(&item), "u3", &conn(5, false, None)).channel_id, "g1");
+        assert_eq!(round_trip(&RecvTemplate::new(&item), "u3", &conn(5, false, false)).channel_id, "g1");
     }
 
     #[test]
     fn conns_with_keys_get_no_unencrypted_flag() {
-        let keys = SessionKeys::from_bytes(&[7; 32]).expect("32 bytes");
         for version in [1, 2, 3, 4, 5, 6] {
             let deliver = deliver("g1", ChannelType::GROUP, "u1");
-            let recv = round_trip(&RecvTemplate::new(&deliver), "u2", &conn(version, false, Some(keys)));
+            let recv = round_trip(&RecvTemplate::new(&deliver), "u2", &conn(version, false, true));
             assert_eq!((recv.message_id, recv.message_seq, recv.timestamp), (77, 9, 1_700_000_000));
             assert!(Version::negotiate(version).get() == version && !recv.setting.no_encrypt());
         }
@@ -262,7 +260,7 @@ pub(crate) mod tests {
         let deliver = deliver("u2@u1", ChannelType::PERSON, "u1");
         let mut out = Vec::new();
         let template = RecvTemplate::new(&deliver);
-        template.encode(template.view("u2"), &conn(5, true, None), &mut out).expect("a text");
+        template.encode(template.view("u2"), &conn(5, true, false), &mut out).expect("a text");
         let text = String::from_utf8(out).expect("JSON is UTF-8");
         assert!(text.contains("\"method\":\"recv\"") && text.contains("\"payload\":\"aGVsbG8=\""), "{text}");
     }

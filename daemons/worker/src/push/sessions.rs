@@ -9,11 +9,10 @@ use wk_link::item;
 use wk_types::channel::EDITS_CHANNEL;
 use wk_types::{ConnId, DeviceLevel, MessageId};
 use wk_wire::Version;
-use wk_wire::crypto::SessionKeys;
 
 use super::command_acks::SentCommands;
 use super::retry::UnackedFrames;
-use crate::gateways::{self, GatewayIncarnation, SessionFilter};
+use crate::gateways::{GatewayIncarnation, SessionFilter};
 use crate::limits::RECENT_IDS_MAX;
 
 /// Connection that gets RECVs.
@@ -28,9 +27,8 @@ pub struct Conn {
     pub json: bool,
     /// The client uses JSON-RPC and gets each key in camelCase and in snake_case.
     pub snake_case: bool,
-    /// Payloads must be encrypted. Without keys, nothing is sent.
+    /// The gateway encrypts the payloads.
     pub encrypted: bool,
-    pub keys: Option<SessionKeys>,
     pub device_level: DeviceLevel,
     /// The app is suspended: the connection is open, but does not acknowledge messages. Ends with the next RECVACK.
     pub suspended: bool,
@@ -59,7 +57,6 @@ impl Conn {
             json: session.json,
             snake_case: session.snake_case,
             encrypted: session.encrypted,
-            keys: gateways::session_keys(session),
             device_level: session.device_level,
             suspended: false,
             uid: session.uid.into(),

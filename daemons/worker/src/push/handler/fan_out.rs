@@ -153,13 +153,8 @@ impl PushWorker {
             self.counts.duplicates += 1;
             return false;
         }
-        let (view, is_missing_keys) = (ctx.template.view(uid), conn.encrypted && conn.keys.is_none() && !conn.json);
-        let added = if is_missing_keys {
-            None
-        } else {
-            self.frames.add(conn, view, |frame| ctx.template.encode(view, conn, frame)).ok()
-        };
-        let Some(frame_bytes) = added else {
+        let view = ctx.template.view(uid);
+        let Ok(frame_bytes) = self.frames.add(conn, view, |frame| ctx.template.encode(view, conn, frame)) else {
             self.counts.unsendable += 1;
             return false;
         };

@@ -57,16 +57,17 @@ fn link_raft_log(config: &Config) -> io::Result<()> {
     if default_dir == *configured {
         return Ok(());
     }
+    let creation_error = |err: io::Error| {
+        io::Error::new(err.kind(), format!("storage.raftDir {} cannot be created: {err}", configured.display()))
+    };
     if let Some(actual) = raft_log_elsewhere(config)? {
-        return create_link(configured, &actual);
+        return create_link(configured, &actual).map_err(creation_error);
     }
     // If `default_dir` is a folder and not a link, it has an older log that is no longer read. Leave it as it is.
     if fs::read_link(&default_dir)
         .map_or_else(|err| err.kind() == io::ErrorKind::NotFound, |target| target != *configured)
     {
-        fs::create_dir_all(configured).map_err(|err| {
-            io::Error::new(err.kind(), format!("storage.raftDir {} cannot be created: {err}", configured.display()))
-        })?;
+        fs::create_dir_all(configured).map_err(creation_error)?;
         fs::create_dir_all(&config.data_dir)?;
         ignore_not_found(fs::remove_file(&default_dir))?;
         symlink(configured, &default_dir)?;
@@ -185,5 +186,14 @@ mod tests {
         fs::create_dir_all(dir.path().join("start/made")).unwrap();
         let error = link_stores(&config_with("storage: {raftDir: made}"), dir.path()).unwrap_err().to_string();
         assert!(error.contains("start/made has no log") && error.contains("start/own"), "{error}");
+    }
+
+    #[test]
+    fn error_names_unusable_raft_dir_of_a_node_that_has_a_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), "dataDir: d\nstorage: {raftDir: /dev/null/raft}");
+        create_store(&config.data_dir.join("raft"), "CURRENT");
+        let error = link_stores(&config, dir.path()).unwrap_err().to_string();
+        assert!(error.starts_with("storage.raftDir /dev/null/raft cannot be created"), "{error}");
     }
 }

@@ -90,6 +90,14 @@ pub(crate) fn spinner(name: &str) -> ProgressBar {
 pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
     let mut command = Command::new("cargo");
     command.current_dir(root);
+    // `cargo run` sets these variables to describe xtask. The build script of `ring` tracks them, so with them cargo
+    // would rebuild `ring` and all its dependents after each build that was started from a shell.
+    #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            command.env_remove(name);
+        }
+    }
     #[expect(clippy::disallowed_methods, reason = "a variable of the build, not of a daemon")]
     if std::env::var_os("ROCKSDB_LIB_DIR").is_none() {
         static LIB_DIR: OnceLock<Option<String>> = OnceLock::new();
@@ -156,6 +164,15 @@ mod tests {
             Ok(())
         });
         (outcome.is_ok(), attempts)
+    }
+
+    #[test]
+    fn cargo_does_not_inherit_the_package_variables_of_xtask() {
+        // Test runners set the same variables as `cargo run`.
+        let command = cargo(&crate::workspace::root()).unwrap();
+        for name in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION_MINOR"] {
+            assert!(command.get_envs().any(|variable| variable == (OsStr::new(name), None)), "{name}");
+        }
     }
 
     #[test]

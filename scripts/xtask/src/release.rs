@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
 
-use crate::build::{Profile, bin_dir, build, target_dir};
+use crate::build::{Profile, bin_dir, build_programs, target_dir};
 use crate::container::Image;
 use crate::pgo::PgoTools;
 use crate::steps::{print_status, run_quiet, spinner};
@@ -53,11 +53,14 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     }
     let pgo = if options.plain || options.dev { None } else { Some(PgoTools::find()?) };
     let (root, profile) = (root(), if options.dev { Profile::Dev } else { Profile::Dist });
-    let target = target_dir(&root);
     print_status(&format!("release {VERSION}: the programs are built first, which takes the longest"));
-    let pgo_env = pgo.map(|pgo| pgo.collect_profiles(&root, profile)).transpose()?;
-    build(&root, profile, &[], pgo_env.as_slice())?;
-    let out_dir = options.output.clone().unwrap_or_else(|| target.join(format!("wukongim-{VERSION}")));
+    let target = if let Some(pgo) = pgo {
+        pgo.build_programs(&root, profile)?
+    } else {
+        build_programs(&root, profile, &[])?;
+        target_dir(&root)
+    };
+    let out_dir = options.output.clone().unwrap_or_else(|| target_dir(&root).join(format!("wukongim-{VERSION}")));
     create_artifacts(profile, &target, &out_dir)?;
     install_test::check_release(&out_dir)?;
     print_status(&format!("\nrelease {VERSION} is in {}:", out_dir.display()));

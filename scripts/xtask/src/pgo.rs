@@ -88,8 +88,8 @@ impl PgoTools {
             let count = count_profiled_functions(daemon, &symbols, &executed);
             ensure!(
                 count > 0,
-                "the profile names no function of {daemon}: it wrote no profile, or its symbols differ between the two \
-                 builds. `--plain` builds without a profile"
+                "the profile names no function of {daemon}: it wrote no profile, or its symbols differ between the \
+                 two builds. `--plain` builds without a profile"
             );
             print_status(&format!("the profile names {count} functions of {daemon}"));
         }

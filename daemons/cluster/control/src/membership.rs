@@ -93,7 +93,8 @@ fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Mem
     let voters: Vec<NodeId> = voters.iter().map(&mut available).collect::<BTreeSet<_>>().into_iter().collect();
     let is_safe = voters.iter().filter(responds).count() > voters.len() / 2
         && voters.iter().all(|id| status.voters.contains(id) || responds(&id));
-    if status.voters != voters && is_safe {
+    // A timeout or a change of the leader can leave a joint configuration, which openraft does not finish by itself.
+    if (status.voters != voters || status.is_joint) && is_safe {
         return Some(MembershipStep::SetVoters(voters));
     }
     let surplus = status.learners.iter().find(|id| members.is_removed(**id) || (is_complete && !keeps(**id)));
@@ -146,6 +147,7 @@ mod tests {
             flushed: None,
             purged: None,
             voters: voters.iter().copied().map(NodeId).collect(),
+            is_joint: false,
             learners: learners.iter().copied().map(NodeId).collect(),
             in_flight: 0,
             followers: followers.iter().map(follower).collect(),
@@ -210,6 +212,15 @@ mod tests {
             next(&status(&[1], &[2, 3, 4], &[]), &members_with(&[1], &[2, 3])),
             None,
             "node 4 may just have joined"
+        );
+    }
+
+    #[test]
+    fn joint_configuration_is_finished_although_it_has_the_wanted_voters() {
+        let joint = Status { is_joint: true, ..status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]) };
+        assert_eq!(
+            next_step(&joint, &members_with(&[1, 2, 3], &[]), NodeId(1)),
+            Some(MembershipStep::SetVoters(joint.voters.clone()))
         );
     }
 

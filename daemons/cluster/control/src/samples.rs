@@ -48,6 +48,7 @@ impl Observation {
                 flushed: None,
                 purged: None,
                 voters: members.group_voters(group),
+                is_joint: false,
                 learners: Vec::new(),
                 in_flight: 0,
                 followers: Vec::new(),

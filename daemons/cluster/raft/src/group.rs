@@ -69,8 +69,10 @@ pub struct Status {
     pub flushed: Option<u64>,
     /// Index of the last purged entry.
     pub purged: Option<u64>,
-    /// Voters, in ascending order.
+    /// Voters, in ascending order. In a joint configuration, these are the old and the new ones.
     pub voters: Vec<NodeId>,
+    /// A change of the voters is not finished, so a quorum needs majorities of both the old and the new voters.
+    pub is_joint: bool,
     /// Learners, in ascending order.
     pub learners: Vec<NodeId>,
     /// Number of proposals in flight.
@@ -411,6 +413,7 @@ impl Group {
             flushed: self.inner.log.flushed(),
             purged: self.inner.log.purged(),
             voters: membership.voter_ids().filter_map(from_raw_node_id).collect(),
+            is_joint: membership.get_joint_config().len() > 1,
             learners: membership.learner_ids().filter_map(from_raw_node_id).collect(),
             in_flight: self.inner.in_flight.count(),
             followers: self.followers(&metrics),

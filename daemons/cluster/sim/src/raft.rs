@@ -212,6 +212,7 @@ impl Replica {
             flushed: None,
             purged: None,
             voters,
+            is_joint: self.membership().voter_sets.len() > 1,
             learners,
             in_flight: 0,
             followers,

@@ -17,6 +17,7 @@ mod disk_full;
 mod disk_rollback;
 mod edits;
 mod import;
+mod joint_consensus;
 mod log_loss;
 mod many_groups;
 mod model_based;

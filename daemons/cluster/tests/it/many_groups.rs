@@ -2,7 +2,7 @@
 
 use tempfile::TempDir;
 use wk_cluster::config::Config;
-use wk_raft::{Group, MANY_GROUPS};
+use wk_raft::MANY_GROUPS;
 
 use crate::clustering::{
     first_node_config, free_port, joining_config, wait_for_equal_replicas, wait_until, write_messages_to,
@@ -29,8 +29,7 @@ async fn nodes_join_and_all_groups_fail_over() {
     .await;
     // Three voters are also reported in the first step of the change, which still needs the first node for a quorum.
     wait_until("the second step on all nodes", async || {
-        let last_indexes: Vec<u64> = groups(&nodes[0]).iter().map(Group::last_index).collect();
-        nodes.iter().all(|node| groups(node).iter().map(Group::applied_index).eq(last_indexes.iter().copied()))
+        nodes.iter().flat_map(groups).all(|group| !group.status().is_joint)
     })
     .await;
     write_messages_to(&[&nodes[0].socket, &nodes[1].socket, &nodes[2].socket], 1).await;

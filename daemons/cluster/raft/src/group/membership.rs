@@ -65,6 +65,8 @@ impl Group {
 
     /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list become
     /// learners.
+    ///
+    /// Not cancel-safe: the group may stay in a [joint configuration](super::Status::is_joint) until the next call.
     pub async fn change_voters(&self, voters: &[NodeId]) -> Result<(), GroupError> {
         self.set_has_peers(true);
         let voters: BTreeSet<u64> = voters.iter().map(|node| to_raw_node_id(*node)).collect();

@@ -1,0 +1,37 @@
+//! A change of the voters that is interrupted between its two steps.
+
+use futures_util::FutureExt;
+use tempfile::TempDir;
+use wk_cluster_state::group::NODE_GROUP;
+use wk_types::NodeId;
+
+use crate::clustering::{first_node_config, free_port, joining_config, wait_until};
+use crate::node::Node;
+
+#[tokio::test]
+async fn first_node_may_fail_after_an_interrupted_change_to_three_voters() {
+    let (folders, port): ([TempDir; 3], _) = (std::array::from_fn(|_| tempfile::tempdir().unwrap()), free_port());
+    let mut nodes = Vec::new();
+    for (id, folder) in (1001..).zip(folders.iter().map(TempDir::path)) {
+        let config = if id == 1001 { first_node_config(folder, port) } else { joining_config(folder, id, port) };
+        nodes.push(Node::open_with(folder, &config).await.unwrap());
+    }
+    let group = |node: &Node| node.engine().dispatcher().shards.groups().get(NODE_GROUP).unwrap();
+    let voters = [1001, 1002, 1003].map(NodeId);
+    wait_until("three voters", async || group(&nodes[0]).voters() == voters).await;
+
+    wait_until("one voter", async || group(&nodes[0]).change_voters(&voters[..1]).await.is_ok()).await;
+    // One poll sends the first step. Dropping the future then has the same effect as a timeout.
+    group(&nodes[0]).change_voters(&voters).now_or_never();
+    wait_until("the second step on all nodes", async || {
+        let (status, index) = (group(&nodes[0]).status(), group(&nodes[0]).membership_index());
+        status.voters == voters && !status.is_joint && nodes.iter().all(|node| group(node).membership_index() == index)
+    })
+    .await;
+
+    nodes.remove(0).close().await;
+    wait_until("a new leader", async || nodes.iter().any(|node| group(node).lease_read_index().is_some())).await;
+    for node in nodes {
+        node.close().await;
+    }
+}

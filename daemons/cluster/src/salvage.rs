@@ -18,8 +18,9 @@ use wk_cluster_peer::Identity;
 use wk_cluster_state::cluster::{ClusterLayout, Members};
 use wk_cluster_state::group::channel_group_id;
 use wk_cluster_state::messages::newest_id::scan_newest_id;
-use wk_raft::MachineError;
-use wk_store::{DataDb, Database, GroupId, Options, RaftDb, StoreError, holds_data, salvage};
+use wk_raft::{MachineError, ReplicaError};
+use wk_store::{Damage, DataDb, Database, GroupId, OpenError, Options, RaftDb, StoreError, holds_data, salvage};
+use wk_types::NodeId;
 
 use crate::groups::ids::recovery;
 use crate::groups::offline::offline_machine;
@@ -34,7 +35,7 @@ pub enum SalvageError {
     #[error("neither {} nor {} has any data of a node", state.display(), log.display())]
     NoData { state: PathBuf, log: PathBuf },
     #[error(transparent)]
-    Open(#[from] wk_store::OpenError),
+    Open(#[from] OpenError),
     #[error("make the salvaged rows consistent")]
     Rows(#[from] StoreError),
     #[error("apply the entries of the raft log")]
@@ -90,12 +91,20 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
     let (state, log) = (DataDb::open(&new_state, &options)?, RaftDb::open(&new_log, &options)?);
     let shard_count = ClusterLayout::load(&state)?.map_or(args.shards, |layout| layout.shard_count);
     let mut report = rows::reconcile(&state, shard_count)?;
-    let new_machine = offline_machine(&state, shard_count);
-    for group in (0..=2 * u32::from(shard_count)).map(GroupId) {
+    let (new_machine, identity) = (offline_machine(&state, shard_count), Identity::read(&args.from.join("cluster")));
+    if lost_files.iter().all(|lost| lost.damage.database != Database::Log) {
+        let node = identity.as_ref().map(|identity| identity.node);
+        lost_files.extend(find_log_loss(&args.raft, &state, shard_count, node).map(|cause| wk_store::LostFile {
+            damage: Damage { database: Database::Log, file: args.raft.clone(), cause },
+            family: None,
+            blocks: None,
+        }));
+    }
+    for group in all_groups(shard_count) {
         report.lost_entries += wk_raft::replay_salvaged(&log, group, &mut *new_machine(group))?;
     }
     state.flush()?;
-    let (identity, members) = (Identity::read(&args.from.join("cluster")), Members::load(&state)?);
+    let members = Members::load(&state)?;
     let is_elsewhere =
         |shard: &u16| identity.as_ref().is_some_and(|id| !members.keeps(id.node, channel_group_id(*shard)));
     let report = SalvageReport {
@@ -112,6 +121,24 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
     drop(log);
     fs::remove_dir_all(new_log)?;
     Ok(report)
+}
+
+fn all_groups(shard_count: u16) -> impl Iterator<Item = GroupId> {
+    (0..=2 * u32::from(shard_count)).map(GroupId)
+}
+
+/// Describes a loss of log entries that no single file shows: a log file is missing, or the log is older than the
+/// state. A start makes the same checks. Call it before the replay, which changes the state.
+fn find_log_loss(folder: &Path, state: &DataDb, shard_count: u16, node: Option<NodeId>) -> Option<String> {
+    let log = match RaftDb::open_read_only(folder, &Options::default()) {
+        Err(OpenError::LogLoss { what, .. }) => return Some(what),
+        opened => opened.ok()?,
+    };
+    let new_machine = offline_machine(state, shard_count);
+    all_groups(shard_count).find_map(|group| {
+        let error = wk_raft::check_replica(&log, group, new_machine(group).applied_record().ok()?, node?).err()?;
+        matches!(error, ReplicaError::LogBehindState { .. }).then(|| error.to_string())
+    })
 }
 
 fn describe(wk_store::LostFile { damage, family, blocks }: wk_store::LostFile) -> LostFile {

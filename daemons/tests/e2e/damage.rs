@@ -21,6 +21,7 @@ use crate::backup::{create_backup, list_backups};
 
 mod every_file;
 mod first_start;
+mod lost_log;
 
 const GROUPS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const MESSAGES_PER_GROUP: u64 = 12;
@@ -87,6 +88,10 @@ async fn wkctl_json(node: &Node, args: &[&str]) -> anyhow::Result<(Option<i32>, 
     let output = node.wkctl(&[args, &["-o", "json"]].concat()).await?;
     let result = str::from_utf8(&output.stdout)?.lines().last().and_then(|line| serde_json::from_str(line).ok());
     Ok((output.status.code(), result.with_context(|| format!("{output:?}"))?))
+}
+
+fn is_write_ahead_log(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "log")
 }
 
 fn path_str(path: &Path) -> anyhow::Result<&str> {

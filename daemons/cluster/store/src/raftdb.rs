@@ -52,7 +52,7 @@ impl RaftDb {
     /// Opens the database for a check, and changes no file. No loss counts as accepted.
     ///
     /// # Errors
-    /// See [`RaftDb::open`].
+    /// See [`RaftDb::open`]. A folder without a log is an [`OpenError::LogLoss`].
     pub fn open_read_only(path: &Path, options: &Options) -> Result<Self, OpenError> {
         Ok(Self::new(recovery::open_read_only(path, options)?, options, Access::ReadOnly))
     }
@@ -64,11 +64,6 @@ impl RaftDb {
 
     pub fn files(&self) -> DatabaseFiles<'_> {
         DatabaseFiles { db: &self.inner.db, monitor: &self.inner.monitor }
-    }
-
-    /// Whether the folder `path` has a log.
-    pub fn exists(path: &Path) -> bool {
-        recovery::has_log(path)
     }
 
     /// Creates the error for a log in folder `path` that is missing or ends too early. `what`: description of the

@@ -24,7 +24,7 @@ pub const ACCEPT_ALL_LOSS: &str = "everything";
 const DISCARDED_EXTENSION: &str = "lost";
 
 /// Whether the folder `path` has a log, even a damaged one. An open database always has a log file.
-pub(crate) fn has_log(path: &Path) -> bool {
+fn has_log(path: &Path) -> bool {
     wal::files(path).is_ok_and(|files| !files.is_empty())
         && (path.join(folder::CURRENT).exists() || folder::holds_data(path))
 }
@@ -45,8 +45,13 @@ pub(crate) fn is_loss_accepted(path: &Path, options: &Options) -> bool {
     accepted == ACCEPT_ALL_LOSS || (!file.is_empty() && discarded_path(&path.join(file)).exists())
 }
 
-/// Opens the log as [`open`] would, but accepts no loss. An incomplete record at the end is ignored.
+/// Opens an existing log as [`open`] would, but accepts no loss. An incomplete record at the end is ignored.
 pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenError> {
+    // RocksDB tracks only closed log files, so it does not notice that the newest one is missing.
+    if !has_log(path) {
+        let what = "there is no log (*.log), although the state was written with one (is its disk mounted?)";
+        return Err(missing_log_error(path, what.into()));
+    }
     let open = |mode| {
         let mut db_options = rocksdb_options::raft_options(options, path);
         db_options.set_wal_recovery_mode(mode);

@@ -250,7 +250,7 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
             "{log_error}"
         );
     }
-    assert!(RaftDb::exists(&config.raft_folder), "the other log must stay");
+    RaftDb::open_read_only(&config.raft_folder, &Options::default()).expect("the other log must stay");
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
     Node::open_with(folder.path(), &config).await.unwrap().close().await;
 }

@@ -45,10 +45,6 @@ fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-fn is_write_ahead_log(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "log")
-}
-
 /// Contents of all files with stored data. Locks, RocksDB's diagnostics, and the supervisor's record of starts are
 /// left out.
 fn data_files(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -36,13 +36,7 @@ pub(super) fn inspect(config: &Config, options: &Options) -> Result<(Identity, L
         }
         identity => identity?,
     };
-    let open_log = || match RaftDb::exists(&config.raft_folder) {
-        true => RaftDb::open_read_only(&config.raft_folder, options),
-        false => {
-            let what = "there is no log (*.log), although the state was written with one (is its disk mounted?)";
-            Err(RaftDb::missing_log_error(&config.raft_folder, what.into()))
-        }
-    };
+    let open_log = || RaftDb::open_read_only(&config.raft_folder, options);
     let (state, log) = in_parallel(|| DataDb::open_read_only(&config.state_folder(), options), open_log)?;
     let state = state.map_err(OpenError::from_store)?;
     state.scan(Cf::Sys, &[], &[u8::MAX], Direction::Forward, |_, _| true).map_err(OpenError::from_read)?;

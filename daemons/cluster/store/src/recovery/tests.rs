@@ -317,4 +317,5 @@ fn has_log_requires_a_wal_file() {
     assert!(has_log(dir.path()));
     wal_files(dir.path()).iter().for_each(|log| fs::remove_file(log).unwrap());
     assert!(!has_log(dir.path()));
+    assert!(matches!(open_read_only(dir.path(), &Options::default()), Err(OpenError::LogLoss { .. })));
 }

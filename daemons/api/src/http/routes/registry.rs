@@ -75,6 +75,10 @@ pub(crate) fn policy_for(request: &Request) -> RoutePolicy {
         (Some(endpoint), _) => endpoint.policy,
         // HEAD, OPTIONS and wrong methods change nothing. They are answered where the route is.
         (None, Some(endpoint)) => RoutePolicy { retry: Retry::Never, audit: Audit::No, ..endpoint.policy },
+        // A drain of the serving node can move the role before that node has responded.
+        (None, None) if request.uri().path() == "/web/cluster" => {
+            RoutePolicy { retry: Retry::Idempotent, ..PAGE_POLICY }
+        }
         (None, None) => PAGE_POLICY,
     }
 }
@@ -99,6 +103,7 @@ mod tests {
             ("GET", "/channel/retention", (Node::Serving, Retry::Idempotent, Audit::No)),
             ("POST", "/plugin/bind", (Node::Serving, Retry::Never, Audit::Yes)),
             ("POST", "/cluster/channels/a%2Fb/2/stop", (Node::Serving, Retry::Never, Audit::Yes)),
+            ("POST", "/web/cluster", (Node::Serving, Retry::Idempotent, Audit::No)),
             ("POST", "/message/unknown", (Node::Serving, Retry::Never, Audit::No)),
         ] {
             let policy = policy_for(&Request::builder().method(method).uri(path).body(Body::empty()).unwrap());

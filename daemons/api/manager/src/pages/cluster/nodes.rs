@@ -115,6 +115,8 @@ fn role(t: Lang, members: &NodesReply, node: &NodeState) -> &'static str {
 }
 
 /// Drains or resumes a node. It does not wait for the shards to move, because the table shows the progress.
+///
+/// INVARIANT: each action is idempotent, because a follower repeats the request after a failover.
 pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_NODE) {
         return refusal;

@@ -16,10 +16,10 @@ use wk_base::clock::unix_ms;
 use wk_base::error::error_chain;
 use wk_cluster_peer::Identity;
 use wk_cluster_state::cluster::{ClusterLayout, Members};
-use wk_cluster_state::group::channel_group_id;
+use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_cluster_state::messages::newest_id::scan_newest_id;
 use wk_raft::{MachineError, ReplicaError};
-use wk_store::{Damage, DataDb, Database, GroupId, OpenError, Options, RaftDb, StoreError, holds_data, salvage};
+use wk_store::{Damage, DataDb, Database, OpenError, Options, RaftDb, StoreError, holds_data, salvage};
 use wk_types::NodeId;
 
 use crate::groups::ids::recovery;
@@ -121,10 +121,6 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
     drop(log);
     fs::remove_dir_all(new_log)?;
     Ok(report)
-}
-
-fn all_groups(shard_count: u16) -> impl Iterator<Item = GroupId> {
-    (0..=2 * u32::from(shard_count)).map(GroupId)
 }
 
 /// Describes a loss of log entries that no single file shows: a log file is missing, or the log is older than the

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use wk_cluster_state::cluster::members::{MemberChange, Members};
-use wk_cluster_state::group::NODE_GROUP;
-use wk_raft::{Follower, GroupId, Status};
+use wk_cluster_state::group::{NODE_GROUP, all_groups};
+use wk_raft::{Follower, Status};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_RECOVERY;
 
@@ -50,7 +50,7 @@ fn zone_changes(seen: &Observation) -> impl Iterator<Item = MemberChange> {
 /// Whether a node has all its replicas, and these are close to the applied indexes in `reference`.
 fn has_reached(seen: &Observation, id: NodeId, reference: &[u64]) -> bool {
     let Some(state) = seen.peer(id).last_state.as_ref().filter(|_| !reference.is_empty()) else { return false };
-    let groups = (0..=2 * u32::from(seen.shard_count)).map(GroupId).enumerate();
+    let groups = all_groups(seen.shard_count).enumerate();
     groups.filter(|(_, group)| seen.members.keeps(id, *group)).all(|(index, _)| {
         let [theirs, ours] = [&state.applied, reference].map(|applied| applied.get(index).copied().unwrap_or(0));
         theirs > 0 && theirs + REPLICA_LAG_ENTRIES_MAX > ours
@@ -127,7 +127,7 @@ fn is_responsive(status: &Status, node: NodeId, local_id: NodeId, silence_max: D
 #[cfg(test)]
 mod tests {
     use wk_cluster_state::cluster::members::Member;
-    use wk_raft::Role;
+    use wk_raft::{GroupId, Role};
 
     use super::*;
 

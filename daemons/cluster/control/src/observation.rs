@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::{PEER_IDLE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
-use wk_cluster_state::group::NODE_GROUP;
+use wk_cluster_state::group::{NODE_GROUP, all_groups};
 use wk_proto::peer::v1::State;
 use wk_raft::{GroupId, Role, Status};
 use wk_types::NodeId;
@@ -160,7 +160,7 @@ impl Observation {
     }
 
     fn group_ids(&self) -> impl Iterator<Item = GroupId> {
-        (0..=2 * u32::from(self.shard_count)).map(GroupId)
+        all_groups(self.shard_count)
     }
 
     /// Whether a node has recently fallen silent, so that a failover may be due soon.

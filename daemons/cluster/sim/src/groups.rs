@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use wk_cluster_state::cluster::members::{MemberChange, Members};
-use wk_cluster_state::group::NODE_GROUP;
+use wk_cluster_state::group::{NODE_GROUP, all_groups};
 use wk_node::shard_map::{MapChange, ShardMap};
 use wk_raft::GroupId;
 use wk_types::{NodeId, Pool};
@@ -24,7 +24,7 @@ pub(crate) struct Committed {
 }
 
 pub(crate) fn group_ids() -> impl Iterator<Item = GroupId> {
-    (0..=2 * u32::from(SHARDS)).map(GroupId)
+    all_groups(SHARDS)
 }
 
 impl Committed {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_state::cluster::members::Members;
-use wk_cluster_state::group::channel_group_id;
+use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_raft::CommittedMembers;
 use wk_store::GroupId;
 use wk_types::NodeId;
@@ -113,7 +113,7 @@ fn group_views(reconciler: &Reconciler) -> Vec<GroupView> {
             peers: peers.filter(|(_, applied)| *applied > 0).collect(),
         }
     };
-    (0..=2 * u32::from(local.shards.shard_count())).map(GroupId).enumerate().map(view).collect()
+    all_groups(local.shards.shard_count()).enumerate().map(view).collect()
 }
 
 #[cfg(test)]

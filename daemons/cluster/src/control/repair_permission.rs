@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
+use wk_cluster_state::group::all_groups;
 use wk_proto::peer::v1::State;
 use wk_store::GroupId;
 use wk_types::NodeId;
@@ -59,7 +60,7 @@ impl RepairPermissions {
             let healthy = with_replica.map(|(node, _)| *node).collect();
             (members.keeps(damaged, id) || voters.contains(&damaged)).then_some(GroupHealth { voters, healthy })
         };
-        let groups = (0..=2 * u32::from(local.shards.shard_count())).map(GroupId).enumerate().filter_map(health);
+        let groups = all_groups(local.shards.shard_count()).enumerate().filter_map(health);
         check_quorums(damaged, &groups.collect::<Vec<_>>())?;
         if damaged == local.node {
             return Err("another node has to take over from it first".to_owned());

@@ -29,11 +29,11 @@ use wk_cluster_peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus};
 use wk_cluster_state::cluster::ClusterLayout;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members, removed_message};
 use wk_cluster_state::error::Refusal;
-use wk_cluster_state::group::channel_group_id;
+use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_proto::node::v1::Table;
-use wk_raft::{GroupId, ProposeError};
+use wk_raft::ProposeError;
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::NodeId;
 
@@ -202,8 +202,8 @@ impl NodesService {
     /// Voters of each group, by its number. They are empty if they are not known.
     fn group_voters(&self) -> Vec<Vec<NodeId>> {
         let view = self.replica_view();
-        (0..=2 * u32::from(self.local.shards.shard_count()))
-            .map(|id| view.voters_of(GroupId(id), || self.local.shards.local_voters(GroupId(id))))
+        all_groups(self.local.shards.shard_count())
+            .map(|id| view.voters_of(id, || self.local.shards.local_voters(id)))
             .collect()
     }
 

@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{Identity, PeerLinks, join};
-use wk_cluster_state::group::NODE_GROUP;
+use wk_cluster_state::group::{NODE_GROUP, all_groups};
 use wk_config::DiskSpace;
 use wk_proto::peer::v1::{JoinReply, JoinRequest};
 use wk_raft::Group;
@@ -113,8 +113,8 @@ pub(crate) fn discard(config: &Config, options: &Options, record: &DamageRecord)
         let old_files = set_aside(log_folder).map_err(OpenError::Repair)?;
         salvage(Database::Log, &old_files, log_folder, options, &mut |_| {}).map_err(OpenError::Store)?;
         let log = RaftDb::open(log_folder, options).map_err(OpenError::Store)?;
-        let all_groups: Vec<GroupId> = (0..=2 * u32::from(config.slot_groups)).map(GroupId).collect();
-        wk_raft::record_log_loss(&log, &all_groups).map_err(OpenError::Read)?;
+        let groups: Vec<GroupId> = all_groups(config.slot_groups).collect();
+        wk_raft::record_log_loss(&log, &groups).map_err(OpenError::Read)?;
         crate::groups::ids::recovery::raise_ceiling(&log, 0, 0, wk_base::clock::unix_ms()).map_err(OpenError::Read)?;
         record.clear(Database::Log).map_err(OpenError::Repair)?;
     }

@@ -22,6 +22,11 @@ impl GroupPlacement {
 /// Raft group that agrees on layout and members of the cluster.
 pub const NODE_GROUP: GroupId = GroupId(0);
 
+/// Ids of all groups of a cluster, in ascending order.
+pub fn all_groups(shard_count: u16) -> impl Iterator<Item = GroupId> {
+    (0..=2 * u32::from(shard_count)).map(GroupId)
+}
+
 /// Slot group of a shard. Source: `docs/internals/replication.md` §2.
 pub fn slot_group_id(shard: u16) -> GroupId {
     GroupId(1 + 2 * u32::from(shard))

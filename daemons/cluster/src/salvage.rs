@@ -123,12 +123,13 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
     Ok(report)
 }
 
-/// Describes a loss of log entries that no single file shows: a log file is missing, or the log is older than the
+/// Describes a loss of log entries that no single file shows: the log cannot be opened, or is older than the
 /// state. A start makes the same checks. Call it before the replay, which changes the state.
 fn find_log_loss(folder: &Path, state: &DataDb, shard_count: u16, node: Option<NodeId>) -> Option<String> {
     let log = match RaftDb::open_read_only(folder, &Options::default()) {
+        Ok(log) => log,
         Err(OpenError::LogLoss { what, .. }) => return Some(what),
-        opened => opened.ok()?,
+        Err(error) => return Some(error_chain(&error)),
     };
     let new_machine = offline_machine(state, shard_count);
     all_groups(shard_count).find_map(|group| {

@@ -47,7 +47,7 @@ pub(crate) fn is_loss_accepted(path: &Path, options: &Options) -> bool {
 
 /// Opens an existing log as [`open`] would, but accepts no loss. An incomplete record at the end is ignored.
 pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenError> {
-    // RocksDB tracks only closed log files, so it does not notice that the newest one is missing.
+    // RocksDB tracks only closed log files, so it may open a database that has lost its only one.
     if !has_log(path) {
         let what = "there is no log (*.log), although the state was written with one (is its disk mounted?)";
         return Err(missing_log_error(path, what.into()));

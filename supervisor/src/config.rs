@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use wk_base::error::error_chain;
 use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError, Source};
+use wk_ctl::config_loading::{absolute, folder_flags, is_usable_base, short_hash};
+use wk_ctl::programs::{ProgramLocation, invoked_path};
 use wk_tls::{CertFiles, CertProblem};
-use wk_types::hash::fnv1a64;
 use wk_types::{Daemon, Pool};
 
 use crate::control::roles::{AccessPolicy, Role};
 use crate::engine::cgroup::CgroupMode;
 use crate::limits::FIRST_START_TIMEOUT_MAX;
-use crate::programs::{ProgramLocation, invoked_path};
 use crate::spec::NodeSpec;
 
 /// Where the configuration comes from.
@@ -202,14 +202,7 @@ impl Config {
         is_usable: impl Fn(&Path) -> bool,
         ignored_keys: &[String],
     ) -> Result<Self, LoadError> {
-        let mut flags = Vec::new();
-        if let Some(data) = &source.data {
-            flags.push(("rootDir", absolute(data), "--data"));
-            flags.push(("dataDir", absolute(data), "--data"));
-        }
-        if let Some(runtime) = &source.runtime {
-            flags.push(("supervisor.runtimeDir", absolute(runtime), "--runtime"));
-        }
+        let flags = folder_flags(source.data.as_deref(), source.runtime.as_deref());
         let inputs = Inputs { file: None, env: env.clone(), flags: &flags, strict: source.strict, ignored_keys };
         Self::build(source, env, wk_config::load_file(source.file.as_deref(), false, &inputs)?, uid, is_usable)
     }
@@ -400,20 +393,6 @@ impl Config {
     }
 }
 
-/// Makes a path absolute. The path need not exist.
-fn absolute(path: &Path) -> String {
-    std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf()).display().to_string()
-}
-
-/// Whether this process can write the base folder, or could create it. Creates nothing.
-fn is_usable_base(base: &Path) -> bool {
-    let existing = base.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
-    let is_trusted = wk_config::is_trusted_base(base, rustix::process::geteuid().as_raw());
-    is_trusted
-        && existing.is_dir()
-        && rustix::fs::access(existing, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK).is_ok()
-}
-
 /// Whether a child may have this many open files. Only the kernel knows which process may raise its hard limit, so this
 /// tries it and restores the old limit.
 pub fn can_open_files(files: u64) -> bool {
@@ -511,11 +490,6 @@ fn slots(config: &wk_config::Config) -> BTreeMap<Daemon, u16> {
         (Daemon::Worker(Pool::Push), workers.push.0),
     ]);
     slots
-}
-
-/// Short hash that identifies a configuration in the status.
-fn short_hash(text: &str) -> String {
-    format!("{:06x}", fnv1a64(text.as_bytes()) >> 40)
 }
 
 #[cfg(test)]

@@ -26,7 +26,6 @@ pub mod observe;
 mod output_queue;
 pub mod panic;
 pub mod process_table;
-pub mod programs;
 pub mod service;
 pub mod spec;
 mod state_file;

@@ -7,6 +7,7 @@
 //! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so
 //! that both are installed together.
 
+pub mod config_loading;
 pub mod event_format;
 pub mod graph;
 pub mod installation;
@@ -16,6 +17,7 @@ mod manager;
 pub mod names;
 mod nodes;
 pub mod paint;
+pub mod programs;
 pub mod quiesce;
 pub mod report;
 pub mod resource_usage;

@@ -13,6 +13,7 @@ use std::time::Instant;
 use procfs::ProcError;
 use procfs::process::FDTarget;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
+use wk_ctl::programs::ProgramLocation;
 use wk_types::InstanceName;
 
 use crate::engine::proc;
@@ -20,7 +21,6 @@ use crate::engine::process::Process;
 use crate::engine::sys;
 use crate::limits::SPAWN_INTENT_TIMEOUT;
 use crate::process_table::cause::ProcessExit;
-use crate::programs::ProgramLocation;
 use crate::spec::NodeSpec;
 use crate::takeover::marker::{EnvMarker, MarkedProcess, MarkerScan, environment, parse_environment};
 use crate::takeover::process_registry::{RegistryState, SpawnIntent};

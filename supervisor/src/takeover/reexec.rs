@@ -46,7 +46,7 @@ impl Invocation {
     #[expect(clippy::disallowed_methods, reason = "the environment is handed on as it is, not read")]
     pub fn current() -> io::Result<Self> {
         let args: Vec<OsString> = std::env::args_os().collect();
-        let binary = crate::programs::invoked_path()?.to_owned();
+        let binary = wk_ctl::programs::invoked_path()?.to_owned();
         let is_stale = |name: &OsString| name == HANDOVER_FD_VAR || name.to_string_lossy().starts_with("LISTEN_");
         Ok(Self { binary, args, vars: std::env::vars_os().filter(|(name, _)| !is_stale(name)).collect() })
     }

@@ -9,6 +9,7 @@ use wk_config::{Config, Env, Inputs, runtime_bases};
 use wk_types::Exit;
 
 use crate::backup::partial_file::io_failure;
+use crate::config_loading::{absolute, folder_flags};
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH};
 use crate::systemd_mode::UnitStates;
@@ -67,16 +68,13 @@ impl TargetPaths {
             let start_command = format!("systemctl start {}", UnitStates::query().effective_mode().unit_name());
             return Ok(Self::from_config(&installation::load_config().map_err(config_failure)?, env, start_command));
         }
-        let absolute = |path: &Path| std::path::absolute(path).map(|path| path.display().to_string());
-        let mut flags = Vec::new();
+        let flags = folder_flags(data, None);
         let mut start_command = "wksupervisor run".to_owned();
         if let Some(data) = data {
-            let data = absolute(data)?;
-            start_command += &format!(" --data {data}");
-            flags = vec![("rootDir", data.clone(), "--data"), ("dataDir", data, "--data")];
+            start_command += &format!(" --data {}", absolute(data));
         }
         if let Some(config_file) = config_file {
-            start_command += &format!(" --config {}", absolute(config_file)?);
+            start_command += &format!(" --config {}", absolute(config_file));
         }
         let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
         let paths = Self::from_config(

@@ -64,6 +64,11 @@ impl Op {
         matches!(self.phase, Phase::Start { .. }) && self.targets.contains(&name)
     }
 
+    /// Whether the operation waits for this instance to start, also after another one has failed.
+    pub(super) fn is_awaiting_start_of(&self, name: InstanceName) -> bool {
+        matches!(self.phase, Phase::Start { .. } | Phase::Failing { .. }) && self.targets.contains(&name)
+    }
+
     /// Daemons that no other operation may change meanwhile.
     pub(super) fn locks(&self) -> BTreeSet<Daemon> {
         self.request.locks(&self.targets)

@@ -116,7 +116,10 @@ impl ProcessTable {
         if process.is_ready() && process.times.ready.is_none() {
             process.times.ready = Some(now);
             self.actions.push(Action::RecordMetric(name, Measurement::Started(process.times)));
-            let text = format!("ready after {:.1} ms", (now.saturating_sub(process.times.spawn)).as_secs_f64() * 1e3);
+            // All instances of a start count from its beginning, so that their times show the order.
+            let start = self.ops.running().iter().find(|op| op.is_awaiting_start_of(name));
+            let since = start.map_or(process.times.spawn, |op| op.started_at);
+            let text = format!("ready after {:.1} ms", now.saturating_sub(since).as_secs_f64() * 1e3);
             self.log_line(name, LineKind::Ready, text);
         }
     }

@@ -264,3 +264,17 @@ async fn missing_binary_error_omits_log_of_earlier_process() {
     assert!(text.contains("cannot execute") && !text.contains("all is well"), "{text}");
     assert!(!node.wkctl_ok(&["why", "api"]).await.contains("all is well"));
 }
+
+#[tokio::test]
+async fn ready_lines_count_from_the_beginning_of_the_start() {
+    let node = TestNode::start().await;
+    node.wait_for_output("total ready").await;
+    let output = node.output();
+    let rows = node.status().await.timing.unwrap().rows;
+    assert!(rows.len() >= 6, "{rows:?}");
+    for row in rows {
+        let (_, rest) = output.split_once(&format!("{} ready after ", row.name)).unwrap();
+        let printed_ms: f64 = rest.split(' ').next().unwrap().parse().unwrap();
+        assert!((printed_ms - row.ready_at_us as f64 / 1e3).abs() < 0.1, "{row:?}\n{output}");
+    }
+}

@@ -169,7 +169,10 @@ pub(crate) fn render(
 ) -> String {
     let names = snapshot.instances.iter().map(|i| i.name.as_str()).collect();
     let value = json::merge(&json::status_document(snapshot), extras.to_json());
-    let lines = || extras.render(layout.paint, unix_ms_u64());
+    let mut shown = extras.clone();
+    // It is no problem that the api of a stopped node does not answer.
+    shown.problems.take_if(|_| snapshot.overall == "down");
+    let lines = || shown.render(layout.paint, unix_ms_u64());
     json::render(output, &value, names, || {
         format!("{}{}\n\n{}", header(), lines(), status_table::render_tree(snapshot, layout, &BTreeMap::new()))
     })

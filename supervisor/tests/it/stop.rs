@@ -25,7 +25,8 @@ async fn stops_in_reverse_order_and_can_start_again() {
     assert!(node.processes().is_empty(), "{:?}", node.processes());
     let status = node.status().await;
     assert_eq!((status.overall.as_str(), status.addresses.len(), status.admitted), ("down", 0, false));
-    assert_eq!(node.wkctl(&["status"]).await.status.code(), Some(3));
+    let stopped = node.wkctl_expect_code(&["status"], 3).await;
+    assert!(!stopped.contains("Problems may be missing"), "{stopped}");
     let started = node.wkctl_ok(&["start"]).await;
     assert!(started.contains("total ready"), "{started}");
     assert_eq!(node.wkctl(&["status"]).await.status.code(), Some(0));

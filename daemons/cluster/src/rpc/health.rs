@@ -222,7 +222,7 @@ fn summary_text(reply: &NodesReply) -> String {
         _ if !reply.write_blocker.is_empty() => format!("Nothing is stored: {}.", reply.write_blocker),
         _ if !reply.outages.is_empty() => reply.outages.iter().map(describe).collect::<Vec<_>>().join(" "),
         0 if reply.nodes.len() < 3 => format!("{prefix}. No fault tolerance: add a third node."),
-        0 => format!("{prefix}. No fault tolerance at the moment."),
+        0 => format!("{}. No fault tolerance at the moment.", NodesReply::STILL_STORING),
         1 => format!("{prefix}. One node may fail."),
         2 => format!("{prefix}. Two nodes may fail."),
         count => format!("{prefix}. {count} nodes may fail."),

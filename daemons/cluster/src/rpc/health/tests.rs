@@ -45,6 +45,7 @@ fn summary_states_availability_and_fault_tolerance() {
     );
     assert_eq!(summary(vec![unreachable(1), node(2)], 1), "Nothing is stored: node 1 is unreachable.");
     assert_eq!(summary(vec![node(1), node(2)], 1), "All is well. No fault tolerance: add a third node.");
+    assert_eq!(summary(vec![node(1), node(2), node(3)], 1), "Messages are stored. No fault tolerance at the moment.");
     assert_eq!(summary(vec![node(1)], 1), "", "it is alone");
 }
 

@@ -373,7 +373,11 @@ impl Supervisor for ControlService {
         Ok(responses::command_response(self.0.set_log_level(request.into_inner(), &actor).await))
     }
 
-    async fn metrics(&self, _: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
-        Ok(Response::new(pb::MetricsReply { text: self.0.metrics_page().await }))
+    async fn metrics(&self, request: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
+        Ok(Response::new(if request.get_ref().supervisor_only {
+            pb::MetricsReply { supervisor_text: self.0.supervisor_metrics(), ..Default::default() }
+        } else {
+            pb::MetricsReply { text: self.0.metrics_page().await, ..Default::default() }
+        }))
     }
 }

@@ -47,6 +47,24 @@ async fn start_reports_all_components_health_and_metrics() -> anyhow::Result<()>
 }
 
 #[tokio::test]
+async fn metrics_page_has_the_series_of_the_supervisor() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions::default()).await?;
+    node.wkctl_ok(&["signal", "worker.push", "KILL"]).await?;
+    let manager = node.manager_api().await?;
+    let page = wk_testkit::wait_until("the crash in the metrics", async || {
+        let (_, page) = manager.get("/metrics").await?;
+        Ok(page.contains("wk_supervisor_instance_restarts{daemon=\"worker.push\",slot=\"0\"} 1\n").then_some(page))
+    })
+    .await?;
+    assert!(page.contains("wk_supervisor_crashes_total{cause=\"signal\"} 1\n"), "{page}");
+    let mut families = std::collections::BTreeSet::new();
+    for line in page.lines().filter(|line| line.starts_with("# TYPE ")) {
+        assert!(families.insert(line), "repeated: {line}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn node_works_with_1024_slot_groups() -> anyhow::Result<()> {
     let extra_yaml = "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 1024".to_owned();
     let node = Node::start(&NodeOptions { extra_yaml }).await?;

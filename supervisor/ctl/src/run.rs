@@ -242,7 +242,7 @@ async fn run_supervisor_command(
         }
         Command::Op { .. } => ops::list(client, output).await,
         Command::Metrics => {
-            let page = client.metrics(pb::MetricsRequest {}).await?.into_inner().text;
+            let page = client.metrics(pb::MetricsRequest::default()).await?.into_inner().text;
             io::stdout().write_all(page.as_bytes())?;
             Ok(Exit::Success)
         }

@@ -80,7 +80,7 @@ impl TrafficMeter {
 }
 
 async fn take_sample(client: &mut Client) -> Sample {
-    let reply = tokio::time::timeout(METRICS_TIMEOUT, client.metrics(pb::MetricsRequest {})).await;
+    let reply = tokio::time::timeout(METRICS_TIMEOUT, client.metrics(pb::MetricsRequest::default())).await;
     // An error is not reported here, because the status call reports it.
     Sample::parse(
         &reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().text).unwrap_or_default(),

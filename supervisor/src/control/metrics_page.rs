@@ -1,4 +1,4 @@
-//! One metrics page for the supervisor and all daemons.
+//! Metrics pages: one of the supervisor and all daemons for `wkctl`, and the supervisor's part of `/metrics`.
 
 use wk_ctl::event_format::state_name;
 
@@ -20,6 +20,17 @@ impl ControlState {
         pages.extend(snapshot.instances.iter().map(|v| (v.name.to_string(), self.instance_metrics(v))));
         pages.extend(futures_util::future::join_all(scrapes).await.into_iter().flatten());
         merge(&pages)
+    }
+
+    /// Series for `/metrics`. They have no label `instance`, because Prometheus sets that one. No daemon has these
+    /// families, so the api can append them to its page.
+    pub(super) fn supervisor_metrics(&self) -> String {
+        let snapshot = self.snapshot.borrow().clone();
+        let pages: Vec<String> = snapshot.instances.iter().map(|view| self.instance_metrics(view)).collect();
+        let labels =
+            snapshot.instances.iter().map(|view| wk_telemetry::daemon_labels(view.name.daemon, view.name.slot));
+        let instances = wk_telemetry::merge_metrics(labels.zip(pages.iter().map(String::as_str)));
+        self.counters.render_registered() + &instances
     }
 
     fn instance_metrics(&self, view: &InstanceView) -> String {

@@ -272,7 +272,7 @@ impl ApiMetrics {
             datasource_last_response: LastResponse::default(),
             datasource_down: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),
             gather_failures: metrics
-                .counter("wk_api_gather_failures_total", "Daemons that did not answer when metrics were gathered."),
+                .counter("wk_api_gather_failures_total", "Processes that did not answer when metrics were gathered."),
             alert_failures: metrics
                 .counter("wk_api_alert_failures_total", "Alerts that their receivers did not accept. Each is retried."),
             conversations_truncated: metrics.counter(

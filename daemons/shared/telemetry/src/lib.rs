@@ -16,7 +16,7 @@ pub mod trace;
 
 pub use damaged::{Damaged, OkOrReport, read_text_or_report};
 pub use log::{FilterError, InitError, LogFormat, LogHandle, init_logging};
-pub use merge::merge_metrics;
+pub use merge::{daemon_labels, merge_metrics};
 pub use metrics::{
     CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics,
 };

@@ -1,7 +1,7 @@
 //! Merges the metrics pages of several processes into one.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 /// Lines of one family.
 #[derive(Default)]
@@ -42,6 +42,11 @@ pub fn merge_metrics<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> Stri
         }
     }
     out
+}
+
+/// Returns the labels that name a process on `/metrics`.
+pub fn daemon_labels(daemon: impl Display, slot: impl Display) -> String {
+    format!("daemon=\"{daemon}\",slot=\"{slot}\"")
 }
 
 /// Returns the sample line with `labels` inserted before its own labels.

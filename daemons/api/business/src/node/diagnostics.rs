@@ -2,7 +2,9 @@
 //!
 //! The pages are read from the admin sockets of the daemons, all in parallel. Samples get the labels `daemon` and
 //! `slot`, which separate the same metric of several processes. The HELP and TYPE lines of each family appear once. No
-//! label names the node, because the scraper adds it.
+//! label names the node, because the scraper adds it. The supervisor labels its own series.
+
+use std::path::Path;
 
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
@@ -10,11 +12,14 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::lifecycle::v1::{ComponentsRequest, MetricsRequest};
+use wk_proto::supervisor::v1 as supervisor;
+use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::{InstanceRow, Table, dial};
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::METRICS_FETCH_DEADLINE;
+use crate::metrics::ApiMetrics;
 
 /// Components of the cluster daemon that report a full disk and damaged files.
 const STORAGE_COMPONENTS: [&str; 2] = ["wk.cluster.room", "wk.cluster.integrity"];
@@ -79,15 +84,42 @@ async fn fetch_page(row: &InstanceRow) -> Result<String, String> {
     Ok(client.metrics(MetricsRequest {}).await.map_err(|e| e.message().to_owned())?.into_inner().text)
 }
 
-/// The response to `/metrics`.
-pub fn metrics_response(pages: &[(InstanceName, String)]) -> Response {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8; escaping=values")], merge_metrics(pages))
-        .into_response()
+/// Reads the series of the supervisor. Empty: the node has none, because systemd runs its daemons.
+async fn fetch_supervisor_page(runtime_dir: &Path) -> Result<String, String> {
+    let socket = runtime_dir.join("control.sock");
+    if !socket.exists() {
+        return Ok(String::new());
+    }
+    let request = async {
+        let channel = dial(&socket).await.map_err(|e| e.to_string())?;
+        let mut client = SupervisorClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let reply = client.metrics(supervisor::MetricsRequest { supervisor_only: true }).await;
+        Ok(reply.map_err(|e| e.message().to_owned())?.into_inner().supervisor_text)
+    };
+    timeout(METRICS_FETCH_DEADLINE, request).await.map_err(|_| "no answer in time")?
+}
+
+/// The response to `/metrics`: the pages of the daemons, and the series of the supervisor if it answers in time.
+pub async fn metrics_response(
+    daemon_pages: impl Future<Output = Vec<(InstanceName, String)>>,
+    runtime_dir: &Path,
+    metrics: &ApiMetrics,
+) -> Response {
+    let (daemon_pages, supervisor_page) = tokio::join!(daemon_pages, fetch_supervisor_page(runtime_dir));
+    let mut page = merge_metrics(&daemon_pages);
+    match supervisor_page {
+        Ok(text) => page += &text,
+        Err(err) => {
+            metrics.gather_failures.inc();
+            tracing::warn!(instance = "supervisor", err, "metrics are missing");
+        }
+    }
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8; escaping=values")], page).into_response()
 }
 
 /// Merges pages into one valid page, with the labels `daemon` and `slot`.
 pub fn merge_metrics(pages: &[(InstanceName, String)]) -> String {
-    let labels = |instance: &InstanceName| format!("daemon=\"{}\",slot=\"{}\"", instance.daemon, instance.slot);
+    let labels = |instance: &InstanceName| wk_telemetry::daemon_labels(instance.daemon, instance.slot);
     wk_telemetry::merge_metrics(pages.iter().map(|(instance, page)| (labels(instance), page.as_str())))
 }
 

@@ -134,13 +134,16 @@ fn readiness(state: &FollowerState, query: &ReadyQuery) -> Readiness {
     query.restrict(follower_readiness(accepts_clients, &state.table.get()), &state.runtime_dir)
 }
 
-/// Returns the metrics of this node's own daemons.
+/// Returns the metrics of this node's own processes.
 async fn metrics(State(state): State<FollowerState>) -> Response {
-    let (mut process_metrics, failures) = diagnostics::fetch_metrics(&state.table.get(), state.instance).await;
-    state.metrics.gather_failures.inc_by(failures);
-    process_metrics.push((state.instance, state.registry.gather()));
-    process_metrics.sort_by_key(|(instance, _)| *instance);
-    diagnostics::metrics_response(&process_metrics)
+    let daemon_pages = async {
+        let (mut process_metrics, failures) = diagnostics::fetch_metrics(&state.table.get(), state.instance).await;
+        state.metrics.gather_failures.inc_by(failures);
+        process_metrics.push((state.instance, state.registry.gather()));
+        process_metrics.sort_by_key(|(instance, _)| *instance);
+        process_metrics
+    };
+    diagnostics::metrics_response(daemon_pages, &state.runtime_dir, &state.metrics).await
 }
 
 /// Returns the lease of this node, while it accepts clients.

@@ -69,9 +69,9 @@ pub(super) async fn login(
     }
 }
 
-/// Returns the metrics of all daemons of this node, in the Prometheus text format.
+/// Returns the metrics of all processes of this node, in the Prometheus text format.
 pub(super) async fn metrics(State(api): State<Api>) -> Response {
-    diagnostics::metrics_response(&api.monitor.metrics().await)
+    diagnostics::metrics_response(api.monitor.metrics(), &api.runtime_dir, &api.metrics).await
 }
 
 /// Chart of clients and their frames.

@@ -459,6 +459,8 @@ done
 wkctl status -o json | grep -q '"overall": "ready"' || fail "wkctl status -o json"
 for verb in nodes plugins webhooks alerts; do wkctl $verb >/dev/null || fail "wkctl $verb"; done
 exits 64 '1 to 64 workers' wkctl scale worker.push=-1
+exits 64 '1 to 64 workers' wkctl scale worker.user=+1 worker.push=-1
+exits 0 'worker.user has 1 worker' wkctl scale worker.push=+0 worker.user=+0
 wkctl logs -n 3 cluster | grep -q . || fail "wkctl logs"
 wkctl logs -n 3 --level warn >/tmp/said && [ "$(grep -cE 'Z +(WARN|ERROR) ' /tmp/said)" = 3 ] || fail "wkctl logs --level: $(cat /tmp/said)"
 wkctl logs -f -n 0 --level info api >/tmp/followed & follower=$!

@@ -6,10 +6,11 @@ mod import;
 mod integrations;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::builder::ArgPredicate;
 use clap::{Parser, Subcommand};
+use wk_base::clock::millis;
 use wk_proto::supervisor::v1 as pb;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs, SalvageArgs, VerifyArgs};
@@ -78,6 +79,12 @@ impl OpOptions {
         let cancel_on_disconnect = self.cancel_on_disconnect;
         let idempotency_key = self.key.clone();
         pb::OpRequest { no_wait, cancel_on_disconnect, idempotency_key, ..Default::default() }
+    }
+
+    /// Options for the next step of a command that began at `started_at`. All steps share the timeout.
+    pub(crate) fn remaining_since(&self, started_at: Instant) -> Self {
+        let elapsed = Duration::from_millis(millis(started_at.elapsed()));
+        Self { timeout: self.timeout.map(|timeout| timeout.saturating_sub(elapsed)), ..self.clone() }
     }
 }
 
@@ -191,13 +198,14 @@ pub(crate) enum Command {
         #[command(flatten)]
         op_options: OpOptions,
     },
-    /// Sets the number of workers in a pool, or adds or removes some
+    /// Sets the number of workers in pools, or adds or removes some
     ///
-    /// The new number overrides the configuration until the configured number changes.
+    /// The new number overrides the configuration until the configured number changes. Several pools are checked first,
+    /// and then scaled one after another.
     Scale {
         /// worker.push=4 sets the number, worker.push=+1 adds a worker, worker.push=-1 removes one
-        #[arg(value_name = "POOL=N")]
-        pool: PoolResize,
+        #[arg(value_name = "POOL=N", required = true, value_delimiter = ',')]
+        pools: Vec<PoolResize>,
         #[command(flatten)]
         op_options: OpOptions,
     },

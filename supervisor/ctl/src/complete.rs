@@ -88,7 +88,7 @@ fn with_placeholders(command: Command) -> Command {
         let kind = match arg.get_id().as_str() {
             "names" if name == "logs" => ":logs",
             "names" | "name" => ":names",
-            "pool" => ":pools",
+            "pools" => ":pools",
             "signal" => ":signals",
             "plugin" => ":plugins",
             "webhook" => ":webhooks",

@@ -32,7 +32,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    fn into_plan_request(self) -> pb::PlanRequest {
+    pub(crate) fn into_plan_request(self) -> pb::PlanRequest {
         let (kind, op, scale) = match self {
             Self::Start(request) => ("start", Some(request), None),
             Self::Stop(request) => ("stop", Some(request), None),

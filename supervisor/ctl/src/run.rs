@@ -21,7 +21,7 @@ use crate::ops::Operation;
 use crate::status_extras::StatusExtras;
 use crate::{
     alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, locks, logs, manager,
-    nodes, ops, plugins, reexec, restore, status, supervisor_unit, systemd, verify, webhooks, why,
+    nodes, ops, plugins, reexec, restore, scale, status, supervisor_unit, systemd, verify, webhooks, why,
 };
 
 /// Runs one command. Returns an exit code of the table in `docs/reference/wkctl.md`.
@@ -133,7 +133,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
             }
             // Continue with a normal start, which waits for the optional daemons too.
             runtime_dir = supervisor_pid.and_then(discovery::runtime_dir_of_pid).or(runtime_dir);
-            op_options.timeout = op_options.timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed()));
+            *op_options = op_options.remaining_since(started_at);
             if output == OutputFormat::Table {
                 writeln!(io::stdout(), "started {SUPERVISOR_UNIT}")?;
             }
@@ -189,13 +189,7 @@ async fn run_supervisor_command(
                 pb::OpRequest { names, max_unavailable, surge, canary, min_ready_ms, ..op_options.to_request() };
             ops::run(client, Operation::Roll(request), &op_options, output).await
         }
-        Command::Scale { pool: resize, op_options } => {
-            let replicas = resize.target_size(&mut client).await?;
-            let pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = op_options.to_request();
-            let request =
-                pb::ScaleRequest { daemon: resize.pool, replicas, idempotency_key, no_wait, cancel_on_disconnect };
-            ops::run(client, Operation::Scale(request), &op_options, output).await
-        }
+        Command::Scale { pools, op_options } => scale::run(client, &pools, &op_options, output).await,
         Command::Op { command: OpCommand::Wait { id, timeout } } => {
             ops::run(client, Operation::Wait(id), &OpOptions { timeout, ..OpOptions::default() }, output).await
         }

@@ -1,11 +1,16 @@
-//! Argument of `wkctl scale`, and the size of the pool that follows from it.
+//! `wkctl scale`: its arguments, the sizes that follow from them, and one operation for each pool.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
+use std::time::Instant;
 
 use wk_proto::supervisor::v1 as pb;
+use wk_types::Exit;
 
+use crate::cli::{OpOptions, OutputFormat};
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::ops::{self, Operation};
 
 /// `POOL=N`, `POOL=+N` or `POOL=-N`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +38,15 @@ impl PoolResize {
         (if self.is_relative { current } else { 0 }).saturating_add_signed(self.workers)
     }
 
+    async fn to_operation(&self, client: &mut Client, op_options: &OpOptions) -> Result<Operation, Failure> {
+        let daemon = self.pool.clone();
+        let replicas = self.target_size(client).await?;
+        let pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = op_options.to_request();
+        Ok(Operation::Scale(pb::ScaleRequest { daemon, replicas, idempotency_key, no_wait, cancel_on_disconnect }))
+    }
+
     /// New size of a pool of this supervisor.
-    pub(crate) async fn target_size(&self, client: &mut Client) -> Result<u32, Failure> {
+    async fn target_size(&self, client: &mut Client) -> Result<u32, Failure> {
         if !self.is_relative {
             return Ok(self.apply_to(0));
         }
@@ -44,6 +56,65 @@ impl PoolResize {
         // The supervisor refuses an unknown pool, whatever the size is.
         Ok(self.apply_to(requested_size(&self.pool, &snapshot, &settings).unwrap_or(1)))
     }
+}
+
+/// Scales the pools one after another, and stops at the first failure.
+pub(crate) async fn run(
+    mut client: Client,
+    pools: &[PoolResize],
+    op_options: &OpOptions,
+    output: OutputFormat,
+) -> Result<Exit, Failure> {
+    if pools.len() > 1 {
+        check_all(&mut client, pools, op_options).await?;
+    }
+    let started_at = Instant::now();
+    for (index, resize) in pools.iter().enumerate() {
+        let mut op_options = op_options.remaining_since(started_at);
+        if pools.len() > 1 && !op_options.key.is_empty() {
+            // With one key, the second pool would join the operation of the first.
+            op_options.key += &format!("/{}", resize.pool);
+        }
+        let operation = resize.to_operation(&mut client, &op_options).await?;
+        let result = ops::run(client.clone(), operation, &op_options, output).await;
+        result.map_err(|failure| with_skipped_pools(failure, &pools[index + 1..]))?;
+    }
+    Ok(Exit::Success)
+}
+
+/// Has the supervisor check each argument, so that a mistake in one of them changes nothing.
+async fn check_all(client: &mut Client, pools: &[PoolResize], op_options: &OpOptions) -> Result<(), Failure> {
+    refuse_duplicates(pools)?;
+    for resize in pools {
+        // A repeated command may have applied its relative change already. So only the name can be checked.
+        let may_be_applied = resize.is_relative && !op_options.key.is_empty();
+        let checked = PoolResize { workers: if may_be_applied { 0 } else { resize.workers }, ..resize.clone() };
+        let request = checked.to_operation(client, op_options).await?.into_plan_request();
+        let plan = client.plan(request).await?.into_inner();
+        if plan.code != 0 {
+            return Err(Failure::with_code(plan.code, plan.message));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn refuse_duplicates(pools: &[PoolResize]) -> Result<(), Failure> {
+    let mut seen = BTreeSet::new();
+    match pools.iter().find(|resize| !seen.insert(&resize.pool)) {
+        Some(resize) => Err(Failure::new(Exit::Usage, format!("{} is named twice; give it one number", resize.pool))),
+        None => Ok(()),
+    }
+}
+
+/// Adds the pools that the command has not reached to its error.
+pub(crate) fn with_skipped_pools(mut failure: Failure, skipped: &[PoolResize]) -> Failure {
+    if !skipped.is_empty() {
+        let names: Vec<&str> = skipped.iter().map(|resize| resize.pool.as_str()).collect();
+        failure.message += &format!("\nnot scaled: {}", names.join(", "));
+        // A closed output is no success while work is left.
+        failure.is_broken_pipe = false;
+    }
+    failure
 }
 
 /// Size that was last requested: by an unfinished operation, an earlier command, or the configuration. The number of

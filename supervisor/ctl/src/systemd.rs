@@ -8,7 +8,7 @@ pub(crate) mod units;
 use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use wk_base::clock::monotonic_us;
 use wk_config::Env;
@@ -22,7 +22,7 @@ use crate::installation::{self, CONFIG_PATH, TARGET_UNIT};
 use crate::limits::SLOTS_MAX;
 use crate::live_view::LiveView;
 use crate::logs::LogQuery;
-use crate::scale::PoolResize;
+use crate::scale::{PoolResize, refuse_duplicates, with_skipped_pools};
 use crate::status::{self, paint_for_stdout};
 use crate::status_extras::StatusExtras;
 use crate::status_table::Layout;
@@ -82,7 +82,7 @@ pub(crate) async fn run(command: Command, output: OutputFormat, env: &Env) -> Re
         Command::Restart { names, cascade: false, fast: false, now: false, op_options, .. } => {
             run_unit_action(("restart", "restarted"), &names, &op_options, output).await
         }
-        Command::Scale { pool: resize, op_options } => scale(&resize, &op_options, output).await,
+        Command::Scale { pools, op_options } => scale(&pools, &op_options, output).await,
         Command::Logs { names, follow, lines, since, level } => journalctl::run(
             &units::select(&names, &all_units()?)?,
             &LogQuery { names, follow, lines, since_ms: since, level },
@@ -224,8 +224,20 @@ async fn reload_stale_units(op_options: &OpOptions) -> Result<(), Failure> {
     if is_stale { run_systemctl(&["daemon-reload"], op_options).await } else { Ok(()) }
 }
 
-/// Changes the number of slots. Slots beyond the configured number become enabled units, so that they survive a reboot.
-async fn scale(resize: &PoolResize, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
+/// Checks all arguments, and then scales the pools one after another.
+async fn scale(pools: &[PoolResize], op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
+    refuse_duplicates(pools)?;
+    let sizes = pools.iter().map(checked_size).collect::<Result<Vec<_>, _>>()?;
+    let started_at = Instant::now();
+    for (index, (pool, slots)) in sizes.into_iter().enumerate() {
+        let result = scale_pool(pool, slots, &op_options.remaining_since(started_at), output).await;
+        result.map_err(|failure| with_skipped_pools(failure, &pools[index + 1..]))?;
+    }
+    Ok(Exit::Success)
+}
+
+/// Pool of an argument, and its new number of slots.
+fn checked_size(resize: &PoolResize) -> Result<(Pool, u16), Failure> {
     let pool = match resize.pool.parse() {
         Ok(Daemon::Worker(pool)) => pool,
         Ok(_) => return Err(Failure::new(Exit::Usage, names::not_a_pool_message(&resize.pool))),
@@ -242,6 +254,11 @@ async fn scale(resize: &PoolResize, op_options: &OpOptions, output: OutputFormat
         );
         return Err(Failure::new(Exit::Usage, text));
     }
+    Ok((pool, slots))
+}
+
+/// Changes the number of slots. Slots beyond the configured number become enabled units, so that they survive a reboot.
+async fn scale_pool(pool: Pool, slots: u16, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
     let (to_start, to_stop) = units::plan_scale(pool, slots, &all_units()?);
     for (verb, list) in [("enable", to_start), ("disable", to_stop)] {
         if !list.is_empty() {

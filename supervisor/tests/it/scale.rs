@@ -1,4 +1,4 @@
-//! Tests of `wkctl scale` with a relative number.
+//! Tests of `wkctl scale` with a relative number, and with several pools.
 
 use crate::harness::{NodeBuilder, TestNode};
 
@@ -26,4 +26,26 @@ async fn signed_number_adds_or_removes_workers() {
         node.wkctl_expect_code(&["scale", argument], code).await;
     }
     assert_eq!(push_worker_count(&node).await, 4);
+}
+
+#[tokio::test]
+async fn several_pools_are_scaled_once_for_each_key() {
+    let node = TestNode::start().await;
+    for (change, instances) in [("+1", 9), ("+1", 9), ("-1", 7), ("-1", 7)] {
+        let pools = ["worker.push", "worker.user"].map(|pool| format!("{pool}={change}"));
+        node.wkctl_ok(&["scale", &pools[0], &pools[1], &format!("--key={change}")]).await;
+        assert_eq!(node.status().await.instances.len(), instances, "{change}");
+    }
+    let text = node.wkctl_ok(&["scale", "worker.push=3,worker.channel=2"]).await;
+    assert!(text.contains("worker.push has 3 workers\n"), "{text}");
+    assert!(text.ends_with("worker.channel has 2 workers\n"), "{text}");
+}
+
+#[tokio::test]
+async fn mistake_in_one_pool_changes_no_pool() {
+    let node = TestNode::start().await;
+    for (second, code) in [("worker.usr=2", 4), ("worker.user=0", 64), ("api=2", 64), ("worker.push=3", 64)] {
+        node.wkctl_expect_code(&["scale", "worker.push=2", second], code).await;
+        assert_eq!(push_worker_count(&node).await, 1, "{second}");
+    }
 }

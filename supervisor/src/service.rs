@@ -17,6 +17,7 @@ use tonic::service::Routes;
 use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::installation;
+use wk_ctl::start_record::{NodePaths, StartRecord};
 use wk_node::password::PasswordFile;
 use wk_proto::node::v1::node_table_server::NodeTableServer;
 use wk_proto::supervisor::v1 as pb;
@@ -161,6 +162,10 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
     // After an exec, the caller that waited for the first start is gone.
     let notify_fd = options.detach_notify_fd.filter(|_| handover.is_none());
     let detach_pipe = notify_fd.map(sys::take_inherited_fd).transpose().map_err(io_error("--detach-notify-fd"))?;
+    if detach_pipe.is_some() {
+        // Leave the caller's terminal. This fails only if the caller has made this process a group leader already.
+        rustix::process::setsid().ok();
+    }
     let no_color = env.get("NO_COLOR").is_some_and(|v| !v.is_empty());
     let mut console = Console::new(output.clone(), no_color, detach_pipe.map(File::from));
     let prepared = prepare(options, env, handover, &mut passed_fds, &mut console);
@@ -168,6 +173,7 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
         console.write_to_detach_pipe(&error_chain(error));
         console.close_detach_pipe(error.exit().code());
     })?;
+    record_start(&config, &mut console);
     if config.settings.needs_initial_password() {
         console.generate_password(PasswordFile::in_data_dir(&config.data_dir));
     }
@@ -184,6 +190,21 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
             writeln!(io::stderr(), "wksupervisor: {}", error_chain(error)).ok();
         }
     })
+}
+
+/// Records this start, so that `wkctl start` can repeat it. A systemd unit or a container starts its node itself.
+fn record_start(config: &Config, console: &mut Console) {
+    let Config { source, env, .. } = config;
+    // After a refusal, the sources of the settings are unknown. The record of the start that loaded them stays.
+    if env.get("NOTIFY_SOCKET").is_some() || installation::is_container(env) || config.refusal_reason.is_some() {
+        return;
+    }
+    let Some(path) = StartRecord::path(env) else { return };
+    let paths = NodePaths::new(source.file.as_deref(), source.data.as_deref(), source.runtime.as_deref());
+    let record = StartRecord::new(paths, env, &config.settings, &config.key_sources, &config.runtime_dir);
+    if let Err(err) = record.write(&path) {
+        console.print_line(&format!("warning: `wkctl start` cannot repeat this start: {}: {err}", path.display()));
+    }
 }
 
 /// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present

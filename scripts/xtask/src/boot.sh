@@ -354,6 +354,7 @@ wkctl stop --supervisor >/dev/null || fail "wkctl stop"
 until_ok 20 eval '[ "$(systemctl is-active wukongim)" = inactive ]'
 for verb in status stop 'start api' '--node 7 start'; do exits 69 'no supervisor runs' wkctl $verb; done
 exits 0 'systemctl start wukongim.service' wkctl start --dry-run
+exits 64 'systemd runs the node' wkctl start --data /srv/other
 exits 77 'as root' runuser -u alice -- wkctl start
 configure 'workers: {push: many}'
 exits 78 'wksupervisor check' wkctl start

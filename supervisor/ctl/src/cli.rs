@@ -116,11 +116,17 @@ pub(crate) enum Command {
     Top,
     /// Starts the node, or the named daemons
     ///
-    /// Also starts the daemons that they require. Without names, starts the installed systemd unit if no supervisor
-    /// runs.
+    /// Also starts the daemons that they require. If no supervisor runs, starts the installed systemd unit. Without a
+    /// unit, runs a supervisor in the background: with --config and --data, or else as at the last start.
     Start {
         /// Daemons or instances
         names: Vec<String>,
+        /// Configuration file, for a node without a systemd unit
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "no_rollback", "keep_going"])]
+        config: Option<PathBuf>,
+        /// Folder for data and logs, for a node without a systemd unit; overrides rootDir and dataDir
+        #[arg(long, value_name = "DIR", conflicts_with_all = ["names", "no_rollback", "keep_going"])]
+        data: Option<PathBuf>,
         /// If a daemon fails, keep the others running
         #[arg(long, conflicts_with = "keep_going")]
         no_rollback: bool,

@@ -11,7 +11,7 @@ use wk_types::Exit;
 
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::installation::is_installed;
+use crate::installation::{is_container, is_installed};
 use crate::systemd_mode::{SystemdMode, UnitStates};
 
 const CONTROL_SOCKET: &str = "control.sock";
@@ -22,7 +22,7 @@ fn start_advice(runs_as_units: bool, installed: bool) -> &'static str {
         // A start of the supervisor would stop these daemons.
         (true, _) => "daemons of this machine run as systemd units: for those call wkctl without --node and --runtime",
         (false, true) => "start the node with `wkctl start` or `systemctl start wukongim`",
-        (false, false) => "start one with `scripts/up`, or `wksupervisor run --config FILE`",
+        (false, false) => "start the whole node with `wkctl start`",
     }
 }
 
@@ -38,14 +38,11 @@ pub(crate) fn find_node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: 
     }
     let uid = rustix::process::geteuid().as_raw();
     // In a container there are no other users than root and that of the node, so all folders can be trusted.
-    let in_container = env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty());
-    let is_trusted = |base: &PathBuf| in_container || is_trusted_base(base, uid);
+    let is_trusted = |base: &PathBuf| is_container(env) || is_trusted_base(base, uid);
     let default_bases = || runtime_bases(&Config::default(), env, uid).into_iter().filter(is_trusted).collect();
     let bases: Vec<PathBuf> = runtime_dir.map_or_else(default_bases, |dir| vec![dir.to_path_buf()]);
     let (found, denied_dir) = find_nodes(&bases);
-    let matches_node = |dir: &&PathBuf| {
-        node.is_none_or(|node| dir.ends_with(node.to_string()) || wk_config::assigned_node_id(dir) == Some(node))
-    };
+    let matches_node = |dir: &&PathBuf| node.is_none_or(|node| has_node_id(dir, node));
     match found.iter().filter(matches_node).collect::<Vec<_>>().as_slice() {
         [only] => Ok((*only).clone()),
         [] if denied_dir.is_some() => {
@@ -77,6 +74,25 @@ pub(crate) fn find_node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: 
                 format!("several nodes run, choose one with --node or --runtime: {}", list.join(", ")),
             ))
         }
+    }
+}
+
+/// Whether this is the runtime folder of the node with this id.
+pub(crate) fn has_node_id(dir: &Path, id: u16) -> bool {
+    dir.ends_with(id.to_string()) || wk_config::assigned_node_id(dir) == Some(id)
+}
+
+/// Whether a supervisor listens in this runtime folder.
+pub(crate) fn has_supervisor(dir: &Path) -> bool {
+    let socket = dir.join(CONTROL_SOCKET);
+    socket.exists() && !is_stale(&socket)
+}
+
+/// False only if it is certain that no supervisor runs for these options.
+pub(crate) fn may_have_supervisor(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
+    match find_node_dir(runtime_dir, node, env) {
+        Ok(dir) => has_supervisor(&dir),
+        Err(failure) => failure.code != Exit::Unreachable.code(),
     }
 }
 
@@ -157,7 +173,7 @@ mod tests {
         assert_eq!(no_node_error.code, Exit::Unreachable.code());
         assert!(no_node_error.message.contains(current_start_advice()), "{no_node_error}");
         assert!(
-            start_advice(false, false).contains("scripts/up")
+            start_advice(false, false).contains("`wkctl start`")
                 && start_advice(false, true).contains("`systemctl start wukongim`")
         );
         assert!(!start_advice(true, true).contains("systemctl start"), "it would stop the units");

@@ -133,6 +133,11 @@ pub fn is_installed() -> bool {
     Path::new(SYSTEMD_BOOTED_PATH).exists() && UNIT_DIRS.iter().any(|dir| Path::new(dir).join(SUPERVISOR_UNIT).exists())
 }
 
+/// Whether this process runs in the container of a node.
+pub fn is_container(env: &Env) -> bool {
+    env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty())
+}
+
 /// Drop-in of the target that `wksupervisor generator` creates from the configuration.
 pub const GENERATED_DROP_IN: &str = "/run/systemd/generator/wukongim.target.d/50-configuration.conf";
 

@@ -64,6 +64,16 @@ pub(crate) fn print_success(output: OutputFormat, message: &str) -> Result<Exit,
     Ok(Exit::Success)
 }
 
+/// Prints a line that is not the result of the command. For programs it goes to standard error. A closed stream is
+/// ignored, because the command must still finish and return its exit code.
+pub(crate) fn print_progress(output: OutputFormat, message: &str) {
+    if output == OutputFormat::Table {
+        writeln!(io::stdout(), "{message}").ok();
+    } else if !message.is_empty() {
+        writeln!(io::stderr(), "{}", render_line(output, &json!({ "message": message }), message, message)).ok();
+    }
+}
+
 /// Document of `wkctl status -o json`.
 pub(crate) fn status_document(snapshot: &pb::Snapshot) -> Value {
     let op_json = |summary: &pb::OpSummary| {

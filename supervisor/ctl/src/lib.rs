@@ -2,7 +2,7 @@
 //! people, names of events, the first phase of a stop (quiesce), and what systemd knows about the node.
 //!
 //! Most commands ask the supervisor on `control.sock` (`discovery.rs`). If systemd runs each daemon as a unit of its
-//! own, they use `systemctl` (`systemd.rs`).
+//! own, they use `systemctl` (`systemd.rs`). Where there is neither, `wkctl start` runs a supervisor (`launch.rs`).
 //!
 //! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so
 //! that both are installed together.
@@ -21,6 +21,7 @@ pub mod programs;
 pub mod quiesce;
 pub mod report;
 pub mod resource_usage;
+pub mod start_record;
 pub mod systemd_mode;
 
 mod alerts;
@@ -38,6 +39,7 @@ mod humanize;
 mod import;
 mod interrupt;
 mod json;
+mod launch;
 mod live_view;
 mod locks;
 mod ops;

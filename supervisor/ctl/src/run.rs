@@ -18,10 +18,11 @@ use crate::client::{Client, RESPONSE_TIMEOUT};
 use crate::failure::{self, Failure};
 use crate::installation::SUPERVISOR_UNIT;
 use crate::ops::Operation;
+use crate::start_record::NodePaths;
 use crate::status_extras::StatusExtras;
 use crate::{
-    alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, locks, logs, manager,
-    nodes, ops, plugins, reexec, restore, scale, status, supervisor_unit, systemd, verify, webhooks, why,
+    alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, launch, locks, logs,
+    manager, nodes, ops, plugins, reexec, restore, scale, status, supervisor_unit, systemd, verify, webhooks, why,
 };
 
 /// Runs one command. Returns an exit code of the table in `docs/reference/wkctl.md`.
@@ -48,13 +49,18 @@ pub fn main(env: &Env) -> u8 {
 }
 
 async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
-    let Cli { runtime: mut runtime_dir, node, output, mut command } = cli;
+    let Cli { runtime: mut runtime_dir, node, output, command } = cli;
     if let Command::Reload { pid: Some(pid), .. } = command {
         runtime_dir = runtime_dir.or_else(|| discovery::runtime_dir_of_pid(pid));
     }
     match &command {
         Command::Quiesce => return systemd::quiesce::run(runtime_dir.as_deref(), env).await,
         Command::Complete { breaks, line } => return complete::run(line, breaks.as_deref(), env).await,
+        Command::Completion { shell } => {
+            write!(io::stdout(), "{}", complete::script(*shell))?;
+            return Ok(Exit::Success);
+        }
+        Command::Man { dir } => return write_man_pages(&Cli::command(), dir),
         Command::Conversations { command: ConversationsCommand::Rebuild } => {
             return conversations::rebuild(runtime_dir.as_deref(), node, output, env).await;
         }
@@ -108,22 +114,30 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         Command::Manager { command: ManagerCommand::Password { stdin } } => {
             return manager::set_password(runtime_dir.as_deref(), node, *stdin, output, env).await;
         }
+        Command::Start { names, config, data, no_rollback: false, keep_going: false, op_options }
+            if names.is_empty() =>
+        {
+            let paths = NodePaths::new(config.as_deref(), data.as_deref(), runtime_dir.as_deref());
+            if let Some(exit) = Box::pin(launch::run(paths, node, op_options, output, env)).await? {
+                return Ok(exit);
+            }
+        }
         _ => {}
     }
-    let needs_node = !matches!(command, Command::Completion { .. } | Command::Man { .. });
-    if needs_node && systemd::runs_as_units(runtime_dir.as_deref(), node, env) {
+    run_process_command(Cli { runtime: runtime_dir, node, output, command }, env).await
+}
+
+/// Commands for whatever runs the processes: the supervisor or systemd.
+async fn run_process_command(cli: Cli, env: &Env) -> Result<Exit, Failure> {
+    let Cli { runtime: mut runtime_dir, node, output, mut command } = cli;
+    if systemd::runs_as_units(runtime_dir.as_deref(), node, env) {
         return systemd::run(command, output, env).await;
     }
     match &mut command {
-        Command::Completion { shell } => {
-            write!(io::stdout(), "{}", complete::script(*shell))?;
-            return Ok(Exit::Success);
-        }
-        Command::Man { dir } => return write_man_pages(&Cli::command(), dir),
         Command::Stop { names, supervisor: true, .. } if !names.is_empty() => {
             return Err(Failure::new(Exit::Usage, "--supervisor stops everything, so it takes no names"));
         }
-        Command::Start { names, no_rollback: false, keep_going: false, op_options }
+        Command::Start { names, no_rollback: false, keep_going: false, op_options, .. }
             if names.is_empty() && supervisor_unit::needs_start(runtime_dir.as_deref(), node, env) =>
         {
             let started_at = Instant::now();
@@ -162,7 +176,7 @@ async fn run_supervisor_command(
 ) -> Result<Exit, Failure> {
     let paint = status::paint_for_stdout(env);
     match command {
-        Command::Start { names, no_rollback, keep_going, op_options } => {
+        Command::Start { names, no_rollback, keep_going, op_options, .. } => {
             let request = pb::OpRequest { names, no_rollback, keep_going, ..op_options.to_request() };
             ops::run(client, Operation::Start(request), &op_options, output).await
         }
@@ -176,7 +190,7 @@ async fn run_supervisor_command(
                 supervisor_too: supervisor,
                 ..op_options.to_request()
             };
-            stop(client, request, &op_options, output).await
+            stop(client, request, &op_options, output, env).await
         }
         Command::Restart { names, cascade, fast, now, verbose, op_options } => {
             let request = pb::OpRequest { names, cascade, fast, now, ..op_options.to_request() };
@@ -249,6 +263,7 @@ async fn stop(
     request: pb::OpRequest,
     op_options: &OpOptions,
     output: OutputFormat,
+    env: &Env,
 ) -> Result<Exit, Failure> {
     if !request.names.is_empty() || op_options.dry_run {
         return ops::run(client, Operation::Stop(request), op_options, output).await;
@@ -257,7 +272,7 @@ async fn stop(
         (client.hello(pb::HelloRequest::default()).await?.into_inner().pid, request.supervisor_too);
     let exit = ops::run(client, Operation::Stop(request), op_options, output).await?;
     if stops_supervisor {
-        supervisor_unit::wait_for_exit(supervisor_pid).await;
+        supervisor_unit::wait_for_exit(supervisor_pid, env).await;
     } else if output == OutputFormat::Table {
         writeln!(io::stdout(), "{}", supervisor_unit::advice_after_stop(supervisor_pid))?;
     }

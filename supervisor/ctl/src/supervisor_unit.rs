@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use procfs::process::Process;
 use wk_config::Env;
 use wk_types::Exit;
 
@@ -23,8 +24,7 @@ pub(crate) fn needs_start(runtime_dir: Option<&Path>, node: Option<u16>, env: &E
     installation::is_installed()
         && runtime_dir.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
         && node.is_none_or(is_installed_node)
-        && discovery::find_node_dir(runtime_dir, node, env)
-            .is_err_and(|failure| failure.code == Exit::Unreachable.code())
+        && !discovery::may_have_supervisor(runtime_dir, node, env)
         && UnitStates::query().effective_mode() == SystemdMode::Supervised
 }
 
@@ -50,11 +50,13 @@ pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure
     }
 }
 
-/// Waits until the supervisor of the unit has exited, so that the next `wkctl start` starts the unit instead of calling
-/// this process.
-pub(crate) async fn wait_for_exit(supervisor_pid: u32) {
+/// Waits until the supervisor has exited, so that the next `wkctl start` starts another one instead of calling this
+/// process. In a container it does not wait, because this command would be killed when the supervisor exits.
+pub(crate) async fn wait_for_exit(supervisor_pid: u32, env: &Env) {
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    while systemd_mode::is_in_supervisor_unit(supervisor_pid) && Instant::now() < deadline {
+    let ends_container = supervisor_pid == 1 || installation::is_container(env);
+    let is_running = || !ends_container && Process::new(supervisor_pid.cast_signed()).is_ok_and(|p| p.is_alive());
+    while (is_running() || systemd_mode::is_in_supervisor_unit(supervisor_pid)) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -67,7 +67,7 @@ pub(crate) async fn run(command: Command, output: OutputFormat, env: &Env) -> Re
                 show_status(&names, layout, output, env).await
             }
         }
-        Command::Start { names, no_rollback: false, keep_going: false, op_options } => {
+        Command::Start { names, no_rollback: false, keep_going: false, op_options, .. } => {
             run_unit_action(("start", "started"), &names, &op_options, output).await
         }
         Command::Stop {

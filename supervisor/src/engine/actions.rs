@@ -143,11 +143,7 @@ impl Engine {
         );
         if self.first_start.as_ref().is_some_and(|first_start| first_start.is_current_op(op)) {
             match exit {
-                Exit::Success => {
-                    self.first_start = None;
-                    self.console.close_detach_pipe(0);
-                }
-                Exit::Cancelled => self.first_start = None,
+                Exit::Success | Exit::Cancelled => self.end_first_start(exit),
                 _ => self.retry_or_exit(),
             }
         } else if self.shutdown.has_started() && self.process_table.is_down() {

@@ -1,5 +1,7 @@
 //! Takes over the processes of an earlier supervisor.
 
+use wk_types::Exit;
+
 use super::Engine;
 use crate::observe::events::EventCause;
 use crate::process_table::{OpKind, ProcessEvent, Request};
@@ -49,13 +51,13 @@ impl Engine {
             ));
         }
         if let Some(unfinished_op) = unfinished_op {
-            self.first_start = None;
+            self.console.print_line("finishing the stop that an earlier supervisor began");
+            self.end_first_start(Exit::Cancelled);
             if let Err(refusal) = self.begin_op(unfinished_op.request()) {
                 tracing::error!(%refusal, "cannot finish the stop that the previous supervisor began");
             }
         } else if first_start_done {
-            self.first_start = None;
-            self.console.close_detach_pipe(0);
+            self.end_first_start(Exit::Success);
         } else {
             self.begin_first_start();
         }

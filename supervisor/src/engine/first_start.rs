@@ -75,9 +75,15 @@ impl Engine {
 
     /// Ends a first start that waits for an address or for its next attempt.
     pub(super) fn cancel_waiting_first_start(&mut self) {
-        if self.first_start.take_if(|first_start| first_start.retry_at.is_some()).is_some() {
-            self.console.close_detach_pipe(Exit::Cancelled.code());
+        if self.first_start.as_ref().is_some_and(|first_start| first_start.retry_at.is_some()) {
+            self.end_first_start(Exit::Cancelled);
         }
+    }
+
+    /// Reports the result of the first start to the process that waits for it. No further attempt follows.
+    pub(super) fn end_first_start(&mut self, exit: Exit) {
+        self.first_start = None;
+        self.console.close_detach_pipe(exit.code());
     }
 
     /// Returns the wait for a missing address, and announces it once. `None`: the start can begin. `Err`: the reason

@@ -2,6 +2,7 @@
 
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2};
 use wk_proto::supervisor::v1 as pb;
+use wk_types::Exit;
 
 use super::Engine;
 use crate::observe::events::EventCause;
@@ -36,7 +37,7 @@ impl Engine {
     /// daemons.
     fn on_stop_signal(&mut self) {
         let signal_count = self.shutdown.record_signal();
-        self.first_start = None;
+        self.end_first_start(Exit::Cancelled);
         self.notifier.notify_stopping();
         if self.process_table.is_down() {
             self.shutdown.finish();

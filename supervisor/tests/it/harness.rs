@@ -120,6 +120,7 @@ pub(crate) fn supervisor_command(dir: &Path) -> Command {
     command
         .env("WK_BIN_DIR", dir.join("bin"))
         .env("WK_FAULTS", dir.join(FAULTS_DIR))
+        .env("XDG_STATE_HOME", dir.join("state"))
         .stdin(Stdio::null())
         .kill_on_drop(true);
     command
@@ -413,14 +414,18 @@ pub(crate) fn find_processes(dir: &Path) -> anyhow::Result<BTreeMap<u32, String>
     Ok(found)
 }
 
+pub(crate) fn kill_processes(dir: &Path) {
+    for pid in find_processes(dir).unwrap_or_default().into_keys() {
+        if let Ok(pid) = i32::try_from(pid) {
+            kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
+        }
+    }
+}
+
 impl Drop for TestNode {
     fn drop(&mut self) {
         drop(self.supervisor.start_kill());
-        for pid in find_processes(self.dir.path()).unwrap_or_default().into_keys() {
-            if let Ok(pid) = i32::try_from(pid) {
-                kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
-            }
-        }
+        kill_processes(self.dir.path());
     }
 }
 

@@ -14,6 +14,7 @@ mod help;
 mod invalid_config;
 mod journal;
 mod late_address;
+mod launch;
 mod liveness_backoff;
 mod logs;
 mod metrics;

@@ -32,9 +32,10 @@ async fn stops_in_reverse_order_and_can_start_again() {
     assert_eq!(node.wkctl(&["status"]).await.status.code(), Some(0));
     node.wkctl_ok(&["stop", "--supervisor"]).await;
     assert_eq!(node.wait_for_exit().await.code(), Some(0));
+    // The record of this start is in another folder than the one that this `wkctl` reads.
     let output = node.wkctl(&["start"]).await;
     assert_eq!(output.status.code(), Some(69));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("scripts/up"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--config or --data"), "{output:?}");
 }
 
 /// Catalogue row 57.

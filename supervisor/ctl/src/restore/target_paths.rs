@@ -54,8 +54,7 @@ impl TargetPaths {
     /// given, and otherwise the configuration of the installed package.
     pub(super) fn resolve(config_file: Option<&Path>, data: Option<&Path>, env: &Env) -> Result<Self, Failure> {
         let config_failure = |err: wk_config::ConfigError| Failure::new(Exit::BadConfig, err.to_string());
-        let is_container =
-            env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty()) && config_file.is_none() && data.is_none();
+        let is_container = installation::is_container(env) && config_file.is_none() && data.is_none();
         if is_container {
             return Self::for_container(env);
         }

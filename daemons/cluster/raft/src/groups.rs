@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -130,11 +131,11 @@ impl Groups {
     pub async fn open(&self, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, OpenError> {
         let prior_flushed = self.mark_opening(id)?;
         let opened = match self.shared.threads.runtime_for(id) {
-            None => self.build(id, machine, prior_flushed.clone()).await,
+            None => self.build_boxed(id, machine, prior_flushed.clone()).await,
             // All tasks of the group must start on its thread, because they stay on the thread on which they start.
             Some(runtime) => {
                 let (this, prior_flushed) = (self.clone(), prior_flushed.clone());
-                let built = runtime.spawn(async move { this.build(id, machine, prior_flushed).await }).await;
+                let built = runtime.spawn(async move { this.build_boxed(id, machine, prior_flushed).await }).await;
                 built.unwrap_or_else(|error| Err(unreadable_state(id, &error)))
             }
         };
@@ -150,6 +151,17 @@ impl Groups {
         };
         drop(states);
         opened
+    }
+
+    /// Not `async`, so that the core of openraft is compiled once, and not in each crate that opens a group.
+    #[inline(never)]
+    fn build_boxed(
+        &self,
+        id: GroupId,
+        machine: Box<dyn StateMachine>,
+        prior_flushed: Option<Position>,
+    ) -> BoxFuture<'_, Result<Group, OpenError>> {
+        Box::pin(self.build(id, machine, prior_flushed))
     }
 
     /// Marks a group as being opened. If the group was open before, returns its last position on disk.

@@ -234,22 +234,15 @@ impl Context {
     }
 
     /// Serves `routes` on the link socket until `shutdown` completes and the calls in flight have ended.
+    /// `raw_handlers` take the connections that are not gRPC.
     ///
     /// # Errors
     /// [`ServeError`]; also when the listener was taken before.
-    pub async fn serve_link(&self, routes: Routes, shutdown: impl Future<Output = ()>) -> Result<(), ServeError> {
-        self.serve_link_with(routes, None, shutdown).await
-    }
-
-    /// Like [`Context::serve_link`], but also accepts connections that are not gRPC.
-    ///
-    /// # Errors
-    /// Those of [`Context::serve_link`].
     pub async fn serve_link_with(
         &self,
         routes: Routes,
         raw_handlers: impl IntoIterator<Item = RawHandler>,
-        shutdown: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), ServeError> {
         let missing = || ServeError::Listener(std::io::Error::other("the descriptor link was not passed or is taken"));
         let listener = self.take_link_listener().ok_or_else(missing)?;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::LocalBoxFuture;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::exfiltrator::origin::WithOrigin;
 use signal_hook_tokio::SignalsInfo;
@@ -34,6 +35,9 @@ const JOIN_GRACE: Duration = Duration::from_millis(200);
 /// This time plus the stop timeout must be below the unit's `TimeoutStopSec=` (30 s).
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Service function of a daemon. It is boxed, so that the code around it is compiled once for all daemons.
+type BoxedMain<'a> = Box<dyn FnOnce(Context) -> LocalBoxFuture<'a, Result<(), Failure>> + 'a>;
+
 /// Description of a daemon's program.
 #[derive(Debug, Clone, Copy)]
 pub struct DaemonSpec {
@@ -51,7 +55,7 @@ where
     F: FnOnce(Context) -> Fut,
     Fut: Future<Output = Result<(), Failure>>,
 {
-    match start(spec, args, main) {
+    match start(spec, args, Box::new(|context| Box::pin(main(context)))) {
         Ok(exit) => exit.into(),
         Err(failure) => {
             // If no log subscriber exists yet, write to standard error.
@@ -65,11 +69,7 @@ where
     }
 }
 
-fn start<F, Fut>(spec: DaemonSpec, args: &Args, main: F) -> Result<Exit, Failure>
-where
-    F: FnOnce(Context) -> Fut,
-    Fut: Future<Output = Result<(), Failure>>,
-{
+fn start(spec: DaemonSpec, args: &Args, main: BoxedMain<'_>) -> Result<Exit, Failure> {
     let env = Env::from_process();
     if args.ended {
         return record_exit(spec.daemon, args, &env)

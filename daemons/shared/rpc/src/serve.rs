@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener as StdUnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::Either;
+use futures_util::future::{BoxFuture, Either};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _, stream};
 use nix::sys::socket::{MsgFlags, recv};
@@ -91,16 +91,29 @@ pub async fn serve<F>(
     shutdown: F,
 ) -> Result<(), ServeError>
 where
-    F: Future<Output = ()>,
+    F: Future<Output = ()> + Send,
 {
-    listener.set_nonblocking(true).map_err(ServeError::Listener)?;
-    let listener = UnixListener::from_std(listener).map_err(ServeError::Listener)?;
-    let incoming = match options.raw_handlers.clone() {
-        none if none.is_empty() => Either::Right(accept_allowed_peers(listener)),
-        raw_handlers => Either::Left(dispatch_by_preface(accept_allowed_peers(listener), raw_handlers)),
-    };
-    serve_incoming(incoming.filter_map(|stream| std::future::ready(into_socket(stream))), routes, options, shutdown)
-        .await
+    serve_boxed(listener, routes, options, Box::pin(shutdown)).await
+}
+
+/// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and not in each crate that calls it.
+#[inline(never)]
+fn serve_boxed(
+    listener: StdUnixListener,
+    routes: Routes,
+    options: ServeOptions,
+    shutdown: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, Result<(), ServeError>> {
+    Box::pin(async move {
+        listener.set_nonblocking(true).map_err(ServeError::Listener)?;
+        let listener = UnixListener::from_std(listener).map_err(ServeError::Listener)?;
+        let incoming = match options.raw_handlers.clone() {
+            none if none.is_empty() => Either::Right(accept_allowed_peers(listener)),
+            raw_handlers => Either::Left(dispatch_by_preface(accept_allowed_peers(listener), raw_handlers)),
+        };
+        serve_incoming(incoming.filter_map(|stream| std::future::ready(into_socket(stream))), routes, options, shutdown)
+            .await
+    })
 }
 
 /// Like [`serve`], for connections that the caller has accepted and checked.

@@ -4,20 +4,24 @@
 # The histogram is itself one of openraft's dependencies.
 FROM debian:bookworm-slim AS manifests
 COPY . /src
-RUN find /src -type f ! -name Cargo.toml ! -name Cargo.lock ! -path /src/scripts/rocksdb ! -path '/src/.cargo/*' ! -path '*/histogram/*' \
+RUN find /src -type f ! -name Cargo.toml ! -name Cargo.lock \
+    ! -path /src/scripts/rocksdb ! -path /src/scripts/prerequisites ! -path '/src/.cargo/*' ! -path '*/histogram/*' \
     \( -name '*.rs' -exec sh -c 'echo "fn main() { }" > "$1"' - {} \; -o -delete \)
 
 FROM rust:1-slim-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends g++ make libclang-dev
+RUN apt-get update && apt-get install -y --no-install-recommends g++ make libclang-dev clang
 WORKDIR /src
 COPY --from=manifests /src .
-RUN scripts/rocksdb
-ENV BUILD="cargo build --profile dist --locked --bins -p wk-supervisor -p wk-cluster -p wk-gateway -p wk-api -p wk-worker -p wk-plugin-host -p wk-assistant"
-RUN eval "$(scripts/rocksdb)" && $BUILD
+# dist: the programs of a release. dev: the quick build, whose programs are slower.
+ARG PROFILE=dist
+RUN if [ "$PROFILE" = dev ]; then echo scripts/rocksdb --quick; else echo scripts/rocksdb; fi > /rocksdb && sh /rocksdb
+ENV BUILD="cargo build --profile $PROFILE --locked --bins -p wk-supervisor -p wk-cluster -p wk-gateway -p wk-api -p wk-worker -p wk-plugin-host -p wk-assistant"
+RUN eval "$(sh /rocksdb)" && $BUILD
 COPY . .
 # Newer than the empty ones, or cargo would take those. What lies in target/ keeps its time, or the dependencies would be compiled again.
-RUN find . -name '*.rs' ! -path './target/*' -exec touch {} + && eval "$(scripts/rocksdb)" && $BUILD \
- && mkdir -p /out/bin /out/doc /out/plugins && cp LICENSE /out/doc && cd target/dist \
+RUN find . -name '*.rs' ! -path './target/*' -exec touch {} + && eval "$(sh /rocksdb)" && $BUILD \
+ && mkdir -p /out/bin /out/doc /out/plugins && cp LICENSE /out/doc \
+ && if [ "$PROFILE" = dev ]; then cd target/debug; else cd "target/$PROFILE"; fi \
  && cp wksupervisor wkctl wk-cluster wk-gateway wk-api wk-worker wk-plugin-host /out/bin \
  && cp wk-assistant /out/plugins/assistant.wkp && strip /out/bin/* /out/plugins/*
 

@@ -56,3 +56,4 @@ jobs:
       - uses: actions/checkout@v4
       - run: docker build --tag wukongim-rust .
       - run: docker run --rm --entrypoint wksupervisor wukongim-rust --version
+      - run: docker compose -f compose.quick.yaml up --wait

@@ -1,8 +1,11 @@
 //! Builds the programs of a node.
 
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use crate::steps::{cargo, run_verbose};
+use anyhow::Context as _;
+
+use crate::steps::{cargo, run_verbose, stdout_of};
 
 /// Packages that contain the programs of a release. `scripts/up` builds the same.
 pub(crate) const NODE_PACKAGES: [&str; 7] =
@@ -11,10 +14,8 @@ pub(crate) const NODE_PACKAGES: [&str; 7] =
 /// Profiles of the root `Cargo.toml` with which programs are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
-    /// Quick to build, with assertions. For tests.
+    /// Quick to build, with assertions. For tests and `scripts/up`.
     Dev,
-    /// Profile that `scripts/up` uses.
-    Up,
     /// Profile that `cargo install` uses.
     Release,
     /// Profile of published and measured programs. Each program is optimised as a whole.
@@ -31,7 +32,6 @@ impl Profile {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Dev => "dev",
-            Self::Up => "up",
             Self::Release => "release",
             Self::Dist => "dist",
         }
@@ -58,7 +58,7 @@ pub(crate) fn build(
     extra_packages: &[&str],
     env: &[(&str, String)],
 ) -> anyhow::Result<()> {
-    let mut command = cargo(root)?;
+    let mut command = cargo_for(root, profile)?;
     command.envs(env.iter().map(|(name, value)| (name, value)));
     command.args(["build", "--bins", "--profile", profile.name()]);
     if profile == Profile::Dev {
@@ -67,6 +67,25 @@ pub(crate) fn build(
         command.args(NODE_PACKAGES.iter().chain(extra_packages).flat_map(|package| ["--package", package]));
     }
     run_verbose(&mut command)
+}
+
+/// Creates a `cargo` command that compiles with this profile. It gets the variables that `scripts/rocksdb` prints,
+/// unless the caller has set `ROCKSDB_LIB_DIR` to a library that is suitable.
+pub(crate) fn cargo_for(root: &Path, profile: Profile) -> anyhow::Result<Command> {
+    #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let mut command = cargo(root);
+    if is_set("ROCKSDB_LIB_DIR") && (profile == Profile::Dev || !is_set("ROCKSDB_QUICK")) {
+        return Ok(command);
+    }
+    let mut script = Command::new(root.join("scripts/rocksdb"));
+    script.args((profile == Profile::Dev).then_some("--quick")).stderr(Stdio::inherit());
+    for line in stdout_of(&mut script)?.lines() {
+        let assignment = line.strip_prefix("export ").and_then(|rest| rest.split_once('='));
+        let (name, value) = assignment.with_context(|| format!("scripts/rocksdb printed {line:?}"))?;
+        command.env(name, value.trim_matches('\''));
+    }
+    Ok(command)
 }
 
 /// Folder in which the programs of a profile are.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::build::{Profile, cargo_for};
 use crate::rules::{
     expired_compat, features, frozen_wire_tests, layers, line_width, module_cycles, references, systemd_units,
     unsafe_code, unused_metrics, url_leaks,
@@ -59,11 +60,13 @@ pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
             "-D",
             "warnings",
         ];
-        steps.run("clippy", || run_quiet(cargo(&root)?.args(args)));
+        steps.run("clippy", || run_quiet(cargo_for(&root, Profile::Dev)?.args(args)));
     }
     if is_selected(CheckGroup::Rustdoc) {
         let args = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
-        steps.run("documentation", || run_quiet(cargo(&root)?.args(args).env("RUSTDOCFLAGS", "-D warnings")));
+        steps.run("documentation", || {
+            run_quiet(cargo_for(&root, Profile::Dev)?.args(args).env("RUSTDOCFLAGS", "-D warnings"))
+        });
     }
     steps.finish()
 }
@@ -71,7 +74,7 @@ pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
 fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     let metadata = Metadata::load(root)?;
     let sources = read_rust_sources(root)?;
-    steps.run("format", || run_quiet(cargo(root)?.args(["fmt", "--all", "--", "--check", "-l"])));
+    steps.run("format", || run_quiet(cargo(root).args(["fmt", "--all", "--", "--check", "-l"])));
     steps.run("line width", || line_width::check(&sources));
     steps.run("layers", || layers::check(&metadata));
     steps.run("import cycles", || module_cycles::check(&sources));
@@ -91,7 +94,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
 /// Fixes everything that tools can fix.
 pub(crate) fn fix() -> anyhow::Result<()> {
     let root = root();
-    run_verbose(cargo(&root)?.args([
+    run_verbose(cargo_for(&root, Profile::Dev)?.args([
         "clippy",
         "--workspace",
         "--all-targets",
@@ -99,9 +102,9 @@ pub(crate) fn fix() -> anyhow::Result<()> {
         "--allow-dirty",
         "--allow-staged",
     ]))?;
-    run_verbose(cargo(&root)?.args(["fmt", "--all"]))?;
+    run_verbose(cargo(&root).args(["fmt", "--all"]))?;
     crate::metrics_doc::write(&root, &read_rust_sources(&root)?)?;
     // Tests write the pages of the configuration and of the command lines, because they see the definitions.
     let tests = ["test", "-p", "wk-config", "-p", "wk-supervisor", "--lib", "--bins", "reference_page"];
-    run_verbose(cargo(&root)?.args(tests).env("UPDATE_DOCS", "1"))
+    run_verbose(cargo_for(&root, Profile::Dev)?.args(tests).env("UPDATE_DOCS", "1"))
 }

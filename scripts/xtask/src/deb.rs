@@ -48,7 +48,7 @@ pub(crate) fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> an
     write_man_and_completions(&bin_dir)?;
     third_party::write(&root, &bin_dir.join("deb/licences"))?;
     let cargo_deb_dir = ensure_cargo_deb(&root)?;
-    let mut command = cargo(&root)?;
+    let mut command = cargo(&root);
     command.env("CARGO_TARGET_DIR", target);
     command.arg("deb").args(["--package", "wk-supervisor", "--no-build", "--profile", profile.name()]);
     if profile != Profile::Dist {

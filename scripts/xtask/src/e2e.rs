@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 
-use crate::build::{Profile, build_programs};
-use crate::steps::{cargo, run_verbose, spinner};
+use crate::build::{Profile, build_programs, cargo_for};
+use crate::steps::{run_verbose, spinner};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
@@ -79,7 +79,7 @@ pub(crate) fn storm(options: &StormOptions) -> anyhow::Result<()> {
 /// Builds the `cargo test` command for one test program, ending with `--`. It selects the whole workspace, so that
 /// dependencies have the same features as with `cargo test --workspace` and are not built again.
 fn test_command(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
-    let mut command = cargo(root)?;
+    let mut command = cargo_for(root, Profile::from_release_flag(release))?;
     command.args(["test", "--workspace", "--test", name, "--features", "wk-node-tests/e2e"]);
     if release {
         command.arg("--release");

@@ -52,7 +52,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Use optimised programs, as `scripts/up` builds them by default
+    /// Use optimised programs, as `scripts/up --release` builds them
     #[arg(long)]
     release: bool,
 }
@@ -67,7 +67,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     // Use a separate target folder, because existing build results could hide missing parts.
     let target = cache.join("target-bare");
     std::fs::create_dir_all(&target)?;
-    let (target, profile) = (target.canonicalize()?, if options.release { Profile::Up } else { Profile::Dev });
+    let target = target.canonicalize()?;
+    let profile = Profile::from_release_flag(options.release);
     let rootfs = rootfs::ensure_rootfs(MINIMAL_ROOTFS)?;
     let mut steps = Steps::default();
     steps.run("a bare machine, from source", || {
@@ -123,8 +124,12 @@ fn start_release(rootfs: &Path, files: &Path, script: &str) -> anyhow::Result<Ns
 /// Script that starts a node from source. Source and target folder have the same paths as outside, because build
 /// results contain them.
 fn from_source_script(root: &Path, target: &Path, profile: Profile) -> String {
-    let dev = if profile == Profile::Dev { " --dev" } else { "" };
-    format!("CARGO_TARGET_DIR='{}' CARGO_INCREMENTAL=0 '{}/scripts/up' --detach{dev}", target.display(), root.display())
+    let release = if profile == Profile::Dev { "" } else { " --release" };
+    format!(
+        "CARGO_TARGET_DIR='{}' CARGO_INCREMENTAL=0 '{}/scripts/up' --detach{release}",
+        target.display(),
+        root.display()
+    )
 }
 
 /// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once

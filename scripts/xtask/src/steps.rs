@@ -4,7 +4,6 @@ use std::ffi::OsStr;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -85,9 +84,8 @@ pub(crate) fn spinner(name: &str) -> ProgressBar {
     bar
 }
 
-/// Creates a `cargo` command that runs in the root of the tree. It links the RocksDB library from `scripts/rocksdb`,
-/// unless `ROCKSDB_LIB_DIR` is set. Otherwise RocksDB would be compiled again for each target folder.
-pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
+/// Creates a `cargo` command that runs in the root of the tree.
+pub(crate) fn cargo(root: &Path) -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(root);
     // `cargo run` sets these variables to describe xtask. The build script of `ring` tracks them, so with them cargo
@@ -98,22 +96,7 @@ pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
             command.env_remove(name);
         }
     }
-    #[expect(clippy::disallowed_methods, reason = "a variable of the build, not of a daemon")]
-    if std::env::var_os("ROCKSDB_LIB_DIR").is_none() {
-        static LIB_DIR: OnceLock<Option<String>> = OnceLock::new();
-        let dir = LIB_DIR.get_or_init(|| rocksdb_lib_dir(root)).clone().context("scripts/rocksdb failed")?;
-        command.env("ROCKSDB_LIB_DIR", dir).env("ROCKSDB_STATIC", "1");
-    }
-    Ok(command)
-}
-
-/// Folder of the RocksDB library. The script prints `export ROCKSDB_LIB_DIR='...' ROCKSDB_STATIC=1`, and its progress
-/// goes to standard error.
-fn rocksdb_lib_dir(root: &Path) -> Option<String> {
-    let output = Command::new(root.join("scripts/rocksdb")).stderr(Stdio::inherit()).output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let dir = text.lines().find_map(|line| line.strip_prefix("export ROCKSDB_LIB_DIR='")?.split_once('\''))?.0;
-    output.status.success().then(|| dir.to_owned())
+    command
 }
 
 /// Runs a command and shows its output only if it fails.
@@ -169,7 +152,7 @@ mod tests {
     #[test]
     fn cargo_does_not_inherit_the_package_variables_of_xtask() {
         // Test runners set the same variables as `cargo run`.
-        let command = cargo(&crate::workspace::root()).unwrap();
+        let command = cargo(&crate::workspace::root());
         for name in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION_MINOR"] {
             assert!(command.get_envs().any(|variable| variable == (OsStr::new(name), None)), "{name}");
         }

@@ -61,3 +61,9 @@ pub use recovery::ACCEPT_ALL_LOSS;
 pub use salvage::{LostFile, salvage};
 pub use verify::{DatabaseFiles, Throttle, check_file};
 pub use writer::{FatalHandler, LogWriter, SubmitError, WriterOptions, WriterStats, abort_process};
+
+// A shell that was prepared for tests must not build slow programs for a release or a benchmark.
+#[cfg(not(debug_assertions))]
+const _: () = if let Some(quick) = option_env!("ROCKSDB_QUICK") {
+    assert!(quick.is_empty(), "optimised programs need the optimised RocksDB: run eval \"$(scripts/rocksdb)\"");
+};

@@ -203,11 +203,6 @@ impl Counters {
     pub fn render(&self) -> String {
         self.registry.gather()
     }
-
-    /// Prometheus text without the metrics that every process has.
-    pub fn render_registered(&self) -> String {
-        self.registry.gather_registered()
-    }
 }
 
 /// Merges several metrics pages. Samples of a family stay together, and each gets the label `instance` of its process.

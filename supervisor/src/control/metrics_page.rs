@@ -30,7 +30,9 @@ impl ControlState {
         let labels =
             snapshot.instances.iter().map(|view| wk_telemetry::daemon_labels(view.name.daemon, view.name.slot));
         let instances = wk_telemetry::merge_metrics(labels.zip(pages.iter().map(String::as_str)));
-        self.counters.render_registered() + &instances
+        // Leave out the families that every process has.
+        let counters = self.counters.render();
+        counters.split_inclusive('\n').filter(|line| line.contains("wk_supervisor_")).collect::<String>() + &instances
     }
 
     fn instance_metrics(&self, view: &InstanceView) -> String {

@@ -223,19 +223,13 @@ impl Metrics {
     /// Returns all metrics in the Prometheus text format. Those of the process (`process_cpu_seconds_total`, ...) are
     /// read now.
     pub fn gather(&self) -> String {
-        let mut page = self.gather_registered();
-        process::append_metrics(&mut page);
-        page
-    }
-
-    /// Returns the registered metrics as Prometheus text, without those that every process has.
-    #[must_use]
-    pub fn gather_registered(&self) -> String {
         let mut page = Vec::new();
         if let Err(err) = TextEncoder::new().encode(&self.registry.gather(), &mut page) {
             tracing::error!(%err, "metrics page is incomplete");
         }
-        String::from_utf8_lossy(&page).into_owned()
+        let mut page = String::from_utf8_lossy(&page).into_owned();
+        process::append_metrics(&mut page);
+        page
     }
 
     fn register<C: Collector + Clone + 'static>(&self, collector: C) -> C {

@@ -53,7 +53,8 @@ pub(crate) enum Difference {
 
 impl NodePaths {
     pub fn new(config: Option<&Path>, data: Option<&Path>, runtime: Option<&Path>) -> Self {
-        let resolve = |path: &Path| PathBuf::from(absolute(path));
+        // A slash at the end, which shell completion adds, must not make another configuration.
+        let resolve = |path: &Path| Path::new(&absolute(path)).components().collect::<PathBuf>();
         Self { config: config.map(resolve), data: data.map(resolve), runtime: runtime.map(resolve) }
     }
 

@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn runtime_option_may_name_the_node_or_its_base() {
         for runtime in ["/srv/run", "/srv/run/1001/"] {
-            let paths = NodePaths::new(None, Some(Path::new("/srv/my data")), Some(Path::new(runtime)));
+            let paths = NodePaths::new(None, Some(Path::new("/srv/my data/")), Some(Path::new(runtime)));
             let record = Selection::from_options(paths, None, &Env::default()).unwrap().record;
             assert_eq!(command_line(&record), "wksupervisor run --data '/srv/my data' --runtime /srv/run");
         }

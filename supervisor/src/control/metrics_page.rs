@@ -32,7 +32,7 @@ impl ControlState {
         let instances = wk_telemetry::merge_metrics(labels.zip(pages.iter().map(String::as_str)));
         // Leave out the families that every process has.
         let counters = self.counters.render();
-        counters.split_inclusive('\n').filter(|line| line.contains("wk_supervisor_")).collect::<String>() + &instances
+        counters.split_inclusive('\n').filter(|line| line.contains("_supervisor_")).collect::<String>() + &instances
     }
 
     fn instance_metrics(&self, view: &InstanceView) -> String {

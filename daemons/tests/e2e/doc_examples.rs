@@ -57,6 +57,33 @@ async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs the README's session with `wkctl`, and finds its lines in the output, in order. Numbers may differ.
+#[tokio::test]
+async fn readme_supervisor_session_prints_what_it_shows() -> anyhow::Result<()> {
+    let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit() || c == ',', "");
+    let node = Node::start(&NodeOptions::default()).await?;
+    let session = code_block("README.md", "console", "wkctl start")?;
+    let (commands, shown): (Vec<&str>, Vec<&str>) = session.lines().partition(|line| line.starts_with("$ "));
+    // On a busy machine, a restart can take longer than the README's pause.
+    let mut script = r##"wkctl() { "$BIN/wkctl" --runtime "$RUNTIME" "$@"; }
+        sleep() { crashes=$((crashes + 1)); until is_back; do command sleep 0.1; done; }
+        is_back() { wkctl events worker.channel | grep -q "#$((crashes + 1)) .*→ ready" && wkctl status >/dev/null; }
+        "##
+    .to_owned();
+    script.extend(commands.iter().flat_map(|line| [line.trim_start_matches("$ "), "\n"]));
+    script += "wkctl stop --supervisor";
+    let mut shell = Command::new("timeout");
+    shell.args(["120", "sh", "-ec", &script]).env("BIN", bin_dir()?).env("RUNTIME", node.runtime_dir());
+    let output = shell.env("XDG_STATE_HOME", node.dir().join("state")).output().await?;
+    ensure!(output.status.success(), "{output:?}");
+    let printed = without_digits(&String::from_utf8(output.stdout)?);
+    let mut rest = printed.as_str();
+    for part in shown.iter().flat_map(|line| line.split('…')) {
+        rest = rest.split_once(without_digits(part).trim()).with_context(|| format!("{part}\n{printed}"))?.1;
+    }
+    Ok(())
+}
+
 /// Starts an example backend from a guide, on a free port instead of the printed `documented_port`. The backend ends
 /// when the result is dropped.
 async fn start_backend(script: &str, documented_port: &str) -> anyhow::Result<(ReservedPort, tokio::process::Child)> {

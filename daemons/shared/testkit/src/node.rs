@@ -546,7 +546,7 @@ fn spawn_supervisor<'a>(
         Some(machine) => Command::from(machine.command(&program)),
     };
     command.arg("run").arg("--config").arg(dir.join("wukongim.yaml"));
-    command.env("WK_FAULT_STABLE_AFTER_MS", STABLE_AFTER_MS).envs(env);
+    command.env("WK_FAULT_STABLE_AFTER_MS", STABLE_AFTER_MS).env("XDG_STATE_HOME", dir.join("state")).envs(env);
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file).spawn().context("spawn wksupervisor")
 }
 

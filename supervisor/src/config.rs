@@ -14,8 +14,8 @@ use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
 
 use crate::control::roles::{AccessPolicy, Role};
-use crate::engine::cgroup::CgroupMode;
 use crate::limits::FIRST_START_TIMEOUT_MAX;
+use crate::os::cgroup::CgroupMode;
 use crate::spec::NodeSpec;
 
 /// Where the configuration comes from.

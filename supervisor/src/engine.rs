@@ -4,8 +4,6 @@
 mod actions;
 mod address_wait;
 mod adoption;
-pub(crate) mod blocking;
-pub mod cgroup;
 mod children;
 mod command;
 pub mod control_sockets;
@@ -13,13 +11,10 @@ mod crash_loop;
 pub(crate) mod daemon_calls;
 mod first_start;
 pub(crate) mod health;
-pub mod listeners;
 #[cfg(test)]
 mod liveness_tests;
 mod operation_log;
 mod ports;
-pub(crate) mod proc;
-pub mod process;
 mod process_exit;
 mod publish;
 mod reexec;
@@ -33,7 +28,6 @@ pub mod spawn;
 mod start_process;
 mod state_files;
 pub(crate) mod store_links;
-pub(crate) mod sys;
 mod tasks;
 
 use std::future::pending;
@@ -53,11 +47,11 @@ pub use snapshot::Snapshot;
 
 use crate::config::Config;
 use crate::console::Console;
-use crate::engine::cgroup::Cgroups;
 use crate::limits::ENGINE_MESSAGES_MAX;
 use crate::metrics::Counters;
 use crate::node_dirs::NodeDirs;
 use crate::observe::start_history::StartHistory;
+use crate::os::cgroup::Cgroups;
 use crate::process_table::backoff::Time;
 use crate::process_table::{InFlightCounts, ProcessEvent, ProcessTable, Refusal, State};
 use crate::systemd::notify::{Notifier, PassedFds};

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use wk_node::EpochFile;
 
-use crate::engine::proc;
 use crate::limits::FORK_TO_EXEC_TIMEOUT;
+use crate::os::proc;
 
 /// Hint for the case that a supervisor with the same node id uses another data folder, and so is probably another node.
 const OTHER_NODE_HINT: &str = ". It has another data folder: to run a second node on this machine, set another \

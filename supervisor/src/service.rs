@@ -29,21 +29,22 @@ use wk_types::Exit;
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::console::{Console, Output};
 use crate::control::{AuthGuard, ControlService, ControlState, NodeService, identify_peers};
-use crate::engine::cgroup::Cgroups;
 use crate::engine::control_sockets::{SocketKind, connections};
-use crate::engine::{Engine, EngineParts, sandbox, sys};
+use crate::engine::{Engine, EngineParts, sandbox};
 use crate::limits::{COMMANDS_MAX, EVENTS_QUEUE_MAX, NOFILE_SOFT_LIMIT};
 use crate::metrics::Counters;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::observe::events::{EventHub, Journal};
 use crate::observe::logs;
+use crate::os::cgroup::Cgroups;
+use crate::os::{orphans, sys};
 use crate::process_table::plan::StartEstimates;
 use crate::process_table::{OpKind, ProcessTable, Request};
 use crate::systemd::notify::{self, Notifier, PassedFds};
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::{self, InitialState};
 use crate::takeover::reexec::{self, InheritedResources, Invocation, ReexecContext};
-use crate::takeover::{idle_supervisor, last_config, orphans};
+use crate::takeover::{idle_supervisor, last_config};
 
 /// Longest wait for the control thread to send its last messages.
 const CONTROL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

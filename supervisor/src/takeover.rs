@@ -4,8 +4,6 @@
 pub mod adopt;
 pub mod idle_supervisor;
 pub mod last_config;
-pub mod marker;
-pub mod orphans;
 pub mod overrides;
 pub mod predecessor;
 pub mod process_registry;

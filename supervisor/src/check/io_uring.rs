@@ -9,7 +9,7 @@ use wk_types::limits::IO_URING_LOCKED_BYTES_MAX;
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::{Account, RunAs};
 use crate::config::Config;
-use crate::engine::sys;
+use crate::os::sys;
 
 /// First kernel with all io_uring features that the gateway needs. Source: `daemons/gateway/README.md`.
 const KERNEL_MIN: (u32, u32) = (6, 0);

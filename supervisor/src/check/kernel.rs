@@ -2,8 +2,8 @@
 
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::RunAs;
-use crate::engine::sys;
 use crate::limits::NOFILE_SOFT_LIMIT;
+use crate::os::sys;
 
 /// An open file limit below this causes a warning.
 const OPEN_FILES_WARN_BELOW: u64 = 65_536;

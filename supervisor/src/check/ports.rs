@@ -14,9 +14,9 @@ use wk_types::Daemon;
 use super::finding::{Finding, Level, error, passed, warning};
 use super::run_as::RunAs;
 use crate::config::{Config, PublicAddr};
-use crate::engine::listeners::bind_socket;
-use crate::engine::proc;
 use crate::limits::LISTEN_BACKLOG;
+use crate::listeners::bind_socket;
+use crate::os::proc;
 
 /// A process with a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]

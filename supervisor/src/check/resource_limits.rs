@@ -8,7 +8,7 @@ use wk_config::DaemonPolicy;
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::RunAs;
 use crate::config::{Config, can_open_files};
-use crate::engine::cgroup::{CgroupMode, Cgroups, read_words};
+use crate::os::cgroup::{CgroupMode, Cgroups, read_words};
 
 /// Mount points of control groups version 2. A system that also has version 1 uses `unified`. Source: the systemd file
 /// hierarchy.

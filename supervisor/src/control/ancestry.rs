@@ -1,6 +1,6 @@
 //! Finds the parents of a process, to recognise processes that a daemon has started.
 
-use crate::engine::proc;
+use crate::os::proc;
 
 /// Maximum number of parents. A process with more may have created them to hide where it comes from.
 const PARENTS_MAX: usize = 64;

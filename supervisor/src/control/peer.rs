@@ -23,8 +23,9 @@ use wk_types::Daemon;
 
 use crate::control::ancestry::ancestry;
 use crate::control::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
-use crate::engine::{Snapshot, sys};
+use crate::engine::Snapshot;
 use crate::observe::events::{EventCause, EventHub, new_event};
+use crate::os::sys;
 use crate::process_table::InstanceView;
 
 /// A connection and its identified peer.

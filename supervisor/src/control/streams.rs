@@ -13,10 +13,10 @@ use wk_ctl::names;
 use wk_proto::supervisor::v1 as pb;
 
 use crate::engine::Snapshot;
-use crate::engine::blocking::run_blocking;
 use crate::limits::{LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
 use crate::observe::events::EventHub;
 use crate::observe::logs::{self, LogTail};
+use crate::os::blocking::run_blocking;
 
 /// Stream of snapshots: one now, one after each change, and at least one every [`STATUS_INTERVAL`].
 pub(super) fn watch_snapshots(snapshot_rx: watch::Receiver<Arc<Snapshot>>) -> impl Stream<Item = Arc<Snapshot>> {

@@ -39,7 +39,7 @@ impl Engine {
                     self.now(),
                     name,
                     generation,
-                    ProcessEvent::ActivitySampled(crate::engine::process::measure_activity(pid)),
+                    ProcessEvent::ActivitySampled(crate::os::process::measure_activity(pid)),
                 );
                 return true;
             }

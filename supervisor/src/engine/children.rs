@@ -14,17 +14,17 @@ use wk_config::LivenessPolicy;
 use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::{Daemon, InstanceName};
 
-use super::{Msg, ProcessEventSender, daemon_calls, proc};
+use super::{Msg, ProcessEventSender, daemon_calls};
 use crate::config::Config;
-use crate::engine::cgroup::Cgroups;
 use crate::engine::health::{self, LivenessSchedule};
-use crate::engine::process::Process;
 use crate::limits::KILL_GRACE;
 use crate::metrics::Counters;
 use crate::observe::logs::LogPosition;
+use crate::os::cgroup::Cgroups;
+use crate::os::process::Process;
+use crate::os::{orphans, proc};
 use crate::process_table::{ProcessEvent, TerminationStep};
 use crate::takeover::adopt::WatchedProcess;
-use crate::takeover::orphans;
 
 /// Interval between two checks for processes that a dead process left behind.
 const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(1);

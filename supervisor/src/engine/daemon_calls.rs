@@ -13,8 +13,8 @@ use wk_proto::lifecycle::v1::{
 };
 
 use crate::engine::ProcessEventSender;
-use crate::engine::proc;
 use crate::limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_SLOW_STEPS, REEXEC_TIMEOUT};
+use crate::os::proc;
 use crate::process_table::{ProcessEvent, ReexecOutcome};
 use wk_types::limits::reexec_extra_time;
 

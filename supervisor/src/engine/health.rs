@@ -19,9 +19,9 @@ use wk_rpc::serve::INSTANCE_HEADER;
 use wk_types::Daemon;
 
 use crate::engine::ProcessEventSender;
-use crate::engine::proc;
 use crate::limits::{HEALTH_GRACE, HEALTH_RETRY_DELAY};
 use crate::metrics::Counters;
+use crate::os::proc;
 use crate::process_table::{ProbeResult, ProcessEvent};
 
 /// Health service that reports whether a daemon can take work.

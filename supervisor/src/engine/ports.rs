@@ -5,7 +5,7 @@ use std::io;
 use wk_types::Daemon;
 
 use crate::config::PublicAddr;
-use crate::engine::listeners::{BindError, ListenerFds, Listeners, bind_socket};
+use crate::listeners::{BindError, ListenerFds, Listeners, bind_socket};
 use crate::systemd::notify::{Notifier, PassedFds};
 
 #[derive(Debug)]

@@ -7,10 +7,10 @@ use wk_types::{Daemon, Exit, InstanceName};
 
 use super::Engine;
 use crate::limits::FDS_PER_INSTANCE;
+use crate::os::orphans;
 use crate::process_table::{ProcessEvent, Refusal};
 use crate::systemd::notify::PassedFds;
 use crate::takeover::adopt;
-use crate::takeover::orphans;
 use crate::takeover::stray_processes::WaitPolicy;
 
 impl Engine {

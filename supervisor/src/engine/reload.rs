@@ -13,8 +13,8 @@ use super::{Engine, Msg};
 use crate::config::Config;
 use crate::config_diff::{Change, diff, parse_values, pinned_values};
 use crate::control::roles::Actor;
-use crate::engine::blocking::run_blocking;
 use crate::observe::events::{EventCause, new_event};
+use crate::os::blocking::run_blocking;
 use crate::process_table::{OpKind, Refusal, Request};
 
 const NO_FILE_WARNING: &str = "this node was started without a configuration file, so none was read. To use one, stop \

@@ -6,8 +6,8 @@ use wk_types::Exit;
 
 use super::Engine;
 use crate::observe::events::EventCause;
+use crate::os::orphans;
 use crate::process_table::{OpKind, ProcessEvent, Request};
-use crate::takeover::orphans;
 
 impl Engine {
     pub(super) fn on_signal(&mut self, signal: i32) {

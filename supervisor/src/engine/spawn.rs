@@ -17,16 +17,16 @@ use wk_config::Orphans;
 use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
-use crate::engine::cgroup::Cgroups;
-use crate::engine::listeners::ListenerFds;
 use crate::engine::sandbox;
 use crate::engine::store_links;
-use crate::engine::sys::{EXEC_STEP, LaunchError, Program};
 use crate::limits::LINK_BACKLOG;
+use crate::listeners::ListenerFds;
 use crate::observe::logs::LogPosition;
+use crate::os::cgroup::Cgroups;
+use crate::os::marker::EnvMarker;
+use crate::os::sys::{EXEC_STEP, LaunchError, Program};
 use crate::process_table::cause::FailureCause;
 use crate::spec::DaemonSpec;
-use crate::takeover::marker::EnvMarker;
 
 /// A process that was just started.
 #[derive(Debug)]

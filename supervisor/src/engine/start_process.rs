@@ -6,12 +6,12 @@ use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::InstanceName;
 
 use super::Engine;
-use crate::engine::process::Process;
 use crate::engine::spawn::{self, SpawnRequest};
+use crate::os::marker::EnvMarker;
+use crate::os::process::Process;
 use crate::process_table::cause::FailureCause;
 use crate::process_table::{ProcessEvent, ReexecOutcome};
 use crate::takeover::adopt::WatchedProcess;
-use crate::takeover::marker::EnvMarker;
 
 impl Engine {
     /// Spawns a process and reports the result to the table.

@@ -11,7 +11,7 @@ use wk_base::error::error_chain;
 use super::Engine;
 use crate::config::Config;
 use crate::node_dirs::NodeDirs;
-use crate::takeover::marker::EnvMarker;
+use crate::os::marker::EnvMarker;
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::configured_slots;
 use crate::takeover::process_registry::{NodeRecord, ProcessRegistry, RegistryState};

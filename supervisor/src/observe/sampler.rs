@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use procfs::process::LimitValue;
 use wk_ctl::resource_usage::{ResourceUsage, read_usage};
 
-use crate::engine::proc;
+use crate::os::proc;
 use crate::process_table::State;
 
 /// A measurement is reused for this long.

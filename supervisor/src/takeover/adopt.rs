@@ -16,13 +16,12 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use wk_ctl::programs::ProgramLocation;
 use wk_types::InstanceName;
 
-use crate::engine::proc;
-use crate::engine::process::Process;
-use crate::engine::sys;
 use crate::limits::SPAWN_INTENT_TIMEOUT;
+use crate::os::marker::{EnvMarker, MarkedProcess, MarkerScan, environment, parse_environment};
+use crate::os::process::Process;
+use crate::os::{proc, sys};
 use crate::process_table::cause::ProcessExit;
 use crate::spec::NodeSpec;
-use crate::takeover::marker::{EnvMarker, MarkedProcess, MarkerScan, environment, parse_environment};
 use crate::takeover::process_registry::{RegistryState, SpawnIntent};
 use crate::takeover::stray_processes::{WaitPolicy, terminate_all};
 
@@ -210,13 +209,8 @@ pub fn copy_socket<'a>(holders: impl Iterator<Item = &'a WatchedProcess>, inode:
             }
         });
         // The number may belong to another file by now, so check the socket itself.
-        copies.find(|fd| socket_inode(fd) == Some(inode))
+        copies.find(|fd| proc::socket_inode(fd) == Some(inode))
     })
-}
-
-/// Inode of a socket, as shown in `/proc/<pid>/fd`.
-pub fn socket_inode(fd: &impl AsFd) -> Option<u64> {
-    rustix::fs::fstat(fd).ok().map(|stat| stat.st_ino)
 }
 
 #[cfg(test)]
@@ -276,7 +270,7 @@ mod tests {
     #[test]
     fn copies_a_listener_out_of_a_process() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let inode = socket_inode(&listener).unwrap();
+        let inode = proc::socket_inode(&listener).unwrap();
         let pid = std::process::id();
         let (raw, pidfd) = proc::open_pidfd(pid).unwrap();
         let marker = EnvMarker { name: "api@0".parse().unwrap(), generation: 1, incarnation: 1 };

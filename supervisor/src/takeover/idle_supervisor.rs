@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 
-use crate::engine::{proc, sys};
+use crate::os::{proc, sys};
 
 /// Longest wait until the idle supervisor has ended. It usually ends at once, but the machine may be slow.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use wk_types::hash::fnv1a64;
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::config_diff::pinned_values;
 use crate::node_dirs::NodeDirs;
-use crate::takeover::marker::MarkerScan;
+use crate::os::marker::MarkerScan;
 
 /// Name of the saved file in the runtime folder.
 const FILE_NAME: &str = wk_ctl::installation::SAVED_CONFIG_FILE;

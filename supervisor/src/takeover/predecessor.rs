@@ -8,7 +8,7 @@ use wk_node::tunnel_socket;
 use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
-use crate::engine::listeners::Listeners;
+use crate::listeners::Listeners;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::process_table::cause::ProcessExit;
 use crate::process_table::{ProcessTable, UnfinishedOp};

@@ -15,8 +15,9 @@ use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
 use wk_types::hash::fnv1a64;
 
+use crate::listeners::ListenerRecord;
+use crate::os::marker::EnvMarker;
 use crate::process_table::{DesiredState, Instance};
-use crate::takeover::marker::EnvMarker;
 
 /// Version of the format. Each version reads its own format and the previous one. If a file cannot be read, processes
 /// are adopted by their marker.
@@ -24,18 +25,6 @@ const FORMAT_VERSION: u32 = 3;
 /// Oldest version that is read. It does not say which configuration a process has read, or whether the process ends
 /// with its supervisor.
 const FORMAT_VERSION_MIN: u32 = 2;
-
-/// A public listener. With this record, the next supervisor finds the same socket among the descriptors of the daemons.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListenerRecord {
-    /// Configuration key.
-    pub key: String,
-    /// Address as configured.
-    #[serde(rename = "wanted")]
-    pub configured_addr: String,
-    /// Inode of the socket, as shown in `/proc/<pid>/fd`.
-    pub inode: u64,
-}
 
 /// State of the whole node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

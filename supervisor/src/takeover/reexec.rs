@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use wk_config::Env;
 
 use crate::config::{Config, ConfigSource, LoadError};
-use crate::engine::sys;
+use crate::os::sys;
 use crate::systemd::notify::PassedFds;
 use crate::takeover::process_registry::{RegistryState, boot_id};
 

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, pidfd_send_signal};
 use wk_types::Daemon;
 
-use crate::engine::process::{Process, measure_activity};
 use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
+use crate::os::marker::{MarkedProcess, kill_marked};
+use crate::os::process::{Process, measure_activity};
 use crate::process_table::ProgressTracker;
-use crate::takeover::marker::{MarkedProcess, kill_marked};
 
 /// Settings for how long to wait for leftover processes.
 #[expect(missing_debug_implementations, reason = "it holds a closure")]

@@ -4,7 +4,7 @@ use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
 
 const ALLOWED_FILES: &[&str] =
-    &["daemons/gateway/src/reactor/uring.rs", "supervisor/src/engine/sys.rs", "daemons/shared/lifecycle/src/fd.rs"];
+    &["daemons/gateway/src/reactor/uring.rs", "supervisor/src/os/sys.rs", "daemons/shared/lifecycle/src/fd.rs"];
 
 pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();

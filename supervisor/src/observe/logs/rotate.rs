@@ -13,9 +13,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use wk_types::InstanceName;
 
 use super::recreate::{FolderWatcher, LogWriter, is_log_moved, recreate_log};
-use crate::engine::blocking::run_blocking;
 use crate::limits::LOG_CHECK_INTERVAL;
 use crate::metrics::Counters;
+use crate::os::blocking::run_blocking;
 
 /// Longest wait for a writer to switch to its new file. A process that hangs switches later.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);

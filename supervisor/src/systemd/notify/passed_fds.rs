@@ -10,7 +10,7 @@ use wk_config::Env;
 use wk_types::InstanceName;
 
 use crate::config::PublicAddr;
-use crate::engine::sys;
+use crate::os::sys;
 
 /// First passed descriptor. Source: sd_listen_fds(3).
 const FIRST_FD: i32 = 3;

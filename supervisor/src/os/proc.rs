@@ -1,7 +1,7 @@
 //! Looks up processes and sockets in `/proc`. Processes that are gone or not visible are left out.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 use procfs::net::{TcpState, tcp, tcp6};
 use procfs::process::{FDTarget, Process, Stat, all_processes};
@@ -50,6 +50,11 @@ pub(crate) fn listening_inodes(addr: SocketAddr) -> Vec<u64> {
     let conflicting = sockets
         .filter(|row| row.local_address.port() == addr.port() && overlaps(row.local_address.ip().to_canonical()));
     conflicting.map(|row| row.inode).collect()
+}
+
+/// Inode of a socket, as shown in `/proc/<pid>/fd`.
+pub(crate) fn socket_inode(fd: &impl AsFd) -> Option<u64> {
+    rustix::fs::fstat(fd).ok().map(|stat| stat.st_ino)
 }
 
 #[cfg(test)]

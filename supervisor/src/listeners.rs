@@ -4,15 +4,15 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use wk_types::Daemon;
 
 use crate::config::PublicAddr;
-use crate::engine::proc;
 use crate::limits::LISTEN_BACKLOG;
+use crate::os::proc;
+use crate::os::proc::socket_inode;
 use crate::systemd::notify::PassedFds;
-use crate::takeover::adopt::socket_inode;
-use crate::takeover::process_registry::ListenerRecord;
 
 /// Copies of listeners, by name.
 pub type ListenerFds = Vec<(&'static str, OwnedFd)>;
@@ -22,6 +22,18 @@ pub type ListenerFds = Vec<(&'static str, OwnedFd)>;
 pub struct Listeners {
     /// `None`: only the daemon that accepts on it has the socket. It is bound again when that process is gone.
     entries: Vec<(PublicAddr, Option<TcpListener>)>,
+}
+
+/// A public listener. With this record, the next supervisor finds the same socket among the descriptors of the daemons.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListenerRecord {
+    /// Configuration key.
+    pub key: String,
+    /// Address as configured.
+    #[serde(rename = "wanted")]
+    pub configured_addr: String,
+    /// Inode of the socket, as shown in `/proc/<pid>/fd`.
+    pub inode: u64,
 }
 
 /// An address cannot be used.
@@ -37,7 +49,7 @@ pub struct BindError {
 }
 
 impl BindError {
-    pub(super) fn new(public_addr: PublicAddr, source: io::Error) -> Self {
+    pub(crate) fn new(public_addr: PublicAddr, source: io::Error) -> Self {
         let port_owner = (source.kind() == io::ErrorKind::AddrInUse).then(|| port_owner(public_addr.addr)).flatten();
         Self { public_addr, source, port_owner }
     }

@@ -3,8 +3,7 @@
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
-use crate::engine::proc;
-use crate::takeover::marker;
+use crate::os::{marker, proc};
 
 /// Makes this process the parent of its orphaned descendants.
 pub fn become_subreaper() -> std::io::Result<()> {

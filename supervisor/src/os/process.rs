@@ -10,13 +10,11 @@ use std::time::Instant;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, pidfd_send_signal, waitid};
 use wk_ctl::resource_usage::read_usage;
 
-use crate::engine::cgroup::LeafCgroup;
-use crate::engine::proc;
-use crate::engine::sys;
 use crate::limits::EXIT_STATUS_TIMEOUT;
+use crate::os::cgroup::LeafCgroup;
+use crate::os::{marker, orphans, proc, sys};
 use crate::process_table::cause::ProcessExit;
 use crate::process_table::{ActivitySample, TerminationStep};
-use crate::takeover::{marker, orphans};
 
 /// A daemon process: a child that has not been reaped, or a process that an earlier supervisor started.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, open, openat2};
 use rustix::process::{Signal, pidfd_send_signal};
 use wk_types::InstanceName;
 
-use crate::engine::proc;
+use crate::os::proc;
 
 /// Marker in the environment of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl MarkerScan {
 
     /// Processes of the node whose runtime folder is `dir`. In a container, the same path may be the folder of another
     /// node.
-    pub(super) fn for_node(self, dir: &Path) -> impl Iterator<Item = MarkedProcess> {
+    pub(crate) fn for_node(self, dir: &Path) -> impl Iterator<Item = MarkedProcess> {
         let own_folder_id = folder_id("self", dir);
         self.0.into_iter().filter(move |s| s.runtime_dir == dir && folder_id(&s.pid.to_string(), dir) == own_folder_id)
     }
@@ -93,15 +93,15 @@ fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
     fstat(folder).ok().map(|stat| (stat.st_dev, stat.st_ino))
 }
 
-pub(super) type Environment = HashMap<OsString, OsString>;
+pub(crate) type Environment = HashMap<OsString, OsString>;
 
 /// Marker in an environment, and the runtime folder of the node.
-pub(super) fn parse_environment(vars: &Environment) -> Option<(EnvMarker, PathBuf)> {
+pub(crate) fn parse_environment(vars: &Environment) -> Option<(EnvMarker, PathBuf)> {
     let var = |name: &str| vars.get(OsStr::new(name));
     Some((EnvMarker::parse(var("WK_INSTANCE")?.to_str()?)?, var("WK_RUNTIME")?.into()))
 }
 
-pub(super) fn environment(pid: u32) -> Result<Environment, ProcError> {
+pub(crate) fn environment(pid: u32) -> Result<Environment, ProcError> {
     procfs::process::Process::new(pid.cast_signed())?.environ()
 }
 

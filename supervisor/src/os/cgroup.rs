@@ -2,7 +2,7 @@
 //! kills them with one write, and limits memory, processes and CPU.
 //!
 //! They are used if systemd delegates a subtree to the supervisor (`Delegate=`), or if `supervisor.cgroup` names one.
-//! Otherwise the supervisor tracks process groups and orphans ([`crate::engine::process`]), and the status says so.
+//! Otherwise the supervisor tracks process groups and orphans ([`crate::os::process`]), and the status says so.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -1,0 +1,9 @@
+//! Wrappers of the operating system: processes, `/proc`, control groups and system calls.
+
+pub(crate) mod blocking;
+pub mod cgroup;
+pub mod marker;
+pub mod orphans;
+pub(crate) mod proc;
+pub mod process;
+pub(crate) mod sys;

@@ -13,9 +13,9 @@ use wk_ctl::programs::{ProgramLocation, invoked_path};
 use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
 
-use crate::control::roles::{AccessPolicy, Role};
 use crate::limits::FIRST_START_TIMEOUT_MAX;
 use crate::os::cgroup::CgroupMode;
+use crate::roles::{AccessPolicy, Role};
 use crate::spec::NodeSpec;
 
 /// Where the configuration comes from.

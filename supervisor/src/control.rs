@@ -19,10 +19,11 @@ use wk_proto::supervisor::v1::supervisor_server::Supervisor;
 use wk_types::{Daemon, Exit, InstanceName};
 
 use crate::config::LoadError;
-use crate::control::roles::Actor;
-use crate::engine::{InstanceCommand, Snapshot};
+use crate::engine::InstanceCommand;
 use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::{self, InstanceView, NodeState, OpKind, Refusal, State, severity};
+use crate::roles::Actor;
 use state::BoxStream;
 
 mod ancestry;
@@ -30,7 +31,6 @@ mod metrics_page;
 mod node_service;
 mod peer;
 mod responses;
-pub mod roles;
 mod settings;
 mod state;
 mod streams;

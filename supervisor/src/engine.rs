@@ -22,13 +22,13 @@ mod reload;
 pub(crate) mod sandbox;
 mod shutdown;
 mod signal;
-mod snapshot;
 mod spare_fds;
 pub mod spawn;
 mod start_process;
 mod state_files;
 pub(crate) mod store_links;
 mod tasks;
+pub mod watchdog;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -43,13 +43,13 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 pub use command::{Explanation, InstanceCommand};
-pub use snapshot::Snapshot;
 
 use crate::config::Config;
 use crate::console::Console;
 use crate::limits::ENGINE_MESSAGES_MAX;
 use crate::metrics::Counters;
 use crate::node_dirs::NodeDirs;
+use crate::observe::snapshot::Snapshot;
 use crate::observe::start_history::StartHistory;
 use crate::os::cgroup::Cgroups;
 use crate::process_table::backoff::Time;

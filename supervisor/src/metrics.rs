@@ -7,8 +7,8 @@ use wk_telemetry::{
 };
 use wk_types::{Daemon, Exit};
 
-use crate::observe::timing::{PHASES, phases};
 use crate::process_table::cause::FailureCause;
+use crate::process_table::timing::{PHASES, phases};
 use crate::process_table::{Measurement, OpKind, TerminationStep};
 
 const CAUSES: [&str; 10] =

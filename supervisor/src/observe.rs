@@ -1,7 +1,7 @@
-//! Observation of the node: events, logs, CPU and memory of processes, times of a start.
+//! Observation of the node: snapshots of its state, events, logs, CPU and memory of processes, past starts.
 
 pub mod events;
 pub mod logs;
 pub mod sampler;
+pub mod snapshot;
 pub mod start_history;
-pub mod timing;

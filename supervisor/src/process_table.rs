@@ -21,12 +21,12 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::{ABORT_GRACE, FAST_STOP_DEADLINE, KILL_GRACE};
-use crate::observe::timing::StartTiming;
 use crate::process_table::backoff::Time;
 use crate::process_table::bucket_ownership::BucketOwners;
 use crate::process_table::cause::{FailureCause, ProcessExit};
 use crate::process_table::op_queue::OpQueue;
 use crate::process_table::restart_limiter::RestartLimiter;
+use crate::process_table::timing::StartTiming;
 use crate::spec::NodeSpec;
 
 mod activity;
@@ -36,6 +36,7 @@ pub mod cause;
 mod command;
 mod crash_loop;
 mod deadline_extension;
+pub mod event_cause;
 mod instance;
 mod instance_commands;
 mod measurement;
@@ -54,6 +55,7 @@ mod rollback;
 mod surge;
 #[cfg(test)]
 mod tests;
+pub mod timing;
 mod transitions;
 mod unready_restart;
 mod views;

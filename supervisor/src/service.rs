@@ -26,11 +26,13 @@ use wk_rpc::serve::ServeError;
 use wk_telemetry::LogFormat;
 use wk_types::Exit;
 
-use crate::config::{Config, ConfigSource, LoadError};
+use crate::config::{Config, ConfigSource};
 use crate::console::{Console, Output};
 use crate::control::{AuthGuard, ControlService, ControlState, NodeService, identify_peers};
 use crate::engine::control_sockets::{SocketKind, connections};
+use crate::engine::watchdog::run_watchdog_pings;
 use crate::engine::{Engine, EngineParts, sandbox};
+use crate::error::ServiceError;
 use crate::limits::{COMMANDS_MAX, EVENTS_QUEUE_MAX, NOFILE_SOFT_LIMIT};
 use crate::metrics::Counters;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
@@ -64,36 +66,6 @@ pub struct Options {
     /// Descriptor that gets a copy of the output, then `exit CODE` when the start is over
     #[arg(long, value_name = "N", hide = true)]
     pub detach_notify_fd: Option<i32>,
-}
-
-/// The supervisor cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum ServiceError {
-    #[error(transparent)]
-    Load(#[from] LoadError),
-    #[error(transparent)]
-    NodeDirs(#[from] NodeDirsError),
-    /// One of the supervisor's sockets, or another system resource, failed.
-    #[error("{context}")]
-    Io {
-        context: String,
-        #[source]
-        source: io::Error,
-    },
-}
-
-impl ServiceError {
-    pub fn exit(&self) -> Exit {
-        match self {
-            Self::Load(_) => Exit::BadConfig,
-            Self::NodeDirs(NodeDirsError::Locked { .. }) => Exit::Temporary,
-            Self::NodeDirs(NodeDirsError::WrongOwner(_)) => Exit::Denied,
-            Self::NodeDirs(NodeDirsError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
-                Exit::Denied
-            }
-            Self::NodeDirs(NodeDirsError::Io { .. }) | Self::Io { .. } => Exit::Bug,
-        }
-    }
 }
 
 fn io_error(context: impl Into<String>) -> impl FnOnce(io::Error) -> ServiceError {
@@ -427,7 +399,7 @@ fn spawn_control_thread(
             state.counters.clone(),
             writers,
         );
-        let pings = notify::run_watchdog_pings(watchdog, state.commands.clone());
+        let pings = run_watchdog_pings(watchdog, state.commands.clone());
         let background = async move {
             // `pings` and `log_task` never end by themselves. An error means that the engine is gone.
             tokio::select! {

@@ -11,7 +11,6 @@ use wk_types::{Daemon, Pool};
 use crate::limits::{
     HARD_STOP_TIMEOUT, START_TIMEOUT_MAX, STOP_TIMEOUT, TERM_DEADLINE, TERM_DEADLINE_CLUSTER, TERM_DEADLINE_GATEWAY,
 };
-use crate::process_table::cause::{FailureCause, ProcessExit};
 
 /// One kind of daemon.
 #[derive(Debug, Clone)]
@@ -48,11 +47,6 @@ impl DaemonSpec {
     /// Whether the policy forbids a restart after this crash. `crashes`: number of crashes in a row.
     pub fn should_give_up(&self, crashes: u32) -> bool {
         self.policy.restart == Restart::Never || (self.policy.max_restarts > 0 && crashes > self.policy.max_restarts)
-    }
-
-    /// Whether this is a regular end, after which the policy does not start the daemon again.
-    pub fn is_final_clean_exit(&self, cause: &FailureCause) -> bool {
-        self.policy.restart != Restart::Always && *cause == FailureCause::Exit(ProcessExit::Code(0))
     }
 }
 

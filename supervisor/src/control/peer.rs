@@ -22,11 +22,12 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Daemon;
 
 use crate::control::ancestry::ancestry;
-use crate::control::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
-use crate::engine::Snapshot;
-use crate::observe::events::{EventCause, EventHub, new_event};
+use crate::observe::events::{EventHub, new_event};
+use crate::observe::snapshot::Snapshot;
 use crate::os::sys;
 use crate::process_table::InstanceView;
+use crate::process_table::event_cause::EventCause;
+use crate::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
 
 /// A connection and its identified peer.
 #[derive(Debug)]

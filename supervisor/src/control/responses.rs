@@ -10,11 +10,12 @@ use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
 
 use super::ControlState;
-use crate::engine::{Explanation, Snapshot};
+use crate::engine::Explanation;
 use crate::observe::sampler::has_binary_changed;
-use crate::observe::timing::StartTiming;
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::backoff::delay;
 use crate::process_table::cause::ProcessExit;
+use crate::process_table::timing::StartTiming;
 use crate::process_table::{InstanceView, LastExit, Refusal, State, severity};
 use crate::spec::NodeSpec;
 

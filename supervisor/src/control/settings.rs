@@ -15,10 +15,11 @@ use wk_types::{Exit, InstanceName};
 
 use super::ControlState;
 use crate::config::Config;
-use crate::control::roles::Actor;
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::observe::events::{EventCause, new_event};
+use crate::observe::events::new_event;
 use crate::process_table::Refusal;
+use crate::process_table::event_cause::EventCause;
+use crate::roles::Actor;
 
 /// Longest time for which a log level can be changed.
 const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(3_600);

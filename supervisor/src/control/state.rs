@@ -10,10 +10,11 @@ use wk_proto::node::v1 as node;
 use wk_proto::reasons;
 
 use crate::config::Config;
-use crate::engine::{Command, Engine, Snapshot};
+use crate::engine::{Command, Engine};
 use crate::metrics::Counters;
 use crate::observe::events::EventHub;
 use crate::observe::sampler::Sampler;
+use crate::observe::snapshot::Snapshot;
 
 pub(super) type BoxStream<T> = std::pin::Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 

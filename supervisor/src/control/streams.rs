@@ -12,10 +12,10 @@ use wk_ctl::logs::{EntryHeader, Level};
 use wk_ctl::names;
 use wk_proto::supervisor::v1 as pb;
 
-use crate::engine::Snapshot;
 use crate::limits::{LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
 use crate::observe::events::EventHub;
 use crate::observe::logs::{self, LogTail};
+use crate::observe::snapshot::Snapshot;
 use crate::os::blocking::run_blocking;
 
 /// Stream of snapshots: one now, one after each change, and at least one every [`STATUS_INTERVAL`].

@@ -6,9 +6,10 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 use super::Engine;
-use crate::observe::events::{EventCause, new_event};
+use crate::observe::events::new_event;
 use crate::observe::logs;
-use crate::observe::timing::StartTiming;
+use crate::process_table::event_cause::EventCause;
+use crate::process_table::timing::StartTiming;
 use crate::process_table::{Action, LineKind, OpResult, ProcessEvent};
 
 impl Engine {

@@ -3,7 +3,7 @@
 use wk_types::Exit;
 
 use super::Engine;
-use crate::observe::events::EventCause;
+use crate::process_table::event_cause::EventCause;
 use crate::process_table::{OpKind, ProcessEvent, Request};
 use crate::systemd::notify::PassedFds;
 use crate::takeover::adopt::WatchedProcess;

@@ -11,12 +11,13 @@ use wk_types::{Exit, InstanceName};
 
 use super::{Engine, Msg};
 use crate::config_diff::parse_values;
-use crate::control::roles::Actor;
-use crate::observe::events::{EventCause, new_event};
+use crate::observe::events::new_event;
 use crate::observe::logs::LogPosition;
 use crate::process_table::cause::SentSignal;
+use crate::process_table::event_cause::EventCause;
 use crate::process_table::plan::StartEstimates;
 use crate::process_table::{InstanceView, OpKind, Refusal, Request};
+use crate::roles::Actor;
 
 /// SIGKILL, which no process survives.
 const SIGKILL: i32 = 9;

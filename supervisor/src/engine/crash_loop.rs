@@ -5,8 +5,8 @@ use wk_types::InstanceName;
 
 use super::Engine;
 use crate::limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
-use crate::observe::events;
 use crate::process_table::cause::FailureCause;
+use crate::process_table::event_cause::EventCause;
 use crate::process_table::{OpKind, Request};
 
 impl Engine {
@@ -22,7 +22,7 @@ impl Engine {
             "crash loop: {CRASH_LOOP_COUNT} crashes within {window} s, the last one: {last_cause}; it is tried again"
         );
         tracing::error!(%name, text, "instance");
-        self.record_event(None, KIND_CRASH_LOOP, events::EventCause::for_crash(cause), Some(name), text);
+        self.record_event(None, KIND_CRASH_LOOP, EventCause::for_crash(cause), Some(name), text);
     }
 
     /// Ends the node with an orderly stop.
@@ -38,7 +38,7 @@ impl Engine {
             name.daemon
         );
         self.console.print_error(&text);
-        self.record_event(None, KIND_CRASH_LOOP, events::EventCause::Stop, Some(name), text);
+        self.record_event(None, KIND_CRASH_LOOP, EventCause::Stop, Some(name), text);
         if let Err(refusal) = self.begin_op(Request::new(OpKind::Stop, Vec::new())) {
             tracing::error!(%refusal, "stop refused");
         }

@@ -8,7 +8,7 @@ use wk_types::Exit;
 use super::Engine;
 use super::address_wait::AddressWait;
 use crate::limits::{ADDRESS_POLL_INTERVAL, START_BACKOFF, START_TIMEOUT_MAX};
-use crate::observe::events::EventCause;
+use crate::process_table::event_cause::EventCause;
 
 /// State of the first start while it is in progress.
 #[derive(Debug)]

@@ -7,9 +7,9 @@ use tokio::sync::mpsc;
 use wk_base::clock::{micros, millis};
 use wk_proto::supervisor::v1 as pb;
 
-use crate::control::roles::Actor;
 use crate::limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
 use crate::process_table::Request;
+use crate::roles::Actor;
 
 /// Interval between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,13 +10,15 @@ use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
-use super::{Engine, Snapshot};
-use crate::control::roles::Actor;
+use super::Engine;
 use crate::limits::ADOPT_CONFIRM_TIMEOUT;
-use crate::observe::events::{EventCause, new_event};
-use crate::observe::timing::StartTiming;
+use crate::observe::events::new_event;
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::NodeState;
 use crate::process_table::backoff::Time;
+use crate::process_table::event_cause::EventCause;
+use crate::process_table::timing::StartTiming;
+use crate::roles::Actor;
 
 /// State that other threads read. It is updated on each change.
 #[derive(Debug)]

@@ -12,11 +12,11 @@ use tokio::time::timeout;
 use wk_types::Exit;
 
 use super::{Engine, Msg};
-use crate::control::roles::Actor;
 use crate::engine::control_sockets::SocketKind;
 use crate::limits::REEXEC_TRIAL_TIMEOUT;
-use crate::observe::events::EventCause;
 use crate::process_table::Refusal;
+use crate::process_table::event_cause::EventCause;
+use crate::roles::Actor;
 use crate::takeover::reexec::{Handover, ReexecContext};
 
 /// Receives the reason if the reexec is refused. `None`: the reexec was requested by a signal.

@@ -12,10 +12,11 @@ use wk_types::{Daemon, Exit, InstanceName};
 use super::{Engine, Msg};
 use crate::config::Config;
 use crate::config_diff::{Change, diff, parse_values, pinned_values};
-use crate::control::roles::Actor;
-use crate::observe::events::{EventCause, new_event};
+use crate::observe::events::new_event;
 use crate::os::blocking::run_blocking;
+use crate::process_table::event_cause::EventCause;
 use crate::process_table::{OpKind, Refusal, Request};
+use crate::roles::Actor;
 
 const NO_FILE_WARNING: &str = "this node was started without a configuration file, so none was read. To use one, stop \
     the node and start it with --config FILE";

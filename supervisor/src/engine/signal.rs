@@ -5,8 +5,8 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use super::Engine;
-use crate::observe::events::EventCause;
 use crate::os::orphans;
+use crate::process_table::event_cause::EventCause;
 use crate::process_table::{OpKind, ProcessEvent, Request};
 
 impl Engine {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use wk_base::file;
 
 use crate::limits::START_HISTORY_MAX;
-use crate::observe::timing::StartTiming;
+use crate::process_table::timing::StartTiming;
 
 /// Recorded starts, and their file.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::process::ExitStatus;
 
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
+use wk_config::Restart;
 use wk_proto::{Reason, reasons};
 
 /// Exit codes after which a restart cannot help: usage error, missing permission, bad configuration.
@@ -97,6 +98,11 @@ impl FailureCause {
             Self::Identity(_) | Self::Daemonised => true,
             Self::Exit(_) | Self::StartTimeout | Self::Hang(_) | Self::Unready => false,
         }
+    }
+
+    /// Whether this is a regular end, after which the policy does not start the daemon again.
+    pub fn is_final_clean_exit(&self, restart: Restart) -> bool {
+        restart != Restart::Always && *self == Self::Exit(ProcessExit::Code(0))
     }
 
     /// Whether the next delay is longer by one more step.

@@ -13,8 +13,8 @@ use super::{
     TerminationStep,
 };
 use crate::limits::{CLOSE_DEADLINE, FAST_STOP_DEADLINE, OPTIONAL_DAEMON_GRACE, QUIESCE_DEADLINE, START_ATTEMPTS};
-use crate::observe::timing::StartTiming;
 use crate::process_table::backoff::Time;
+use crate::process_table::timing::StartTiming;
 
 /// A running operation.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use wk_types::{Daemon, InstanceName};
 
 use super::{Instance, OpKind, ProcessTable, Refusal, Request};
 use crate::limits::{FAST_STOP_DEADLINE, QUIESCE_DEADLINE, TERM_DEADLINE};
-use crate::observe::timing::StartTiming;
+use crate::process_table::timing::StartTiming;
 
 mod roll;
 

@@ -233,7 +233,7 @@ impl ProcessTable {
     }
 
     fn on_crash(&mut self, now: Time, name: InstanceName, cause: FailureCause, ready_for: Option<Duration>) {
-        if self.spec.daemons.get(&name.daemon).is_some_and(|s| s.is_final_clean_exit(&cause)) {
+        if self.spec.daemons.get(&name.daemon).is_some_and(|s| cause.is_final_clean_exit(s.policy.restart)) {
             let Some(instance) = self.instances.get_mut(&name) else { return };
             instance.inactive_state = InactiveState::Exited;
             let text = format!("{}; its restart policy does not restart it", instance.cause_text(&cause));

@@ -8,7 +8,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::MIN_READY_TIME;
-use crate::observe::timing::StartTiming;
+use crate::process_table::timing::StartTiming;
 
 /// Kind of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]

@@ -10,8 +10,8 @@ use super::op_queue::OpQueue;
 use super::{
     Action, InactiveState, Instance, LiveProcess, OpKind, ProcessTable, Request, Termination, TerminationStep,
 };
-use crate::observe::timing::StartTiming;
 use crate::process_table::backoff::Time;
+use crate::process_table::timing::StartTiming;
 
 /// Desired state of the node, without its processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

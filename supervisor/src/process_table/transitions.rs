@@ -5,9 +5,9 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use super::{Action, InactiveState, Instance, OpKind, ProcessTable, State};
-use crate::observe::events::EventCause;
 use crate::process_table::backoff::Time;
 use crate::process_table::cause::{FailureCause, ProcessExit};
+use crate::process_table::event_cause::EventCause;
 
 impl ProcessTable {
     /// Reports every instance whose state has changed since the last report.

@@ -13,9 +13,9 @@ use super::{
     InactiveState, Instance, LastExit, LiveProcess, Op, OpKind, ProcessTable, QueuedRequest, State, TerminationStep,
     severity,
 };
-use crate::observe::events::EventCause;
-use crate::observe::timing::StartTiming;
 use crate::process_table::backoff::Time;
+use crate::process_table::event_cause::EventCause;
+use crate::process_table::timing::StartTiming;
 use crate::spec::NodeSpec;
 
 /// Maximum number of missing requirements that a message names.

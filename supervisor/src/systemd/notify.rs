@@ -1,7 +1,7 @@
 //! Notifications to systemd (`docs/internals/systemd.md` §1), and descriptors that systemd keeps for the supervisor.
 //!
 //! Only the engine sends notifications, so a watchdog ping proves that the engine is running. The control thread
-//! requests these pings ([`run_watchdog_pings`]). Without `NOTIFY_SOCKET`, nothing is sent.
+//! requests these pings (`engine/watchdog.rs`). Without `NOTIFY_SOCKET`, nothing is sent.
 
 mod messages;
 mod passed_fds;
@@ -13,36 +13,19 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use tokio::sync::mpsc;
 use wk_base::clock::monotonic_us;
 use wk_config::Env;
 
 use messages::NotifyState;
 pub use passed_fds::PassedFds;
 
-use crate::engine::{Command, Snapshot};
+use crate::observe::snapshot::Snapshot;
 use crate::output_queue::OutputQueue;
-
-/// Pings per watchdog interval. Source: sd_watchdog_enabled(3) recommends at least two.
-const PINGS_PER_INTERVAL: u32 = 3;
 /// Maximum number of messages queued for systemd. During a start, the node sends them faster than systemd reads them.
 const MESSAGES_MAX: usize = 1_024;
 
 /// Text, and a descriptor that systemd is to keep.
 type Message = (String, Option<OwnedFd>);
-
-/// Makes the engine send watchdog pings, as often as systemd expects them (`watchdog_interval`). Runs on the control
-/// thread, so that neither thread can hang unnoticed. Never returns, and does nothing without a watchdog.
-pub async fn run_watchdog_pings(watchdog_interval: Option<Duration>, commands: mpsc::Sender<Command>) {
-    let Some(interval) = watchdog_interval else { return std::future::pending().await };
-    let mut tick = tokio::time::interval(interval / PINGS_PER_INTERVAL);
-    loop {
-        tick.tick().await;
-        if commands.try_send(Box::new(|engine| engine.ping_watchdog())).is_err() {
-            tracing::warn!("engine is blocked, no ping to systemd");
-        }
-    }
-}
 
 /// Connection to systemd.
 #[derive(Debug, Default)]
@@ -184,23 +167,6 @@ mod tests {
         assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "1")])), None);
         assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "0")])), None);
         assert_eq!(watchdog_interval(&env(&[])), None);
-    }
-
-    /// Row 34 of the fault catalogue: if the control thread hangs, it requests no pings, and if the engine hangs, it
-    /// sends none.
-    #[tokio::test(start_paused = true)]
-    async fn control_thread_requests_engine_pings() {
-        let (started_at, (commands, mut commands_rx)) = (tokio::time::Instant::now(), mpsc::channel(8));
-        let four_pings = async {
-            for _ in 0..4 {
-                drop(commands_rx.recv().await.unwrap());
-            }
-        };
-        tokio::select! {
-            () = run_watchdog_pings(Some(Duration::from_secs(3)), commands) => {}
-            () = four_pings => {}
-        }
-        assert_eq!(started_at.elapsed(), Duration::from_secs(3), "three pings per interval");
     }
 
     #[test]

@@ -9,10 +9,10 @@ use wk_config::Env;
 use wk_types::Exit;
 
 use crate::config::ConfigSource;
+use crate::error::ServiceError;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::os::cgroup;
 use crate::os::cgroup::Cgroups;
-use crate::service::ServiceError;
 use crate::systemd::notify;
 use crate::takeover::adopt;
 use crate::takeover::last_config;

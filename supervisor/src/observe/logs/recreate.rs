@@ -20,7 +20,7 @@ use rustix::net::{
 };
 
 use crate::config::Config;
-use crate::engine::Snapshot;
+use crate::observe::snapshot::Snapshot;
 use crate::os::sys;
 
 /// Wait this long after a change, because usually all logs are moved together, and logrotate creates the new files

@@ -343,7 +343,7 @@ fn changed_pool_size_replaces_scale_override() {
 fn plans_list_steps_reasons_and_refusals() {
     let mut sim = Simulation::new();
     let ms = Duration::from_millis;
-    let plan = |sim: &Simulation, kind, names: &[&str], starts: &[crate::observe::timing::StartTiming]| {
+    let plan = |sim: &Simulation, kind, names: &[&str], starts: &[crate::process_table::timing::StartTiming]| {
         let names = names.iter().map(|n| (*n).to_owned()).collect();
         sim.table.plan(
             &Request { kind, params: Flags { names, ..roll_flags(1, 0) } },
@@ -353,7 +353,7 @@ fn plans_list_steps_reasons_and_refusals() {
     let first = plan(&sim, OpKind::Start, &[], &[]).unwrap();
     assert!(first.total_us.is_none() && first.summary.contains("no start was timed yet"), "{first:?}");
     sim.start();
-    let instance_timing = |daemon, init, handshake| crate::observe::timing::InstanceTiming {
+    let instance_timing = |daemon, init, handshake| crate::process_table::timing::InstanceTiming {
         name: slot0(daemon),
         wait: Duration::ZERO,
         exec: ms(1),
@@ -364,7 +364,7 @@ fn plans_list_steps_reasons_and_refusals() {
     };
     let rows =
         Daemon::ALL.into_iter().map(|d| instance_timing(d, 99, if d == Daemon::Cluster { 400 } else { 10 })).collect();
-    let starts = [crate::observe::timing::StartTiming { rows, total: ms(540), overhead: None }];
+    let starts = [crate::process_table::timing::StartTiming { rows, total: ms(540), overhead: None }];
     sim.begin(OpKind::Stop, &[], Flags::default()).unwrap();
     let start = plan(&sim, OpKind::Start, &[], &starts).unwrap();
     // The cluster takes 100 ms to come up and 400 ms for its handshake. Then gateway, api, channel and push take 10 ms

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use wk_ctl::event_format::state_name;
 use wk_types::InstanceName;
 
-use crate::engine::Snapshot;
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::{NodeState, State};
 
 /// Interval between two status lines, and between two requests for time.

@@ -29,7 +29,7 @@ texts! {
     command_with_result(command, result) = "{command}: {result}", "{command}：{result}";
 }
 
-/// Describes a crash: `was killed by signal 9`. The causes are defined in `supervisor/src/observe/events.rs`.
+/// Describes a crash: `was killed by signal 9`. The causes are defined in `supervisor/src/process_table/event_cause.rs`.
 pub(crate) fn describe_crash(t: Lang, outage: &Outage) -> String {
     match outage.cause.as_str() {
         "signal" if outage.signal != 0 => return t.was_killed(outage.signal),

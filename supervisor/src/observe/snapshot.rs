@@ -6,7 +6,7 @@ use std::time::Instant;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use crate::observe::timing::StartTiming;
+use crate::process_table::timing::StartTiming;
 use crate::process_table::{InstanceView, NodeState};
 
 /// Data from which the control thread answers queries.

@@ -5,14 +5,11 @@ use std::time::Duration;
 use wk_telemetry::{
     CounterGrid, CounterVec, Histogram, HistogramGrid, HistogramVec, IntCounter, LATENCY_BUCKETS_S, Metrics,
 };
-use wk_types::{Daemon, Exit};
+use wk_types::{CrashCause, Daemon, Exit};
 
 use crate::process_table::cause::FailureCause;
 use crate::process_table::timing::{PHASES, phases};
 use crate::process_table::{Measurement, OpKind, TerminationStep};
-
-const CAUSES: [&str; 10] =
-    ["exit", "signal", "unknown", "spawn", "start-timeout", "hang", "identity", "oom", "daemonised", "unready"];
 const SIGNALS: [&str; 3] = ["term", "abort", "kill"];
 const OPS: [&str; 5] = ["start", "stop", "restart", "roll", "scale"];
 const RESULTS: [&str; 3] = ["ok", "cancelled", "failed"];
@@ -59,14 +56,16 @@ impl Default for Counters {
     fn default() -> Self {
         let registry = Metrics::new();
         let names = Daemon::ALL.map(Daemon::name);
-        let (daemon, cause) = (("daemon", names.as_slice()), ("cause", CAUSES.as_slice()));
+        let causes = CrashCause::ALL.map(CrashCause::name);
+        let daemon = ("daemon", names.as_slice());
+        let cause = ("cause", causes.as_slice());
         let (op, result) = (("op", OPS.as_slice()), ("result", RESULTS.as_slice()));
         Self {
             crashes: registry.counter_vec(
                 "wk_supervisor_crashes_total",
                 "Processes that crashed, by cause.",
                 "cause",
-                &CAUSES,
+                &causes,
             ),
             restarts: registry.counter_grid(
                 "wk_supervisor_restarts_total",
@@ -156,13 +155,9 @@ fn daemon_index(daemon: Daemon) -> usize {
     Daemon::ALL.iter().position(|d| *d == daemon).expect("every daemon is in the list of all")
 }
 
-fn cause_index(cause: &FailureCause) -> usize {
-    CAUSES.iter().position(|c| *c == cause.label()).expect("every label is in the list of causes")
-}
-
 impl Counters {
     pub fn record_crash(&self, cause: &FailureCause) {
-        self.crashes.at(cause_index(cause)).inc();
+        self.crashes.at(cause.kind() as usize).inc();
     }
 
     pub fn record_crash_loop(&self, daemon: Daemon) {
@@ -173,7 +168,7 @@ impl Counters {
     pub fn record_measurement(&self, daemon: Daemon, measurement: &Measurement) {
         let row = daemon_index(daemon);
         match measurement {
-            Measurement::Restarted(cause) => self.restarts.at(row, cause_index(cause)).inc(),
+            Measurement::Restarted(cause) => self.restarts.at(row, cause.kind() as usize).inc(),
             Measurement::Started(times) => {
                 for (column, time) in phases(times).into_iter().flatten().enumerate() {
                     self.start_seconds.at(row, column).observe(time.as_secs_f64());

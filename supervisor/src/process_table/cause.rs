@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use wk_config::Restart;
 use wk_proto::{Reason, reasons};
+use wk_types::CrashCause;
 
 /// Exit codes after which a restart cannot help: usage error, missing permission, bad configuration.
 const PERMANENT_CODES: [i32; 3] = [64, 77, 78];
@@ -112,20 +113,19 @@ impl FailureCause {
         matches!(self, Self::Hang(_) | Self::Exit(ProcessExit::OutOfMemory))
     }
 
-    /// Label for metrics, one of a fixed set.
-    #[must_use]
-    pub fn label(&self) -> &'static str {
+    /// The cause without its details, for events and metrics.
+    pub fn kind(&self) -> CrashCause {
         match self {
-            Self::Exit(ProcessExit::Code(_)) => "exit",
-            Self::Exit(ProcessExit::Signal { .. }) => "signal",
-            Self::Exit(ProcessExit::OutOfMemory) => "oom",
-            Self::Exit(ProcessExit::Unknown) => "unknown",
-            Self::Spawn { .. } => "spawn",
-            Self::StartTimeout => "start-timeout",
-            Self::Hang(_) => "hang",
-            Self::Identity(_) => "identity",
-            Self::Daemonised => "daemonised",
-            Self::Unready => "unready",
+            Self::Exit(ProcessExit::Code(_)) => CrashCause::Exit,
+            Self::Exit(ProcessExit::Signal { .. }) => CrashCause::Signal,
+            Self::Exit(ProcessExit::OutOfMemory) => CrashCause::OutOfMemory,
+            Self::Exit(ProcessExit::Unknown) => CrashCause::Unknown,
+            Self::Spawn { .. } => CrashCause::Spawn,
+            Self::StartTimeout => CrashCause::StartTimeout,
+            Self::Hang(_) => CrashCause::Hang,
+            Self::Identity(_) => CrashCause::Identity,
+            Self::Daemonised => CrashCause::Daemonised,
+            Self::Unready => CrashCause::Unready,
         }
     }
 }

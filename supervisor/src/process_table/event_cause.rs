@@ -1,10 +1,12 @@
 //! Causes of the events in the event log.
 
+use wk_types::CrashCause;
+
 use super::OpKind;
 use super::cause::FailureCause;
 
 /// Reason for an event. A fixed set, because the names are part of the JSON schema.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum EventCause {
     /// The instance should run, so it is started.
@@ -27,26 +29,8 @@ pub enum EventCause {
     NotServing,
     /// A liveness check was not answered.
     LivenessMissed,
-    /// The process ended with an exit code.
-    Exit,
-    /// The process was killed by a signal.
-    Signal,
-    /// The kernel killed the process because memory ran out.
-    Oom,
-    /// The process moved to the background.
-    Daemonised,
-    /// The process is gone, and its exit status is not known.
-    Unknown,
-    /// Fork or exec failed.
-    Spawn,
-    /// The daemon was not ready in time.
-    StartTimeout,
-    /// The daemon did not answer liveness checks.
-    Hang,
-    /// Another process answered the health checks.
-    Identity,
-    /// The daemon reported for too long that it cannot take work.
-    Unready,
+    /// The process crashed, or could not start. The event has the name of this cause.
+    Crash(CrashCause),
     /// The process did not end in time.
     Deadline,
     /// The process still exists after SIGKILL.
@@ -63,16 +47,25 @@ pub enum EventCause {
 
 impl EventCause {
     pub fn name(self) -> &'static str {
-        self.into()
+        match self {
+            Self::Crash(cause) => cause.name(),
+            _ => self.into(),
+        }
     }
 
     /// Reason for the events that an operation causes.
     pub fn for_op(op_kind: OpKind) -> Self {
-        op_kind.name().parse().unwrap_or(Self::Supervisor)
+        match op_kind {
+            OpKind::Start => Self::Start,
+            OpKind::Stop => Self::Stop,
+            OpKind::Restart => Self::Restart,
+            OpKind::Roll => Self::Roll,
+            OpKind::Scale(..) => Self::Scale,
+        }
     }
 
     /// Reason for the events that a crash causes.
     pub fn for_crash(cause: &FailureCause) -> Self {
-        cause.label().parse().unwrap_or(Self::Unknown)
+        Self::Crash(cause.kind())
     }
 }

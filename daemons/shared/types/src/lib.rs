@@ -7,6 +7,7 @@
 
 pub mod bucket;
 pub mod channel;
+mod crash_cause;
 pub mod demo;
 pub mod exit;
 pub mod features;
@@ -25,6 +26,7 @@ pub mod visitors;
 
 pub use bucket::{BUCKETS, Bucket, owner_slot};
 pub use channel::{ChannelKey, ChannelType, DeviceFlag, DeviceLevel, SYSTEM_UID};
+pub use crash_cause::CrashCause;
 pub use exit::Exit;
 pub use ids::{ConnId, Incarnation, MessageId, MessageSeq, NodeId, ProcessAddr};
 pub use instance::{Daemon, InstanceName, Pool};

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use wk_config::Env;
 use wk_ctl::event_format::KIND_CRASH_LOOP;
 use wk_proto::supervisor::v1 as pb;
+use wk_types::CrashCause;
 
 use crate::limits::EVENT_RING_CAPACITY;
 use crate::metrics::Counters;
@@ -34,7 +35,10 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 fn id_and_priority(event: &pb::Event) -> (&'static str, u8) {
     match (event.kind.as_str(), event.to.as_str()) {
         // The process ended by itself and will be restarted.
-        ("state", "backoff") => ("31f4dddc3b3c45dbb8c5ba3e72d99437", if event.cause == "oom" { 3 } else { 4 }),
+        ("state", "backoff") => {
+            let is_out_of_memory = event.cause == CrashCause::OutOfMemory.name();
+            ("31f4dddc3b3c45dbb8c5ba3e72d99437", if is_out_of_memory { 3 } else { 4 })
+        }
         // The instance is not restarted, or its process cannot be killed.
         ("state", "failed" | "stuck") => ("05386694fb424c04b464b9d51e0c6384", 3),
         ("state", "degraded" | "suspect" | "stopping") => (STATE_MESSAGE_ID, 4),

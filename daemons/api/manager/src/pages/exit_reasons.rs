@@ -1,6 +1,7 @@
 //! Reasons from the supervisor in the reader's language.
 
 use wk_proto::supervisor::v1::{Event, LastExit};
+use wk_types::CrashCause;
 
 use super::lang::{Lang, texts};
 use super::timeline::Outage;
@@ -14,6 +15,8 @@ texts! {
     was_not_ready = "was not ready in time and was replaced", "未按时就绪，已被替换";
     was_unready_too_long = "was unready for too long and was replaced", "长时间无法工作，已被替换";
     hung = "stopped responding and was replaced", "无响应，已被替换";
+    had_wrong_identity = "was stopped because another process answered its health checks",
+        "因健康检查由其他进程应答而被停止";
     exited_for_unknown_reason = "exited for an unknown reason", "已消失，原因不明";
     keeps_crashing = "keeps crashing", "反复崩溃";
     exit_code(code) = "exit {code}", "退出码 {code}";
@@ -29,18 +32,20 @@ texts! {
     command_with_result(command, result) = "{command}: {result}", "{command}：{result}";
 }
 
-/// Describes a crash: `was killed by signal 9`. The causes are defined in `supervisor/src/process_table/event_cause.rs`.
+/// Describes a crash: `was killed by signal 9`.
 pub(crate) fn describe_crash(t: Lang, outage: &Outage) -> String {
-    match outage.cause.as_str() {
-        "signal" if outage.signal != 0 => return t.was_killed(outage.signal),
-        "signal" => t.was_killed_by_a_signal(),
-        "oom" => t.ran_out_of_memory(),
-        "exit" | "daemonised" => t.exited(),
-        "spawn" => t.could_not_start(),
-        "start-timeout" => t.was_not_ready(),
-        "unready" => t.was_unready_too_long(),
-        "unknown" => t.exited_for_unknown_reason(),
-        _ => t.hung(),
+    match CrashCause::from_name(&outage.cause) {
+        Some(CrashCause::Signal) if outage.signal != 0 => return t.was_killed(outage.signal),
+        Some(CrashCause::Signal) => t.was_killed_by_a_signal(),
+        Some(CrashCause::OutOfMemory) => t.ran_out_of_memory(),
+        Some(CrashCause::Exit | CrashCause::Daemonised) => t.exited(),
+        Some(CrashCause::Spawn) => t.could_not_start(),
+        Some(CrashCause::StartTimeout) => t.was_not_ready(),
+        Some(CrashCause::Unready) => t.was_unready_too_long(),
+        Some(CrashCause::Unknown) => t.exited_for_unknown_reason(),
+        Some(CrashCause::Identity) => t.had_wrong_identity(),
+        // Other causes, such as `deadline`, also belong to a process that did not respond.
+        Some(CrashCause::Hang) | None => t.hung(),
     }
     .to_owned()
 }
@@ -103,6 +108,11 @@ mod tests {
         assert_eq!(describe_crash(Lang::English, &outage("signal", 0)), "was killed by a signal");
         assert_eq!(describe_crash(Lang::English, &killed), "was killed by signal 9");
         assert_eq!(describe_crash(Lang::Chinese, &killed), "被信号 9 终止");
+        assert_eq!(describe_crash(Lang::English, &outage("hang", 0)), "stopped responding and was replaced");
+        assert_eq!(
+            describe_crash(Lang::English, &outage("identity", 0)),
+            "was stopped because another process answered its health checks"
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{InstanceStatus, LastExit, Snapshot, WhyLink, WhyReply};
+use wk_types::CrashCause;
 
 use super::summary::{self, Severity};
 use crate::pages::lang::Lang;
@@ -68,17 +69,18 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
         config_snippet,
         ..critical.clone()
     };
-    match reply.last_exit.as_ref().and_then(|exit| exit.code) {
-        Some(78) => diagnosed(t.cause_config(), t.help_config(), String::new()),
-        Some(77) => diagnosed(t.cause_rights(), t.help_rights(), String::new()),
-        _ if reply.cause == "oom" => diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB")),
+    let exit_code = reply.last_exit.as_ref().and_then(|exit| exit.code);
+    match (exit_code, CrashCause::from_name(&reply.cause)) {
+        (Some(78), _) => diagnosed(t.cause_config(), t.help_config(), String::new()),
+        (Some(77), _) => diagnosed(t.cause_rights(), t.help_rights(), String::new()),
+        (_, Some(CrashCause::OutOfMemory)) => diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB")),
         // The text contains the name of the program.
-        _ if reply.cause == "spawn" => Explanation {
+        (_, Some(CrashCause::Spawn)) => Explanation {
             details: t.reason_or(&instance.reason, reported_reason),
             ..diagnosed(t.cause_spawn(), t.help_spawn(), String::new())
         },
-        _ if reply.cause == "start-timeout" => diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m")),
-        _ if reply.cause == "hang" => diagnosed(t.cause_hang(), t.help_log(), String::new()),
+        (_, Some(CrashCause::StartTimeout)) => diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m")),
+        (_, Some(CrashCause::Hang)) => diagnosed(t.cause_hang(), t.help_log(), String::new()),
         _ => Explanation { advice: t.help_log(), ..critical },
     }
 }

@@ -20,6 +20,7 @@ pub mod append;
 pub mod buckets;
 pub mod calls;
 pub mod conversation_setup;
+mod counters;
 pub mod cursor;
 mod cursor_schedule;
 pub mod datasource;

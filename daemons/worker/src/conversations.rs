@@ -3,7 +3,7 @@
 //!
 //! [`rules`] decides which conversations change. [`pending_updates`] applies changes of lists one after the other, each
 //! with the conversations that follow from it. [`rebuild`] creates those that are missing in data of older versions.
-//! [`cluster`] is the part of the cluster API that they use.
+//! [`cluster`] has the reads and writes that they share.
 //!
 //! Invariants
 //! - A change of a list is stored in one batch with a record of the conversation changes that follow from it. These

@@ -19,8 +19,10 @@
 //! Durable state of users and channels, client sockets, consensus.
 
 pub mod cache;
+pub mod changes;
 pub mod channel;
 pub mod clock;
+pub mod cluster_client;
 pub mod config;
 pub mod conversations;
 pub mod event_loop;

@@ -1,19 +1,14 @@
 //! All metric names of this daemon. Decisions count in plain integers; the task of each pool copies them to the
-//! counters with each tick.
+//! counters with each tick (`counters.rs` of the pool).
 
 use wk_telemetry::{CounterVec, IntCounter, IntGauge, Metrics};
 
-use crate::channel::handler::ChannelWorker;
-use crate::channel::stream::handler::Streams;
-use crate::push::handler::PushWorker;
-use crate::user::handler::UserWorker;
-
 /// Raises a counter to `total`.
-fn advance_to(counter: &IntCounter, total: u64) {
+pub(crate) fn advance_to(counter: &IntCounter, total: u64) {
     counter.inc_by(total.saturating_sub(counter.get()));
 }
 
-fn set_gauge(gauge: &IntGauge, value: usize) {
+pub(crate) fn set_gauge(gauge: &IntGauge, value: usize) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
@@ -25,18 +20,18 @@ pub struct UserMetrics {
     pub lookups: IntCounter,
     /// Items refused because they crashed two processes.
     pub poisoned: IntCounter,
-    logins: CounterVec,
-    kicks: IntCounter,
-    refused_sends: IntCounter,
-    rate_limited: IntCounter,
-    malformed: IntCounter,
-    unsettled: IntGauge,
-    waiting: IntGauge,
-    cached_rows: IntGauge,
-    send_packets: IntCounter,
-    send_bytes: IntCounter,
-    users: IntGauge,
-    devices: IntGauge,
+    pub(crate) logins: CounterVec,
+    pub(crate) kicks: IntCounter,
+    pub(crate) refused_sends: IntCounter,
+    pub(crate) rate_limited: IntCounter,
+    pub(crate) malformed: IntCounter,
+    pub(crate) unsettled: IntGauge,
+    pub(crate) waiting: IntGauge,
+    pub(crate) cached_rows: IntGauge,
+    pub(crate) send_packets: IntCounter,
+    pub(crate) send_bytes: IntCounter,
+    pub(crate) users: IntGauge,
+    pub(crate) devices: IntGauge,
 }
 
 impl UserMetrics {
@@ -83,23 +78,6 @@ impl UserMetrics {
             devices: registry.gauge("app_online_device_count_total", "Connections of users."),
         }
     }
-
-    pub(crate) fn update(&self, users: &UserWorker, unsettled: u64) {
-        let counts = users.counts();
-        advance_to(self.logins.at(0), counts.logins);
-        advance_to(self.logins.at(1), counts.refused_logins);
-        advance_to(&self.kicks, counts.kicks);
-        advance_to(&self.refused_sends, counts.refused_sends);
-        advance_to(&self.rate_limited, counts.rate_limited);
-        advance_to(&self.malformed, counts.malformed);
-        advance_to(&self.send_packets, counts.sends + counts.refused_sends);
-        advance_to(&self.send_bytes, counts.send_bytes);
-        self.unsettled.set(i64::try_from(unsettled).unwrap_or(i64::MAX));
-        set_gauge(&self.waiting, users.waiting_count());
-        set_gauge(&self.cached_rows, users.cached_row_count());
-        set_gauge(&self.users, users.presence().user_count());
-        set_gauge(&self.devices, users.presence().len());
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -108,24 +86,24 @@ pub struct ChannelMetrics {
     pub items: IntCounter,
     /// Items refused because they crashed two processes.
     pub poisoned: IntCounter,
-    messages: CounterVec,
-    appends: IntCounter,
-    append_retries: IntCounter,
-    delivers: IntCounter,
-    tags_built: IntCounter,
-    queries: IntCounter,
-    replayed: IntCounter,
-    hook_requests: IntCounter,
-    hook_timeouts: IntCounter,
-    malformed: IntCounter,
-    unsettled: IntGauge,
-    channels: IntGauge,
-    delivering: IntGauge,
-    undistributed: IntGauge,
-    streams: IntGauge,
-    stream_events: IntCounter,
-    stream_saves: IntCounter,
-    stream_conflicts: IntCounter,
+    pub(crate) messages: CounterVec,
+    pub(crate) appends: IntCounter,
+    pub(crate) append_retries: IntCounter,
+    pub(crate) delivers: IntCounter,
+    pub(crate) tags_built: IntCounter,
+    pub(crate) queries: IntCounter,
+    pub(crate) replayed: IntCounter,
+    pub(crate) hook_requests: IntCounter,
+    pub(crate) hook_timeouts: IntCounter,
+    pub(crate) malformed: IntCounter,
+    pub(crate) unsettled: IntGauge,
+    pub(crate) channels: IntGauge,
+    pub(crate) delivering: IntGauge,
+    pub(crate) undistributed: IntGauge,
+    pub(crate) streams: IntGauge,
+    pub(crate) stream_events: IntCounter,
+    pub(crate) stream_saves: IntCounter,
+    pub(crate) stream_conflicts: IntCounter,
 }
 
 impl ChannelMetrics {
@@ -188,34 +166,6 @@ impl ChannelMetrics {
             ),
         }
     }
-
-    pub(crate) fn update(&self, channels: &ChannelWorker, streams: &Streams, unsettled: u64) {
-        let stream_counts = streams.counts();
-        set_gauge(&self.streams, streams.len());
-        advance_to(&self.stream_events, stream_counts.events);
-        advance_to(&self.stream_saves, stream_counts.saves);
-        advance_to(&self.stream_conflicts, stream_counts.conflicts);
-        let counts = channels.counts();
-        for (index, total) in
-            [counts.received, counts.stored, counts.duplicates, counts.refused, counts.expired].into_iter().enumerate()
-        {
-            advance_to(self.messages.at(index), total);
-        }
-        advance_to(&self.appends, counts.appends);
-        advance_to(&self.append_retries, counts.append_retries);
-        advance_to(&self.delivers, counts.delivers);
-        advance_to(&self.tags_built, counts.tags_built);
-        advance_to(&self.queries, counts.queries);
-        advance_to(&self.replayed, counts.replayed);
-        advance_to(&self.hook_requests, counts.hook_requests);
-        advance_to(&self.hook_timeouts, counts.hook_timeouts);
-        advance_to(&self.malformed, counts.malformed + stream_counts.malformed);
-        self.unsettled.set(i64::try_from(unsettled).unwrap_or(i64::MAX));
-        let sizes = channels.sizes();
-        set_gauge(&self.channels, sizes.channels);
-        set_gauge(&self.delivering, sizes.delivering);
-        set_gauge(&self.undistributed, sizes.undistributed_bytes);
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -224,28 +174,25 @@ pub struct PushMetrics {
     pub items: IntCounter,
     /// Items given up because they crashed two processes.
     pub poisoned: IntCounter,
-    delivers: IntCounter,
-    resends: IntCounter,
-    abandoned: IntCounter,
-    unmatched_acks: IntCounter,
-    plugin_drops: IntCounter,
-    missed: IntCounter,
-    skipped: CounterVec,
-    receivers: CounterVec,
-    malformed: IntCounter,
-    unsettled: IntGauge,
-    waiting: IntGauge,
-    connections: IntGauge,
-    unacked: IntGauge,
-    events: IntCounter,
-    recv_packets: IntCounter,
-    recv_bytes: IntCounter,
-    recvacks: IntCounter,
-    recvack_bytes: IntCounter,
+    pub(crate) delivers: IntCounter,
+    pub(crate) resends: IntCounter,
+    pub(crate) abandoned: IntCounter,
+    pub(crate) unmatched_acks: IntCounter,
+    pub(crate) plugin_drops: IntCounter,
+    pub(crate) missed: IntCounter,
+    pub(crate) skipped: CounterVec,
+    pub(crate) receivers: CounterVec,
+    pub(crate) malformed: IntCounter,
+    pub(crate) unsettled: IntGauge,
+    pub(crate) waiting: IntGauge,
+    pub(crate) connections: IntGauge,
+    pub(crate) unacked: IntGauge,
+    pub(crate) events: IntCounter,
+    pub(crate) recv_packets: IntCounter,
+    pub(crate) recv_bytes: IntCounter,
+    pub(crate) recvacks: IntCounter,
+    pub(crate) recvack_bytes: IntCounter,
 }
-
-/// Size of a RECVACK up to protocol version 5. The metric of the original server counts this size. Unit: bytes.
-const RECVACK_BYTES: u64 = 14;
 
 impl PushMetrics {
     pub fn register(registry: &Metrics) -> Self {
@@ -303,30 +250,5 @@ impl PushMetrics {
             recvacks: registry.counter("app_recvack_packet_count_total", "RECVACKs of clients."),
             recvack_bytes: registry.counter("app_recvack_packet_bytes_total", "Bytes of RECVACKs. Unit: bytes."),
         }
-    }
-
-    pub(crate) fn update(&self, push_worker: &PushWorker, unsettled: u64, unacked: u64) {
-        let counts = push_worker.counts();
-        advance_to(&self.delivers, counts.delivers);
-        advance_to(&self.resends, counts.resends);
-        advance_to(&self.abandoned, counts.abandoned);
-        advance_to(&self.unmatched_acks, counts.unmatched_acks);
-        advance_to(&self.plugin_drops, counts.plugin_drops);
-        advance_to(&self.missed, counts.missed);
-        advance_to(self.skipped.at(0), counts.duplicates);
-        advance_to(self.skipped.at(1), counts.unsendable);
-        for (index, total) in [counts.offline, counts.online_slave, counts.online_master].into_iter().enumerate() {
-            advance_to(self.receivers.at(index), total);
-        }
-        advance_to(&self.malformed, counts.malformed);
-        advance_to(&self.events, counts.events);
-        advance_to(&self.recv_packets, counts.recvs);
-        advance_to(&self.recv_bytes, counts.recv_bytes);
-        advance_to(&self.recvacks, counts.recvacks);
-        advance_to(&self.recvack_bytes, counts.recvacks * RECVACK_BYTES);
-        self.unsettled.set(i64::try_from(unsettled).unwrap_or(i64::MAX));
-        set_gauge(&self.waiting, push_worker.waiting_count());
-        set_gauge(&self.connections, push_worker.sessions().len());
-        self.unacked.set(i64::try_from(unacked).unwrap_or(i64::MAX));
     }
 }

@@ -15,6 +15,7 @@
 
 pub mod backlog;
 pub mod command_acks;
+mod counters;
 mod edit_events;
 mod event;
 pub mod executor;

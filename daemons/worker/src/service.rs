@@ -25,6 +25,7 @@ use wk_rpc::{ClusterDataClient, NodeTableWatch, ServeOptions};
 use wk_telemetry::IntCounter;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
 
+use crate::changes::tracker::ChangeTracker;
 use crate::channel::calls::ClusterCaller;
 use crate::channel::executor::ChannelPool;
 use crate::channel::handler::ChannelWorker;
@@ -41,7 +42,6 @@ use crate::notices::NoticeSender;
 use crate::peers::Peers;
 use crate::push::executor::PushPool;
 use crate::push::handler::PushWorker;
-use crate::rpc::change_tracker::ChangeTracker;
 use crate::rpc::channel_admin::ChannelAdminService;
 use crate::rpc::user_admin::UserAdminService;
 use crate::state::PoolState;

@@ -14,6 +14,7 @@
 
 pub mod cache;
 mod connect;
+mod counters;
 pub mod executor;
 pub mod handler;
 pub mod kick;

@@ -14,18 +14,19 @@ use wk_rpc::Table;
 use wk_types::{ChannelType, Daemon, Incarnation, Pool, features};
 
 use super::calls::{Call, ClusterCaller, Reply};
+use super::counters::update_metrics;
 use super::cursor_schedule::CursorScope;
 use super::handler::ChannelWorker;
-use super::member_change::MemberChange;
 use super::output::Links;
 use super::stream::handler::Streams;
+use crate::changes::members::MemberChange;
+use crate::changes::tracker::ChangeTracker;
 use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::fault::FaultInjector;
 use crate::limits::SYSTEM_UIDS_TTL;
 use crate::metrics::ChannelMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
-use crate::rpc::change_tracker::ChangeTracker;
 use crate::state::PoolState;
 use crate::types::{Now, SenderInfo, SettleToken};
 
@@ -255,7 +256,7 @@ impl PoolHandler for ChannelPool {
         }
         let unsettled = self.links.peers.unsettled();
         self.state.unsettled.store(u64::try_from(self.worker.in_flight()).unwrap_or(0), Ordering::Relaxed);
-        self.metrics.update(&self.worker, &self.streams, unsettled);
+        update_metrics(&self.metrics, &self.worker, &self.streams, unsettled);
     }
 
     fn has_retries(&self) -> bool {

@@ -18,13 +18,14 @@ use wk_types::channel::strip_cmd_suffix;
 use wk_types::features::{LEVEL_CONVERSATIONS, LEVEL_MESSAGE_CHANGES};
 use wk_types::{Bucket, ChannelType, Daemon, InstanceName, Pool};
 
-use super::cluster::{ClusterClient, apply_changes, are_members, read_last_seqs};
+use super::cluster::{apply_changes, are_members, read_last_seqs};
 use super::rules;
-use crate::channel::member_change::MemberChange;
+use crate::changes::members::MemberChange;
+use crate::changes::tracker::{ChangeGuard, ChangeTracker};
+use crate::changes::{RETRY_DELAY, propose_with_retry, routing_id, to_status};
+use crate::cluster_client::ClusterClient;
 use crate::fault::InjectedBug;
 use crate::limits::{PENDING_POLL_INTERVAL, PENDING_RETRY_DELAY};
-use crate::rpc::change_tracker::{self, ChangeTracker};
-use crate::rpc::{RETRY_DELAY, propose_with_retry, routing_id, to_status};
 
 /// Carries out the list changes of a pool, and knows which buckets still have pending conversation changes. Cheap to
 /// clone.
@@ -57,7 +58,7 @@ struct Shared<C> {
 /// Lock on a bucket: no other change of its lists is in progress.
 #[derive(Debug)]
 pub(super) struct BucketGuard<'a> {
-    _change: change_tracker::ChangeGuard,
+    _change: ChangeGuard,
     _lock: MutexGuard<'a, ()>,
 }
 
@@ -174,7 +175,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
     /// Waits for the lock on a bucket, then writes its pending updates.
     pub(super) async fn lock_and_flush(
         &self,
-        guard: change_tracker::ChangeGuard,
+        guard: ChangeGuard,
         bucket: Bucket,
         deadline: Instant,
     ) -> Result<BucketGuard<'_>, Status> {

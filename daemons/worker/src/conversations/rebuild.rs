@@ -23,13 +23,14 @@ use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID, person_peer};
 use wk_types::features::LEVEL_CONVERSATIONS;
 use wk_types::{Bucket, ChannelType};
 
-use super::cluster::{ClusterClient, apply_changes, read_last_seqs, read_members};
+use super::cluster::{apply_changes, read_last_seqs, read_members};
 use super::pending_updates::PendingUpdates;
 use super::rules;
+use crate::changes::{propose_with_retry, to_status};
+use crate::cluster_client::ClusterClient;
 use crate::limits::{
     PROPOSE_COMMANDS_MAX, REBUILD_PAGE_CHANNELS, REBUILD_RETRY_DELAY, REBUILD_START_DELAY, REBUILD_TIME_PER_ROW,
 };
-use crate::rpc::{propose_with_retry, to_status};
 
 /// Id of the rows that mark finished buckets.
 const MARKER_ROW_ID: &str = "conversations";

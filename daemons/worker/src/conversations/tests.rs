@@ -20,11 +20,11 @@ use wk_proto::node::v1 as node;
 use wk_rpc::{CallError, NodeTableWatch, Table};
 use wk_types::{Bucket, Daemon, InstanceName, Pool};
 
-use super::cluster::ClusterClient;
 use super::pending_updates::PendingUpdates;
 use super::rebuild::RebuildJob;
+use crate::changes::tracker::ChangeTracker;
+use crate::cluster_client::ClusterClient;
 use crate::fault::InjectedBug;
-use crate::rpc::change_tracker::ChangeTracker;
 
 const GROUP_TYPE: u32 = 2;
 const GROUP_IDS: [&str; 2] = ["g1", "g2"];

@@ -14,6 +14,7 @@ use wk_types::features::LEVEL_CONVERSATIONS;
 use wk_types::{Bucket, Daemon, InstanceName};
 
 use super::command_acks::{self, CursorUpdates};
+use super::counters::update_metrics;
 use super::handler::PushWorker;
 use super::output::Links;
 use super::retry::RetryPolicy;
@@ -134,7 +135,7 @@ impl PoolHandler for PushPool {
             self.state.unacked_frames.store(unacked, Ordering::Relaxed);
         }
         self.state.connections.store(u64::try_from(self.worker.sessions().len()).unwrap_or(0), Ordering::Relaxed);
-        self.metrics.update(&self.worker, unsettled, self.state.unacked_frames.load(Ordering::Relaxed));
+        update_metrics(&self.metrics, &self.worker, unsettled, self.state.unacked_frames.load(Ordering::Relaxed));
     }
 
     fn flush(&mut self, calls: &PendingCalls<Reply>, now: Now) {

@@ -14,8 +14,8 @@ use wk_types::ChannelType;
 use wk_types::channel::strip_cmd_suffix;
 
 use super::{affected_channel, stopping_error};
+use crate::changes::members::MemberChange;
 use crate::channel::executor::Control;
-use crate::channel::member_change::MemberChange;
 use crate::conversations::pending_updates::PendingUpdates;
 use crate::conversations::rebuild::RebuildJob;
 use crate::inbox::{Event, Inbox};

@@ -22,8 +22,9 @@ use wk_rpc::{ClusterDataClient, NodeTableWatch};
 use wk_telemetry::Damaged;
 use wk_types::{Bucket, ChannelType, ConnId, DeviceFlag, DeviceLevel, InstanceName, Reason};
 
-use super::change_tracker::ChangeTracker;
-use super::{check_owner, propose_with_retry, routing_id, stopping_error, to_status};
+use super::stopping_error;
+use crate::changes::tracker::ChangeTracker;
+use crate::changes::{check_owner, propose_with_retry, routing_id, to_status};
 use crate::conversations::pending_updates::PendingUpdates;
 use crate::inbox::{Event, Inbox};
 use crate::limits::RULES_NOTIFY_TIMEOUT;

@@ -14,19 +14,20 @@ use wk_proto::worker::v1::{LoginsReply, LoginsRequest, OnlineConn};
 use wk_rpc::{ClusterDataClient, Table};
 use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName};
 
+use super::counters::update_metrics;
 use super::handler::UserWorker;
 use super::kick;
 use super::online_file::FileWrite;
 use super::online_replica::ReplicaReply;
 use super::online_reporter::OnlineReporter;
 use super::output::Links;
+use crate::changes::tracker::ChangeTracker;
 use crate::clock::now;
 use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::limits::LOOKUP_QUERIES_MAX;
 use crate::metrics::UserMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
-use crate::rpc::change_tracker::ChangeTracker;
 use crate::state::PoolState;
 use crate::types::{Now, SenderInfo, SettleToken};
 
@@ -175,7 +176,7 @@ impl PoolHandler for UserPool {
         }
         let unsettled = self.links.peers.unsettled();
         self.state.connections.store(u64::try_from(self.worker.presence().len()).unwrap_or(0), Ordering::Relaxed);
-        self.metrics.update(&self.worker, unsettled);
+        update_metrics(&self.metrics, &self.worker, unsettled);
     }
 
     fn flush(&mut self, calls: &PendingCalls<Reply>, now: Now) {

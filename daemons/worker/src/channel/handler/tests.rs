@@ -10,8 +10,8 @@ use wk_proto::cluster::v1::Code;
 use wk_types::{ChannelType, ConnId, NodeId, ProcessAddr, Reason};
 
 use super::*;
+use crate::changes::members::MemberChange;
 use crate::channel::cursor_schedule::CursorScope;
-use crate::channel::member_change::MemberChange;
 use crate::types::PeerId;
 
 mod append;

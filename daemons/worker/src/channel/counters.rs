@@ -1,0 +1,33 @@
+//! Copies the counts of the channel pool to its metrics.
+
+use super::handler::ChannelWorker;
+use super::stream::handler::Streams;
+use crate::metrics::{ChannelMetrics, advance_to, set_gauge};
+
+pub(super) fn update_metrics(metrics: &ChannelMetrics, channels: &ChannelWorker, streams: &Streams, unsettled: u64) {
+    let stream_counts = streams.counts();
+    set_gauge(&metrics.streams, streams.len());
+    advance_to(&metrics.stream_events, stream_counts.events);
+    advance_to(&metrics.stream_saves, stream_counts.saves);
+    advance_to(&metrics.stream_conflicts, stream_counts.conflicts);
+    let counts = channels.counts();
+    for (index, total) in
+        [counts.received, counts.stored, counts.duplicates, counts.refused, counts.expired].into_iter().enumerate()
+    {
+        advance_to(metrics.messages.at(index), total);
+    }
+    advance_to(&metrics.appends, counts.appends);
+    advance_to(&metrics.append_retries, counts.append_retries);
+    advance_to(&metrics.delivers, counts.delivers);
+    advance_to(&metrics.tags_built, counts.tags_built);
+    advance_to(&metrics.queries, counts.queries);
+    advance_to(&metrics.replayed, counts.replayed);
+    advance_to(&metrics.hook_requests, counts.hook_requests);
+    advance_to(&metrics.hook_timeouts, counts.hook_timeouts);
+    advance_to(&metrics.malformed, counts.malformed + stream_counts.malformed);
+    metrics.unsettled.set(i64::try_from(unsettled).unwrap_or(i64::MAX));
+    let sizes = channels.sizes();
+    set_gauge(&metrics.channels, sizes.channels);
+    set_gauge(&metrics.delivering, sizes.delivering);
+    set_gauge(&metrics.undistributed, sizes.undistributed_bytes);
+}
